@@ -7,8 +7,9 @@ Programs use only this protocol and never import Ray. `LocalContext` implements 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Protocol, TypeVar
 
@@ -74,8 +75,7 @@ class RunContext(Protocol):
         ...
 
     def sync_stop_signal(self) -> StopSignal:
-        """Rank 0's stop signal, on all ranks. A short step may still be completed before it takes effect.
-        Collective."""
+        """Rank 0's stop signal, on all ranks; a short step may still complete before it takes effect. Collective."""
         ...
 
     def local_stop_signal(self) -> StopSignal:
@@ -92,8 +92,7 @@ class RunContext(Protocol):
         ...
 
     def localize(self, folder: Path) -> Path:
-        """A path from which this rank can read `folder`, which rank 0 wrote into the run folder before its last
-        commit."""
+        """A path where this rank can read `folder`, which rank 0 wrote into the run folder before its last commit."""
         ...
 
     def flush(self) -> None:
@@ -101,8 +100,7 @@ class RunContext(Protocol):
         ...
 
     def begin_attempt(self, step: int) -> None:
-        """Starts an attempt that resumes after `step`, and drops later, uncommitted entries from the event log.
-        Collective; call it once."""
+        """Starts an attempt that resumes after `step`, dropping later, uncommitted events. Collective; call it once."""
         ...
 
     def broadcast_from_rank0(self, fn: Callable[[], T]) -> T:
@@ -174,7 +172,7 @@ class LocalContext:
         self.has_report = has_report
         self.run_storage = run_storage or FolderRunStorage(folder)
         self.folder, self.scratch, self.device, self.threads = folder, scratch, device, threads
-        self._stop, self._warned = stop, preemption_notice
+        self._stop, self._preemption_notice = stop, preemption_notice
         self.retry, self.uploads_checkpoints = retry or Retry(), not self.run_storage.is_shared
         folder.mkdir(parents=True, exist_ok=True)
         scratch.mkdir(parents=True, exist_ok=True)
@@ -193,9 +191,8 @@ class LocalContext:
             if reason is None:
                 raise
             if not self._is_storage_down:
-                self.retry.log(
-                    f"writing {self._events.path} failed: {reason}; training continues, and its metrics are buffered"
-                )
+                problem = f"writing {self._events.path} failed: {reason}"
+                self.retry.log(f"{problem}; training continues, and its metrics are buffered")
             self._is_storage_down = True
         else:
             if self._is_storage_down:
@@ -220,19 +217,16 @@ class LocalContext:
         name = self.folder / checkpoint_name(step)
 
         def write() -> None:
-            # Events first: a resume drops events without a checkpoint, but a checkpoint without its events leaves a
-            # gap.
+            # Events first: a resume drops events without a checkpoint, but cannot fill a gap in the events.
             self._events.flush(durable=True)
             before()
             self._make_checkpoint(checkpoint, step)
             self._is_storage_down = False  # `Retry` has logged the recovery
 
-        self.retry(f"writing {name}", write, hint=self.resume_hint())
+        self._retry_storage(f"writing {name}", write)
         self._last = name
-        try:
+        with suppress(OSError):  # harmless: the next checkpoint or the next start removes them
             self.run_storage.remove_old_checkpoints()
-        except OSError:  # harmless: the next checkpoint or the next start removes them
-            return
 
     def _make_checkpoint(self, checkpoint: Path, step: int) -> None:
         self.run_storage.commit(checkpoint, step)
@@ -242,13 +236,16 @@ class LocalContext:
         status = f"{self._last} is intact" if self._last else "there is no checkpoint yet"
         return f"{status}; once {self.folder} can be written again, the same command resumes from there"
 
+    def _retry_storage(self, activity: str, fn: Callable[[], T]) -> T:
+        return self.retry(activity, fn, hint=self.resume_hint())
+
     def sync_stop_signal(self) -> StopSignal:
         return self.broadcast_from_rank0(self.local_stop_signal)
 
     def local_stop_signal(self) -> StopSignal:
         if self.is_stop_requested():
             return "stop"
-        return "save" if self._warned() else "continue"
+        return "save" if self._preemption_notice() else "continue"
 
     def is_stop_requested(self) -> bool:
         try:
@@ -257,26 +254,20 @@ class LocalContext:
             return False
 
     def resume_from(self) -> Path | None:
-        def find_newest() -> Path | None:
-            return self.run_storage.find_latest_valid(self.retry.log)
-
-        self._last = self.retry(f"reading {self.folder}", find_newest, hint=self.resume_hint())
+        storage = self.run_storage
+        self._last = self._retry_storage(f"reading {self.folder}", lambda: storage.find_latest_valid(self.retry.log))
         self._events = EventLog(self._events.path)  # drops lines that an earlier attempt could not write
         return self._last
 
     def localize(self, folder: Path) -> Path:
-        return self.retry(f"reading {folder}", lambda: self.run_storage.localize(folder), hint=self.resume_hint())
+        return self._retry_storage(f"reading {folder}", lambda: self.run_storage.localize(folder))
 
     def flush(self) -> None:
         self.run_storage.push()
 
     def begin_attempt(self, step: int) -> None:
-        events = self._events
-
-        def begin() -> None:
-            events.begin_attempt(step, world_size=self.world_size)
-
-        self.broadcast_from_rank0(lambda: self.retry(f"writing {events.path}", begin, hint=self.resume_hint()))
+        begin = partial(self._events.begin_attempt, step, world_size=self.world_size)
+        self.broadcast_from_rank0(lambda: self._retry_storage(f"writing {self._events.path}", begin))
 
     def broadcast_from_rank0(self, fn: Callable[[], T]) -> T:
         return fn()

@@ -15,7 +15,6 @@ class Heartbeat:
 
     def __init__(self):
         self.num_beats = 0
-        """Number of beats so far."""
         self.step = 0
         """The current optimizer step."""
         self.activity = "starting"
@@ -29,7 +28,6 @@ class Heartbeat:
 
     @property
     def is_suspended(self) -> bool:
-        """Whether the watchdog's timeout is suspended."""
         return self._num_suspended > 0
 
     @contextmanager

@@ -19,8 +19,7 @@ from lmray.pruning.gates import MaskGates
 
 
 def make_distillation_loss(gates: MaskGates, weight: float) -> Callable[[Policy, Batch], torch.Tensor]:
-    """A loss function: cross-entropy plus `weight` times KL(teacher || student), both summed over the supervised
-    tokens, in nats."""
+    """A loss: cross-entropy plus `weight` times KL(teacher || student), in nats, summed over the supervised tokens."""
 
     def loss(policy: Policy, batch: Batch) -> torch.Tensor:
         model = policy.model
@@ -32,9 +31,7 @@ def make_distillation_loss(gates: MaskGates, weight: float) -> Callable[[Policy,
             if training:
                 model.train()
         logits_NV, targets_N = supervised_logits(model, batch.inputs, batch.labels_BT)
-        teacher_logprobs_NV, logprobs_NV = (
-            torch.log_softmax(logits.float(), dim=-1) for logits in (teacher_NV, logits_NV)
-        )
+        teacher_logprobs_NV, logprobs_NV = teacher_NV.float().log_softmax(-1), logits_NV.float().log_softmax(-1)
         kl = torch.nn.functional.kl_div(logprobs_NV, teacher_logprobs_NV, reduction="sum", log_target=True)
         return cross_entropy_sum(logits_NV, targets_N) + weight * kl
 

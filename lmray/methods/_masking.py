@@ -27,11 +27,7 @@ from lmray.pruning.shrink import build_pruned_model, num_parameters
 from lmray.pruning.structure import UNIT_KINDS, PrunableStructure
 from lmray.storage.files import sha256_json
 
-LOGGED_METRICS = {
-    "remaining": "prune.remaining",
-    "budget_loss": "prune.budget_loss",
-    "removed_norm": "prune.removed_norm",
-}
+LOGGED_METRICS = {name: f"prune.{name}" for name in ("remaining", "budget_loss", "removed_norm")}
 """Step metrics that the mask log repeats: the remaining fraction, and the paper's R and G."""
 
 
@@ -49,13 +45,8 @@ class Masking(MethodCallback):
         *,
         distill: float,
     ):
-        self.collectives, self.structure, self.budget, self.decider, self.distill = (
-            collectives,
-            structure,
-            budget,
-            decider,
-            distill,
-        )
+        self.collectives, self.structure, self.budget = collectives, structure, budget
+        self.decider, self.distill = decider, distill
         self.gates = MaskGates(collectives.model, structure)
         self.search_steps = decider.search_steps
         self.masks_frozen = False
@@ -78,9 +69,7 @@ class Masking(MethodCallback):
         if decision.masks is None:
             self.masks_frozen = self.gates.is_frozen = True
             apply_group_lasso(self.gates, float("inf"))
-        penalty = budget_loss(self.gates.masks, self.budget.sizes, self.budget.remaining)
-        fraction = float(retained_fraction(self.gates.masks, self.budget.sizes))
-        self._metrics = {"prune.remaining": fraction, "prune.budget_loss": float(penalty), **(decision.metrics or {})}
+        self._metrics = {**self._budget_metrics(), **(decision.metrics or {})}
 
     def after_step(self, step: int, learning_rate: float) -> None:
         strength = float("inf") if self.masks_frozen else self.decider.proximal_strength(step) * learning_rate
@@ -103,26 +92,23 @@ class Masking(MethodCallback):
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         masks = {f"masks.{kind}": self.gates.masks[kind] for kind in UNIT_KINDS}
-        decider_state = (
-            {}
-            if self.masks_frozen
-            else {f"decider.{name}": tensor for name, tensor in self.decider.state_dict().items()}
-        )
-        return {**masks, **decider_state, "settled": torch.tensor(self.masks_frozen)}
+        decider = {} if self.masks_frozen else self.decider.state_dict()
+        decider = {f"decider.{name}": tensor for name, tensor in decider.items()}
+        return {**masks, **decider, "settled": torch.tensor(self.masks_frozen)}
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         self.gates.masks = {kind: state[f"masks.{kind}"] for kind in UNIT_KINDS}
         self.masks_frozen = self.gates.is_frozen = bool(state["settled"])
-        if not self.masks_frozen:
-            prefix = "decider."
-            decider_state = {
-                name.removeprefix(prefix): tensor for name, tensor in state.items() if name.startswith(prefix)
-            }
-            self.decider.load_state_dict(decider_state)
-            return
+        if self.masks_frozen:
+            self._metrics = self._budget_metrics()
+        else:
+            names = [name for name in state if name.startswith("decider.")]
+            self.decider.load_state_dict({name.removeprefix("decider."): state[name] for name in names})
+
+    def _budget_metrics(self) -> dict[str, float]:
         penalty = budget_loss(self.gates.masks, self.budget.sizes, self.budget.remaining)
-        fraction = float(retained_fraction(self.gates.masks, self.budget.sizes))
-        self._metrics = {"prune.remaining": fraction, "prune.budget_loss": float(penalty)}
+        fraction = retained_fraction(self.gates.masks, self.budget.sizes)
+        return {"prune.remaining": float(fraction), "prune.budget_loss": float(penalty)}
 
     def finalizer(self) -> PruningFinalizer:
         return PruningFinalizer(self.structure, self.budget, kept_units(self.gates.masks))

@@ -39,7 +39,6 @@ class OnlineMethod(Method):
 
     @property
     def sampling_temperature(self) -> float:
-        """Sampling temperature of the rollouts."""
         return 1.0
 
     @property

@@ -1,5 +1,4 @@
-"""Base of the methods that fine-tune and prune: the size and shape of the result. They differ in how they choose
-masks."""
+"""Base of the methods that fine-tune and prune: the result's size and shape. They differ in how they choose masks."""
 
 from __future__ import annotations
 
@@ -29,8 +28,7 @@ OMIT_LAYERS_HINT = "omit `layers`, so that all layers remain"
 
 
 class PruningMethod(Method):
-    """Structured pruning: fine-tunes LoRA weights under masks, then removes the masked units and saves the smaller
-    model."""
+    """Structured pruning: fine-tunes LoRA weights under masks, then saves the model without the masked units."""
 
     prunes: ClassVar[bool] = True
 
@@ -44,9 +42,8 @@ class PruningMethod(Method):
     `hetero` (experimental): MLPs of different widths in the format of DeciLM (Nemotron-NAS), which lmray loads and
     plain `transformers` does not."""
     layers: Annotated[int, Field(ge=1)] | None = None
-    """Depth pruning: the number of decoder layers that remain. The layers that change the hidden state least are
-    removed first (block influence, arXiv 2403.03853); width pruning meets the rest of the budget. Default: all layers
-    remain."""
+    """Depth pruning: the number of decoder layers that remain (default: all). Those that change the hidden state least
+    are removed first (block influence, arXiv 2403.03853); width pruning meets the rest of the budget."""
     tensor_parallel: Annotated[int, Field(ge=1)] = 1
     """Tensor-parallel size for serving. The remaining key-value heads and the MLP width will be divisible by it."""
     distill: Annotated[float, Field(ge=0.0)] = 0.0
@@ -130,23 +127,21 @@ class PruningMethod(Method):
             raise ConfigError("method.layers", problem, hint=OMIT_LAYERS_HINT)
         if self.remaining > layers / total + REMAINING_TOLERANCE:
             problem = f"{layers} of {total} layers are less than the {self.remaining:g} of the weights that remain"
-            hint = f"`remaining: {math.ceil(layers / total / REMAINING_TOLERANCE) * REMAINING_TOLERANCE:g}` or less, or more `layers`"
+            limit = math.ceil(layers / total / REMAINING_TOLERANCE) * REMAINING_TOLERANCE
+            hint = f"`remaining: {limit:g}` or less, or more `layers`"
             allowed = f"{math.ceil((self.remaining - REMAINING_TOLERANCE) * total)} to {total}"
             raise ConfigError("method.layers", problem, allowed=allowed, hint=hint)
 
     def warnings(self) -> tuple[str, ...]:
-        warnings = (
-            ["method.remaining: 1 removes nothing; use `method: sft` to only fine-tune"] if self.remaining == 1 else []
-        )
+        warnings: list[str] = []
+        if self.remaining == 1:
+            warnings += ["method.remaining: 1 removes nothing; use `method: sft` to only fine-tune"]
         if self.shape == "hetero":
             problem = "method.shape: plain `transformers` and vLLM cannot load a `hetero` model"
             warnings += [f"{problem}; `uniform` loads everywhere"]
         if not self.is_progressive and self.remaining < 1 - MAX_REMOVED_AT_ONCE - 1e-9:
-            problem = (
-                f"method: {1 - self.remaining:.0%} of the prunable weights are removed at once; "
-                "above a third, quality drops"
-            )
-            warnings += [f"{problem}: set `schedule: progressive`"]
+            problem = f"method: {1 - self.remaining:.0%} of the prunable weights are removed at once"
+            warnings += [f"{problem}; above a third, quality drops: set `schedule: progressive`"]
         return tuple(warnings)
 
     def describe_pruning(self, steps: int) -> str:

@@ -1,5 +1,4 @@
-"""ATP: fine-tuning and structured pruning in one run, with masks from a generator that is trained alongside the
-weights.
+"""ATP: fine-tuning and structured pruning in one run, with masks from a generator that is trained with the weights.
 
 Lu et al., "All-in-One Tuning and Structural Pruning for Domain-Specific LLMs", arXiv 2412.14426. In each step the
 generator is updated with the loss on separate search rows, the LoRA weights are trained under the masks that it then

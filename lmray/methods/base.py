@@ -70,14 +70,11 @@ class Objective:
 
 @dataclass(frozen=True)
 class RolloutConfig:
-    """Rollout settings of an online method. Each round samples several completions for each of its prompts, scores
-    them, and then trains on them."""
+    """Rollout settings of an online method. A round samples completions per prompt, scores and trains on them."""
 
     num_prompts: int
     num_generations: int
-    """Completions per prompt."""
     max_tokens: int
-    """Maximum tokens per completion."""
     temperature: float
     engine: EngineConfig
     rewards: tuple[Reward, ...]
@@ -89,7 +86,6 @@ class RolloutConfig:
     """Whether completions that hit the token limit are excluded from the loss."""
 
     def steps_per_round(self, rows_per_step: int) -> int:
-        """Optimizer steps per round."""
         return -(-self.num_prompts * self.num_trained * self.num_iterations // rows_per_step)
 
 
@@ -122,8 +118,7 @@ class ModelFinalizer(Protocol):
 
 
 class MethodCallback(ABC):
-    """A method's state beside the model, such as pruning masks. Identical on all ranks, and part of every
-    checkpoint."""
+    """A method's state beside the model, such as pruning masks. Identical on all ranks, and in every checkpoint."""
 
     LOG_FILE: ClassVar[str]
     """The JSONL file in the run folder that `log_entry` is appended to."""
@@ -149,7 +144,6 @@ class MethodCallback(ABC):
 
     @abstractmethod
     def metrics(self) -> dict[str, float]:
-        """Metrics of the last step."""
         raise NotImplementedError
 
     @abstractmethod
@@ -159,12 +153,10 @@ class MethodCallback(ABC):
 
     @abstractmethod
     def state_dict(self) -> dict[str, torch.Tensor]:
-        """The state that a resumed run needs."""
         raise NotImplementedError
 
     @abstractmethod
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Restores the result of `state_dict`."""
         raise NotImplementedError
 
     @abstractmethod
@@ -183,8 +175,7 @@ class Method(ComponentConfig):
     """The training data: `answers` (conversations and texts), `pairs` (chosen and rejected completions), `marked`
     (completions labeled desirable or not), or `questions` (prompts for rollouts, see `rollout_config`)."""
     is_generative: ClassVar[bool] = True
-    """Whether the result generates text, so that evaluation tasks apply. Otherwise it is a full model of another kind:
-    see `finalizer`."""
+    """Whether the result generates text, so that evaluation tasks apply. If not, `finalizer` makes a full model."""
     needs_reference: ClassVar[bool] = False
     """Whether the loss needs the reference model."""
 
@@ -220,8 +211,7 @@ class Method(ComponentConfig):
         raise NotImplementedError
 
     def check(self, model: Any, *, steps: int) -> None:
-        """Raises ConfigError if `model`, which has its adapter and is on the meta device, cannot be trained with this
-        method for `steps` steps."""
+        """Raises ConfigError if `model` (with its adapter, on the meta device) cannot be trained for `steps` steps."""
 
     def warnings(self) -> tuple[str, ...]:
         """Warnings about settings that are valid but probably unintended."""

@@ -42,8 +42,7 @@ class Dpo(PreferenceMethod):
     label_smoothing: Annotated[float, Field(ge=0.0, lt=0.5)] = 0.0
     """Assumed fraction of pairs with flipped labels, below 0.5. Only for the `sigmoid` and `robust` losses."""
     length_normalised: bool = False
-    """Length normalization: averages log-probabilities over tokens, so that long completions are not favored. Always on
-    for `ipo`."""
+    """Averages log-probabilities over tokens, so that long completions are not favored. Always on for `ipo`."""
 
     @model_validator(mode="after")
     def _check_label_smoothing(self):

@@ -46,8 +46,7 @@ class Grpo(OnlineMethod):
     epsilon: Annotated[float, Field(gt=0.0, lt=1.0)] = 0.2
     """Lower clipping bound: the probability ratio to the round's initial policy is clipped at 1 - `epsilon`."""
     epsilon_high: Annotated[float, Field(gt=0.0)] | None = None
-    """Upper clipping bound: the probability ratio is clipped at 1 + `epsilon_high`. DAPO uses 0.28. Default:
-    `epsilon`."""
+    """Upper clipping bound: the probability ratio is clipped at 1 + this. DAPO uses 0.28. Default: `epsilon`."""
     beta: Annotated[float, Field(ge=0.0)] = 0.0
     """KL penalty coefficient. Higher values hold the policy closer to the reference model; 0 turns the penalty off, and
     saves the reference model's forward pass."""

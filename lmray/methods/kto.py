@@ -30,8 +30,7 @@ class Kto(Method):
     desirable_weight: Annotated[float, Field(gt=0.0)] = 1.0
     """Loss weight of desirable completions."""
     undesirable_weight: Annotated[float, Field(gt=0.0)] = 1.0
-    """Loss weight of undesirable completions. Each weight times its number of examples should be within a third of the
-    other."""
+    """Loss weight of undesirable completions. Weight times example count should differ by a third at most."""
 
     def objective(self) -> Objective:
         return Objective(
@@ -66,8 +65,7 @@ class Kto(Method):
         }
 
     def _log_ratios(self, policy: Policy, batch: Batch) -> torch.Tensor:
-        """(E, 2) log-ratios of policy to reference model: of each completion, and of a mismatched one for its
-        prompt."""
+        """(E, 2) policy-to-reference log-ratios: of each completion, and of a mismatched one for its prompt."""
         return (policy.logprobs(batch) - policy.logprobs(batch, reference=True)).view(-1, 2)
 
 

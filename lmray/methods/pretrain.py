@@ -17,8 +17,7 @@ class Pretrain(Method):
     """Continued pre-training on plain text. Rows are always full, so `data.packing` and `over_long` have no effect."""
 
     cross_document_attention: bool = True
-    """Lets a document attend to the preceding ones in its row. False: no cross-document attention, and each document's
-    positions start at 0."""
+    """Lets a document attend to the preceding ones in its row. If false, each one's positions also start at 0."""
 
     @property
     def concat_mode(self) -> ConcatMode:

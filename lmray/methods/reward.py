@@ -25,8 +25,6 @@ from lmray.models.precision import cast_weights
 
 
 class _ClassifierFinalizer:
-    """Converts the trained model into a sequence classifier."""
-
     def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
         """Merges in float32, then rounds once."""
         model = adapted.float()

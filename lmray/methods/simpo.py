@@ -1,9 +1,8 @@
 """Simple Preference Optimization (SimPO): the chosen completion's mean token log-probability should exceed the rejected
 one's by a margin. Needs no reference model.
 
-Meng et al., "SimPO: Simple Preference Optimization with a Reference-Free Reward", arXiv 2405.14734, equation 6. Runs on
-every rank.
-Differs from the paper in: nothing.
+Meng et al., "SimPO: Simple Preference Optimization with a Reference-Free Reward", arXiv 2405.14734, equation 6.
+Differs from the paper in: nothing. Runs on every rank.
 """
 
 from __future__ import annotations

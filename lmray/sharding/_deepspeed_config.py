@@ -22,12 +22,7 @@ JOB_CONTROLLED = {
     "gradient_clipping": "train.max_grad_norm",
     "optimizer": "train",
     "scheduler": "train.lr_scheduler_type",
-    "fp16": "model.dtype",
-    "bf16": "model.dtype",
-    "bfloat16": "model.dtype",
-    "amp": "model.dtype",
-    "torch_autocast": "model.dtype",
-    "data_types": "model.dtype",
+    **dict.fromkeys(("fp16", "bf16", "bfloat16", "amp", "torch_autocast", "data_types"), "model.dtype"),
 }
 """Keys and sections that the job controls, with the job's field. They are not passed to DeepSpeed."""
 FIXED = {
@@ -114,10 +109,9 @@ def build_engine_config(
     num_live: int | None = None,
     num_largest: int | None = None,
 ) -> dict[str, Any]:
-    """The config for DeepSpeed: `config` without job-controlled keys and `"auto"` values, with `zero` merged over its
-    `zero_optimization`; offload sections without a device are dropped. Sizes are in elements. `num_trained`: trainable
-    weights; `num_live`: weights that may be gathered at a time; `num_largest`: the largest weight, if anything is
-    offloaded to NVMe."""
+    """`config` without job-controlled keys, `"auto"` values and offload sections that have no device, with `zero`
+    merged over its `zero_optimization`. Sizes are in elements. `num_trained`: trainable weights; `num_live`: weights
+    that may be gathered at a time; `num_largest`: the largest weight, if anything is offloaded to NVMe."""
     allowed = {key: value for key, value in _without_auto(config).items() if key not in JOB_CONTROLLED}
     sizes, on_disk = _sizes(zero["stage"], num_trained, num_live), {}
     if num_largest is not None:
@@ -140,7 +134,6 @@ def build_engine_config(
 
 
 def bucket_size(num_trained: int) -> int:
-    """Elements per bucket."""
     return min(MAX_BUCKET, max(1, num_trained))
 
 

@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import tempfile
 import weakref
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, suppress
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -46,7 +46,7 @@ def check_async_io() -> None:
     """Raises ConfigError if DeepSpeed's `async_io` is not installed and cannot be compiled here."""
     spec = find_spec("deepspeed")
     locations = (spec and spec.submodule_search_locations) or []
-    if any(list(Path(place, "ops", "aio").glob("async_io_op*.so")) for place in locations):
+    if any(list(Path(location, "ops", "aio").glob("async_io_op*.so")) for location in locations):
         return
     compiler = shlex.split(os.environ.get("CXX", "c++"))
     for tool in (compiler[0], "ninja"):
@@ -84,7 +84,8 @@ def make_rank_folder(path: str) -> Path:
     root = Path(path, OFFLOAD_FOLDER)
     try:
         root.mkdir(parents=True, exist_ok=True)
-        with _locked(root):
+        with ExitStack() as stack:
+            stack.callback(os.close, _lock(root))
             _remove_stale(root)
             folder = tempfile.mkdtemp(prefix=PREFIX, dir=root)
             _lock(folder)  # left open: the lock ends with the process
@@ -94,8 +95,7 @@ def make_rank_folder(path: str) -> Path:
 
 
 def prepare_offload(path: str) -> Path:
-    """Creates this rank's offload folder and loads `async_io`. Collective: a ConfigError on one rank is raised on all,
-    so that none waits for it."""
+    """Creates this rank's offload folder and loads `async_io`. Collective; one rank's ConfigError is raised on all."""
     folder: Path | None = None
     local_error: ConfigError | None = None
     try:
@@ -134,12 +134,3 @@ def _lock(folder: str | Path, *, wait: bool = True) -> int:
         os.close(descriptor)
         raise
     return descriptor
-
-
-@contextmanager
-def _locked(path: Path):
-    descriptor = _lock(path)
-    try:
-        yield
-    finally:
-        os.close(descriptor)

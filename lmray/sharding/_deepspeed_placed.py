@@ -34,9 +34,7 @@ class DeepspeedModel(DistributedCollectives):
         self.rank, self.world_size = torch.distributed.get_rank(), torch.distributed.get_world_size()
         self.is_replicated: bool = engine.zero_optimization_stage() < 3
         self.saves_independently = False
-        self.can_abort_step = self.can_retry_step = (
-            False  # the engine would be left in the middle of its buckets and fetches
-        )
+        self.can_abort_step = self.can_retry_step = False  # the engine would be left amid its buckets and fetches
         self._limit, self._on_disk = math.inf, on_disk
 
     @property
@@ -90,9 +88,8 @@ class DeepspeedModel(DistributedCollectives):
 
     def _gathered(self, tensor: torch.Tensor, **changes: Any):
         """A context in which `tensor` is all-gathered, if it is a sharded weight."""
-        return (
-            self._deepspeed.zero.GatheredParameters([tensor], **changes) if hasattr(tensor, "ds_id") else nullcontext()
-        )
+        is_sharded = hasattr(tensor, "ds_id")
+        return self._deepspeed.zero.GatheredParameters([tensor], **changes) if is_sharded else nullcontext()
 
     def save(self, folder: Path) -> None:
         full = self._deepspeed.utils
@@ -122,9 +119,8 @@ class DeepspeedModel(DistributedCollectives):
     def load(self, folder: Path) -> None:
         if self._on_disk:  # DeepSpeed 0.19 resumed with wrong weights
             problem = "cannot be resumed while weights or optimizer state are offloaded to NVMe"
-            raise CheckpointError(
-                str(folder), problem, hint="offload to the `cpu` instead of `nvme`, or turn offloading off"
-            )
+            hint = "offload to the `cpu` instead of `nvme`, or turn offloading off"
+            raise CheckpointError(str(folder), problem, hint=hint)
         if not any(file.startswith("deepspeed-") for file in list_files(folder)):
             hint = "resume with the `sharding` that the run started with"
             raise CheckpointError(str(folder), "was saved by another strategy than `deepspeed`", hint=hint)
@@ -132,7 +128,10 @@ class DeepspeedModel(DistributedCollectives):
         with ExitStack() as stack:
             opened = [stack.enter_context(safe_open(path, framework="pt")) for path in paths]
             reader = _Broadcaster(opened, self.device)
-            self._check(folder, {name.rpartition("/")[0] for name in reader.index if "/" in name})
+            names = {name.rpartition("/")[0] for name in reader.index if "/" in name}
+            if other := sorted(names ^ set(self.trainable_parameters)):
+                problem = f"does not match the weights that the job trains, first at {other[0]}"
+                raise CheckpointError(str(folder), problem)
             for name, parameter in self.trainable_parameters.items():
                 self._set_weight(parameter, reader.read(f"{name}/{WEIGHT}"))
             if len(reader.index) > len(self.trainable_parameters):  # it was saved after a step
@@ -145,10 +144,6 @@ class DeepspeedModel(DistributedCollectives):
                 scalar = reader.read(key)
                 for entry in self.optimizer.state.values():  # separate tensors, because each is incremented
                     entry[key] = scalar.to(entry[key].device, copy=True)
-
-    def _check(self, folder: Path, names: set[str]) -> None:
-        if other := sorted(names ^ set(self.trainable_parameters)):
-            raise CheckpointError(str(folder), f"does not match the weights that the job trains, first at {other[0]}")
 
     def _init_state(self) -> None:
         """Creates the optimizer's lazy state by a step with zero gradient and zero learning rate."""
@@ -163,8 +158,7 @@ class DeepspeedModel(DistributedCollectives):
             group["lr"] = rate
 
     def _set(self, parameter: torch.nn.Parameter, key: str, value: torch.Tensor) -> None:
-        """Sets this rank's partition of optimizer state `key` from the full `value`. WEIGHT is the float32 master
-        copy."""
+        """Sets this rank's partition of optimizer state `key` (WEIGHT: float32 master copy) from the full `value`."""
         setters = self._deepspeed.utils
         value = value.to(self.device)
         arguments = () if key == WEIGHT else (key,)

@@ -22,11 +22,9 @@ class DistributedCollectives:
     device: torch.device
 
     def all_reduce_sum(self, value: float) -> float:
-        return (
-            self.all_reduce_tensor(torch.tensor(value, dtype=torch.float64)).item()
-            if dist.get_world_size() > 1
-            else value
-        )
+        if dist.get_world_size() == 1:
+            return value
+        return self.all_reduce_tensor(torch.tensor(value, dtype=torch.float64)).item()
 
     def all_reduce_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
         return self._run(dist.all_reduce, tensor)
@@ -44,9 +42,8 @@ class DistributedCollectives:
 
 @torch.no_grad()
 def broadcast_weights(model: torch.nn.Module) -> None:
-    """Broadcasts rank 0's weights. Adapter factors that are initialized by a decomposition, and the residual weights,
-    differ between machines, which would make the summed gradients wrong. Quantized weights are never decomposed, and
-    are skipped."""
+    """Broadcasts rank 0's weights: adapter factors and residual weights from a decomposition differ between machines,
+    which would make the summed gradients wrong. Quantized weights are never decomposed, and are skipped."""
     if dist.get_world_size() == 1:
         return
     for parameter in model.parameters():

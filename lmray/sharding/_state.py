@@ -1,5 +1,4 @@
-"""Trained weights and optimizer state on disk, in two formats that sharded and unsharded models both load at any world
-size.
+"""Trained weights and optimizer state on disk, in two formats that any model, sharded or not, loads at any world size.
 
 Unsharded: `weights.safetensors` and the optimizer state as `lmray.optim.base` writes it, saved by one rank. Sharded: a
 `torch.distributed.checkpoint` folder to which every rank writes its shard. Its `.metadata` is a pickle, and is read
@@ -46,7 +45,7 @@ def save_unsharded(model: torch.nn.Module, optimizer: torch.optim.Optimizer, fol
 
 def save_sharded(model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> None:
     """Saves this rank's shard into its own `folder`. Collective."""
-    weights = {f"weights.{name}": item.detach() for name, item in trained_weights(model, optimizer).items()}
+    weights = _weight_entries(model, optimizer)
     state = {f"optimizer.{name}": tensor for name, tensor in optimizer_tensors(optimizer).items()}
     save_distributed({**weights, **state}, checkpoint_id=folder / SHARDS)
 
@@ -116,16 +115,11 @@ def _plan_reads(
     every rank would need every file.
     """
     stored, parameters = _stored_tensors(metadata), _parameters(optimizer)
-    weights = {f"weights.{name}": item.detach() for name, item in trained_weights(model, optimizer).items()}
-    loaded = {
-        name: torch.empty(item.size, device="meta") for name, item in stored.items() if name.startswith("weights.")
-    }
-    check_same_shapes(folder / SHARDS, loaded, weights)
-    layouts = {
-        name: _owner(_index(name), info.size, parameters)
-        for name, info in stored.items()
-        if name.startswith("optimizer.")
-    }
+    weights = _weight_entries(model, optimizer)
+    saved = {key: torch.empty(item.size, device="meta") for key, item in stored.items() if key.startswith("weights.")}
+    check_same_shapes(folder / SHARDS, saved, weights)
+    sizes = {name: item.size for name, item in stored.items() if name.startswith("optimizer.")}
+    layouts = {name: _owner(_index(name), size, parameters) for name, size in sizes.items()}
     if not any(isinstance(parameter, DTensor) for parameter in parameters):
         return weights, layouts, set()
     own_files = set(assign_files(list_files(folder), rank=dist.get_rank(), world_size=dist.get_world_size()))
@@ -136,10 +130,13 @@ def _plan_reads(
     return weights, layouts, relayed
 
 
+def _weight_entries(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, torch.Tensor]:
+    return {f"weights.{name}": item.detach() for name, item in trained_weights(model, optimizer).items()}
+
+
 def _stored_tensors(metadata: Metadata) -> dict[str, TensorStorageMetadata]:
-    return {
-        name: item for name, item in metadata.state_dict_metadata.items() if isinstance(item, TensorStorageMetadata)
-    }
+    entries = metadata.state_dict_metadata
+    return {name: item for name, item in entries.items() if isinstance(item, TensorStorageMetadata)}
 
 
 def _file_of(chunk: MetadataIndex, metadata: Metadata) -> str:
@@ -147,7 +144,6 @@ def _file_of(chunk: MetadataIndex, metadata: Metadata) -> str:
 
 
 def _allocate(info: TensorStorageMetadata, like: torch.Tensor | None) -> torch.Tensor:
-    """A tensor to load into."""
     dtype = info.properties.dtype
     return torch.zeros(info.size, dtype=dtype) if like is None else torch.zeros_like(like, dtype=dtype)
 

@@ -1,5 +1,4 @@
-"""Base of the sharding strategies. A strategy owns the order of wrapping, optimizer creation, reduction and
-clipping."""
+"""Base of the sharding strategies. Each owns the order of wrapping, optimizer creation, reduction and clipping."""
 
 from __future__ import annotations
 
@@ -27,7 +26,7 @@ class ModelNeeds:
     adapter_only: bool
     """Whether the base weights are frozen."""
     fits: bool
-    """Whether the whole model fits into one worker's memory."""
+    """Whether the full model fits into one worker's memory."""
 
 
 class ParallelModel(Protocol):
@@ -104,7 +103,6 @@ class Sharding(ComponentConfig):
     """Whether the optimizer updates float32 master copies of its shard, in addition to the compute weights."""
     gathers_master_weights: ClassVar[bool] = False
     """Whether sharded weights are all-gathered in their storage dtype, and cast one by one when they are used."""
-
     owns_backward: ClassVar[bool] = False
     """Whether an engine runs the backward pass, and computes gradients only for the trained weights."""
 

@@ -67,8 +67,7 @@ class Deepspeed(Sharding):
     """Optimizer offloading. `cpu`: optimizer state and step are in host memory. `nvme` (stage 3 only): the state is on
     disk, and the step runs in host memory."""
     offload_param: OffloadDevice = "none"
-    """Parameter offloading, stage 3 only. Weights that are not in use are in host memory (`cpu`) or on disk
-    (`nvme`)."""
+    """Parameter offloading, stage 3 only. Weights not in use are in host memory (`cpu`) or on disk (`nvme`)."""
     nvme_path: str | None = None
     """Folder for `nvme` offloading, on each worker's local disk. Each rank uses a subfolder, which is deleted after the
     run. Partitions below one megabyte stay in host memory. An interrupted run can resume only without `nvme`."""
@@ -112,10 +111,8 @@ class Deepspeed(Sharding):
             check_absolute(self.nvme_path)  # the folder itself is checked on the workers
         if self.config is not None:
             job_values = get_job_values(train, workers=workers, dtype=dtype)
-            job_values |= {
-                key: (value, f"sharding.{key.split('.')[1]}")
-                for key, value in flatten_zero_config(self._zero()).items()
-            }
+            zero = flatten_zero_config(self._zero())
+            job_values |= {key: (value, f"sharding.{key.split('.')[1]}") for key, value in zero.items()}
             check_config(read_config(self.config), job_values, self.config)
 
     def parallelize(
@@ -130,9 +127,8 @@ class Deepspeed(Sharding):
         optimizer = make_optimizer(model)  # first: it recognizes matrices by shapes, which stage 3 removes
         if type(optimizer) not in ELEMENTWISE:
             allowed = ", ".join(kind.__name__ for kind in ELEMENTWISE)
-            raise ConfigError(
-                "sharding", f"{type(optimizer).__name__} cannot be sharded by `deepspeed`", allowed=allowed
-            )
+            problem = f"{type(optimizer).__name__} cannot be sharded by `deepspeed`"
+            raise ConfigError("sharding", problem, allowed=allowed)
         deepspeed = _import_deepspeed(device)
         trained = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
         sizes: dict[str, Any] = {"num_trained": trained, "num_live": _num_live(model)}
@@ -148,10 +144,10 @@ class Deepspeed(Sharding):
                 init = deepspeed.zero.Init(module=module, config_dict_or_path=config, param_swapper=swapper)
                 swapper = init.param_swapper
         engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config, dist_init_required=False)
-        placed = DeepspeedModel(deepspeed, engine, on_disk=folder is not None)
+        parallel = DeepspeedModel(deepspeed, engine, on_disk=folder is not None)
         if folder is not None:
-            remove_with(placed, folder)
-        return placed
+            remove_with(parallel, folder)
+        return parallel
 
     def _zero(self, folder: Path | None = None) -> dict[str, Any]:
         """The `zero_optimization` section. `folder`: this rank's offload folder."""
@@ -188,8 +184,7 @@ def _import_deepspeed(device: str) -> ModuleType:
     logging.getLogger("DeepSpeed").handlers = [_StderrHandler()]
     warnings.filterwarnings("ignore", category=FutureWarning, module=r"torch\.distributed\.c10d_logger")
     deepspeed.init_distributed(auto_mpi_discovery=False, dist_init_required=False, verbose=False)
-    # Its groups would use torch's default timeout, ten minutes with NCCL, and fire before the more informative
-    # watchdog.
+    # Its groups would use torch's default timeout (NCCL: ten minutes), and fire before the more informative watchdog.
     world: Any = torch.distributed.group.WORLD
     timeout = world._get_backend(torch.device(kind)).options._timeout
     deepspeed.comm.comm.cdb.new_group = partial(torch.distributed.new_group, timeout=timeout)  # type: ignore[attr-defined]

@@ -8,7 +8,6 @@ they are reduced after every micro-batch, so that no worker ever holds the full 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ClassVar, get_args
@@ -33,8 +32,7 @@ class Fsdp2(Sharding):
 
     sharded_state: ClassVar[frozenset[ShardedState]] = frozenset(get_args(ShardedState))
     cpu_offload: bool = False
-    """CPU offloading: keeps the shards of weights, gradients and optimizer state in host memory, and runs the optimizer
-    step there."""
+    """Keeps the shards of weights, gradients and optimizer state in host memory, and runs the optimizer step there."""
     reshard_after_forward: bool = True
     """Frees all-gathered weights between the forward and the backward pass. False is faster, but the backward pass
     starts with all weights in memory."""
@@ -65,7 +63,10 @@ class Fsdp2(Sharding):
             fully_shard(module, **settings)
         if fill is not None:
             fill(model, "cpu" if self.cpu_offload else device)
-        _sum_gradients(model.modules())
+        for module in model.modules():
+            if isinstance(module, FSDPModule):  # gradients are summed, not averaged
+                module.set_gradient_divide_factor(1.0)
+                module.set_force_sum_reduction_for_comms(True)
         return _FsdpModel(model, make_optimizer(model), torch.device(device))
 
 
@@ -101,8 +102,8 @@ class _FsdpModel(DistributedCollectives, BaseParallelModel):
 
 def _blocks(model: torch.nn.Module) -> list[torch.nn.Module]:
     if not (blocks := find_blocks(model)):
-        found = f"{type(unwrap_peft(model)).__name__} does not declare its transformer blocks (`_no_split_modules`)"
-        raise ConfigError("sharding", found, allowed="ddp, single")
+        problem = f"{type(unwrap_peft(model)).__name__} does not declare its transformer blocks (`_no_split_modules`)"
+        raise ConfigError("sharding", problem, allowed="ddp, single")
     return blocks
 
 
@@ -111,10 +112,3 @@ def _precision(dtype: str) -> MixedPrecisionPolicy:
     if dtype == "float32":
         return MixedPrecisionPolicy()
     return MixedPrecisionPolicy(param_dtype=getattr(torch, dtype), reduce_dtype=torch.float32)
-
-
-def _sum_gradients(modules: Iterable[torch.nn.Module]) -> None:
-    for module in modules:
-        if isinstance(module, FSDPModule):
-            module.set_gradient_divide_factor(1.0)
-            module.set_force_sum_reduction_for_comms(True)

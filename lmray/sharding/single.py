@@ -14,12 +14,9 @@ class Single(Sharding):
 
     def resolve(self, *, workers: int, need: ModelNeeds | None = None) -> tuple[Sharding, str]:
         if workers != 1:
-            raise CapacityError(
-                "sharding",
-                f"`single` runs on one worker, the job asks for {workers}",
-                allowed="resources.workers: 1",
-                hint="`sharding: auto` chooses the strategy that fits the workers",
-            )
+            problem = f"`single` runs on one worker, the job asks for {workers}"
+            hint = "`sharding: auto` chooses the strategy that fits the workers"
+            raise CapacityError("sharding", problem, allowed="resources.workers: 1", hint=hint)
         return self, "one worker"
 
     def parallelize(

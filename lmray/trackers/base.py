@@ -22,7 +22,6 @@ class TrackedRun:
 
     name: str
     folder: Path
-    """The run folder."""
     store: Path
     """The root folder of the run's store."""
     fields: Mapping[str, Any]
@@ -53,15 +52,13 @@ class TrackerSession(Protocol):
 
 
 class Tracker(ComponentConfig):
-    """Base of `lmray/trackers/*.py`. Passwords and keys are never fields: the tracker's library reads them from the
-    worker's environment."""
+    """Base of `lmray/trackers/*.py`. Secrets are never fields: its library reads them from the worker's environment."""
 
     package: ClassVar[str] = ""
     """The optional package that it needs; empty if lmray's dependencies suffice."""
 
     group: Annotated[Name | None, OmitDefaultFromRunKey()] = None
-    """Run group. Runs of a group are shown side by side, with their hyperparameters. Default for a trial: the name of
-    its sweep."""
+    """Run group: its runs are shown side by side, with their hyperparameters. Default for a trial: its sweep's name."""
 
     def with_group(self, group: str) -> Self:
         """This tracker with `group`, unless it already has one."""

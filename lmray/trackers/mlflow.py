@@ -20,9 +20,8 @@ MAX_PARAM_LENGTH = 6000
 
 def _reject_password(uri: str | None) -> str | None:
     if uri is not None and urlsplit(uri).password:
-        raise ValueError(
-            "contains a password; hint: set MLFLOW_TRACKING_USERNAME and MLFLOW_TRACKING_PASSWORD on the workers"
-        )
+        hint = "set MLFLOW_TRACKING_USERNAME and MLFLOW_TRACKING_PASSWORD on the workers"
+        raise ValueError(f"contains a password; hint: {hint}")
     return uri
 
 

@@ -18,14 +18,12 @@ class Tensorboard(Tracker):
     """Writes TensorBoard event files into the run folder, or into a folder for all runs."""
 
     logdir: Annotated[str | None, HoldsPath(is_output=True)] = None
-    """Log directory. The run gets a subfolder of its name, inside one of its `group`. Default: `tensorboard` in the run
-    folder."""
+    """Log directory, with a subfolder `GROUP/NAME` or `NAME` for each run. Default: `tensorboard` in the run folder."""
 
     def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> TrackerSession:
         shared = Path(self.logdir or "", self.group or "", run.name).expanduser()
-        session = _TensorboardSession(
-            shared if self.logdir else run.folder / "tensorboard", run, after=after, is_resumed=session_id is not None
-        )
+        folder = shared if self.logdir else run.folder / "tensorboard"
+        session = _TensorboardSession(folder, run, after=after, is_resumed=session_id is not None)
         if self.group and session_id is None:
             session.log_hyperparameters(run.fields)
         return session

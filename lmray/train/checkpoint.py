@@ -11,7 +11,6 @@ import json
 import shutil
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +24,7 @@ from lmray.models.tensors import save_tensors
 from lmray.runs.shards import list_files
 from lmray.sharding.base import ParallelModel
 from lmray.storage.files import MANIFEST, read_json, verify_manifest, write_json
-from lmray.train.callbacks.base import TrainerCallback
+from lmray.train.callbacks.base import TrainerCallback, TrainerState
 
 ADAPTER = "adapter.safetensors"
 RetryingWrite = Callable[[Callable[[], object]], object]
@@ -35,60 +34,33 @@ STEP_BITS = 20
 """Seeds of ranks differ in the bits below this one, seeds of steps in the bits from it on."""
 
 
-@dataclass(frozen=True)
-class TrainerState:
-    """The position of a run, as stored in a checkpoint's `progress.json`."""
-
-    run_key: str
-    step: int
-    """Completed optimizer steps."""
-    samples: int
-    """Rows consumed: the position in the sampler's stream."""
-    seconds: float
-    """Training time, summed over all attempts."""
-    monitor: Mapping[str, Any] = field(default_factory=dict)
-    """State of the run's `LossMonitor`."""
-    pending_metrics: Mapping[str, float] | None = None
-    """Metrics of the last step while they are not logged yet, because its evaluation has not finished."""
-
-    def to_json(self) -> dict[str, Any]:
-        position = {"run_key": self.run_key, "step": self.step, "samples": self.samples, "seconds": self.seconds}
-        return position | {"watch": self.monitor, "owed": self.pending_metrics}
-
-    @classmethod
-    def from_json(cls, stored: Mapping[str, Any]) -> TrainerState:
-        position = (stored[key] for key in ("run_key", "step", "samples", "seconds"))
-        return cls(*position, monitor=stored.get("watch", {}), pending_metrics=stored.get("owed"))
-
-
 def save_checkpoint(
     folder: Path,
     state: TrainerState,
-    placed: ParallelModel,
+    parallel: ParallelModel,
     adapter: Adapter,
     ctx: RunContext,
     *,
     write: RetryingWrite,
     callbacks: Sequence[TrainerCallback] = (),
 ) -> None:
-    """Writes this rank's part of a checkpoint into `folder`, replacing its contents, for `RunContext.commit`.
-    Collective."""
+    """Replaces the contents of `folder` with this rank's part of a checkpoint, for `RunContext.commit`. Collective."""
     callback_states = {name: callback.state_dict() for name, callback in _by_state_name(callbacks)}
 
     def save_model() -> None:
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
-        placed.save(folder)
+        parallel.save(folder)
 
     def save_rest() -> None:
         save_tensors(get_rng_state(), folder / _rng_file(ctx.rank))
         if ctx.rank == 0:
-            save_tensors(adapter.resume_state(placed.model), folder / ADAPTER)
+            save_tensors(adapter.resume_state(parallel.model), folder / ADAPTER)
             for name, state_dict in callback_states.items():
                 _save_callback_state(state_dict, folder, name)
             write_json(folder / "progress.json", state.to_json())
 
-    if placed.saves_independently or ctx.world_size == 1:
+    if parallel.saves_independently or ctx.world_size == 1:
         write(save_model)
     else:  # a collective cannot be retried: a failure on one rank ends the attempt
         save_model()
@@ -96,18 +68,20 @@ def save_checkpoint(
 
 
 def save_weights(
-    folder: Path, placed: ParallelModel, adapter: Adapter, ctx: RunContext, *, write: RetryingWrite
+    folder: Path, parallel: ParallelModel, adapter: Adapter, ctx: RunContext, *, write: RetryingWrite
 ) -> None:
     """Saves the adapter, or the full model, into `folder` on rank 0. Collective."""
-    state = None if placed.is_replicated else placed.full_state_dict(trained_only=adapter.artifact_kind == "adapter")
+    state = (
+        None if parallel.is_replicated else parallel.full_state_dict(trained_only=adapter.artifact_kind == "adapter")
+    )
     if ctx.rank == 0:
-        write(lambda: adapter.save(placed.model, folder, state=state))
+        write(lambda: adapter.save(parallel.model, folder, state=state))
 
 
 def load_checkpoint(
     folder: Path,
     run_key: str,
-    placed: ParallelModel,
+    parallel: ParallelModel,
     adapter: Adapter,
     ctx: RunContext,
     *,
@@ -116,10 +90,10 @@ def load_checkpoint(
     """Restores model, optimizer, callbacks and RNG state from `folder`. Collective. Falls back to the previous
     checkpoint if a file in a bucket turns out to be corrupt. Raises CheckpointError if a file is missing or does not
     match the manifest, or if the checkpoint is from another run or another sharding strategy."""
-    folder = _fetch_required(folder, run_key, placed, ctx)
+    folder = _fetch_required(folder, run_key, parallel, ctx)
     state = TrainerState.from_json(json.loads((folder / "progress.json").read_text(encoding="utf-8")))
-    placed.load(folder)
-    adapter.resume(placed.model, load_file(folder / ADAPTER), step=state.step)
+    parallel.load(folder)
+    adapter.resume(parallel.model, load_file(folder / ADAPTER), step=state.step)
     for name, callback in _by_state_name(callbacks):
         if state_dict := _load_callback_state(folder, name):
             callback.load_state_dict(state_dict)
@@ -149,7 +123,7 @@ def _load_callback_state(folder: Path, name: str) -> dict[str, Any]:
     return others | (load_file(tensor_file) if tensor_file.is_file() else {})
 
 
-def _fetch_required(folder: Path, run_key: str, placed: ParallelModel, ctx: RunContext) -> Path:
+def _fetch_required(folder: Path, run_key: str, parallel: ParallelModel, ctx: RunContext) -> Path:
     """Returns the checkpoint to load, after fetching every file that this rank reads. With another world size or
     strategy those are more than `resume_from` has fetched."""
     # Files from a bucket were verified as they were fetched, and no node has all of them.
@@ -158,13 +132,13 @@ def _fetch_required(folder: Path, run_key: str, placed: ParallelModel, ctx: RunC
         return folder
     try:
         with ctx.sync_errors():
-            for file in sorted({*placed.list_shards(folder), _rng_file(ctx.rank)} & {*list_files(folder)}):
+            for file in sorted({*parallel.list_shards(folder), _rng_file(ctx.rank)} & {*list_files(folder)}):
                 ctx.localize(folder / file)
     except ArtifactError:  # the rank that verified this file had a good copy in its cache
         older = ctx.resume_from()
         if older is None or older == folder:
             raise
-        return _fetch_required(older, run_key, placed, ctx)
+        return _fetch_required(older, run_key, parallel, ctx)
     return folder
 
 
@@ -172,13 +146,11 @@ def _check_manifest(folder: Path, run_key: str, *, verify: bool) -> None:
     try:
         manifest = verify_manifest(folder) if verify else read_json(folder / MANIFEST, hint="")
     except ArtifactError as error:
-        raise CheckpointError(
-            error.where, error.found, hint="remove this checkpoint; the run then resumes from the previous one"
-        ) from None
+        hint = "remove this checkpoint; the run then resumes from the previous one"
+        raise CheckpointError(error.where, error.found, hint=hint) from None
     if manifest["run_key"] != run_key:
-        raise CheckpointError(
-            str(folder), "belongs to another run", allowed=run_key[:12], hint="give the job another name"
-        )
+        hint = "give the job another name"
+        raise CheckpointError(str(folder), "belongs to another run", allowed=run_key[:12], hint=hint)
 
 
 def _rng_file(rank: int) -> str:
@@ -194,10 +166,10 @@ def get_rng_state() -> dict[str, torch.Tensor]:
 def _load_rng_state(path: Path, *, step: int) -> None:
     """Restores the RNG state. A rank that did not exist at this step, or a GPU where the run was on CPUs, gets a new
     seed: the stream of its initial seed was used by the first steps."""
-    if not path.is_file():
+    if path.is_file():
+        set_rng_state(load_file(path), step=step)
+    else:
         torch.manual_seed(_seed_for_step(step))
-        return
-    set_rng_state(load_file(path), step=step)
 
 
 def set_rng_state(state: Mapping[str, torch.Tensor], *, step: int) -> None:

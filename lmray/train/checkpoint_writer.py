@@ -15,7 +15,7 @@ from pathlib import Path
 from lmray.context import RunContext
 from lmray.heartbeat import HEARTBEAT
 from lmray.storage.files import replace_folder
-from lmray.train.checkpoint import TrainerState
+from lmray.train.callbacks.base import TrainerState
 
 
 @dataclass(frozen=True)
@@ -42,11 +42,8 @@ def get_best_folder(folder: Path, step: int | None) -> Path:
 
 
 class CheckpointWriter:
-    """Commits snapshots, in the background if `is_async`. Its thread ends with the `with` block.
-
-    A failed commit raises on all ranks together: in `poll` once rank 0 knows of it, in `submit`, or at the end of the
-    block.
-    """
+    """Commits snapshots, in the background if `is_async`. Its thread ends with the `with` block. A failed commit raises
+    on all ranks together: in `poll` once rank 0 knows of it, in `submit`, or at the end of the block."""
 
     def __init__(self, ctx: RunContext, *, is_async: bool):
         self._ctx, self._is_async = ctx, is_async

@@ -25,9 +25,7 @@ def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str
     per-example losses, not just their mean, for its confidence interval."""
     job, plan, prepared, ctx = trainer.job, trainer.plan, trainer.prepared, trainer.ctx
     has_tasks = bool(job.evaluate.tasks)
-    if (
-        has_tasks and job.evaluate.base and trainer.final_losses and trained.finalizer is None
-    ):  # finalizers change losses
+    if has_tasks and job.evaluate.base and trainer.final_losses and trained.finalizer is None:  # it changes losses
         _result_cache(trainer, "tuned").get_or_compute(LOSSES, lambda: trainer.final_losses)
     _check_stop(ctx)
     if not has_tasks:
@@ -79,9 +77,6 @@ def _result_cache(trainer: Trainer, label: str) -> ResultCache:
     """Cached evaluation results of target `label` from earlier attempts; those of `tuned` are keyed by step."""
     path = result_cache_path(trainer.ctx.folder, label)
     weights = [trainer.state.step, trainer.monitor.best_step] if label == "tuned" else []
+    key = [trainer.plan.run_key, dump_for_run_key(trainer.job.evaluate), weights]
     hint = f"once {path} can be written, the same command resumes"
-    return ResultCache(
-        path,
-        [trainer.plan.run_key, dump_for_run_key(trainer.job.evaluate), weights],
-        write=lambda write: trainer.ctx.retry(f"writing {path}", write, hint=hint),
-    )
+    return ResultCache(path, key, write=lambda write: trainer.ctx.retry(f"writing {path}", write, hint=hint))

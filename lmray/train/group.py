@@ -54,13 +54,11 @@ class GroupContext(LocalContext):
     def commit(
         self, step: int, checkpoint: Path, *, before: Callable[[], object] = lambda: None, **facts: str | int
     ) -> None:
-        activity, hint = f"writing {self.folder / checkpoint_name(step)}", self.resume_hint()
-        name = self._commits.broadcast_from_rank0(
-            lambda: self.retry(activity, lambda: self.run_storage.begin_checkpoint(step), hint=hint)
-        )
+        retry = partial(self._retry_storage, f"writing {self.folder / checkpoint_name(step)}")
+        name = self._commits.broadcast_from_rank0(lambda: retry(lambda: self.run_storage.begin_checkpoint(step)))
         with self._commits.sync_errors():
             self._seal(step, checkpoint, facts)
-            self.retry(activity, lambda: self.run_storage.add_part(checkpoint, name, self.rank), hint=hint)
+            retry(lambda: self.run_storage.add_part(checkpoint, name, self.rank))
         self._commits.broadcast_from_rank0(lambda: self._commit(step, Path(name), before))
         self.run_storage.cache_part(checkpoint, name)
         self._last = self.folder / checkpoint_name(step)
@@ -83,7 +81,7 @@ class GroupContext(LocalContext):
         own_files = partial(assign_files, rank=self.rank, world_size=self.world_size)
 
         def retry(fn: Callable[[], T]) -> T:
-            return self.retry(f"reading {self.run_storage.location}", fn, hint=self.resume_hint())
+            return self._retry_storage(f"reading {self.run_storage.location}", fn)
 
         def fetch(name: str) -> None:
             with self.sync_errors():
@@ -93,10 +91,10 @@ class GroupContext(LocalContext):
             self.broadcast_from_rank0(lambda: retry(lambda: checkpoints.reject(name)))
 
         names = self.broadcast_from_rank0(lambda: retry(checkpoints.clean_up))
-        say = self.retry.log if self.rank == 0 else lambda _: None
-        found = select_latest_valid(names, fetch, quarantine, say, run=self.run_storage.location)
+        log = self.retry.log if self.rank == 0 else lambda _: None
+        newest = select_latest_valid(names, fetch, quarantine, log, run=self.run_storage.location)
         self.broadcast_from_rank0(lambda: retry(checkpoints.remove_old))
-        return found
+        return newest
 
     def start_syncing(self, stack: ExitStack) -> None:
         """Syncs what the ranks write into the run folder to the run's storage until `stack` closes. Collective. Raises
@@ -111,23 +109,21 @@ class GroupContext(LocalContext):
         shards would end up on a local disk. Does not apply to a bucket."""
         if not self.run_storage.is_shared:
             return
-        name = self.broadcast_from_rank0(
-            lambda: self.retry(f"writing {self.folder}", self._probe, hint=self.resume_hint())
-        )
+        name = self.broadcast_from_rank0(lambda: self._retry_storage(f"writing {self.folder}", self._probe))
         try:
             with self.sync_errors():
                 if not (self.folder / name).is_file():
-                    found = f"worker {self.rank} on {platform.node()} does not see {self.folder} of worker 0"
-                    raise ConfigError("storage", found, hint="put it on a path that all machines share")
+                    problem = f"worker {self.rank} on {platform.node()} does not see {self.folder} of worker 0"
+                    raise ConfigError("storage", problem, hint="put it on a path that all machines share")
         finally:
-            self.broadcast_from_rank0(lambda: self._remove(name))
+            self.broadcast_from_rank0(lambda: self._remove_probe(name))
 
     def _probe(self) -> str:
         probe = make_temporary_path(self.folder / "shared")
         probe.touch()
         return probe.name
 
-    def _remove(self, name: str) -> None:
+    def _remove_probe(self, name: str) -> None:
         with suppress(OSError):  # a leftover is a temporary file, which the next start removes
             (self.folder / name).unlink()
 
@@ -150,16 +146,18 @@ class ControlGroup:
 
     def broadcast_from_rank0(self, fn: Callable[[], T]) -> T:
         """See `RunContext.broadcast_from_rank0`."""
-        outcome: list[tuple[T | None, LmrayError | None] | None] = [None]
-        if self.rank == 0:
-            outcome[0] = _capture(fn)
+        outcome: list[Any] = [None]
+        try:
+            outcome[0] = (fn() if self.rank == 0 else None, None)
+        except LmrayError as caught:
+            outcome[0] = (None, caught)
         if self._group is not None:
             with HEARTBEAT.suspend("waiting for rank 0"):
                 dist.broadcast_object_list(outcome, src=0, group=self._group)
-        value, error = outcome[0]  # type: ignore[misc]
+        value, error = outcome[0]
         if error is not None:
             raise error
-        return value  # type: ignore[return-value]
+        return value
 
     def broadcast_async(self, fn: Callable[[], int]) -> Callable[[], int]:
         """See `RunContext.broadcast_async`."""
@@ -194,33 +192,18 @@ class ControlGroup:
                 raise error
 
 
-def _capture(fn: Callable[[], T]) -> tuple[T | None, LmrayError | None]:
-    try:
-        return fn(), None
-    except LmrayError as error:
-        return None, error
-
-
 @contextmanager
 def torchrun_context(
     folder: Path, *, threads: int = 1, step_timeout_s: float | None = None, **settings: Any
 ) -> Iterator[GroupContext]:
-    """The context of a process started by `torchrun`, from RANK, WORLD_SIZE, LOCAL_RANK, MASTER_ADDR and MASTER_PORT.
-    Uses NCCL if there are GPUs, else gloo; the process group ends with the block. `step_timeout_s`: the job's, if it is
-    longer than the default."""
+    """The context of a `torchrun` process, from RANK, WORLD_SIZE, LOCAL_RANK, MASTER_ADDR and MASTER_PORT. Uses NCCL on
+    GPUs, else gloo; the process group ends with the block. `step_timeout_s`: the job's, if above the default."""
     device = f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu"
     join_process_group(device, step_timeout_s)
     try:
         with tempfile.TemporaryDirectory(prefix="lmray-") as scratch:
-            context = GroupContext(
-                folder,
-                rank=dist.get_rank(),
-                world_size=dist.get_world_size(),
-                scratch=Path(scratch),
-                device=device,
-                threads=threads,
-                **settings,
-            )
+            settings |= {"scratch": Path(scratch), "device": device, "threads": threads}
+            context = GroupContext(folder, rank=dist.get_rank(), world_size=dist.get_world_size(), **settings)
             with ExitStack() as stack:
                 context.start_syncing(stack)
                 yield context
@@ -232,8 +215,7 @@ def torchrun_context(
 
 
 def join_process_group(device: str, step_timeout_s: float | None) -> None:
-    """Joins the process group given by RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT. All ranks must use the same
-    device type."""
+    """Joins the process group of RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT. All ranks must use one device type."""
     if device.startswith("cuda"):
         torch.cuda.set_device(device)
     dist.init_process_group(choose_backend(device), timeout=collective_timeout(step_timeout_s))

@@ -21,7 +21,6 @@ from lmray.context import RunContext, StopSignal
 FIRST_POLL_S = 2.0
 """Time from the start of a step to the first poll. Shorter steps are not worth aborting."""
 POLL_INTERVAL_S = 0.5
-"""Time between two polls."""
 NEVER_S = 1e9
 """As the time to the first poll: no step is ever aborted."""
 STOP_SIGNALS: Sequence[StopSignal] = ("continue", "save", "stop")
@@ -48,12 +47,8 @@ class InterruptCheck:
         can_retry_step: bool = True,
         clock: Callable[[], float] = time.monotonic,
     ):
-        self._ctx, self._has_unsaved_step, self._can_retry_step, self._clock = (
-            ctx,
-            has_unsaved_step,
-            can_retry_step,
-            clock,
-        )
+        self._ctx, self._clock = ctx, clock
+        self._has_unsaved_step, self._can_retry_step = has_unsaved_step, can_retry_step
         self._num_points, self._step_s = 0, 0.0
         """Abort points and duration of the last step. Like the signals, they matter on rank 0 only."""
         self._signal: StopSignal = "continue"
@@ -63,8 +58,8 @@ class InterruptCheck:
         self._pending: Callable[[], int] | None = None
 
     def sync_stop_signal(self) -> StopSignal:
-        """See `RunContext.sync_stop_signal`. Restarts the count of abort points. Raises StepAbortedError if the signal calls
-        for a stop or a save, and the next step would be long."""
+        """See `RunContext.sync_stop_signal`. Restarts the count of abort points. Raises StepAbortedError if the signal
+        calls for a stop or a save, and the next step would be long."""
 
         def poll() -> tuple[StopSignal, int, bool]:
             first = int(FIRST_POLL_S * self._num_points / max(self._step_s, 1e-9))
@@ -81,8 +76,7 @@ class InterruptCheck:
         self._num_points, self._step_s = self._num_passed, self._clock() - self._started
 
     def check(self) -> None:
-        """Called at each abort point. Raises StepAbortedError if the run must stop, or must save its last completed step
-        before a preemption."""
+        """An abort point. Raises StepAbortedError if the run must stop, or save its last step before a preemption."""
         self._num_passed += 1
         if self._num_passed != self._next_poll:
             return
@@ -111,8 +105,8 @@ class InterruptCheck:
         return max(1, num_points) * len(STOP_SIGNALS) + STOP_SIGNALS.index(signal)
 
 
-def _max_signal(one: StopSignal, other: StopSignal) -> StopSignal:
-    return one if STOP_SIGNALS.index(one) > STOP_SIGNALS.index(other) else other
+def _max_signal(*signals: StopSignal) -> StopSignal:
+    return max(signals, key=STOP_SIGNALS.index)
 
 
 @contextmanager

@@ -10,8 +10,7 @@ from lmray.storage.files import make_temporary_path, move_folder
 from lmray.train.peak_memory import check_memory
 from lmray.train.trainer import Trainer
 
-OPTIMIZER_STATE = "state"
-"""Subfolder of a round's output that holds the optimizer state."""
+OPTIMIZER_STATE = "state"  # a subfolder of a round's output
 
 
 @dataclass(frozen=True)
@@ -21,7 +20,6 @@ class LocalRound:
     start_step: int
     """The optimizer step after which the round starts."""
     end_step: int
-    """The round's last optimizer step."""
     output: Path
     """The folder into which the trained adapter is saved."""
     base_deltas: LoraDeltas = field(default_factory=dict)

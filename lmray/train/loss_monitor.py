@@ -60,10 +60,8 @@ class LossMonitor:
         self.streak += 1
         if self.streak < DIVERGED_STEPS:
             return None
-        return (
-            f"the loss is {loss:.4g}, and for {self.streak} steps was above {limit:.4g} "
-            f"(running median {median(self.losses):.4g})"
-        )
+        spikes = f"for {self.streak} steps was above {limit:.4g}"
+        return f"the loss is {loss:.4g}, and {spikes} (running median {median(self.losses):.4g})"
 
     def spike_threshold(self, args: TrainArgs) -> float:
         """The loss above which the next step counts as a spike."""
@@ -73,8 +71,7 @@ class LossMonitor:
         return max(args.divergence_factor * median_loss, median_loss + MIN_RISE)
 
     def record_evaluation(self, step: int, loss: float, args: TrainArgs, *, is_comparable: bool = True) -> str | None:
-        """Records a held-out loss, as a candidate for the best one if `is_comparable`. Returns a description of the
-        divergence if it is not finite."""
+        """Records a held-out loss, a candidate for the best if `is_comparable`. Returns the problem if not finite."""
         if not math.isfinite(loss):
             return f"the held-out loss is {loss}"
         if not is_comparable:

@@ -54,8 +54,7 @@ class MicroBatchCollator:
         """Rows per forward pass: the job's, or fewer after running out of memory."""
 
     def split(self, rows: Rows, indices: Sequence[int], size: int) -> MicroBatches:
-        """This rank's part of `indices` in micro-batches of `size`. Dummy micro-batches, which repeat the first row,
-        give every rank the same number."""
+        """This rank's part of `indices` in micro-batches of `size`; dummies (the first row) even out the ranks."""
         local = indices[self.ctx.rank :: self.ctx.world_size]
         chunks = [local[first : first + size] for first in range(0, len(local), size)]
         max_local = -(-len(indices) // self.ctx.world_size)  # rank 0 has the most rows
@@ -63,7 +62,6 @@ class MicroBatchCollator:
         return MicroBatches([self.collate(rows, chunk) for chunk in [*chunks, *[indices[:1]] * num_dummy]], num_dummy)
 
     def collate(self, rows: Rows, indices: Sequence[int]) -> Batch:
-        """The `rows` at `indices` as one micro-batch."""
         policy = self.policy
         batch = collate(
             policy.join_rows([rows[index] for index in indices]),

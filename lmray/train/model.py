@@ -59,31 +59,26 @@ def make_policy(
             adapted = attach_adapter(job, plan, base)
             del base
     torch.manual_seed(job.train.seed + ctx.rank)  # different dropout masks on each rank
-    placed = sharding.parallelize(
-        adapted,
-        lambda placed_model: job.train.optim.make_optimizer(
-            job.adapter.parameter_groups(placed_model),
-            learning_rate=job.train.learning_rate,
-            weight_decay=job.train.weight_decay,
-        ),
-        ctx.device,
-        dtype=plan.dtype,
-        **fill,
-    )
+
+    def make_optimizer(model: torch.nn.Module) -> torch.optim.Optimizer:
+        groups, args = job.adapter.parameter_groups(model), job.train
+        return args.optim.make_optimizer(groups, learning_rate=args.learning_rate, weight_decay=args.weight_decay)
+
+    parallel = sharding.parallelize(adapted, make_optimizer, ctx.device, dtype=plan.dtype, **fill)
     objective = job.method.objective()
-    companion = job.method.make_callback(placed, steps=plan.steps, seed=job.train.seed)
-    fused = FusedKernels(placed.model) if plan.kernels == "fused" else None
-    liger = LigerKernels(placed.model) if plan.kernels == "liger" else None
-    around = make_loss_contexts(job.train, placed.model, fused, liger)
+    method_callback = job.method.make_callback(parallel, steps=plan.steps, seed=job.train.seed)
+    fused = FusedKernels(parallel.model) if plan.kernels == "fused" else None
+    liger = LigerKernels(parallel.model) if plan.kernels == "liger" else None
+    loss_contexts = make_loss_contexts(job.train, parallel.model, fused, liger)
     release_heap()
     return Policy(
-        placed,
+        parallel,
         objective,
         max_grad_norm=job.train.max_grad_norm,
         adapter=job.adapter,
         fused=fused,
-        loss_contexts=around,
-        method_callback=companion,
+        loss_contexts=loss_contexts,
+        method_callback=method_callback,
         device=ctx.device,
     )
 
@@ -93,20 +88,20 @@ def make_loss_contexts(
 ) -> list[LossContext]:
     """Sets up compilation and gradient checkpointing on the parallelized `model`, and returns the contexts to enter
     around each micro-batch's loss. `fused`, `liger`: kernels that replace the stock ones."""
-    around: list[LossContext] = [lambda _: liger.activate()] if liger else []
+    loss_contexts: list[LossContext] = [lambda _: liger.activate()] if liger else []
     if args.torch_compile:
         compiled = CompiledLayers(model)
-        around.append(lambda _: compiled.activate())
+        loss_contexts.append(lambda _: compiled.activate())
     if (alpha := args.neftune_noise_alpha) is not None:
-        around.append(lambda batch: add_embedding_noise(model, alpha, batch.example_lengths))
+        loss_contexts.append(lambda batch: add_embedding_noise(model, alpha, batch.example_lengths))
     if args.gradient_checkpointing:
-        recompute = fused.reactivate if fused else partial(_computing, model, liger)
+        recompute = fused.reactivate if fused else partial(_compute_context, model, liger)
         enable_gradient_checkpointing(model, None if args.torch_compile else recompute)
-    return around
+    return loss_contexts
 
 
 @contextmanager
-def _computing(model: torch.nn.Module, liger: LigerKernels | None) -> Iterator[None]:
+def _compute_context(model: torch.nn.Module, liger: LigerKernels | None) -> Iterator[None]:
     with mixed_precision(model), liger.activate() if liger else nullcontext():
         yield
 
@@ -117,14 +112,8 @@ def _load_device(job: TrainJob, sharding: Any, device: str) -> str:
 
 
 def load_base_model(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, device: str) -> torch.nn.Module:
-    """Loads the unsharded base model to `device`."""
-    return load_model(
-        prepared.model.folder,
-        plan.dtype,
-        quantization=job.model.quantization,
-        device=device,
-        **_load_options(job, plan),
-    )
+    options = _load_options(job, plan)
+    return load_model(prepared.model.folder, plan.dtype, quantization=job.model.quantization, device=device, **options)
 
 
 def attach_adapter(job: TrainJob, plan: TrainPlan, model: torch.nn.Module) -> torch.nn.Module:
@@ -167,8 +156,7 @@ class TrainedModel:
         return finalized.to(self.device)
 
     def _save_dtype(self) -> torch.dtype:
-        """The training dtype, or that of the base model's files if it is narrower: in a wider dtype a pruned model
-        would be no smaller."""
+        """The training dtype, or that of the base model's files if narrower: else a pruned model is no smaller."""
         job = self.job
         config = load_config(self.prepared.model.folder, trust_remote_code=job.model.trust_remote_code)
         trained, stored = getattr(torch, self.plan.dtype), get_stored_dtype(config)
@@ -191,7 +179,6 @@ class TrainedModel:
         return finalized.num_parameters() if self.is_finalized else self.plan.model["parameters"]
 
     def save(self, folder: Path) -> None:
-        """Saves the adapter or the model into `folder`."""
         if self.finalizer is not None:
             model: Any = cast_weights(self.load(), self._save_dtype())
             with quiet():

@@ -52,19 +52,14 @@ class StepOutOfMemoryError(Exception):
 
     def to_json(self, *, micro_batch: int, rank: int) -> dict[str, Any]:
         """Its entry for the `history` in `memory.json`."""
-        return {
-            "micro_batch": micro_batch,
-            "step": self.step,
-            "doing": self.activity,
-            "rank": rank,
-            "found": self.message,
-        }
+        position = {"micro_batch": micro_batch, "step": self.step, "doing": self.activity}
+        return position | {"rank": rank, "found": self.message}
 
 
 @contextmanager
 def catch_oom(step: int | None, *, activity: str = LOADING) -> Iterator[None]:
-    """Turns an OOM within the block into StepOutOfMemoryError; other errors pass. The block takes optimizer step `step` or,
-    if that is None, does what `activity` describes."""
+    """Turns an OOM within the block into StepOutOfMemoryError; other errors pass. The block takes optimizer step `step`
+    or, if that is None, does what `activity` describes."""
     try:
         yield
     except (MemoryError, RuntimeError) as error:
@@ -86,7 +81,10 @@ def handle_oom(
 ) -> None:
     """Frees the failed attempt's memory and records `oom`. Returns if this process can retry with half the micro-batch
     size. Raises OutOfMemoryError if the job does not allow that, the size is 1, or other ranks must restart too."""
-    _release(ctx.device)
+    gc.collect()
+    if ctx.device.startswith("cuda"):
+        torch.cuda.empty_cache()
+    release_heap()
     _record(job, ctx, oom)
     if _halved_size(job, oom) is None or ctx.world_size > 1:
         raise _error(job, plan, prepared, ctx, oom)
@@ -103,9 +101,8 @@ def choose_micro_batch_size(job: TrainJob, ctx: RunContext) -> int:
     configured, path = job.train.per_device_train_batch_size, ctx.folder / MEMORY
     if job.resources.on_oom == "fail" or not path.is_file():
         return configured
-    recorded = ctx.retry(
-        f"reading {path}", lambda: _read(path), hint=f"once {path} can be read, the same command resumes"
-    )
+    hint = f"once {path} can be read, the same command resumes"
+    recorded = ctx.retry(f"reading {path}", lambda: _read(path), hint=hint)
     size = min(configured, recorded["micro_batch"])
     if size < configured:
         last = recorded["history"][-1]
@@ -117,8 +114,7 @@ def choose_micro_batch_size(job: TrainJob, ctx: RunContext) -> int:
 
 
 def _record(job: TrainJob, ctx: RunContext, oom: Mapping[str, Any]) -> None:
-    """Appends `oom` to `memory.json`. Ranks that fail in the same step write the same entry except for their rank; the
-    last write wins."""
+    """Appends `oom` to `memory.json`. Of ranks that fail in one step (same entry but for the rank), the last wins."""
     path, rows = ctx.folder / MEMORY, oom["micro_batch"]
     next_size = rows if oom["step"] is None else max(1, rows // 2)
 
@@ -129,8 +125,8 @@ def _record(job: TrainJob, ctx: RunContext, oom: Mapping[str, Any]) -> None:
     try:
         ctx.retry(f"writing {path}", write, hint=f"once {path} can be written, the same command resumes")
     except CheckpointError as error:  # like the OOM itself, this happened on one rank only
-        found = f"ran out of memory {describe_oom(oom)}, and {error.where} {error.found}"
-        raise OutOfMemoryError(f"run `{job.name}`", found, hint=error.hint) from None
+        problem = f"ran out of memory {describe_oom(oom)}, and {error.where} {error.found}"
+        raise OutOfMemoryError(f"run `{job.name}`", problem, hint=error.hint) from None
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -144,13 +140,6 @@ def describe_oom(oom: Mapping[str, Any]) -> str:
     return f"{when}, on worker {oom['rank']}"
 
 
-def _release(device: str) -> None:
-    gc.collect()
-    if device.startswith("cuda"):
-        torch.cuda.empty_cache()
-    release_heap()
-
-
 def _error(
     job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext, oom: Mapping[str, Any]
 ) -> OutOfMemoryError:
@@ -160,17 +149,15 @@ def _error(
     peak = peak_memory_bytes(ctx.device)["train.peak_gpu_memory_bytes" if on_gpu else "train.peak_memory_bytes"]
     parts = ", ".join(f"{part} {human_bytes(size)}" for part, size in plan.memory_bytes.items() if part != "total")
     configured, total = job.train.per_device_train_batch_size, human_bytes(plan.memory_bytes["total"])
-    fewer = (
-        f", or {human_bytes(planned_bytes(job, plan, micro_batch))} with {micro_batch}"
-        if micro_batch < configured
-        else ""
-    )
-    found = (
+    fewer = ""
+    if micro_batch < configured:
+        fewer = f", or {human_bytes(planned_bytes(job, plan, micro_batch))} with {micro_batch}"
+    problem = (
         f"ran out of memory {describe_oom(oom)}: {oom['found']}; peak {'GPU ' if on_gpu else ''}memory was "
         f"{human_bytes(peak)}. Planned: {total} ({parts}) with micro-batch size {configured}{fewer}"
         f"; a worker has {human_bytes(capacity) if capacity else 'an unknown amount'} here"
     )
-    error = OutOfMemoryError(f"run `{job.name}`", found)
+    error = OutOfMemoryError(f"run `{job.name}`", problem)
     error.micro_batch = _halved_size(job, oom)
     if error.micro_batch is None:
         error.hint = _hint(job, plan, prepared, oom, capacity)
@@ -228,9 +215,8 @@ def find_smaller_micro_batch(job: TrainJob, plan: TrainPlan, micro_batch: int, c
     configured, limit = job.train.per_device_train_batch_size, micro_batch // 2
     if capacity is not None:
         total = plan.memory_bytes["total"]
-        limit = min(
-            limit, find_max_micro_batch(total, rows=configured, row_bytes=plan.row_bytes, memory_bytes=capacity)
-        )
+        fitting = find_max_micro_batch(total, rows=configured, row_bytes=plan.row_bytes, memory_bytes=capacity)
+        limit = min(limit, fitting)
     per_step = configured * job.train.gradient_accumulation_steps
     return next((rows for rows in range(limit, 0, -1) if per_step % rows == 0), 0)
 

@@ -1,5 +1,4 @@
-"""The policy: the model being trained, with its optimizer. Forward, backward and optimizer step for any method. Runs on
-every rank.
+"""The policy: the model being trained and its optimizer. Forward, backward and step for any method, on every rank.
 
 Losses are sums. Their denominator is counted over all ranks and micro-batches before the first backward pass, so the
 gradient does not depend on how a step's rows are split into micro-batches.
@@ -91,7 +90,7 @@ class Policy:
         self.abort_check: Callable[[], None] | None = None
         """Called wherever a step may be aborted, which it does by raising StepAbortedError."""
         self._layers = find_decoder_layers(parallel.model)
-        self._row_sizes = make_length_bucketer(parallel.model, device)
+        self._bucket_length = make_length_bucketer(parallel.model, device)
         self.isolate_padding = uses_dynamic_rope(parallel.model.config)
         self.needs_cu_seqlens = is_padding_free(parallel.model)
 
@@ -100,11 +99,10 @@ class Policy:
         return self.parallel.model
 
     def padded_length(self, longest: int) -> int:
-        """The padded length of a micro-batch whose longest row has `longest` tokens. CPUs get only a few distinct
-        lengths."""
+        """The padded length of a micro-batch whose longest row has `longest` tokens. CPUs get few distinct lengths."""
         if self.fused:
             return -(-longest // FUSED_MULTIPLE) * FUSED_MULTIPLE
-        return self._row_sizes(longest)
+        return self._bucket_length(longest)
 
     def join_rows(self, rows: Sequence[PackedSequence]) -> Sequence[PackedSequence]:
         """The `rows` of a micro-batch as the kernels need them: unchanged, or concatenated into one."""
@@ -137,8 +135,7 @@ class Policy:
 
     @torch.no_grad()
     def logprobs_no_grad(self, batch: Batch) -> torch.Tensor:
-        """`token_logprobs` with the kernels of a training step, without gradient. Ranks may call it a different number
-        of times."""
+        """`token_logprobs` with a training step's kernels, without gradient. Ranks may call it unequally often."""
         training, abort_check = self.model.training, self.abort_check
         self.model.eval()
         self.abort_check = None
@@ -180,8 +177,7 @@ class Policy:
     def compute_gradients(
         self, micro_batches: MicroBatches, leaves: Sequence[torch.Tensor]
     ) -> tuple[float, list[torch.Tensor]]:
-        """See `GradientFn`. Uses `autograd.grad`, so that no weight gets a gradient and the sharding strategy reduces
-        none."""
+        """See `GradientFn`. With `autograd.grad` no weight gets a gradient, so the sharding strategy reduces none."""
         count = self.parallel.all_reduce_sum(sum(self.objective.count(batch) for batch in micro_batches.real_batches))
         self.model.eval()
         for layer in self._layers:  # gradient checkpointing depends only on the layer's own flag
@@ -190,9 +186,7 @@ class Policy:
         for number, batch in enumerate(micro_batches.batches, 1):
             HEARTBEAT.beat(f"search batch {number} of {len(micro_batches.batches)}")
             is_real = number <= len(micro_batches.real_batches)
-            loss = (
-                self._loss(batch if is_real else replace(batch, lengths=())) * is_real / count
-            )  # a dummy has no tokens
+            loss = self._loss(batch if is_real else replace(batch, lengths=())) * is_real / count  # dummy: no tokens
             for summed, gradient in zip(sums, torch.autograd.grad(loss, leaves), strict=True):
                 summed += gradient
             total += float(loss.detach())
@@ -225,8 +219,7 @@ class Policy:
         use_averaged_weights(self.parallel.optimizer, True)
 
     def forward_backward(self, micro_batches: MicroBatches) -> float:
-        """Accumulates the gradient of the objective's mean over the micro-batches of all ranks, and returns that
-        mean."""
+        """Accumulates the gradient of the objective's mean over all ranks' micro-batches, and returns the mean."""
         count = self.parallel.all_reduce_sum(sum(self.objective.count(batch) for batch in micro_batches.real_batches))
         if not count:  # every advantage of this step was zero
             return 0.0
@@ -235,9 +228,8 @@ class Policy:
         if self.objective.baseline is not None:
             with torch.no_grad():
                 sums = [self._loss(batch, self.objective.baseline) for batch in micro_batches.batches]
-            self.baseline = (
-                self.parallel.all_reduce_sum(sum(map(float, sums[: len(micro_batches.real_batches)]))) / count
-            )
+            real_sums = sums[: len(micro_batches.real_batches)]
+            self.baseline = self.parallel.all_reduce_sum(sum(map(float, real_sums))) / count
         total = 0.0
         for number, batch in enumerate(micro_batches.batches, 1):
             HEARTBEAT.beat(f"micro-batch {number} of {len(micro_batches.batches)}")
@@ -269,9 +261,7 @@ class Policy:
             self.parallel.optimizer_step(on_update=lambda: self._after_update(step, on_update))
         else:
             self.parallel.optimizer.zero_grad(set_to_none=True)
-        use_averaged_weights(
-            self.parallel.optimizer, True
-        )  # evaluation and saving use a schedule-free optimizer's averaged weights
+        use_averaged_weights(self.parallel.optimizer, True)  # a schedule-free optimizer's, for evaluation and saving
         return grad_norm
 
     def _after_update(self, step: int, on_update: Callable[[], None] | None) -> None:

@@ -9,8 +9,8 @@ and is not run again.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -129,8 +129,12 @@ def _attempt(
     prepare_s, result = time.time() - started, None
     try:
         with watch_for_hangs(ctx, job.resources.step_timeout_s):
-            with _reporting_divergence(ctx):
+            try:
                 is_done = trainer.train()
+            except DivergenceError:
+                if ctx.rank == 0:
+                    write_report(ctx.folder)
+                raise
             if part is not None:
                 part.end(trainer)
             if not is_done:
@@ -159,9 +163,8 @@ def _make_trainer(
 ) -> Trainer:
     """Loads the model, and assembles the batch source and the callbacks that `job` needs."""
     policy = make_policy(job, plan, prepared, ctx, base_deltas=part.base_deltas if part else {})
-    collator = MicroBatchCollator(
-        policy, ctx, pad_token_id=get_pad_token_id(prepared.tokenizer), micro_batch=micro_batch
-    )
+    pad_token_id = get_pad_token_id(prepared.tokenizer)
+    collator = MicroBatchCollator(policy, ctx, pad_token_id=pad_token_id, micro_batch=micro_batch)
     rollouts = RolloutBuffer(job, plan, prepared, collator) if job.method.rollout_config else None
     source = rollouts or SamplerBatchSource(prepared.sequences, plan, seed=job.train.seed)
     built_in: list[TrainerCallback] = [rollouts] if rollouts else []
@@ -184,11 +187,8 @@ def _plan_run(
     if (done := read_finished_result(ctx.folder)) is not None:
         return done
     final_plan = plan or make_plan(job, prepared, machines=machines, previous=before)
-    ctx.retry(
-        f"writing {ctx.folder}/plan.json",
-        lambda: _init_run_folder(job, final_plan, prepared, ctx.folder),
-        hint=_resume_hint(ctx),
-    )
+    write = partial(_init_run_folder, job, final_plan, prepared, ctx.folder)
+    ctx.retry(f"writing {ctx.folder}/plan.json", write, hint=_resume_hint(ctx))
     return final_plan
 
 
@@ -203,8 +203,8 @@ def _check_same_data(plan: TrainPlan, prepared: PreparedTraining, ctx: RunContex
     if prepared.model.digest != plan.model["digest"] or prepared.digest != plan.data["digest"]:
         what = "model" if prepared.model.digest != plan.model["digest"] else "dataset"
         hint = "use a location that is the same for every worker: a URL, or a path that all machines share"
-        found = f"worker {ctx.rank} reads a {what} that differs from the plan's"
-        raise DataError(f"run `{plan.name}`", found, hint=hint)
+        problem = f"worker {ctx.rank} reads a {what} that differs from the plan's"
+        raise DataError(f"run `{plan.name}`", problem, hint=hint)
 
 
 def _resume_hint(ctx: RunContext) -> str:
@@ -228,26 +228,12 @@ def _evaluate_and_save(
         return Result("stopped", str(ctx.folder), seconds=time.time() - started)
     held_out_s = sum(event.get("eval.seconds", 0.0) for event in EventLog(ctx.folder / "events.jsonl").read())
     times["run.evaluate_seconds"] = held_out_s + time.time() - eval_started
-    return ctx.retry(
-        f"saving the result of {ctx.folder}",
-        lambda: _save_result(trainer, trained, evaluations=evaluations, peaks=peaks, times=times, started=started),
-        hint=_resume_hint(ctx),
-    )
+    save = partial(_save_result, trainer, trained, evaluations=evaluations, peaks=peaks, times=times, started=started)
+    return ctx.retry(f"saving the result of {ctx.folder}", save, hint=_resume_hint(ctx))
 
 
 def _to_yaml(job: TrainJob) -> str:
     return yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True)
-
-
-@contextmanager
-def _reporting_divergence(ctx: RunContext) -> Iterator[None]:
-    """Writes the report for a run that diverges within the block."""
-    try:
-        yield
-    except DivergenceError:
-        if ctx.rank == 0:
-            write_report(ctx.folder)
-        raise
 
 
 def _init_run_folder(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, folder: Path) -> None:
@@ -264,7 +250,8 @@ def _train_metrics(trainer: Trainer) -> dict[str, float]:
     last = events[-1] if events else {}
     speeds = sorted(event["train.tokens_per_s"] for event in events if "train.tokens_per_s" in event)
     metrics: dict[str, float] = {"train.steps": trainer.state.step}
-    metrics |= {name: last[name] for name in last if name == "train.loss" or _is_eval_metric(name)}
+    names = [name for name in last if name == "train.loss" or name.startswith("eval.")]
+    metrics |= {name: last[name] for name in names if name != "eval.seconds"}
     metrics |= {name: value for event in events[:1] for name, value in event.items() if name.startswith("base.")}
     compiling = [event["train.compile_seconds"] for event in events if "train.compile_seconds" in event]
     metrics |= {"train.compile_seconds": sum(compiling)} if compiling else {}
@@ -276,10 +263,6 @@ def _train_metrics(trainer: Trainer) -> dict[str, float]:
         if trainer.job.train.load_best_model_at_end:
             metrics[trainer.metric_for_best] = trainer.metric_sign * trainer.monitor.best_loss
     return metrics
-
-
-def _is_eval_metric(name: str) -> bool:
-    return name.startswith("eval.") and name != "eval.seconds"
 
 
 def _save_result(
@@ -309,9 +292,8 @@ def _save_result(
     metrics |= {name: round(seconds, 3) for name, seconds in times.items()}
     metrics["run.seconds"] = round(time.time() - started, 3)
     if job.resources.price_per_worker_hour is not None:
-        metrics["run.cost"] = round(
-            compute_cost(job.resources, metrics["run.seconds"], workers=trainer.ctx.world_size), 6
-        )
+        cost = compute_cost(job.resources, metrics["run.seconds"], workers=trainer.ctx.world_size)
+        metrics["run.cost"] = round(cost, 6)
     base = {name: plan.model[name] for name in BASE_MODEL_FIELDS if name in plan.model}
     origin = {"kind": kind, "base": base, "parents": trainer.prepared.model.parents, "run_key": plan.run_key}
     commits = trainer.prepared.examples.findings.get("commits")
@@ -320,16 +302,9 @@ def _save_result(
     details["deltas"] = deltas_json({label: entry.task_scores for label, entry in evaluations.items()})
     ref, metrics["model.bytes"] = None, sum(entry.stat().st_size for entry in (folder / kind).iterdir())
     if job.output is not None:
-        artifacts = Artifacts(open_store(job.storage))
-        artifact = artifacts.register(
-            job.output.artifact,
-            folder / kind,
-            metrics=metrics,
-            origin={"datasets": commits} if commits else None,
-            **origin,
-        )
-        metrics["model.bytes"] = artifact.num_bytes
-        ref = artifact.ref
+        artifacts, datasets = Artifacts(open_store(job.storage)), {"datasets": commits} if commits else None
+        artifact = artifacts.register(job.output.artifact, folder / kind, metrics=metrics, origin=datasets, **origin)
+        ref, metrics["model.bytes"] = artifact.ref, artifact.num_bytes
     result = Result("succeeded", str(folder), ref, metrics, time.time() - started, details)
     if trainer.ctx.has_report:
         write_report(folder, result)

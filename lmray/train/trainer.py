@@ -20,10 +20,9 @@ from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
 from lmray.metrics.names import get_metric
 from lmray.schedules.base import compute_learning_rate
-from lmray.train.callbacks.base import TrainerCallback, TrainerControl
+from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.checkpoint import (
     RetryingWrite,
-    TrainerState,
     get_rng_state,
     load_checkpoint,
     save_checkpoint,
@@ -100,11 +99,8 @@ class Trainer:
         return self._saved_state != self.state
 
     def train(self) -> bool:
-        """Trains to the end and returns True, or returns False when asked to stop. Either way the last completed step
-        is in a checkpoint.
-
-        Raises DivergenceError on all ranks, and StepOutOfMemoryError only on the rank that ran out of memory.
-        """
+        """Returns True at the end, or False when asked to stop; either way the last completed step is in a checkpoint.
+        Raises DivergenceError on all ranks, and StepOutOfMemoryError only on the rank that ran out of memory."""
         for callback in self.callbacks:
             callback.on_train_begin(self.state, self.control)
         with self._prefetcher, self._writer:
@@ -281,8 +277,7 @@ class Trainer:
         return {name: value / count for name, value in global_sums.items()}
 
     def _is_save_due(self, step: int) -> bool:
-        """A new best step is saved at once. A regular save is postponed during a loss spike, which may yet turn out to
-        be a divergence."""
+        """A new best step is saved at once. A regular save waits out a loss spike, which may yet be a divergence."""
         is_due = step % self.job.train.save_steps == 0 or self._is_save_postponed
         self._is_save_postponed = is_due and self.monitor.streak > 0
         is_best = self.job.train.load_best_model_at_end and self.monitor.best_step == step
@@ -293,12 +288,12 @@ class Trainer:
         HEARTBEAT.beat("saving a checkpoint")
         snapshot = CheckpointSnapshot(self._writer.next_folder(), self.state)
         shutil.rmtree(snapshot.folder, ignore_errors=True)
-        write, placed, adapter = self._retrying_write(snapshot.folder), self.policy.parallel, self.job.adapter
+        write, parallel, adapter = self._retrying_write(snapshot.folder), self.policy.parallel, self.job.adapter
         with self.ctx.sync_errors():  # so that no rank waits for one whose disk is full
             if self.job.train.load_best_model_at_end and self.monitor.best_step == self.state.step:
-                save_weights(snapshot.best, placed, adapter, self.ctx, write=write)
+                save_weights(snapshot.best, parallel, adapter, self.ctx, write=write)
             save_checkpoint(
-                snapshot.checkpoint, self.state, placed, adapter, self.ctx, write=write, callbacks=self.callbacks
+                snapshot.checkpoint, self.state, parallel, adapter, self.ctx, write=write, callbacks=self.callbacks
             )
         self._writer.submit(snapshot)
         self._saved_state, self.control.should_save = self.state, False
@@ -313,8 +308,8 @@ class Trainer:
         folder, run_key = self.ctx.resume_from(), self.plan.run_key
         if folder is None:
             return TrainerState(run_key, 0, 0, 0.0)
-        placed, adapter = self.policy.parallel, self.job.adapter
-        return load_checkpoint(folder, run_key, placed, adapter, self.ctx, callbacks=self.callbacks)
+        parallel, adapter = self.policy.parallel, self.job.adapter
+        return load_checkpoint(folder, run_key, parallel, adapter, self.ctx, callbacks=self.callbacks)
 
     @property
     def best_folder(self) -> Path | None:
@@ -327,13 +322,13 @@ class Trainer:
     def gather_weights(self) -> Path | None:
         """A folder from which rank 0 can load the final weights, or None if it can use the model in memory. It cannot
         if the model is sharded, or must be freed so that the base model can be evaluated. Collective."""
-        placed = self.policy.parallel
-        if placed.is_replicated and not must_reload_base(self.job):
+        parallel = self.policy.parallel
+        if parallel.is_replicated and not must_reload_base(self.job):
             return None
         if self.best_folder is not None:
             return self.best_folder
         folder = self.ctx.scratch / "result"
-        save_weights(folder, placed, self.job.adapter, self.ctx, write=self._retrying_write(folder))
+        save_weights(folder, parallel, self.job.adapter, self.ctx, write=self._retrying_write(folder))
         return folder
 
     def gather_peak_memory(self) -> list[float]:

@@ -1,5 +1,4 @@
-"""The hang watchdog: ends a rank that makes no progress and dumps its stacks, so that a hung collective becomes an
-error.
+"""The hang watchdog: ends a rank without progress and dumps its stacks, so that a hung collective becomes an error.
 
 Each rank has a thread that polls the process's heartbeat (`lmray/heartbeat.py`). It runs while the rank waits in a
 collective or for a GPU, because both release the GIL. Code that never releases it would block the watchdog too; for
@@ -18,7 +17,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -40,14 +39,12 @@ MAX_POLL_INTERVAL_S = 5.0
 GRACE_S = 30.0
 """Time that the first rank waits for the stack dumps of the others."""
 PAUSE_S = 0.1
-NUM_SHOWN = 4
-"""Maximum number of ranks that an error message lists."""
+NUM_SHOWN = 4  # ranks that an error message lists
 PREFIX = "stacks-"
 
 
 class Watchdog:
-    """Watches one rank during a `with` block, which the training thread enters. `clock`, `sleep` and `exit_process` are
-    for tests."""
+    """Watches one rank in a `with` block of the training thread. `clock`, `sleep` and `exit_process` are for tests."""
 
     def __init__(
         self,
@@ -79,8 +76,7 @@ class Watchdog:
     def _work(self) -> None:
         while not self._finished.wait(self.poll_interval_s):
             self._reset_timer()
-            reason = self.poll()
-            if reason is not None:
+            if (reason := self.poll()) is not None:
                 self.abort(reason)
 
     def _reset_timer(self) -> None:
@@ -132,20 +128,16 @@ class Watchdog:
         names = {thread.ident: thread.name for thread in threading.enumerate()}
         frames = sorted(sys._current_frames().items(), key=lambda item: item[0] != self._training_thread)
         for number, frame in frames:
-            if number == threading.get_ident():
-                continue
-            suffix = " (training)" if number == self._training_thread else ""
-            yield f"Thread {names.get(number, number)}{suffix}:"
-            yield "".join(traceback.format_stack(frame))
+            if number != threading.get_ident():
+                suffix = " (training)" if number == self._training_thread else ""
+                yield f"Thread {names.get(number, number)}{suffix}:"
+                yield "".join(traceback.format_stack(frame))
 
 
 @contextmanager
 def watch_for_hangs(ctx: RunContext, timeout_s: float | None) -> Iterator[None]:
     """Ends this process if it makes no progress for `timeout_s` within the block. None turns the watchdog off."""
-    if timeout_s is None:
-        yield
-        return
-    with Watchdog(ctx, timeout_s):
+    with nullcontext() if timeout_s is None else Watchdog(ctx, timeout_s):
         yield
 
 
@@ -169,8 +161,6 @@ def make_hang_error(name: str, folder: Path) -> HangError | None:
     summaries = [path.read_text(encoding="utf-8").partition("\n")[0] for path in dumps.values()]
     more = [f"and {len(summaries) - NUM_SHOWN} more ranks"] if len(summaries) > NUM_SHOWN else []
     files = ", ".join(map(str, list(dumps.values())[:NUM_SHOWN]))
-    hint = (
-        f"see where they hang in {files}; `resources.step_timeout_s` allows more time, and the same command resumes "
-        "from the last checkpoint"
-    )
+    hint = f"see where they hang in {files}; `resources.step_timeout_s` allows more time"
+    hint += ", and the same command resumes from the last checkpoint"
     return HangError(f"run `{name}`", "; ".join([*summaries[:NUM_SHOWN], *more]), hint=hint)

@@ -3,12 +3,36 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass, field
+from typing import Any
 
-if TYPE_CHECKING:
-    from lmray.context import Result
-    from lmray.train.checkpoint import TrainerState
+from lmray.context import Result
+
+
+@dataclass(frozen=True)
+class TrainerState:
+    """The position of a run, as stored in a checkpoint's `progress.json`."""
+
+    run_key: str
+    step: int
+    """Completed optimizer steps."""
+    samples: int
+    """Rows consumed: the position in the sampler's stream."""
+    seconds: float
+    """Training time, summed over all attempts."""
+    monitor: Mapping[str, Any] = field(default_factory=dict)
+    """State of the run's `LossMonitor`."""
+    pending_metrics: Mapping[str, float] | None = None
+    """Metrics of the last step while they are not logged yet, because its evaluation has not finished."""
+
+    def to_json(self) -> dict[str, Any]:
+        position = {"run_key": self.run_key, "step": self.step, "samples": self.samples, "seconds": self.seconds}
+        return position | {"watch": self.monitor, "owed": self.pending_metrics}
+
+    @classmethod
+    def from_json(cls, stored: Mapping[str, Any]) -> TrainerState:
+        position = (stored[key] for key in ("run_key", "step", "samples", "seconds"))
+        return cls(*position, monitor=stored.get("watch", {}), pending_metrics=stored.get("owed"))
 
 
 @dataclass

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from lmray.train.callbacks.base import TrainerCallback, TrainerControl
-from lmray.train.checkpoint import TrainerState
+from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 
 
 class EarlyStoppingCallback(TrainerCallback):

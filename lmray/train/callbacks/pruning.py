@@ -12,8 +12,7 @@ from lmray.errors import DivergenceError
 from lmray.job import TrainJob
 from lmray.methods.base import MethodCallback
 from lmray.optim.base import use_averaged_weights
-from lmray.train.callbacks.base import TrainerCallback, TrainerControl
-from lmray.train.checkpoint import TrainerState
+from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.loss_monitor import raise_divergence
 from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.planning.memory import get_search_batch_size
@@ -62,9 +61,8 @@ class PruningCallback(TrainerCallback):
 
     def on_step_begin(self, step: int) -> None:
         masking, policy = self._masking, self._collator.policy
-        self._before_step = (
-            None if masking.masks_frozen else {key: value.clone() for key, value in masking.state_dict().items()}
-        )
+        state = None if masking.masks_frozen else masking.state_dict()
+        self._before_step = state and {key: value.clone() for key, value in state.items()}
         use_averaged_weights(policy.parallel.optimizer, False)
         try:
             masking.before_step(step, lambda leaves: policy.compute_gradients(self._load_micro_batches(step), leaves))
@@ -91,9 +89,8 @@ class PruningCallback(TrainerCallback):
         is_due = not masking.masks_frozen and state.step % max(1, masking.search_steps // NUM_LOG_LINES) == 0
         if self._ctx.rank == 0 and (is_due or was_frozen != masking.masks_frozen or "eval.seconds" in metrics):
             path, line = self._ctx.folder / masking.LOG_FILE, {"step": state.step, **masking.log_entry()}
-            self._ctx.retry(
-                f"writing {path}", lambda: append_step_line(path, line), hint=f"{path} needs free disk space"
-            )
+            hint = f"{path} needs free disk space"
+            self._ctx.retry(f"writing {path}", lambda: append_step_line(path, line), hint=hint)
 
     def on_train_end(self, state: TrainerState) -> None:
         del self._masking, self._collator

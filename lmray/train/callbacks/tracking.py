@@ -21,8 +21,7 @@ from lmray.metrics.events import extract_metrics, read_events
 from lmray.metrics.progress import EventTail
 from lmray.storage.files import write_json
 from lmray.trackers.base import TrackedRun, Tracker, TrackerSession
-from lmray.train.callbacks.base import TrainerCallback, TrainerControl
-from lmray.train.checkpoint import TrainerState
+from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 
 logger = get_logger(__name__)
 
@@ -73,7 +72,7 @@ class _Forwarder:
     """The thread that feeds one tracker."""
 
     def __init__(self, tracker: Tracker, run: TrackedRun):
-        self.tracker, self.run = tracker, run
+        self.tracker, self.run, self._label = tracker, run, f"tracker `{tracker.name}`"
         self._finished, self._status, self._final = threading.Event(), "failed", {}
         self._thread = threading.Thread(target=self._work, name=f"lmray-{tracker.name}", daemon=True)
         self._thread.start()
@@ -86,13 +85,13 @@ class _Forwarder:
     def join(self) -> None:
         self._thread.join(END_S)
         if self._thread.is_alive():
-            self._warn(f"has not responded for {END_S:.0f} s; the run ends without it")
+            logger.warning(f"{self._label} has not responded for {END_S:.0f} s; the run ends without it")
 
     def _work(self) -> None:
         try:
             self._forward()
         except Exception as error:  # a tracker's library may raise anything, and none of it may reach the training loop
-            self._warn(f"failed, the run continues without it: {type(error).__name__}: {error}")
+            logger.warning(f"{self._label} failed, the run continues without it: {type(error).__name__}: {error}")
 
     def _forward(self) -> None:
         cursor = _Cursor.load(self.run.folder / "trackers" / f"{self.tracker.name}.json")
@@ -121,6 +120,3 @@ class _Forwarder:
         if new:
             session.flush()
             cursor.save()
-
-    def _warn(self, text: str) -> None:
-        logger.warning(f"tracker `{self.tracker.name}` {text}")

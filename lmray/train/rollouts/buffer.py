@@ -30,8 +30,7 @@ from lmray.data.tokenization.table import IGNORED, TokenizedExample
 from lmray.evaluate.completions import sample_evenly
 from lmray.job import TrainJob
 from lmray.storage.files import sha256_json, write_atomic
-from lmray.train.callbacks.base import TrainerCallback, TrainerControl
-from lmray.train.checkpoint import TrainerState
+from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
@@ -78,20 +77,16 @@ class RolloutBuffer(TrainerCallback):
         if self._round is None or self._round.number != number:
             self._round = self._load_or_collect(number)
         rows = self._round.rows
-        order = ShuffleSampler(max(1, len(rows)), self.job.train.seed + number).get_indices(
-            0, len(rows) * self._config.num_iterations
-        )
+        sampler = ShuffleSampler(max(1, len(rows)), self.job.train.seed + number)
+        order = sampler.get_indices(0, len(rows) * self._config.num_iterations)
         return rows, order[offset * len(order) // steps : (offset + 1) * len(order) // steps]
 
     def evaluate(self) -> dict[str, float]:
         """The mean reward of completions for held-out prompts, sampled as in training."""
         prompts = sample_evenly(self.prepared.examples.eval, self.job.evaluate.max_examples)
-        # The label seeds the sampling: rewording it would change the metric.
+        label, temperature = "held-out questions", self._config.temperature  # the label seeds the sampling: keep it
         rollouts = self._collector.collect(
-            prompts,
-            num_generations=NUM_EVAL_GENERATIONS,
-            temperature=self._config.temperature,
-            label="held-out questions",
+            prompts, num_generations=NUM_EVAL_GENERATIONS, temperature=temperature, label=label
         )
         return {"eval.reward": float(rollouts.rewards(self._config).mean())}
 
@@ -110,10 +105,8 @@ class RolloutBuffer(TrainerCallback):
         digest = sha256_json([self.plan.run_key, number, [prompt.messages for prompt in prompts]])
         stored = self.ctx.broadcast_from_rank0(lambda: _read(self._path(number), digest))
         if stored is None:
-            times, temperature = self._config.num_generations, self._config.temperature
-            rollouts = self._collector.collect(
-                prompts, num_generations=times, temperature=temperature, label=f"round {number + 1}"
-            )
+            count, temperature, label = self._config.num_generations, self._config.temperature, f"round {number + 1}"
+            rollouts = self._collector.collect(prompts, num_generations=count, temperature=temperature, label=label)
             advantages_A = self._advantages(rollouts)
             rows = list(self._rows(prompts, rollouts, advantages_A, None))
             old_AT = self._old_logprobs(rows, rollouts, advantages_A) if self._steps_per_round > 1 else None
@@ -194,9 +187,8 @@ class RolloutBuffer(TrainerCallback):
         path = self._path(number)
         tensors = {item.name: getattr(rollouts, item.name).contiguous() for item in fields(rollouts)}
         tensors |= {} if old_AT is None else {"old_AT": old_AT}
-        lines = "".join(
-            json.dumps(item, ensure_ascii=False) + "\n" for item in self._lines(prompts, rollouts, advantages_A)
-        )
+        records = self._lines(prompts, rollouts, advantages_A)
+        lines = "".join(json.dumps(record, ensure_ascii=False) + "\n" for record in records)
 
         def write() -> None:
             path.parent.mkdir(exist_ok=True)
@@ -210,7 +202,6 @@ class RolloutBuffer(TrainerCallback):
     def _lines(
         self, prompts: Sequence[Example], rollouts: Rollouts, advantages_A: torch.Tensor
     ) -> Iterator[dict[str, Any]]:
-        """The lines of the round's JSONL file, one per prompt."""
         names = [reward.name for reward in self._config.rewards]
         records = zip(
             rollouts.ids_AT.tolist(),
@@ -231,8 +222,7 @@ class RolloutBuffer(TrainerCallback):
 
 
 def _read(path: Path, digest: str) -> tuple[Rollouts, torch.Tensor | None] | None:
-    """The rollouts and old log-probabilities stored at `path`; None if the file is missing, corrupt, or for other
-    prompts."""
+    """The rollouts and old log-probabilities at `path`; None if the file is missing, corrupt, or for other prompts."""
     try:
         with safe_open(path, framework="pt") as file:
             if (file.metadata() or {}).get("asked") != digest:

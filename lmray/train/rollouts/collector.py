@@ -62,18 +62,15 @@ class RolloutCollector:
             self._scorers = [reward.make_scorer(storage=job.storage, device=ctx.device) for reward in config.rewards]
 
     def encode_prompt(self, example: Example) -> tuple[int, ...]:
-        """The prompt's token ids."""
         return encode_prompt(self.tokenizer, example.prompt, example.tools, fixed_date=True)
 
     def decode(self, ids: Sequence[int]) -> str:
-        """The text of a completion."""
         return decode_output(self.tokenizer, ids)
 
     def collect(self, examples: Sequence[Example], *, num_generations: int, temperature: float, label: str) -> Rollouts:
-        """Samples and scores `num_generations` completions per prompt. `label` and the run's seed determine the
-        samples, at any world size. Raises StepAbortedError on a stop request, and the errors of reward functions, on every
-        rank."""
-        ranks, local = self.ctx.world_size, range(self.ctx.rank, len(examples), self.ctx.world_size)
+        """Samples and scores `num_generations` completions per prompt. `label` and the run's seed determine them at any
+        world size. Raises StepAbortedError on a stop request, and the errors of reward functions, on every rank."""
+        local = range(self.ctx.rank, len(examples), self.ctx.world_size)
         tensors, stopped = self._empty(len(examples) * num_generations), 0.0
         with self.ctx.sync_errors():
             prompts = {number: self.encode_prompt(examples[number]) for number in local}
@@ -87,17 +84,14 @@ class RolloutCollector:
             except _StopRequestedError:
                 samples, stopped = [], 1.0
             indices = [number * num_generations + repeat for number in local for repeat in range(num_generations)]
-            self._fill(
-                tensors, indices if samples else [], samples, [examples[index // num_generations] for index in indices]
-            )
+            sampled_for = [examples[index // num_generations] for index in indices]
+            self._fill(tensors, indices if samples else [], samples, sampled_for)
         if self.policy.parallel.all_reduce_sum(stopped):
             raise StepAbortedError("stop")
-        if ranks > 1:
-            tensors = {name: self.policy.parallel.all_reduce_tensor(tensor) for name, tensor in tensors.items()}
+        tensors = {name: self.policy.parallel.all_reduce_tensor(tensor) for name, tensor in tensors.items()}
         longest = int(tensors["lengths_A"].max())
-        return Rollouts(
-            **{name: tensor[:, :longest] if name.endswith("T") else tensor for name, tensor in tensors.items()}
-        )
+        trimmed = {name: tensor[:, :longest] if name.endswith("T") else tensor for name, tensor in tensors.items()}
+        return Rollouts(**trimmed)
 
     def _empty(self, count: int) -> dict[str, torch.Tensor]:
         shape = (count, self.config.max_tokens)

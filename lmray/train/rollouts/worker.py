@@ -17,8 +17,7 @@ from lmray.resources.hardware import limit_onednn_cache
 
 
 class RolloutSampler:
-    """The job's base model in its method's engine, computing in `dtype`. Raises the errors of loading the model and
-    starting the engine."""
+    """The job's base model in its method's engine, computing in `dtype`. Raises the errors of loading and starting."""
 
     def __init__(self, job: TrainJob, *, dtype: str, device: str, threads: int):
         config, spec = job.method.rollout_config, job.model
@@ -59,6 +58,5 @@ class RolloutSampler:
         return SampledCompletion(tuple(ids), tuple(logprobs))
 
     def close(self) -> None:
-        """Shuts the engine down."""
         self._loop.run(self._engine.close())
         self._loop.close()
