@@ -24,7 +24,7 @@ def test_every_replica_is_tried_once_and_the_first_is_not_overloaded(key, loads)
 def test_removing_a_replica_moves_only_its_adapters(key, replicas, data):
     idle = dict.fromkeys(replicas, 0)
     before = rank_replicas(key, idle)
-    gone = data.sample(st.sampled_from(sorted(replicas)))
+    gone = data.draw(st.sampled_from(sorted(replicas)))
     del idle[gone]
     assert rank_replicas(key, idle) == [replica for replica in before if replica != gone]
 

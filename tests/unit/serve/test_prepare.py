@@ -310,10 +310,10 @@ def test_empty_model_has_its_dtype_and_stop_tokens(model):
 
 def test_prequantized_draft_model_is_rejected(job, quantised_model):
     asked = {"engine.speculation": {"name": "draft", "model": str(quantised_model)}}
-    with pytest.raises(ConfigError, match=r"engine\.speculation\S*: .*saved \(gptq\)"):
+    with pytest.raises(ConfigError, match=r"engine\.speculation\S*: .*pre-quantized \(gptq\)"):
         prepare_endpoint(job.changed({**asked, "adapters": []}))
 
 
 def test_prequantized_weights_are_rejected(job, quantised_model):
-    with pytest.raises(ConfigError, match=r"saved \(gptq\)"):
+    with pytest.raises(ConfigError, match=r"pre-quantized \(gptq\)"):
         prepare_endpoint(job.changed({"model.source": str(quantised_model), "adapters": []}))

@@ -52,7 +52,7 @@ def bodies(kind) -> st.SearchStrategy:
 )
 @given(data=st.data())
 def test_no_body_causes_a_server_error(tokenizer, ids, path, kind, data):
-    body = json.dumps(data.sample(bodies(kind)))
+    body = json.dumps(data.draw(bodies(kind)))
     app = make_app(FakeBackend(ids("日a")), tokenizer, GatewaySettings("tiny", MAX_LENGTH))
 
     async def ask() -> httpx.Response:

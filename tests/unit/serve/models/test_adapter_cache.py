@@ -270,7 +270,7 @@ class AnyOrder(RuleBasedStateMachine):
     @precondition(lambda self: self.using)
     @rule(data=st.data(), gives_up=st.booleans())
     def end(self, data, gives_up):
-        _, task, ends = self.using.pop(data.sample(st.integers(0, len(self.using) - 1)))
+        _, task, ends = self.using.pop(data.draw(st.integers(0, len(self.using) - 1)))
         if gives_up:
             task.cancel()
         else:
@@ -281,7 +281,7 @@ class AnyOrder(RuleBasedStateMachine):
     @precondition(lambda self: self.loader.steps)
     @rule(data=st.data(), well=st.booleans())
     def step(self, data, well):
-        kind, handle, ends = self.loader.steps.pop(data.sample(st.integers(0, len(self.loader.steps) - 1)))
+        kind, handle, ends = self.loader.steps.pop(data.draw(st.integers(0, len(self.loader.steps) - 1)))
         if well or kind == "unload":
             ends.set_result(None)
         else:

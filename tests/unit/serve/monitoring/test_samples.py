@@ -316,7 +316,7 @@ def test_unwritable_store_does_not_stop_monitoring(place, ids, caplog):
             raise OSError(28, "No space left on device")
 
         assert here.scoring._sample_store is not None
-        here.scoring._sample_store.keep = fail  # type: ignore[method-assign]
+        here.scoring._sample_store.save = fail  # type: ignore[method-assign]
         await here.ask()
         await here.scoring.join()
         await here.ask()
