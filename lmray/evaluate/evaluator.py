@@ -176,7 +176,7 @@ def _score_examples(
     records = tuple(
         CompletionRecord(
             example.prompt[-1]["content"] if example.prompt else "",
-            example.answer,
+            example.completion,
             text,
             {name: value for item in scored for name, value in item.scores.items()},
             values,

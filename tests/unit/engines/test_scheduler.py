@@ -205,7 +205,7 @@ class Scheduling(RuleBasedStateMachine):
     @rule(
         prompt=st.lists(st.integers(0, 1), min_size=1, max_size=11),
         max_tokens=st.integers(1, 12),
-        root=st.sampled_from([b"", b"a"]),
+        cache_salt=st.sampled_from([b"", b"a"]),
     )
     def add(self, prompt, max_tokens, cache_salt):
         self.num_added += 1

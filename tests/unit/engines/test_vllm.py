@@ -318,7 +318,7 @@ time.sleep(600)
 
 def test_growing_log_is_truncated_to_its_tail(tmp_path, monkeypatch):
     source = _process.WATCHDOG.read_text(encoding="utf-8")
-    for long, short in {"LOOK_S = 60.0": "LOOK_S = 0.01", "4_000_000, 100_000": "2000, 500"}.items():
+    for long, short in {"POLL_S = 60.0": "POLL_S = 0.01", "4_000_000, 100_000": "2000, 500"}.items():
         assert long in source
         source = source.replace(long, short)
     monkeypatch.setattr(_process, "WATCHDOG", tmp_path / "watch.py")

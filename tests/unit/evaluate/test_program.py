@@ -130,7 +130,7 @@ def test_report_is_self_contained_and_escaped(job, tmp_path):
 def test_progress_is_written_during_the_run(job, tmp_path):
     run(job(), tmp_path)
     *_, last = json.loads((run_folder(job()) / "progress.json").read_text(encoding="utf-8"))
-    assert (last["what"], last["done"], last["total"]) == ("v1.0: answers", 3, 3)
+    assert (last["what"], last["done"], last["total"]) == ("v1.0: completions", 3, 3)
 
 
 def test_interrupted_run_resumes_from_cached_outputs(job, tmp_path, monkeypatch):

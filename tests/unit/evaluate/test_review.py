@@ -179,7 +179,7 @@ def test_sheet_needs_two_targets_with_the_same_prompts(run, tmp_path):
     write_answers(run, "third")
     with pytest.raises(ArtifactError, match=r"completions of 3 target\(s\): base, third, tuned"):
         write_sheet(run, tmp_path / "sheet.html")
-    for path in run.glob("completions-*"):
+    for path in run.glob("answers-*"):
         path.unlink()
     with pytest.raises(ArtifactError, match="no completions"):
         write_sheet(run, tmp_path / "sheet.html")

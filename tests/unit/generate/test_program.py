@@ -239,8 +239,8 @@ def test_row_errors_are_recorded_per_row(job, run, tmp_path):
 
 def test_engine_failure_fails_the_run(job, run, monkeypatch):
     async def submit(self, request):
-        self._end = LmrayError("engine", "a step failed")
-        raise self._end
+        self._error = LmrayError("engine", "a step failed")
+        raise self._error
         yield
 
     monkeypatch.setattr("lmray.engines._native.worker.NativeEngine.submit", submit)
