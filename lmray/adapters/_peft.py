@@ -67,7 +67,7 @@ class PeftAdapter(Adapter):
         return get_attached_config(model).to_dict() | {"inference_mode": True}
 
     def to_saved_state(self, model: Any, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-        """The weights to save, under PEFT's names, relative to the base model as it was before `attach`."""
+        """The weights to save, under PEFT's names, relative to the base weights from before `attach`."""
         return state
 
     def from_saved_state(self, model: Any, state: Mapping[str, torch.Tensor]) -> Mapping[str, torch.Tensor]:

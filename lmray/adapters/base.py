@@ -88,7 +88,7 @@ class Adapter(ComponentConfig):
         return self.artifact_kind == "model"
 
     def trainable_parameters(self, model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
-        """Every parameter trained at some step, by name. With `resume_state`, a checkpoint's whole model state."""
+        """Every parameter trained at some step, by name. With `resume_state`, a checkpoint's entire model state."""
         return {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
 
     def parameter_groups(self, model: torch.nn.Module) -> list[dict[str, Any]]:

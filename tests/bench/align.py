@@ -1,11 +1,10 @@
-"""How fast answers are drawn that a model learns from, and whether it learns from them.
+"""Rollout throughput, and the reward that online RL gains.
 
     lmray bench align [--parts sampling,learning] [--seeds 3] [--store FOLDER]
 
-`sampling`: eight answers to each of eight questions of the demo's data, by SmolLM2-135M with a LoRA adapter, by the
-engine that `raft` and `grpo` ask and by `transformers.generate`, in turns. `learning`: `configs/train/grpo.yaml` and
-`raft.yaml` with several seeds, from the demo's adapter, which must be in the store; the same command goes on where it
-stopped.
+`sampling`: eight completions of each of eight prompts of the demo's data, by SmolLM2-135M with a LoRA adapter,
+interleaving the engine of `raft` and `grpo` with `transformers.generate`. `learning`: `configs/train/grpo.yaml` and
+`raft.yaml` with several seeds, from the demo's adapter, which must be in the store; the same command resumes.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ QUESTIONS, ANSWERS, TOKENS = 8, 8, 64
 
 
 def sampling(rounds: int) -> str:
-    """Both ways in turns; no answer ends before `TOKEN_IDS_COLUMN`, so that both draw as many tokens."""
+    """Interleaves both samplers; no completion ends before `TOKENS`, so that both generate as many tokens."""
     folder, threads = find_model("smollm2-135m").folder, torch.get_num_threads()
     tokenizer, dtype = load_tokenizer(folder), resolve_dtype("auto", "cpu")[0]
     examples = read_examples(lmray.load(CONFIGS / "demo.yaml").data).eval
@@ -69,8 +68,8 @@ def sampling(rounds: int) -> str:
             seconds[name].append(time.perf_counter() - start)
     rates = {name: len(asked) / median(found) for name, found in seconds.items()}
     lines = [f"| {name} | {rate:.2f} | {rate / rates['transformers.generate']:.1f} |" for name, rate in rates.items()]
-    head = f"{len(asked)} answers of {TOKENS} tokens, {dtype}, median of {rounds}"
-    return "\n".join([head, "", "| | answers/s | ratio |", "|---|---|---|", *lines, ""])
+    head = f"{len(asked)} completions of {TOKENS} tokens, {dtype}, median of {rounds}"
+    return "\n".join([head, "", "| | completions/s | ratio |", "|---|---|---|", *lines, ""])
 
 
 def learning(seeds: int, store: str) -> str:

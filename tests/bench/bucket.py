@@ -1,11 +1,10 @@
-"""What a store in a bucket costs a training run: the same job with its store in a folder and in a bucket, in turns.
+"""The overhead of object storage: the same training job with its store in a folder and in a bucket, interleaved.
 
     lmray bench bucket [--steps 40] [--save-steps 10] [--pairs 3] [--adapter lora] [--rows FILE] [--out FILE]
 
-The bucket is a `moto` server of its own on this machine, so its CPU time counts as well; a real one takes none. A small
-Llama that is made for it trains with one thread. Measured from the end of step 3 until the command ends: then the last
-checkpoint, the adapter and the report are in the store. The cost is the mean of the pairs' ratios less one, with a 95 %
-interval.
+The bucket is a local `moto` server, whose CPU time counts too; a real one takes none. A small generated Llama trains on
+one thread. Measured from the end of step 3 until the command exits, when the last checkpoint, the adapter and the
+report are in the store. The cost is the mean of the pairs' ratios minus one, with a 95 % confidence interval.
 """
 
 from __future__ import annotations
@@ -74,7 +73,7 @@ def server() -> Iterator[str]:
 
 
 def serve() -> None:
-    """Until nobody holds the other end."""
+    """Serves until stdin is closed."""
     one = BucketServer()
     one.new_bucket()
     print(one.url, flush=True)
@@ -131,7 +130,7 @@ def main() -> None:
                     with open(arguments.rows, "a", encoding="utf-8") as file:
                         file.write(json.dumps({"pair": pair, "place": place, "seconds": seconds}) + "\n")
     command = shlex.join(["lmray", "bench", "bucket", *sys.argv[1:]])
-    text = f"\n## A store in a bucket, {time.strftime('%Y-%m-%d')}\n\n`{command}`\n\n"
+    text = f"\n## Object storage, {time.strftime('%Y-%m-%d')}\n\n`{command}`\n\n"
     text += f"{arguments.steps} steps, {arguments.pairs} pairs; {describe(1)}\n\n{table(made, arguments.pairs)}"
     print(text)
     if arguments.out:
@@ -144,8 +143,8 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--steps", type=int, default=40)
     parser.add_argument("--save-steps", type=int, default=10)
     parser.add_argument("--pairs", type=int, default=3)
-    parser.add_argument("--adapter", default="lora", help="`full`: checkpoints of whole models")
-    parser.add_argument("--rows", type=Path, help="JSON lines to append each measurement to, and to go on from")
+    parser.add_argument("--adapter", default="lora", help="`full`: checkpoints of full models")
+    parser.add_argument("--rows", type=Path, help="JSON lines to append each measurement to, and to resume from")
     parser.add_argument("--out", type=Path, help="Markdown file to append the table to")
     parser.add_argument("--serve", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()

@@ -1,13 +1,12 @@
-"""An endpoint on Ray Serve: how fast replicas come, what stands before the engine costs, and what many adapters cost.
+"""An endpoint on Ray Serve: scale-up latency, CPU overhead outside the engine, and the cost of many adapters.
 
     lmray bench endpoint [--parts lag,zero,cost,names] [--model smollm2-135m] [--intervals 0,0.1] [--rounds 3]
 
-lag: from the start of a load of 8 clients until a second replica of the tiny model answers, less that replica's own
-start; preset `fast`. zero: the same from no replica, until the first token, with the replica's start in it. cost: CPU
-time of all processes but the client while 8 clients stream answers of 128 tokens of `--model` on one core, by thread:
-what is not the engine's own thread is the cost, given in CPU ms a token and as a share of the engine's. names: a store
-of 1,000 adapters in production: seconds for `/v1/models` of a gateway in this process, and memory of its index and of
-a replica's engine that is asked all of them in turn.
+lag: from the start of a load of 8 clients until a second replica of the tiny model responds, minus that replica's own
+start-up; preset `fast`. zero: TTFT after scaling to zero, including the replica's start-up. cost: CPU time of all
+processes but the client while 8 clients stream 128 tokens each from `--model` on one core; everything outside the
+engine's thread is overhead, in CPU ms per token and relative to the engine's. names: with 1,000 adapters in production,
+the latency of `/v1/models` of an in-process gateway, and the memory of its index and of a replica that serves them all.
 """
 
 from __future__ import annotations
@@ -171,15 +170,15 @@ def names(root: Path) -> dict[str, float]:
     _keep_many(root)
     plan, store = prepare_endpoint(job), open_store(str(root / "store"))
     before = _mib()
-    catalogue = AdapterCatalog(store, plan.served, plan.adapter_requirements, reserved=plan.model_name)
-    fleet = Fleet(_NoReplicas(), catalogue, Canaries(store, "endpoint"))
+    catalog = AdapterCatalog(store, plan.served, plan.adapter_requirements, reserved=plan.model_name)
+    fleet = Fleet(_NoReplicas(), catalog, Canaries(store, "endpoint"))
     app = make_app(fleet, tiny_tokenizer(), GatewaySettings("tiny", 256))
     began = time.monotonic()
-    catalogue.refresh()
+    catalog.refresh()
     found = {"index_s": time.monotonic() - began}
     took = asyncio.run(_ask_names(app))
     found |= {"median_s": statistics.median(took), "slowest_s": max(took), "index_mib": _mib() - before}
-    return found | asyncio.run(_ask_all(job, plan, [line.current.ref for line in _lines(catalogue)]))
+    return found | asyncio.run(_ask_all(job, plan, [line.current.ref for line in _lines(catalog)]))
 
 
 def _keep_many(root: Path) -> None:
@@ -223,8 +222,8 @@ async def _ask_all(job: ServeJob, plan: ServePlan, handles: list[str]) -> dict[s
     return found
 
 
-def _lines(catalogue: AdapterCatalog) -> list[Any]:
-    return [catalogue.get_entry(name) for name in catalogue.names]
+def _lines(catalog: AdapterCatalog) -> list[Any]:
+    return [catalog.get_entry(name) for name in catalog.names]
 
 
 def _mib() -> float:

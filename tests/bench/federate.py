@@ -1,12 +1,12 @@
-"""Four unequal sites that share no data: planned for each, against one size for all and others.
+"""Federated learning on four heterogeneous sites: per-site planning against one plan for all, and other baselines.
 
     lmray bench federate [--split even|skewed] [--seeds 0] [--arms planned,uniform,...] [--folder FOLDER] [--out FILE]
 
-SmolLM2-135M on E2E restaurant descriptions (`LMRAY_BENCH_DATA` names the folder that holds `e2e_nlg/`), dealt out by
+SmolLM2-135M on E2E restaurant descriptions (`LMRAY_BENCH_DATA` names the folder that holds `e2e_nlg/`), partitioned by
 meaning representation: evenly, or skewed by the restaurants' names (Dirichlet, 0.5). The sites have 1, 1/2, 1/4 and 1/4
-of a core and of 8 GB, and connections of 100 Mbit/s. Virtual time is measured CPU-seconds over that share, and bytes
-over bandwidth; a round takes as long as its slowest site. Every arm has as many rounds as come to about the same time,
-and is a federation of its own in FOLDER: run again, the bench goes on.
+of a core and of 8 GB, and 100 Mbit/s links. Virtual time is measured CPU seconds over that share, plus bytes over
+bandwidth; a round takes as long as its slowest site. Each arm gets rounds for about the same time, and is a separate
+run in FOLDER; the same command resumes.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ STEPS, BATCH, HELD_OUT, OTHERS, MEMORY_GB = 16, 4, 48, 256, 8
 ROUNDS = {"planned": 15, "uniform": 4, "strong": 8, "factors": 15, "central": 16, "alone": 1}
 """Whose slowest site takes a little longer, four times as long, twice, a little longer and as long as the strongest."""
 ARMS = {
-    "planned": "planned for each site",
-    "uniform": "one size for all",
-    "strong": "the strong half alone",
-    "factors": "planned, factors averaged",
-    "central": "all data at the strongest site",
-    "alone": "each by itself (mean, best)",
+    "planned": "per-site planning",
+    "uniform": "one plan for all",
+    "strong": "only the two fast sites",
+    "factors": "per-site planning with `fedavg`",
+    "central": "centralized at the fastest site",
+    "alone": "each site alone (mean, best)",
 }
 
 
@@ -148,7 +148,7 @@ def reached(rounds: tuple[RoundRecord, ...], loss: float) -> tuple[float, float]
 
 
 def table(found: dict[str, list[tuple[RoundRecord, ...]]], others: dict[str, list[float]]) -> str:
-    """A row an arm; the loss to reach is what one size for all ends with. `others`: losses of the results."""
+    """One row per arm; the target loss is the final one of `uniform`. `others`: test losses of the results."""
     base = found.get("uniform") or next(iter(found.values()))
     goal = base[0][-1].best_loss or 0.0
     head = [f"loss on {OTHERS} rows", f"on the {HELD_OUT} of the rounds", "virtual time", f"to {goal:.3f}", "sent"]
@@ -168,7 +168,9 @@ def main() -> None:
     parser.add_argument("--split", default="even", choices=("even", "skewed"))
     parser.add_argument("--seeds", default="0")
     parser.add_argument("--arms", default=",".join(ARMS))
-    parser.add_argument("--folder", type=Path, default=Path("federate-bench"), help="where it goes on if it was ended")
+    parser.add_argument(
+        "--folder", type=Path, default=Path("federate-bench"), help="folder of the runs, which resume from it"
+    )
     parser.add_argument("--out", type=Path, help="Markdown file to append the tables to")
     arguments = parser.parse_args()
     os.environ["HF_HUB_OFFLINE"], tables = "1", []
@@ -185,7 +187,7 @@ def main() -> None:
                 others[arm] = measured(folder, results)
             tables.append(f"Split {arguments.split}, seed {seed}:\n\n{table(found, others)}")
     command = shlex.join(["lmray", "bench", "federate", *sys.argv[1:]])
-    text = f"\n## Federation, {time.strftime('%Y-%m-%d')}\n\n`{command}`\n\n"
+    text = f"\n## Federated learning, {time.strftime('%Y-%m-%d')}\n\n`{command}`\n\n"
     text += f"{describe(1)}\n\n" + "\n".join(tables)
     print(text)
     if arguments.out:

@@ -1,13 +1,12 @@
-"""What Ray costs a training step: `lmray run` against the same program under plain `torchrun`, in interleaved pairs.
+"""Ray's overhead per training step: `lmray run` against the same program under plain `torchrun`, in interleaved pairs.
 
     LMRAY_BENCH_DATA=FOLDER lmray bench overhead [--workers 1,2] [--steps 16] [--pairs 5] [--rows FILE] [--out FILE]
 
-SmolLM2-135M, LoRA r=8 on all linear layers, E2E rows, one thread a worker. Measured from the end of step 3 to that of
-the last step but one: tokens a second, and the CPU seconds that all processes of the command spent on a token, Ray's
-own among them. Overhead is the mean of the pairs' ratios less one, with a 95 % interval (Student's t over the
-logarithms of the ratios); the middle value is the ratios' median. The CPU time of processes that do not train (driver,
-controller, Ray's daemons; torchrun's launcher) over that of those that do is taken within each run, and so is free of
-the machine's drift from run to run.
+SmolLM2-135M, LoRA r=8 on all linear layers, E2E rows, one thread per worker. Measured from the end of step 3 to the end
+of the second-to-last step: tokens/s, and CPU seconds per token of all processes, including Ray's. Overhead is the mean
+of the pairs' ratios minus one, with a 95 % confidence interval (Student's t on the log ratios), next to their median.
+The CPU time of the other processes (driver, controller, Ray's daemons; torchrun's launcher) relative to the workers' is
+measured within each run, so the machine's drift between runs does not affect it.
 """
 
 from __future__ import annotations
@@ -184,7 +183,7 @@ def main() -> None:
                             file.write(json.dumps(row) + "\n")
     command = shlex.join(["lmray", "bench", "overhead", *sys.argv[1:]])
     text = f"\n## Orchestration overhead, {time.strftime('%Y-%m-%d')}\n\n`{command}`\n\n"
-    text += f"{arguments.steps} steps of {BATCH_SIZE} rows a worker, {arguments.pairs} pairs; {describe(1)}\n\n"
+    text += f"{arguments.steps} steps of {BATCH_SIZE} rows per worker, {arguments.pairs} pairs; {describe(1)}\n\n"
     text += table(made, workers, arguments.pairs)
     print(text)
     if arguments.out:
@@ -197,7 +196,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--workers", default="1,2", help="numbers of workers, comma-separated")
     parser.add_argument("--steps", type=int, default=16)
     parser.add_argument("--pairs", type=int, default=5)
-    parser.add_argument("--rows", type=Path, help="JSON lines to append each measurement to, and to go on from")
+    parser.add_argument("--rows", type=Path, help="JSON lines to append each measurement to, and to resume from")
     parser.add_argument("--out", type=Path, help="Markdown file to append the table to")
     parser.add_argument("--child", type=Path, help=argparse.SUPPRESS)
     return parser.parse_args()

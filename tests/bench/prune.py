@@ -1,18 +1,18 @@
-"""A smaller model for one task, made in several ways: the same LoRA tokens, the same rows, the same seeds.
+"""Structured pruning methods for one task, compared at the same LoRA token budget, data and seeds.
 
     LMRAY_BENCH_DATA=FOLDER lmray bench prune [--data pubmedqa] [--remaining 0.8,0.6] [--seeds 0] [--steps 200]
         [--methods base,dense,taylor,...] [--rows FILE] [--out FILE] [--quick]
 
-`base`: the model as it is. `dense`: LoRA, nothing removed. `atp`: pruned while it is tuned, masks searched on a tenth
-of the training rows; `atp:gate=gumbel:distill=1` sets fields of the method. `magnitude`, `wanda_sp`, `taylor`:
-heads and MLP channels cut by an importance score, then LoRA. `depth`: layers of least block influence cut, then LoRA.
-`optipfair`: that package's width pruning of the MLP, then LoRA. What is cut first is calibrated on training rows
-alone. All are merged, and measured from a plain folder: held-out loss of every example and task scores; tokens a
-second of CPU time of one thread in plain `transformers`, in turns with the dense model, each in a process of its own.
-`relative to dense` is the mean over the task scores and the perplexity of how near a model comes to `dense`.
+`base`: the base model. `dense`: LoRA without pruning. `atp`: pruned during fine-tuning, with masks searched on a tenth
+of the training rows; `atp:gate=gumbel:distill=1` sets fields of the method. `magnitude`, `wanda_sp`, `taylor`: heads
+and MLP channels pruned by an importance score, then LoRA. `depth`: the layers of least block influence dropped, then
+LoRA. `optipfair`: that package's width pruning of the MLP, then LoRA. Two-stage methods calibrate on training rows
+only. All are merged and measured from a plain folder: per-example validation loss, task scores, and single-thread
+tokens per CPU second in stock `transformers`, interleaved with the dense model, each in its own process.
+`relative to dense` is the mean ratio to `dense` over the task scores and the perplexity.
 
-With `--rows` each model's measurements are kept as a line of JSON, and the same command goes on after an interruption;
-training goes on from its last checkpoint.
+With `--rows`, each model's measurements are saved as a JSON line, and the same command resumes after an interruption;
+training resumes from its last checkpoint.
 """
 
 from __future__ import annotations
@@ -191,10 +191,10 @@ def main() -> None:
     failed = run(bench, rows, wanted)
     answers = [row["completion"] for row in read_rows(bench.data_folder / QUESTIONS)]
     command = shlex.join(["lmray", "bench", "prune", *sys.argv[1:]])
-    text = f"\n## Smaller models for one task, {time.strftime('%Y-%m-%d')}\n\n`{command}`\n\n"
+    text = f"\n## Structured pruning, {time.strftime('%Y-%m-%d')}\n\n`{command}`\n\n"
     text += f"{arguments.model}, {arguments.data}, {len(answers)} questions; {describe(arguments.threads)}\n"
     if arguments.data == "pubmedqa":
-        text += "Always the commonest decision: accuracy {:.4f}, macro-F1 {:.4f}.\n".format(*majority(answers))
+        text += "Majority-class baseline: accuracy {:.4f}, macro-F1 {:.4f}.\n".format(*majority(answers))
     text += f"\n{table(rows, arguments.remaining, DATA[arguments.data].scores)}"
     print(text)
     if arguments.out:
@@ -216,15 +216,13 @@ def write_report(arguments: argparse.Namespace, rows: Rows, command: str) -> Non
         write_atomic(arguments.plot, drawn)
     if report:
         head, *lines = columns(rows, arguments.remaining, DATA[arguments.data].scores)
-        about = (
-            "Filled points are those that no other model beats in both; tokens a second are of one thread's CPU time."
-        )
+        about = "Filled points are Pareto-optimal; throughput is in tokens per CPU second, on one thread."
         body = [
-            render_heading(f"Smaller models for one task: {title}", 1),
+            render_heading(f"Structured pruning: {title}", 1),
             render_preformatted(command),
             render_paragraph(about, "quiet"),
         ]
-        body += [render_image(drawn, "Held-out loss against size and against time"), page_table(lines, head)]
+        body += [render_image(drawn, "Validation loss against size and against time"), page_table(lines, head)]
         write_atomic(report, render_page(title, body))
         print(f"report: {report}", file=sys.stderr)
 
@@ -233,7 +231,9 @@ def _arguments() -> argparse.Namespace:
     kind = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(prog="lmray bench prune", description=__doc__, formatter_class=kind)
     parser.add_argument("--data", choices=DATA, default="pubmedqa")
-    parser.add_argument("--remaining", type=_list(float), default=[0.8, 0.6], help="shares of the prunable weights")
+    parser.add_argument(
+        "--remaining", type=_list(float), default=[0.8, 0.6], help="fractions of the prunable weights to keep"
+    )
     parser.add_argument("--seeds", type=_list(int), default=[0])
     parser.add_argument("--methods", type=_list(str), default=list(METHODS), help=f"of: {', '.join(METHODS)}")
     parser.add_argument("--steps", type=int, default=200, help="optimizer steps of LoRA, whatever the method")
@@ -242,26 +242,26 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--learning-rate", type=float, default=5e-4)
     parser.add_argument("--r", type=int, default=16)
     parser.add_argument("--max-length", type=int, default=1024)
-    parser.add_argument("--max-examples", type=int, help="held-out examples, and as many questions; default: all")
+    parser.add_argument("--max-examples", type=int, help="validation examples, and as many task prompts; default: all")
     parser.add_argument("--calibration-rows", type=int, default=32)
     parser.add_argument("--multiple-of", type=int, default=64, help="of the MLP's width")
     parser.add_argument("--pairs", type=int, default=5, help="measurements of speed; 0: none")
     parser.add_argument("--model", default="smollm2-135m")
     parser.add_argument("--dtype", choices=("auto", "float32", "bfloat16"), default="auto")
     parser.add_argument("--threads", type=int, default=os.cpu_count())
-    parser.add_argument("--rows", type=Path, help="JSON lines to append each measurement to, and to go on from")
+    parser.add_argument("--rows", type=Path, help="JSON lines to append each measurement to, and to resume from")
     parser.add_argument("--out", type=Path, help="Markdown file to append the table to")
-    parser.add_argument("--report", type=Path, help="HTML page with the table and pictures; default: beside --rows")
-    parser.add_argument("--plot", type=Path, help="the picture alone, as PNG")
+    parser.add_argument("--report", type=Path, help="HTML page with the table and plots; default: beside --rows")
+    parser.add_argument("--plot", type=Path, help="the plot alone, as PNG")
     parser.add_argument("--work", type=Path, default=cache_root() / "bench" / "prune", help="runs and models")
     parser.add_argument("--keep", action="store_true", help="keep the merged models")
-    parser.add_argument("--quick", action="store_true", help=f"see that it works: {QUICK}")
+    parser.add_argument("--quick", action="store_true", help=f"smoke test: {QUICK}")
     arguments = parser.parse_args()
     if arguments.quick:
         vars(arguments).update(QUICK)
     unknown = {one.partition(":")[0] for one in arguments.methods} - {*METHODS}
     if unknown or not all(0 < one < 1 for one in arguments.remaining):
-        parser.error(f"methods are {', '.join(METHODS)}; shares are between 0 and 1")
+        parser.error(f"methods are {', '.join(METHODS)}; fractions are between 0 and 1")
     return arguments
 
 

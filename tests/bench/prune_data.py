@@ -1,6 +1,6 @@
 """The rows of `lmray bench prune`: what models are tuned on, what their held-out loss is taken on, what they are asked.
 
-The official splits: of PubMedQA 500 and 500 labelled questions, of E2E the development and the test set, which share no
+The official splits: of PubMedQA 500 and 500 labeled questions, of E2E the development and the test set, which share no
 meaning representation; of one representation in the test set its first text alone counts.
 """
 

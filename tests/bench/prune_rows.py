@@ -1,4 +1,4 @@
-"""Rows of `lmray bench prune`: kept one by one, gone on from, and made into a table."""
+"""Results of `lmray bench prune`: saved one by one, resumed from, and rendered as a table."""
 
 from __future__ import annotations
 
@@ -183,7 +183,7 @@ def _quality(
 
 
 def _speed(found: Sequence[dict[str, Any]]) -> list[str]:
-    """Medians of tokens a CPU second, with the median of the pairs' ratios to dense."""
+    """Median tokens per CPU second, with the median of the pairs' ratios to dense."""
     if not found:
         return [""] * len(SPEEDS)
     own = {name: statistics.median(pair["own"][name] for pair in found[0]["pairs"]) for name in SPEEDS}

@@ -1,9 +1,9 @@
-"""The first read of many conversations beside its bare peer: the chat template in a loop, the tokenizer in batches.
+"""Uncached tokenization of many conversations, against a baseline: the chat template in a loop, a batched tokenizer.
 
     LMRAY_BENCH_DATA=FOLDER lmray bench reading [--rows 200000] [--rounds 3] [--model smollm2-135m]
 
-Conversations are made of the sentences of PubMedQA; both take turns in one process, and `lmray` starts with an empty
-cache each time.
+Conversations are built from the sentences of PubMedQA. Both are interleaved in one process, and `lmray` starts with an
+empty cache each time.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def main() -> None:
         pairs = [[seconds(run, path, tokenizer) for run in (plainly, first_read)] for _ in range(args.rounds)]
     peer, ours = map(median, zip(*pairs, strict=True))
     ratios = ", ".join(f"{own / other:.2f}" for other, own in pairs)
-    print(f"{args.rows} conversations: peer {peer:.1f} s, first read {ours:.1f} s; {ratios} times the peer")
+    print(f"{args.rows} conversations: baseline {peer:.1f} s, first read {ours:.1f} s; {ratios} times baseline")
 
 
 if __name__ == "__main__":

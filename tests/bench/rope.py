@@ -1,11 +1,10 @@
-"""Perplexity beyond the trained length: positions scaled by each type against none, on long texts of one subject.
+"""Perplexity beyond the trained context length, for each type of RoPE scaling and for none, on long texts.
 
     lmray bench rope [--model smollm2-135m] [--times 2] [--windows 1] [--types none,linear,dynamic,yarn,llama3]
 
-A window of the Python language reference (`python:pydoc_data.topics`), `--times` as long as the model's own positions,
-is read at once; the loss is shown by where in the window its tokens stand. Nothing is trained: a type that is to be
-used for longer contexts should lose little within the trained length and little beyond it. `--times 4` takes about
-three times as long as `--times 2`.
+A window of the Python language reference (`python:pydoc_data.topics`), `--times` the model's context length, is one
+forward pass; perplexity is reported by position in the window. Nothing is trained: a useful type loses little both
+within and beyond the trained length. `--times 4` takes about three times as long as `--times 2`.
 """
 
 from __future__ import annotations
@@ -74,7 +73,7 @@ def table(folder: Path, args: argparse.Namespace) -> str:
     length = len(rows[0])
     ends = [length * part // PARTS for part in range(PARTS + 1)]
     names = [f"tokens {start} to {end}" for start, end in pairwise(ends)]
-    lines = [f"| positions | {' | '.join(names)} | all | seconds |", "|---" * (PARTS + 3) + "|"]
+    lines = [f"| RoPE scaling | {' | '.join(names)} | all | seconds |", "|---" * (PARTS + 3) + "|"]
     for rope_type in args.types.split(","):
         fields = {"rope_type": rope_type, "factor": args.times}
         scaling = None if rope_type == "none" else RopeScaling.model_validate(fields)
@@ -84,7 +83,7 @@ def table(folder: Path, args: argparse.Namespace) -> str:
         cells = [f"{math.exp(mean):.2f}" for mean in (*means, float(found.mean()))]
         lines.append(f"| {rope_type} | {' | '.join(cells)} | {time.perf_counter() - begin:.0f} |")
         print(lines[-1], file=sys.stderr, flush=True)
-    what = f"{args.model}, {positions} own positions, {len(rows)} window(s) of {length} tokens, {dtype}"
+    what = f"{args.model}, context length {positions}, {len(rows)} window(s) of {length} tokens, {dtype}"
     head = f"{what}; {describe(torch.get_num_threads())}"
     return f"{head}\n\n" + "\n".join(lines)
 
@@ -92,7 +91,7 @@ def table(folder: Path, args: argparse.Namespace) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", default="smollm2-135m")
-    parser.add_argument("--times", type=float, default=2.0, help="Length of the windows in the model's own positions.")
+    parser.add_argument("--times", type=float, default=2.0, help="window length, as a multiple of the context length")
     parser.add_argument("--windows", type=int, default=1)
     parser.add_argument("--types", default=",".join(TYPES))
     args = parser.parse_args()

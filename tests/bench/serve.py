@@ -3,20 +3,19 @@
     lmray bench serve [--batches 1,8,16,32] [--adapters 0,1,4,16,64] [--rounds 3] [--contenders lmray,generate]
         [--dtype bfloat16]
 
-Every request has 128 tokens of random ids in and 64 out; adapters have rank 16 on all linear layers and random weights,
-and requests take turns with them.
+Every request has a prompt of 128 random ids and generates 64 tokens. Adapters have rank 16 on all linear layers and
+random weights, and are assigned round-robin.
 
-- `lmray` is the engine's core in one process, which reads the prompts within the same steps; all requests come at once.
+- `lmray` is the engine's core in one process, with prefill and decode in the same steps; all requests arrive at once.
 - `lmray compiled` is the same with `engine.torch_compile`.
 - `lmray merged` has one adapter merged into the model.
-- `lmray base beside adapters` asks the base model while the adapters are loaded.
-- `lmray in turn` keeps the batch full: whenever a request ends another comes, with the next adapter, of which there may
-  be more than requests in a batch. Its speed is of all tokens with the prompts that are read meanwhile; its time to the
-  first token is the median of the requests that came in another's place.
-- `generate` is `transformers`' own (with PEFT's per-row `adapter_names` for adapters), one static batch.
-- `continuous batching` is that of `transformers`, which knows no adapters.
+- `lmray base beside adapters` queries the base model while the adapters are loaded.
+- `lmray in turn` keeps the batch full: each finished request is replaced by one for the next adapter, of which there
+  may be more than the batch size. Its throughput includes prefill time; its TTFT is the median of the replacements.
+- `generate` is that of `transformers` (with PEFT's per-row `adapter_names` for adapters), one static batch.
+- `continuous batching` is that of `transformers`, which does not support adapters.
 
-Where requests come at once, the first token is that of the last request, and the speed is of all tokens after it.
+If requests arrive at once, TTFT is that of the last request, and throughput counts all tokens after it.
 """
 
 from __future__ import annotations
@@ -109,7 +108,7 @@ def table(found: dict[tuple[str, int, int], list[Measured]]) -> str:
     """Medians over the rounds, speeds with their range; ratios to the same contender's base model, for lmray's to
     `lmray`'s."""
     lines = [
-        "| | batch | adapters | tokens/s (range) | of its base | first token | peak memory |",
+        "| | batch | adapters | tokens/s (range) | of its base | TTFT | peak memory |",
         "|---|---|---|---|---|---|---|",
     ]
     speeds = {case: statistics.median(one.tokens_per_s for one in rounds) for case, rounds in found.items()}
@@ -156,7 +155,7 @@ def _arguments() -> argparse.Namespace:
         return [int(one) for one in text.split(",")]
 
     parser = argparse.ArgumentParser(prog="lmray bench serve", description=__doc__)
-    parser.add_argument("--batches", type=numbers, default=[1, 8, 16, 32], help="requests at once, comma-separated")
+    parser.add_argument("--batches", type=numbers, default=[1, 8, 16, 32], help="concurrent requests, comma-separated")
     parser.add_argument(
         "--adapters", type=numbers, default=[0, 1, 4, 16, 64], help="distinct adapters, comma-separated"
     )
@@ -166,11 +165,11 @@ def _arguments() -> argparse.Namespace:
     dtypes = ("auto", "bfloat16", "float32")
     parser.add_argument("--dtype", choices=dtypes, default="auto", help="of all contenders; auto: as an endpoint's")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--rows", type=Path, help="JSON lines to append each measurement to, and to go on from")
+    parser.add_argument("--rows", type=Path, help="JSON lines to append each measurement to, and to resume from")
     parser.add_argument("--out", type=Path, help="Markdown file to append the table to")
     arguments = parser.parse_args()
     if unknown := set(arguments.contenders) - set(CONTENDERS):
-        parser.error(f"unknown contenders {sorted(unknown)}; there are: {', '.join(CONTENDERS)}")
+        parser.error(f"unknown contenders {sorted(unknown)}; allowed: {', '.join(CONTENDERS)}")
     arguments.dtype, _ = resolve_dtype(arguments.dtype, "cpu")
     return arguments
 

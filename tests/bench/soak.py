@@ -1,14 +1,12 @@
-"""An endpoint under load for a long time: nothing may be lost, nobody may be answered by another's adapter. What its
-processes hold is told.
+"""Soak test of an endpoint: no request may be lost or served by the wrong adapter. Also reports process memory.
 
     lmray bench soak [--minutes 30] [--adapters 20] [--at-once 2]
 
-The tiny model with so many adapters, each of which answers with a text of its own. While clients ask them in turn, a
-replica is killed, the endpoint is updated, the number of its replicas changes and an adapter is promoted, by turns, one
-of these a minute. A line a minute says how many requests ended, how many got no answer (lost) or another text than the
-one that was in production (wrong), how many broke off where their replica died, how long whole answers took, and what
-the replicas and the gateway hold. Exit code 1 where a request was lost or wrong, or more broke off than died replicas
-had begun.
+The tiny model with `--adapters` adapters, each with a distinct response. While clients query them round-robin, one
+event happens per minute: a replica is killed, an adapter is promoted, a rolling update runs, or the replica count
+changes. A line per minute reports the finished requests, those without a response (lost) or with another than the
+production version's (wrong), those interrupted by a dying replica, latency, and the memory of replicas and gateway.
+Exit code 1 if a request was lost or wrong, or more were interrupted than the killed replicas had started.
 """
 
 from __future__ import annotations
@@ -123,7 +121,7 @@ class Tally:
         self.took_s += [one.ended_s - one.started_s for one in answered]
 
     def line(self) -> str:
-        told = f"{self.requests} requests, {len(self.lost)} lost, {len(self.wrong)} wrong, {self.broken} broke off"
+        told = f"{self.requests} requests, {len(self.lost)} lost, {len(self.wrong)} wrong, {self.broken} interrupted"
         if len(self.took_s) < 2:
             return told
         p50, p99 = (1000 * statistics.quantiles(self.took_s, n=100)[at] for at in (49, 98))
@@ -159,7 +157,7 @@ class Report:
         print(f"minute {minute}: {told}", flush=True)
 
 
-def go_on(soak: Soak, report: Report, *, minutes: float) -> None:
+def run_events(soak: Soak, report: Report, *, minutes: float) -> None:
     """Does one thing after another, and tells of each minute, until the time is over and the last thing is done."""
     turns, line, began = itertools.cycle(("kill", "promote", "update", "scale")), 1, time.monotonic()
     end, every_s = began + 60 * minutes, min(EVERY_S, 60 * minutes / 6)
@@ -192,7 +190,7 @@ def run(root: Path, *, minutes: float, num_adapters: int, at_once: int) -> tuple
         told, before = Soak(root, service, job, known, versions), memory(job)
         with Load(service.url, names, at_once=at_once, max_tokens=MAX_TOKENS) as load:
             report = Report(told, load)
-            go_on(told, report, minutes=minutes)
+            run_events(told, report, minutes=minutes)
         report.count()
         total, after = report.total, memory(told.job)
     well = not total.lost and not total.wrong and total.broken <= told.killed * job.engine.max_batch_size
@@ -213,9 +211,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="soak-") as folder, local_ray(Path(folder) / "home"):
         root = Path(folder) / "soak"
         root.mkdir()
-        summary, well = run(
-            root, minutes=asked.minutes, num_adapters=asked.adapters, at_once=asked.max_concurrent_completions
-        )
+        summary, well = run(root, minutes=asked.minutes, num_adapters=asked.adapters, at_once=asked.at_once)
     print(summary, flush=True)
     raise SystemExit(not well)
 

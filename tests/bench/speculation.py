@@ -1,13 +1,12 @@
-"""Speculation in the native engine: how much of what is proposed is right, and how much faster answers come.
+"""Speculative decoding in the native engine: acceptance rate and speedup.
 
     LMRAY_BENCH_DATA=FOLDER lmray bench speculation --model FOLDER --drafts healed=FOLDER,cut=FOLDER
         [--data e2e] [--batches 1,8] [--rounds 3] [--questions 24] [--threads 1] [--out FILE]
 
-`--model`: a whole model, such as one that `lmray bench prune --keep` tuned for the task. `--drafts`: names and folders
-of smaller models with the same tokens. Contenders are `none`, `prompt_lookup`, and each draft; greedy answers to
-held-out questions, the same for all: the share of answers that are those of `none` is told, 1 in float32. Contenders
-take turns within one process; tokens a second of its CPU time, medians over rounds, and as ratio to `none` of the same
-round.
+`--model`: a full model, such as one that `lmray bench prune --keep` fine-tuned for the task. `--drafts`: names and
+folders of draft models with the same vocabulary. `none`, `prompt_lookup` and each draft decode the same held-out
+prompts greedily; the fraction of outputs equal to those of `none` is reported, 1 in float32. They are interleaved in
+one process; throughput is in tokens per CPU second, as the median over rounds and as a ratio to `none` in each round.
 """
 
 from __future__ import annotations
@@ -128,7 +127,7 @@ def main() -> None:
     prompts = prompts_of(args.data, data, args.questions, tokenizer)
     stops, new = get_stop_token_ids(model, tokenizer), DATA[args.data].max_new_tokens
     sizes = {name: f"{load_empty_model(Path(one)).num_parameters() / 1e6:.1f} M" for name, one in args.drafts.items()}
-    lines = ["| proposer | its weights | batch | tokens/s | ratio | accepted | pays | same answers |", "|---" * 8 + "|"]
+    lines = ["| proposer | its weights | batch | tokens/s | ratio | accepted | pays | same output |", "|---" * 8 + "|"]
     described = describe(args.threads)  # sets the number of threads
     for batch in args.batches:
         lines += measured(
@@ -138,8 +137,8 @@ def main() -> None:
             say=lambda name, runs, plain, batch=batch: line(name, batch, runs, plain, sizes.get(name, "")),
         )
     command = shlex.join(["lmray", "bench", "speculation", *sys.argv[1:]])
-    text = f"\n## Tokens guessed ahead, {time.strftime('%Y-%m-%d')}\n\n`{command}`\n\n"
-    text += f"{args.data}, {len(prompts)} questions, {dtype}, {args.rounds} rounds; {described}\n\n" + "\n".join(lines)
+    text = f"\n## Speculative decoding, {time.strftime('%Y-%m-%d')}\n\n`{command}`\n\n"
+    text += f"{args.data}, {len(prompts)} prompts, {dtype}, {args.rounds} rounds; {described}\n\n" + "\n".join(lines)
     print(text)
     if args.out:
         before = args.out.read_text(encoding="utf-8") if args.out.is_file() else "# Results\n"

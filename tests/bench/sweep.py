@@ -1,11 +1,11 @@
-"""What a sweep spares: the same trials as commands of their own, and the whole grid instead of successive halving.
+"""What a sweep saves: against a separate command per trial, and with ASHA against the full grid.
 
     lmray bench sweep [--trials 16] [--steps 10] [--parts warm,halving] [--out FILE]
 
-SmolLM2-135M, one example a step, one core a worker, two workers; on E2E rows where `LMRAY_BENCH_DATA` names a folder
-with them, else on the demo's data. `warm`: worker-seconds of one sweep whose trials all go to their end, against those
-of a `lmray run` for each of the same jobs, two side by side. `halving`:
-worker-seconds and best held-out loss of a grid of ranks and learning rates, tried whole and by ASHA.
+SmolLM2-135M, one example per step, two workers of one core each; on E2E rows if `LMRAY_BENCH_DATA` names a folder with
+them, else on the demo's data. `warm`: worker-seconds of one sweep without early stopping, against one `lmray run` per
+trial, two at a time. `halving`: worker-seconds and best validation loss of a grid of ranks and learning rates, searched
+in full and by ASHA.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ def warm(trials: int, steps: int) -> str:
     return (
         f"| {trials} trials of {steps} steps | worker-seconds | start to end |\n|---|---|---|\n"
         f"| one sweep | {together:.0f} | {whole:.0f} s |\n| `lmray run` for each | {apart:.0f} | {commands:.0f} s |\n\n"
-        f"Ratio {together / apart:.2f}; {same} of {trials} held-out losses are the same to the last bit.\n"
+        f"Ratio {together / apart:.2f}; {same} of {trials} validation losses are bitwise equal.\n"
     )
 
 
@@ -113,7 +113,7 @@ def halving(steps: int) -> str:
     """A grid, whole and by successive halving."""
     space, lines, found = {key: {"choice": values, "grid": True} for key, values in GRID.items()}, [], {}
     for name, scheduler in (
-        ("whole grid", {"name": "none"}),
+        ("full grid", {"name": "none"}),
         ("ASHA", {"name": "asha", "grace_steps": max(1, steps // 8), "reduction_factor": 4}),
     ):
         with tempfile.TemporaryDirectory() as folder:
@@ -122,7 +122,7 @@ def halving(steps: int) -> str:
         best = next(trial for trial in one["trials"] if trial["id"] == one["best"])
         values = ", ".join(f"{key}={value}" for key, value in best["values"].items())
         lines.append(f"| {name} | {one['worker_seconds']:.0f} | {best['objective']:.4f} | {values} |")
-    ratio = found["ASHA"]["worker_seconds"] / found["whole grid"]["worker_seconds"]
+    ratio = found["ASHA"]["worker_seconds"] / found["full grid"]["worker_seconds"]
     head = (
         f"| {len(found['ASHA']['trials'])} trials of up to {steps} steps | worker-seconds | best eval.loss | values |\n"
     )

@@ -2,9 +2,9 @@
 
     LMRAY_BENCH_DATA=FOLDER lmray bench train [--data e2e] [--steps 14] [--rounds 3] [--contenders "lmray,TRL default"]
 
-All contenders take the same rows in the same order and supervise the same answers (TRL also the line end behind each,
-which is why its first loss is lower). Real tokens are counted, padding is not. A step's time includes batching;
-the first two steps are left out.
+All contenders take the same rows in the same order and supervise the same completions (TRL also the newline after each,
+which is why its first loss is lower). Real tokens are counted, padding is not. A step's time includes batching; the
+first two steps are warmup.
 """
 
 from __future__ import annotations
@@ -164,7 +164,7 @@ def main() -> None:
         data.write_text("".join(json.dumps({"messages": one}) + "\n" for one in conversations), encoding="utf-8")
         settings = {"model": str(model.folder), "data": str(data), "learning_rate": 1e-4}
         settings |= {"steps": arguments.steps, "batch_size": size, "threads": arguments.threads}
-        turns = Turns(arguments.read_rows, [arguments.data, arguments.steps, size, arguments.threads])
+        turns = Turns(arguments.rows, [arguments.data, arguments.steps, size, arguments.threads])
         for turn in range(arguments.rounds):
             for name in names:
                 one = turns.once(turn, name, lambda name=name: measure(name, settings, tokens))
@@ -219,7 +219,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--threads", type=int, default=os.cpu_count())
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--contenders", help=f"comma-separated, of: {', '.join(CONTENDERS)}")
-    parser.add_argument("--rows", type=Path, help="JSON lines to append each measurement to, and to go on from")
+    parser.add_argument("--rows", type=Path, help="JSON lines to append each measurement to, and to resume from")
     parser.add_argument("--out", type=Path, help="Markdown file to append the table to")
     return parser.parse_args()
 

@@ -62,7 +62,7 @@ def main() -> int:
     finally:
         if not arguments.folder and all(one.outcome != "fail" for one in outcomes):
             shutil.rmtree(folder, ignore_errors=True)
-    return _conclude(outcomes, arguments.filter, folder)
+    return _conclude(outcomes, arguments.only, folder)
 
 
 def _conclude(outcomes: Sequence[Outcome], names: Sequence[str], folder: Path) -> int:
@@ -85,7 +85,7 @@ def _conclude(outcomes: Sequence[Outcome], names: Sequence[str], folder: Path) -
 
 def _outcomes(arguments: argparse.Namespace, folder: Path) -> Iterator[Outcome]:
     """The machine check's outcome and, if the requested device exists, those of all other checks."""
-    chosen = [one for one in CHECKS if one.name in arguments.filter]
+    chosen = [one for one in CHECKS if one.name in arguments.only]
     settings = folder / "settings.json"
     folder.mkdir(parents=True, exist_ok=True)
     limits = {one.name: one.limit_s for one in (MACHINE, *chosen)}

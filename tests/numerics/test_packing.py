@@ -127,7 +127,8 @@ def policy(tiny_model, attention: str, change=lambda config: None) -> Policy:
 
 def curve(made: Policy, rows, size: int) -> list[float]:
     """Losses and gradient norms of steps over all `rows`, with micro-batches of `size`."""
-    how = {"padded": made.padded_length, "padding_apart": made.isolate_padding, "tells_starts": made.needs_cu_seqlens}
+    how = {"pad_length": made.padded_length, "isolate_padding": made.isolate_padding}
+    how["return_cu_seqlens"] = made.needs_cu_seqlens
     parts = [rows[first : first + size] for first in range(0, len(rows), size)]
     batches = [collate(made.join_rows(list(part)), pad_token_id=0, **how) for part in parts]
     reports = [made.step(batches, learning_rate=1e-2, step=step) for step in (1, 2)]

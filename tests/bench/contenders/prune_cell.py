@@ -1,8 +1,8 @@
 """One model of `lmray bench prune`, a step a process. Run as `python prune_cell.py STEP FILE.json`; the last line that
 it prints is JSON.
 
-`cut`: the model smaller, before it is tuned. `tune`: LoRA by an ordinary training job, merged. `measure`: what the
-merged model is worth.
+`cut`: prunes the model before fine-tuning. `tune`: LoRA by an ordinary training job, merged. `measure`: evaluates the
+merged model.
 """
 
 from __future__ import annotations

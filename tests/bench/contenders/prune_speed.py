@@ -1,7 +1,7 @@
 """Speed of a model in plain `transformers`: a process of its own that measures once for every line it is sent.
 
-Run as `python prune_speed.py FOLDER DTYPE THREADS QUICK`. Answers each line with one of JSON: tokens a second of this
-process's CPU time, of a prompt of 256 tokens and of 64 tokens after it, for 1 and 8 rows; and its peak memory.
+Run as `python prune_speed.py FOLDER DTYPE THREADS QUICK`. Replies to each line in JSON: tokens per CPU second for a
+prefill of 256 tokens and a decode of 64, at batch sizes 1 and 8; and its peak memory.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ PREFILL, DECODE = 256, 64
 
 @torch.no_grad()
 def measure(model, batch_size: int, prefill: int, decode: int) -> tuple[float, float]:
-    """Tokens a CPU second: of the prompt, and after it."""
+    """Tokens per CPU second of prefill and of decode."""
     draw = torch.Generator().manual_seed(0)
     ids = torch.randint(0, model.config.vocab_size, (batch_size, prefill), generator=draw)
     start = time.process_time()

@@ -1,4 +1,4 @@
-"""One contender of `lmray bench serve`: prints how long a batch of prompts and its answers took."""
+"""One contender of `lmray bench serve`: prints the TTFT and throughput of a batch of requests."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from lmray.models.loading.load import load_model
 
 Prompt = tuple[int, ...]
 Timed = tuple[float, float]
-"""Seconds to a first token, and generated tokens a second."""
+"""TTFT in seconds, and generated tokens/s."""
 WARM_UP_TOKENS = 4
 RANK = 16
 TURNS = 2
@@ -165,7 +165,7 @@ def run_continuous(model: Any, prompts: list[Prompt], settings: dict[str, Any]) 
         told = model.generate_batch(inputs, generation, batching, max_new_tokens=num_out)
         lengths = {len(one.generated_tokens) for one in told.values()}
         if len(told) != len(prompts) or lengths != {num_out}:
-            raise SystemExit(f"{len(told)} answers of {lengths} tokens, not {len(prompts)} of {num_out}")
+            raise SystemExit(f"{len(told)} completions of {lengths} tokens, not {len(prompts)} of {num_out}")
 
     return _timed(answer, prompts)
 

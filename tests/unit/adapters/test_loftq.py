@@ -235,7 +235,9 @@ def test_weights_that_need_a_full_load_are_rejected(job, monkeypatch):
     real = steps.check_loftq
     monkeypatch.setattr(
         "lmray.train.planning.plan.check_loftq",
-        lambda one, shape: real(one, shape.__class__(**shape.__dict__ | {"reads_whole": "`transformers` converts"})),
+        lambda one, shape: real(
+            one, shape.__class__(**shape.__dict__ | {"full_load_reason": "`transformers` converts"})
+        ),
     )
     with pytest.raises(ConfigError, match=r"original weight.*: `transformers` converts"):
         make_plan(job())

@@ -132,9 +132,13 @@ def test_job_scaling_overrides_the_models():
         (
             {"rope_type": "llama3", "factor": 2.0, "attention_factor": 1.0},
             "rope_scaling.attention_factor",
-            "nothing to",
+            "does not apply to",
         ),
-        ({"rope_type": "linear", "factor": 2.0, "original_max_position_embeddings": 8}, "original", "nothing to"),
+        (
+            {"rope_type": "linear", "factor": 2.0, "original_max_position_embeddings": 8},
+            "original",
+            "does not apply to",
+        ),
         ({"rope_type": "yarn", "factor": 2.0, "beta_slow": 40.0}, "rope_scaling", "is not below `beta_fast` 32.0"),
         ({"rope_type": "llama3", "factor": 2.0, "low_freq_factor": 4.0}, "rope_scaling", "is not below"),
         ({"rope_type": "yarn", "factor": 2.0, "beta_fats": 4.0}, "rope_scaling.beta_fats", "unknown key"),

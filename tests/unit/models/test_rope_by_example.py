@@ -127,7 +127,7 @@ def test_gradients_match_single_examples(short):
 
     alone = gradients([[row] for row in make_unpacked(given)])
     packed = gradients([pack(given, max_length=64)[:]])
-    padded = gradients([make_unpacked(given)[:]], padding_apart=True)
+    padded = gradients([make_unpacked(given)[:]], isolate_padding=True)
     joined = gradients([make_unpacked(given)[:]])
     largest = max(float(one.abs().max()) for one in alone)
 
@@ -221,4 +221,4 @@ def test_custom_dynamic_rope_code_is_rejected():
     with pytest.raises(ConfigError, match="`Own` has its own `dynamic` RoPE") as caught:
         enable_per_example_rope(Own(config))
     assert caught.value.where == "model.rope_scaling" and "yarn" in str(caught.value.hint)
-    assert type(make_model(config, "float32").model.rotary_emb).__mro__[1].__name__ == "_ByExample"
+    assert type(make_model(config, "float32").model.rotary_emb).__mro__[1].__name__ == "_PerExampleRope"

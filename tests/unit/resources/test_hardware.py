@@ -38,7 +38,7 @@ def test_release_heap_returns_memory_to_the_system():
 
 MAPPED_BLOCKS = """
 import ctypes
-from lmray.resources.hardware import map_large_tensors
+from lmray.resources.hardware import set_mmap_threshold
 
 class Mallinfo2(ctypes.Structure):
     # Of glibc's malloc.h.
@@ -52,7 +52,7 @@ del (freed := [bytearray(30 * 2**20)])[:]  # from then on the library keeps bloc
 before = facts().hblkhd
 on_heap = bytearray(size)
 beside = facts().hblkhd
-map_large_tensors()
+set_mmap_threshold()
 mapped = bytearray(size)
 print(beside - before, facts().hblkhd - beside >= size)
 """
