@@ -102,8 +102,8 @@ def _show_models(as_json: bool) -> None:
     from lmray.cli.new import DEFAULT_MODEL
     from lmray.models.builtin import BUILTIN_MODELS
 
-    fields = ("licence", "sha256", "origin", "source")
-    models = {name: {field: getattr(model, field) for field in fields} for name, model in BUILTIN_MODELS.items()}
+    fields = {"licence": "license", "sha256": "sha256", "origin": "origin", "source": "source"}  # by JSON key
+    models = {name: {key: getattr(model, fields[key]) for key in fields} for name, model in BUILTIN_MODELS.items()}
     text = f"{DEFAULT_MODEL} (Apache-2.0) is the default. `model.source` accepts any causal language model on the Hub."
     emit({"default": DEFAULT_MODEL, "models": models}, text, as_json=as_json)
 

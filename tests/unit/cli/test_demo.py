@@ -14,9 +14,9 @@ from lmray.testing.jobs import tiny_job
 def test_earlier_demo_run_is_archived(tiny_model, tiny_data, tmp_path, monkeypatch):
     job, calls = tiny_job(tiny_model, tiny_data, tmp_path / "store"), []
 
-    def run(job, *, anew=False):
-        calls.append(anew)
-        if not anew:
+    def run(job, *, restart=False):
+        calls.append(restart)
+        if not restart:
             raise ConfigError("run `tiny`", "already exists with different content")
         return Result("succeeded", str(run_folder(job)))
 

@@ -58,11 +58,11 @@ class FakeRun:
 @pytest.fixture
 def cluster(monkeypatch):
     """Replaces the job API; `run` is the job that lookups find."""
-    found = SimpleNamespace(run=FakeRun(), submitted=[], addresses=[], said={})
+    found = SimpleNamespace(run=FakeRun(), submitted=[], addresses=[], statuses={})
 
-    def submit(job, *, address=None, **given):
+    def submit(job, *, address=None, **options):
         found.submitted.append(job)
-        found.make_round_inputs = given
+        found.options = options
         found.addresses.append(address)
         return found.run
 
@@ -76,7 +76,7 @@ def cluster(monkeypatch):
     monkeypatch.setattr(lmray.on_ray.jobs.submission, "submit", submit)
     monkeypatch.setattr(lmray.on_ray.jobs.submission, "find", find)
     monkeypatch.setattr(lmray.on_ray.jobs.submission, "list_jobs", lambda address=None: listed)
-    monkeypatch.setattr(lmray.on_ray.jobs.log_tail, "read_statuses", lambda jobs, address=None: found.said)
+    monkeypatch.setattr(lmray.on_ray.jobs.log_tail, "read_statuses", lambda jobs, address=None: found.statuses)
     return found
 
 
@@ -88,8 +88,8 @@ def test_submit_prints_the_id(cli, cluster, train_file):
 
 
 def test_submit_passes_retries(cli, cluster, train_file):
-    assert cli("submit", train_file, "--retries", "0").code == 0 and cluster.make_round_inputs == {"retries": 0}
-    assert cli("submit", train_file).code == 0 and cluster.make_round_inputs == {}
+    assert cli("submit", train_file, "--retries", "0").code == 0 and cluster.options == {"retries": 0}
+    assert cli("submit", train_file).code == 0 and cluster.options == {}
     assert cli("submit", train_file, "--retries", "-1").code == 2
 
 
@@ -128,7 +128,7 @@ def test_list_shows_every_run(cli, cluster):
 
 def test_list_shows_progress_and_wait_reason(cli, cluster):
     step = ProgressState("step", 12, 100, "loss 2.3401", 65.0)
-    cluster.said = {
+    cluster.statuses = {
         "run-1": SubmissionStatus(progress=step, loss=2.3401),
         "other": SubmissionStatus(progress=step, loss=2.0),
     }
@@ -147,7 +147,7 @@ def test_list_shows_progress_and_wait_reason(cli, cluster):
     }
     assert rows[0].items() >= {"status": "running", **expected}.items()
     assert (rows[1]["state"], rows[1]["left_s"]) == ("succeeded", None)
-    cluster.said = dict.fromkeys(("run-1", "other"), SubmissionStatus(wait_reason="waits for 2 GPUs; 1 before it"))
+    cluster.statuses = dict.fromkeys(("run-1", "other"), SubmissionStatus(wait_reason="waits for 2 GPUs; 1 before it"))
     lines = cli("jobs", "list").out.splitlines()
     assert lines[1].split()[1] == "waiting" and lines[1].endswith("waits for 2 GPUs; 1 before it")
     assert lines[2].split()[1] == "succeeded" and lines[2].endswith("-")
@@ -158,7 +158,7 @@ def test_list_shows_progress_and_wait_reason(cli, cluster):
 def test_status_logs_stop(cli, cluster):
     assert json.loads(cli("jobs", "status", "run", "--json").out)["status"] == "running"
     assert "waits" not in cli("jobs", "status", "run").out
-    cluster.said = {"run-1": SubmissionStatus(wait_reason="waits for 2 GPUs; next in line")}
+    cluster.statuses = {"run-1": SubmissionStatus(wait_reason="waits for 2 GPUs; next in line")}
     assert "state    waiting\nwaits    waits for 2 GPUs; next in line" in cli("jobs", "status", "run").out
     assert cli("jobs", "logs", "run").out == "line 1\nline 2\n"
     assert cli("jobs", "logs", "run", "--follow").err == "line 1\nline 2\n"

@@ -9,6 +9,7 @@ import pytest
 import yaml
 
 from lmray.cli.run import _format_result
+from lmray.config.tree import to_yaml_names
 from lmray.context import Result
 
 
@@ -34,7 +35,9 @@ def test_show_prints_graph_above_runnable_yaml(cli, pipeline_file):
     assert "#  1  train    train\n" in result.out and "# " in result.out.splitlines()[0]
     again = pipeline_file.with_name("again.yaml")
     again.write_text(result.out, encoding="utf-8")
-    assert json.loads(cli("show", again, "--json").out) == yaml.safe_load(result.out)
+    stored = json.loads(cli("show", again, "--json").out)
+    assert stored == json.loads(cli("show", pipeline_file, "--json").out)
+    assert to_yaml_names(stored) == yaml.safe_load(result.out)
 
 
 def test_check_covers_independent_steps(cli, pipeline_file):

@@ -55,7 +55,7 @@ def test_all_sites_start_round_with_same_model(tmp_path, dtype):
             )
             if global_adapter:
                 mine = product(mode, site, mode.serialize(own))
-                sum_ = inputs["beneath"][LAYER].to_dense().double() + mine
+                sum_ = inputs["base_deltas"][LAYER].to_dense().double() + mine
                 assert torch.allclose(sum_, expected, atol=1e-4 if dtype == torch.float32 else 0.2)
             folder = tmp_path / site / str(number)
             folder.mkdir(parents=True)

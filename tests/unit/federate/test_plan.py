@@ -158,7 +158,7 @@ def test_low_bandwidth_lowers_rank(job):
 
 def test_slow_site_is_replanned_with_less_work(job):
     plans = plan_sites(job, means(job))
-    options = {"off_by": 0.2, "local_steps": 2}
+    options = {"threshold": 0.2, "local_steps": 2}
     assert rebalance_plans(plans, dict.fromkeys(plans, RoundTiming(10.0)), **options) == {}, "all were slower alike"
     found = rebalance_plans(
         plans, {"site0": RoundTiming(10.0), "site1": RoundTiming(11.0), "site2": RoundTiming(160.0)}, **options

@@ -47,7 +47,7 @@ class Toy:
     def train(self, site, request):
         self._called()
         self.requests.append((site.name, request))
-        config = self.job.job.modification(dict(request.changes)).adapter.config_json()
+        config = self.job.job.changed(dict(request.changes)).adapter.config_json()
         place = f"from-{request.since:04d}/left/{request.ends:08d}"
         if (site.name, place) not in self.adapters:
             if request.own and (site.name, request.own) not in self.adapters:
