@@ -78,8 +78,7 @@ def _probe_nodes(nodes: Sequence[dict], speed_in: str | None, on_gpu: bool) -> l
     runtime_env = {"env_vars": {KEEP_GPUS_VISIBLE_VARIABLE: "1"}}
     options: Any = {"num_cpus": 0} | ({"runtime_env": runtime_env} if on_gpu else {})
     pins = [NodeAffinitySchedulingStrategy(node["NodeID"], soft=False) for node in nodes]
-    task = ray.remote(max_retries=1, **options)(_inspect_machine)
-    probes = [task.options(scheduling_strategy=pin).remote(speed_in, on_gpu) for pin in pins]
+    probes = [_probe.options(**options, scheduling_strategy=pin).remote(speed_in, on_gpu) for pin in pins]
     _, pending = ray.wait(probes, num_returns=len(probes), timeout=PROBE_TIMEOUT_S)
     for node, probe in zip(nodes, probes, strict=True):
         if probe in pending:
@@ -110,6 +109,11 @@ def _check_gpus(machine: Machine, *, on_gpu: bool) -> None:
     if on_gpu and machine.gpus and not machine.torch_gpus:
         found = f"offers {machine.gpus:g} GPU(s), and its PyTorch was built without CUDA"
         raise CapacityError(f"node {machine.name}", found, hint=f"there: {format_cuda_install_command()}")
+
+
+@ray.remote(max_retries=1)
+def _probe(speed_in: str | None, on_gpu: bool) -> Machine:
+    return _inspect_machine(speed_in, on_gpu)
 
 
 def _inspect_machine(speed_in: str | None, on_gpu: bool) -> Machine:

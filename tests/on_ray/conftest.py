@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+
 import pytest
 
 from tests.homes import make_home
@@ -14,6 +16,14 @@ def ray_cluster(tmp_path_factory):
     """A cluster of four logical CPUs in the tests' own home, cache and store."""
     with local_ray(tmp_path_factory.mktemp("ray")):
         yield
+
+
+@pytest.fixture
+def closed_port():
+    """A port that refuses connections: bound, so that no other process has it, but not listening."""
+    with socket.socket() as held:
+        held.bind(("127.0.0.1", 0))
+        yield held.getsockname()[1]
 
 
 @pytest.fixture(autouse=True)

@@ -55,16 +55,16 @@ def test_fitting_request_is_accepted(ray_cluster):
 @pytest.mark.parametrize(
     ("address", "error", "found"),
     [
-        ("127.0.0.1:9", RemoteError, "no cluster responds"),
+        ("127.0.0.1:{port}", RemoteError, "no cluster responds"),
         ("auto", RemoteError, "ray start --head"),
         ("http://127.0.0.1:8265", ConfigError, "lmray submit CONFIG --address"),
         ("ray://127.0.0.1:10001", ConfigError, "HOST:6379, auto, local"),
         ("somewhere", ConfigError, "not a valid address"),
     ],
 )
-def test_unusable_address_raises(monkeypatch, tmp_path, address, error, found):
+def test_unusable_address_raises(monkeypatch, tmp_path, closed_port, address, error, found):
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
-    monkeypatch.setenv("RAY_ADDRESS", address)
+    monkeypatch.setenv("RAY_ADDRESS", address.format(port=closed_port))
     monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
     if address == "auto":
         monkeypatch.setattr(ray, "init", _no_cluster)
@@ -90,13 +90,13 @@ def test_refused_token_hints_at_the_variables(monkeypatch):
 LOCAL = """
 import os, ray, signal, subprocess, sys, threading
 from pathlib import Path
-from lmray.on_ray.cluster import connected
-from lmray.launcher.run import sigterm_as_interrupt
+from lmray.on_ray.cluster import connect_ray
+from lmray.launcher.run import treat_sigterm_as_interrupt
 @ray.remote
 def token(): return os.environ.get("RAY_AUTH_MODE", "token"), len(os.environ["RAY_AUTH_TOKEN"])
 named = str(Path(ray.__file__).parent / "mine.py")
 mine = subprocess.Popen([sys.executable, "-c", "input()", named], stdin=subprocess.PIPE)
-with sigterm_as_interrupt(), connected(num_cpus=3) as offered:
+with treat_sigterm_as_interrupt(), connect_ray(num_cpus=3) as offered:
     assert offered.cpus == 3
     print(*ray.get(token.remote()), os.environ["RAY_TRAIN_ENABLE_PREEMPTION_WATCHER"])
     try:
@@ -126,10 +126,10 @@ def test_local_ray_has_a_token_and_leaves_nothing_behind(tmp_path):
 PROXIED = """
 import os, psutil, ray
 from requests.utils import get_environ_proxies
-from lmray.on_ray.cluster import connected
+from lmray.on_ray.cluster import connect_ray
 
 assert get_environ_proxies("http://169.254.169.254/")["http"] == os.environ["HTTP_PROXY"], "nothing is to get out"
-with connected(num_cpus=1):
+with connect_ray(num_cpus=1):
     assert ray.get(ray.remote(lambda: os.environ["HOME"]).remote()) == os.environ["HOME"]
     print(sum(word.endswith("dashboard.py") for one in psutil.Process().children() for word in one.cmdline()))
 """

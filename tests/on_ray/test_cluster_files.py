@@ -44,12 +44,12 @@ def test_terminating_pod_waits_only_for_workers():
     (cluster,) = clusters(composed(KUBERAY / "cpu"))
     (container,) = cluster["workerGroupSpecs"][0]["template"]["spec"]["containers"]
     (names,) = re.findall(r"workers='(.*?)'", container["lifecycle"]["preStop"]["exec"]["command"][-1])
-    source = "\n".join(path.read_text(encoding="utf-8") for path in (ROOT / "lmray" / "on_ray").glob("*.py"))
+    source = "\n".join(path.read_text(encoding="utf-8") for path in (ROOT / "lmray" / "on_ray").rglob("*.py"))
     actors = re.findall(r"^@ray\.remote.*\nclass (\w+)", source, re.MULTILINE)
     trials = re.findall(r'type\("(\w+)", \(\w+Trial,\)', source)
     tasks = re.findall(r"ray\.remote\(.*\)\((\w+)\)$", source, re.MULTILINE)
     assert actors and trials and tasks
-    of_ray = ["RayTrainWorker", "ServeReplica:assistants:engine", "MapWorker(MapBatches(_Answers))"]
+    of_ray = ["RayTrainWorker", "ServeReplica:assistants:engine", "MapWorker(MapBatches(_GenerateActor))"]
     assert [one for one in (*actors, *trials, *tasks, *of_ray) if not re.match(names, one)] == []
     assert not any(re.match(names, one) for one in ("IDLE", "ProxyActor", "DashboardAgent", "RuntimeEnvAgent"))
 

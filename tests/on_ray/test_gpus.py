@@ -14,10 +14,10 @@ from tests.homes import make_home
 
 FOUR = """
 import os, ray
-from lmray.on_ray.cluster import connected
+from lmray.on_ray.cluster import connect_ray
 @ray.remote
 def visible(): return os.environ.get("CUDA_VISIBLE_DEVICES")
-with connected(num_cpus=2, num_gpus=4):
+with connect_ray(num_cpus=2, num_gpus=4):
     print(ray.get([visible.remote(), visible.options(num_gpus=2).remote()]))
 """
 

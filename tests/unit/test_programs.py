@@ -19,7 +19,9 @@ from lmray.testing.jobs import tiny_generate_job, tiny_job
 
 
 def test_import_loads_neither_torch_nor_ray():
-    code = "import sys; from lmray.programs import run; sys.exit('torch' in sys.modules or 'ray' in sys.modules)"
+    code = (
+        "import sys; from lmray.programs import run_program; sys.exit('torch' in sys.modules or 'ray' in sys.modules)"
+    )
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 

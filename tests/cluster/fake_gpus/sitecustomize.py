@@ -4,10 +4,9 @@ A driver also stops in the preparation and in the planning of a run until the te
 folder `$TEST_GATES`, as it would for a large model.
 """
 
-import importlib.machinery
 import os
-import sys
 import threading
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
 
@@ -35,13 +34,11 @@ PATCHES = {
 }
 
 
-class Patcher:
-    def find_spec(self, name, path, target=None):
-        spec = importlib.machinery.PathFinder.find_spec(name, path) if name in PATCHES else None
-        if spec is not None:
-            execute = spec.loader.exec_module
-            spec.loader.exec_module = lambda module: (execute(module), PATCHES[name](module))
-        return spec
+def execute_and_patch(loader, module, execute=SourceFileLoader.exec_module):
+    execute(loader, module)
+    if module.__name__ in PATCHES:
+        PATCHES[module.__name__](module)
 
 
-sys.meta_path.insert(0, Patcher())
+# In the loader, since lmray's finder for deprecated names would precede a finder of ours, and uses a subclass of it.
+SourceFileLoader.exec_module = execute_and_patch

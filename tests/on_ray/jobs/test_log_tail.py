@@ -9,7 +9,8 @@ STEP = ProgressState("step", 12, 1200, "loss 2.3401  lr 2.00e-04  1,234 tokens/s
 
 
 def test_the_last_step_counts():
-    log = f"Running entrypoint\n{ProgressState('step', 1, 1200, 'loss 9.0000').format_line(1)}\n{STEP.format_line(3)}\nwarning: slow\n"
+    first = ProgressState("step", 1, 1200, "loss 9.0000")
+    log = f"Running entrypoint\n{first.format_line(1)}\n{STEP.format_line(3)}\nwarning: slow\n"
     assert parse_log(log) == SubmissionStatus(progress=STEP, loss=2.3401)
 
 

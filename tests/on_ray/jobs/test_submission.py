@@ -67,9 +67,8 @@ def test_pipeline_survives_a_killed_driver(head, token, job, monkeypatch, tmp_pa
     assert "train: step 40/40" in "".join(run.follow()) and "restarting" in run.logs()
     info = run.info()
     assert (info.metadata["lmray.kind"], info.metadata["lmray.name"]) == ("pipeline", "release")
-    assert info.metadata["lmray.version"] == lmray.__version__ and parse_request(info.metadata) == ResourceRequest(
-        1, 1, 1
-    )
+    assert info.metadata["lmray.version"] == lmray.__version__
+    assert parse_request(info.metadata) == ResourceRequest(1, 1, 1)
     shown = requests.get(f"{head.url}/api/jobs/", headers={"Authorization": f"Bearer {TOKEN}"}, timeout=60).text
     assert run.id in shown and TOKEN not in shown and "hunter2" not in shown
 
@@ -82,7 +81,7 @@ def test_failed_gate_changes_nothing(head, token, job, tmp_path):
     before, gate = artifacts.stage_history("関数"), "eval.loss < production.eval.loss - 50"
     with pytest.raises(RemoteError, match=r"does not pass `eval\.loss < production\.eval\.loss - 50`"):
         submit(make_release(train, gate, train.storage), address=head.url).result()
-    assert artifacts.stage_history("関数") == before, "production is as it was"
+    assert artifacts.stage_history("関数") == before, "production is unchanged"
 
 
 @pytest.mark.slow
@@ -184,12 +183,12 @@ import lmray.cli.run
 from lmray.cli import main
 from lmray.context import Result
 
-def ended(job, **_):
+def run_to_completion(job, **_):
     with open(Path(job.storage) / "begun", "a") as file:
         file.write(job.name + "\\n")
     return Result("succeeded", run="")
 
-lmray.cli.run.ended = ended
+lmray.cli.run.run_to_completion = run_to_completion
 main(["run", "job.yaml", "--json"])
 """
 
@@ -252,9 +251,8 @@ def test_submitted_working_dir_provides_job_model_and_data(head, token, job, tin
     shutil.copy(tiny_data, folder / "rows.jsonl")
     (folder / "jobs").mkdir()
     shutil.copy(tiny_data, folder / "jobs" / "more.jsonl")
-    own = job(
-        train__max_steps=2, model__source="model", data__train=[{"source": "rows.jsonl"}, {"source": "more.jsonl"}]
-    )
+    sources = [{"source": "rows.jsonl"}, {"source": "more.jsonl"}]
+    own = job(train__max_steps=2, model__source="model", data__train=sources)
     (folder / "jobs" / "job.yaml").write_text(yaml.safe_dump(dump(own), allow_unicode=True), encoding="utf-8")
     client = connect(head.url)
     environment = {"working_dir": str(folder), "env_vars": {"PYTHONPATH": str(Path(lmray.__file__).parents[1])}}
@@ -262,9 +260,8 @@ def test_submitted_working_dir_provides_job_model_and_data(head, token, job, tin
     assert Run(id, client).result().status == "succeeded"
     assert list_committed(store / "runs" / "tiny")
     metadata = Run(id, client).info().metadata
-    assert parse_request(metadata) == ResourceRequest(1, 1, None) and metadata["lmray.name"] == "tiny", (
-        "other jobs see it in the queue"
-    )
+    assert parse_request(metadata) == ResourceRequest(1, 1, None), "other jobs see it in the queue"
+    assert metadata["lmray.name"] == "tiny"
 
 
 @pytest.mark.slow  # the tests without a cluster below cover the messages
@@ -278,12 +275,12 @@ def test_failed_job_reports_its_error(head, token, job, tiny_data):
 
 JOINED = """
 import os, ray
-from lmray.on_ray.cluster import connected
+from lmray.on_ray.cluster import connect_ray
 @ray.remote(num_cpus=0)
 def origin():
     import lmray
     return lmray.__file__
-with connected() as offered:
+with connect_ray() as offered:
     print(offered.cpus, ray.get(origin.remote()))
 """
 
@@ -320,10 +317,10 @@ def test_a_wrong_token_is_refused(head, token):
     assert "bbbb" not in str(caught.value)
 
 
-@pytest.mark.parametrize("address", ["http://127.0.0.1:9", "127.0.0.1:9"])
-def test_unreachable_cluster_raises(token, address):
+@pytest.mark.parametrize("scheme", ["http://", ""])
+def test_unreachable_cluster_raises(token, closed_port, scheme):
     with pytest.raises(RemoteError, match="no Jobs API responds"):
-        connect(address)
+        connect(f"{scheme}127.0.0.1:{closed_port}")
 
 
 def test_a_client_address_is_refused():
@@ -383,10 +380,10 @@ class Client:
     """A fake of Ray's job client."""
 
     def __init__(self, status, logs="", message=None):
-        self.facts, self.logs = SimpleNamespace(status=SimpleNamespace(value=status), message=message), logs
+        self.info, self.logs = SimpleNamespace(status=SimpleNamespace(value=status), message=message), logs
 
     def get_job_info(self, id):
-        return self.facts
+        return self.info
 
     def get_job_logs(self, id):
         return self.logs

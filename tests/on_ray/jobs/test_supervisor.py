@@ -153,21 +153,21 @@ DRIVEN = """
 import os, signal, sys, threading
 from lmray.on_ray.jobs import supervisor
 from lmray.errors import CapacityError, RemoteError
-from lmray.scheduling.queue import Cluster, Machine, Needs
+from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
 assert not {{"ray", "torch", "transformers", "pydantic"}} & set(sys.modules), "it is light"
 
 def until(condition):
     while not condition():
         threading.Event().wait(0.01)
 
-def enrol(*given):
-    {enrol}
-supervisor.in_new_process = enrol
-supervisor._poll = lambda *_: ([], Cluster((Machine(2),)))
+def join(*given):
+    {join}
+supervisor.call_in_subprocess = join
+supervisor._poll = lambda *_: ([], Cluster((NodeSpec(2),)))
 current = supervisor.Submission("x", {{"lmray.retries": "2"}})
 
 def on_exit(info):
-    print(info.code, info.died, info.num_signals, supervisor.died(current, info) if info.died else "")
+    print(info.code, info.died, info.num_signals, supervisor.make_driver_error(current, info) if info.died else "")
     raise SystemExit
 
 with supervisor.supervise_driver(current, "job.yaml", (), on_exit=on_exit) as attempt:
@@ -176,9 +176,9 @@ with supervisor.supervise_driver(current, "job.yaml", (), on_exit=on_exit) as at
 """
 
 
-def run_driver(work, enrol="return supervisor.Enrolled(Needs(1, 1, 1), 'http://there')"):
+def run_driver(work, join="return supervisor.QueueEntry(ResourceRequest(1, 1, 1), 'http://there')"):
     """The stdout lines and stderr of a supervisor and its drivers, which run `work`."""
-    code = DRIVEN.format(work=work, enrol=enrol)
+    code = DRIVEN.format(work=work, join=join)
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     return done.stdout.splitlines(), done.stderr
 
@@ -215,10 +215,10 @@ def test_sigusr1_is_forwarded_to_the_driver():
 
 
 def test_job_starts_if_the_queue_cannot_be_joined():
-    out, errors = run_driver("pass", enrol="raise RemoteError('records', 'are gone')")
+    out, errors = run_driver("pass", join="raise RemoteError('records', 'are gone')")
     assert out == ["0", "0 False 0 "] and "in the queue: records: are gone" in errors
 
 
 def test_oversized_job_starts_no_driver():
-    out, errors = run_driver("pass", enrol="return supervisor.Enrolled(Needs(1, 1, 8), 'http://there')")
+    out, errors = run_driver("pass", join="return supervisor.QueueEntry(ResourceRequest(1, 1, 8), 'http://there')")
     assert out == [] and "1 worker with 8 CPUs each can never run" in errors

@@ -47,7 +47,7 @@ def job(matrix_model, tiny_data, tmp_path):
 
 
 def weights(job) -> dict:
-    (path,) = (run_folder(job) / job.adapter.kept).glob("*model.safetensors")
+    (path,) = (run_folder(job) / job.adapter.artifact_kind).glob("*model.safetensors")
     return load_file(path)
 
 
@@ -197,7 +197,7 @@ def hanging_at(step: int, until: int):
 def test_hung_worker_restarts_and_a_repeated_hang_raises(ray_cluster, job, tmp_path, monkeypatch, capfd):
     local, remote = (job(name, train__max_steps=12, train__save_steps=4) for name in ("local", "remote"))
     run_here(local, tmp_path / "scratch")
-    remote = remote.modification({"resources.step_timeout_s": 120.0, "resources.max_failures": 1})
+    remote = remote.changed({"resources.step_timeout_s": 120.0, "resources.max_failures": 1})
     folder = run_folder(remote)
     monkeypatch.setattr(on_ray, "_worker", hanging_at(7, until=3))
     with pytest.raises(HangError, match="rank 0 of 1 at step 7, micro-batch 1 of 1: no progress for") as caught:
@@ -230,7 +230,7 @@ def test_checkpoint_of_two_workers_resumes_on_one_and_on_four(
     run_here(local, tmp_path / "scratch")
     result = train_and(remote, (run_folder(remote) / STOP_FILE).touch, at=1)
     assert result.status == "stopped"
-    assert train(remote.modification({"resources.workers": workers}), progress=False).status == "succeeded"
+    assert train(remote.changed({"resources.workers": workers}), progress=False).status == "succeeded"
     assert_same(remote, local, atol=1e-5)
 
 
@@ -342,7 +342,7 @@ def oom_job(job, monkeypatch):
         return worker(job, plan, *where)
 
     monkeypatch.setattr(on_ray, "_worker", oom_worker)
-    return job("remote").modification({"sharding": "ddp", "resources.workers": 2, "resources.max_failures": 0})
+    return job("remote").changed({"sharding": "ddp", "resources.workers": 2, "resources.max_failures": 0})
 
 
 @pytest.mark.slow  # the error and the end of all ranks are tested without a cluster
@@ -357,7 +357,7 @@ def test_oom_on_one_worker_resumes_with_half_the_micro_batch(ray_cluster, job, o
     """It does not count toward `max_failures`."""
     local, remote = job("local", train__per_device_train_batch_size=8), oom_job
     run_here(local, tmp_path / "scratch")
-    result = train(remote.modification({"resources.on_oom": "halve"}), progress=False)
+    result = train(remote.changed({"resources.on_oom": "halve"}), progress=False)
     assert result.status == "succeeded" and result.details["micro_batch"] == 2
     assert "micro-batch size 2 instead of 4" in capfd.readouterr().err
     assert curve(remote) == pytest.approx(curve(local), abs=1e-5)

@@ -18,17 +18,17 @@ COMMAND = """
 import os, signal, sys
 
 def disturbed():
-    from lmray.launcher.supervised import Child
-    from lmray.generate.worker import Worker
-    real = Worker.answer
+    from lmray.launcher.supervised import SupervisedProcess
+    from lmray.generate.worker import GenerateWorker
+    real = GenerateWorker.generate_shard
 
-    def answer(worker, index):
-        if index == 2 and Child.own.attempt == 0:
+    def generate_shard(worker, index):
+        if index == 2 and SupervisedProcess.current.attempt == 0:
             os.kill(os.getpid(), signal.SIGKILL)
-        assert index != 0 or Child.own.attempt == 0
+        assert index != 0 or SupervisedProcess.current.attempt == 0
         return real(worker, index)
 
-    Worker.answer = answer
+    GenerateWorker.generate_shard = generate_shard
 
 os.register_at_fork(after_in_child=disturbed)
 from lmray.cli import main

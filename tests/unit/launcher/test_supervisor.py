@@ -17,7 +17,7 @@ from lmray.launcher.spawn import call_in_subprocess
 FORKED = """
 import os, signal, threading
 from lmray.launcher.fork import fork_supervised
-from lmray.launcher.supervisor import Began
+from lmray.launcher.supervisor import Started
 from lmray.errors import DataError
 
 def until(condition):
@@ -28,15 +28,15 @@ def tell_parent(number):
     os.kill(os.getppid(), number)
 
 def on_exit(exit_info):
-    print(exit_info.code, exit_info.num_signals, exit_info.error() if exit_info.died else "")
+    print(exit_info.code, exit_info.num_signals, exit_info.make_error() if exit_info.died else "")
     raise SystemExit
 
 with fork_supervised(on_exit) as child:
     attempt = child.attempt
     {before}
-    with child.restart_on_error(Began("x", "/nowhere", 2)):
+    with child.restart_on_error(Started("x", "/nowhere", 2)):
         print(attempt, flush=True)
-        child.saves = True
+        child.saves_on_stop = True
         {steps}
 """
 
@@ -64,7 +64,7 @@ def test_exit_without_an_outcome_counts_as_death():
 
 
 def test_progress_resets_the_failure_count():
-    done = "if attempt in (2, 4): child.tell(Began('x', '/nowhere', 2))"
+    done = "if attempt in (2, 4): child.send(Started('x', '/nowhere', 2))"
     out, _ = run_supervised(f"{done}\n        os.kill(os.getpid(), signal.SIGKILL)")
     assert out[:7] == ["0", "1", "2", "3", "4", "5", "6"] and "ended by SIGKILL, 3 time(s)" in out[7]
 
@@ -84,7 +84,7 @@ def test_retryable_error_restarts_and_wrong_input_does_not():
 
 
 def test_first_signal_requests_a_stop_and_the_second_kills():
-    asks = "tell_parent(signal.SIGTERM); until(lambda: child.asked)"
+    asks = "tell_parent(signal.SIGTERM); until(lambda: child.stop_requested)"
     out, errors = run_supervised(asks)
     assert out == ["0", "0 1 "] and "stopping: saving" in errors
     out, _ = run_supervised(f"{asks}; tell_parent(signal.SIGINT); until(lambda: False)")
@@ -126,18 +126,18 @@ def test_subprocess_returns_and_raises_like_its_function():
 
 NAMED = """
 import os, signal, sys, threading
-from lmray.launcher.supervisor import signals_given
-from lmray.launcher.spawn import in_named_process
+from lmray.launcher.supervisor import collect_signals
+from lmray.launcher.spawn import call_in_named_subprocess
 sys.path.insert(0, {folder!r})
 from named import work
 
 def run(name):
     try:
-        print(name, in_named_process(name, work, name), flush=True)
+        print(name, call_in_named_subprocess(name, work, name), flush=True)
     except KeyboardInterrupt:
         print(name, "interrupted", flush=True)
 
-with signals_given() as signals:
+with collect_signals() as signals:
     threads = [threading.Thread(target=run, args=(name,)) for name in ("a", "b")]
     for thread in threads:
         thread.start()

@@ -9,7 +9,9 @@ import sys
 import pytest
 import yaml
 
+from lmray.cli import main
 from lmray.config import dump
+from lmray.context import Result
 from lmray.errors import CapacityError
 from lmray.launcher.local.train import train
 from lmray.metrics.events import read_attempts, read_events
@@ -20,17 +22,17 @@ COMMAND = """
 import os, signal, sys, threading
 
 def disturbed():
-    from lmray.launcher.supervised import Child
+    from lmray.launcher.supervised import SupervisedProcess
     from lmray.methods import sft
-    from lmray.heartbeat import PULSE
+    from lmray.heartbeat import HEARTBEAT
     real = sft.sft_loss
 
     def loss(model, batch):
-        if PULSE.step == 4 and Child.own.attempt == 0:
+        if HEARTBEAT.step == 4 and SupervisedProcess.current.attempt == 0:
             os.kill(os.getpid(), signal.SIGKILL)
-        if PULSE.step == 7:
+        if HEARTBEAT.step == 7:
             os.kill(os.getppid(), signal.SIGINT)
-            while not Child.own.asked:
+            while not SupervisedProcess.current.stop_requested:
                 threading.Event().wait(0.01)
         return real(model, batch)
 
@@ -71,6 +73,21 @@ def test_command_survives_a_kill_saves_on_stop_and_resumes(job, tmp_path, capfd)
     assert result.status == "succeeded" and train(supervised).status == "already-done"
     assert curve(supervised) == curve(reference)
     assert "step 9/9" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(("flags", "expected"), [([], False), (["--restart"], True), (["--anew"], True)])
+def test_command_accepts_restart_and_its_old_name(job, tmp_path, monkeypatch, flags, expected):
+    restarts = []
+
+    def launch(job, *, again, restart=False):
+        restarts.append(restart)
+        return Result("succeeded", run="")
+
+    monkeypatch.setattr("lmray.launcher.run.run", launch)
+    (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(job("store"))), encoding="utf-8")
+    with pytest.raises(SystemExit) as caught:
+        main(["run", str(tmp_path / "job.yaml"), *flags])
+    assert not caught.value.code and restarts == [expected]
 
 
 def test_missing_gpus_are_refused_before_anything_is_written(job):

@@ -130,7 +130,7 @@ def test_autoscaler_node_types_count_as_capacity():
 
 
 def test_unknown_node_types_admit_one_oversized_job_at_a_time():
-    cluster = two_cores(grows=True)
+    cluster = two_cores(is_autoscaled=True)
     assert explain_misfit(request_of(64), cluster) is None
     assert find_wait_reason(request_of(64), [request_of(1)], cluster) is None
     assert (
