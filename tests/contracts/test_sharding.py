@@ -37,7 +37,7 @@ def step(placed) -> float:
     for number, ids in enumerate(([5, 6, 7], [8, 9]), 1):
         placed.backward(placed.model(torch.tensor([ids])).logits.square().sum(), last=number == 2)
     norm = placed.clip_grad_norm(1e-3)
-    placed.apply()
+    placed.optimizer_step()
     return norm
 
 

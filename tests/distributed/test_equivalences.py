@@ -47,7 +47,7 @@ def alone(matrix_model, tmp_path_factory):
 
 
 def weights(job) -> dict:
-    (path,) = (run_folder(job) / job.adapter.kept).glob("*model.safetensors")
+    (path,) = (run_folder(job) / job.adapter.artifact_kind).glob("*model.safetensors")
     return load_file(path)
 
 

@@ -28,13 +28,13 @@ IDS = torch.randint(3, 250, (4, 12), generator=torch.Generator().manual_seed(0))
 
 def _placed(sharding, folder: Path, adapter, dtype: str, *, by_part: bool):
     def optimizer(model: torch.nn.Module) -> torch.optim.Optimizer:
-        return torch.optim.AdamW(adapter.trained(model).values(), lr=1e-2)
+        return torch.optim.AdamW(adapter.trainable_parameters(model).values(), lr=1e-2)
 
     if not by_part:
         model = adapter.attach(load_model(folder, dtype).requires_grad_(False), seed=0)
         return sharding.parallelize(model, optimizer, "cpu", dtype=dtype)
     deferred = DeferredModel(folder, dtype)
-    with deferred.use_placeholders() if adapter.kept == "adapter" else nullcontext():
+    with deferred.use_placeholders() if adapter.artifact_kind == "adapter" else nullcontext():
         model = adapter.attach(deferred.model, seed=0)
     placed = sharding.parallelize(model, optimizer, "cpu", dtype=dtype, fill=deferred.materialize)
     assert not any(one.is_meta for one in (*placed.model.parameters(), *placed.model.buffers()))
@@ -56,7 +56,7 @@ def _steps(placed, ids: torch.Tensor, *, again: bool = False) -> list[float]:
             placed.backward(loss / IDS.numel(), last=number == len(ids))
             total += loss.item() / IDS.numel()
         norms.append(placed.clip_grad_norm(1.0))
-        placed.apply()
+        placed.optimizer_step()
         losses.append(placed.all_reduce_sum(total))
     return [*losses, *norms]
 
@@ -118,13 +118,13 @@ def test_no_rank_reads_or_holds_the_full_weights(tiny_model):
 def _held(rank: int, folder: Path) -> tuple[int, int, int]:
     assert os.environ["WORLD_SIZE"] == "2"
     dist.init_process_group("gloo")
-    read, reads = [], reading._read
+    read, reads = [], reading._read_local
 
     def counted(*args) -> torch.Tensor:
         read.append(reads(*args))
         return read[-1]
 
-    reading._read = counted
+    reading._read_local = counted
     placed = _placed(Fsdp2(), folder, Full(), "float32", by_part=True)
     placed.backward(placed.model(IDS).logits.sum(), last=True)
     placed.optimizer_step()

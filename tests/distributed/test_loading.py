@@ -47,7 +47,7 @@ def loading(one) -> tuple[str, str]:
 
 
 def kept(one) -> dict[str, torch.Tensor]:
-    (path,) = (run_folder(one) / one.adapter.kept).glob("*model.safetensors")
+    (path,) = (run_folder(one) / one.adapter.artifact_kind).glob("*model.safetensors")
     return load_file(path)
 
 

@@ -37,9 +37,9 @@ def _limited(rank: int, job, scratch: Path) -> dict:
     real, hard = Policy.step, resource.getrlimit(resource.RLIMIT_AS)[1]
 
     def step(self, batches, **given):
-        if not hasattr(self, "spike_threshold"):  # each attempt has a new policy
-            self.spike_threshold = psutil.Process().memory_info().vms + ROOM_BYTES
-        resource.setrlimit(resource.RLIMIT_AS, (self.spike_threshold, hard))
+        if not hasattr(self, "limit"):  # each attempt has a new policy
+            self.limit = psutil.Process().memory_info().vms + ROOM_BYTES
+        resource.setrlimit(resource.RLIMIT_AS, (self.limit, hard))
         try:
             return real(self, batches, **given)
         finally:

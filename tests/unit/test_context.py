@@ -75,7 +75,7 @@ def test_folder_without_a_manifest_is_not_a_checkpoint(ctx):
 
 def test_new_context_resumes_the_run_in_its_folder(ctx, tmp_path):
     save(ctx, 5, {"train.loss": 0.5})
-    again = LocalContext(ctx.folder, scratch=tmp_path / "other", run_storage=ctx.home)
+    again = LocalContext(ctx.folder, scratch=tmp_path / "other", run_storage=ctx.run_storage)
     assert again.resume_from() == ctx.resume_from()
     again.report(6, {})
     assert [event["step"] for event in read_events(ctx.folder / "events.jsonl")] == [5, 6]

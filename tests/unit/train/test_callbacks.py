@@ -101,7 +101,7 @@ def test_control_flags_save_and_stop(run, job):
 
 
 def test_aborted_step_gets_no_update_hooks(run, monkeypatch):
-    for name in ("FIRST_LOOK_S", "LOOK_S"):
+    for name in ("FIRST_POLL_S", "POLL_INTERVAL_S"):
         monkeypatch.setattr(interrupts, name, getattr(interrupts, name))
     check_interrupts_always()
     calls = []

@@ -25,7 +25,8 @@ from lmray.testing.kills import Killed, file_operations
 from lmray.testing.waiting import wait_until
 from lmray.train import loss_monitor, program
 from lmray.train import trainer as loops
-from lmray.train.checkpoint import TrainerState, save_checkpoint
+from lmray.train.callbacks.base import TrainerState
+from lmray.train.checkpoint import save_checkpoint
 from lmray.train.checkpoint_writer import CheckpointSnapshot, CheckpointWriter
 from lmray.train.policy import Policy, StepReport
 

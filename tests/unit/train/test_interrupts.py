@@ -32,7 +32,7 @@ def job(tiny_model, tiny_data, tmp_path):
 @pytest.fixture
 def poll_everywhere(monkeypatch):
     """Polls at every abort point."""
-    for name in ("FIRST_LOOK_S", "LOOK_S"):
+    for name in ("FIRST_POLL_S", "POLL_INTERVAL_S"):
         monkeypatch.setattr(interrupts, name, getattr(interrupts, name))
     check_interrupts_always()
 
@@ -134,7 +134,7 @@ def test_preemption_notice_in_a_long_step_saves_the_previous_one_and_repeats_it(
         there.append(saved(noticed))
         return notice() and [3] not in there
 
-    assert run(noticed, tmp_path, warned=warned).status == "succeeded"
+    assert run(noticed, tmp_path, preemption_notice=warned).status == "succeeded"
     assert [3] in there and saved(noticed) == [3, 6] and curve(noticed) == curve(straight)
 
 
@@ -191,11 +191,11 @@ def test_stop_takes_effect_within_seconds_or_two_abort_points(places, seconds):
 def test_no_long_step_starts_after_a_stop_request(places):
     """Even with a strategy that cannot abort steps, and so has no abort points."""
     places = places(stop=50.0)
-    places.lookout.wish()
+    places.lookout.sync_stop_signal()
     places.now = 40.0
     places.lookout.record_step()
-    assert places.lookout.wish() == "continue"
+    assert places.lookout.sync_stop_signal() == "continue"
     places.now = 60.0
     places.lookout.record_step()
     with pytest.raises(StepAbortedError):
-        places.lookout.wish()
+        places.lookout.sync_stop_signal()

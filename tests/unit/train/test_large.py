@@ -52,7 +52,7 @@ def model(tmp_path) -> Path:
 def test_job_fits_the_gpus_that_it_requests(path, model, tmp_path):
     job = lmray.load(path)
     rows = tiny_rows(600)
-    if job.method.takes == "pairs":
+    if job.method.data_kind == "pairs":
         rows = [{"topic": row["topic"], "prompt": "q", "chosen": row["completion"], "rejected": "no"} for row in rows]
     data = [{"source": str(write_jsonl(tmp_path / "rows.jsonl", rows))}]
     changed = job.changed({"model.source": str(model), "data.train": data, "data.eval.by": "topic"})

@@ -16,9 +16,8 @@ from lmray.runs import checkpoints
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import trainer as loops
-from lmray.train.callbacks.base import TrainerControl
+from lmray.train.callbacks.base import TrainerControl, TrainerState
 from lmray.train.callbacks.early_stopping import EarlyStoppingCallback
-from lmray.train.checkpoint import TrainerState
 from lmray.train.loss_monitor import DIVERGED_STEPS, MIN_WINDOW_STEPS, WINDOW_STEPS, LossMonitor
 from lmray.train.planning.plan import make_plan
 from lmray.train.policy import Policy, StepReport

@@ -301,4 +301,4 @@ def test_trained_model_is_freed_before_the_base_model_is_reloaded(job, tmp_path,
     result = run_here(one, tmp_path / "scratch")
     assert trained and result.metrics["eval.loss"] == pytest.approx(curve(one, "eval.loss")[-1], abs=1e-6)
     assert result.metrics["base.loss"] > result.metrics["eval.loss"]
-    assert next((run_folder(one) / one.adapter.kept).glob("*model.safetensors")).is_file()
+    assert next((run_folder(one) / one.adapter.artifact_kind).glob("*model.safetensors")).is_file()

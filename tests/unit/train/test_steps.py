@@ -198,7 +198,7 @@ def test_unavailable_attention_is_rejected(tiny_model, monkeypatch, make):
 def test_options_incompatible_with_fused_kernels_are_rejected(job):
     for change in ({"train__torch_compile": True}, {"model__attn_implementation": "sdpa"}):
         assert make_plan(job(**change)).kernels == "plain"
-        with pytest.raises(ConfigError, match="`fused` does not fit"):
+        with pytest.raises(ConfigError, match="`fused` is unsupported"):
             make_plan(job(model__kernels="fused", **change))
 
 

@@ -35,9 +35,21 @@ def test_failing_tracker_is_reported_once_and_training_continues(job, tmp_path, 
 
 
 def test_hung_tracker_delays_the_end_only_until_the_timeout(job, tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(Tensorboard, "open", lambda *a, **k: threading.Event().wait())
+    released, threads = threading.Event(), []
+
+    def hang(self, run, *, session_id, after):
+        threads.append(threading.current_thread())
+        released.wait()
+        raise OSError("timed out")
+
+    monkeypatch.setattr(Tensorboard, "open", hang)
     monkeypatch.setattr(tracking, "END_S", 0.0)
-    assert run_here(job(), tmp_path / "scratch").status == "succeeded"
+    try:
+        assert run_here(job(), tmp_path / "scratch").status == "succeeded"
+    finally:  # other tests check that no thread is left
+        released.set()
+        for thread in threads:
+            thread.join()
     assert len(curve(job())) == 6
     assert "tracker `tensorboard` has not responded" in capsys.readouterr().err
 
