@@ -191,7 +191,7 @@ def _list_adapted_layers(model: torch.nn.Module, embeddings: Container[int]) -> 
         is_trained_linear = isinstance(module, torch.nn.Linear) and module.weight.requires_grad
         linear: Any = module
         if is_trained_linear and id(linear.weight) not in embeddings and "lora_" not in name:
-            layers.append(AdaptedLinear(name, module.in_features, module.out_features, r=0, dropout=False))
+            layers.append(AdaptedLinear(name, linear.in_features, linear.out_features, r=0, dropout=False))
         for side in getattr(module, "lora_A", {}).values():
             dropouts = getattr(module, "lora_dropout", {}).values()
             dropout = any(not isinstance(layer, torch.nn.Identity) for layer in dropouts)

@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -157,7 +157,7 @@ class ControlGroup:
         value, error = outcome[0]
         if error is not None:
             raise error
-        return value
+        return cast(T, value)
 
     def broadcast_async(self, fn: Callable[[], int]) -> Callable[[], int]:
         """See `RunContext.broadcast_async`."""

@@ -26,7 +26,7 @@ from tests.homes import BOOTSTRAP
 from tests.on_ray.heads import TOKEN
 from tests.on_ray.local import OBJECT_STORE_BYTES
 
-pytestmark = [pytest.mark.slow, pytest.mark.solo]
+pytestmark = pytest.mark.slow
 
 IDLE_S = 9
 FAKE_GPUS = Path(__file__).with_name("fake_gpus")

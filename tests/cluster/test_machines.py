@@ -22,7 +22,7 @@ from tests.cluster.nodes import make_environment, start_node, write_job
 from tests.cluster.programs import require_program
 from tests.on_ray.heads import TOKEN, head  # noqa: F401  fixture
 
-pytestmark = [pytest.mark.slow, pytest.mark.solo]
+pytestmark = pytest.mark.slow
 
 ADDRESSES = ("10.213.0.1", "10.213.0.2")
 """They exist only inside the two namespaces, which are linked to nothing else."""

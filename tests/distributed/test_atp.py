@@ -104,7 +104,7 @@ def _masks_of_each_step(rank: int, one: TrainJob) -> list[list[list[float]]]:
     return found
 
 
-@pytest.mark.parametrize("gate", ["gumbel", "deterministic"])
+@pytest.mark.parametrize("gate", ["gumbel", pytest.param("deterministic", marks=pytest.mark.slow)])
 def test_all_ranks_use_the_masks_of_rank_0(job, gate):
     first, second = run_ranks(2, _masks_of_each_step, job("ddp", 2, method={**TINY_ATP, "gate": gate}), pool="pytorch")
     assert len(first) == 8 and first[1] != first[-1]

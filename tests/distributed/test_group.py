@@ -266,6 +266,7 @@ def _on_own_machine(rank: int, job, place: dict[str, str], caches: list[str], st
         return train(job, ctx).status
 
 
+@pytest.mark.slow  # tests/unit/train covers it on one rank
 def test_resume_from_a_bucket_on_other_machines(job, bucket, tmp_path, monkeypatch):
     one = job(storage=bucket, train__eval_steps=2, train__load_best_model_at_end=True)
     place = {name: os.environ[name] for name in NO_CLOUD}

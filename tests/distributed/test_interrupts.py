@@ -30,7 +30,8 @@ def _stopped(rank: int, job, *where) -> str:
         return train(job, ctx).status
 
 
-@pytest.mark.parametrize("sharding", [pytest.param("ddp", marks=pytest.mark.slow), "fsdp2"])
+@pytest.mark.slow  # tests/unit/train covers it on one rank
+@pytest.mark.parametrize("sharding", ["ddp", "fsdp2"])
 def test_aborted_step_on_all_ranks_resumes_with_the_same_losses(job, sharding):
     changes = {"sharding": sharding, "train__per_device_train_batch_size": 2, "train__gradient_accumulation_steps": 2}
     straight, broken = job("straight", **changes), job("broken", **changes)

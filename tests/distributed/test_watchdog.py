@@ -97,6 +97,7 @@ def _holding(rank: int, job, log: Path) -> None:
         train(job, ctx)
 
 
+@pytest.mark.slow  # the test above covers a hung rank
 def test_process_that_holds_the_gil_ends_with_a_stack_dump(job, tmp_path):
     (end,) = collect_outcomes(1, _holding, job(6.0, 1), tmp_path / "stderr")
     assert str(end) == "exit code 1"

@@ -26,7 +26,7 @@ from lmray.testing.waiting import wait_until
 from tests.e2e.conftest import last_step
 from tests.homes import make_home
 
-pytestmark = [pytest.mark.slow, pytest.mark.solo, pytest.mark.timeout(580)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(580)]
 
 STEPS, KILLS, SEED = 240, 5, 0
 NODE = {"num_cpus": 1, "object_store_memory": 80 * 2**20}

@@ -21,7 +21,7 @@ from tests.on_ray.endpoints import Load, ask, kill_replica, replica_actors, resi
 from tests.on_ray.local import local_ray
 from tests.unit.serve.stored_jobs import keep_version, make_job
 
-pytestmark = [pytest.mark.slow, pytest.mark.solo, pytest.mark.timeout(580)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(580)]
 
 NAMES = tuple(f"adapter-{number}" for number in range(20))
 MAX_TOKENS, AT_ONCE, ROWS = 32, 8, 4

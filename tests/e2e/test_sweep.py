@@ -67,7 +67,6 @@ def find_children(word: str) -> list[psutil.Process]:
     return [one for one in psutil.Process().children(recursive=True) if word in words(one)]
 
 
-@pytest.mark.solo
 def test_submitted_sweep_survives_killed_driver_and_worker(shell, dashboard, write, folder):
     space = {"adapter.r": {"choice": [2, 4]}, "adapter.lora_alpha": {"choice": [4, 8]}}
     space |= {"method.remaining": {"choice": [0.6, 0.75, 0.9]}}

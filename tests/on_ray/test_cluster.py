@@ -112,6 +112,7 @@ assert "RAY_TRAIN_ENABLE_PREEMPTION_WATCHER" not in os.environ
 """
 
 
+@pytest.mark.slow  # the next test starts a local Ray too
 def test_local_ray_has_a_token_and_leaves_nothing_behind(tmp_path):
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
     environment |= {"HOME": make_home(tmp_path)}
@@ -135,8 +136,8 @@ with connect_ray(num_cpus=1):
 """
 
 
-def test_local_ray_makes_no_requests_and_leaves_the_home_empty(tmp_path):
-    """In a user's home, which has no bootstrap file; every HTTP request ends at this test's proxy."""
+def test_local_ray_makes_no_requests_and_writes_nothing_into_the_home(tmp_path):
+    """Every HTTP request ends at this test's proxy. The dashboard is the process that would query the clouds."""
     requested = []
 
     class Proxy(BaseHTTPRequestHandler):
@@ -151,12 +152,12 @@ def test_local_ray_makes_no_requests_and_leaves_the_home_empty(tmp_path):
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
         environment = {name: value for name, value in inherited.items() if not name.lower().endswith("_proxy")}
         environment |= dict.fromkeys(("HTTP_PROXY", "HTTPS_PROXY"), f"http://127.0.0.1:{proxy.server_port}")
-        environment |= {"HOME": str(tmp_path), **BESIDE_OTHER_TESTS}
+        environment |= {"HOME": make_home(tmp_path), **BESIDE_OTHER_TESTS}
         command = [sys.executable, "-c", PROXIED]
         done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, cwd=tmp_path)
         proxy.shutdown()
     assert done.returncode == 0, done.stderr
-    assert requested == [] and list(tmp_path.iterdir()) == []
+    assert requested == [] and [path.name for path in tmp_path.iterdir()] == [BOOTSTRAP]
     assert done.stdout.strip() == "0", "no process is left that could ask later"
 
 

@@ -19,9 +19,8 @@ from lmray.testing.tiny import tiny_adapter_folder
 from lmray.testing.waiting import wait_until
 
 
-@pytest.mark.parametrize(
-    ("number", "address"), [(signal.SIGINT, ""), pytest.param(signal.SIGTERM, "local", marks=pytest.mark.slow)]
-)
+@pytest.mark.slow  # tests/unit/evaluate covers an interruption within one process
+@pytest.mark.parametrize(("number", "address"), [(signal.SIGINT, ""), (signal.SIGTERM, "local")])
 def test_signal_stops_an_evaluation_and_keeps_partial_results(tiny_model, tmp_path, monkeypatch, number, address):
     monkeypatch.setenv("RAY_ADDRESS", address)  # one worker uses Ray only if an address is set
     data = write_jsonl(tmp_path / "data.jsonl", tiny_rows(64))

@@ -29,6 +29,7 @@ def job(tiny_model, tiny_data, tmp_path):
     return decode(FederateJob, Document("test", tree | {"sites": sites, "rounds": 3, "local_steps": 2}))
 
 
+@pytest.mark.slow  # tests/unit/federate covers rounds and failing sites without Ray
 def test_dead_site_is_restarted_in_next_round(ray_cluster, job, monkeypatch, capsys):
     train, killed = on_ray.SiteActors.train, []
 

@@ -45,7 +45,7 @@ def test_a_close_name_is_hinted_at():
 
 def test_listing_imports_no_implementation():
     code = (
-        "import sys; from lmray.components import COMPONENT_TYPES; [family.names() for family in COMPONENT_TYPES.values()];"
+        "import sys; from lmray.components import COMPONENT_TYPES; [kind.names() for kind in COMPONENT_TYPES.values()];"
         "print([name for name in ('torch', 'lmray.adapters.lora') if name in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

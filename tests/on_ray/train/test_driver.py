@@ -120,6 +120,7 @@ def killing(actor: str, count: int = 1) -> Callable[[], None]:
     return kill
 
 
+@pytest.mark.slow  # test_submission trains on Ray, and tests/unit/train resumes after kills
 def test_killed_worker_resumes_with_the_local_loss_curve(
     ray_cluster, job, train_and, tiny_model, tiny_data, tmp_path, monkeypatch
 ):

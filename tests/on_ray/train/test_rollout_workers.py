@@ -33,11 +33,12 @@ def job(tiny_model, tiny_data, tmp_path):
 
 
 def vowels(completions, prompts):
-    """Reward: the number of vowels. Kills the rollout workers once if a marker file exists."""
+    """Reward: the number of vowels. Kills this cluster's rollout workers once if a marker file exists."""
     marker = Path(os.environ.get("LMRAY_STORE", "/"), "end-it")
     if marker.is_file():
         marker.unlink()
-        for process in psutil.process_iter():
+        raylet = next(parent for parent in psutil.Process().parents() if parent.name() == "raylet")
+        for process in raylet.children(recursive=True):
             with suppress(psutil.Error):
                 if "RolloutActor" in " ".join(process.cmdline()):
                     process.send_signal(signal.SIGKILL)

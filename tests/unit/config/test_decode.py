@@ -325,7 +325,9 @@ def test_the_json_schema_of_a_member_with_parts_resolves(tmp_path, monkeypatch):
     folder.mkdir()
     (folder / "__init__.py").write_text("", encoding="utf-8")
     part, whole = "class Part(Config):\n    size: int\n", "class Whole(ComponentConfig):\n    part: Part\n"
-    (folder / "whole.py").write_text("from lmray.config import Config, ComponentConfig\n" + part + whole, encoding="utf-8")
+    (folder / "whole.py").write_text(
+        "from lmray.config import Config, ComponentConfig\n" + part + whole, encoding="utf-8"
+    )
     monkeypatch.syspath_prepend(str(tmp_path))
 
     class Owner(Config):

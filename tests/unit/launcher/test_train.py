@@ -55,6 +55,7 @@ def job(tiny_model, tiny_data, tmp_path):
     )
 
 
+@pytest.mark.slow  # test_supervisor covers kills and stops without torch
 def test_command_survives_a_kill_saves_on_stop_and_resumes(job, tmp_path, capfd):
     reference, supervised = job("local"), job("alone")
     run_here(reference, tmp_path / "scratch")

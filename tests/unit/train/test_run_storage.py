@@ -80,7 +80,8 @@ def requests(monkeypatch, run, *, kill_at: int | None = None) -> list[str]:
     return asked
 
 
-@pytest.mark.parametrize("count", [4, pytest.param(40, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [40])
+@pytest.mark.slow  # test_chaos covers kills in a folder
 def test_a_kill_at_any_request_loses_nothing_and_leaves_nothing(
     tiny_model, bucket, machine, tmp_path, monkeypatch, count
 ):
