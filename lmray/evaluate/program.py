@@ -72,8 +72,10 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
         check_not_prequantized(config, resolved.folder)
         if job.data:
             check_positions(config, job.data.max_length, scaling)
-            remote_code = job.model.trust_remote_code
-            packs = packs and probe_packing_support(config, trust_remote_code=remote_code).is_isolated_with("auto")
+            trust_remote_code = job.model.trust_remote_code
+            packs = packs and probe_packing_support(config, trust_remote_code=trust_remote_code).is_isolated_with(
+                "auto"
+            )
     resolve_versions(job)
     for target in job.targets:
         _adapter_folder(job, target.adapter, models[target.label])

@@ -98,8 +98,8 @@ def prepare_generation(job: GenerateJob, plan: GeneratePlan | None = None) -> Pr
     add_template_shims(tokenizer, prompts.features)
     pinned = {text: adapter["name"] for text, adapter in plan.adapters.items()} if plan else {}
     adapters = _resolve_adapters(job, model, prompts, pinned)
-    remote_code, scaling = job.model.trust_remote_code, job.model.rope_scaling
-    meta_model = load_empty_model(model.folder, trust_remote_code=remote_code, rope_scaling=scaling)
+    trust_remote_code, scaling = job.model.trust_remote_code, job.model.rope_scaling
+    meta_model = load_empty_model(model.folder, trust_remote_code=trust_remote_code, rope_scaling=scaling)
     if job.engine.needs_weights:
         check_not_prequantized(meta_model.config, model.folder)
     if job.model.quantization:

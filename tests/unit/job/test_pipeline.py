@@ -110,7 +110,7 @@ def test_all_problems_are_reported_at_once(written):
     assert "has no output `artifact`; ${steps.evaluate.run}" in found["steps.wrong.promote.artifact"]
     assert "`kept` registers no artifact" in found["steps.none.promote.artifact"]
     assert "not a valid reference" in found["steps.odd.promote.artifact"]
-    assert "kind `serve`, cannot be a step" in found["steps.served.job"]
+    assert "kind `serve`, which cannot be a step" in found["steps.served.job"]
     assert "has nothing to do" in found["steps.idle"]
     assert "has `promote` and `export`" in found["steps.both"]
     assert "no metrics" in found["steps.judged"]
