@@ -38,7 +38,7 @@ def optimizer(request) -> OptimizerConfig:
     if made.needs_gpu and not torch.cuda.is_available():
         pytest.skip(f"runs on GPUs only: {made.needs_gpu}")
     if missing := [package for package in made.packages if find_spec(package) is None]:
-        pytest.skip(f"needs {missing[0]}, which `make test-full` installs")
+        pytest.skip(f"needs {missing[0]}, which `make test-unit` installs")
     return made
 
 

@@ -22,7 +22,7 @@ import torch
 import yaml
 from safetensors.torch import load_file
 
-pytest.importorskip("flwr", reason="needs flwr, in a separate environment: `make test-full` makes one")
+pytest.importorskip("flwr", reason="needs flwr, in a separate environment: `make test-federated` makes one")
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
