@@ -1,6 +1,6 @@
 """A cross-organization federation on this machine: a Flower server and sites as processes, over TLS, with failures.
 
-Needs `flwr`, which conflicts with the versions that other tests use: `make test-full` gives it a separate environment.
+Needs `flwr`, which conflicts with the versions of other tests: `make test-federated` gives it its own environment.
 """
 
 from __future__ import annotations
