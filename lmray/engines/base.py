@@ -17,6 +17,7 @@ from lmray.config import ComponentConfig
 from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, did_you_mean
 from lmray.models.rope import get_max_positions
 from lmray.models.spec import ModelSpec
+from lmray.models.vision.image import Image
 
 FinishReason = Literal["stop", "length"]
 MIN_TEMPERATURE = 1e-4
@@ -89,6 +90,8 @@ class Request:
     """Handle of a loaded adapter; None for the base model."""
     cache_salt: str = ""
     """Only requests with the same salt, such as those of one tenant, share the prefix cache."""
+    images: tuple[Image, ...] = ()
+    """The prompt's images, in the order of their tokens in `prompt_ids`."""
 
 
 @dataclass(frozen=True)
@@ -120,8 +123,8 @@ class TokenEvent:
     """On the first event, if set by a replica: its model, as an artifact's `NAME@VERSION`."""
 
 
-SamplingInput = tuple[tuple[int, ...], SamplingParams]
-"""A prompt and its sampling parameters."""
+SamplingInput = tuple[tuple[int, ...], SamplingParams] | tuple[tuple[int, ...], SamplingParams, tuple[Image, ...]]
+"""A prompt and its sampling parameters, then its images if it has any."""
 
 
 @dataclass(frozen=True)
@@ -147,6 +150,7 @@ class Capabilities:
     exact_tokens: bool = True
     """Whether the tokens are those that the model sampled. Otherwise the text is exact, but token counts may differ and
     there are no log-probabilities."""
+    supports_images: bool = False
 
 
 class Engine(Protocol):

@@ -18,6 +18,7 @@ from lmray.federate.record import ADAPTER_FOLDER, RoundRecord, get_round_folder,
 from lmray.federate.report import write_report
 from lmray.federate.setup import FederationSetup
 from lmray.job import FederateJob
+from lmray.models.loading.load import save_tokenizer
 from lmray.models.lora_delta import CONFIG, WEIGHTS
 from lmray.storage.files import replace_folder, sha256_json, write_json
 from lmray.storage.store import open_store
@@ -59,7 +60,7 @@ def finalize_federation(
         raise LmrayError(f"federation `{job.name}`", f"no round was accepted: {reason}", hint=hint)
     best_adapter, adapter = get_round_folder(folder, best_round) / ADAPTER_FOLDER, folder / ADAPTER_FOLDER
     replace_folder(best_adapter, adapter)
-    setup.tokenizer.save_pretrained(adapter)
+    save_tokenizer(setup.tokenizer, adapter)
     if job.job.model.rope_scaling is not None:
         job.job.model.rope_scaling.save(adapter)
     metrics = _summarize_rounds(rounds)

@@ -1,4 +1,4 @@
-"""Chat settings that override the model folder's: the chat template, its variables, and added special tokens.
+"""Chat settings that override the model folder's: the chat template, its variables, added tokens, and image sizes.
 
 An artifact records them with its base model, so that inference uses the same prompt format as training.
 """
@@ -16,7 +16,7 @@ from lmray.errors import ArtifactError, did_you_mean
 from lmray.models.templates.base import ChatTemplate
 from lmray.models.vocabulary import Vocabulary
 
-RECORDED_FIELDS = ("chat_template", "add_tokens", "chat_template_kwargs", "vocabulary")
+RECORDED_FIELDS = ("chat_template", "add_tokens", "chat_template_kwargs", "vocabulary", "vision")
 """Keys of the chat settings in the base model record of plans and artifacts."""
 CHAT_METADATA_FILE = "lmray_chat.json"
 """Metadata file in a model folder that was built for `ChatSettings`."""
@@ -39,6 +39,8 @@ class ChatSettings:
     vocabulary: Vocabulary | None = None
     split_special_tokens: bool = field(default=True, compare=False)
     """Applies to the current job only; artifacts do not record it."""
+    processor_kwargs: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    """Settings of the image processor."""
 
     def __bool__(self) -> bool:
         return bool(self.to_record() or not self.split_special_tokens)
@@ -59,14 +61,16 @@ class ChatSettings:
     def to_record(self) -> dict[str, Any]:
         """The non-default settings, as `from_record` reads them."""
         vocabulary = self.vocabulary and self.vocabulary.model_dump(mode="json", exclude_defaults=True)
-        values = (self.template, list(self.tokens), dict(self.kwargs), vocabulary)
+        vision = self.processor_kwargs and {"processor_kwargs": dict(self.processor_kwargs)}
+        values = (self.template, list(self.tokens), dict(self.kwargs), vocabulary, vision)
         return {name: value for name, value in zip(RECORDED_FIELDS, values, strict=True) if value}
 
     @classmethod
     def from_record(cls, base: Mapping[str, Any]) -> ChatSettings:
         """The settings in `base`, an artifact's base model record."""
-        template, tokens, kwargs, vocabulary = (base.get(name) for name in RECORDED_FIELDS)
-        return cls(template, tuple(tokens or ()), kwargs or {}, Vocabulary(**vocabulary) if vocabulary else None)
+        template, tokens, kwargs, vocabulary, vision = (base.get(name) for name in RECORDED_FIELDS)
+        vocabulary = Vocabulary(**vocabulary) if vocabulary else None
+        return cls(template, tuple(tokens or ()), kwargs or {}, vocabulary, **(vision or {}))
 
 
 DEFAULT_CHAT = ChatSettings()

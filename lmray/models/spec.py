@@ -10,6 +10,7 @@ from lmray.config import Config, HoldsPath, OmitDefaultFromRunKey
 from lmray.models.builtin import BUILTIN_MODELS
 from lmray.models.chat import ChatSettings, read_template
 from lmray.models.rope import RopeScaling
+from lmray.models.vision.spec import VisionSpec
 from lmray.models.vocabulary import Vocabulary
 
 MODEL_PATH = HoldsPath(or_name=True, names=frozenset(BUILTIN_MODELS))
@@ -54,6 +55,8 @@ class ModelSpec(Config):
     split_special_tokens: Annotated[bool, OmitDefaultFromRunKey()] = True
     """Encode special tokens such as `<|im_end|>` in messages as ordinary text, except those in `add_tokens`. False:
     encode them as special tokens, which lets any message end its turn and start another."""
+    vision: Annotated[VisionSpec, OmitDefaultFromRunKey()] = VisionSpec()
+    """Settings of a vision-language model."""
 
     @field_validator("chat_template_kwargs")
     @classmethod
@@ -75,6 +78,5 @@ class ModelSpec(Config):
 
     @property
     def chat(self) -> ChatSettings:
-        return ChatSettings(
-            self.chat_template, self.add_tokens, self.chat_template_kwargs, self.vocabulary, self.split_special_tokens
-        )
+        recorded = self.chat_template, self.add_tokens, self.chat_template_kwargs, self.vocabulary
+        return ChatSettings(*recorded, self.split_special_tokens, self.vision.processor_kwargs)

@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import torch
 
-
-def unwrap_peft(model: Any) -> torch.nn.Module:
-    """The `transformers` model inside a PEFT wrapper."""
-    return model.get_base_model() if hasattr(model, "get_base_model") else model
+from lmray.models.kinds import unwrap_peft
 
 
 def find_blocks(model: torch.nn.Module) -> list[torch.nn.Module]:

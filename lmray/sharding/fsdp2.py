@@ -20,7 +20,8 @@ from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule, MixedPrecisionP
 from torch.distributed.tensor import DTensor
 
 from lmray.errors import ConfigError
-from lmray.sharding._blocks import find_blocks, unwrap_peft
+from lmray.models.kinds import unwrap_peft
+from lmray.sharding._blocks import find_blocks
 from lmray.sharding._ranks import DistributedCollectives, broadcast_weights, ensure_process_group
 from lmray.sharding._state import save_sharded, trained_weights
 from lmray.sharding._whole import BaseParallelModel

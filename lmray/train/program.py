@@ -28,7 +28,7 @@ from lmray.evaluate.result_cache import clear_result_cache
 from lmray.job import TrainJob
 from lmray.metrics.events import EventLog
 from lmray.models.chat import RECORDED_FIELDS
-from lmray.models.loading.load import get_pad_token_id
+from lmray.models.loading.load import get_pad_token_id, save_tokenizer
 from lmray.resources.hardware import Machine, limit_onednn_cache
 from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.storage.store import open_store
@@ -282,7 +282,7 @@ def _save_result(
             save_completions(entry.completions, completions_path(folder, label))
     kind = job.kept
     trained.save(folder / kind)
-    trainer.prepared.tokenizer.save_pretrained(folder / kind)
+    save_tokenizer(trainer.prepared.tokenizer, folder / kind)
     if job.model.rope_scaling is not None and kind == "adapter":  # a full model has it in its config
         job.model.rope_scaling.save(folder / kind)
     metrics: dict[str, float] = {"model.parameters": trained.num_parameters}

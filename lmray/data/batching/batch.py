@@ -20,6 +20,7 @@ import torch
 from lmray.data.caching.lazy import LazySequence
 from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
 from lmray.models.kernels.packing_support import make_varlen_kwargs
+from lmray.models.vision.image import Image
 
 PackedSequence = tuple[TokenizedExample, ...]
 """The examples packed into one sequence."""
@@ -49,6 +50,8 @@ class Batch:
     marks the boundaries."""
     extras: Mapping[str, torch.Tensor] = field(default_factory=dict)
     """The examples' `TokenizedExample.extras`, concatenated."""
+    images: tuple[Image, ...] = ()
+    """The examples' images, in batch order."""
 
     @property
     def example_lengths(self) -> torch.Tensor:
@@ -70,7 +73,9 @@ class Batch:
     @property
     def inputs(self) -> dict[str, Any]:
         """Keyword arguments of the model's forward pass."""
-        inputs = {"input_ids": self.input_ids_BT, "position_ids": self.position_ids_BT}
+        inputs: dict[str, Any] = {"input_ids": self.input_ids_BT, "position_ids": self.position_ids_BT}
+        if self.images:
+            inputs["images"] = self.images
         if self.cu_seqlens_E is None:
             return inputs
         padding = self.input_ids_BT.shape[1] - sum(map(sum, self.lengths))
@@ -218,6 +223,7 @@ def collate(
         is_desirable=tuple(example.is_desirable for example in examples),
         cu_seqlens_E=_make_cu_seqlens(sequences, shape[1]) if return_cu_seqlens else None,
         extras={name: torch.from_numpy(values) for name, values in extras.items()},
+        images=tuple(image for example in examples for image in example.images),
     )
 
 

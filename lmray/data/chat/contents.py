@@ -7,13 +7,30 @@ from typing import Any
 
 from lmray.data.values import describe_type
 from lmray.errors import DataError
+from lmray.models.vision.image import Image
 
+IMAGE_MARK = "\ufdd1"
+"""Stands for an image in a turn's `content`; the turn's `images` holds one `Image` for each. A Unicode noncharacter."""
 _TEXT_FIELDS = {None: "text", "text": "text", "input_text": "text", "output_text": "text", "refusal": "refusal"}
 """Part type -> the field that holds its text."""
 MEDIA_PLACEHOLDERS = {
     column: f"<{column.removesuffix('s')}>" for column in ("image", "images", "video", "videos", "audio", "audios")
 }
 """Media column -> its placeholder in messages."""
+
+
+def list_images(messages: Sequence[Mapping[str, Any]]) -> tuple[Image, ...]:
+    """The images of a conversation, in order."""
+    return tuple(image for turn in messages for image in turn.get("images", ()))
+
+
+def to_content_parts(turn: dict[str, Any]) -> dict[str, Any]:
+    """`turn` as chat templates take images: its content as a list of `text` and `image` parts."""
+    first, *rest = turn["content"].split(IMAGE_MARK) if turn.get("images") else [turn["content"]]
+    parts = [{"type": "text", "text": first}] if first or not rest else []
+    for text in rest:
+        parts += [{"type": "image"}, *([{"type": "text", "text": text}] if text else [])]
+    return {key: value for key, value in turn.items() if key != "images"} | {"content": parts}
 
 
 def read_content(content: Any, where: str) -> str:

@@ -15,11 +15,13 @@ from datetime import datetime
 from itertools import combinations
 from typing import TYPE_CHECKING, Any
 
+from lmray.data.chat.contents import list_images, to_content_parts
 from lmray.data.chat.control_tokens import get_control_tokens
 from lmray.data.chat.template_shims import PREAMBLES
 from lmray.data.chat.turn_weights import Turn, strip_weights
 from lmray.data.chat.turns import REASONING_KEYS
 from lmray.data.reasoning import MARKERS
+from lmray.models.vision.processor import require_image_processor
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -63,6 +65,11 @@ def render(
     escaped, so encode the result with `lmray.data.tokenization.spans.encode`."""
     control = get_control_tokens(tokenizer)
     escaped = control.escape_messages(strip_weights(messages))
+    if images := list_images(messages):
+        processor = require_image_processor(tokenizer, "the conversation")
+        parts = [to_content_parts(turn) for turn in escaped]
+        kwargs: Any = {"tools": tools, "tokenize": False, "add_generation_prompt": as_prompt, **template_kwargs}
+        return processor.expand(str(tokenizer.apply_chat_template(parts, **kwargs)), images)
     options: Any = {
         **control.escape(template_kwargs),
         **(fix_date(tokenizer, tools) if fixed_date else {}),

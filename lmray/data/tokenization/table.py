@@ -14,6 +14,7 @@ import numpy as np
 
 from lmray.data.caching.lazy import LazySequence
 from lmray.data.caching.row_locations import NO_LOCATIONS, RowLocations
+from lmray.models.vision.image import Image
 
 IGNORED = -100
 NO_INDICES = np.zeros(0, dtype=np.int64)
@@ -32,6 +33,8 @@ class TokenizedExample:
     """KTO label of the completion."""
     extras: Mapping[str, np.ndarray] = field(default_factory=dict)
     """Method-specific arrays by name, with one value per example or per supervised token."""
+    images: tuple[Image, ...] = ()
+    """In the order of their tokens."""
 
     def __post_init__(self):
         for name in ("input_ids", "labels"):

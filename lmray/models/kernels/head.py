@@ -11,7 +11,6 @@ from weakref import WeakKeyDictionary
 
 import torch
 from peft import PeftModel
-from transformers.modeling_outputs import MoeModelOutputWithPast
 
 _CACHE: WeakKeyDictionary[torch.nn.Module, bool] = WeakKeyDictionary()
 
@@ -36,24 +35,37 @@ class _Stub(torch.nn.Module):
         return self.value
 
 
+class _DecoderOutput:
+    """The output type of any decoder: it has the last hidden state, and None for every other field."""
+
+    def __init__(self, hidden_BTD: torch.Tensor):
+        self.last_hidden_state = hidden_BTD
+
+    def __getitem__(self, index: int) -> torch.Tensor:
+        return (self.last_hidden_state,)[index]
+
+    def __getattr__(self, name: str) -> None:
+        return None
+
+
 def _returns_head_output(base: Any, head: torch.nn.Linear) -> bool:
     """Whether `base` returns the output of `head` unmodified; False if the stubs cannot be installed or run."""
     names = {id(child): name for name, child in base.named_children()}
-    decoder_name, head_name = names.get(id(base.get_decoder())), names.get(id(head))
+    decoder_name = names.get(id(base.get_decoder())) or names.get(id(base.base_model))  # which may hold a tower too
+    head_name = names.get(id(head))
     if decoder_name is None or head_name is None:
         return False
     device = head.weight.device
     hidden_12D = torch.zeros(1, 2, head.in_features, dtype=head.weight.dtype, device=device)
     returned = torch.zeros(1, 2, 1, device=device)
-    output: Any = MoeModelOutputWithPast(last_hidden_state=hidden_12D)
-    output.cross_attentions = None  # completes the fields of all decoder output types
+    output = _DecoderOutput(hidden_12D)
     stubs = {decoder_name: _Stub(output), head_name: _Stub(returned)}
     replaced = {name: base._modules[name] for name in stubs}
     base._modules.update(stubs)
     try:
         ids_12 = torch.zeros(1, 2, dtype=torch.long, device=device)
         logits = type(base).forward(base, input_ids=ids_12, use_cache=False).logits
-    except (AttributeError, TypeError, ValueError, RuntimeError):
+    except (AttributeError, IndexError, TypeError, ValueError, RuntimeError):
         return False
     finally:
         base._modules.update(replaced)

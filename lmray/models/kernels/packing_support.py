@@ -14,9 +14,10 @@ from typing import Any
 
 import torch
 from torch._subclasses.fake_tensor import FakeTensorMode
-from transformers import AttentionInterface, AttentionMaskInterface, AutoModelForCausalLM
+from transformers import AttentionInterface, AttentionMaskInterface
 from transformers.utils.generic import is_flash_attention_requested
 
+from lmray.models.kinds import get_model_kind
 from lmray.models.quiet import quiet
 
 FLASH = "flash_attention_2"
@@ -86,7 +87,8 @@ class _AttentionProbe:
 def probe_packing_support(config: Any, *, trust_remote_code: bool = False) -> PackingSupport:
     """Probes the model of `config` on the meta device."""
     with quiet(), torch.device("meta"):
-        model: Any = AutoModelForCausalLM.from_config(deepcopy(config), trust_remote_code=trust_remote_code).eval()
+        auto_class = get_model_kind(config).auto_class
+        model: Any = auto_class.from_config(deepcopy(config), trust_remote_code=trust_remote_code).eval()
         probe = _run_probe(model)
     by_mask, by_starts = probe.received or (bool(probe.masks) and all(probe.masks), False)
     has_flash = bool(getattr(model, "_supports_flash_attn", False))

@@ -14,12 +14,15 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from transformers.utils.hub import LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE
+
 from lmray.config.places import cache_root
 from lmray.errors import ConfigError, did_you_mean
 from lmray.models.chat import CHAT_METADATA_FILE, TEXT_TOKENS, ChatSettings
 from lmray.models.loading.hub_models import list_weight_files
 from lmray.models.loading.load import load_tokenizer, read_stop_token_ids
 from lmray.models.loading.resize_embeddings import write_resized_embeddings
+from lmray.models.vision.processor import get_image_processor
 from lmray.storage.files import build_once, read_json, sha256_file, sha256_json, write_json
 
 VERSION = "chat-2"
@@ -89,6 +92,10 @@ def _write(source: Path, target: Path, chat: ChatSettings, *, trust_remote_code:
         tokenizer.init_kwargs[TEXT_TOKENS] = list(dict.fromkeys(text_tokens))
     target.mkdir()
     tokenizer.save_pretrained(target)
+    if chat.processor_kwargs:
+        if (processor := get_image_processor(tokenizer)) is None:
+            raise ConfigError("model.vision.processor_kwargs", "the model has no image processor", hint="remove it")
+        processor.save_with(target, chat.processor_kwargs)
     new = [token_id for token_id in ids if token_id not in set(known)]
     rows = chat.vocabulary and chat.vocabulary.vocab_size
     if new or rows:
@@ -97,6 +104,8 @@ def _write(source: Path, target: Path, chat: ChatSettings, *, trust_remote_code:
     metadata = {"tokens": tokens, "ids": ids, "split_special_tokens": chat.split_special_tokens}
     write_json(target / CHAT_METADATA_FILE, metadata)
     for path in source.iterdir():
+        if path.name == LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE:  # it would take precedence in a processor
+            continue
         if path.suffix in (".safetensors", *METADATA_SUFFIXES) and path.exists() and not (target / path.name).exists():
             (target / path.name).symlink_to(path.resolve())
 

@@ -8,27 +8,27 @@ from typing import Any
 import torch
 from safetensors import SafetensorError
 from transformers import (
-    MODEL_FOR_CAUSAL_LM_MAPPING,
     MODEL_FOR_MASKED_LM_MAPPING,
     AutoConfig,
-    AutoModelForCausalLM,
     AutoTokenizer,
     GenerationConfig,
     PreTrainedModel,
     PreTrainedTokenizerBase,
 )
-from transformers.utils.hub import CHAT_TEMPLATE_FILE
+from transformers.utils.hub import CHAT_TEMPLATE_FILE, LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE
 
 from lmray.errors import ArtifactError, ConfigError
 from lmray.models.chat import CHAT_METADATA_FILE, PARSES_SPECIAL_TOKENS
 from lmray.models.hetero import HeteroConfig, is_hetero
 from lmray.models.kernels.packing_support import FLASH, INSTALL_FLASH
+from lmray.models.kinds import get_model_kind
 from lmray.models.loading.hub import parse_cached_repo_id
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.quantization import check_not_prequantized, disable_cpu_repacking, make_quantization_config
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 from lmray.models.rope_by_example import enable_per_example_rope
+from lmray.models.vision.processor import ImageProcessor, get_image_processor, set_image_processor
 from lmray.resources.hardware import is_out_of_memory
 from lmray.storage.files import read_json
 
@@ -43,7 +43,7 @@ def load_model(
     trust_remote_code: bool = False,
     rope_scaling: RopeScaling | None = None,
 ) -> PreTrainedModel:
-    """Loads the causal LM in `folder` in `dtype` (`float32`, `bfloat16`) onto `device`, with optional RoPE scaling and
+    """Loads the model in `folder` in `dtype` (`float32`, `bfloat16`) onto `device`, with optional RoPE scaling and
     `quantization` (`nf4`, `int8`) of its linear layers. On a GPU, weights are loaded straight from the files, so host
     memory never holds the model. Missing weights of a Hub model are downloaded first.
 
@@ -58,17 +58,21 @@ def load_model(
         kwargs["quantization_config"] = make_quantization_config(quantization, dtype)
     with quiet():
         try:
-            model = AutoModelForCausalLM.from_pretrained(
-                folder,
-                config=config,
-                dtype=getattr(torch, dtype),
-                attn_implementation=attn_implementation,
-                use_safetensors=True,
-                local_files_only=True,
-                trust_remote_code=trust_remote_code,
-                use_kernels=False,  # otherwise, on GPUs, it runs kernels from the Hub in place of its own code
-                **kwargs,
-            ).eval()
+            model = (
+                get_model_kind(config)
+                .auto_class.from_pretrained(
+                    folder,
+                    config=config,
+                    dtype=getattr(torch, dtype),
+                    attn_implementation=attn_implementation,
+                    use_safetensors=True,
+                    local_files_only=True,
+                    trust_remote_code=trust_remote_code,
+                    use_kernels=False,  # otherwise, on GPUs, it runs kernels from the Hub in place of its own code
+                    **kwargs,
+                )
+                .eval()
+            )
         except (SafetensorError, OSError, ValueError, KeyError, RuntimeError, ImportError) as error:
             if is_out_of_memory(error):
                 raise
@@ -76,7 +80,12 @@ def load_model(
                 raise _make_attention_error(attn_implementation, error) from None
             raise make_load_error(folder, error) from None
     disable_cpu_repacking(model)
+    return _prepare(model, trust_remote_code=trust_remote_code)
+
+
+def _prepare(model: Any, *, trust_remote_code: bool) -> Any:
     enable_per_example_rope(model)
+    get_model_kind(model.config).prepare(model, trust_remote_code=trust_remote_code)
     return model
 
 
@@ -110,11 +119,13 @@ def _check_causal(config: Any, folder: Path) -> None:
         kind = "an encoder-decoder model"
     elif type(config) in MODEL_FOR_MASKED_LM_MAPPING and not getattr(config, "is_decoder", False):
         kind = "an encoder"
-    elif type(config) not in MODEL_FOR_CAUSAL_LM_MAPPING:
-        kind = "a multimodal model" if hasattr(config, "vision_config") else "not a causal language model"
+    elif not get_model_kind(config).supports(config):
+        kind = "not a causal language model"
     else:
         return
-    found = f"is {kind} (`{config.model_type}`), and lmray works with decoder-only causal language models"
+    found = (
+        f"is {kind} (`{config.model_type}`), and lmray works with decoder-only language models, with or without images"
+    )
     where = f"model `{repo}`" if (repo := parse_cached_repo_id(folder)) else f"model folder {folder}"
     raise ArtifactError(where, found, hint="use a model such as Llama, Qwen, Mistral or SmolLM2")
 
@@ -133,12 +144,13 @@ def load_empty_model(
     try:
         with quiet(), torch.device("meta"):
             config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
-            model = AutoModelForCausalLM.from_config(config, trust_remote_code=trust_remote_code, **kwargs)
+            model = get_model_kind(config).auto_class.from_config(config, trust_remote_code=trust_remote_code, **kwargs)
     except (OSError, ValueError, KeyError) as error:
         first = (str(error).strip().splitlines() or [type(error).__name__])[0]
         raise ArtifactError(f"model folder {folder}", f"is not a causal language model: {first[:200]}") from None
     if stop_ids := read_stop_token_ids(folder):
         model.generation_config.eos_token_id = list(stop_ids)
+    get_model_kind(config).prepare(model, trust_remote_code=trust_remote_code)
     return model
 
 
@@ -148,13 +160,12 @@ def make_model(
     """Builds a model without loading weights. Raises ConfigError for unsupported attention or RoPE scaling."""
     try:
         kwargs: Any = {"attn_implementation": attn_implementation, "trust_remote_code": trust_remote_code}
-        model = AutoModelForCausalLM.from_config(config, dtype=getattr(torch, dtype), **kwargs)
+        model = get_model_kind(config).auto_class.from_config(config, dtype=getattr(torch, dtype), **kwargs)
     except (ValueError, ImportError) as error:
         if attn_implementation is None:
             raise
         raise _make_attention_error(attn_implementation, error) from None
-    enable_per_example_rope(model)
-    return model
+    return _prepare(model, trust_remote_code=trust_remote_code)
 
 
 def _make_attention_error(name: str, error: Exception) -> ConfigError:
@@ -172,6 +183,10 @@ def load_tokenizer(folder: Path, *, chat: bool = True, trust_remote_code: bool =
             )
         except Exception as error:  # a corrupt file can raise anything
             raise make_load_error(folder, error) from None
+    set_image_processor(tokenizer, ImageProcessor.find(folder, trust_remote_code=trust_remote_code))
+    if (folder / LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE).is_file() and not (folder / CHAT_TEMPLATE_FILE).is_file():
+        legacy = read_json(folder / LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE, hint="download the model again")
+        tokenizer.chat_template = legacy["chat_template"]  # the processor's, which alone may know images
     metadata = folder / CHAT_METADATA_FILE
     if metadata.is_file() and not read_json(metadata, hint=f"remove {folder}").get("split_special_tokens", True):
         setattr(tokenizer, PARSES_SPECIAL_TOKENS, True)
@@ -179,6 +194,13 @@ def load_tokenizer(folder: Path, *, chat: bool = True, trust_remote_code: bool =
         hint = "set `model.chat_template: chatml`, or another that `lmray show templates` lists, or a `.jinja` file"
         raise ArtifactError(f"tokenizer in {folder}", "has no chat template, like most base models", hint=hint)
     return tokenizer
+
+
+def save_tokenizer(tokenizer: PreTrainedTokenizerBase, folder: Path) -> None:
+    """Saves `tokenizer` into `folder`, with its chat template and its model's processor, if there is one."""
+    tokenizer.save_pretrained(folder)
+    if (processor := get_image_processor(tokenizer)) is not None:
+        processor.save(folder)
 
 
 def has_template(folder: Path, *, trust_remote_code: bool = False) -> bool:

@@ -13,11 +13,12 @@ from safetensors import SafetensorError, safe_open
 
 from lmray.errors import ArtifactError
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
-from lmray.models.loading.load import load_config, load_model, load_tokenizer
+from lmray.models.loading.load import load_config, load_model, load_tokenizer, save_tokenizer
 from lmray.models.loading.progress import track_loading, track_merging, track_writing
 from lmray.models.merge_in_memory import merge_and_verify
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
+from lmray.models.vision.processor import ImageProcessor
 from lmray.resources.hardware import is_out_of_memory
 
 WEIGHTS = "adapter_model.safetensors"
@@ -63,7 +64,9 @@ def write_merged(
         with track_writing(target, sum(parameter.nbytes for parameter in model.parameters()), progress):
             model.save_pretrained(target)
         tokenizer_from = adapter if adapter is not None and (adapter / "tokenizer_config.json").is_file() else base
-        load_tokenizer(tokenizer_from, chat=False, trust_remote_code=trust_remote_code).save_pretrained(target)
+        save_tokenizer(load_tokenizer(tokenizer_from, chat=False, trust_remote_code=trust_remote_code), target)
+    if processor := ImageProcessor.find(base):  # an imported adapter may have a tokenizer only
+        processor.save(target)
     if (base / PRUNING_FILE).is_file():
         shutil.copy(base / PRUNING_FILE, target)
 

@@ -1,0 +1,119 @@
+"""Model kinds: causal LM and image-text-to-text. A kind owns everything that differs between them.
+
+That is the Auto class, the processor, which modules are the language model, and the inputs of a forward pass. Every
+model from `load_model` takes `input_ids`, `position_ids` and, if it has a vision tower, `images`; so trainer, methods,
+sharding and engines never test a model's type.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, ClassVar
+
+import torch
+from transformers import (
+    MODEL_FOR_CAUSAL_LM_MAPPING,
+    MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING,
+    AutoModelForCausalLM,
+    AutoModelForImageTextToText,
+)
+
+from lmray.models.vision.inputs import ImageInputs
+from lmray.models.vision.processor import ImageProcessor
+
+
+@dataclass(frozen=True)
+class ModelParts:
+    """Module names within the `transformers` model. The output head belongs to the language model."""
+
+    decoder: str = ""
+    """The language model without its head; empty if the model has no other parts."""
+    tower: tuple[str, ...] = ()
+    """The vision tower. Some contain their projector."""
+    projector: tuple[str, ...] = ()
+    """What maps the tower's output to the language model's embeddings."""
+    other: tuple[str, ...] = ()
+    """Encoders of other modalities, such as audio; they are never run."""
+
+    @property
+    def non_language(self) -> tuple[str, ...]:
+        return (*self.tower, *self.projector, *self.other)
+
+    def find_part(self, name: str) -> str:
+        """`tower`, `projector`, `other` or `language`, for a module or parameter name; PEFT's prefix is ignored."""
+        name = name.removeprefix("base_model.model.")
+        for part in ("projector", "tower", "other"):  # the projector may lie within the tower
+            if any(f"{name}.".startswith(f"{prefix}.") for prefix in getattr(self, part)):
+                return part
+        return "language"
+
+
+class CausalLm:
+    """A decoder-only language model."""
+
+    name: ClassVar[str] = "causal LM"
+    auto_class: ClassVar[Any] = AutoModelForCausalLM
+    takes_images: ClassVar[bool] = False
+
+    def supports(self, config: Any) -> bool:
+        return type(config) in MODEL_FOR_CAUSAL_LM_MAPPING
+
+    def find_parts(self, model: Any) -> ModelParts:
+        """The parts of `model`, which may be on the meta device or wrapped by PEFT."""
+        return ModelParts()
+
+    def prepare(self, model: Any, *, trust_remote_code: bool = False) -> None:
+        """Makes a newly built `model` accept lmray's inputs."""
+
+
+class ImageTextToText(CausalLm):
+    """A decoder-only language model whose image tokens are embedded by a vision tower and a projector."""
+
+    name: ClassVar[str] = "image-text-to-text"
+    auto_class: ClassVar[Any] = AutoModelForImageTextToText
+    takes_images: ClassVar[bool] = True
+
+    def supports(self, config: Any) -> bool:
+        is_decoder_only = not getattr(config, "is_encoder_decoder", False) and config.get_text_config() is not config
+        return is_decoder_only and type(config) in MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING
+
+    def find_parts(self, model: Any) -> ModelParts:
+        model = unwrap_peft(model)
+        names = {module: name for name, module in model.named_modules()}
+        body, decoder, tower = model.base_model, model.get_decoder(), model.get_encoder(modality="image")
+        known = (decoder, tower, model.get_output_embeddings())
+        rest = [names[part] for part in body.children() if part not in known and _has_weights(part)]
+        other = tuple(name for name in rest if "audio" in name)
+        mergers = [names[part] for name, part in tower.named_children() if "merger" in name]
+        projector = (*(name for name in rest if name not in other), *mergers)
+        return ModelParts(names[decoder], () if tower is model else (names[tower],), projector, other)
+
+    def prepare(self, model: Any, *, trust_remote_code: bool = False) -> None:
+        folder = Path(model.config.name_or_path)
+        found = ImageProcessor.find(folder, trust_remote_code=trust_remote_code) if model.config.name_or_path else None
+        ImageInputs(found).install(model.base_model)
+
+
+def get_model_kind(config: Any) -> CausalLm:
+    """The kind of the model with `config`. A multimodal checkpoint is loaded whole, as its published class."""
+    return kind if (kind := ImageTextToText()).supports(config) else CausalLm()
+
+
+def find_parts(model: Any) -> ModelParts:
+    return get_model_kind(model.config).find_parts(model)
+
+
+def unwrap_peft(model: Any) -> Any:
+    """The `transformers` model inside a PEFT wrapper."""
+    return model.get_base_model() if hasattr(model, "get_base_model") else model
+
+
+def get_image_inputs(model: Any) -> ImageInputs | None:
+    """What feeds images to a model from `load_model`; None if it has no vision tower or no processor."""
+    inputs = ImageInputs.find(unwrap_peft(model).base_model)
+    return inputs if inputs is not None and inputs.processor is not None else None
+
+
+def _has_weights(module: torch.nn.Module) -> bool:
+    return next(module.parameters(), None) is not None

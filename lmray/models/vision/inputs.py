@@ -1,0 +1,172 @@
+"""Turns the `images` argument of a forward pass into the model's own inputs: features, token types and positions.
+
+It is a pre-hook of the module that holds tower, projector and decoder, so it runs where sharded weights are gathered.
+The tower runs on one image at a time, which makes an image's features independent of its batch, and cacheable.
+
+Shapes: B sequences, T tokens, L tokens of one example.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from typing import Any
+
+import PIL.Image
+import torch
+from transformers.utils import ModelOutput
+
+from lmray.errors import ConfigError, DataError
+from lmray.heartbeat import HEARTBEAT
+from lmray.models.vision.feature_cache import FeatureCache, Features
+from lmray.models.vision.image import Image
+from lmray.models.vision.processor import ImageProcessor
+
+_ATTRIBUTE = "lmray_image_inputs"
+_TOKEN_TYPES = ("mm_token_type_ids", "token_type_ids")
+"""Arguments that mark image tokens, for M-RoPE or for bidirectional attention within an image."""
+_GRID = "image_grid_thw"
+_STACKED, _LISTED, _DEEPSTACK = "stacked", "listed", "deepstack."
+"""Keys of `Features`: the embeddings of a model that takes one tensor for all images, or a list with one for each; and
+the prefix of those that are added to the first decoder layers (Qwen3-VL)."""
+DUMMY_SIZE = (64, 64)
+
+
+@dataclass(eq=False)
+class ImageInputs:
+    """Feeds images to one model."""
+
+    processor: ImageProcessor | None
+    cache: FeatureCache | None = None
+    """Set only while tower and projector are frozen."""
+    is_trained: bool = False
+    """Whether tower or projector need gradients."""
+    max_over_ranks: Callable[[int], int] | None = None
+    """Set if running the tower is collective. Every rank then runs it equally often, if need be on a dummy image."""
+
+    def __post_init__(self) -> None:
+        self._dummy_sum: torch.Tensor | None = None
+
+    @classmethod
+    def find(cls, body: torch.nn.Module) -> ImageInputs | None:
+        return body.__dict__.get(_ATTRIBUTE)
+
+    def install(self, body: Any) -> None:
+        body.__dict__[_ATTRIBUTE] = self
+        body.register_forward_pre_hook(self._replace_images, with_kwargs=True)
+        body.get_decoder().register_forward_pre_hook(self._attach_dummies, with_kwargs=True)
+
+    def check(self, body: Any) -> None:
+        """Raises ConfigError unless the model takes precomputed image features."""
+        if "mm_encoder_outputs" not in _list_arguments(body.forward) or not hasattr(body, "get_image_features"):
+            found = f"`{body.config.model_type}` takes no precomputed image features, so it works with text only"
+            raise ConfigError("model.source", found, hint="see the table of architectures in docs/models.md")
+
+    def count_positions(self, body: Any, ids: Sequence[int], images: Sequence[Image]) -> int:
+        """The position of the token after the prompt `ids`. With M-RoPE an image has fewer positions than tokens."""
+        if not images or not hasattr(body, "get_rope_index"):
+            return len(ids)
+        assert self.processor is not None
+        grids = torch.cat([self.processor.process(image)[_GRID] for image in images])
+        return int(_compute_mrope(body, torch.tensor([ids]), grids).max()) + 1
+
+    def _replace_images(self, body: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+        images: Sequence[Image] = kwargs.pop("images", ())
+        if images or self.max_over_ranks is not None:
+            self.check(body)
+            features = self._encode_all(body, images)
+            if images:
+                kwargs |= _make_inputs(body, kwargs, [features[image] for image in images])
+        return args, kwargs
+
+    def _encode_all(self, body: Any, images: Sequence[Image]) -> dict[Image, Features]:
+        cached = {image: self.cache.get(image.digest) if self.cache else None for image in dict.fromkeys(images)}
+        features = {image: found for image, found in cached.items() if found is not None}
+        missing = [image for image in cached if image not in features]
+        num_calls = len(missing) if self.max_over_ranks is None else self.max_over_ranks(len(missing))
+        for image in missing:
+            features[image] = self._encode(body, image)
+            if self.cache is not None:
+                self.cache.put(image.digest, features[image])
+        dummies = [self._encode(body, PIL.Image.new("RGB", DUMMY_SIZE)) for _ in range(num_calls - len(missing))]
+        sums = [tensor.sum() for dummy in dummies for tensor in dummy.values() if tensor.requires_grad]
+        self._dummy_sum = torch.stack(sums).sum() if sums else None
+        return features
+
+    def _encode(self, body: Any, image: Image | PIL.Image.Image) -> Features:
+        if self.processor is None:
+            hint = "add the published model's `preprocessor_config.json` and `processor_config.json`"
+            raise DataError(f"model folder {body.config.name_or_path}", "has no image processor", hint=hint)
+        HEARTBEAT.beat("vision tower")
+        processed, device = self.processor.process(image), body.get_input_embeddings().weight.device
+        inputs = {name: processed[name].to(device) for name in _list_arguments(body.get_image_features) & {*processed}}
+        with nullcontext() if self.is_trained else _as_frozen(body.get_encoder(modality="image")):
+            output = body.get_image_features(**inputs, return_dict=True)
+        pooled = output.pooler_output
+        features = {_STACKED: pooled} if isinstance(pooled, torch.Tensor) else {_LISTED: torch.cat(list(pooled))}
+        for index, layer in enumerate(output.get("deepstack_features") or ()):
+            features[f"{_DEEPSTACK}{index}"] = torch.cat(list(layer))
+        return features | ({_GRID: processed[_GRID]} if _GRID in processed else {})
+
+    def _attach_dummies(self, _decoder: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
+        """Adds the dummy images' features times zero to the embeddings, so that the backward pass reaches the tower."""
+        dummy_sum, self._dummy_sum = self._dummy_sum, None
+        if dummy_sum is not None:
+            kwargs["inputs_embeds"] = kwargs["inputs_embeds"] + 0 * dummy_sum.to(kwargs["inputs_embeds"].dtype)
+        return args, kwargs
+
+
+@contextmanager
+def _as_frozen(tower: torch.nn.Module) -> Iterator[None]:
+    """No gradient and no dropout within the block."""
+    training = tower.training
+    tower.eval()
+    try:
+        with torch.no_grad():
+            yield
+    finally:
+        tower.train(training)
+
+
+def _make_inputs(body: Any, kwargs: dict[str, Any], features: Sequence[Features]) -> dict[str, Any]:
+    """The model's arguments for the images with `features`, in the order of their tokens."""
+    ids_BT, arguments = kwargs["input_ids"], _list_arguments(body.forward)
+    columns = {key: [entry[key].to(ids_BT.device) for entry in features] for key in features[0]}
+    pooled = torch.cat(columns[_STACKED]) if _STACKED in columns else columns[_LISTED]
+    deepstack = [columns[f"{_DEEPSTACK}{index}"] for index in range(sum(_DEEPSTACK in key for key in columns))]
+    output = ModelOutput(pooler_output=pooled, deepstack_features=deepstack)
+    inputs: dict[str, Any] = {"mm_encoder_outputs": {"image": output}}
+    inputs |= {name: (ids_BT == body.config.image_token_id).long() for name in _TOKEN_TYPES if name in arguments}
+    if hasattr(body, "get_rope_index"):
+        inputs[_GRID] = torch.cat(columns[_GRID])
+        inputs["position_ids"] = _make_mrope_positions(body, ids_BT, kwargs.get("position_ids"), columns[_GRID])
+    return inputs
+
+
+def _make_mrope_positions(
+    body: Any, ids_BT: torch.Tensor, positions_BT: torch.Tensor | None, grids: Sequence[torch.Tensor]
+) -> torch.Tensor:
+    """(4, B, T) positions in the text, then in time, height and width. They restart with every packed example."""
+    if positions_BT is None:
+        positions_BT = torch.arange(ids_BT.shape[1], device=ids_BT.device).expand_as(ids_BT)
+    positions_4BT, remaining = positions_BT.expand(4, *ids_BT.shape).clone(), iter(grids)
+    for row, ids_T in enumerate(ids_BT):
+        starts = torch.nonzero(positions_BT[row] == 0)[:, 0].tolist()
+        for start, stop in zip(starts, [*starts[1:], len(ids_T)], strict=True):
+            is_image_L = ids_T[start:stop] == body.config.image_token_id
+            if num_images := int((is_image_L[1:] & ~is_image_L[:-1]).sum() + is_image_L[0]):
+                own = torch.cat([next(remaining) for _ in range(num_images)])
+                positions_4BT[1:, row, start:stop] = _compute_mrope(body, ids_T[None, start:stop], own)[:, 0]
+    return positions_4BT
+
+
+def _compute_mrope(body: Any, ids_1L: torch.Tensor, grids: torch.Tensor) -> torch.Tensor:
+    """(3, 1, L) M-RoPE positions of one example."""
+    types_1L = (ids_1L == body.config.image_token_id).int()
+    return body.get_rope_index(ids_1L, mm_token_type_ids=types_1L, image_grid_thw=grids)[0]
+
+
+def _list_arguments(function: Callable[..., Any]) -> set[str]:
+    return set(inspect.signature(function).parameters)
