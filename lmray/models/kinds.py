@@ -7,11 +7,13 @@ sharding and engines never test a model's type.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
 import torch
+import transformers
 from transformers import (
     MODEL_FOR_CAUSAL_LM_MAPPING,
     MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING,
@@ -19,6 +21,7 @@ from transformers import (
     AutoModelForImageTextToText,
 )
 
+from lmray.models.vision.feature_cache import FeatureCache
 from lmray.models.vision.inputs import ImageInputs
 from lmray.models.vision.processor import ImageProcessor
 
@@ -113,6 +116,17 @@ def get_image_inputs(model: Any) -> ImageInputs | None:
     """What feeds images to a model from `load_model`; None if it has no vision tower or no processor."""
     inputs = ImageInputs.find(unwrap_peft(model).base_model)
     return inputs if inputs is not None and inputs.processor is not None else None
+
+
+def enable_feature_cache(model: Any, *identity: object, trained_parts: Collection[str] = ()) -> None:
+    """Caches image features on disk, if `model` has a tower that is not among `trained_parts`. `identity`: JSON values
+    that determine its weights, such as digest, dtype and quantization. A part with an adapter is never cached."""
+    inputs, parts = get_image_inputs(model), find_parts(model)
+    if inputs is None or inputs.processor is None or "tower" in trained_parts:
+        return
+    inputs.caches_projector = "projector" not in trained_parts
+    if inputs.caches_projector or not any(name.startswith(parts.tower) for name in parts.projector):
+        inputs.cache = FeatureCache.open(transformers.__version__, inputs.processor.digest, *identity)
 
 
 def _has_weights(module: torch.nn.Module) -> bool:

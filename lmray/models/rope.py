@@ -106,7 +106,8 @@ class RopeScaling(Config):
         length = self.original_max_position_embeddings or known
         if "original_max_position_embeddings" in FIELDS_BY_TYPE[self.rope_type]:
             given["original_max_position_embeddings"] = length
-        unchanged = {name: before[name] for name in ("rope_theta", "partial_rotary_factor") if name in before}
+        names = ("rope_theta", "partial_rotary_factor", "mrope_section", "mrope_interleaved")
+        unchanged = {name: before[name] for name in names if name in before}
         text.rope_parameters = unchanged | given
         if self.rope_type != DYNAMIC:  # `dynamic` reads this as the original length
             length = int(length * self.factor)

@@ -27,6 +27,7 @@ _IDS = {"vocab_size": VOCAB_SIZE, "bos_token_id": 1, "eos_token_id": 2, "pad_tok
 _SIZES = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
 _TEXT = {**_IDS, **_SIZES, "num_key_value_heads": 2, "head_dim": 8, "max_position_embeddings": 1024}
 _TOWER = {**_SIZES, "image_size": 32, "patch_size": 8}
+_NO_DROPOUT = {"resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0}
 _SLIDING = {"sliding_window": WINDOW, "layer_types": ["sliding_attention", "full_attention"]}
 _EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16}
 _MROPE = {"rope_type": "default", "rope_theta": 1e4, "mrope_section": [2, 1, 1], "mrope_interleaved": True}
@@ -118,7 +119,7 @@ CONFIGS: dict[str, Callable[[dict[str, int]], Any]] = {
     "gpt_oss": lambda _: transformers.GptOssConfig(**_TEXT, **_SLIDING, num_local_experts=4, num_experts_per_tok=2),
     "mistral3": _make_mistral3,
     "phi3": lambda _: transformers.Phi3Config(**_TEXT, sliding_window=WINDOW),
-    "gpt2": lambda _: transformers.GPT2Config(**_IDS, n_embd=32, n_layer=2, n_head=4, n_positions=1024),
+    "gpt2": lambda _: transformers.GPT2Config(**_IDS, n_embd=32, n_layer=2, n_head=4, n_positions=1024, **_NO_DROPOUT),
     "idefics3": _make_idefics3,
     "llava": _make_llava,
 }

@@ -3,7 +3,7 @@ rank 0 alone, which holds at most one full model at a time."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -22,6 +22,7 @@ from lmray.models.kernels.fused import FusedKernels
 from lmray.models.kernels.liger import LigerKernels
 from lmray.models.kernels.neftune import add_embedding_noise
 from lmray.models.kernels.packing_support import FLASH
+from lmray.models.kinds import enable_feature_cache, get_image_inputs
 from lmray.models.layers import CompiledLayers, enable_gradient_checkpointing
 from lmray.models.loading.load import load_config, load_model
 from lmray.models.loading.sharded_load import DeferredModel
@@ -29,6 +30,7 @@ from lmray.models.lora_delta import LoraDeltas, apply_deltas
 from lmray.models.precision import cast_weights, get_stored_dtype, mixed_precision
 from lmray.models.quiet import quiet
 from lmray.resources.hardware import release_heap, set_mmap_threshold
+from lmray.sharding.base import ParallelModel
 from lmray.storage.files import replace_folder
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
@@ -51,6 +53,7 @@ def make_policy(
         if plan.loading == "by part":
             deferred = DeferredModel(prepared.model.folder, plan.dtype, **_load_options(job, plan))
             fill = {"fill": deferred.materialize}
+            _cache_features(job, plan, deferred.model)
             with deferred.use_placeholders() if job.adapter.artifact_kind == "adapter" else nullcontext():
                 adapted = attach_adapter(job, plan, deferred.model)
         else:
@@ -65,6 +68,8 @@ def make_policy(
         return args.optim.make_optimizer(groups, learning_rate=args.learning_rate, weight_decay=args.weight_decay)
 
     parallel = sharding.parallelize(adapted, make_optimizer, ctx.device, dtype=plan.dtype, **fill)
+    if plan.data.get("images") and (inputs := get_image_inputs(parallel.model)) and ctx.world_size > 1:
+        inputs.max_over_ranks = _make_tower_sync(job, sharding, parallel, ctx)
     objective = job.method.objective()
     method_callback = job.method.make_callback(parallel, steps=plan.steps, seed=job.train.seed)
     fused = FusedKernels(parallel.model) if plan.kernels == "fused" else None
@@ -81,6 +86,25 @@ def make_policy(
         method_callback=method_callback,
         device=ctx.device,
     )
+
+
+def _make_tower_sync(
+    job: TrainJob, sharding: Any, parallel: ParallelModel, ctx: RunContext
+) -> Callable[[int], int] | None:
+    """The maximum over all ranks, if a pass through the tower is collective: because it gathers sharded weights, or
+    because its backward pass reduces sharded gradients. Otherwise ranks without images need not wait for it."""
+    gathers = "weights" in sharding.sharded_state
+    if not gathers and not (sharding.sharded_state and job.model.vision.trained_parts):
+        return None
+
+    def max_over_ranks(count: int) -> int:
+        if not gathers and not torch.is_grad_enabled():
+            return count
+        counts = torch.zeros(ctx.world_size, dtype=torch.int64)
+        counts[ctx.rank] = count
+        return int(parallel.all_reduce_tensor(counts).max())
+
+    return max_over_ranks
 
 
 def make_loss_contexts(
@@ -113,7 +137,15 @@ def _load_device(job: TrainJob, sharding: Any, device: str) -> str:
 
 def load_base_model(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, device: str) -> torch.nn.Module:
     options = _load_options(job, plan)
-    return load_model(prepared.model.folder, plan.dtype, quantization=job.model.quantization, device=device, **options)
+    model = load_model(prepared.model.folder, plan.dtype, quantization=job.model.quantization, device=device, **options)
+    _cache_features(job, plan, model)
+    return model
+
+
+def _cache_features(job: TrainJob, plan: TrainPlan, model: torch.nn.Module) -> None:
+    """Enables the cache of image features for `model`, whose frozen parts have the base model's weights."""
+    identity = plan.model["digest"], plan.dtype, job.model.quantization
+    enable_feature_cache(model, *identity, trained_parts=job.model.vision.trained_parts)
 
 
 def attach_adapter(job: TrainJob, plan: TrainPlan, model: torch.nn.Module) -> torch.nn.Module:
@@ -167,7 +199,9 @@ class TrainedModel:
             return self.weights
         if self.job.adapter.artifact_kind == "model":  # its config already has the RoPE scaling
             options = _load_options(self.job, self.plan) | {"rope_scaling": None, "device": self.device}
-            return load_model(self.weights, self.plan.dtype, **options)
+            model = load_model(self.weights, self.plan.dtype, **options)
+            _cache_features(self.job, self.plan, model)
+            return model
         model = attach_adapter(self.job, self.plan, load_base_model(self.job, self.plan, self.prepared, self.device))
         self.job.adapter.load(model, self.weights)
         return model.to(self.device)

@@ -18,6 +18,7 @@ from peft import PeftModel, PeftType
 from peft.tuners.lora.layer import Linear as LoraLayer
 
 from lmray.models.architectures import list_class_prefixes
+from lmray.models.kinds import find_parts
 from lmray.ops.lora_linear import LoraGroup, lora_linear, make_group
 from lmray.ops.packed_attention import HeadLayout, LengthGroup, make_length_groups, packed_attention
 from lmray.ops.rms_norm import rms_norm
@@ -39,7 +40,9 @@ def find_unsupported_reason(model: torch.nn.Module) -> str | None:
     if any(len(parameter) > 1 for parameter in trained):  # a one-row score head runs unpatched
         return "weights besides LoRA's are trained"
     layers = [module for module in base.modules() if isinstance(module, LoraLayer)]
-    parents = [module for module in base.modules() if _get_module_kind(module) in ("Attention", "MLP")]
+    parents = [
+        module for module in _get_language_model(base).modules() if _get_module_kind(module) in ("Attention", "MLP")
+    ]
     parts = [part for module in parents for part in module.children()]
     grouped = {layer for layer in parts if isinstance(layer, LoraLayer)}
     if not grouped or grouped != set(layers):
@@ -50,12 +53,16 @@ def find_unsupported_reason(model: torch.nn.Module) -> str | None:
         return "LoRA dropout"
     if any(layer.lora_variant for layer in layers):
         return "a variant of LoRA"
-    config: Any = base.config
+    config: Any = base.config.get_text_config()
     if getattr(config, "sliding_window", None) and getattr(config, "use_sliding_window", True):
         return "sliding-window attention"
     if config.hidden_act != "silu" or getattr(config, "attention_dropout", 0.0):
         return "an activation other than SiLU, or attention dropout"
     return None
+
+
+def _get_language_model(base: Any) -> Any:
+    return base.get_submodule(find_parts(base).decoder)
 
 
 def _get_module_kind(module: torch.nn.Module) -> str | None:
@@ -68,7 +75,7 @@ class FusedKernels:
     """Patches a supported model with the fused kernels during training steps. It must already be on its device."""
 
     def __init__(self, model: torch.nn.Module):
-        self.base: Any = model.get_base_model()  # type: ignore[operator]
+        self.base: Any = _get_language_model(model.get_base_model())  # type: ignore[operator]
         self.length_groups: tuple[LengthGroup, ...] = ()
         self.is_adapter_enabled, self.is_active = True, False
         makers = {"Attention": self._make_attention, "MLP": self._make_mlp, "RMSNorm": _make_norm}

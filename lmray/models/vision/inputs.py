@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
 import PIL.Image
 import torch
+from peft.tuners.tuners_utils import BaseTunerLayer
+from peft.utils import AuxiliaryTrainingWrapper
 from transformers.utils import ModelOutput
 
 from lmray.errors import ConfigError, DataError
@@ -40,9 +42,9 @@ class ImageInputs:
 
     processor: ImageProcessor | None
     cache: FeatureCache | None = None
-    """Set only while tower and projector are frozen."""
-    is_trained: bool = False
-    """Whether tower or projector need gradients."""
+    """Set only if the tower's weights stay as they were loaded."""
+    caches_projector: bool = True
+    """Whether the projector's weights do too."""
     max_over_ranks: Callable[[int], int] | None = None
     """Set if running the tower is collective. Every rank then runs it equally often, if need be on a dummy image."""
 
@@ -82,18 +84,30 @@ class ImageInputs:
         return args, kwargs
 
     def _encode_all(self, body: Any, images: Sequence[Image]) -> dict[Image, Features]:
-        cached = {image: self.cache.get(image.digest) if self.cache else None for image in dict.fromkeys(images)}
+        modules = [module for module in body.children() if module is not body.get_decoder()]
+        cache = self.cache if self.caches_projector and _are_frozen(modules) else None
+        cached = {image: cache.get(image.digest) if cache else None for image in dict.fromkeys(images)}
         features = {image: found for image, found in cached.items() if found is not None}
         missing = [image for image in cached if image not in features]
         num_calls = len(missing) if self.max_over_ranks is None else self.max_over_ranks(len(missing))
         for image in missing:
-            features[image] = self._encode(body, image)
-            if self.cache is not None:
-                self.cache.put(image.digest, features[image])
-        dummies = [self._encode(body, PIL.Image.new("RGB", DUMMY_SIZE)) for _ in range(num_calls - len(missing))]
+            with _as_frozen(modules) if cache else self._cache_tower(body, image):
+                features[image] = self._encode(body, image)
+            if cache:
+                cache.put(image.digest, features[image])
+        with _as_frozen(modules) if cache else nullcontext():
+            dummies = [self._encode(body, PIL.Image.new("RGB", DUMMY_SIZE)) for _ in range(num_calls - len(missing))]
         sums = [tensor.sum() for dummy in dummies for tensor in dummy.values() if tensor.requires_grad]
         self._dummy_sum = torch.stack(sums).sum() if sums else None
         return features
+
+    def _cache_tower(self, body: Any, image: Image) -> AbstractContextManager[None]:
+        """Caches the output of a frozen tower before a trained projector, unless ranks must run it in step."""
+        tower = body.get_encoder(modality="image")
+        if self.cache is None or self.max_over_ranks is not None or not _are_frozen([tower]):
+            return nullcontext()
+        layers = getattr(body.config, "vision_feature_layer", ())
+        return self.cache.wrap_tower(tower, image.digest, [layers] if isinstance(layers, int) else layers)
 
     def _encode(self, body: Any, image: Image | PIL.Image.Image) -> Features:
         if self.processor is None:
@@ -102,8 +116,7 @@ class ImageInputs:
         HEARTBEAT.beat("vision tower")
         processed, device = self.processor.process(image), body.get_input_embeddings().weight.device
         inputs = {name: processed[name].to(device) for name in _list_arguments(body.get_image_features) & {*processed}}
-        with nullcontext() if self.is_trained else _as_frozen(body.get_encoder(modality="image")):
-            output = body.get_image_features(**inputs, return_dict=True)
+        output = body.get_image_features(**inputs, return_dict=True)
         pooled = output.pooler_output
         features = {_STACKED: pooled} if isinstance(pooled, torch.Tensor) else {_LISTED: torch.cat(list(pooled))}
         for index, layer in enumerate(output.get("deepstack_features") or ()):
@@ -118,16 +131,25 @@ class ImageInputs:
         return args, kwargs
 
 
+def _are_frozen(modules: Sequence[torch.nn.Module]) -> bool:
+    """Whether `modules` have no adapter, and need no gradient."""
+    if any(isinstance(part, BaseTunerLayer | AuxiliaryTrainingWrapper) for top in modules for part in top.modules()):
+        return False
+    return not torch.is_grad_enabled() or not any(p.requires_grad for top in modules for p in top.parameters())
+
+
 @contextmanager
-def _as_frozen(tower: torch.nn.Module) -> Iterator[None]:
-    """No gradient and no dropout within the block."""
-    training = tower.training
-    tower.eval()
+def _as_frozen(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
+    """No gradient, dropout or autocast within the block, so that training and inference get the same features."""
+    modes = [module.training for module in modules]
+    for module in modules:
+        module.eval()
     try:
-        with torch.no_grad():
+        with torch.no_grad(), torch.autocast("cpu", enabled=False), torch.autocast("cuda", enabled=False):
             yield
     finally:
-        tower.train(training)
+        for module, training in zip(modules, modes, strict=True):
+            module.train(training)
 
 
 def _make_inputs(body: Any, kwargs: dict[str, Any], features: Sequence[Features]) -> dict[str, Any]:
