@@ -14,6 +14,7 @@ import torch
 from peft import PeftConfig, get_peft_model, get_peft_model_state_dict, set_peft_model_state_dict
 from safetensors.torch import load_file
 
+from lmray.adapters._targets import TargetResolver
 from lmray.adapters.base import Adapter
 from lmray.errors import ConfigError
 from lmray.models.precision import upcast_to_float32
@@ -33,16 +34,30 @@ class PeftAdapter(Adapter):
         raise NotImplementedError
 
     def config_for(self, model: Any) -> PeftConfig:
-        """The PEFT config for `model`; overridden if it depends on the model."""
-        return self.config()
+        """The PEFT config for `model`, with targets in its language model and its trained parts only."""
+        config = self.config()
+        self._resolve_targets(config, TargetResolver(model, self._trained_parts))
+        return config
+
+    def _resolve_targets(self, config: Any, resolver: TargetResolver) -> None:
+        if matrices := resolver.list_bare_matrices(config):
+            part = resolver.parts.find_part(min(matrices))
+            found = f"the {part} has no linear layer, which `{self.name}` needs"
+            raise ConfigError(f"model.vision.freeze_{part}", found, hint="`adapter: lora` and `full` can train it")
+        resolver.resolve_modules(config)
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             try:
-                adapted = get_peft_model(model, self.config_for(model))  # type: ignore[arg-type]
+                config: Any = self.config_for(model)
+                targets = getattr(config, "target_modules", None)
+                is_resolved = targets != getattr(self.config(), "target_modules", None)
+                adapted = get_peft_model(model, config)  # type: ignore[arg-type]
             except ValueError as error:
                 raise ConfigError("adapter.target_modules", str(error), hint="`all-linear` always works") from None
+        if is_resolved:  # PEFT shortens them to suffixes, which it would take for experts when it loads the adapter
+            get_attached_config(adapted).target_modules = targets  # type: ignore[attr-defined]
         upcast_to_float32(self.trainable_parameters(adapted).values())
         return adapted
 
@@ -57,9 +72,10 @@ class PeftAdapter(Adapter):
         check_same_shapes(path, saved, self.to_saved_state(model, self._state(model)))
         self._set_state(model, self.from_saved_state(model, saved))
 
-    def config_json(self) -> dict[str, Any]:
-        """`config` as written to `adapter_config.json`."""
-        config: Any = _to_json(self.config().to_dict() | {"inference_mode": True})
+    def config_json(self, model: Any = None) -> dict[str, Any]:
+        """`config`, or the config for `model`, as written to `adapter_config.json`."""
+        chosen = self.config() if model is None else self.config_for(model)
+        config: Any = _to_json(chosen.to_dict() | {"inference_mode": True})
         return config
 
     def saved_config(self, model: torch.nn.Module) -> dict[str, Any]:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
 import torch
+from peft import PeftConfig
 from pydantic import Field
 
 from lmray.adapters._peft import ADAPTER_NAME, PeftAdapter
+from lmray.errors import ConfigError
 
 SAVED_TENSOR_NAME = "prompt_embeddings"
 """PEFT's tensor name on disk."""
@@ -24,6 +26,17 @@ class PromptAdapter(PeftAdapter):
     @property
     def virtual_tokens(self) -> int:
         return self.num_virtual_tokens
+
+    def with_parts(self, parts: Sequence[str]) -> PromptAdapter:
+        if parts:
+            found = f"`{self.name}` trains only virtual tokens, not the {parts[0]}"
+            raise ConfigError(
+                f"model.vision.freeze_{parts[0]}", found, allowed="true", hint="`adapter: lora` trains it"
+            )
+        return self
+
+    def config_for(self, model: Any) -> PeftConfig:
+        return self.config()
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
         # Sequences are never packed, so the model's default positions are correct.

@@ -12,8 +12,10 @@ from typing import Any, ClassVar, Literal
 
 import torch
 
+from lmray.adapters._targets import TargetResolver
 from lmray.adapters.base import Adapter
 from lmray.errors import ArtifactError, CheckpointError, ConfigError
+from lmray.models.layers import get_language_model
 from lmray.models.loading.load import load_model
 from lmray.models.precision import get_compute_dtype, upcast_to_float32
 from lmray.models.quiet import quiet
@@ -29,6 +31,11 @@ class FullModelAdapter(Adapter):
     """Mixed precision. `auto`: a bfloat16 model keeps float32 master weights and computes in bfloat16, so that small
     updates are not rounded away (Micikevicius et al., arXiv 1710.03740). `never`: train in the model's dtype, in half
     the memory."""
+
+    def _list_allowed(self, model: torch.nn.Module) -> list[torch.nn.Parameter]:
+        """The weights of the language model and of the other trained parts."""
+        resolver = TargetResolver(model, self._trained_parts)
+        return [parameter for name, parameter in model.named_parameters() if resolver.is_allowed(name)]
 
     def _unfreeze(self, model: torch.nn.Module, parameters: list[torch.nn.Parameter]) -> torch.nn.Module:
         if self.master_weights == "auto":
@@ -62,7 +69,8 @@ class FullModelAdapter(Adapter):
 def find_decoder_layer_list(model: Any) -> torch.nn.ModuleList:
     """The decoder layers, from input to output. Raises ConfigError if they are not in one `ModuleList`."""
     count = model.config.get_text_config(decoder=True).num_hidden_layers
-    lists = [module for module in model.modules() if isinstance(module, torch.nn.ModuleList) and len(module) == count]
+    modules = get_language_model(model).modules()
+    lists = [module for module in modules if isinstance(module, torch.nn.ModuleList) and len(module) == count]
     if not lists:
         raise ConfigError("adapter.name", f"{type(model).__name__} does not have its {count} layers in one list")
     return lists[0]

@@ -20,6 +20,7 @@ from pydantic import Field, PrivateAttr, model_validator
 from safetensors.torch import load_file
 
 from lmray.adapters._peft import ADAPTER_NAME, CONFIG, WEIGHTS, PeftAdapter, get_attached_config
+from lmray.adapters._targets import ALL_LINEAR
 from lmray.errors import ConfigError
 from lmray.models.tensors import check_same_shapes
 
@@ -40,7 +41,7 @@ class Adalora(PeftAdapter):
     lora_dropout: Annotated[float, Field(ge=0.0, lt=1.0)] = 0.0
     """Dropout probability on the adapter's input."""
     target_modules: str | tuple[str, ...] = "all-linear"
-    """Names of the linear layers to adapt; `all-linear` means all but the output head."""
+    """Names of the linear layers to adapt; `all-linear` means all but the output head and routers."""
     tinit: Annotated[int, Field(ge=0)] = 0
     """Warmup steps before rank pruning starts."""
     tfinal: Annotated[int, Field(ge=0)] = 0
@@ -85,6 +86,10 @@ class Adalora(PeftAdapter):
             total_step=self._steps,
             task_type="CAUSAL_LM",
         )
+
+    @property
+    def frozen_experts_reason(self) -> str | None:
+        return "`peft` has no AdaLoRA for stacked experts" if self.target_modules == ALL_LINEAR else None
 
     @property
     def needs_unsharded_weights(self) -> bool:

@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
+from pydantic import PrivateAttr
+
 from lmray.config import ComponentConfig
 from lmray.errors import ConfigError
 
@@ -19,6 +21,8 @@ class Adapter(ComponentConfig):
 
     artifact_kind: ClassVar[Literal["adapter", "model"]] = "adapter"
     """Format of a saved folder: a PEFT adapter for the base model, or a full Hugging Face model."""
+
+    _trained_parts: tuple[str, ...] = PrivateAttr(default=())
 
     @abstractmethod
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
@@ -51,6 +55,18 @@ class Adapter(ComponentConfig):
         """This adapter, also fully training the output head. Raises ConfigError if it cannot."""
         found = f"`{self.name}` cannot train a new output head"
         raise ConfigError("adapter.name", found, allowed="lora, partial, full")
+
+    def with_parts(self, parts: Sequence[str]) -> Adapter:
+        """This adapter, also training `parts` (`tower`, `projector`) of a multimodal model, and not only its language
+        model. Raises ConfigError if it cannot."""
+        changed = self.model_copy()
+        changed._trained_parts = tuple(parts)
+        return changed
+
+    @property
+    def frozen_experts_reason(self) -> str | None:
+        """The reason it leaves routed experts frozen although its settings cover all layers, if it does."""
+        return None
 
     @property
     def virtual_tokens(self) -> int:

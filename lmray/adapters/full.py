@@ -1,4 +1,4 @@
-"""Full fine-tuning: trains every weight and saves a full model."""
+"""Full fine-tuning: trains every weight of the language model and saves a full model."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ class Full(FullModelAdapter):
     """Full fine-tuning of all weights."""
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
-        return self._unfreeze(model, list(model.parameters()))
+        return self._unfreeze(model, self._list_allowed(model))
 
     def with_tokens(self, ids: Sequence[int]) -> Full:
         return self

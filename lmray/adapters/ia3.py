@@ -7,10 +7,18 @@ Differs from the paper in: nothing; its auxiliary losses are not part of the ada
 
 from __future__ import annotations
 
+from typing import Any
+
 from peft import IA3Config
+from peft.utils import (
+    TRANSFORMERS_MODELS_TO_IA3_FEEDFORWARD_MODULES_MAPPING,
+    TRANSFORMERS_MODELS_TO_IA3_TARGET_MODULES_MAPPING,
+)
 from pydantic import model_validator
 
 from lmray.adapters._peft import PeftAdapter
+from lmray.adapters._targets import TargetResolver
+from lmray.errors import ConfigError
 
 
 class Ia3(PeftAdapter):
@@ -32,3 +40,14 @@ class Ia3(PeftAdapter):
             return IA3Config(task_type="CAUSAL_LM")
         targets, feedforward = list(self.target_modules), list(self.feedforward_modules)
         return IA3Config(target_modules=targets, feedforward_modules=feedforward, task_type="CAUSAL_LM")
+
+    def _resolve_targets(self, config: Any, resolver: TargetResolver) -> None:
+        if resolver.parts.non_language and not self.target_modules:  # `peft` looks up the whole model's type
+            model_type = resolver.model.config.get_text_config().model_type
+            if model_type not in TRANSFORMERS_MODELS_TO_IA3_TARGET_MODULES_MAPPING:
+                found = f"`peft` has no default for `{model_type}`"
+                hint = "set `target_modules: [k_proj, v_proj, down_proj]` and `feedforward_modules: [down_proj]`"
+                raise ConfigError("adapter.target_modules", found, hint=hint)
+            config.target_modules = set(TRANSFORMERS_MODELS_TO_IA3_TARGET_MODULES_MAPPING[model_type])
+            config.feedforward_modules = set(TRANSFORMERS_MODELS_TO_IA3_FEEDFORWARD_MODULES_MAPPING[model_type])
+        super()._resolve_targets(config, resolver)

@@ -33,7 +33,7 @@ class Lisa(FullModelAdapter):
         if self.lisa_activated_layers > count:
             found, allowed = f"is {self.lisa_activated_layers}", f"1 to {count}, the model's layers"
             raise ConfigError("adapter.lisa_activated_layers", found, allowed=allowed)
-        self._unfreeze(model, list(model.parameters()))
+        self._unfreeze(model, self._list_allowed(model))
         seeded.lisa_seed = seed
         self._sample_layers(model, 0)
         return model
@@ -46,7 +46,10 @@ class Lisa(FullModelAdapter):
         return True
 
     def trainable_parameters(self, model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
-        return dict(model.named_parameters())
+        in_layers = set(find_decoder_layer_list(model).parameters())
+        return {
+            name: weight for name, weight in model.named_parameters() if weight.requires_grad or weight in in_layers
+        }
 
     def after_step(self, model: torch.nn.Module, step: int) -> None:
         if step % self.lisa_interval_steps == 0:

@@ -24,6 +24,7 @@ from pydantic import Field, PrivateAttr, model_validator
 
 from lmray.adapters._loftq import init_loftq
 from lmray.adapters._peft import ADAPTER_NAME, PeftAdapter
+from lmray.adapters._targets import ALL_LINEAR, TargetResolver
 from lmray.config import OmitDefaultFromRunKey
 from lmray.errors import ConfigError
 
@@ -41,7 +42,11 @@ class Lora(PeftAdapter):
     lora_dropout: Annotated[float, Field(ge=0.0, lt=1.0)] = 0.0
     """Dropout probability on the adapter's input."""
     target_modules: str | tuple[str, ...] = "all-linear"
-    """Names of the linear layers to adapt; `all-linear` means all but the output head."""
+    """Names of the linear layers to adapt; `all-linear` means all of the language model but the output head and
+    routers, and includes routed experts."""
+    target_parameters: Annotated[tuple[str, ...] | None, OmitDefaultFromRunKey()] = None
+    """Names of matrices to adapt that are not in a linear layer: stacked experts (`experts.gate_up_proj`,
+    `experts.down_proj`) and routers (`gate.weight`). Default: with `all-linear`, the experts. `[]`: none."""
     use_rslora: bool = False
     """Rank-stabilized LoRA: scale by `lora_alpha / sqrt(r)`, so that high ranks learn as fast as low ones."""
     use_dora: bool = False
@@ -79,6 +84,8 @@ class Lora(PeftAdapter):
             )
         if self.init_lora_weights == "orthogonal" and any(r % 2 for r in (self.r, *self.rank_pattern.values())):
             raise ValueError("`orthogonal` initialization does not support an odd rank; hint: make `r` even")
+        if self.target_parameters and (conflict := self._parameter_conflict):
+            raise ValueError(f"`peft` does not support `target_parameters` with {conflict}; hint: remove one of them")
         if self._has_nonzero_init and (self.use_dora or self.modules_to_save or self.bias != "none" or self.freeze_a):
             raise ValueError(
                 f"`{self.init_lora_weights}` initialization does not support `use_dora`, `modules_to_save`, `bias` or "
@@ -99,6 +106,22 @@ class Lora(PeftAdapter):
             found = f"`{self.init_lora_weights}` does not support a new output head"
             raise ConfigError("adapter.init_lora_weights", found, allowed="true, gaussian, orthogonal")
         return self.model_copy(update={"modules_to_save": (*self.modules_to_save, "lm_head")})
+
+    @property
+    def _parameter_conflict(self) -> str | None:
+        """The setting with which `peft` can adapt only linear layers, and no bare matrices."""
+        if self.init_lora_weights not in (True, "gaussian"):
+            return f"`init_lora_weights: {self.init_lora_weights}`"
+        return "`lora_dropout`" if self.lora_dropout else "`use_dora`" if self.use_dora else None
+
+    @property
+    def _implies_experts(self) -> bool:
+        return self.target_modules == ALL_LINEAR and self.target_parameters is None
+
+    @property
+    def frozen_experts_reason(self) -> str | None:
+        conflict = self._parameter_conflict
+        return f"`peft` cannot adapt them with {conflict}" if conflict and self._implies_experts else None
 
     @property
     def needs_unsharded_weights(self) -> bool:
@@ -151,10 +174,28 @@ class Lora(PeftAdapter):
         )
 
     def config_for(self, model: Any) -> LoraConfig:
-        config = self.config()
+        config: Any = super().config_for(model)
         if self._token_ids:
             config.trainable_token_indices = _find_trainable_token_indices(model, config, self._token_ids)
         return config
+
+    def _resolve_targets(self, config: Any, resolver: TargetResolver) -> None:
+        if self.bias == "all" and resolver.parts.non_language:
+            found = "`all` would also train the biases outside the language model"
+            raise ConfigError("adapter.bias", found, allowed="none, lora_only")
+        parameters = resolver.list_bare_matrices(config)
+        if parameters and (conflict := self._parameter_conflict):
+            module = min(parameters).rpartition(".")[0]
+            found = f"`{module}` has no linear layer, and `peft` cannot adapt its matrix with {conflict}"
+            raise ConfigError("model.vision", found, hint=f"remove {conflict}, or set `modules_to_save: [{module}]`")
+        if self._implies_experts and not self._parameter_conflict:
+            if any(not layer.weights for layer in resolver.experts):
+                found = "the routed experts are quantized, so `peft` cannot adapt them"
+                raise ConfigError("adapter.target_parameters", found, hint="set `adapter.target_parameters=[]`")
+            parameters |= {name for layer in resolver.experts for name in layer.weights}
+        parameters |= resolver.match_parameters(config, self.target_parameters or ())
+        config.target_parameters = sorted(parameters) or None
+        resolver.resolve_modules(config)
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
         if not self._has_nonzero_init:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import Annotated, Any
 
 import torch
 from pydantic import Field, PrivateAttr, model_validator
 
+from lmray.adapters._targets import TargetResolver
 from lmray.adapters._whole import FullModelAdapter, find_decoder_layer_list
 from lmray.errors import ConfigError, did_you_mean
 
@@ -34,7 +36,11 @@ class Partial(FullModelAdapter):
         return changed
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
-        selected = self._select_by_name(model) if self.train_layers else self._select_last_layers(model)
+        resolver = TargetResolver(model, self._trained_parts)
+        selected = self._select_by_name(resolver) if self.train_layers else self._select_last_layers(model)
+        for part in self._trained_parts:  # in full, unless `train_layers` selects within it
+            if set(selected).isdisjoint(weights := resolver.list_weights(part).values()):
+                selected += weights
         if self._has_new_head:
             pretrained: Any = model
             selected += pretrained.get_output_embeddings().parameters()
@@ -46,11 +52,13 @@ class Partial(FullModelAdapter):
             raise ConfigError("adapter.last_n", f"is {self.last_n}", allowed=f"1 to {len(layers)}, the model's layers")
         return [parameter for layer in layers[-self.last_n :] for parameter in layer.parameters()]
 
-    def _select_by_name(self, model: torch.nn.Module) -> list[torch.nn.Parameter]:
+    def _select_by_name(self, resolver: TargetResolver) -> list[torch.nn.Parameter]:
+        model = resolver.model
         parameters = dict(model.named_parameters(remove_duplicate=False))
         selected = []
         for pattern in self.train_layers:
-            matched = [parameter for name, parameter in parameters.items() if _matches(name, pattern)]
+            names = resolver.select(parameters, partial(_matches, pattern=pattern), "adapter.train_layers", pattern)
+            matched = [parameters[name] for name in names]
             if not matched:
                 modules = [name for name, _ in model.named_modules()]
                 hint = did_you_mean(pattern, [*modules, *parameters]) or "`*` is a wildcard: `*.mlp`"

@@ -14,12 +14,20 @@ import torch
 from peft import PeftModel
 from transformers.modeling_layers import GradientCheckpointingLayer
 
+from lmray.models.kinds import get_model_kind, unwrap_peft
+
 BACKEND = "inductor"
 
 
+def get_language_model(model: Any) -> torch.nn.Module:
+    """The decoder of a multimodal model; any other model itself."""
+    is_multimodal = hasattr(model, "config") and get_model_kind(model.config).takes_images
+    return unwrap_peft(model).get_decoder() if is_multimodal else model
+
+
 def find_decoder_layers(model: torch.nn.Module) -> list[Any]:
-    """The layers that support gradient checkpointing; empty if the model's code does not."""
-    return [module for module in model.modules() if isinstance(module, GradientCheckpointingLayer)]
+    """The language model's layers that support gradient checkpointing; empty if the model's code does not."""
+    return [module for module in get_language_model(model).modules() if isinstance(module, GradientCheckpointingLayer)]
 
 
 def enable_gradient_checkpointing(

@@ -6,9 +6,12 @@ from typing import Any
 
 from lmray.adapters.base import Adapter
 from lmray.config import dump
+from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.models.kernels.packing_support import FLASH
+from lmray.models.kinds import get_model_kind
 from lmray.models.shape import ModelShape, read_shape
+from lmray.models.vision.spec import VisionSpec
 from lmray.storage.files import sha256_json
 from lmray.train.planning.prepare import PreparedTraining
 
@@ -38,12 +41,16 @@ def compute_shape(
 
 
 def _attach(job: TrainJob, model: Any, steps: int) -> Any:
+    if job.model.vision != VisionSpec() and not get_model_kind(model.config).takes_images:
+        found = f"is set, but `{job.model.source}` has no vision tower"
+        raise ConfigError("model.vision", found, hint="remove it")
     adapted = resolve_adapter(job, steps).attach(model, seed=0)
     job.method.check(adapted, steps=steps)
     return adapted
 
 
 def resolve_adapter(job: TrainJob, steps: int) -> Adapter:
-    """The job's adapter for a run of `steps` steps, including a new head if the method has one."""
-    adapter = job.adapter.for_steps(steps)
+    """The job's adapter for a run of `steps` steps, with the trained parts of a multimodal model, and the method's
+    new head if it has one."""
+    adapter = job.adapter.for_steps(steps).with_parts(job.model.vision.trained_parts)
     return adapter if job.method.is_generative else adapter.with_head()
