@@ -151,6 +151,7 @@ class Capabilities:
     """Whether the tokens are those that the model sampled. Otherwise the text is exact, but token counts may differ and
     there are no log-probabilities."""
     supports_images: bool = False
+    """Whether requests may have images."""
 
 
 class Engine(Protocol):
@@ -160,7 +161,8 @@ class Engine(Protocol):
 
     def submit(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
         """Queue `request` and stream its tokens. Closing the generator early aborts the request. Raises DataError for a
-        prompt that is too long, ArtifactError for an unknown adapter, and LmrayError if the engine fails."""
+        prompt that is too long or does not match its images, ArtifactError for an unknown adapter, and LmrayError if
+        the engine fails."""
         ...
 
     async def add_adapter(self, handle: str, folder: Path) -> None:
@@ -204,6 +206,11 @@ class EngineConfig(ComponentConfig):
     @property
     def supports_structured_output(self) -> bool:
         """Whether the engine supports structured output at all; the tokenizer may still prevent it."""
+        return True
+
+    @property
+    def supports_images(self) -> bool:
+        """Whether the engine, as configured, takes images at all; the model may still prevent it."""
         return True
 
     @property
@@ -288,6 +295,9 @@ def check_request(
         raise ArtifactError(where, f"unknown adapter `{request.adapter}`", allowed=allowed, hint=hint)
     if num_tokens == 0:
         raise DataError(where, "the prompt is empty")
+    if request.images and not capabilities.supports_images:
+        hint = "use a vision-language model, such as `HuggingFaceTB/SmolVLM-256M-Instruct`"
+        raise DataError(where, "has an image, but the model takes only text", hint=hint)
     if num_tokens >= capabilities.max_length + (request.sampling.max_tokens == 0):
         allowed = f"up to {capabilities.max_length - 1}, so that a completion of one token fits"
         hint = "shorten the prompt, or raise `engine.max_length`"

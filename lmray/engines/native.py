@@ -21,6 +21,8 @@ from pydantic import Field, model_validator
 
 from lmray.components import SPECULATIONS
 from lmray.config import Component
+from lmray.engines._images import ImageTokens, supports_images
+from lmray.engines._native.cache import find_window
 from lmray.engines._native.core import BatchSampler, EngineCore
 from lmray.engines._native.decoder import find_unsupported_reason
 from lmray.engines._native.grammar import GrammarBackend
@@ -39,9 +41,10 @@ from lmray.engines.base import (
     TokenLogprob,
     check_request,
 )
-from lmray.errors import ConfigError, LmrayError
+from lmray.errors import ConfigError, DataError, LmrayError
 from lmray.models.loading.adapter_folder import read_adapter_folder
 from lmray.models.spec import ModelSpec
+from lmray.models.vision.image import Image
 
 
 class Native(EngineConfig):
@@ -85,9 +88,10 @@ class Native(EngineConfig):
         vocab_size = int(base.get_input_embeddings().weight.shape[0])
         grammars = GrammarBackend.create(tokenizer, vocab_size, stop_token_ids)
         sizes = self.max_batch_size, self.max_adapters, self.max_length, vocab_size
-        capabilities = Capabilities(*sizes, supports_structured_output=grammars is not None)
+        features = {"supports_structured_output": grammars is not None, "supports_images": supports_images(base)}
+        capabilities = Capabilities(*sizes, **features)
         sampler = BatchSampler(frozenset(stop_token_ids), grammars)
-        reason = find_unsupported_reason(model)
+        reason = self._find_unpaged_reason(model)
         if reason is not None:
             self._check_paged_features(reason)
             budget = self.max_prefill_tokens
@@ -98,6 +102,13 @@ class Native(EngineConfig):
         if self.speculation is not None:
             core.enable_speculation(self.speculation.start(base, self._scheduler_config()), self.speculation.num_tokens)
         return core
+
+    def _find_unpaged_reason(self, model: Any) -> str | None:
+        """Why the paged core cannot run `model`; None if it can."""
+        reason, window = find_unsupported_reason(model), find_window(model.config)
+        if reason is None and window is not None and window < self.max_length:
+            return f"`max_length` {self.max_length} exceeds its sliding window of {window} tokens"
+        return reason
 
     def _scheduler_config(self) -> SchedulerConfig:
         per_request = -(-self.max_length // BLOCK_SIZE)
@@ -113,7 +124,7 @@ class Native(EngineConfig):
 
     def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
         check_model(model, self.max_length)
-        self._check_paged_features(find_unsupported_reason(model))
+        self._check_paged_features(self._find_unpaged_reason(model))
         self._check_compiler(model.device.type)
         if self.speculation is not None:
             self.speculation.check(model)
@@ -156,9 +167,15 @@ def generate(
     threads: int,
     adapter: str | None = None,
     progress: Callable[[int], None] = lambda num_done: None,
+    images: Sequence[tuple[Image, ...]] | None = None,
 ) -> list[list[int]]:
-    """Greedy completions of `prompts`, in order and without the stop token. See `sample` for the other arguments."""
-    inputs = [(prompt, SamplingParams(max_tokens=max_new_tokens)) for prompt in prompts]
+    """Greedy completions of `prompts`, in order and without the stop token. `images` has those of each prompt. See
+    `sample` for the other arguments."""
+    if images is not None and len(images) != len(prompts):
+        allowed = "one tuple for each prompt, empty if it has no image"
+        raise DataError("images", f"has {len(images)} entries for {len(prompts)} prompts", allowed=allowed)
+    sampling = SamplingParams(max_tokens=max_new_tokens)
+    inputs = [(prompt, sampling, images[index] if images else ()) for index, prompt in enumerate(prompts)]
     options: dict[str, Any] = {"batch_size": batch_size, "threads": threads, "adapter": adapter, "progress": progress}
     return [list(output.token_ids) for output in sample(model, inputs, stop_token_ids=stop_token_ids, **options)]
 
@@ -176,44 +193,49 @@ def sample(
     """Sample one completion per prompt, in order, on the calling thread. A repeated prompt is prefilled once.
 
     `adapter` names one attached to `model` (`default`); None is the base model. `progress` receives the number of
-    finished completions. `model` is restored afterwards. Raises DataError for an empty prompt.
+    finished completions. `model` is restored afterwards. Raises DataError for a prompt that is empty or does not
+    match its images.
     """
     if not inputs:
         return []
-    longest = max(len(prompt) + sampling.max_tokens for prompt, sampling in inputs)
-    common = _common_prefix([prompt for prompt, _ in inputs])
-    counts = Counter(prompt for prompt, _ in inputs)
-    repeated = [ids for ids in counts if counts[ids] > 1 and len(ids) // BLOCK_SIZE > len(common) // BLOCK_SIZE]
+    requests = [
+        Request(str(index), ids, sampling, adapter, images=tuple(rest[0]) if rest else ())  # type: ignore[misc]
+        for index, (ids, sampling, *rest) in enumerate(inputs)
+    ]
+    longest = max(len(request.prompt_ids) + request.sampling.max_tokens for request in requests)
+    common = _common_prefix([request.prompt_ids for request in requests], ImageTokens(model).token_id)
+    counts = Counter((request.prompt_ids, request.images) for request in requests)
+    repeated = [key for key in counts if counts[key] > 1 and len(key[0]) // BLOCK_SIZE > len(common) // BLOCK_SIZE]
     num_seqs = min(batch_size, len(inputs))
     config = Native.model_construct(
         max_batch_size=num_seqs,
         max_adapters=0,
         max_length=longest,
         max_prefill_tokens=longest * batch_size,
-        cache_tokens=num_seqs * (longest + BLOCK_SIZE) + sum(len(prompt) + BLOCK_SIZE for prompt in repeated),
+        cache_tokens=num_seqs * (longest + BLOCK_SIZE) + sum(len(prompt) + BLOCK_SIZE for prompt, _ in repeated),
     )
     core = config.make_core(model, stop_token_ids=stop_token_ids)
     num_threads = torch.get_num_threads()
     torch.set_num_threads(threads)
     try:
         if isinstance(core, PagedCore):
-            _warm_prefix_cache(core, [common], adapter)
+            _warm_prefix_cache(core, [(common, ())], adapter)
             _warm_prefix_cache(core, repeated, adapter)
-        return _run_to_completion(core, inputs, adapter, progress)
+        return _run_to_completion(core, requests, progress)
     finally:
         torch.set_num_threads(num_threads)
         core.adapters.restore()
 
 
 def _run_to_completion(
-    core: EngineCore, inputs: Sequence[SamplingInput], adapter: str | None, progress: Callable[[int], None]
+    core: EngineCore, requests: Sequence[Request], progress: Callable[[int], None]
 ) -> list[SampledCompletion]:
-    for index in sorted(range(len(inputs)), key=lambda index: -len(inputs[index][0])):  # batch similar lengths
-        request = Request(str(index), *inputs[index], adapter)
+    """Run `requests`, whose ids are their indices."""
+    for request in sorted(requests, key=lambda request: -len(request.prompt_ids)):  # batch similar lengths
         check_request(request, core.capabilities, core.adapters.handles)
         core.add(request)
-    ids: list[list[int]] = [[] for _ in inputs]
-    logprobs: list[list[TokenLogprob]] = [[] for _ in inputs]
+    ids: list[list[int]] = [[] for _ in requests]
+    logprobs: list[list[TokenLogprob]] = [[] for _ in requests]
     num_done = 0
     while core.has_unfinished_requests:
         for request_id, output in core.step():
@@ -228,19 +250,22 @@ def _run_to_completion(
     return [SampledCompletion(tuple(tokens), tuple(values)) for tokens, values in zip(ids, logprobs, strict=True)]
 
 
-def _warm_prefix_cache(core: PagedCore, prompts: Sequence[tuple[int, ...]], adapter: str | None) -> None:
+def _warm_prefix_cache(
+    core: PagedCore, prompts: Sequence[tuple[tuple[int, ...], tuple[Image, ...]]], adapter: str | None
+) -> None:
     """Prefill `prompts` ahead of time: requests that are prefilled in the same step cannot share blocks."""
-    for index, prompt in enumerate(prompts):
+    for index, (prompt, images) in enumerate(prompts):
         if len(prompt) >= BLOCK_SIZE:
-            request = Request(f"prefill {index}", prompt, SamplingParams(max_tokens=0), adapter)
+            request = Request(f"prefill {index}", prompt, SamplingParams(max_tokens=0), adapter, images=images)
             check_request(request, core.capabilities, core.adapters.handles)
             core.add(request)
     while core.has_unfinished_requests:
         core.step()
 
 
-def _common_prefix(prompts: Sequence[tuple[int, ...]]) -> tuple[int, ...]:
-    """The common prefix of `prompts`, such as few-shot examples; empty for a single prompt."""
+def _common_prefix(prompts: Sequence[tuple[int, ...]], image_token_id: int | None = None) -> tuple[int, ...]:
+    """The common prefix of `prompts`, such as few-shot examples, up to the first image; empty for a single prompt."""
     first, last = min(prompts), max(prompts)  # the lexicographic extremes share the least
     common = next((index for index, pair in enumerate(zip(first, last, strict=False)) if len({*pair}) > 1), len(first))
+    common = first.index(image_token_id) if image_token_id in first[:common] else common
     return first[:common] if len(prompts) > 1 else ()

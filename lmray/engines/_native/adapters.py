@@ -1,21 +1,40 @@
-"""Multi-adapter inference through PEFT: loading, unloading, and forward passes with one adapter per sequence."""
+"""Multi-adapter inference through PEFT: loading, unloading, and forward passes with one adapter per sequence.
+
+LoRA on routed experts (`target_parameters`) changes a weight for the whole batch, so such an adapter gets its own pass.
+Its wrappers are in the model only while it is active: PEFT would reject mixed batches of the other adapters, and
+adapters that target other parameters.
+"""
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
-from peft import PeftModel, get_peft_model, get_peft_model_state_dict, set_peft_model_state_dict
+from peft import PeftModel, PeftType, get_peft_model, get_peft_model_state_dict, set_peft_model_state_dict
+from peft.tuners.lora.layer import ParamWrapper
 from torch import nn
 
 from lmray.errors import ArtifactError
+from lmray.models.kinds import find_parts
 from lmray.models.loading.adapter_folder import WEIGHTS, AdapterFolder
 
 _BASE = "__base__"
 """PEFT's adapter name for the base model."""
 _PEFT_OPTIONS = {"autocast_adapter_dtype": False, "low_cpu_mem_usage": True}
 """Makes PEFT add layers in the model's dtype, without initializing them."""
+
+
+@dataclass(frozen=True)
+class _Targets:
+    """Where an adapter applies."""
+
+    wrappers: dict[str, Any]
+    """The outermost `ParamWrapper` of each module whose parameters it targets, by module name."""
+    needs_own_pass: bool
+    has_vision: bool
 
 
 class PeftAdapterBank:
@@ -32,7 +51,10 @@ class PeftAdapterBank:
         self._num_named = 0
         self._active: str | None = None
         self._undo = _snapshot_state(model, self.peft)
+        self._parts = find_parts(self.base)
         model.eval()
+        self._attached_wrappers = self._wrappers = _find_wrappers(self.base)
+        self._targets = {name: self._find_targets(name) for name in self._names.values()}
         self._activate(None)
 
     @property
@@ -43,14 +65,30 @@ class PeftAdapterBank:
         """Load a validated adapter. Raises ArtifactError if its weights do not match its config."""
         self._num_named += 1
         name = f"adapter{self._num_named}"  # a handle may contain a dot, a module name may not
-        self._attach(name, adapter)
+        self._activate(None)
         try:
+            self._attach(name, adapter)
             self._load_weights(name, adapter)
+            self._targets[name] = self._find_targets(name)
         except BaseException:
-            self._detach(name)
+            if self.peft is not None and name in self.peft.peft_config:
+                self._detach(name)
+            self._activate(None)
             raise
+        config: Any = self.peft.peft_config[name]  # type: ignore[union-attr]
+        config.target_parameters = None  # or PEFT requires the same ones of every later adapter
         self._names[handle] = name
         self._activate(None)
+
+    def _find_targets(self, name: str) -> _Targets:
+        """The targets of the adapter `name`, whose wrappers are in the model."""
+        config: Any = self.peft.peft_config[name]  # type: ignore[union-attr]
+        keys = [key for key, _ in self.base.named_parameters() if f".{name}." in f"{key}."]
+        wrappers = self._wrappers if getattr(config, "target_parameters", None) else {}
+        is_plain = config.peft_type == PeftType.LORA and not config.use_dora
+        is_routed = any(".experts." in key for key in keys)  # an expert that is a module sees only some of the rows
+        has_vision = any(self._parts.find_part(key) != "language" for key in keys)
+        return _Targets(wrappers, bool(wrappers) or is_routed or not is_plain, has_vision)
 
     def _load_weights(self, name: str, adapter: AdapterFolder) -> None:
         assert self.peft is not None
@@ -65,15 +103,25 @@ class PeftAdapterBank:
         self.peft.eval()
 
     def remove(self, handle: str) -> None:
-        self._detach(self._names.pop(handle))
+        name = self._names.pop(handle)
+        self._swap_wrappers(self._targets.pop(name).wrappers)
+        self._detach(name)
+
+    def targets_vision(self, handle: str | None) -> bool:
+        """Whether the adapter changes the vision tower or the projector."""
+        return handle is not None and self._targets[self._names[handle]].has_vision
+
+    def get_batch_group(self, handle: str | None) -> str | None:
+        """Adapters of the same group can share a forward pass."""
+        return handle if handle is not None and self._targets[self._names[handle]].needs_own_pass else None
 
     def forward(self, adapters: Sequence[str | None], **inputs: Any) -> torch.Tensor:
-        """Logits [N, T, V] of a batch whose row i uses `adapters[i]`."""
+        """Logits [N, T, V] of a batch whose row i uses `adapters[i]`; they must be of one batch group."""
         distinct = set(adapters)
         if len(distinct) == 1:
             self._select(next(iter(distinct)))
             return self.base(**inputs).logits
-        if self._active is None:  # `adapter_names` only takes effect while adapters are enabled
+        if self._active is None or self._wrappers:  # `adapter_names` needs enabled adapters, and no wrappers
             self._select(next(adapter for adapter in adapters if adapter is not None))
         assert self.peft is not None
         names = [_BASE if adapter is None else self._names[adapter] for adapter in adapters]
@@ -81,24 +129,29 @@ class PeftAdapterBank:
 
     def restore(self) -> None:
         """Restore the model's original layers, active adapter, `requires_grad` flags and training mode."""
+        self._swap_wrappers(self._attached_wrappers)
         if self.peft is not None and self.peft is not self._model:
             self.peft.unload()
         self._undo()
 
     def _attach(self, name: str, adapter: AdapterFolder) -> None:
+        config = copy.deepcopy(adapter.config)
         try:
             if self.peft is None:
                 base: Any = self.base
-                self.peft = get_peft_model(base, adapter.config, adapter_name=name, **_PEFT_OPTIONS)  # type: ignore
+                self.peft = get_peft_model(base, config, adapter_name=name, **_PEFT_OPTIONS)  # type: ignore
             else:
-                self.peft.add_adapter(name, adapter.config, **_PEFT_OPTIONS)
+                self.peft.add_adapter(name, config, **_PEFT_OPTIONS)
         except ValueError as error:
             raise ArtifactError(str(adapter.path), f"cannot be attached: {error}") from None
+        finally:
+            self._wrappers = _find_wrappers(self.base)
 
     def _detach(self, name: str) -> None:
         assert self.peft is not None
         others = [other for other in self.peft.peft_config if other != name]
         if not others:
+            self._swap_wrappers({})
             self.peft.unload()
             self.peft, self._active = None, None
             return
@@ -112,16 +165,29 @@ class PeftAdapterBank:
             self._activate(handle)
 
     def _activate(self, handle: str | None) -> None:
+        self._swap_wrappers({} if handle is None else self._targets[self._names[handle]].wrappers)
         if self.peft is None:
             return
         tuner: Any = self.peft.base_model
         if handle is None:
             tuner.disable_adapter_layers()
         else:
-            if self._active is None:
+            if self._active is None or self._wrappers:
                 tuner.enable_adapter_layers()
             tuner.set_adapter(self._names[handle], inference_mode=True)
         self._active = handle
+
+    def _swap_wrappers(self, wrappers: dict[str, Any]) -> None:
+        """Make `wrappers` the only ones in the model."""
+        bare = {name: wrapper.get_base_layer() for name, wrapper in self._wrappers.items()}
+        for name, module in (bare | wrappers).items():
+            self.base.set_submodule(name, module)
+        self._wrappers = wrappers
+
+
+def _find_wrappers(base: nn.Module) -> dict[str, Any]:
+    modules = base.named_modules()
+    return {name: module for name, module in modules if isinstance(module, ParamWrapper) and ".base_layer" not in name}
 
 
 def _snapshot_state(model: nn.Module, peft: PeftModel | None) -> Callable[[], None]:

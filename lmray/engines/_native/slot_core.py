@@ -1,12 +1,12 @@
 """The fallback engine core: continuous batching through the model's own `forward`, with one KV cache slot per request.
 
-Runs on the calling thread. Requests join and leave between steps. Shapes: N running rows, P prompt tokens, L length of
-the longest row, V vocabulary.
+Runs on the calling thread. Requests join and leave between steps. Shapes: N rows, P prompt tokens, V vocabulary.
 """
 
 from __future__ import annotations
 
 import inspect
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
 
@@ -14,14 +14,16 @@ import torch
 from peft import PeftModel
 from torch import nn
 from transformers import PreTrainedModel
-from transformers.cache_utils import DynamicCache, DynamicLayer, DynamicSlidingWindowLayer
+from transformers.cache_utils import DYNAMIC_LAYER_TYPE_MAPPING, get_layer_types_and_kwargs
 
+from lmray.engines._images import ImageTokens, encoding_images
 from lmray.engines._native.adapters import PeftAdapterBank
-from lmray.engines._native.cache import SlotCache
+from lmray.engines._native.cache import SUPPORTED_LAYERS, SlotCache
 from lmray.engines._native.core import BatchSampler, StepOutput, is_final_output, is_token
 from lmray.engines._native.slots import RequestState, SlotScheduler
 from lmray.engines.base import Capabilities, Request, check_length
 from lmray.errors import ConfigError, LmrayError
+from lmray.models.kinds import get_image_inputs
 
 SUPPORTED_ATTENTION = ("sdpa", "eager")
 """Attention implementations that accept an arbitrary mask."""
@@ -50,11 +52,15 @@ class SlotCore:
         self._sampler = sampler
         self._max_prefill_tokens = max_prefill_tokens
         self._reason = reason
-        num_layers = base.config.get_text_config(decoder=True).num_hidden_layers
-        num_rows, max_length = capabilities.max_batch_size, capabilities.max_length
-        self._cache = SlotCache(num_layers=num_layers, num_rows=num_rows, max_length=max_length)
+        self._image_tokens = ImageTokens(base)
+        self._cache = SlotCache(base.config, num_rows=capabilities.max_batch_size, max_length=capabilities.max_length)
         self._cache_argument = get_cache_argument(base)
         self._has_logits_to_keep = "logits_to_keep" in inspect.signature(base.forward).parameters
+        text_config = base.config.get_text_config(decoder=True)
+        self._length_stride = _find_length_stride(text_config) or capabilities.max_length + 1
+        self._options = {"use_cache": True}
+        if getattr(text_config, "output_router_logits", False):  # the load-balancing loss cannot read these masks
+            self._options["output_router_logits"] = False
 
     @property
     def has_unfinished_requests(self) -> bool:
@@ -89,60 +95,67 @@ class SlotCore:
         return outputs
 
     def _prefill(self, row: RequestState) -> list[tuple[str, StepOutput]]:
-        index, prompt_ids = len(self.slots.running) - 1, row.request.prompt_ids
-        num_tokens = len(prompt_ids)
-        self._cache.prepare_prefill(index, num_tokens)
-        visible_PP = torch.ones(num_tokens, num_tokens, dtype=torch.bool, device=self.base.device).tril()
-        logits_1TV = self._forward(
-            [row],
-            torch.tensor([prompt_ids], device=self.base.device),
-            torch.arange(num_tokens, device=self.base.device)[None],
-            visible_PP[None, None],
-            all_logits=row.wants_prompt_logprobs,
-        )
-        row.num_computed_tokens = num_tokens
+        index, request, prefilled = len(self.slots.running) - 1, row.request, self._cache.prepare_prefill()
+        try:
+            self._image_tokens.locate(request)
+            logits_1PV = self._run_with_images(row, prefilled) if request.images else self._run_prompt(row, prefilled)
+        except LmrayError as error:
+            self._release(index)
+            return [(request.id, error)]
+        self._cache.store(index, prefilled)
+        row.num_computed_tokens = len(request.prompt_ids)
         if row.wants_prompt_logprobs:
-            row.sampler.record_prompt_logprobs(logits_1TV[0])
-        return self._sample([index], logits_1TV[:, -1])
+            row.sampler.record_prompt_logprobs(logits_1PV[0])
+        return self._sample([index], logits_1PV[:, -1])
+
+    def _run_with_images(self, row: RequestState, cache: Any) -> torch.Tensor:
+        request, inputs = row.request, get_image_inputs(self.base)
+        assert inputs is not None
+        with encoding_images(self.base, request, is_adapted=self.adapters.targets_vision(request.adapter)):
+            next_position = inputs.count_positions(self.base.base_model, request.prompt_ids, request.images)
+            row.position_offset = next_position - len(request.prompt_ids)
+            return self._run_prompt(row, cache, images=request.images)
+
+    def _run_prompt(self, row: RequestState, cache: Any, **inputs: Any) -> torch.Tensor:
+        """Logits of the prompt's last token (last in dimension 1), or of all for prompt log-probabilities."""
+        ids_1P = torch.tensor([row.request.prompt_ids], device=self.base.device)
+        return self.adapters.forward(
+            [row.request.adapter],
+            input_ids=ids_1P,
+            position_ids=torch.arange(ids_1P.shape[1], device=ids_1P.device)[None],
+            attention_mask=torch.ones_like(ids_1P),
+            **{self._cache_argument: cache, **self._options, **inputs},
+            **({} if row.wants_prompt_logprobs else self._last_logits_kwargs(ids_1P)),
+        )
 
     def _decode(self) -> list[tuple[str, StepOutput]]:
-        rows = self.slots.running
-        if not rows:
+        """Decode all running rows, in one pass for each group of rows that can share one."""
+        groups: dict[object, list[int]] = defaultdict(list)
+        for index, row in enumerate(self.slots.running):
+            stride = (row.num_computed_tokens + 1) // self._length_stride
+            groups[self.adapters.get_batch_group(row.request.adapter), stride].append(index)
+        if not groups:
             return []
-        positions_N = torch.tensor([row.num_computed_tokens for row in rows], device=self.base.device)
-        self._cache.prepare_decode(positions_N)
-        key_positions_L = torch.arange(max(row.num_computed_tokens for row in rows) + 1, device=self.base.device)
-        visible_NL = key_positions_L[None] <= positions_N[:, None]
-        tokens_N = torch.tensor([row.last_token for row in rows], device=self.base.device)
-        logits_N1V = self._forward(rows, tokens_N[:, None], positions_N[:, None], visible_NL[:, None, None])
+        logits = [self._decode_rows(indices) for indices in groups.values()]
+        order = [index for indices in groups.values() for index in indices]
+        return self._sample(order, logits[0] if len(logits) == 1 else torch.cat(logits))
+
+    def _decode_rows(self, indices: Sequence[int]) -> torch.Tensor:
+        """Logits [N, V] of the rows `indices`."""
+        rows, device = [self.slots.running[index] for index in indices], self.base.device
+        self._cache.prepare_decode(indices, [row.num_computed_tokens for row in rows], device)
+        is_additive = self.base.config.get_text_config(decoder=True)._attn_implementation == "eager"
+        logits_N1V = self.adapters.forward(
+            [row.request.adapter for row in rows],
+            input_ids=torch.tensor([[row.last_token] for row in rows], device=device),
+            position_ids=torch.tensor([[row.num_computed_tokens + row.position_offset] for row in rows], device=device),
+            attention_mask=self._cache.make_mask(self.base.dtype if is_additive else None),
+            **{self._cache_argument: self._cache, **self._options},
+        )
+        self._cache.finish_decode()
         for row in rows:
             row.num_computed_tokens += 1
-        return self._sample(range(len(rows)), logits_N1V[:, -1])
-
-    def _forward(
-        self,
-        rows: Sequence[RequestState],
-        input_ids: torch.Tensor,
-        position_ids: torch.Tensor,
-        visible: torch.Tensor,
-        *,
-        all_logits: bool = False,
-    ) -> torch.Tensor:
-        """Logits of each row's last token (last in dimension 1), or of every token with `all_logits`. `visible` is the
-        boolean attention mask [N, 1, T, L]."""
-        mask = visible
-        if self.base.config._attn_implementation == "eager":  # needs an additive mask
-            mask = torch.zeros(visible.shape, dtype=self.base.dtype, device=visible.device)
-            mask = mask.masked_fill(~visible, torch.finfo(self.base.dtype).min)
-        return self.adapters.forward(
-            [row.request.adapter for row in rows],
-            input_ids=input_ids,
-            position_ids=position_ids,
-            attention_mask=mask,
-            use_cache=True,
-            **{self._cache_argument: self._cache},
-            **({} if all_logits else self._last_logits_kwargs(input_ids)),
-        )
+        return logits_N1V[:, -1]
 
     def _last_logits_kwargs(self, input_ids: torch.Tensor) -> dict[str, torch.Tensor]:
         """Arguments that restrict the logits to the last token, if the model supports it.
@@ -166,7 +179,7 @@ class SlotCore:
                 self._cache.wipe(index)
             if is_final_output(output):
                 finished.append(index)
-        for index in reversed(finished):  # from the end, so that only unfinished rows are moved
+        for index in sorted(finished, reverse=True):  # from the end, so that only unfinished rows are moved
             self._release(index)
         return [(row.request.id, output) for row, output in zip(rows, outputs, strict=True)]
 
@@ -181,9 +194,17 @@ def get_cache_argument(model: PreTrainedModel) -> str:
     return "cache" if "cache" in inspect.signature(model.forward).parameters else "past_key_values"
 
 
+def _find_length_stride(config: Any) -> int | None:
+    """For attention that depends on the length of the cache, not on masks and positions: rows can share a pass only if
+    their lengths, divided by this number, are equal."""
+    if "local" in getattr(config, "attention_layers", ()):  # GPT-Neo's window
+        return 1
+    return config.floor_scale if getattr(config, "attn_temperature_tuning", False) else None  # Llama 4
+
+
 def check_model(model: PreTrainedModel, max_length: int) -> None:
-    """Raise ConfigError if the slot cache would change the model's output: missing inputs, state other than keys and
-    values, a sliding window shorter than `max_length`, or too few positions."""
+    """Raise ConfigError if the slot cache would change the model's output: missing inputs, state other than keys,
+    values and recurrent states, or too few positions."""
     name = type(model).__name__
     inputs = inspect.signature(model.forward).parameters
     missing = [key for key in ("position_ids", "attention_mask", get_cache_argument(model)) if key not in inputs]
@@ -194,12 +215,11 @@ def check_model(model: PreTrainedModel, max_length: int) -> None:
     if attention not in SUPPORTED_ATTENTION:
         allowed = ", ".join(SUPPORTED_ATTENTION)
         raise ConfigError("engine.name", f"`native` cannot run attention `{attention}`", allowed=allowed)
-    for layer in DynamicCache(config=model.config).layers:
-        if type(layer) is DynamicSlidingWindowLayer:
-            if layer.sliding_window < max_length:
-                problem = f"{max_length} tokens exceed the sliding attention window of {name}"
-                hint = f"set it to {layer.sliding_window} or less"
-                raise ConfigError("engine.max_length", problem, allowed=f"up to {layer.sliding_window}", hint=hint)
-        elif type(layer) is not DynamicLayer:
-            raise ConfigError("engine.name", f"`native` cannot run {name}: a layer has {type(layer).__name__} states")
+    for layer_type in get_layer_types_and_kwargs(model.config.get_text_config(decoder=True))[0]:
+        if DYNAMIC_LAYER_TYPE_MAPPING.get(layer_type) not in SUPPORTED_LAYERS:
+            problem = f"`native` cannot run {name}: it cannot cache `{layer_type}` layers"
+            raise ConfigError("engine.name", problem, hint="use `engine: {name: vllm}`")
+    if not model._supports_default_dynamic_cache():  # type: ignore[attr-defined]
+        problem = f"`native` cannot run {name}: it has its own kind of cache"
+        raise ConfigError("engine.name", problem, hint="use `engine: {name: vllm}`")
     check_length(model, max_length)

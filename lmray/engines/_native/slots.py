@@ -23,6 +23,8 @@ class RequestState:
     num_computed_tokens: int = 0
     num_generated: int = 0
     last_token: int = -1
+    position_offset: int = 0
+    """A generated token's position minus its index: negative with M-RoPE, where image tokens share positions."""
     sampler: TokenSampler = field(init=False)
     _started_s: float | None = field(default=None, init=False)
 

@@ -279,19 +279,15 @@ def test_removing_the_last_adapter_restores_the_model(make, model, adapter_folde
             "its positions are in the attention mask",
         ),
         (
-            transformers.Lfm2Config(**SIZES, **TOKENS, layer_types=["conv", "full_attention"]),
-            "LinearAttentionLayer states",
-        ),
-        (
-            transformers.MistralConfig(**SIZES, **TOKENS, sliding_window=100),
-            "128 tokens exceed the sliding attention window of MistralForCausalLM\n  allowed: up to 100",
+            transformers.MiniMaxConfig(**SIZES, **TOKENS, head_dim=8, num_local_experts=2),
+            "it has its own kind of cache",
         ),
         (
             transformers.LlamaConfig(**{**SIZES, "max_position_embeddings": 64}, **TOKENS),
             "128 tokens exceed the context length of LlamaForCausalLM\n  allowed: up to 64",
         ),
     ],
-    ids=["bloom", "falcon-alibi", "lfm2", "window", "positions"],
+    ids=["bloom", "falcon-alibi", "own-cache", "positions"],
 )
 def test_models_unsupported_by_the_slot_cache_are_rejected(config, found):
     with pytest.raises(ConfigError) as caught:
