@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 from pydantic import Field
 
 from lmray.config import ComponentConfig
 from lmray.data.base import Example
+from lmray.data.chat.contents import list_images
 from lmray.data.reasoning import ReasoningMarkers, split_reasoning
 from lmray.errors import DataError
 
@@ -46,6 +47,8 @@ class Reward(ComponentConfig):
 
     weight: Annotated[float, Field(allow_inf_nan=False)] = 1.0
     """Weight of this reward in the sum of all rewards; 0 ignores it, and a negative weight makes it a penalty."""
+    reads_prompt_as_text: ClassVar[bool] = False
+    """Whether it judges a completion by the prompt's text, and so would miss an image."""
 
     def check(self, *, storage: str | None) -> None:
         """Raises ConfigError, ArtifactError or DataError for a missing requirement, before any model is loaded."""
@@ -55,9 +58,14 @@ class Reward(ComponentConfig):
         return False
 
     def check_examples(self, examples: Iterable[Example]) -> None:
-        """Raises DataError for a row without the expected answer that this reward compares with."""
-        for example in examples if self.needs_expected() else ():
-            if example.accepted is None and not example.completion.strip():
+        """Raises DataError for a row without the expected answer that this reward compares with, or with an image that
+        it would miss."""
+        needs_expected = self.needs_expected()
+        for example in examples if needs_expected or self.reads_prompt_as_text else ():
+            if self.reads_prompt_as_text and list_images(example.prompt):
+                hint = "use a reward that compares with the expected answer, such as `exact_match`, or `python`"
+                raise DataError(example.where, f"has an image, but the reward `{self.name}` takes only text", hint=hint)
+            if needs_expected and example.accepted is None and not example.completion.strip():
                 hint = "map its column, like `mapping: {prompt: prompt, completion: answer}`, or remove the row"
                 columns = ", ".join(example.columns)
                 problem = f"has no expected answer for the reward `{self.name}`; its columns: {columns}"

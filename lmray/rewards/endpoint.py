@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any
+from typing import Annotated, Any, ClassVar
 
 import httpx
 from pydantic import Field, field_validator
@@ -35,6 +35,7 @@ class Endpoint(Reward):
     """Timeout of one request, in seconds."""
     batch_size: Annotated[int, Field(ge=1)] = 64
     """Completions per request."""
+    reads_prompt_as_text: ClassVar[bool] = True
 
     @field_validator("url")
     @classmethod

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 import torch
 from pydantic import Field
@@ -24,6 +24,7 @@ class Model(Reward):
     """The reward model, with its tokenizer and chat template: `artifact:NAME[@STAGE|@VERSION]` or a folder."""
     batch_size: Annotated[int, Field(ge=1)] = 16
     """Completions per forward pass."""
+    reads_prompt_as_text: ClassVar[bool] = True
 
     def check(self, *, storage: str | None) -> None:
         find_model(self.source, storage=storage)

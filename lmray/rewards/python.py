@@ -13,6 +13,7 @@ from pydantic import field_validator
 
 from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import Example
+from lmray.data.chat.contents import IMAGE_MARK, list_images, to_content_parts
 from lmray.data.chat.turn_weights import strip_weights
 from lmray.errors import ConfigError
 from lmray.rewards.base import Reward, RewardFn, RewardInput
@@ -24,8 +25,8 @@ class Python(Reward):
     function: str
     """The reward function, `PACKAGE.MODULE:FUNCTION`, sync or `async`. It receives the lists that it names as
     parameters: `prompts`, `completions`, `completion_ids`, `final_answers` (completions without reasoning content),
-    `expected` (the dataset's answers) and any dataset column. It returns a number for each completion, or None if it
-    does not apply."""
+    `expected` (the dataset's answers), `images` (each prompt's, as Pillow images) and any dataset column. It returns a
+    number for each completion, or None if it does not apply."""
     conversational: Annotated[bool | None, OmitDefaultFromRunKey()] = None
     """Conversational format: pass prompts and completions as lists of messages instead of strings. Default: as in TRL,
     if the column `prompt` holds messages, unless the function treats them as strings."""
@@ -93,6 +94,10 @@ class _FunctionScorer:
     def _call(self, completions: Sequence[RewardInput], messages: type[list] | None) -> list[float]:
         arguments = _make_arguments(completions, messages)
         parameters = inspect.signature(self._function).parameters
+        images = [list_images(item.example.prompt) for item in completions]
+        if "images" in parameters and (any(images) or "images" not in arguments):
+            decoded = {image: image.decode() for image in set().union(*images)}
+            arguments["images"] = [[decoded[image] for image in own] for own in images]
         if not any(parameter.kind is inspect.Parameter.VAR_KEYWORD for parameter in parameters.values()):
             arguments = {name: arguments[name] for name in parameters if name in arguments}
         try:
@@ -114,14 +119,20 @@ def _make_arguments(completions: Sequence[RewardInput], messages: type[list] | N
     columns = {name for item in completions for name in item.example.columns}
     arguments: dict[str, Any] = {name: [item.example.columns.get(name) for item in completions] for name in columns}
     if messages is None:
-        arguments["prompts"] = [item.example.prompt[-1]["content"] for item in completions]
+        arguments["prompts"] = [
+            item.example.prompt[-1]["content"].replace(IMAGE_MARK, "<image>") for item in completions
+        ]
         arguments["completions"] = [item.text for item in completions]
     else:
-        arguments["prompts"] = [messages(map(dict, strip_weights(item.example.prompt))) for item in completions]
+        arguments["prompts"] = [messages(map(_to_message, strip_weights(item.example.prompt))) for item in completions]
         arguments["completions"] = [messages([{"role": "assistant", "content": item.text}]) for item in completions]
     arguments["completion_ids"] = [list(item.token_ids) for item in completions]
     arguments["final_answers"] = [item.final_answer for item in completions]
     return arguments | {"expected": [item.example.completion for item in completions]}
+
+
+def _to_message(turn: dict[str, Any]) -> dict[str, Any]:
+    return to_content_parts(turn) if turn.get("images") else dict(turn)
 
 
 def _make_watched_list(uses: set[str]) -> type[list]:
