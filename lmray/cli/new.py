@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from lmray.config.writer import Scaffold
 
 DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+DEFAULT_VISION_MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
+MODEL_HELP = f"Base model: a Hub id, or a folder. Default: {DEFAULT_MODEL}; for images, {DEFAULT_VISION_MODEL}."
 app = typer.Typer(no_args_is_help=True, help="Generate a job file for your own data or artifacts.")
 NameOption = Annotated[
     str | None, typer.Option("--name", help="Name of the run and its artifact. Default: derived from the data.")
@@ -24,7 +26,7 @@ NameOption = Annotated[
 @app.command()
 def train(
     data: Annotated[list[str], typer.Argument(metavar="DATA...", help="Files, folders, URLs or hf:OWNER/NAME.")],
-    model: Annotated[str, typer.Option(help="Base model: a Hugging Face Hub id, or a folder.")] = DEFAULT_MODEL,
+    model: Annotated[str | None, typer.Option(help=MODEL_HELP)] = None,
     name: NameOption = None,
 ) -> None:
     """Generate a training job for your data.
@@ -34,7 +36,8 @@ def train(
     with clean_stdout(True):
         from lmray.train.scaffold import derive_name, scaffold_train_job
 
-        scaffold = scaffold_train_job(data, model=model, name=name or derive_name(data[0]))
+        models = {"model": model or DEFAULT_MODEL, "vision_model": model or DEFAULT_VISION_MODEL}
+        scaffold = scaffold_train_job(data, **models, name=name or derive_name(data[0]))
     _print_scaffold(scaffold, "job.yaml")
 
 

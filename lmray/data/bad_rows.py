@@ -36,19 +36,21 @@ class SkippedRows:
 class BadRowsError(DataError):
     """Several unreadable rows. The fields describe the first one; the message lists up to `MAX_LISTED`."""
 
-    def __init__(self, errors: Sequence[DataError], found: str):
+    def __init__(self, errors: Sequence[DataError], found: str, *, can_skip: bool = True):
         first = errors[0]
         super().__init__(first.where, first.found, allowed=first.allowed, hint=first.hint)
-        self.problems = (Problem("data", found, hint=f"fix them, or skip them with: {SKIP_OPTION}"),)
+        hint = f"fix them, or skip them with: {SKIP_OPTION}" if can_skip else "fix them, or remove them"
+        self.problems = (Problem("data", found, hint=hint),)
 
     def __str__(self) -> str:
         return str(self.problems[0])
 
 
 class BadRowCollector:
-    """Collects bad rows while a source is read."""
+    """Collects bad rows while a source is read. `can_skip`: the job has the field `data.bad_rows`."""
 
-    def __init__(self, policy: BadRows):
+    def __init__(self, policy: BadRows, *, can_skip: bool = True):
+        self.can_skip = can_skip
         self.policy, self.count, self.errors = policy, 0, list[DataError]()
 
     def add(self, error: DataError) -> None:
@@ -66,9 +68,9 @@ class BadRowCollector:
         if not self.count or (self.policy == "skip" and num_good):
             return
         if self.count > 1:
-            raise BadRowsError(self._sort_errors(), self._describe(num_good))
+            raise BadRowsError(self._sort_errors(), self._describe(num_good), can_skip=self.can_skip)
         (error,) = self.errors
-        if num_good:
+        if num_good and self.can_skip:
             error.hint = "; ".join(filter(None, (error.hint, f"{SKIP_OPTION} skips it")))
         raise error
 

@@ -8,11 +8,13 @@ from collections.abc import Callable, Iterator
 from collections.abc import Mapping as Mapping_
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, Literal
 
-from lmray.config import ComponentConfig
+from lmray.config import ComponentConfig, OmitDefaultFromRunKey
+from lmray.data.chat.contents import list_images
 from lmray.data.reasoning import split_reasoning
 from lmray.errors import DataError
+from lmray.models.vision.image import Image
 
 
 @dataclass(frozen=True)
@@ -24,7 +26,7 @@ class Example:
 
     An assistant turn may have `tool_calls` (`{"type": "function", "function": {"name", "arguments": {...}}}`, plus `id`
     if the data has one); its content may then be empty. `tool` turns hold the results. `weight: 0` masks an assistant
-    turn out of the loss.
+    turn out of the loss. A turn with `images` has one `lmray.data.chat.contents.IMAGE_MARK` in its content for each.
     """
     where: str
     """`file:row`, for error messages."""
@@ -57,6 +59,10 @@ class Example:
     @property
     def num_chars(self) -> int:
         return len(self.text or "") + sum(len(turn["content"]) for turn in self.messages)
+
+    @property
+    def images(self) -> tuple[Image, ...]:
+        return list_images(self.messages)
 
     @property
     def has_tools(self) -> bool:
@@ -99,6 +105,10 @@ class Prompt:
     where: str
     tools: tuple[dict[str, Any], ...] | None = None
     text: str | None = None
+
+    @property
+    def images(self) -> tuple[Image, ...]:
+        return list_images(self.messages)
 
 
 @dataclass(frozen=True)
@@ -160,3 +170,11 @@ class Mapping(ComponentConfig):
         if example.text is not None:
             raise DataError(row.where, "is plain text, not a prompt", hint="provide conversations or prompts")
         return example
+
+
+class ChatMapping(Mapping):
+    """A mapping whose rows are conversations, which may have images."""
+
+    image: Annotated[str | Literal[False] | None, OmitDefaultFromRunKey()] = None
+    """Column with a row's image or images: paths, `data:` URLs or `{bytes, path}`. Default: `images` or `image`, if the
+    model takes images. False: no column is read as images."""

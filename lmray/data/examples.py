@@ -22,10 +22,11 @@ from lmray.data.base import Mapping as RowMapping
 from lmray.data.caching.digests import hash_splits
 from lmray.data.caching.entries import load_or_build, map_arrays, save_arrays
 from lmray.data.caching.examples import ExampleStore, ExampleStoreWriter, StoredExamples, set_loss_mask
-from lmray.data.chat.contents import check_text_only
 from lmray.data.chat.template import TOOL_CALLS, TOOL_RESULT, TOOLS, find_features
 from lmray.data.chat.turn_weights import find_label_columns, has_false_label
 from lmray.data.detect import HEAD_ROWS, DetectedFormat, check_format, find_format
+from lmray.data.images.files import ImageFiles, check_unchanged
+from lmray.data.images.reader import ImageReader, list_key_inputs
 from lmray.data.readers.folder_splits import Split
 from lmray.data.readers.sources import OpenedSource, open_source
 from lmray.data.spec import DataSource, DataSpec
@@ -47,6 +48,7 @@ class DatasetSummary:
     has_chats: bool
     features: frozenset[str] = frozenset()
     """Conversation features that a chat template may not support; see `lmray.data.chat.template`."""
+    has_images: bool = False
 
 
 @dataclass(frozen=True)
@@ -83,6 +85,12 @@ class DatasetSplits:
         return any(example.text is None for example in chain(self.train, self.eval))
 
     @property
+    def has_images(self) -> bool:
+        if self.summary:
+            return self.summary.has_images
+        return any(example.images for example in chain(self.train, self.eval))
+
+    @property
     def features(self) -> frozenset[str]:
         """The input of `lmray.data.chat.template.add_template_shims`."""
         if self.summary:
@@ -91,22 +99,29 @@ class DatasetSplits:
         return frozenset(chain.from_iterable(features))
 
 
-def read_examples(spec: DataSpec, *, preferences: bool = False, require_completion: bool = True) -> DatasetSplits:
+def read_examples(
+    spec: DataSpec, *, preferences: bool = False, require_completion: bool = True, takes_images: bool = False
+) -> DatasetSplits:
     """Reads all examples of `spec`. `preferences` allows preference rows; without `require_completion`, rows may be
-    prompts only.
+    prompts only. Unless the model `takes_images`, a row with an image is a bad row.
 
     The validation split is taken first, then each source's weight is applied to the rest. Raises DataError for missing,
     malformed or empty data, with the file, row and column; CapacityError if the cache cannot be written.
     """
-    reader = _DatasetReader(spec, preferences=preferences, require_completion=require_completion)
+    reader = _DatasetReader(
+        spec, preferences=preferences, require_completion=require_completion, takes_images=takes_images
+    )
     return load_or_build("examples", reader.key(), make=reader.make, read=_load_splits)
 
 
 def _load_splits(folder: Path, metadata: Mapping[str, Any]) -> DatasetSplits:
+    check_unchanged(folder)
     store, splits = ExampleStore(folder, metadata), map_arrays(folder / SPLITS_FILE)
     train, validation = (StoredExamples(store, splits[name]) for name in ("train", "eval"))
     mixture = tuple((name, count) for name, count in metadata["mixture"])
-    summary = DatasetSummary(metadata["digest"], metadata["has_chats"], frozenset(metadata["held"]))
+    summary = DatasetSummary(
+        metadata["digest"], metadata["has_chats"], frozenset(metadata["held"]), metadata["has_images"]
+    )
     skipped_rows = SkippedRows.from_dict(metadata["bad_rows"]) if metadata["bad_rows"]["count"] else None
     accounting = metadata["read"], metadata["dropped"], metadata["findings"]
     return DatasetSplits(train, validation, tuple(metadata["formats"]), mixture, summary, skipped_rows, *accounting)
@@ -117,6 +132,7 @@ class _SourceStats:
     """Row counts and findings of one source."""
 
     detected: DetectedFormat
+    images: ImageReader
     accepted: int = 0
     skipped: int = 0
     """Rows that the mapping does not accept."""
@@ -135,17 +151,17 @@ class _SourceStats:
         """For example `messages with tools, could also be read as text`."""
         tools = " with tools" if self.has_tools else ""
         also = f", could also be read as {', '.join(self.detected.alternatives)}" if self.detected.alternatives else ""
-        return f"{self.detected.mapping.name}{tools}{also}"
+        return f"{self.detected.mapping.name}{tools}{self.images.describe()}{also}"
 
 
 class _DatasetReader:
     """Reads the sources of one `data` section: first the training sources, then the validation sources."""
 
-    def __init__(self, spec: DataSpec, *, preferences: bool, require_completion: bool):
+    def __init__(self, spec: DataSpec, *, preferences: bool, require_completion: bool, takes_images: bool = False):
         self.train, self.eval_sources = spec.train, spec.eval.sources if spec.eval is not None else ()
         self.split = spec.eval if spec.eval is not None and spec.eval.split is not None else None
         self.preferences, self.require_completion = preferences, require_completion
-        self.bad_rows = BadRowCollector(spec.bad_rows)
+        self.bad_rows, self.image_files = BadRowCollector(spec.bad_rows), ImageFiles() if takes_images else None
         parts: dict[Split, Sequence[DataSource]] = {"train": self.train, "validation": self.eval_sources}
         open_rows = partial(open_source, bad_row=self.bad_rows.add)
         self.opened = [
@@ -162,7 +178,8 @@ class _DatasetReader:
         split = dump(self.split) if self.split else None
         inputs = [opened.inputs for opened in self.opened]
         options = self.preferences, self.require_completion, self.bad_rows.policy
-        return sha256_json([code_digest(), sources, inputs, split, *options])
+        images = list_key_inputs((*self.train, *self.eval_sources), takes_images=self.image_files is not None)
+        return sha256_json([code_digest(), sources, inputs, split, *options, images])
 
     def make(self, folder: Path) -> dict[str, Any]:
         """Fills `folder` and returns the metadata that `_load_splits` needs."""
@@ -176,6 +193,9 @@ class _DatasetReader:
             metadata, digest = writer.finish(), writer.digest(parts.values())
         save_arrays(parts, folder / SPLITS_FILE)
         content = {"digest": digest, "has_chats": self.has_chats, "held": sorted(self.features)}
+        content["has_images"] = any(stats.images.num_images for stats in counts)
+        if self.image_files is not None:
+            self.image_files.save(folder)
         return metadata | summary | content | {"bad_rows": self.bad_rows.to_dict()}
 
     def _read_source(self, opened: OpenedSource, source: DataSource, writer: ExampleStoreWriter) -> _SourceStats:
@@ -185,8 +205,9 @@ class _DatasetReader:
             self.bad_rows.check(num_good=0)
             raise DataError(f"data source `{source.source}`", "is empty: it has no rows")
         detected = opened.mapping and DetectedFormat(opened.mapping)
-        stats = _SourceStats(detected or find_format(head, require_completion=self.require_completion))
-        mapping = stats.detected.mapping
+        detected = detected or find_format(head, require_completion=self.require_completion)
+        mapping = detected.mapping
+        stats = _SourceStats(detected, ImageReader(mapping, head, source=source, opened=opened, files=self.image_files))
         stats.unread = next(filter(None, map(mapping.describe_unused, head)), None)
         writer.begin_source(
             mapping, assistant_only_loss=source.assistant_only_loss, require_completion=self.require_completion
@@ -205,7 +226,8 @@ class _DatasetReader:
             self.features |= features
             writer.add(row, example)
             self.counter.update(len(writer))
-        stats.unreadable, stats.unused_columns = self.bad_rows.count - num_bad_before, columns.names
+        stats.unreadable = self.bad_rows.count - num_bad_before
+        stats.unused_columns = [name for name in columns.names if name not in stats.images.used_columns]
         if stats.accepted == stats.empty:
             self.bad_rows.check(num_good=0)
             raise _make_no_examples_error(source, stats)
@@ -214,7 +236,7 @@ class _DatasetReader:
     def _track_example(self, example: Example, index: int, stats: _SourceStats) -> None:
         if self.split or self.eval_sources:
             prompt = (example.text, *((turn["content"] or "").strip() for turn in example.messages[:-1]))
-            self.prompts.append(hash(prompt))
+            self.prompts.append(hash((*prompt, *example.images)))
         if self.require_completion and example.has_empty_completion:
             stats.empty += 1
             self.empty.append(index)
@@ -253,6 +275,7 @@ class _DatasetReader:
                 if is_detected and number <= HEAD_ROWS:
                     check_format(row, mapping, require_completion=self.require_completion)
                 example = _map_row(row, mapping, is_detected=is_detected, require_completion=self.require_completion)
+                example = stats.images.attach(row, example)
                 if not self.preferences and has_false_label(example, mapping):
                     stats.undesirable += 1
                     continue
@@ -302,13 +325,11 @@ def code_digest() -> str:
 
 def _map_row(row: DataRow, mapping: RowMapping, *, is_detected: bool, require_completion: bool) -> Example:
     try:
-        example = mapping.to_example(row) if require_completion else mapping.to_prompt_example(row)
+        return mapping.to_example(row) if require_completion else mapping.to_prompt_example(row)
     except DataError:
         if is_detected:
             check_format(row, mapping, require_completion=require_completion)
         raise
-    check_text_only(row.value, example.messages, row.where)
-    return example
 
 
 def _check_supervised(example: Example) -> None:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from itertools import islice
+from contextlib import suppress
+from itertools import chain, islice
 from typing import Any
 
-from lmray.data.base import DataRow, Mapping
+from lmray.data.base import ChatMapping, DataRow, Mapping
 from lmray.data.chat.turns import SHAREGPT, detect_dialect, parse_list
 from lmray.data.detect import HEAD_ROWS, detect
+from lmray.data.images.columns import find_named_columns, guess_image_column, is_image_like, list_references
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.messages import Messages
@@ -32,21 +34,55 @@ COMPLETION_WORDS = """
     antwort respuesta réponse risposta resposta ответ 回答 答え 答案 答复 답변
 """
 """Words in column names, most indicative first."""
+IMAGE_SEARCH_ROWS = 1000
+"""Number of rows in which an image is looked for."""
 
 
-def guess_source(source: str) -> tuple[DataSource, str]:
+def has_images(source: str) -> bool:
+    """Whether the first rows of `source` have images. Raises DataError if they cannot be read."""
+    opened = open_source(source, None, split="train")
+    head = list(islice(opened.rows, HEAD_ROWS))
+    if _find_image_column(head) or getattr(opened.mapping, "image", None):
+        return True
+    mapping = opened.mapping or (head and (_try_detect(head) or guess_mapping(head)))
+    for row in chain(head, islice(opened.rows, IMAGE_SEARCH_ROWS)) if mapping else ():
+        with suppress(DataError):  # reported when the data is read
+            if _find_named_column([row]) or (mapping and mapping.to_example(row).images):
+                return True
+    return False
+
+
+def _find_named_column(rows: Sequence[DataRow]) -> str | None:
+    cells = ((column, row.value[column]) for row in rows for column in find_named_columns(row))
+    return next((column for column, cell in cells if any(map(is_image_like, list_references(cell)))), None)
+
+
+def _find_image_column(head: Sequence[DataRow]) -> str | None:
+    return _find_named_column(head) or guess_image_column(head)
+
+
+def guess_source(source: str, *, takes_images: bool = False) -> tuple[DataSource, str]:
     """A source for supervised training, with a `mapping` if the format is not detected, and a description of the
-    columns used. Raises DataError if there is nothing to train on."""
+    columns used. If the model `takes_images`, one of them may hold images. Raises DataError if there is nothing to
+    train on."""
     opened = open_source(source, None, split="train")
     head = list(islice(opened.rows, HEAD_ROWS))
     if not head:
         raise DataError(f"data source `{source}`", "is empty: it has no rows")
     detected = opened.mapping or _try_detect(head)
-    mapping = detected or guess_mapping(head) or detect(head).mapping  # raises the error
+    image = _find_image_column(head) if takes_images else None
+    texts = [DataRow(row.where, {name: cell for name, cell in row.value.items() if name != image}) for row in head]
+    mapping = detected or guess_mapping(texts) or detect(head).mapping  # raises the error
+    if image is not None and isinstance(mapping, Text):  # captions
+        mapping = Columns(completion=mapping.column)
     if isinstance(mapping, Preference):
         mapping = mapping.model_copy(update={"use": "chosen"})
-    data_source = DataSource(source=source, mapping=None if mapping is detected else mapping)
-    columns = [f"{role} `{name}`" for role, name in mapping if isinstance(name, str) and name in head[0].value]
+    is_detected = mapping is detected
+    if image is not None and isinstance(mapping, ChatMapping):
+        mapping = mapping.model_copy(update={"image": image})
+    data_source = DataSource(source=source, mapping=None if is_detected else mapping)
+    fields = sorted(mapping, key=lambda field: field[0] == "image")
+    columns = [f"{role} `{name}`" for role, name in fields if isinstance(name, str) and name in head[0].value]
     return data_source, f"{mapping.name}{': ' if columns else ''}{', '.join(columns)}"
 
 

@@ -18,15 +18,18 @@ from typing import Any
 import numpy as np
 
 from lmray.config import dump
+from lmray.data.bad_rows import BadRowCollector
 from lmray.data.base import DataRow, Prompt
 from lmray.data.base import Mapping as RowMapping
 from lmray.data.caching.entries import load_or_build, map_arrays, save_arrays
 from lmray.data.caching.lazy import LazySequence
-from lmray.data.chat.contents import check_text_only
+from lmray.data.chat.contents import get_digest
 from lmray.data.chat.template import find_features
 from lmray.data.chat.turns import describe_type, read_column
 from lmray.data.detect import HEAD_ROWS, check_format, detect
 from lmray.data.examples import code_digest
+from lmray.data.images.files import ImageFiles, check_unchanged, dump_turns, load_turns
+from lmray.data.images.reader import ImageReader, list_key_inputs
 from lmray.data.readers.sources import OpenedSource, open_source
 from lmray.data.spec import PromptSource, PromptSpec
 from lmray.errors import DataError
@@ -50,12 +53,16 @@ class PromptDataset(LazySequence[PromptRow]):
     """All prompts of a job, in order."""
 
     def __init__(self, folder: Path, metadata: Mapping[str, Any]):
+        check_unchanged(folder)
         self._file = open(folder / ROWS_FILE, "rb", buffering=0)  # noqa: SIM115
         self._starts = map_arrays(folder / OFFSETS_FILE)["starts"]
         self.digest: str = metadata["digest"]
         """Digest of the prompts in order, independent of their location."""
         self.has_chats: bool = metadata["has_chats"]
         """True if any prompt is a conversation and so needs a chat template."""
+        self.first_image: str | None = metadata["first_image"]
+        """Location of the first row with an image."""
+        self.has_images = self.first_image is not None
         self.features = frozenset[str](metadata["held"])
         """The input of `lmray.data.chat.template.add_template_shims`."""
         self.formats: tuple[str, ...] = tuple(metadata["formats"])
@@ -71,23 +78,27 @@ class PromptDataset(LazySequence[PromptRow]):
         record = json.loads(os.pread(self._file.fileno(), stop - start, start))
         fields = record["asked"]
         tools = tuple(fields["tools"]) if fields["tools"] else None
-        prompt = Prompt(tuple(fields["messages"]), record["where"], tools, fields["text"])
+        prompt = Prompt(load_turns(fields["messages"]), record["where"], tools, fields["text"])
         return PromptRow(prompt, fields["id"], fields["adapter"])
 
 
-def read_prompts(spec: PromptSpec) -> PromptDataset:
+def read_prompts(spec: PromptSpec, *, takes_images: bool = False) -> PromptDataset:
     """Reads the prompts of `spec`. Raises DataError for missing, malformed or empty data, with the file, row and
-    column; CapacityError if the cache cannot be written."""
+    column, and for an image unless the model `takes_images`; CapacityError if the cache cannot be written."""
     opened = [open_source(item.source, item.mapping, encoding=item.encoding, sheet=item.sheet) for item in spec.sources]
-    key = sha256_json([code_digest(), dump(spec), [source.inputs for source in opened]])
-    return load_or_build("prompts", key, make=_PromptReader(spec, opened).make, read=PromptDataset)
+    images = list_key_inputs(spec.sources, takes_images=takes_images)
+    key = sha256_json([code_digest(), dump(spec), [source.inputs for source in opened], images])
+    reader = _PromptReader(spec, opened, ImageFiles() if takes_images else None)
+    return load_or_build("prompts", key, make=reader.make, read=PromptDataset)
 
 
 class _PromptReader:
     """Reads the sources of one job."""
 
-    def __init__(self, spec: PromptSpec, opened: list[OpenedSource]):
-        self.spec, self.opened = spec, opened
+    def __init__(self, spec: PromptSpec, opened: list[OpenedSource], image_files: ImageFiles | None):
+        self.spec, self.opened, self.image_files = spec, opened, image_files
+        self.first_image: str | None = None
+        self.bad_rows = BadRowCollector("error", can_skip=False)
         self.starts, self.digest = array("q", [0]), hashlib.sha256()
         self.has_chats, self.features, self.adapters = False, set[str](), dict[str, str]()
 
@@ -97,7 +108,9 @@ class _PromptReader:
             formats = [self._read_source(*source) for source in zip(self.spec.sources, self.opened, strict=True)]
         save_arrays({"starts": np.array(self.starts, dtype=np.int64)}, folder / OFFSETS_FILE)
         metadata = {"digest": self.digest.hexdigest(), "has_chats": self.has_chats, "held": sorted(self.features)}
-        return metadata | {"formats": formats, "adapters": self.adapters}
+        if self.image_files is not None:
+            self.image_files.save(folder)
+        return metadata | {"formats": formats, "adapters": self.adapters, "first_image": self.first_image}
 
     def _read_source(self, source: PromptSource, opened: OpenedSource) -> str:
         before, where = len(self.starts), f"data source `{source.source}`"
@@ -105,42 +118,52 @@ class _PromptReader:
         if not head:
             raise DataError(where, "is empty: it has no rows")
         mapping = opened.mapping or detect(head, require_completion=False).mapping
+        images = ImageReader(mapping, head, source=source, opened=opened, files=self.image_files)
         for row in chain(head, opened.rows):
             if self._is_full():
                 break
             if mapping.accepts(row):
-                self._write(row, _map_row(row, mapping, is_detected=opened.mapping is None))
+                self._add(row, _map_row(row, mapping, is_detected=opened.mapping is None), images)
+        self.bad_rows.check(num_good=len(self.starts) - 1)
         count = len(self.starts) - before
         if not count and not self._is_full():
             found = f"has no row that the mapping `{mapping.name}` accepts"
             raise DataError(where, found, hint="check whether the rows are blank")
-        return f"{source.source}: {mapping.name}; {count} rows"
+        return f"{source.source}: {mapping.name}{images.describe()}; {count} rows"
 
     def _is_full(self) -> bool:
-        return self.spec.max_rows is not None and len(self.starts) > self.spec.max_rows
+        return self.spec.max_rows is not None and len(self.starts) + self.bad_rows.count > self.spec.max_rows
+
+    def _add(self, row: DataRow, prompt: Prompt, images: ImageReader) -> None:
+        try:
+            prompt = images.attach(row, prompt)
+        except DataError as error:
+            self.bad_rows.add(error)
+        else:
+            self._write(row, prompt)
 
     def _write(self, row: DataRow, prompt: Prompt) -> None:
         adapter = _read_name(row, self.spec.adapter)
         if adapter is not None:
             self.adapters.setdefault(adapter, row.where)
         self.has_chats = self.has_chats or prompt.text is None
+        self.first_image = self.first_image or (row.where if prompt.images else None)
         self.features |= find_features(prompt.messages, prompt.tools)
         fields = {"messages": prompt.messages, "tools": prompt.tools, "text": prompt.text}
         fields |= {"id": _read_name(row, self.spec.id), "adapter": adapter}
         self.digest.update(_encode_line(fields))
+        fields["messages"] = dump_turns(prompt.messages)
         self.starts.append(self.starts[-1] + self.file.write(_encode_line({"where": row.where, "asked": fields})))
         self.counter.update(len(self.starts) - 1)
 
 
 def _map_row(row: DataRow, mapping: RowMapping, *, is_detected: bool) -> Prompt:
     try:
-        prompt = mapping.to_prompt(row)
+        return mapping.to_prompt(row)
     except DataError:
         if is_detected:
             check_format(row, mapping, require_completion=False)
         raise
-    check_text_only(row.value, prompt.messages, row.where)
-    return prompt
 
 
 def _read_name(row: DataRow, column: str | None) -> str | None:
@@ -152,5 +175,5 @@ def _read_name(row: DataRow, column: str | None) -> str | None:
 
 
 def _encode_line(value: Any) -> bytes:
-    text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    text = json.dumps(value, ensure_ascii=False, separators=(",", ":"), default=get_digest)
     return text.encode("utf-8", "surrogatepass") + b"\n"

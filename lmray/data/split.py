@@ -12,6 +12,7 @@ from decimal import ROUND_HALF_UP, Decimal
 import numpy as np
 
 from lmray.data.base import Example
+from lmray.data.chat.contents import get_digest
 from lmray.data.chat.turn_weights import strip_weights
 from lmray.data.spec import DataSource, EvalData
 from lmray.errors import ConfigError, DataError
@@ -52,7 +53,7 @@ def hash_prompt(example: Example, by: str | None) -> int:
     if by is not None:
         return _hash64(str(example.columns[by]))
     prompt = [example.text] if example.text is not None else [*strip_weights(example.prompt), example.tools]
-    return _hash64(json.dumps(prompt, ensure_ascii=False, sort_keys=True))
+    return _hash64(json.dumps(prompt, ensure_ascii=False, sort_keys=True, default=get_digest))
 
 
 def select_search_examples(sources_M: np.ndarray, groups_R: np.ndarray, fraction: float, seed: int) -> np.ndarray:

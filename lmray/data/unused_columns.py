@@ -10,7 +10,7 @@ from lmray.data.base import DataRow
 MAX_COLUMNS = 100
 LIKELY_INPUT = frozenset(
     "system system_prompt history input context passage tools functions reasoning thinking label labels "  # noqa: SIM905
-    "image images image_url audio audios video videos".split()
+    "image images image_path image_url audio audios video videos".split()
 )
 """Columns that are usually meant as model input or training target."""
 

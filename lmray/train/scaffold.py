@@ -17,7 +17,8 @@ from lmray.config.reader import parse_value
 from lmray.config.writer import Scaffold, fill_template
 from lmray.data.chat.template import add_template_shims
 from lmray.data.examples import DatasetSplits, read_examples
-from lmray.data.guess import guess_source
+from lmray.data.guess import guess_source, has_images
+from lmray.data.images.reader import has_image_processor
 from lmray.data.prompt_completion import apply_plain_template
 from lmray.data.readers.files import SUFFIXES
 from lmray.data.readers.folder_splits import select_split
@@ -31,9 +32,11 @@ from lmray.models.chat import ChatSettings
 from lmray.models.loading.load import has_template, load_config, load_tokenizer
 from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.rope import get_max_positions
+from lmray.models.vision.processor import IMAGE_PROCESSOR_FILE
 from lmray.resources.hardware import get_local_machine, measure_flops
+from lmray.storage.files import read_json
 from lmray.storage.store import run_folder
-from lmray.train.planning.data_facts import describe_unread
+from lmray.train.planning.data_facts import describe_images, describe_unread
 from lmray.train.planning.identity import load_stored_plan
 from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.preflight import Preflight, preflight
@@ -88,17 +91,22 @@ ENTRY = "dataset_info.json:"
 """Precedes the dataset name in a LLaMA-Factory source."""
 
 
-def scaffold_train_job(sources: Sequence[str], *, model: str, name: str) -> Scaffold:
-    """A job file that trains `model` on `sources`. It is named `name`, with a number appended if another run has that
-    name. Raises DataError for unusable data and ArtifactError for an unusable model."""
-    guesses = [guess_source(source) for source in sources]
+def scaffold_train_job(sources: Sequence[str], *, model: str, name: str, vision_model: str | None = None) -> Scaffold:
+    """A job file that trains `model` on `sources`, or `vision_model` if they have images. It is named `name`, with a
+    number appended if another run has that name. Raises DataError for unusable data and ArtifactError for an unusable
+    model."""
+    if vision_model is not None and any(map(has_images, sources)):
+        model = vision_model
+    found = find_model(model, weights=False)
+    takes_images = has_image_processor(found.folder)
+    guesses = [guess_source(source, takes_images=takes_images) for source in sources]
     specs, machine = tuple(source for source, _ in guesses), get_local_machine()
-    examples = read_examples(DataSpec(train=specs))
+    examples = read_examples(DataSpec(train=specs), takes_images=takes_images)
     notes = [
         f"read       {source.source}: {num_rows} rows, {description}"
         for (source, description), (_, num_rows) in zip(guesses, examples.mixture, strict=True)
     ]
-    model_section, resolved = _resolve_model(examples, model)
+    model_section, resolved = _resolve_model(examples, model, found, on_gpu=machine.gpus > 0)
     values: dict[str, Any] = {"name": name, "model": model_section, "gpus": int(machine.gpus > 0)}
     values["split"] = choose_eval_split(len(examples.train))
     values |= {"method": "sft" if examples.has_chats else "pretrain", "learning_rate": 5e-4}
@@ -150,12 +158,24 @@ def choose_schedule(num_sequences: int, max_micro_batch: int | None, *, on_gpu: 
     return {"epochs": epochs, "rows": micro_batch, "accumulation": BATCH_SIZE // micro_batch}
 
 
-def _resolve_model(examples: DatasetSplits, source: str) -> tuple[dict[str, Any], ResolvedModel]:
-    """The job's `model` section and the resolved model, with a chat template added if one is needed."""
-    resolved = apply_plain_template(find_model(source, weights=False), examples)
-    if not examples.has_chats or has_template(resolved.folder):
-        return {"source": source}, resolved
-    return {"source": source, "chat_template": TEMPLATE}, resolved.with_chat(ChatSettings(TEMPLATE))
+def _resolve_model(
+    examples: DatasetSplits, source: str, model: ResolvedModel, *, on_gpu: bool
+) -> tuple[dict[str, Any], ResolvedModel]:
+    """The job's `model` section and the resolved model, with a chat template added if one is needed. On a CPU, images
+    are not split into tiles, each of which costs as much as a whole image."""
+    section: dict[str, Any] = {"source": source}
+    if examples.has_images and not on_gpu and _splits_images(model):
+        section["vision"] = {"processor_kwargs": {"do_image_splitting": False}}
+        model = model.with_chat(ChatSettings(**section["vision"]))
+    model = apply_plain_template(model, examples)
+    if not examples.has_chats or has_template(model.folder):
+        return section, model
+    return section | {"chat_template": TEMPLATE}, model.with_chat(ChatSettings(TEMPLATE))
+
+
+def _splits_images(model: ResolvedModel) -> bool:
+    path = model.folder / IMAGE_PROCESSOR_FILE
+    return path.is_file() and bool(read_json(path, hint="download the model again").get("do_image_splitting"))
 
 
 def _choose_max_length(examples: DatasetSplits, model: ResolvedModel) -> int:
@@ -188,6 +208,8 @@ def _format_source(source: DataSource) -> dict[str, Any]:
     if source.mapping is None:
         return {"source": source.source}
     fields = source.mapping.model_dump(mode="json", exclude_defaults=True)
+    if "image" in fields:
+        fields["image"] = fields.pop("image")  # last
     if source.mapping.name == "columns" and len(fields) > 1:
         del fields["name"]
     return {"source": source.source, "mapping": fields}
@@ -217,6 +239,7 @@ def _summarize(plan: TrainPlan, estimates: Preflight, epochs: int) -> list[str]:
     return [
         f"lengths    {data['tokens_median']} (median), {data['tokens_max']} (longest) tokens per example, "
         f"{data['dropped']} longer ones dropped",
+        *describe_images(data),
         *describe_unread(data["findings"]),
         f"steps      {plan.steps} in {epochs} epoch(s), {data['eval_examples']} examples held out",
         f"time       about {times[1]} here, likely between {times[0]} and {times[2]}",

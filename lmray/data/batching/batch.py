@@ -137,6 +137,11 @@ class PackedDataset(LazySequence[PackedSequence]):
         """Number of supervised tokens per sequence."""
         return self._sum_per_sequence(self.table.supervised)
 
+    @property
+    def num_images(self) -> np.ndarray:
+        """Number of images per sequence."""
+        return self._sum_per_sequence(self.table.num_images)
+
     def _sum_per_sequence(self, column: np.ndarray) -> np.ndarray:
         """Per-sequence sums of `column`, which has one value per example of the table."""
         cumulative = np.concatenate([np.zeros(1, dtype=np.int64), np.cumsum(column[self.example_indices])])

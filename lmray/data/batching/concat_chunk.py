@@ -15,11 +15,13 @@ import numpy as np
 
 from lmray.data.caching.lazy import LazySequence
 from lmray.data.tokenization.table import TokenizedExample, TokenTable
+from lmray.errors import DataError
 
 
 class ChunkedDataset(LazySequence[tuple[TokenizedExample, ...]]):
     """Fixed-length sequences over `examples`, built lazily; those without a supervised token are dropped. With
-    `isolate_examples` positions restart at every example; otherwise attention crosses their boundaries."""
+    `isolate_examples` positions restart at every example; otherwise attention crosses their boundaries. Raises
+    DataError for an example with an image."""
 
     def __init__(self, examples: Sequence[TokenizedExample], *, max_length: int, isolate_examples: bool):
         self.examples, self.max_length, self.isolate_examples = examples, max_length, isolate_examples
@@ -46,6 +48,11 @@ class ChunkedDataset(LazySequence[tuple[TokenizedExample, ...]]):
             begin = end - len(example)
             if begin >= stop:
                 break
+            if example.images:
+                found = "has an image, which concatenating and chunking would cut apart"
+                raise DataError(
+                    example.where, found, hint="use `method: sft`; `data.packing: true` fills its sequences"
+                )
             cut = slice(max(start - begin, 0), stop - begin)
             parts.append(TokenizedExample(example.input_ids[cut], example.labels[cut], example.where))
         return tuple(parts) if self.isolate_examples else (_concatenate(parts),)

@@ -66,7 +66,8 @@ class KtoPairs(_PairedView):
         labels = np.fromiter((bool(example.label) for example in self.examples), bool, len(self.examples))
         is_desirable = np.repeat(labels, 2)
         table = sides.examples
-        return replace(sides, examples=TokenTable(table.shards, table.locations, table.indices, is_desirable))
+        labeled = TokenTable(table.shards, table.locations, table.indices, is_desirable, images=table.images)
+        return replace(sides, examples=labeled)
 
 
 def drop_incomplete_pairs(sides: TokenizedData) -> TokenizedData:

@@ -15,14 +15,15 @@ from typing import Any
 import numpy as np
 
 from lmray.data.base import Example
+from lmray.data.chat.contents import get_digest
 from lmray.data.chat.template import REASONING, TOOL_CALLS, TOOLS, find_features
 from lmray.data.chat.turn_weights import strip_weights
 
 DIGEST_BYTES = 16
 RENDERING_VERSION = 2
 """Increment when tools, tool calls or reasoning render to different tokens, to invalidate cached tokens."""
-_dump_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
-_dump_sorted = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), sort_keys=True).encode
+_dump_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=get_digest).encode
+_dump_sorted = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), sort_keys=True, default=get_digest).encode
 
 
 def hash_conversation(example: Example) -> bytes:

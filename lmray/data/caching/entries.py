@@ -18,7 +18,7 @@ from filelock import FileLock
 from safetensors import SafetensorError, safe_open
 
 from lmray.config.places import cache_root
-from lmray.errors import ArtifactError, CapacityError
+from lmray.errors import ArtifactError, CapacityError, DataError
 from lmray.models.tensors import save_tensors
 from lmray.storage.files import fsync, make_temporary_path, verify_manifest, write_manifest
 
@@ -44,7 +44,8 @@ def load_or_build(
     except (OSError, SafetensorError) as error:
         hint = "free some space, or set LMRAY_CACHE to a writable folder"
         raise CapacityError(str(folder), f"cannot write the data cache: {error}", hint=hint) from None
-    assert result is not None, "the entry was just written"
+    if result is None:
+        raise DataError("data", "an image file changed while the data was read", hint="run the job again")
     return result
 
 

@@ -21,10 +21,14 @@ from lmray.data.caching.digests import DIGEST_BYTES, ContentSpool, hash_conversa
 from lmray.data.caching.entries import map_arrays, save_arrays
 from lmray.data.caching.lazy import LazySequence
 from lmray.data.caching.row_locations import RowLocations, RowLocationsBuilder
+from lmray.data.chat.contents import list_images
+from lmray.data.images.files import drop_embedded, dump_turns, load_turns
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
 
 ROWS_FILE, INDEX_FILE = "rows.jsonl", "numbers.safetensors"
-_dump_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=str).encode
+_dump_json = json.JSONEncoder(
+    ensure_ascii=False, separators=(",", ":"), default=lambda value: str(drop_embedded(value))
+).encode
 
 
 class ExampleStore:
@@ -43,11 +47,26 @@ class ExampleStore:
     def __getitem__(self, index: int) -> Example:
         start, stop = map(int, self._starts[index : index + 2])
         value = json.loads(os.pread(self._file.fileno(), stop - start, start))
+        if isinstance(value, list):
+            return _load_example(value, self.locations[index])
         source = bisect_right(self._source_starts, index) - 1
         mapping = self._mappings[source]
         make = mapping.to_example if self._require_completion[source] else mapping.to_prompt_example
         example = make(DataRow(self.locations[index], value))
         return set_loss_mask(example, assistant_only_loss=self._assistant_only_loss[source])
+
+
+def _dump_example(example: Example) -> list[Any]:
+    """An example with images is stored already mapped, so that loading it opens no image."""
+    sides = [side and dump_turns(side) for side in (example.messages, example.rejected)]
+    columns = drop_embedded(dict(example.columns))
+    return [*sides, columns, example.accepted, example.tools, example.assistant_only_loss, example.label]
+
+
+def _load_example(record: list[Any], where: str) -> Example:
+    messages, rejected, columns, accepted, tools, assistant_only_loss, label = record
+    example = Example(load_turns(messages), where, columns, accepted, tools and tuple(tools), label=label)
+    return replace(example, rejected=rejected and load_turns(rejected), assistant_only_loss=assistant_only_loss)
 
 
 def set_loss_mask(example: Example, *, assistant_only_loss: bool) -> Example:
@@ -132,7 +151,8 @@ class ExampleStoreWriter:
         self.sources.append({"first": len(self), **source, "answered": require_completion})
 
     def add(self, row: DataRow, example: Example) -> None:
-        line = _dump_json(row.value).encode("utf-8", "surrogatepass") + b"\n"
+        has_images = example.images or list_images(example.rejected or ())
+        line = _dump_json(_dump_example(example) if has_images else row.value).encode("utf-8", "surrogatepass") + b"\n"
         if len(line) > MAX_ROW_BYTES:
             raise make_size_error(row.where)
         self._file.write(line)

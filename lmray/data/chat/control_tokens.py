@@ -16,7 +16,8 @@ from typing import Any
 
 from tokenizers import AddedToken, Regex, Tokenizer, normalizers
 
-from lmray.data.reasoning import MARKER_TOKENS, ReasoningMarkers, find_open_block
+from lmray.data.chat.content_format import make_format_options
+from lmray.data.reasoning import MARKER_TOKENS, ReasoningMarkers, find_open_block, find_output_markers
 from lmray.models.chat import PARSES_SPECIAL_TOKENS, TEXT_TOKENS
 
 ESCAPE_MARK = "\ufdd0\ufdef"
@@ -88,13 +89,14 @@ def _find_control_tokens(tokenizer: Any) -> ControlTokens:
     text_tokens, added = set(tokenizer.init_kwargs.get(TEXT_TOKENS) or ()), tokenizer.added_tokens_decoder
     special = {token.content: id for id, token in added.items() if token.special}
     special |= dict(zip(tokenizer.all_special_tokens, tokenizer.all_special_ids, strict=False))
-    rendered = ""
+    rendered, options = "", make_format_options(tokenizer)
     with suppress(Exception):  # a template can raise anything
-        rendered = tokenizer.apply_chat_template(_PROBE, tokenize=False, add_generation_prompt=True)
+        rendered = tokenizer.apply_chat_template(_PROBE, tokenize=False, add_generation_prompt=True, **options)
     bracketed = {token.content for token in added.values() if _BRACKETED.fullmatch(token.content)}
     delimiters = {text for text in bracketed if text in rendered} - MARKER_TOKENS
     texts = set() if getattr(tokenizer, PARSES_SPECIAL_TOKENS, False) else {*special, *delimiters} - text_tokens
-    hidden = frozenset(id for text, id in special.items() if text not in text_tokens and text not in MARKER_TOKENS)
+    visible = text_tokens | find_output_markers(special)
+    hidden = frozenset(id for text, id in special.items() if text not in visible)
     backend = tokenizer.backend_tokenizer if tokenizer.is_fast else None
     return ControlTokens(tokenizer.chat_template, backend, frozenset(text for text in texts if len(text) > 1), hidden)
 

@@ -15,7 +15,8 @@ from datetime import datetime
 from itertools import combinations
 from typing import TYPE_CHECKING, Any
 
-from lmray.data.chat.contents import list_images, to_content_parts
+from lmray.data.chat.content_format import IMAGE_VARIABLE, make_format_options, write_placeholders
+from lmray.data.chat.contents import list_images
 from lmray.data.chat.control_tokens import get_control_tokens
 from lmray.data.chat.template_shims import PREAMBLES
 from lmray.data.chat.turn_weights import Turn, strip_weights
@@ -61,15 +62,12 @@ def render(
     fixed_date: bool = False,
     **template_kwargs: Any,
 ) -> str:
-    """Applies the tokenizer's chat template; `as_prompt` adds the generation prompt. Control tokens in the input are
-    escaped, so encode the result with `lmray.data.tokenization.spans.encode`."""
+    """Applies the tokenizer's chat template; `as_prompt` adds the generation prompt. Each image becomes the text of
+    its tokens. Control tokens in the input are escaped, so encode the result with
+    `lmray.data.tokenization.spans.encode`."""
     control = get_control_tokens(tokenizer)
-    escaped = control.escape_messages(strip_weights(messages))
-    if images := list_images(messages):
-        processor = require_image_processor(tokenizer, "the conversation")
-        parts = [to_content_parts(turn) for turn in escaped]
-        kwargs: Any = {"tools": tools, "tokenize": False, "add_generation_prompt": as_prompt, **template_kwargs}
-        return processor.expand(str(tokenizer.apply_chat_template(parts, **kwargs)), images)
+    escaped, images = control.escape_messages(strip_weights(messages)), list_images(messages)
+    processor = require_image_processor(tokenizer, "the conversation") if images else None
     options: Any = {
         **control.escape(template_kwargs),
         **(fix_date(tokenizer, tools) if fixed_date else {}),
@@ -77,6 +75,14 @@ def render(
         "tokenize": False,
         "add_generation_prompt": as_prompt,
     }
+    options |= make_format_options(tokenizer, options.get("chat_template"), processor and processor.placeholder)
+    if processor is None:
+        return _apply_template(tokenizer, escaped, options)
+    escaped = write_placeholders(tokenizer, escaped, processor.placeholder, delimit=IMAGE_VARIABLE not in options)
+    return processor.expand(_apply_template(tokenizer, escaped, options), images)
+
+
+def _apply_template(tokenizer: PreTrainedTokenizerBase, escaped: list[Turn], options: dict[str, Any]) -> str:
     try:
         return tokenizer.apply_chat_template(escaped, **options)  # type: ignore[return-value]
     except Exception:  # a template can raise anything
@@ -150,8 +156,9 @@ def _renders_all(tokenizer: PreTrainedTokenizerBase, template: str, features: Co
     """True if `template` renders every marker word of a probe conversation with exactly these `features`."""
     schema = {"name": _WORDS[TOOLS], "description": "", "parameters": {"type": "object", "properties": {}}}
     tools = [{"type": "function", "function": schema}] if TOOLS in features else None
+    options: Any = {"tools": tools, "chat_template": template, **make_format_options(tokenizer, template)}
     try:
-        text = tokenizer.apply_chat_template(_make_probe(features), tools=tools, chat_template=template, tokenize=False)  # type: ignore[arg-type]
+        text = tokenizer.apply_chat_template(_make_probe(features), tokenize=False, **options)
     except Exception:  # a template can raise anything
         return False
     words = [_USER_WORD, *(_WORDS[key] for key in features), *([_ARG_WORD] if TOOL_CALLS in features else [])]

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from lmray.data.base import Example
+from lmray.data.chat.contents import IMAGE_MARK
 from lmray.data.chat.template import REASONING, TOOL_CALLS, Messages, Tools, render
 from lmray.data.chat.turn_weights import Turn
 from lmray.data.reasoning import split_reasoning
@@ -54,7 +55,7 @@ def _iter_suspects(example: Example, index: int, text: str, *, is_last: bool) ->
             yield f"the tool `{tool['function']['name']}`", messages, None
             break
     for position, turn in enumerate(messages):
-        if turn["role"] != "assistant" and turn["content"].strip() not in text:
+        if turn["role"] != "assistant" and any(part.strip() not in text for part in turn["content"].split(IMAGE_MARK)):
             changed = _replace_turn(messages, position, {**turn, "content": f"{turn['content']} and more"})
             yield f"turn {position + 1} (`{turn['role']}`)", changed, tools
 

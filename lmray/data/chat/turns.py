@@ -11,7 +11,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from lmray.data.base import DataRow
-from lmray.data.chat.contents import MEDIA_PLACEHOLDERS, read_content
+from lmray.data.chat.contents import (
+    IMAGE_ROLES,
+    MEDIA_PLACEHOLDERS,
+    NO_MEDIA_HINT,
+    read_content,
+    read_content_with_images,
+)
 from lmray.data.chat.tool_calls import order_results, read_calls, read_tools
 from lmray.data.chat.turn_weights import Turn, read_weight
 from lmray.data.values import describe_type, drop_nulls, parse_list
@@ -204,7 +210,10 @@ def _read_turn(turn: Any, where: str, dialect: Dialect) -> Turn:
         hint = did_you_mean(str(raw_role), dialect.roles)
         raise DataError(where, found, allowed=f"{dialect.role} {', '.join(dialect.roles)}", hint=hint)
     for key in (key for key in MEDIA_PLACEHOLDERS if turn.get(key)):
-        raise DataError(where, f"has `{key}`", allowed="text", hint="lmray trains on text only; remove such rows")
+        if not key.startswith("image"):
+            raise DataError(where, f"has `{key}`", allowed="text and images", hint=NO_MEDIA_HINT)
+        if role not in IMAGE_ROLES:
+            raise DataError(where, f"a turn of `{role}` has `{key}`", allowed="images in turns of `user`")
     content = turn.get(dialect.content)
     if role == "function_call":
         return _make_call_turn("", read_calls(content, where)) | read_weight(turn, where)
@@ -212,7 +221,11 @@ def _read_turn(turn: Any, where: str, dialect: Dialect) -> Turn:
     if role != "assistant":
         if calls:
             raise DataError(where, f"a turn of `{role}` calls tools", allowed="tool_calls in a turn of `assistant`")
-        return {"role": role, "content": read_content(content, where), **_pick_strings(turn, _EXTRA_KEYS.get(role, ()))}
+        extras = _pick_strings(turn, _EXTRA_KEYS.get(role, ()))
+        if role not in IMAGE_ROLES:
+            return {"role": role, "content": read_content(content, where), **extras}
+        listed = turn.get("images") or turn.get("image")
+        return {"role": role, **read_content_with_images(content, listed, where), **extras}
     if content is None and (calls or turn.get("refusal")):
         content = turn.get("refusal") or ""
     text = read_content(content, where)

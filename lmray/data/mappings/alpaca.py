@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from lmray.data.base import DataRow, Example, Mapping, Prompt
+from lmray.data.base import ChatMapping, DataRow, Example, Prompt
 from lmray.data.cells import read_cell, read_optional_cell
 from lmray.data.chat.turns import Turn, get_text, get_tools, prepend_system, read_history
 
 
-class Alpaca(Mapping):
+class Alpaca(ChatMapping):
     """Alpaca format: an instruction with an optional input and an optional history of earlier turns."""
 
     instruction: str = "instruction"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lmray.data.base import DataRow, Example, Mapping, Prompt
+from lmray.data.base import ChatMapping, DataRow, Example, Prompt
 from lmray.data.cells import read_cell
 from lmray.data.chat.turns import (
     check_has_completion,
@@ -14,7 +14,7 @@ from lmray.data.chat.turns import (
 )
 
 
-class Columns(Mapping):
+class Columns(ChatMapping):
     """`{prompt: COLUMN, completion: COLUMN}`: a user and an assistant turn. The prompt, or both, may be turn lists."""
 
     prompt: str = "prompt"
@@ -25,9 +25,10 @@ class Columns(Mapping):
     def to_example(self, row: DataRow) -> Example:
         if isinstance(row.value.get(self.prompt), list):
             return self._read_conversation(row)
-        roles = {"system": self.system, "user": self.prompt, "assistant": self.completion}
-        messages = tuple({"role": role, "content": read_cell(row, column)} for role, column in roles.items() if column)
-        return Example(messages, row.where, columns=row.value)
+        prompt = (*self._read_system(row), self._read_user_turn(row))
+        return Example(
+            (*prompt, {"role": "assistant", "content": read_cell(row, self.completion)}), row.where, row.value
+        )
 
     def describe_unused(self, row: DataRow) -> str | None:
         system = row.value.get("system")
@@ -48,12 +49,17 @@ class Columns(Mapping):
         return Example((*self._read_system(row), *turns), row.where, columns=row.value, tools=get_tools(row, "tools"))
 
     def to_prompt(self, row: DataRow) -> Prompt:
-        value, where = read_column(row, self.prompt), row.locate(self.prompt)
+        value, where = row.value.get(self.prompt), row.locate(self.prompt)
         if isinstance(value, list):
             prompt = strip_completion(read_turns(value, where, detect_dialect(value)), where)
         else:
-            prompt = ({"role": "user", "content": read_cell(row, self.prompt)},)
+            prompt = (self._read_user_turn(row),)
         return Prompt((*self._read_system(row), *prompt), row.where, tools=get_tools(row, "tools"))
+
+    def _read_user_turn(self, row: DataRow) -> dict[str, str]:
+        """For captions, the image alone is the prompt."""
+        is_caption = self.image and row.value.get(self.image) and self.prompt == "prompt" and "prompt" not in row.value
+        return {"role": "user", "content": "" if is_caption else read_cell(row, self.prompt)}
 
     def _read_system(self, row: DataRow) -> tuple[dict[str, str], ...]:
         return ({"role": "system", "content": read_cell(row, self.system)},) if self.system else ()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from lmray.data.base import DataRow, Example, Mapping, Prompt
+from lmray.data.base import ChatMapping, DataRow, Example, Prompt
 from lmray.data.chat.turns import Turn, check_has_completion, get_tools, read_column, read_turns, strip_completion
 from lmray.data.values import describe_type
 from lmray.errors import DataError
@@ -13,7 +13,7 @@ from lmray.errors import DataError
 ROLES = {"user": "user", "model": "assistant", "system": "system", "function": "tool"}
 
 
-class Gemini(Mapping):
+class Gemini(ChatMapping):
     """Gemini format: one column of `user` and `model` turns with text, `functionCall` and `functionResponse` parts. The
     columns `systemInstruction` and `tools` are optional."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lmray.data.base import DataRow, Example, Mapping
+from lmray.data.base import ChatMapping, DataRow, Example
 from lmray.data.chat.turns import get_text, prepend_system
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.messages import Messages
@@ -26,7 +26,7 @@ LMFLOW_TYPES = (
 """All dataset types of LMFlow."""
 
 
-class Lmflow(Mapping):
+class Lmflow(ChatMapping):
     """LMFlow types `text_only` (plain text), `text2text` (single turn) and `conversation` (with `system`, `tools`)."""
 
     def accepts(self, row: DataRow) -> bool:

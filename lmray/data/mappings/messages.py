@@ -7,7 +7,7 @@ A `system` column is prepended to conversations that have no system message.
 
 from __future__ import annotations
 
-from lmray.data.base import DataRow, Example, Mapping, Prompt
+from lmray.data.base import ChatMapping, DataRow, Example, Prompt
 from lmray.data.chat.turn_weights import strip_weights, trim_masked_tail
 from lmray.data.chat.turns import (
     Turn,
@@ -20,7 +20,7 @@ from lmray.data.chat.turns import (
 )
 
 
-class Messages(Mapping):
+class Messages(ChatMapping):
     """One column with a list of `{role, content}` turns."""
 
     column: str = "messages"

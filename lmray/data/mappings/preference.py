@@ -11,7 +11,7 @@ import re
 from typing import Annotated, Any, Literal, TypeGuard
 
 from lmray.config import OmitDefaultFromRunKey
-from lmray.data.base import DataRow, Example, Mapping
+from lmray.data.base import ChatMapping, DataRow, Example
 from lmray.data.chat.turns import (
     Turn,
     check_has_completion,
@@ -29,7 +29,7 @@ from lmray.errors import DataError
 _TRANSCRIPT = re.compile(r"\s*Human:.*\n\nAssistant:", re.DOTALL)
 
 
-class Preference(Mapping):
+class Preference(ChatMapping):
     """A chosen and a rejected completion, or one completion with a desirable/undesirable label."""
 
     prompt: str = "prompt"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import cache
 
-from lmray.data.base import DataRow, Example, Mapping, Prompt
+from lmray.data.base import ChatMapping, DataRow, Example, Prompt
 from lmray.data.chat.turn_weights import strip_weights, trim_masked_tail
 from lmray.data.chat.turns import (
     SHAREGPT,
@@ -20,7 +20,7 @@ from lmray.data.chat.turns import (
 )
 
 
-class Sharegpt(Mapping):
+class Sharegpt(ChatMapping):
     """ShareGPT format: one column of `human`, `gpt`, `system`, `observation` (tool result) and `function_call` turns.
     `loss: false`, `train: false` or `weight: 0` masks a `gpt` turn out of the loss."""
 

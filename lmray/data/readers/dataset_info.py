@@ -22,10 +22,10 @@ from lmray.errors import DataError, did_you_mean
 
 _ALPACA = {"prompt": "instruction", "query": "input", "response": "output", "chosen": "chosen", "rejected": "rejected"}
 _SHAREGPT = {"messages": "conversations", "chosen": "chosen", "rejected": "rejected"}
-_COLUMNS = (*_ALPACA, "messages", "history", "system", "tools", "kto_tag")
+_COLUMNS = (*_ALPACA, "messages", "history", "system", "tools", "kto_tag", "images")
 _FORMATTINGS = ("alpaca", "sharegpt", "openai")
 """`openai` is `sharegpt` with `tool_calls`, which lmray reads in both."""
-_MEDIA = ("images", "videos", "audios")
+_MEDIA = ("videos", "audios")
 _TAGS = ("role_tag", "content_tag", "user_tag", "assistant_tag", "observation_tag", "function_tag", "system_tag")
 
 
@@ -40,6 +40,8 @@ class DatasetInfoEntry:
     """Converts a row of the file to one that `mapping` reads."""
     definition: dict[str, Any]
     """The entry's raw JSON."""
+    folder: Path | None = None
+    """The folder of the `dataset_info.json`."""
 
 
 def is_entry(source: str) -> bool:
@@ -58,7 +60,9 @@ def read_entry(source: str, job_mapping: Mapping | None) -> DatasetInfoEntry:
         hint = "remove `mapping`; it may be `{name: preference, use: chosen}` for an entry with preferences"
         raise DataError(where, f"defines its own format, but the job sets the mapping `{job_mapping.name}`", hint=hint)
     mapping = job_mapping if job_mapping is not None else layout.mapping
-    return DatasetInfoEntry(_resolve_location(entry, path.parent, where), mapping, layout.adapt, entry)
+    if column := (entry.get("columns") or {}).get("images"):
+        mapping = mapping.model_copy(update={"image": column})
+    return DatasetInfoEntry(_resolve_location(entry, path.parent, where), mapping, layout.adapt, entry, path.parent)
 
 
 @dataclass(frozen=True)
@@ -130,7 +134,7 @@ def _resolve_columns(entry: dict[str, Any], default: dict[str, str], where: str)
 def _check_keys(keys: Iterable[str], known: tuple[str, ...], where: str, *, media: tuple[str, ...] = ()) -> None:
     for key in keys:
         if key not in known:
-            hint = "lmray reads text only" if key in media else did_you_mean(key, known)
+            hint = "lmray reads text and images only" if key in media else did_you_mean(key, known)
             raise DataError(where, f"`{key}` is not supported", allowed=", ".join(known), hint=hint)
 
 

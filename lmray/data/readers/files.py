@@ -30,6 +30,8 @@ SPREADSHEETS, SPREADSHEET_HINT = (".xls", ".ods", ".numbers"), "save the sheet a
 ARCHIVES = (".zip", ".tar", ".tgz", ".7z", ".rar")
 SUFFIXES = (*TABLES, *TEXTS)
 BATCH_ROWS = 1024
+BINARY_BATCH_ROWS = 16
+"""Rows per batch of a table that may have embedded images."""
 TEXT_CHUNK_CHARS = 65_536
 """After this many characters, the next blank line ends a text row; after four times as many, any line does."""
 
@@ -103,7 +105,16 @@ def _sniff_table(file: DataFile) -> CsvDialect | None:
 
 
 def _read_parquet(file: DataFile) -> Iterator[DataRow]:
-    return _read_batches(file, "Parquet", lambda: pq.ParquetFile(file.path).iter_batches(batch_size=BATCH_ROWS))
+    def read_batches() -> Iterator[pa.RecordBatch]:
+        batch_rows = _choose_batch_rows(pq.read_schema(file.path))
+        options: Any = {} if batch_rows == BATCH_ROWS else {"buffer_size": 2**20, "pre_buffer": False}  # page by page
+        return pq.ParquetFile(file.path, **options).iter_batches(batch_size=batch_rows)
+
+    return _read_batches(file, "Parquet", read_batches)
+
+
+def _choose_batch_rows(schema: pa.Schema) -> int:
+    return BINARY_BATCH_ROWS if any("binary" in str(field.type) for field in schema) else BATCH_ROWS
 
 
 def _read_arrow(file: DataFile) -> Iterator[DataRow]:
@@ -118,7 +129,8 @@ def _read_arrow(file: DataFile) -> Iterator[DataRow]:
                 batches = pa.ipc.open_stream(source)
             for batch in batches:
                 batch.validate(full=True)  # Arrow trusts the offsets in a file
-                yield from (batch.slice(first, BATCH_ROWS) for first in range(0, len(batch), BATCH_ROWS))
+                batch_rows = _choose_batch_rows(batch.schema)
+                yield from (batch.slice(first, batch_rows) for first in range(0, len(batch), batch_rows))
 
     return _read_batches(file, "Arrow", read_batches)
 

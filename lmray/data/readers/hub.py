@@ -75,6 +75,18 @@ def _make_hint(message: str, split: str) -> str:
     return LOCAL_DATA_HINT
 
 
+def _disable_image_decoding(feature: Any) -> None:
+    """Images then come as `{bytes, path}`. The library would decode them without limits, and fetch those at URLs."""
+    if isinstance(feature, datasets.Image):
+        feature.decode = False
+    elif isinstance(feature, dict):
+        for inner in feature.values():
+            _disable_image_decoding(inner)
+    elif hasattr(feature, "feature"):
+        _disable_image_decoding(feature.feature)
+
+
 def _iter_rows(dataset: Any, name: str) -> Iterator[DataRow]:
+    _disable_image_decoding(dataset.info.features)
     for number, value in enumerate(dataset, start=1):
         yield DataRow(f"{name}:{number}", drop_nested_nulls(value))

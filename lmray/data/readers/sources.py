@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from importlib import import_module
+from importlib.metadata import version
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ from typing import Any
 from lmray.config import dump
 from lmray.config.paths import JOB_FOLDER, glob_files, is_relative
 from lmray.data.base import DataRow, Mapping
+from lmray.data.readers import digits
 from lmray.data.readers.data_file import raise_error
 from lmray.data.readers.dataset_info import is_entry, read_entry
 from lmray.data.readers.downloads import download, is_url
@@ -42,6 +44,8 @@ class OpenedSource:
     """Notes on files and sheets that are not read; complete once `rows` is exhausted."""
     commit: str | None = None
     """The commit of a Hub dataset."""
+    folder: Path | None = None
+    """The data folder of a LLaMA-Factory entry, which its image paths start from."""
 
 
 def open_source(
@@ -61,11 +65,14 @@ def open_source(
         options = {"encoding": encoding, "columns": _list_columns(entry.mapping, entry.definition), "bad_row": bad_row}
         inner = open_source(entry.source, None, **options, sheet=sheet, split=split)
         inputs = (*inner.inputs, entry.definition, dump(entry.mapping))
-        return OpenedSource(map(entry.adapt, inner.rows), entry.mapping, inputs, inner.notes, inner.commit)
+        rows = map(entry.adapt, inner.rows)
+        return OpenedSource(rows, entry.mapping, inputs, inner.notes, inner.commit, entry.folder)
     if source.startswith(HUB_PREFIX):
         hub = import_module("lmray.data.readers.hub")  # lazy: `datasets` is slow to import, and most jobs read files
         rows, fingerprint, commit = hub.open_dataset(source)
         return OpenedSource(rows, mapping, (fingerprint, commit), commit=commit)
+    if source == digits.SOURCE:
+        return OpenedSource(digits.read_digits(), mapping, (source, version("scikit-learn")))
     if source.startswith(MODULE_PREFIX):
         path = find_module_file(source)
         return OpenedSource(read_module_texts(source, path), mapping, (source, _hash_file(path, None)))

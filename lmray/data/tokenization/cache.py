@@ -22,6 +22,7 @@ from lmray.data.chat.control_tokens import get_control_tokens
 from lmray.data.tokenization.options import TokenizeOptions
 from lmray.data.tokenization.table import TokenShard, TokenTable
 from lmray.data.tokenization.tokenize import TokenizedData, tokenize_shards
+from lmray.models.vision.processor import get_image_processor
 from lmray.storage.files import folder_digests, sha256_json
 
 if TYPE_CHECKING:
@@ -41,13 +42,16 @@ def tokenize_cached(
         return TokenizedData(TokenTable([]))
     distinct, order = deduplicate(examples)
     digests = [hash_tokenizer(tokenizer), hash_examples(distinct), sorted(get_control_tokens(tokenizer).texts)]
+    digests += [processor.digest] if (processor := get_image_processor(tokenizer)) else []
     key = sha256_json([VERSION, transformers.__version__, tokenizers.__version__, *digests, vars(options)])
 
     def make(folder: Path) -> dict[str, int]:
         return {"parts": _write_shards(folder, tokenize_shards(tokenizer, distinct, options))}
 
     shards = load_or_build("tokenised", key, make=make, read=_load_shards)
-    return TokenizedData.from_shards(shards, get_locations(distinct), max_length=options.max_length, order=order)
+    return TokenizedData.from_shards(
+        shards, get_locations(distinct), max_length=options.max_length, order=order, examples=distinct
+    )
 
 
 def hash_tokenizer(tokenizer: PreTrainedTokenizerBase) -> str:

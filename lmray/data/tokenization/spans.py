@@ -9,16 +9,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import compress
 from typing import TYPE_CHECKING, Any
 
 from lmray.data.base import Example
+from lmray.data.chat.content_format import make_format_options
 from lmray.data.chat.control_tokens import encode_escaped, get_control_tokens, is_escaped
 from lmray.data.chat.reasoning_turns import restore_reasoning
 from lmray.data.chat.template import Messages, Tools, fix_date, render
 from lmray.data.chat.template_check import check_nothing_dropped
 from lmray.data.chat.turn_weights import is_masked, strip_weights
 from lmray.data.reasoning import MARKER_TOKENS
-from lmray.errors import DataError
+from lmray.errors import ArtifactError, DataError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -158,16 +160,18 @@ def render_turns(
 def _render_all(
     tokenizer: PreTrainedTokenizerBase, parts: Sequence[tuple[Example, int]], *, as_prompt: bool
 ) -> list[str]:
-    """Renders a prefix of each example's messages. Examples without tools are rendered in one batch, for speed."""
+    """Renders a prefix of each example's messages. Those without tools or images are rendered in one batch."""
     escape = get_control_tokens(tokenizer).escape_messages
-    plain = [escape(strip_weights(example.messages[:end])) for example, end in parts if example.tools is None]
+    is_plain = [example.tools is None and not example.images for example, _ in parts]
+    plain = [escape(strip_weights(example.messages[:end])) for example, end in compress(parts, is_plain)]
     try:
         options: Any = {"add_generation_prompt": as_prompt, **fix_date(tokenizer)}
+        options |= make_format_options(tokenizer, options.get("chat_template"))
         batched: Any = tokenizer.apply_chat_template(plain, tokenize=False, **options) if plain else ()
     except Exception:
         batched = (None for _ in plain)  # retry one by one, to report the example
     rendered = iter(batched)
-    texts = (next(rendered) if example.tools is None else None for example, _ in parts)
+    texts = (next(rendered) if is_batched else None for is_batched in is_plain)
     return [
         _render_one(tokenizer, *part, as_prompt=as_prompt) if text is None else text
         for part, text in zip(parts, texts, strict=True)
@@ -177,6 +181,10 @@ def _render_all(
 def _render_one(tokenizer: PreTrainedTokenizerBase, example: Example, end: int, *, as_prompt: bool) -> str:
     try:
         return render(tokenizer, example.messages[:end], as_prompt=as_prompt, tools=example.tools, fixed_date=True)
+    except ArtifactError:
+        raise
+    except DataError as error:  # about an image
+        raise DataError(example.where, f"{error.where} {error.found}", allowed=error.allowed, hint=error.hint) from None
     except Exception as error:  # a template can raise anything
         hint = "change the conversation (order of roles, system message, content), or set `model.chat_template=chatml`"
         found = f"the chat template rejects the conversation: {error}"

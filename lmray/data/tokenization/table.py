@@ -1,13 +1,14 @@
 """Tokenized examples in a few flat arrays, in memory or memory-mapped; examples are built on access.
 
-Shapes: N tokens, M non-empty examples of one shard, S source indices (positions in the input of tokenization).
+Shapes: N tokens, M non-empty examples of one shard, I their images, S source indices (positions in the input of
+tokenization).
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
 
 import numpy as np
@@ -46,7 +47,8 @@ class TokenizedExample:
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, TokenizedExample):
             return NotImplemented
-        return np.array_equal(self.input_ids, other.input_ids) and np.array_equal(self.labels, other.labels)
+        has_same_ids = np.array_equal(self.input_ids, other.input_ids) and np.array_equal(self.labels, other.labels)
+        return has_same_ids and self.images == other.images
 
     __hash__ = None  # type: ignore[assignment]
 
@@ -54,6 +56,17 @@ class TokenizedExample:
     def num_supervised(self) -> int:
         """Number of tokens with a loss. The first token is never predicted."""
         return int(np.count_nonzero(self.labels[1:] != IGNORED))
+
+
+@dataclass(frozen=True)
+class ImageCounts:
+    """The images of tokenized examples."""
+
+    num_images: int = 0
+    """An image counts once for every place at which it occurs."""
+    num_distinct: int = 0
+    num_tokens: int = 0
+    """Including delimiters."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -80,6 +93,22 @@ class TokenShard:
     """Sources dropped for having no supervised token: an empty completion, or truncated before it."""
     escaped_S: np.ndarray
     """Sources in which the text of a control token was encoded as plain text."""
+    images_M: np.ndarray = field(default_factory=NO_INDICES.copy)
+    """int64: number of images, which are the first ones of the source."""
+    image_tokens_M: np.ndarray = field(default_factory=NO_INDICES.copy)
+    image_ids_I: np.ndarray = field(default_factory=NO_INDICES.copy)
+    """int64: the start of each image's digest."""
+
+    def __post_init__(self):
+        for name in ("images_M", "image_tokens_M"):
+            if not len(getattr(self, name)):
+                object.__setattr__(self, name, np.zeros(len(self), dtype=np.int64))
+
+    def with_images(self, images: Sequence[Sequence[Image]], num_tokens: Sequence[int] = ()) -> TokenShard:
+        """This shard with the images of each example, and the number of their tokens."""
+        ids = [int(image.digest[:15], 16) for own in images for image in own]
+        counts, tokens, ids_I = (np.array(row, dtype=np.int64) for row in (list(map(len, images)), num_tokens, ids))
+        return replace(self, images_M=counts, image_tokens_M=tokens, image_ids_I=ids_I)
 
     @classmethod
     def from_examples(cls, examples: Sequence[TokenizedExample], sources: Sequence[int]) -> TokenShard:
@@ -87,7 +116,8 @@ class TokenShard:
         ids = np.concatenate([none, *(example.input_ids for example in examples)])
         labels = np.concatenate([none, *(example.labels for example in examples)])
         offsets = np.cumsum([0, *map(len, examples)], dtype=np.int64)
-        return cls.from_arrays(ids, labels, offsets, np.array(sources, dtype=np.int64))
+        shard = cls.from_arrays(ids, labels, offsets, np.array(sources, dtype=np.int64))
+        return shard.with_images([example.images for example in examples])
 
     @classmethod
     def from_arrays(
@@ -127,7 +157,7 @@ class TokenShard:
 
 class TokenTable(LazySequence[TokenizedExample]):
     """The examples of all `shards` in order, or those at `indices`, which may repeat or omit some. `locations` holds
-    the `file:row` of each source, and `is_desirable` its KTO label (None: all true)."""
+    the `file:row` of each source, `is_desirable` its KTO label (None: all true), and `images` its images."""
 
     def __init__(
         self,
@@ -135,7 +165,10 @@ class TokenTable(LazySequence[TokenizedExample]):
         locations: RowLocations = NO_LOCATIONS,
         indices: np.ndarray | None = None,
         is_desirable: np.ndarray | None = None,
+        *,
+        images: Sequence[tuple[Image, ...]] = (),
     ):
+        self.images = images
         self.shards, self.locations, self.indices, self.is_desirable = tuple(shards), locations, indices, is_desirable
         self._starts = np.cumsum([0, *map(len, shards)]).tolist()
 
@@ -144,12 +177,13 @@ class TokenTable(LazySequence[TokenizedExample]):
         if isinstance(examples, cls):
             return examples
         locations = RowLocations.from_strings(example.where for example in examples)
-        return cls([TokenShard.from_examples(examples, range(len(examples)))], locations)
+        images = [example.images for example in examples]
+        return cls([TokenShard.from_examples(examples, range(len(examples)))], locations, images=images)
 
     def filter(self, mask: np.ndarray) -> TokenTable:
         """The examples where `mask` is true, in order."""
         indices = np.flatnonzero(mask) if self.indices is None else self.indices[np.flatnonzero(mask)]
-        return TokenTable(self.shards, self.locations, indices, self.is_desirable)
+        return TokenTable(self.shards, self.locations, indices, self.is_desirable, images=self.images)
 
     def __len__(self) -> int:
         return self._starts[-1] if self.indices is None else len(self.indices)
@@ -163,6 +197,29 @@ class TokenTable(LazySequence[TokenizedExample]):
     def supervised(self) -> np.ndarray:
         """Number of supervised tokens per example, int64."""
         return self.column(lambda shard: shard.supervised_M)
+
+    @cached_property
+    def num_images(self) -> np.ndarray:
+        """Number of images per example, int64."""
+        return self.column(lambda shard: shard.images_M)
+
+    @property
+    def image_tokens(self) -> np.ndarray:
+        """Number of image tokens per example, int64."""
+        return self.column(lambda shard: shard.image_tokens_M)
+
+    @cached_property
+    def image_counts(self) -> ImageCounts:
+        return count_images([self])
+
+    def list_image_ids(self) -> np.ndarray:
+        """An int64 for each image of the examples; equal images have equal ones."""
+        ids = self.collect("image_ids_I")
+        if self.indices is None or not len(ids):
+            return ids
+        is_used = np.zeros(self._starts[-1], dtype=bool)
+        is_used[self.indices] = True
+        return ids[np.repeat(is_used, self.collect("images_M"))]
 
     @property
     def sources(self) -> np.ndarray:
@@ -186,4 +243,12 @@ class TokenTable(LazySequence[TokenizedExample]):
         source = int(shard.sources_M[row])
         where = self.locations[source] if self.locations else ""
         is_desirable = self.is_desirable is None or bool(self.is_desirable[source])
-        return TokenizedExample(shard.ids_N[start:stop], shard.labels_N[start:stop], where, is_desirable)
+        images = self.images[source][:count] if (count := int(shard.images_M[row])) else ()
+        return TokenizedExample(shard.ids_N[start:stop], shard.labels_N[start:stop], where, is_desirable, images=images)
+
+
+def count_images(tables: Sequence[TokenTable]) -> ImageCounts:
+    """Counts the images of `tables` together, without loading an example."""
+    ids = np.concatenate([NO_INDICES, *(table.list_image_ids() for table in tables)])
+    num_images = sum(int(table.num_images.sum()) for table in tables)
+    return ImageCounts(num_images, len(np.unique(ids)), sum(int(table.image_tokens.sum()) for table in tables))

@@ -15,15 +15,18 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import numpy as np
 
 from lmray.data.base import Example
+from lmray.data.caching.lazy import LazySequence
 from lmray.data.caching.row_locations import RowLocations
 from lmray.data.chat.template import Messages, Tools, render
 from lmray.data.tokenization.encode import encode_documents
+from lmray.data.tokenization.image_spans import PlaceholderCheck, mask_images
 from lmray.data.tokenization.options import TokenizeOptions
 from lmray.data.tokenization.spans import Document, TokenConventions, encode, make_documents, render_turns
 from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenShard, TokenTable
 from lmray.data.tokenization.truncate import EncodedChunk, apply_max_length, make_boundary_error
 from lmray.errors import DataError
 from lmray.metrics.counter import ProgressCounter
+from lmray.models.vision.image import Image
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -43,6 +46,8 @@ CHUNK_EXAMPLES = 1000
 """Maximum examples rendered and encoded together."""
 CHUNK_CHARS = 4_000_000
 """Maximum characters of a chunk; encoding briefly takes a hundred bytes per character."""
+IMAGE_CHARS = 10_000
+"""About the length of the text of one image's tokens."""
 MIN_CUT_CHARS, MAX_TOKEN_CHARS = 1_000_000, 256
 MAX_LISTED = 3
 """Number of rows listed in a message."""
@@ -71,14 +76,16 @@ class TokenizedData:
         *,
         max_length: int | None,
         order: np.ndarray | None = None,
+        examples: Sequence[Example] = (),
     ) -> TokenizedData:
-        """Wraps `shards`, tokenized from the examples at `locations`. `order` selects and repeats those examples.
-        Raises DataError if no supervised token is left."""
+        """Wraps `shards`, tokenized from the `examples` at `locations`; they supply the images. `order` selects and
+        repeats them. Raises DataError if no supervised token is left."""
         num = len(locations)
         repeats = np.ones(num, np.int64) if order is None else np.bincount(order, minlength=num)
-        table = TokenTable(shards, locations)
+        images = _ExampleImages(examples) if any(len(shard.image_ids_I) for shard in shards) else ()
+        table = TokenTable(shards, locations, images=images)
         if order is not None:
-            table = TokenTable(shards, locations, _expand_order(table.sources, order, num))
+            table = TokenTable(shards, locations, _expand_order(table.sources, order, num), images=images)
         dropped, truncated, empty = map(table.collect, ("dropped_S", "truncated_S", "empty_S"))
         empty_rows = tuple(locations[int(index)] for index in empty[:MAX_LISTED])
         if not table.supervised.sum():
@@ -89,6 +96,19 @@ class TokenizedData:
             raise DataError(f"{rows} and after", found, allowed="at least one completion token", hint=hint)
         counts = [int(repeats[indices].sum()) for indices in (dropped, truncated, empty)]
         return cls(table, counts[0], counts[1], counts[2], empty_rows)
+
+
+class _ExampleImages(LazySequence[tuple[Image, ...]]):
+    """The images of each example. Cached tokens hold no paths, so that they outlive a move of the files."""
+
+    def __init__(self, examples: Sequence[Example]):
+        self.examples = examples
+
+    def __len__(self) -> int:
+        return len(self.examples)
+
+    def item(self, index: int) -> tuple[Image, ...]:
+        return self.examples[index].images
 
 
 def _expand_order(sources: np.ndarray, order: np.ndarray, num: int) -> np.ndarray:
@@ -115,7 +135,7 @@ def tokenize_example(tokenizer: PreTrainedTokenizerBase, example: Example) -> To
     if len(chunk.example_D) != 1:
         hint = "the chat template changes earlier turns; keep one assistant turn per example"
         raise DataError(example.where, f"becomes {len(chunk.example_D)} sequences of tokens", hint=hint)
-    return TokenizedExample(chunk.encoded.ids_N, chunk.encoded.labels_N, example.where)
+    return TokenizedExample(chunk.encoded.ids_N, chunk.encoded.labels_N, example.where, images=example.images)
 
 
 def tokenize_all(
@@ -125,7 +145,7 @@ def tokenize_all(
     `options` are further fields of `TokenizeOptions`. Raises DataError if no supervised token is left."""
     shards = list(tokenize_shards(tokenizer, examples, TokenizeOptions(max_length, over_long, **options)))
     locations = RowLocations.from_strings(example.where for example in examples)
-    return TokenizedData.from_shards(shards, locations, max_length=max_length)
+    return TokenizedData.from_shards(shards, locations, max_length=max_length, examples=examples)
 
 
 def tokenize_shards(
@@ -135,9 +155,10 @@ def tokenize_shards(
     cannot be tokenized exactly or that violates the options."""
     conventions = TokenConventions.probe(tokenizer, options.stop_token_ids)
     render_chunk = partial(_render_chunk, mask_history=options.mask_history, max_length=options.max_length)
-    texts = (render_chunk(tokenizer, first, chunk, conventions) for first, chunk in _iter_chunks(examples))
+    chunks = _iter_chunks(examples, PlaceholderCheck(tokenizer))
+    texts = (render_chunk(tokenizer, first, chunk, conventions) for first, chunk in chunks)
     with ProgressCounter("tokenize", len(examples), unit="examples") as counter:
-        for chunk in map_in_background(texts, partial(_encode_chunk, tokenizer)):
+        for chunk in map_in_background(texts, partial(_encode_chunk, tokenizer, max_length=options.max_length)):
             yield apply_max_length(chunk, options, bos=tokenizer.bos_token_id)
             counter.update(chunk.first + len(chunk.examples))
 
@@ -160,13 +181,14 @@ def map_in_background(items: Iterable[_Item], work: Callable[[_Item], _Result]) 
         yield from (future.result() for future in pending)
 
 
-def _iter_chunks(examples: Sequence[Example]) -> Iterator[tuple[int, list[Example]]]:
+def _iter_chunks(examples: Sequence[Example], check: PlaceholderCheck) -> Iterator[tuple[int, list[Example]]]:
     """Yields chunks of `examples`, each with the index of its first example."""
     chunk: list[Example] = []
     first = size = 0
     for example in examples:
+        check.add(example)
         chunk.append(example)
-        size += example.num_chars
+        size += example.num_chars + IMAGE_CHARS * len(example.images)
         if len(chunk) >= CHUNK_EXAMPLES or size >= CHUNK_CHARS:
             yield first, chunk
             chunk, first, size = [], first + len(chunk), 0
@@ -209,7 +231,9 @@ def _shorten(document: Document, max_length: int | None) -> Document:
     return tuple(replace(span, text=span.text[:limit]) for span in document)
 
 
-def _encode_chunk(tokenizer: PreTrainedTokenizerBase, rendered: _RenderedChunk) -> EncodedChunk:
+def _encode_chunk(
+    tokenizer: PreTrainedTokenizerBase, rendered: _RenderedChunk, *, max_length: int | None = None
+) -> EncodedChunk:
     try:
         encoded = encode_documents(tokenizer, [document for _, document in rendered.documents])
     except TypeError:
@@ -220,7 +244,8 @@ def _encode_chunk(tokenizer: PreTrainedTokenizerBase, rendered: _RenderedChunk) 
                 raise DataError(where, "holds half of a surrogate pair, which is not valid text", hint=hint) from None
         raise
     indices = np.fromiter((index for index, _ in rendered.documents), np.int64, len(rendered.documents))
-    return EncodedChunk(rendered.examples, rendered.first, indices, encoded)
+    images = mask_images(tokenizer, [rendered.examples[index] for index in indices], encoded, max_length=max_length)
+    return EncodedChunk(rendered.examples, rendered.first, indices, encoded, images)
 
 
 def _is_valid_text(text: str) -> bool:

@@ -5,14 +5,15 @@ Shapes: D documents, N tokens, K examples cut from them.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 
 from lmray.data.base import Example
 from lmray.data.tokenization.encode import EncodedDocuments
+from lmray.data.tokenization.image_spans import ImageSpan
 from lmray.data.tokenization.options import TokenizeOptions
 from lmray.data.tokenization.table import IGNORED, NO_INDICES, TokenShard
 from lmray.errors import DataError
@@ -28,24 +29,30 @@ class EncodedChunk:
     example_D: np.ndarray
     """Index in `examples` of each document."""
     encoded: EncodedDocuments
+    images: Mapping[int, Sequence[ImageSpan]] = field(default_factory=dict)
+    """By document."""
 
 
 def apply_max_length(chunk: EncodedChunk, options: TokenizeOptions, *, bos: Any) -> TokenShard:
     """Applies `max_length` to `chunk`. Plain text is cut into examples that overlap by one token, so that every token
-    but the first is predicted once. Raises DataError for the first invalid document."""
+    but the first is predicted once. A cut that would fall inside an image moves before it. Raises DataError for the
+    first invalid document."""
     encoded, sources_D = chunk.encoded, chunk.first + chunk.example_D
     lengths = np.diff(encoded.offsets_D)
     is_text = np.array([example.text is not None for example in chunk.examples], bool)[chunk.example_D]
     is_over = ~is_text & (lengths > (np.inf if options.max_length is None else options.max_length))
     _validate(chunk, options, bos, is_rejected=is_over & (options.over_long == "error"))
     document_K, starts, stops = _cut(encoded.offsets_D, options.max_length, is_text)
+    for index in np.flatnonzero(is_over[document_K]) if chunk.images else ():
+        spans = chunk.images.get(int(document_K[index]), ())
+        stops[index] = next((span.start for span in spans if span.start < stops[index] < span.stop), stops[index])
     if options.over_long == "drop":
         document_K, starts, stops = (array[~is_over[document_K]] for array in (document_K, starts, stops))
     cumulative = np.concatenate([np.zeros(1, np.int64), np.cumsum(encoded.labels_N != IGNORED)])
     is_kept = cumulative[stops] > cumulative[np.minimum(starts + 1, stops)]  # nothing predicts an example's first token
     positions, offsets_K = _concat_ranges(starts[is_kept], stops[is_kept])
     over = sources_D[is_over]
-    return TokenShard.from_arrays(
+    shard = TokenShard.from_arrays(
         encoded.ids_N[positions],
         encoded.labels_N[positions],
         offsets_K,
@@ -55,6 +62,12 @@ def apply_max_length(chunk: EncodedChunk, options: TokenizeOptions, *, bos: Any)
         empty_S=sources_D[document_K[~is_kept]],
         escaped_S=sources_D[encoded.is_escaped_D],
     )
+    if not chunk.images:
+        return shard
+    ends = zip(document_K[is_kept].tolist(), stops[is_kept].tolist(), strict=True)
+    kept = [[span for span in chunk.images.get(document, ()) if span.stop <= stop] for document, stop in ends]
+    num_tokens = [sum(span.stop - span.start for span in spans) for spans in kept]
+    return shard.with_images([[span.image for span in spans] for spans in kept], num_tokens)
 
 
 def _cut(offsets_D: np.ndarray, limit: int | None, is_text: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:

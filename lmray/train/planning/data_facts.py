@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import unicodedata
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from itertools import groupby
 from typing import Any
 
@@ -13,10 +14,12 @@ import numpy as np
 from lmray.config import dump
 from lmray.data.bad_rows import SkippedRows
 from lmray.data.chat.template import drops_speaker_names
+from lmray.data.tokenization.image_spans import ImageSpan, find_image_spans
 from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
 from lmray.data.unused_columns import LIKELY_INPUT
 from lmray.job import TrainJob
 from lmray.train.planning.prepare import PreparedTraining
+from lmray.units import human_count
 
 PERCENTILES = {"tokens_median": 50, "tokens_p90": 90, "tokens_p95": 95, "tokens_p99": 99, "tokens_max": 100}
 MAX_DROPPED_FRACTION = 0.05
@@ -49,6 +52,7 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> dict[str, 
         "train_tokens": tokens,
         "mixture": _count_mixture(prepared),
         "eval_tokens": int(prepared.eval.examples.lengths.sum()),
+        **({"images": _summarize_images(prepared)} if prepared.has_images else {}),
         "supervised_tokens": supervised,
         "supervised_share": round(supervised / tokens, 4),
         **percentiles,
@@ -56,6 +60,22 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> dict[str, 
         "stop": _count_eos(prepared.tokenizer, examples),
         "bos": _count_bos(prepared.tokenizer, examples),
     }
+
+
+def _summarize_images(prepared: PreparedTraining) -> dict[str, int]:
+    train, validation = prepared.train.examples.image_counts, prepared.eval.examples.image_counts
+    counts = {"train": train.num_images, "eval": validation.num_images, "distinct": prepared.image_counts.num_distinct}
+    return counts | {"train_tokens": train.num_tokens, "eval_tokens": validation.num_tokens}
+
+
+def describe_images(facts: dict[str, Any]) -> list[str]:
+    """The plan's line about images, if there are any."""
+    if not (images := facts.get("images")):
+        return []
+    counts = f"{images['train']} per epoch, {images['eval']} held out, {images['distinct']} distinct"
+    tokens = f"{human_count(images['train_tokens'])} image tokens per epoch"
+    each, share = images["train_tokens"] / max(1, images["train"]), images["train_tokens"] / facts["train_tokens"]
+    return [f"images     {counts}; {tokens} ({each:.0f} per image, {share:.0%} of all tokens)"]
 
 
 def _count_mixture(prepared: PreparedTraining) -> dict[str, int]:
@@ -121,7 +141,8 @@ def _describe_findings(findings: dict[str, Any], counts: dict[str, Any]) -> Iter
         yield f"{counts['escaped']} rows hold special tokens in a message, which are encoded as text; {hint}"
     for source, names in findings["unused_columns"].items():
         if likely := [f"`{name}`" for name in names if name.casefold() in LIKELY_INPUT]:
-            yield f"{source}: the model does not see the column {', '.join(likely)}; see `lmray show mappings`"
+            hint = "; images need a vision-language model" * any("image" in name.casefold() for name in likely)
+            yield f"{source}: the model does not see the column {', '.join(likely)}{hint}; see `lmray show mappings`"
 
 
 def describe_unread(findings: dict[str, Any]) -> list[str]:
@@ -162,13 +183,23 @@ def preview(prepared: PreparedTraining, count: int = 2, *, max_chars: int = 400)
 
 
 def _split_spans(tokenizer: Any, example: TokenizedExample, max_chars: int) -> list[PreviewSpan]:
-    marked = zip(example.input_ids, example.labels, strict=True)
-    spans = []
-    for supervised, run in groupby(marked, key=lambda pair: pair[1] != IGNORED):
-        ids = [int(token) for token, _ in run]
-        text = tokenizer.decode(ids, skip_special_tokens=False, clean_up_tokenization_spaces=False)
+    images, spans = find_image_spans(tokenizer, example), []
+    for supervised, run in groupby(range(len(example)), key=lambda position: example.labels[position] != IGNORED):
+        positions = list(run)
+        text = _decode(tokenizer, example, positions[0], positions[-1] + 1, images)
         spans.append(PreviewSpan(_shorten(make_visible(text), max_chars), bool(supervised)))
     return spans
+
+
+def _decode(tokenizer: Any, example: TokenizedExample, start: int, stop: int, images: Sequence[ImageSpan]) -> str:
+    """The text of the tokens from `start` to `stop`, with a short note for each image."""
+    decode = partial(tokenizer.decode, skip_special_tokens=False, clean_up_tokenization_spaces=False)
+    text = ""
+    for span in images:
+        if start <= span.start < stop:
+            note = f"[image {span.image.width}x{span.image.height}: {span.stop - span.start} tokens]"
+            text, start = text + decode(example.input_ids[start : span.start].tolist()) + note, span.stop
+    return text + decode(example.input_ids[start:stop].tolist())
 
 
 def make_visible(text: str) -> str:

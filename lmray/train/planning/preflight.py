@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any
 
+from lmray.data.images.reader import has_image_processor
 from lmray.errors import CapacityError, ConfigError, LmrayError, Problem
 from lmray.job import Resources, TrainJob
 from lmray.models.loading.source import find_job_model
@@ -188,11 +189,18 @@ def check_sections(job: TrainJob, machines: Sequence[Machine] | None) -> None:
     """Checks model, data, sharding and (if `machines` are known) resources, and reports all problems together."""
     checks: tuple[Callable[[], Any], ...] = (
         lambda: find_job_model(job),
-        lambda: read_job_examples(job),
+        lambda: read_job_examples(job, takes_images=_may_take_images(job)),
         lambda: job.sharding.resolve(workers=job.resources.workers.max),
         lambda: check_resources(job.resources, machines) if machines else None,
     )
     run_checks(checks)
+
+
+def _may_take_images(job: TrainJob) -> bool:
+    try:
+        return has_image_processor(find_job_model(job).folder)
+    except LmrayError:  # reported by its own check
+        return True
 
 
 def run_checks(checks: Sequence[Callable[[], Any]]) -> None:

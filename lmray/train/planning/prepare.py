@@ -24,11 +24,12 @@ from lmray.data.batching.preference_pairs import (
 from lmray.data.caching.examples import deduplicate, find_duplicates
 from lmray.data.chat.template import add_template_shims
 from lmray.data.examples import DatasetSplits, read_examples
+from lmray.data.images.reader import has_image_processor
 from lmray.data.prompt_completion import apply_plain_template
 from lmray.data.split import hash_prompt, select_search_examples
 from lmray.data.tokenization.cache import hash_tokenizer, tokenize_cached
 from lmray.data.tokenization.options import TokenizeOptions
-from lmray.data.tokenization.table import NO_INDICES, TokenTable
+from lmray.data.tokenization.table import NO_INDICES, ImageCounts, TokenTable, count_images
 from lmray.data.tokenization.tokenize import TokenizedData
 from lmray.errors import ConfigError, DataError
 from lmray.evaluate.evaluator import check_tasks
@@ -39,6 +40,7 @@ from lmray.models.loading.load import load_config, load_tokenizer
 from lmray.models.loading.quantization import check_not_prequantized
 from lmray.models.loading.source import ResolvedModel, find_job_model
 from lmray.models.rope import check_positions, uses_dynamic_rope
+from lmray.models.vision.processor import get_image_processor
 from lmray.storage.files import sha256_json
 from lmray.train.planning.kernels import check_packing_support
 from lmray.train.planning.row_counts import count_rows
@@ -73,8 +75,21 @@ class PreparedTraining:
 
     @cached_property
     def digest(self) -> str:
-        """Digest of the examples, tokenizer and chat template. Part of the run key."""
-        return sha256_json([self.examples.digest, hash_tokenizer(self.tokenizer)])
+        """Digest of the examples, tokenizer and chat template; with images, also of those and the processor. Part of
+        the run key."""
+        processor = get_image_processor(self.tokenizer) if self.has_images else None
+        return sha256_json(
+            [self.examples.digest, hash_tokenizer(self.tokenizer), *([processor.digest] if processor else [])]
+        )
+
+    @property
+    def has_images(self) -> bool:
+        return self.examples.has_images
+
+    @cached_property
+    def image_counts(self) -> ImageCounts:
+        """The images of one epoch, the mask search and the validation set together."""
+        return count_images([part.examples for part in (self.train, self.search, self.eval)])
 
 
 def hash_preparation_inputs(job: TrainJob) -> str:
@@ -93,7 +108,7 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
     if job.adapter.virtual_tokens and uses_dynamic_rope(config):
         found = f"`dynamic` scaling would follow the padded length, as `{job.adapter.name}` makes its own position ids"
         raise ConfigError("model.rope_scaling", found, hint="use `yarn`, or an adapter without virtual tokens")
-    data_kind, examples = job.method.data_kind, read_job_examples(job)
+    data_kind, examples = job.method.data_kind, read_job_examples(job, takes_images=has_image_processor(model.folder))
     check_tasks(job.evaluate.tasks, examples.eval)
     for reward in job.method.rollout_config.rewards if job.method.rollout_config else ():
         reward.check(storage=job.storage)
@@ -127,10 +142,11 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
     return PreparedTraining(*parts, num_duplicates=len(duplicates), packing_support=support, row_counts=counts)
 
 
-def read_job_examples(job: TrainJob) -> DatasetSplits:
+def read_job_examples(job: TrainJob, *, takes_images: bool = False) -> DatasetSplits:
     """Reads the job's data in the form that its method needs."""
     kind = job.method.data_kind
-    return read_examples(job.data, preferences=kind in ("pairs", "marked"), require_completion=kind != "questions")
+    options = {"preferences": kind in ("pairs", "marked"), "require_completion": kind != "questions"}
+    return read_examples(job.data, **options, takes_images=takes_images)
 
 
 def _encode_pairs(

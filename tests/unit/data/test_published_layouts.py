@@ -124,7 +124,7 @@ def test_only_nulls_added_by_arrow_are_dropped(example):
 def test_roles_are_case_insensitive_and_images_are_rejected(example):
     turns = [{"from": "Human", "value": "q"}, {"from": "GPT", "value": "a"}]
     assert example({"conversations": turns}).messages == (user("q"), assistant("a"))
-    with pytest.raises(DataError, match="has `images`"):
+    with pytest.raises(DataError, match="has an image, but the model takes only text"):
         example({"messages": [user("q") | {"images": ["cat.png"]}, assistant("A cat.")]})
 
 

@@ -1,0 +1,77 @@
+"""The column of a source that holds its images."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from lmray.data.base import DataRow
+from lmray.data.images.files import is_data_url, unwrap_reference
+from lmray.data.readers.downloads import is_url
+from lmray.data.readers.sources import HUB_PREFIX
+
+IMAGE_COLUMNS = ("images", "image", "image_paths", "image_path")
+"""Names that are read without a mapping, in any letter case."""
+_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp", ".gif", ".bmp", ".tif", ".tiff", ".heic", ".avif", ".svg")
+_SIGNATURES = (b"\x89PNG", b"\xff\xd8\xff", b"GIF8", b"BM")
+
+
+def list_references(cell: Any) -> list[Any]:
+    """The images in a cell: none, one, a list, or a list as JSON text."""
+    if isinstance(cell, str) and cell.lstrip().startswith("["):
+        with suppress(ValueError, RecursionError):  # a file name may start with a bracket
+            cell = json.loads(cell)
+    if isinstance(cell, list | tuple):
+        return list(cell)
+    cell = cell.strip() if isinstance(cell, str) else cell
+    return [] if cell in (None, "", {}) else [cell]
+
+
+def find_named_columns(row: DataRow) -> list[str]:
+    """The columns of `row` that have one of the usual names."""
+    return [column for name in IMAGE_COLUMNS for column in row.value if column.casefold() == name]
+
+
+def get_data_folders(row: DataRow) -> list[Path]:
+    """The folder of the file that `row` is from; none if it is remote."""
+    file = row.where.rpartition(":")[0]
+    return [] if is_url(file) or file.startswith(HUB_PREFIX) else [Path(file).absolute().parent]
+
+
+def is_image_like(reference: Any) -> bool:
+    """True for an embedded image, and for a path with the suffix of an image."""
+    source = unwrap_reference(reference)
+    if isinstance(source, bytes):
+        return source.startswith(_SIGNATURES) or source[8:12] == b"WEBP"
+    if not isinstance(source, str) or is_url(source):
+        return False
+    return source.startswith(("data:image/", "data:;")) or source.lower().endswith(_SUFFIXES)
+
+
+def is_description(reference: Any, row: DataRow) -> bool:
+    """True for a value that cannot stand for an image, such as a caption or a number."""
+    source = unwrap_reference(reference)
+    if not isinstance(source, str):
+        return not isinstance(source, bytes)
+    return not (is_image_like(source) or is_url(source) or is_data_url(source) or _exists(source, row))
+
+
+def guess_image_column(head: Sequence[DataRow], *, exclude: Collection[Any] = ()) -> str | None:
+    """The only column, whatever its name, that holds embedded images or paths of image files that exist."""
+    columns = [column for column in dict.fromkeys(name for row in head for name in row.value) if column not in exclude]
+    found = [column for column in columns if _holds_images(head, column)]
+    return found[0] if len(found) == 1 else None
+
+
+def _holds_images(head: Sequence[DataRow], column: str) -> bool:
+    sources = [(unwrap_reference(item), row) for row in head for item in list_references(row.value.get(column))]
+    is_there = (not isinstance(source, str) or is_data_url(source) or _exists(source, row) for source, row in sources)
+    return all(is_image_like(source) for source, _ in sources) and any(is_there)
+
+
+def _exists(path: str, row: DataRow) -> bool:
+    return any(os.path.isfile(folder / path) for folder in get_data_folders(row))

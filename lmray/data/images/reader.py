@@ -1,0 +1,189 @@
+"""Puts the images of a row into its turns.
+
+A mapping leaves a reference for each image part in the turn's `images`: a path, bytes, or None for the next image of
+the row's image column. Without such parts, the column's images replace the `<image>` marks in the text; without marks,
+they go before the first user turn.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from lmray.data.base import ChatMapping, DataRow, Example, Mapping, Prompt
+from lmray.data.chat.contents import IMAGE_MARK, IMAGE_ROLES, VISION_HINT, check_text_only, list_images, remove_marks
+from lmray.data.chat.turn_weights import Turn
+from lmray.data.images.columns import (
+    find_named_columns,
+    get_data_folders,
+    guess_image_column,
+    is_description,
+    list_references,
+)
+from lmray.data.images.files import ImageFiles
+from lmray.data.readers.sources import OpenedSource
+from lmray.data.spec import DataSource, PromptSource
+from lmray.errors import DataError
+from lmray.models.vision.processor import ImageProcessor
+
+TEXT_MARK = "<image>"
+_LLAVA_SEPARATOR = re.compile(rf"(?<=\A{TEXT_MARK})\n|\n(?={TEXT_MARK}\Z)")
+"""LLaVA's data has a line break between image and text, which a chat template writes itself if its model needs it."""
+_Item = TypeVar("_Item", Example, Prompt)
+Turns = tuple[Turn, ...]
+
+
+def has_image_processor(folder: Path) -> bool:
+    """Whether the model in `folder` takes images."""
+    return ImageProcessor.find(folder) is not None
+
+
+def list_key_inputs(sources: Sequence[DataSource | PromptSource], *, takes_images: bool) -> list[str]:
+    """The part of a cache key that depends on whether images are read: what their relative paths start from."""
+    paths = (path for source in sources for path in (source.source, source.image_folder) if path)
+    return [os.path.abspath(path) for path in paths] if takes_images else []
+
+
+class ImageReader:
+    """Reads the images of one source, whose first rows are `head`. `files` is None if the model takes only text."""
+
+    def __init__(
+        self,
+        mapping: Mapping,
+        head: Sequence[DataRow],
+        *,
+        source: DataSource | PromptSource,
+        opened: OpenedSource,
+        files: ImageFiles | None,
+    ):
+        self.files, self.num_images, self.used_columns = files, 0, dict[str, None]()
+        self._column = mapping.image if isinstance(mapping, ChatMapping) else False
+        self._folder = Path(source.image_folder).expanduser().absolute() if source.image_folder else None
+        self._roots = [opened.folder.absolute()] if opened.folder else []
+        self._mapped = [value for name, value in mapping if name != "image"]
+        self._unrelated = set[str]()
+        """Columns with a usual name that hold something else, such as captions."""
+        if isinstance(self._column, str) and opened.folder is None:
+            _check_column(self._column, head)
+        if files is not None and self._column is None:
+            named = {column for row in head for column in find_named_columns(row)}
+            self._unrelated = {column for column in named if _holds_descriptions(head, column)}
+            if not named and opened.mapping is None:
+                self._column = guess_image_column(head, exclude=self._mapped)
+
+    def describe(self) -> str:
+        """Where the images were, as part of the source's line in the plan."""
+        columns = ", ".join(f"`{column}`" for column in self.used_columns)
+        return "" if not self.num_images else f", images in column {columns}" if columns else ", images in turns"
+
+    def attach(self, row: DataRow, item: _Item) -> _Item:
+        """`item` with the images of `row`. Raises DataError for a bad image, for unequal numbers of marks and images,
+        for video and audio, and for an image if the model takes only text."""
+        if self.files is None or item.text is not None:
+            self._check_no_images(row, item)
+            return item
+        column = self._find_column(row, item.messages)
+        media = {name: value for name, value in row.value.items() if name in ("video", "videos", "audio", "audios")}
+        check_text_only(media, item.messages, row.where)
+        changes = {"messages": self._load(row, item.messages, column)}
+        if isinstance(item, Example) and item.rejected is not None:
+            changes["rejected"] = self._load(row, item.rejected, column)
+        self.num_images += len(list_images(changes["messages"]))
+        if column is not None and list_references(row.value[column]):
+            self.used_columns[column] = None
+        return replace(item, **changes)
+
+    def _check_no_images(self, row: DataRow, item: Example | Prompt) -> None:
+        """A column that is not named in the mapping, and that no turn refers to, is left to be reported as unused."""
+        check_text_only(row.value, item.messages, row.where)
+        is_named = isinstance(self._column, str) and bool(list_references(row.value.get(self._column)))
+        if is_named and item.text is not None:
+            raise DataError(row.where, "is plain text with an image", allowed="images in conversations")
+        if is_named or list_images(item.messages) or list_images(getattr(item, "rejected", None) or ()):
+            raise DataError(row.where, "has an image, but the model takes only text", hint=VISION_HINT)
+
+    def _find_column(self, row: DataRow, messages: Turns) -> str | None:
+        if self._column is not None:
+            return self._column if self._column and self._column in row.value else None
+        is_marked = None in list_images(messages) or any(TEXT_MARK in turn["content"] for turn in messages)
+        named = [name for name in find_named_columns(row) if name not in self._mapped]
+        columns = [name for name in named if is_marked or name not in self._unrelated]
+        return next((name for name in columns if list_references(row.value[name])), next(iter(columns), None))
+
+    def _load(self, row: DataRow, messages: Turns, column: str | None) -> Turns:
+        assert self.files is not None
+        where = row.where if column is None else row.locate(column)
+        if column is not None:
+            messages = _place(messages, list_references(row.value[column]), where)
+        elif num_parts := list_images(messages).count(None):
+            hint = "list them in a column `images`, or name their column: `image: COLUMN` in the `mapping`"
+            raise DataError(where, f"has {num_parts} image mark(s) but no image", hint=hint)
+        if not list_images(messages):
+            return messages
+        folders, load = [self._folder] if self._folder else [*self._roots, *get_data_folders(row)], self.files.load
+        return tuple(
+            turn | {"images": tuple(load(image, folders, where) for image in turn["images"])}
+            if "images" in turn
+            else turn
+            for turn in messages
+        )
+
+
+def _check_column(column: str, head: Sequence[DataRow]) -> None:
+    """Raises DataError if none of the first rows has the column, whose name is then probably misspelled."""
+    if any(column in row.value for row in head):
+        return
+    names = list(dict.fromkeys(name for row in head for name in row.value))
+    hint = "correct `image` in the `mapping`; rows without an image may have `null` there"
+    raise DataError(head[0].locate(column), "is missing in the first rows", allowed=", ".join(names), hint=hint)
+
+
+def _holds_descriptions(head: Sequence[DataRow], column: str) -> bool:
+    checks = [is_description(item, row) for row in head for item in list_references(row.value.get(column))]
+    return bool(checks) and all(checks)
+
+
+def _place(messages: Turns, references: list[Any], where: str) -> Turns:
+    """`messages` with the column's `references` in their turns."""
+    if not list_images(messages):
+        messages = _mark(messages, len(references), where)
+    num_marks, remaining = list_images(messages).count(None), iter(references)
+    if num_marks != len(references):
+        hint = f'write one `{TEXT_MARK}` or one `{{"type": "image"}}` part for each image'
+        raise DataError(where, f"has {len(references)} image(s) for {num_marks} image mark(s)", hint=hint)
+    return tuple(
+        turn | {"images": tuple(next(remaining) if image is None else image for image in turn["images"])}
+        if "images" in turn
+        else turn
+        for turn in messages
+    )
+
+
+def _mark(messages: Turns, num_images: int, where: str) -> Turns:
+    """`messages`, which have no image parts, with an IMAGE_MARK wherever an image belongs."""
+    texts = [turn["content"] for turn in messages if turn["role"] in IMAGE_ROLES]
+    if not num_images and not any(text.startswith(TEXT_MARK) or text.endswith(TEXT_MARK) for text in texts):
+        return messages  # within a sentence of a text-only row, the mark is a word
+    num_marks = sum(text.count(TEXT_MARK) for text in texts)
+    for number, turn in enumerate(messages if num_marks < num_images else (), start=1):
+        if turn["role"] not in IMAGE_ROLES and TEXT_MARK in turn["content"]:
+            found = f"turn {number} of `{turn['role']}` has an image"
+            raise DataError(where, found, allowed="images in turns of `user`", hint="move the mark to the prompt")
+    if num_marks:
+        return tuple(_replace_marks(turn) if turn["role"] in IMAGE_ROLES else turn for turn in messages)
+    first = next((index for index, turn in enumerate(messages) if turn["role"] == "user"), None)
+    if first is None:
+        raise DataError(where, "has an image, but no turn of `user`", allowed="images in turns of `user`")
+    marked = {"content": IMAGE_MARK * num_images + remove_marks(messages[first]["content"])}
+    return (*messages[:first], messages[first] | marked | {"images": (None,) * num_images}, *messages[first + 1 :])
+
+
+def _replace_marks(turn: Turn) -> Turn:
+    if not (count := turn["content"].count(TEXT_MARK)):
+        return turn
+    text = _LLAVA_SEPARATOR.sub("", remove_marks(turn["content"]))
+    return turn | {"content": text.replace(TEXT_MARK, IMAGE_MARK), "images": (None,) * count}
