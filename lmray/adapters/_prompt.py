@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
 import torch
-from peft import PeftConfig
+from peft import PeftConfig, PeftType
 from pydantic import Field
 
 from lmray.adapters._peft import ADAPTER_NAME, PeftAdapter
@@ -36,7 +36,17 @@ class PromptAdapter(PeftAdapter):
         return self
 
     def config_for(self, model: Any) -> PeftConfig:
-        return self.config()
+        """Raises ConfigError if `model` cannot take the virtual tokens."""
+        config, text_config = self.config(), model.config.get_text_config()
+        is_prefix, found = config.peft_type == PeftType.PREFIX_TUNING, None
+        if is_prefix and "linear_attention" in (getattr(text_config, "layer_types", None) or ()):
+            found = "its recurrent layers have no keys and values"
+        if not is_prefix and getattr(text_config, "hidden_size_per_layer_input", None):
+            found = "its per-layer embeddings need token ids, which virtual tokens lack"
+        if found:
+            found = f"`{self.name}` does not support `{model.config.model_type}`: {found}"
+            raise ConfigError("adapter.name", found, hint="`adapter: lora`")
+        return config
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
         # Sequences are never packed, so the model's default positions are correct.

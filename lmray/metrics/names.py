@@ -21,6 +21,9 @@ class Metric:
 
 METRICS = {
     "train.loss": Metric("nats/token", "Mean loss over the supervised tokens of one optimizer step.", "min"),
+    "train.router_aux_loss": Metric(
+        "", "Load-balancing loss without its coefficient; the number of experts per token if the load is even.", "min"
+    ),
     "train.learning_rate": Metric("", "Learning rate of the step."),
     "train.grad_norm": Metric("", "Gradient norm before clipping."),
     "train.tokens_per_s": Metric("tokens/s", "Training throughput, excluding padding.", "max"),

@@ -8,16 +8,19 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from peft.tuners.lora import ParamWrapper
 
 from lmray.errors import ArtifactError
 from lmray.models.kernels import liger
 from lmray.models.kernels.fused import find_unsupported_reason
 from lmray.models.kernels.head import find_linear_head
-from lmray.models.layers import find_decoder_layers
+from lmray.models.kinds import find_parts
+from lmray.models.layers import find_decoder_layers, get_language_model
 from lmray.models.loading.hub_models import list_weight_files, read_headers
 from lmray.models.loading.load import load_config, make_model
 from lmray.models.loading.quantization import count_saved_bytes
 from lmray.models.loading.sharded_load import find_full_load_reason
+from lmray.models.part_shapes import ExpertShape, VisionShape, count_by_part, read_expert_shape, read_vision_shape
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 
@@ -58,6 +61,7 @@ class ModelShape:
     layers: int
     hidden: int
     intermediate: int
+    """Without routed experts."""
     heads: int
     query_width: int
     key_value_width: int
@@ -80,6 +84,23 @@ class ModelShape:
     """The reason it cannot use Liger's kernels; see `lmray.models.kernels.liger`."""
     full_load_reason: str | None = None
     """The reason a worker cannot load only its own shard; see `lmray.models.loading.sharded_load`."""
+    experts: ExpertShape | None = None
+    vision: VisionShape | None = None
+    adapted_outside: tuple[AdaptedLinear, ...] = ()
+    """Like `adapted`, which is of the language model, for the vision tower and the projector."""
+    adapted_parameters: tuple[str, ...] = ()
+    """Modules with a low-rank update of a matrix that is not a linear layer's: PEFT's `target_parameters`."""
+
+    @property
+    def language(self) -> int:
+        """Base parameters of the language model."""
+        return self.base - (self.vision.base if self.vision else 0)
+
+    @property
+    def active(self) -> int:
+        """Base parameters that a text token passes through."""
+        experts = self.experts
+        return self.language - (round(experts.base * (1 - experts.active_fraction)) if experts else 0)
 
     @property
     def total(self) -> int:
@@ -88,8 +109,9 @@ class ModelShape:
 
     @property
     def trained_fraction(self) -> float:
-        """Trainable fraction of the base model's parameters."""
-        return (self.trained - self.added) / self.base
+        """Trainable fraction of the language model's base parameters."""
+        outside = self.vision.trained - self.vision.added if self.vision else 0
+        return max(0, self.trained - self.added - outside) / self.language
 
     def kv_cache_bytes(self, dtype: str, *, rows: int, tokens: int) -> int:
         return 2 * self.layers * self.key_value_width * DTYPE_BYTES[dtype] * rows * tokens
@@ -118,16 +140,17 @@ def read_shape(
             _check_weights(folder, model)
             full_load_reason = find_full_load_reason(model, folder)
             model = with_head(model)
-            base = sum(parameter.numel() for parameter in model.parameters())
+            counts, dense_width = count_by_part(model), _get_dense_width(model)
             embeddings = {id(embedding.weight): embedding.weight.numel() for embedding in _list_embeddings(model)}
             saved = count_saved_bytes(model, quantization, embeddings) if quantization else 0
             if attach is not None:
                 model = attach(model)
             head = find_linear_head(model)
     text_config = config.get_text_config()
-    heads = text_config.num_attention_heads
-    head_dim = getattr(text_config, "head_dim", None) or text_config.hidden_size // heads
+    heads, query_width, key_value_width = _get_attention_sizes(text_config)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    base, experts, parts = sum(counts.values()), read_expert_shape(model), find_parts(model)
+    adapted = _list_adapted_layers(model, embeddings)
     return ModelShape(
         base=base,
         added=sum(parameter.numel() for parameter in model.parameters()) - base,
@@ -137,22 +160,38 @@ def read_shape(
         embedding=sum(embeddings.values()),
         layers=text_config.num_hidden_layers,
         hidden=text_config.hidden_size,
-        intermediate=_get_mlp_width(text_config),
+        intermediate=_get_mlp_width(text_config) if experts is None else dense_width,
         heads=heads,
-        query_width=heads * head_dim,
-        key_value_width=(getattr(text_config, "num_key_value_heads", None) or heads) * head_dim,
+        query_width=query_width,
+        key_value_width=key_value_width,
         vocabulary=text_config.vocab_size,
         attention=model.config._attn_implementation or "eager",
         num_checkpointable_layers=len(find_decoder_layers(model)),
         has_linear_head=head is not None,
         trained_shapes=tuple(tuple(parameter.shape) for parameter in trained),
         trained_head=0 if head is None else sum(p.numel() for p in head.parameters() if p.requires_grad),
-        adapted=_list_adapted_layers(model, embeddings),
-        trained_norms=sum(p.numel() for name, p in model.named_parameters() if _is_trained_norm(name, p)),
+        adapted=tuple(layer for layer in adapted if parts.find_part(layer.name) == "language"),
+        trained_norms=_count_trained_norms(model),
         fused_unsupported_reason="the weights are quantized" if quantization else find_unsupported_reason(model),
         liger_unsupported_reason=liger.find_unsupported_reason(model),
         full_load_reason=full_load_reason,
+        experts=experts,
+        vision=read_vision_shape(model, counts),
+        adapted_outside=tuple(layer for layer in adapted if parts.find_part(layer.name) != "language"),
+        adapted_parameters=tuple(name for name, module in model.named_modules() if isinstance(module, ParamWrapper)),
     )
+
+
+def _get_attention_sizes(text_config: Any) -> tuple[int, int, int]:
+    """Heads, query width and key-value width; the means if layers differ."""
+    layers = list(text_config.per_layer_config) if getattr(text_config, "is_heterogeneous", False) else [text_config]
+    sizes = []
+    for layer in layers:
+        heads = layer.num_attention_heads
+        head_dim = getattr(layer, "head_dim", None) or layer.hidden_size // heads
+        sizes.append((heads, heads * head_dim, (getattr(layer, "num_key_value_heads", None) or heads) * head_dim))
+    heads, queries, keys = (-(-sum(column) // len(sizes)) for column in zip(*sizes, strict=True))
+    return heads, queries, keys
 
 
 def _get_mlp_width(text_config: Any) -> int:
@@ -160,6 +199,13 @@ def _get_mlp_width(text_config: Any) -> int:
     if widths := getattr(text_config, "mlp_widths", None):
         return -(-sum(widths) // len(widths))
     return getattr(text_config, "intermediate_size", None) or 4 * text_config.hidden_size
+
+
+def _get_dense_width(model: Any) -> int:
+    """The mean intermediate size of the MLPs that all tokens pass through: dense layers and shared experts."""
+    modules = get_language_model(model).named_modules()
+    total = sum(getattr(module, "in_features", 0) for name, module in modules if name.endswith(".down_proj"))
+    return total // model.config.get_text_config().num_hidden_layers
 
 
 def _check_weights(folder: Path, model: Any) -> None:
@@ -179,8 +225,9 @@ def _list_embeddings(model: Any) -> list[Any]:
     return [module for module in (model.get_input_embeddings(), model.get_output_embeddings()) if module is not None]
 
 
-def _is_trained_norm(name: str, parameter: torch.nn.Parameter) -> bool:
-    return parameter.requires_grad and parameter.dim() == 1 and name.endswith("norm.weight")
+def _count_trained_norms(model: Any) -> int:
+    norms = (weight for name, weight in get_language_model(model).named_parameters() if name.endswith("norm.weight"))
+    return sum(weight.numel() for weight in norms if weight.requires_grad and weight.dim() == 1)
 
 
 def _list_adapted_layers(model: torch.nn.Module, embeddings: Container[int]) -> tuple[AdaptedLinear, ...]:
@@ -188,6 +235,8 @@ def _list_adapted_layers(model: torch.nn.Module, embeddings: Container[int]) -> 
     embedding weights, which save no per-token activations."""
     layers = []
     for name, module in model.named_modules():
+        if isinstance(module, ParamWrapper):
+            continue
         is_trained_linear = isinstance(module, torch.nn.Linear) and module.weight.requires_grad
         linear: Any = module
         if is_trained_linear and id(linear.weight) not in embeddings and "lora_" not in name:

@@ -2,13 +2,15 @@
 
 `nf4`: 4-bit NormalFloat in blocks of 64, with double quantization (Dettmers et al., "QLoRA", arXiv 2305.14314, section
 3). `int8`: one scale per row, with outlier activations multiplied in 16 bits (Dettmers et al., "LLM.int8()", arXiv
-2208.07339). Embeddings, norms and the output head are not quantized; norms always compute in float32.
+2208.07339). Embeddings, norms, the output head, stacked experts, the vision tower and the projector are not quantized;
+norms always compute in float32.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Collection
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +19,8 @@ from transformers import BitsAndBytesConfig, PreTrainedModel
 
 from lmray.errors import ConfigError
 from lmray.libraries import is_installed
+from lmray.models.kinds import find_parts, get_model_kind
+from lmray.models.quiet import quiet
 
 NF4_BLOCK_SIZE = 64
 """Weights that share one scale in NF4."""
@@ -26,19 +30,33 @@ NF4_BLOCKS_PER_SCALE = 256
 """Blocks whose scales share one second-level scale."""
 
 
-def make_quantization_config(quantization: str, dtype: str) -> BitsAndBytesConfig:
-    """The quantization config for a model that computes in `dtype`. Raises ConfigError without `bitsandbytes`."""
+def make_quantization_config(quantization: str, dtype: str, config: Any = None) -> BitsAndBytesConfig:
+    """The quantization config for the model of `config`, which computes in `dtype`. Raises ConfigError without
+    `bitsandbytes`."""
     check_bitsandbytes()
     # It warns on every matmul that inputs are cast, which is how LLM.int8() works.
     logging.getLogger("bitsandbytes.autograd._functions").setLevel(logging.ERROR)
+    skipped = None if config is None else _list_skipped_modules(config)
     if quantization == "int8":
-        return BitsAndBytesConfig(load_in_8bit=True)
+        return BitsAndBytesConfig(load_in_8bit=True, llm_int8_skip_modules=skipped)
     return BitsAndBytesConfig(
         load_in_4bit=True,
         bnb_4bit_quant_type="nf4",
         bnb_4bit_use_double_quant=True,
         bnb_4bit_compute_dtype=getattr(torch, dtype),
+        llm_int8_skip_modules=skipped,
     )
+
+
+def _list_skipped_modules(config: Any) -> list[str] | None:
+    """The modules of a multimodal model that are not quantized. None for a text model: the default, its head."""
+    kind = get_model_kind(config)
+    if not kind.takes_images:
+        return None
+    with quiet(), torch.device("meta"):
+        model = kind.auto_class.from_config(deepcopy(config))
+    head = [name for name, module in model.named_modules() if module is model.get_output_embeddings()]
+    return [*head, *kind.find_parts(model).non_language]
 
 
 def disable_cpu_repacking(model: torch.nn.Module) -> None:
@@ -77,9 +95,11 @@ def check_quantizable(model: PreTrainedModel, quantization: str) -> None:
 def count_saved_bytes(model: torch.nn.Module, quantization: str, embeddings: Collection[int]) -> int:
     """Bytes that quantization saves. `embeddings`: ids of the input and output embedding weights, which are skipped.
     Raises ConfigError if a layer's input size is not a multiple of the NF4 block size."""
-    saved = 0
+    saved, parts = 0, find_parts(model)
     for name, module in model.named_modules():
         if not isinstance(module, torch.nn.Linear) or id(module.weight) in embeddings:
+            continue
+        if parts.find_part(name) != "language":
             continue
         if quantization == "nf4" and module.in_features % NF4_BLOCK_SIZE:
             found = f"`nf4` has blocks of {NF4_BLOCK_SIZE} weights, and `{name}` has {module.in_features} inputs"

@@ -2,7 +2,8 @@
 
 A trainable parameter costs 6 FLOPs per token (2 forward, 4 backward: Kaplan et al., arXiv 2001.08361, section 2.1); a
 frozen one 4, since it needs no gradient. Attention adds 12 T Q per token and layer (T sequence length, Q query width).
-The LM head is counted for supervised tokens only.
+The LM head is counted for supervised tokens only. Of routed experts only the chosen ones count, and with LoRA they
+cost 6, because PEFT computes the gradient of their whole weights. The vision tower is counted per image.
 """
 
 from __future__ import annotations
@@ -17,13 +18,34 @@ EFFICIENCY = (0.1, 0.25, 0.5)
 def count_step_flops(shape: ModelShape, *, tokens: float, supervised: float, seq_length: float) -> float:
     """FLOPs of one optimizer step over `tokens`, of which `supervised` reach the head."""
     in_base = 4 + 2 * shape.trained_fraction
-    matrices = in_base * (shape.base - shape.embedding) + 6 * shape.added
+    matrices = in_base * (shape.active - shape.embedding) + 6 * _count_added(shape)
+    if experts := shape.experts:
+        matrices += 2 * experts.adapted * experts.active_fraction
     attention = 12 * shape.layers * seq_length * shape.query_width
     return tokens * (matrices + attention) + supervised * in_base * shape.hidden * shape.vocabulary
 
 
 def count_forward_flops(shape: ModelShape, *, tokens: float) -> float:
-    return tokens * 2 * (shape.base - shape.embedding + shape.added)
+    return tokens * 2 * (shape.active - shape.embedding + _count_added(shape))
+
+
+def _count_added(shape: ModelShape) -> int:
+    """Adapter parameters that every token passes through."""
+    return shape.added - sum(part.added for part in (shape.experts, shape.vision) if part)
+
+
+def count_image_flops(shape: ModelShape, *, tokens: float) -> tuple[float, float]:
+    """FLOPs of tower and projector for an image of `tokens` tokens: those spent once, since frozen parts' features are
+    cached, and those spent whenever it is trained on."""
+    if (vision := shape.vision) is None:
+        return 0.0, 0.0
+    patches = tokens * vision.patches_per_token
+    attention = 4 * vision.layers * min(patches, vision.tile_patches or patches) * vision.hidden
+    tower, projector = patches * (2 * vision.tower + attention), tokens * 2 * vision.projector
+    passes = 2 if vision.added else 3  # the backward pass costs one forward pass, and another for whole weights
+    if "tower" in vision.trained_parts:
+        return 0.0, passes * (tower + projector)
+    return (tower, passes * projector) if vision.trained_parts else (tower + projector, 0.0)
 
 
 def estimate_seconds(flops: float, flops_per_s: float) -> tuple[float, float, float]:

@@ -5,7 +5,7 @@ and their r outputs; queries, keys, values and the attention output, plus one fl
 two norms; and the gate, activated gate and up projection of the gated MLP. A packed sequence also needs a mask of T
 values per token and, on a CPU, keys and values repeated for every query head. A pruning mask search also saves values,
 gate and up before masking. Trainable norms also save their normalized input; frozen matrices save no activations. For
-fused kernels see `_count_fused_bytes`.
+fused kernels see `_count_fused_bytes`, for experts `_count_expert_bytes`, and for images `_count_tower_bytes`.
 `tests/unit/train/planning/test_memory.py` checks this sum against `saved_tensors_hooks`.
 """
 
@@ -60,6 +60,8 @@ class PlannedBatch:
     """Self-distillation against the unmasked model, which needs the full logits of both."""
     search: PlannedBatch | None = None
     """The largest single sequence of the mask search, which runs `get_search_batch_size` at a time."""
+    image_tokens: int = 0
+    """The most image tokens in one sequence."""
 
 
 def find_worst_batch(
@@ -97,7 +99,31 @@ def count_saved_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, 
     if micro_batch.eager:
         layer += shape.heads * micro_batch.tokens * (4 + (width if width < 4 else 0))
     per_token = shape.layers * layer + 4 * shape.trained_norms + _count_adapter_bytes(shape, width)
-    return micro_batch.count * micro_batch.tokens * per_token
+    tokens = micro_batch.count * micro_batch.tokens
+    return tokens * per_token + _count_expert_bytes(shape, tokens, width)
+
+
+def _count_expert_bytes(shape: ModelShape, tokens: int, width: int) -> int:
+    """Bytes saved in the routed experts: for each token and chosen expert its input, output, and the three activations
+    of a gated MLP. With LoRA also a copy of the adapted weights, to which PEFT adds the update."""
+    if (experts := shape.experts) is None:
+        return 0
+    per_token = experts.top_k * width * (2 * shape.hidden + 3 * experts.width) + 4 * experts.count
+    return tokens * experts.layers * per_token + width * experts.adapted
+
+
+def _count_tower_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str) -> int:
+    """Bytes of the vision tower's activations: per layer and patch, eight hidden and two intermediate ones. A trained
+    tower saves them for all images; a frozen one holds one layer's, for one image at a time."""
+    if (vision := shape.vision) is None:
+        return 0
+    patch_bytes = micro_batch.image_tokens * vision.patches_per_token * DTYPE_BYTES[dtype]
+    layer = patch_bytes * (8 * vision.hidden + 2 * vision.intermediate)
+    if "tower" not in vision.trained_parts:
+        return layer
+    if micro_batch.checkpointed:
+        return layer + micro_batch.count * vision.layers * patch_bytes * vision.hidden
+    return micro_batch.count * vision.layers * layer
 
 
 def _count_fused_bytes(shape: ModelShape, width: int) -> int:
@@ -169,7 +195,7 @@ def estimate_memory(
 
 def _count_gathered_bytes(shape: ModelShape, dtype: str) -> int:
     """All-gathered weights in the compute dtype: embedding, head, the current block and the prefetched one."""
-    blocks = (shape.base - shape.embedding) // shape.layers * 2
+    blocks = (shape.language - shape.embedding) // shape.layers * 2
     return (shape.embedding + blocks) * DTYPE_BYTES[dtype]
 
 
@@ -197,6 +223,9 @@ def _sequence_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, de
 
 def _activation_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
     saved = count_saved_bytes(shape, micro_batch, dtype, device=device)
+    saved += _count_tower_bytes(shape, micro_batch, dtype)
+    if experts := shape.experts:  # one layer's gradient of the adapted weights, from which LoRA's is computed
+        saved += DTYPE_BYTES[dtype] * experts.adapted // experts.layers
     if micro_batch.fused:
         return int(saved * (1 + FUSED_OVERHEAD[DTYPE_BYTES[dtype]])) + FUSED_BYTES
     return int(saved * (1 + (CUDA_OVERHEAD if device == "cuda" else HEAP_OVERHEAD)))
