@@ -8,10 +8,13 @@ from typing import Any
 
 from lmray.data.base import Example
 from lmray.data.examples import read_examples
+from lmray.data.images.files import to_rows
+from lmray.data.images.reader import has_image_processor
 from lmray.data.split import hash_prompt
 from lmray.errors import DataError
 from lmray.federate.jobs import get_partition_file
 from lmray.job import FederateJob
+from lmray.models.loading.source import find_job_model
 from lmray.storage.files import write_atomic
 
 
@@ -22,7 +25,8 @@ def partition_dataset(job: FederateJob) -> None:
     if all(path.is_file() for path in files.values()):
         return
     lines: dict[str, list[str]] = {name: [] for name in files}
-    rows: Sequence[Example] = read_examples(job.job.data).train
+    takes_images = has_image_processor(find_job_model(job.job).folder)
+    rows: Sequence[Example] = read_examples(job.job.data, takes_images=takes_images).train
     site_of_group: dict[int, str] = {}
     for row in rows:
         name = site_of_group.setdefault(hash_prompt(row, None), [*files][len(site_of_group) % len(files)])
@@ -37,4 +41,4 @@ def partition_dataset(job: FederateJob) -> None:
 def _to_record(row: Example) -> dict[str, Any]:
     if row.text is not None:
         return {"text": row.text}
-    return {"messages": list(row.messages)} | ({"tools": list(row.tools)} if row.tools else {})
+    return {"messages": to_rows(row.messages)} | ({"tools": list(row.tools)} if row.tools else {})

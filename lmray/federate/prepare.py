@@ -15,6 +15,7 @@ from lmray.federate.privacy import compute_epsilon
 from lmray.federate.setup import FederationSetup
 from lmray.federate.site_worker import compute_base_digest
 from lmray.job import FederateJob, Privacy, Site, TrainJob
+from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.source import ResolvedModel, find_job_model
 from lmray.models.lora_delta import PREFIX
 from lmray.models.precision import choose_common_dtype
@@ -22,6 +23,7 @@ from lmray.models.shape import read_shape
 from lmray.resources.hardware import Machine
 from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.prepare import prepare_training
+from lmray.train.planning.shape import resolve_adapter
 from lmray.train.program import BASE_MODEL_FIELDS
 
 
@@ -93,20 +95,33 @@ def prepare_federation(job: FederateJob, machines: Sequence[Machine]) -> Federat
             if not job.dealt:
                 error.where = f"site `{site.name}`: {error.where}"
             raise
-    adapter: Any = job.job.adapter
-    capacities, first = tuple(info.capacity for info in infos), infos[0]
-    layers = read_adapted_shapes(job.job, find_job_model(job.job), steps=job.steps)
-    return FederationSetup(capacities, first.base, adapter.config_json(), first.tokenizer, layers, first.digest)
+    capacities, first, model = tuple(info.capacity for info in infos), infos[0], find_job_model(job.job)
+    layers, config = read_adapted_shapes(job.job, model, steps=job.steps), make_adapter_config(job, model)
+    return FederationSetup(capacities, first.base, config, first.tokenizer, layers, first.digest)
+
+
+def make_adapter_config(job: FederateJob, base: ResolvedModel) -> dict[str, Any]:
+    """The global adapter's `adapter_config.json`."""
+    adapter: Any = resolve_adapter(job.job, job.steps)
+    return adapter.config_json(load_empty_model(base.folder, trust_remote_code=job.job.model.trust_remote_code))
 
 
 def read_adapted_shapes(job: TrainJob, base: ResolvedModel, *, steps: int) -> dict[str, tuple[int, int]]:
-    """Output and input features of the adapted layers, by PEFT's names. Reads no weights."""
+    """Output and input features of the adapted layers, by PEFT's names. Reads no weights. Raises ConfigError if
+    the adapter also updates other matrices."""
 
     def attach(model: Any) -> Any:
-        return job.adapter.for_steps(steps).attach(model, seed=0)
+        return resolve_adapter(job, steps).attach(model, seed=0)
 
     shape = read_shape(base.folder, attach, trust_remote_code=job.model.trust_remote_code)
-    return {layer.name.removeprefix(PREFIX): (layer.out_features, layer.in_features) for layer in shape.adapted}
+    if shape.adapted_parameters:
+        name = shape.adapted_parameters[0].removeprefix(PREFIX)
+        found = f"adapts `{name}`, but sites aggregate the updates of linear layers only"
+        in_experts = "set `job.adapter.target_parameters=[]`, with `all-linear` or attention layers as targets"
+        hint = in_experts if shape.experts else "set `job.model.vision.freeze_projector=true`"
+        raise ConfigError("job.adapter", found, hint=hint)
+    layers = (*shape.adapted, *shape.adapted_outside)
+    return {layer.name.removeprefix(PREFIX): (layer.out_features, layer.in_features) for layer in layers}
 
 
 def _make_unpartitioned_job(job: FederateJob, site: Site) -> TrainJob:

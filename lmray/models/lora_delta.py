@@ -106,6 +106,8 @@ def apply_deltas(model: torch.nn.Module, deltas: LoraDeltas) -> None:
         except AttributeError:
             hint = "was it trained on another model?"
             raise ArtifactError(f"layer `{layer}`", "is not in the model", hint=hint) from None
+        if not hasattr(module, "weight"):
+            raise ArtifactError(f"layer `{layer}`", "is not a linear layer", hint="merge the adapter instead")
         if not module.weight.is_floating_point():
             module.register_forward_hook(_make_delta_hook(delta, module.weight.device))
             continue

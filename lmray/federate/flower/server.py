@@ -23,7 +23,7 @@ from lmray.federate.flower.wire import from_record, to_record
 from lmray.federate.jobs import evaluate_at_sites, get_site_place, has_per_site_eval, make_eval_job
 from lmray.federate.messages import EvalRequest, SecureMean, TrainRequest, TrainResult
 from lmray.federate.plan import SiteCapacity
-from lmray.federate.prepare import check_aggregator, read_adapted_shapes
+from lmray.federate.prepare import check_aggregator, make_adapter_config, read_adapted_shapes
 from lmray.federate.program import run_federation
 from lmray.federate.setup import FederationSetup
 from lmray.federate.site_worker import SiteWorker, compute_base_digest, load_plain_tokenizer
@@ -174,9 +174,8 @@ def setting_of(job: FederateJob, known: Iterable[Mapping[str, Any]]) -> Federati
             hint = f"`{job.job.model.source}` must have identical files at every site"
             raise ConfigError(f"site `{fields['site'].name}`", "has a different base model or tokenizer", hint=hint)
         capacities, base = [*capacities, SiteCapacity(**fields)], info["base"]
-    adapter: Any = job.job.adapter
     tokenizer, layers = load_plain_tokenizer(job.job, model), read_adapted_shapes(job.job, model, steps=job.steps)
-    return FederationSetup(tuple(capacities), base, adapter.config_json(), tokenizer, layers, digest)
+    return FederationSetup(tuple(capacities), base, make_adapter_config(job, model), tokenizer, layers, digest)
 
 
 @app.main()

@@ -17,9 +17,14 @@ import yaml
 
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.artifacts.stages import read_store_json
+from lmray.errors import LmrayError
 from lmray.metrics.names import METRICS
 from lmray.models.exporting.public_ids import PublicModel, find_public_model
+from lmray.models.kinds import CausalLm, ImageTextToText, get_model_kind
 from lmray.models.loading.hub import HUB_PREFIX
+from lmray.models.loading.load import load_config
+from lmray.models.loading.source import find_base
+from lmray.models.vision.processor import ImageProcessor
 from lmray.units import human_count
 
 LIBRARIES = {"peft": "peft", "hf": "transformers", "gguf": "gguf"}
@@ -31,7 +36,7 @@ HYPERPARAMETERS = (
 """Job fields shown on the card; none can hold a path."""
 ADAPTER_FIELDS = (
     "peft_type", "r", "lora_alpha", "lora_dropout", "target_modules", "use_rslora", "use_dora", "modules_to_save",
-    "num_virtual_tokens",
+    "num_virtual_tokens", "target_parameters",
 )  # fmt: skip
 _PUBLIC_DATA = re.compile(r"[a-z]+:(?![/\\])\S+")
 """Public dataset names, such as `pypi:bfcl-eval` and `hf:OWNER/NAME`."""
@@ -63,8 +68,8 @@ class ModelCard:
         kind = str(self._adapter.get("peft_type", "")).lower() or None
         tags = [tag for tag in ("lmray", method, kind) if tag]
         license = {"license": self.base.license} if self.base.license else {}
-        library = LIBRARIES[self.format]
-        return {"library_name": library, **base, **license, "pipeline_tag": "text-generation", "tags": tags}
+        library, task = LIBRARIES[self.format], "image-text-to-text" if self._takes_images else "text-generation"
+        return {"library_name": library, **base, **license, "pipeline_tag": task, "tags": tags}
 
     def _render_summary(self) -> str:
         what = "An adapter of" if self.format == "peft" else "A model derived from"
@@ -116,17 +121,31 @@ class ModelCard:
             return
         base = self.base.id or "FOLDER OF THE BASE MODEL"
         tokenizer = self.repo if (self.folder / "tokenizer_config.json").is_file() else base
-        lines = ["from transformers import AutoModelForCausalLM, AutoTokenizer", ""]
+        auto_class = (ImageTextToText if self._takes_images else CausalLm).auto_class.__name__
+        has_processor = self._takes_images and (tokenizer == base or ImageProcessor.find(self.folder))
+        name, loader = ("processor", "AutoProcessor") if has_processor else ("tokenizer", "AutoTokenizer")
+        lines = [f"from transformers import {auto_class}, {loader}", ""]
         if self.format == "peft":
             lines[:1] = ["from peft import PeftModel", *lines[:1]]
-            lines += [f'base = AutoModelForCausalLM.from_pretrained("{base}")']
+            lines += [f'base = {auto_class}.from_pretrained("{base}")']
             lines += [f'model = PeftModel.from_pretrained(base, "{self.repo}")']
         else:
-            lines += [f'model = AutoModelForCausalLM.from_pretrained("{self.repo}")']
-        yield "```python\n" + "\n".join([*lines, f'tokenizer = AutoTokenizer.from_pretrained("{tokenizer}")']) + "\n```"
+            lines += [f'model = {auto_class}.from_pretrained("{self.repo}")']
+        yield "```python\n" + "\n".join([*lines, f'{name} = {loader}.from_pretrained("{tokenizer}")']) + "\n```"
         yield "With lmray, to evaluate, serve or fine-tune it:"
         base_flag = f" --base {self.base.source or 'FOLDER'}" if self.format == "peft" else ""
         yield f"```sh\nlmray artifacts add {HUB_PREFIX}{self.repo} --name {self.artifact.name}{base_flag}\n```"
+
+    @cached_property
+    def _takes_images(self) -> bool:
+        """Whether it is a multimodal model, or an adapter of one."""
+        if self.format == "gguf":
+            return False
+        try:
+            folder = self.folder if self.format == "hf" else find_base(self.artifacts, self.artifact).folder
+            return get_model_kind(load_config(folder)).takes_images
+        except (LmrayError, KeyError):  # a classifier, remote code, or a base model that is not at hand
+            return ImageProcessor.find(self.folder) is not None
 
     def _fields(self) -> Mapping[str, Any]:
         return self._plan.get("fields", {})

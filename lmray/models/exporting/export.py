@@ -7,9 +7,10 @@ import tempfile
 from pathlib import Path
 
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.errors import ArtifactError
+from lmray.errors import ArtifactError, LmrayError
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.exporting.gguf_writer import TENSOR_TYPES, check_architecture, write_gguf
+from lmray.models.loading.adapter_keys import match_adapter_to_base
 from lmray.models.loading.merge_to_disk import PRUNING_FILE, write_merged
 from lmray.models.loading.progress import track_writing
 from lmray.models.loading.source import find_base
@@ -49,12 +50,22 @@ def export(
         if format == "gguf":
             _write_gguf(artifacts, artifact, written, gguf_type, progress)
         elif format == "peft" or (artifact.kind == "model" and dtype == "auto"):
-            folder = artifacts.checkout(artifact)
+            folder = _checkout_adapter(artifacts, artifact) if format == "peft" else artifacts.checkout(artifact)
             with track_writing(written, artifact.num_bytes, progress):
                 shutil.copytree(folder, written)
         else:
             _write_full_model(artifacts, artifact, written, dtype, progress)
         move_folder(written, target)
+
+
+def _checkout_adapter(artifacts: Artifacts, artifact: Artifact) -> Path:
+    """The adapter's files, with the weight names of the published model. They need no base model unless renamed."""
+    folder = artifacts.checkout(artifact)
+    try:
+        base = find_base(artifacts, artifact)
+    except (LmrayError, KeyError):
+        return folder
+    return match_adapter_to_base(folder, base.folder)
 
 
 def check_export_options(artifact: Artifact, format: str, dtype: str, gguf_type: str) -> None:

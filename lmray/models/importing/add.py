@@ -22,6 +22,7 @@ from lmray.models.chat import ChatSettings
 from lmray.models.importing.adapter import ExternalAdapter, read_adapter_config
 from lmray.models.importing.base import find_adapter_base, find_named_base, list_known_bases
 from lmray.models.importing.folder import FolderContent, ImportRequest, find_content, list_source_files
+from lmray.models.loading.adapter_keys import match_adapter_to_base
 from lmray.models.loading.adapter_vocabulary import read_vocabulary
 from lmray.models.loading.hub import HUB_PREFIX, HubLocation
 from lmray.models.loading.load import load_config, load_tokenizer
@@ -62,6 +63,8 @@ def import_artifact(artifacts: Artifacts, request: ImportRequest, *, check_serve
         record, notes = _make_base_record(base), []
     else:
         base, notes = _find_base(artifacts, folder, request)
+        if (matched := match_adapter_to_base(folder, base.folder)) != folder:
+            folder, notes = matched, [*notes, "its weights were renamed to those of the whole multimodal model"]
         notes += _describe_uses(ExternalAdapter(folder, base), request.name, check_served)
         record = _make_base_record(base) | _read_base_changes(folder, base) | base.chat.to_record()
         if base.chat.vocabulary is not None:
@@ -116,7 +119,7 @@ def _find_base(artifacts: Artifacts, folder: Path, request: ImportRequest) -> tu
         base = base.with_chat(ChatSettings(vocabulary=read_vocabulary(folder, base.folder)))
     except ConfigError:
         notes = [*notes, f"its tokenizer renames base model tokens, so use it only merged: `artifact:{request.name}`"]
-    ExternalAdapter(folder, base).check(request, suggest_base=suggest_base)
+    ExternalAdapter(match_adapter_to_base(folder, base.folder), base).check(request, suggest_base=suggest_base)
     return base, [*notes]
 
 

@@ -13,6 +13,7 @@ from typing import Literal
 
 from lmray.errors import ArtifactError
 from lmray.models.loading.hub import HUB_PREFIX, HubLocation
+from lmray.models.vision.processor import PROCESSOR_FILES
 
 TEMPLATES_FOLDER = "additional_chat_templates"
 TOKENIZER_FILES = (
@@ -117,7 +118,7 @@ def _find_content_in(folder: str, names: Iterable[str], request: ImportRequest) 
     for kind in FOLDER_LAYOUTS:
         if kind.config not in candidates:
             continue
-        patterns = (kind.config, *kind.file_patterns, *TOKENIZER_FILES)
+        patterns = (kind.config, *kind.file_patterns, *TOKENIZER_FILES, *PROCESSOR_FILES)
         files = sorted({name for pattern in patterns for name in fnmatch.filter(candidates, pattern)})
         if fnmatch.filter(files, kind.file_patterns[0]):
             return FolderContent(kind.name, folder, tuple(files))

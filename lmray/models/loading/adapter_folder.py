@@ -6,6 +6,7 @@ PEFT's own loader would fall back to pickles and downloads; this one never does.
 from __future__ import annotations
 
 import json
+import math
 import re
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,17 +14,19 @@ from typing import Annotated, Any
 
 import torch
 from peft import LoraConfig
+from peft.utils.other import get_pattern_key
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
 from lmray.errors import ArtifactError
+from lmray.models.loading.adapter_keys import match_adapter_keys
 
 CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 MAX_RANK = 512
 _USED = {
     "r", "lora_alpha", "target_modules", "exclude_modules", "rank_pattern", "alpha_pattern", "use_rslora",
-    "fan_in_fan_out", "layers_to_transform", "layers_pattern",
+    "fan_in_fan_out", "layers_to_transform", "layers_pattern", "target_parameters",
 }  # fmt: skip
 _TRAINING_ONLY = {
     "peft_type", "task_type", "auto_mapping", "base_model_name_or_path", "revision", "inference_mode",
@@ -56,6 +59,7 @@ class _LoraSettings(BaseModel):
     alpha_pattern: dict[_Regex, float] | None = None
     target_modules: _Regex | list[str] | None = None
     exclude_modules: _Regex | list[str] | None = None
+    target_parameters: list[str] | None = None
     layers_pattern: _Regex | list[_Regex] | None = None
     layers_to_transform: int | list[int] | None = None
 
@@ -65,13 +69,17 @@ class AdapterFolder:
     """A validated adapter: its PEFT config and its weights under PEFT's names."""
 
     path: Path
+    """The folder to hand to other programs: the one that was read, or its copy with the model's weight names."""
     config: LoraConfig
     tensors: dict[str, torch.Tensor]
 
 
 def read_adapter_folder(path: Path, base: nn.Module) -> AdapterFolder:
     """Reads the adapter in `path` and validates it against `base`. Raises ArtifactError on a mismatch."""
-    config, weights = _read_config(path / CONFIG), path / WEIGHTS
+    config = _read_config(path / CONFIG)
+    if hasattr(base, "config") and (matched := match_adapter_keys(path, base)) != path:
+        path, config = matched, _read_config(matched / CONFIG)
+    weights = path / WEIGHTS
     if not weights.is_file():
         pickled = sorted(file.name for file in path.glob("*") if file.suffix in (".bin", ".pt", ".pth", ".pkl"))
         found = f"has no {WEIGHTS}" + (f", only {pickled[0]}, which may run code when loaded" if pickled else "")
@@ -79,7 +87,8 @@ def read_adapter_folder(path: Path, base: nn.Module) -> AdapterFolder:
     try:
         with safe_open(weights, framework="pt") as file:
             names = list(file.keys())
-            _check_shapes(weights, {name: tuple(file.get_slice(name).get_shape()) for name in names}, base)
+            shapes = {name: tuple(file.get_slice(name).get_shape()) for name in names}
+            _check_shapes(weights, shapes, base, _find_parameter_shapes(base, config))
             tensors = {name: file.get_tensor(name) for name in names}
     except (SafetensorError, OSError) as error:
         raise ArtifactError(str(weights), f"is not a safetensors file: {error}", hint="export it again") from None
@@ -129,11 +138,20 @@ def _check_settings(path: Path, fields: dict[str, Any]) -> None:
         raise ArtifactError(str(path), f"`{first['loc'][0]}`: {first['msg']}") from None
 
 
-def _check_shapes(path: Path, shapes: dict[str, tuple[int, ...]], base: nn.Module) -> None:
-    """Every tensor must be a LoRA factor of a linear layer of `base`: A is [rank, in], B is [out, rank]."""
+def _check_shapes(
+    path: Path, shapes: dict[str, tuple[int, ...]], base: nn.Module, stacked: dict[str, tuple[int, int]]
+) -> None:
+    """Every tensor must have its shape in `stacked`, or be a LoRA factor of a linear layer of `base`: A is [rank, in],
+    B is [out, rank]."""
     if not shapes:
         raise ArtifactError(str(path), "contains no weights")
+    for name, expected in stacked.items():
+        if shapes.get(name) != expected:
+            found = f"`{name}` has shape {list(shapes[name])}" if name in shapes else f"lacks `{name}`"
+            raise ArtifactError(str(path), found, allowed=str(list(expected)), hint="was it trained on another model?")
     for name, shape in shapes.items():
+        if name in stacked:
+            continue
         if (match := _KEY.fullmatch(name)) is None:
             raise ArtifactError(str(path), f"`{name}` is not a LoRA weight of a linear layer", hint=MERGE_HINT)
         if (sizes := _get_linear_sizes(base, match["module"])) is None:
@@ -143,6 +161,27 @@ def _check_shapes(path: Path, shapes: dict[str, tuple[int, ...]], base: nn.Modul
         if len(shape) != 2 or shape[side] != width or not 1 <= shape[1 - side] <= MAX_RANK:
             allowed = (f"[rank, {width}]" if match["side"] == "A" else f"[{width}, rank]") + f", rank up to {MAX_RANK}"
             raise ArtifactError(str(path), f"`{name}` has shape {list(shape)}", allowed=allowed)
+
+
+def _find_parameter_shapes(base: nn.Module, config: LoraConfig) -> dict[str, tuple[int, int]]:
+    """The factors of `target_parameters` by name. PEFT stacks the experts' factors along the rank, and wraps a module
+    once for each of its matrices, the first one innermost."""
+    targets, ranks = tuple(f".{target}" for target in config.target_parameters or ()), config.rank_pattern or {}
+    shapes: dict[str, tuple[int, int]] = {}
+    for path, module in base.named_modules() if targets else ():
+        name = path.replace(".base_layer", "")
+        own = dict(module.named_parameters(recurse=False))
+        matched = [key for key in own if f".{name}.{key}".endswith(targets) and own[key].dim() in (2, 3)]
+        if "down_proj" in matched:  # the order of a module's parameters changes while PEFT runs it
+            matched.sort(key=lambda key: key == "down_proj")
+        for depth, key in enumerate(reversed(matched)):
+            *experts, num_out, num_in = own[key].shape
+            if experts and getattr(module, "is_transposed", False):
+                num_out, num_in = num_in, num_out
+            rank = ranks.get(get_pattern_key(list(ranks), f"{name}.{key}"), config.r) * math.prod(experts)
+            stem = f"base_model.model.{name}{'.base_layer' * depth}"
+            shapes |= {f"{stem}.lora_A.weight": (rank, num_in), f"{stem}.lora_B.weight": (num_out, rank)}
+    return shapes
 
 
 def _get_linear_sizes(base: nn.Module, name: str) -> tuple[int, int] | None:

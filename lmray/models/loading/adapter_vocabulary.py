@@ -8,6 +8,7 @@ from pathlib import Path
 
 from safetensors import SafetensorError, safe_open
 
+from lmray.models.loading.adapter_keys import match_adapter_keys
 from lmray.models.loading.load import load_empty_model, load_tokenizer, read_stop_token_ids, read_vocab_size
 from lmray.models.vocabulary import Vocabulary, compare_vocabularies
 
@@ -31,6 +32,7 @@ def _find_saved_rows(adapter: Path, base: Path) -> int | None:
     embeddings = (model.get_input_embeddings(), model.get_output_embeddings())
     names = "|".join(re.escape(name) for name, module in model.named_modules() if module in embeddings)
     saved = re.compile(rf"base_model\.model\.({names})(\.base_layer|\.modules_to_save)?\.weight")
+    adapter = match_adapter_keys(adapter, model)
     with suppress(SafetensorError, OSError), safe_open(adapter / "adapter_model.safetensors", framework="pt") as file:
         return next((file.get_slice(name).get_shape()[0] for name in file.keys() if saved.fullmatch(name)), None)  # noqa: SIM118
     return None

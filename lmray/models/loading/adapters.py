@@ -8,10 +8,13 @@ from pathlib import Path
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
+from lmray.logs import get_logger
 from lmray.models.chat import ChatSettings, check_same_chat
+from lmray.models.loading.adapter_keys import match_adapter_to_base
 from lmray.models.loading.adapter_vocabulary import read_vocabulary
 from lmray.models.loading.source import ResolvedModel, check_readable
 from lmray.models.rope import RopeScaling, check_same_scaling
+from lmray.models.vision.processor import ImageProcessor
 from lmray.storage.files import folder_digests, sha256_json
 from lmray.storage.store import open_store
 
@@ -41,7 +44,8 @@ def find_adapter(
         if read_vocabulary(folder, base.folder) is not None:
             hint = f"import it, and use the artifact: lmray artifacts add {shlex.quote(str(folder))} --name NAME"
             raise ArtifactError(f"adapter in {folder}", f"has tokens that `{base.source}` lacks", hint=hint)
-        return ResolvedAdapter(adapter, folder, sha256_json(folder_digests(folder)))
+        _warn_if_other_processor(folder, base)
+        return ResolvedAdapter(adapter, match_adapter_to_base(folder, base.folder), sha256_json(folder_digests(folder)))
     artifacts = Artifacts(open_store(storage))
     artifact = artifacts.find(adapter)
     where = f"artifact `{artifact.ref}`"
@@ -53,7 +57,14 @@ def find_adapter(
         raise ArtifactError(where, f"was trained on a base model other than `{base.source}`", allowed=allowed)
     check_same_scaling(where, RopeScaling.from_record(artifact.base), rope_scaling)
     check_same_chat(where, ChatSettings.from_record(artifact.base), base.chat)
-    return ResolvedAdapter(artifact.ref, artifacts.checkout(artifact), artifact.id)
+    return ResolvedAdapter(artifact.ref, match_adapter_to_base(artifacts.checkout(artifact), base.folder), artifact.id)
+
+
+def _warn_if_other_processor(folder: Path, base: ResolvedModel) -> None:
+    own, used = ImageProcessor.find(folder), ImageProcessor.find(base.folder)
+    if own and used and own.digest != used.digest:
+        hint = "set `model.vision.processor_kwargs` as in training, or name the artifact"
+        get_logger(__name__).warning("the adapter in %s was saved with other image settings; hint: %s", folder, hint)
 
 
 def _check_weights(folder: Path) -> None:

@@ -13,6 +13,7 @@ from safetensors import SafetensorError, safe_open
 
 from lmray.errors import ArtifactError
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.models.loading.adapter_keys import match_adapter_keys
 from lmray.models.loading.load import load_config, load_model, load_tokenizer, save_tokenizer
 from lmray.models.loading.progress import track_loading, track_merging, track_writing
 from lmray.models.merge_in_memory import merge_and_verify
@@ -73,7 +74,7 @@ def write_merged(
 
 def _attach_and_merge(model: Any, adapter: Path, progress: ProgressCallback) -> Any:
     try:
-        attached = PeftModel.from_pretrained(model, str(adapter), torch_device="cpu")
+        attached = PeftModel.from_pretrained(model, str(match_adapter_keys(adapter, model)), torch_device="cpu")
         if not attached.active_peft_config.is_prompt_learning:
             with track_merging(attached, progress):
                 return merge_and_verify(attached)

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from safetensors import safe_open
 from safetensors.torch import save_file
+from transformers.core_model_loading import revert_weight_conversion
 
 from lmray.errors import ArtifactError
 from lmray.models.loading.hub_models import fetch_weights, read_weight_map
@@ -29,8 +30,11 @@ def write_resized_embeddings(
     lack the embeddings under the model's names."""
     model: Any = load_empty_model(source, **kwargs)
     embeddings = [m for m in (model.get_input_embeddings(), model.get_output_embeddings()) if m is not None]
+    per_layer = getattr(model.get_decoder(), "embed_tokens_per_layer", None)  # Gemma 4's second table of tokens
+    embeddings += [] if per_layer is None else [per_layer]
     weights = {id(parameter) for embedding in embeddings for parameter in embedding.parameters(recurse=False)}
     names = {name for name, parameter in model.named_parameters(remove_duplicate=False) if id(parameter) in weights}
+    names |= _find_stored_names(model, names)
     count, written = max(rows or len(embeddings[0].weight), max(new, default=0) + 1), set[str]()
     fetch_weights(source, {file for name, file in read_weight_map(source).items() if name in names} or None)
     for path in sorted(shard for shard in source.glob("*.safetensors") if shard.is_file()):
@@ -49,6 +53,12 @@ def write_resized_embeddings(
     _write_config(source, target, count)
 
 
+def _find_stored_names(model: Any, names: set[str]) -> set[str]:
+    """The names under which `transformers` saves the weights `names`, as in `language_model.model.embed_tokens`."""
+    state = {name: tensor for name, tensor in model.state_dict().items() if name in names}
+    return set(revert_weight_conversion(model, state))
+
+
 def _resize(weight: torch.Tensor, count: int, new: list[int], known: list[int]) -> torch.Tensor:
     """Resizes `weight` [V, ...] to `count` rows."""
     resized = weight.new_zeros((count, *weight.shape[1:]))
@@ -60,7 +70,9 @@ def _resize(weight: torch.Tensor, count: int, new: list[int], known: list[int]) 
 
 def _write_config(source: Path, target: Path, count: int) -> None:
     config = json.loads((source / "config.json").read_text(encoding="utf-8"))
-    for section in (config, *config.values()):
-        if isinstance(section, dict) and "vocab_size" in section:
-            section["vocab_size"] = count
+    if isinstance(text := config.get("text_config"), dict):  # it may leave its size to the class's default
+        text["vocab_size"] = count
+    for name, section in {"": config, **config}.items():
+        if isinstance(section, dict) and name not in ("vision_config", "audio_config"):
+            section |= {key: count for key in ("vocab_size", "vocab_size_per_layer_input") if key in section}
     write_json(target / "config.json", config)
