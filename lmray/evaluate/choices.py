@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from lmray.data.base import Example
+from lmray.data.chat.contents import list_images
 from lmray.data.chat.control_tokens import find_prompt_block
 from lmray.data.tokenization.tokenize import IGNORED, TokenizedExample, encode, encode_prompt
 from lmray.evaluate.loss import example_losses
@@ -33,13 +34,14 @@ def choice_log_likelihoods(
     few_shot = [message for shot in shots for message in shot.messages]
     rows = []
     for example, choices in items:
-        prompt = encode_prompt(tokenizer, [*few_shot, *example.prompt], example.tools)
+        messages = [*few_shot, *example.prompt]
+        prompt, images = encode_prompt(tokenizer, messages, example.tools), list_images(messages)
         if (block := find_prompt_block(tokenizer, prompt)) is not None:  # close the reasoning block first
             prompt = (*prompt, *encode(tokenizer, block.finish("")))
         for choice in choices:
             ids = encode(tokenizer, choice)
             labels = [IGNORED] * len(prompt) + ids
-            rows.append(TokenizedExample(np.asarray([*prompt, *ids]), np.asarray(labels)))
+            rows.append(TokenizedExample(np.asarray([*prompt, *ids]), np.asarray(labels), images=images))
     order = sorted(range(len(rows)), key=lambda index: -len(rows[index]))  # batch similar lengths
     ordered, pad = [(rows[index],) for index in order], get_pad_token_id(tokenizer)
     losses = example_losses(model, ordered, batch_size=batch_size, pad_token_id=pad, device=device, progress=progress)

@@ -31,7 +31,8 @@ def write_comparison(
     """Write the report of evaluation `name`; `result.details` holds `targets`, `reference` and `deltas`."""
     num_targets = len(result.details["targets"])
     summary = render_paragraph(f"{num_targets} target(s) in {human_seconds(result.seconds)}", "quiet")
-    body = [render_heading(name, 1), summary, *_render_metrics(result.details), *_render_completions(completions)]
+    body = [render_heading(name, 1), summary, *_render_metrics(result.details)]
+    body += _render_completions(completions, Path(result.run))
     write_atomic(path, render_page(name, body))
 
 
@@ -73,7 +74,7 @@ def comparison_rows(details: Mapping[str, Any]) -> tuple[list[str], list[list[st
     return header, rows
 
 
-def _render_completions(completions: Mapping[str, Sequence[CompletionRecord]]) -> Iterator[str]:
+def _render_completions(completions: Mapping[str, Sequence[CompletionRecord]], run: Path) -> Iterator[str]:
     by_label = {label: records for label, records in completions.items() if records}
     if not by_label:
         return
@@ -82,7 +83,7 @@ def _render_completions(completions: Mapping[str, Sequence[CompletionRecord]]) -
     yield render_heading("Completions")
     yield render_paragraph(f"{len(order)} of {len(by_prompt)}, largest score differences first.", "quiet")
     for index in order:
-        yield render_completions(by_prompt[index][0], zip(by_label, by_prompt[index], strict=True))
+        yield render_completions(by_prompt[index][0], zip(by_label, by_prompt[index], strict=True), run=run)
 
 
 def _score_range(completions: Sequence[CompletionRecord]) -> float:

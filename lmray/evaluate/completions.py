@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from lmray.data.base import Example
+from lmray.data.chat.contents import IMAGE_MARK, list_images
 from lmray.data.chat.control_tokens import decode_output, find_prompt_block
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.engines.native import generate
@@ -35,6 +36,23 @@ class CompletionRecord:
     scores: dict[str, float] = field(default_factory=dict)
     log_likelihoods: dict[str, float] = field(default_factory=dict)
     """Per choice, in nats."""
+    images: tuple[str, ...] = ()
+    """SHA-256 of each image in any turn of the prompt; see `lmray.evaluate.thumbnails`."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "images", tuple(self.images))  # a list in JSON
+
+    @classmethod
+    def from_example(cls, example: Example, answer: str = "") -> CompletionRecord:
+        """A record without scores. Its prompt is the last turn, with `<image>` for each image."""
+        prompt = example.prompt[-1]["content"].replace(IMAGE_MARK, "<image>") if example.prompt else ""
+        digests = tuple(image.digest for image in list_images(example.prompt))
+        return cls(prompt, example.completion, answer, images=digests)
+
+    @property
+    def example_key(self) -> tuple[str, ...]:
+        """Identifies the example across targets and runs."""
+        return self.prompt, self.expected, *self.images
 
 
 def completions_path(folder: Path, label: str) -> Path:
@@ -44,8 +62,8 @@ def completions_path(folder: Path, label: str) -> Path:
 
 def save_completions(completions: Sequence[CompletionRecord], path: Path) -> None:
     """Write one JSON line per completion."""
-    lines = (asdict(completion) for completion in completions)
-    compact = ({key: value for key, value in line.items() if key != "log_likelihoods" or value} for line in lines)
+    lines, optional = (asdict(completion) for completion in completions), ("log_likelihoods", "images")
+    compact = ({key: value for key, value in line.items() if key not in optional or value} for line in lines)
     write_atomic(path, "".join(json.dumps(line, ensure_ascii=False) + "\n" for line in compact))
 
 
@@ -84,10 +102,12 @@ def generate_completions(
     None for the base model; `progress` receives the number of finished completions."""
     few_shot = [message for shot in shots for message in shot.messages]
     prompts = [encode_prompt(tokenizer, [*few_shot, *example.prompt], example.tools) for example in examples]
+    images = [list_images([*few_shot, *example.prompt]) for example in examples]
     with mixed_precision(model):
         generated = generate(
             model,
             prompts,
+            images=images,
             stop_token_ids=get_stop_token_ids(model, tokenizer),  # type: ignore[arg-type]
             max_new_tokens=args.max_new_tokens,
             batch_size=args.batch_size,

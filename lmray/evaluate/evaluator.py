@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -174,12 +174,10 @@ def _score_examples(
     texts = texts or [max(item, key=lambda choice: item[choice]) for item in likelihoods]
     per_example = zip(examples, texts, likelihoods, *(results for _, results in scores), strict=True)
     records = tuple(
-        CompletionRecord(
-            example.prompt[-1]["content"] if example.prompt else "",
-            example.completion,
-            text,
-            {name: value for item in scored for name, value in item.scores.items()},
-            values,
+        replace(
+            CompletionRecord.from_example(example, text),
+            scores={name: value for item in scored for name, value in item.scores.items()},
+            log_likelihoods=values,
         )
         for example, text, values, *scored in per_example
     )

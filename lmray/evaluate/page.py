@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from html import escape
+from pathlib import Path
 
 from lmray.evaluate.completions import CompletionRecord
+from lmray.evaluate.thumbnails import render_thumbnails
 from lmray.metrics.names import get_metric
 from lmray.metrics.page import render_preformatted
 
 INTERVALS = "95 % confidence interval from a paired bootstrap over the examples"
+MAX_SHOWN_IMAGES = 8
+"""Per prompt; it bounds the size of a report."""
 
 
 def format_delta(delta: Mapping[str, float]) -> str:
@@ -36,8 +40,11 @@ def get_change_style(name: str, *, low: float, high: float) -> str:
     return "good" if (low > 0.0) == (better == "max") else "bad"
 
 
-def render_completions(example: CompletionRecord, completions: Iterable[tuple[str, CompletionRecord]]) -> str:
-    """A prompt, its reference and each target's completion; green if all scores are 1, red if all are 0."""
+def render_completions(
+    example: CompletionRecord, completions: Iterable[tuple[str, CompletionRecord]], *, run: Path | None = None
+) -> str:
+    """A prompt, its reference and each target's completion; green if all scores are 1, red if all are 0. `run` is the
+    folder with the thumbnails of the prompt's images."""
     lines = [("prompt", "", example.prompt), ("expected", "", example.expected)]
     for label, completion in completions:
         scores = ", ".join(f"{name} {value:.3g}" for name, value in completion.scores.items())
@@ -47,4 +54,6 @@ def render_completions(example: CompletionRecord, completions: Iterable[tuple[st
     body = "".join(
         f'<dt class="{style}">{escape(term)}</dt><dd>{render_preformatted(text)}</dd>' for term, style, text in lines
     )
+    if example.images:
+        body = f"<dt>images</dt><dd>{render_thumbnails(example.images, run, max_images=MAX_SHOWN_IMAGES)}</dd>{body}"
     return f'<dl class="answer">{body}</dl>'

@@ -19,29 +19,36 @@ from lmray.data.base import Example
 from lmray.data.batching.batch import make_unpacked, pack
 from lmray.data.chat.template import add_template_shims, remove_template_shims
 from lmray.data.examples import DatasetSplits, read_examples
+from lmray.data.images.columns import IMAGE_COLUMNS
+from lmray.data.images.reader import has_image_processor
 from lmray.data.prompt_completion import apply_plain_template
 from lmray.data.tokenization.cache import hash_examples, hash_tokenizer, tokenize_cached
 from lmray.data.tokenization.options import TokenizeOptions
 from lmray.errors import ArtifactError, DataError
 from lmray.evaluate.comparison import write_comparison
-from lmray.evaluate.completions import completions_path, save_completions
+from lmray.evaluate.completions import completions_path, sample_evenly, save_completions
 from lmray.evaluate.confidence import deltas_json, reference_label
 from lmray.evaluate.evaluator import EvalData, TargetResult, check_tasks, evaluate_model
 from lmray.evaluate.recheck import check_regressions, pin_versions, resolve_versions
-from lmray.evaluate.result_cache import ResultCache, clear_result_cache, result_cache_path
+from lmray.evaluate.result_cache import ResultCache, clear_result_cache, make_processor_key, result_cache_path
+from lmray.evaluate.thumbnails import save_thumbnails
 from lmray.job import EvaluateJob, Target
+from lmray.logs import get_logger
 from lmray.metrics.progress_state import with_label
 from lmray.models.kernels.packing_support import probe_packing_support
+from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.adapters import find_adapter
 from lmray.models.loading.load import load_config, load_model, load_tokenizer
 from lmray.models.loading.quantization import check_not_prequantized
 from lmray.models.loading.source import ResolvedModel, find_job_model, find_model
 from lmray.models.precision import resolve_dtype
 from lmray.models.rope import RopeScaling, check_positions
+from lmray.models.vision.processor import ImageProcessor
 from lmray.resources.hardware import limit_onednn_cache
 from lmray.storage.files import folder_digests, write_atomic, write_json
 
 RESULT = "result.json"
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -62,7 +69,10 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     mismatched adapter or a model with another tokenizer, and ConfigError if `data.max_length` exceeds a context length.
     """
     adapters = [target.adapter for target in job.targets if target.adapter and target.model is None]
-    base, examples = find_job_model(job, adapters), read_examples(job.data) if job.data else DatasetSplits((), (), ())
+    base, examples = find_job_model(job, adapters), DatasetSplits((), (), ())
+    if job.data:
+        examples = read_examples(job.data, takes_images=has_image_processor(base.folder))
+        _warn_of_unused_images(examples, base)
     base = apply_plain_template(base, examples, trust_remote_code=job.model.trust_remote_code)
     models = {target.label: _resolve_model(job, target, base) for target in job.targets}
     packs = True
@@ -87,9 +97,17 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     tokenizer.chat_template = remove_template_shims(tokenizer.chat_template)
     for resolved in models.values():
         _check_tokenizer(resolved, tokenizer, base, trust_remote_code=job.model.trust_remote_code)
+        if examples.has_images:
+            _check_processor(resolved, base)
     add_template_shims(tokenizer, examples.features)
     held_out = _tokenize_held_out(job, examples.eval, tokenizer, base, packs=packs)
     return PreparedEvaluation(base, models, tokenizer, held_out, examples.train)
+
+
+def _warn_of_unused_images(examples: DatasetSplits, model: ResolvedModel) -> None:
+    for source, columns in () if has_image_processor(model.folder) else examples.findings["unused_columns"].items():
+        for column in (name for name in columns if name.casefold() in IMAGE_COLUMNS):
+            logger.warning(f"{source}: column `{column}` is unused, because `{model.source}` takes only text")
 
 
 def _tokenize_held_out(
@@ -126,6 +144,8 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     results = _evaluate_targets(pin_versions(job, artifact_versions), prepared, ctx)
     for label, target in results.items():
         save_completions(target.completions, completions_path(ctx.folder, label))
+    if any(record.images for target in results.values() for record in target.completions):
+        save_thumbnails(sample_evenly(prepared.held_out.examples, job.evaluate.max_examples), ctx.folder)
     details = {
         "targets": {label: target.metrics for label, target in results.items()},
         "reference": reference_label([*results]),
@@ -173,11 +193,13 @@ def _evaluate_on_model(
         trust_remote_code=job.model.trust_remote_code,
         rope_scaling=_rope_scaling(job, resolved, prepared.model),
     )
+    enable_feature_cache(model, resolved.digest, dtype, job.model.quantization)
     for folder, handle in zip(folders, handles, strict=True):
         if folder is not None and handle is not None:
             model = _attach_adapter(model, folder, handle)
     shared = [{name: dump_for_run_key(job)[name] for name in ("evaluate", "data", "model")}, resolved.digest, dtype]
     shared += [hash_examples(prepared.held_out.examples), hash_examples(prepared.few_shot_pool)]
+    shared += make_processor_key(prepared.tokenizer)
     results = {}
     for target, handle, folder in zip(targets, handles, folders, strict=True):
         if handle is not None:
@@ -200,15 +222,25 @@ def _evaluate_on_model(
 
 def select_shortest(examples: Any, count: int) -> list[Any]:
     """The `count` shortest examples, which are the most likely to fit as few-shot examples."""
-    return nsmallest(
-        count, examples, key=lambda item: (sum(len(turn["content"]) for turn in item.messages), item.where)
-    )
+    return nsmallest(count, examples, key=lambda item: (*_measure_example(item), item.where))
+
+
+def _measure_example(example: Example) -> tuple[int, int]:
+    return len(example.images), sum(len(turn["content"]) for turn in example.messages)
 
 
 def _resolve_model(job: EvaluateJob, target: Target, model: ResolvedModel) -> ResolvedModel:
     if target.model is None:
         return model
     return find_model(target.model, storage=job.storage, trust_remote_code=job.model.trust_remote_code, weights=False)
+
+
+def _check_processor(other: ResolvedModel, model: ResolvedModel) -> None:
+    """The examples are tokenized once, with the image tokens of the job's model."""
+    if len({(processor := ImageProcessor.find(item.folder)) and processor.digest for item in (other, model)}) > 1:
+        problem = f"does not process images like `{model.source}`"
+        hint = "set `model.vision.processor_kwargs` as in its training job, or evaluate it separately"
+        raise ArtifactError(f"model `{other.source}`", problem, allowed="models that share a processor", hint=hint)
 
 
 def _check_tokenizer(other: ResolvedModel, tokenizer: Any, model: ResolvedModel, *, trust_remote_code: bool) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from lmray.models.vision.processor import get_image_processor
 from lmray.storage.files import sha256_json, write_json
 
 FILES = "measured-*.json"
@@ -20,6 +21,11 @@ def result_cache_path(folder: Path, label: str) -> Path:
 def clear_result_cache(folder: Path) -> None:
     for path in folder.glob(FILES):
         path.unlink()
+
+
+def make_processor_key(tokenizer: Any) -> list[str]:
+    """The part of a cache key for the model's image processor; empty for a text-only model."""
+    return [] if (processor := get_image_processor(tokenizer)) is None else [processor.digest]
 
 
 class ResultCache:

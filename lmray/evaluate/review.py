@@ -20,6 +20,7 @@ from typing import Any
 from lmray.errors import ArtifactError, DataError
 from lmray.evaluate.completions import CompletionRecord, read_completions, sample_evenly
 from lmray.evaluate.confidence import reference_label
+from lmray.evaluate.thumbnails import render_thumbnails
 from lmray.metrics.page import render_page
 from lmray.storage.files import sha256_json, write_atomic, write_json
 
@@ -78,7 +79,7 @@ def write_sheet(run: Path, out: Path, *, seed: int = 0, max_examples: int | None
     digests = {label: _digest(records) for label, records in by_label.items()}
     sheet = sha256_json([digests, left, seed])[:16]
     write_json(run / KEY, asdict(ReviewKey(sheet, (reference, other), digests, left)))
-    blocks = [_render_pair(index, pair, swapped=left[index] == other) for index, pair in enumerate(pairs)]
+    blocks = [_render_pair(index, pair, run, swapped=left[index] == other) for index, pair in enumerate(pairs)]
     write_atomic(out, _render_page(sheet, blocks))
     return len(pairs)
 
@@ -172,17 +173,18 @@ def _select_pair(run: Path, by_label: Mapping[str, Sequence[CompletionRecord]]) 
         raise ArtifactError(str(run), problem, allowed="two targets", hint=hint)
     reference = reference_label([*by_label])
     (other,) = by_label.keys() - {reference}
-    prompts = {label: [(record.prompt, record.expected) for record in records] for label, records in by_label.items()}
+    prompts = {label: [record.example_key for record in records] for label, records in by_label.items()}
     if prompts[reference] != prompts[other]:
         raise ArtifactError(str(run), f"`{reference}` and `{other}` were evaluated on different prompts")
     return reference, other
 
 
 def _digest(records: Sequence[CompletionRecord]) -> str:
-    return hashlib.sha256(json.dumps([[item.prompt, item.answer] for item in records]).encode()).hexdigest()
+    shown = [[item.prompt, item.answer, *item.images] for item in records]
+    return hashlib.sha256(json.dumps(shown).encode()).hexdigest()
 
 
-def _render_pair(index: int, pair: tuple[CompletionRecord, CompletionRecord], *, swapped: bool) -> str:
+def _render_pair(index: int, pair: tuple[CompletionRecord, CompletionRecord], run: Path, *, swapped: bool) -> str:
     left, right = reversed(pair) if swapped else pair
     captions = {"left": "left is better", "right": "right is better", "tie": "tie", "bad": "both bad"}
     radios = "".join(
@@ -191,7 +193,8 @@ def _render_pair(index: int, pair: tuple[CompletionRecord, CompletionRecord], *,
     )
     expected = f'<details><summary class="quiet">reference answer</summary><pre>{escape(left.expected)}</pre></details>'
     return (
-        f"<fieldset><legend>Question {index + 1}</legend><pre>{escape(left.prompt)}</pre>{expected}"
+        f"<fieldset><legend>Question {index + 1}</legend>{render_thumbnails(left.images, run)}"
+        f"<pre>{escape(left.prompt)}</pre>{expected}"
         f'<div class="pair"><div><span class="quiet">left</span><pre>{escape(left.answer)}</pre></div>'
         f'<div><span class="quiet">right</span><pre>{escape(right.answer)}</pre></div></div>{radios}</fieldset>'
     )

@@ -22,6 +22,9 @@ td.number, th.number { text-align: right; font-variant-numeric: tabular-nums; wh
 pre { background: var(--soft); border-radius: 6px; padding: .7rem .9rem; font-size: .84rem; line-height: 1.5; margin: 0;
   white-space: pre-wrap; overflow-wrap: anywhere }
 img { width: 100%; height: auto; display: block }
+.thumbnails { display: flex; flex-wrap: wrap; align-items: flex-start; gap: .5rem; margin: .2rem 0 .5rem }
+.thumbnails img { width: auto; min-width: 6rem; max-width: 100%; max-height: 16rem; object-fit: contain;
+  image-rendering: pixelated; border: 1px solid var(--line); border-radius: 4px }
 .grid { display: grid; grid-template-columns: repeat(auto-fill, minmax(19rem, 1fr)); gap: .8rem 1.4rem }
 .cards { display: grid; grid-template-columns: repeat(auto-fit, minmax(9rem, 1fr)); gap: .7rem; margin: 1rem 0 }
 .card { background: var(--soft); border-radius: 6px; padding: .6rem .8rem }
@@ -81,9 +84,9 @@ def _cell(content: str | Cell, tag: str) -> str:
     return f"<{tag}{style}{title}>{escape(cell.text)}{note}</{tag}>"
 
 
-def render_image(png: bytes, alt: str) -> str:
-    """An inline PNG."""
-    return f'<img alt="{escape(alt)}" src="data:image/png;base64,{base64.b64encode(png).decode()}">'
+def render_image(png: bytes, alt: str, *, format: str = "png") -> str:
+    """An inline PNG, or a file of another `format`."""
+    return f'<img alt="{escape(alt)}" src="data:image/{format};base64,{base64.b64encode(png).decode()}">'
 
 
 def render_heading(text: str, level: int = 2) -> str:

@@ -21,6 +21,7 @@ import torch
 from pydantic import BeforeValidator, Field
 
 from lmray.config import HoldsPath
+from lmray.data.chat.content_format import make_format_options
 from lmray.errors import ConfigError, DataError, did_you_mean
 from lmray.models.precision import mixed_precision
 from lmray.tasks.base import Task
@@ -76,6 +77,9 @@ class LmEval(Task):
             if getattr(benchmark, "UNSAFE_CODE", False):
                 problem = f"`{name}` executes model-generated code on this machine"
                 raise ConfigError(WHERE, problem, hint="remove it from `tasks`")
+            if getattr(benchmark, "MULTIMODAL", False):
+                hint = "give its rows as the job's data, and score them with `multiple_choice` or `exact_match`"
+                raise ConfigError(WHERE, f"`{name}` has images or audio", allowed="text benchmarks", hint=hint)
 
     def run(self, model: torch.nn.Module, tokenizer: PreTrainedTokenizerBase, *, batch_size: int) -> dict[str, float]:
         from lm_eval import evaluator
@@ -89,10 +93,13 @@ class LmEval(Task):
             benchmark.set_fewshot_seed(seed=SEED)
         random.seed(SEED)
         np.random.seed(SEED)
+        options: Any = {"batch_size": batch_size}
+        if content_format := make_format_options(tokenizer):  # such a template drops the harness's string contents
+            options["chat_template_args"] = content_format
         with _quiet(), mixed_precision(model), torch.random.fork_rng():
             torch.manual_seed(SEED)
             output: Any = evaluator.evaluate(
-                HFLM(pretrained=model, tokenizer=tokenizer, batch_size=batch_size),  # type: ignore[arg-type]
+                HFLM(pretrained=model, tokenizer=tokenizer, **options),  # type: ignore[arg-type]
                 benchmarks,
                 limit=self.limit,
                 bootstrap_iters=NUM_RESAMPLES,

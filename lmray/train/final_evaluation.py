@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from lmray.config import dump_for_run_key
 from lmray.context import RunContext
+from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.evaluator import LOSSES, EvalData, TargetResult, evaluate_model
-from lmray.evaluate.result_cache import ResultCache, result_cache_path
+from lmray.evaluate.result_cache import ResultCache, make_processor_key, result_cache_path
+from lmray.evaluate.thumbnails import save_thumbnails
 from lmray.models.layers import find_decoder_layers
 from lmray.train.interrupts import layer_abort_points, throttle
 from lmray.train.model import TrainedModel, free_memory, load_base_model, must_reload_base
@@ -31,6 +34,9 @@ def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str
     if not has_tasks:
         return {}
     held_out = EvalData(prepared.examples.eval, prepared.chosen_sequences or prepared.eval_sequences)
+    if any(task.needs in ("answers", "choices") for task in job.evaluate.tasks):
+        save = partial(save_thumbnails, sample_evenly(held_out.examples, job.evaluate.max_examples), ctx.folder)
+        ctx.retry(f"writing to {ctx.folder}", save, hint=f"once {ctx.folder} can be written, the same command resumes")
 
     def evaluate(label: str, model: Any, adapter: str | None, **options: Any) -> TargetResult:
         def progress(activity: str, done: int, total: int) -> None:
@@ -78,5 +84,6 @@ def _result_cache(trainer: Trainer, label: str) -> ResultCache:
     path = result_cache_path(trainer.ctx.folder, label)
     weights = [trainer.state.step, trainer.monitor.best_step] if label == "tuned" else []
     key = [trainer.plan.run_key, dump_for_run_key(trainer.job.evaluate), weights]
+    key += make_processor_key(trainer.prepared.tokenizer)
     hint = f"once {path} can be written, the same command resumes"
     return ResultCache(path, key, write=lambda write: trainer.ctx.retry(f"writing {path}", write, hint=hint))

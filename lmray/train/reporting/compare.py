@@ -93,7 +93,7 @@ class RunComparison:
 
     def common_completions(self) -> list[tuple[CompletionRecord, list[CompletionRecord]]]:
         """Prompts that all runs were evaluated on, each with the completions of the tuned models."""
-        by_run = [{(row.prompt, row.expected): row for row in run.completions.get("tuned", ())} for run in self.runs]
+        by_run = [{row.example_key: row for row in run.completions.get("tuned", ())} for run in self.runs]
         common = [key for key in by_run[0] if all(key in rows for rows in by_run)]
         return [(by_run[0][key], [rows[key] for rows in by_run]) for key in common]
 
@@ -137,8 +137,9 @@ def _completions_section(comparison: RunComparison) -> Iterator[str]:
     if not common:
         return
     yield render_heading("Completions")
+    run = comparison.runs[0].folder
     for prompt, completions in common[:MAX_SHOWN_PROMPTS]:
-        yield render_completions(prompt, zip(comparison.labels, completions, strict=True))
+        yield render_completions(prompt, zip(comparison.labels, completions, strict=True), run=run)
 
 
 def _format_cell(name: str, value: float | None) -> str:

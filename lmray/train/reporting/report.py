@@ -73,8 +73,8 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
         *_resources_section(run),
         *_data_section(run.data),
         *_bad_rows_section(run.plan.data.get("bad_rows")),
-        *_rollouts_section(run.rollouts),
-        *render_completions_section(run.completions),
+        *_rollouts_section(run.rollouts, folder),
+        *render_completions_section(run.completions, run=folder),
         render_heading("Metrics"),
         render_metrics_table(run.metrics),
         render_heading("Plan"),
@@ -274,27 +274,27 @@ def _counts_row(label: str, stats: Mapping[str, int]) -> tuple[str | Cell, ...]:
     return label, *map(number_cell, (f"{examples:,}", human_count(tokens), f"{tokens / examples:.0f}", f"{share:.0%}"))
 
 
-def _rollouts_section(rollouts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def _rollouts_section(rollouts: Sequence[Mapping[str, Any]], run: Path) -> Iterator[str]:
     """The first prompts of the last round, each with its best and worst completion."""
     if not rollouts:
         return
     yield render_heading("Rollouts")
     yield render_paragraph(f"From the {len(rollouts)} prompts of the last round: best and worst completions.", "quiet")
     for group in rollouts[:MAX_SHOWN_PROMPTS]:
-        prompt = CompletionRecord(group["question"], group["expected"], "")
+        prompt = CompletionRecord(group["question"], group["expected"], "", images=group.get("images", ()))
         by_reward = sorted(group["answers"], key=lambda sample: -sample["reward"])
         ranked = [replace(prompt, answer=sample["answer"], scores={"reward": sample["reward"]}) for sample in by_reward]
-        yield render_completions(prompt, [("best", ranked[0]), ("worst", ranked[-1])])
+        yield render_completions(prompt, [("best", ranked[0]), ("worst", ranked[-1])], run=run)
 
 
 def render_completions_section(
-    answers: Mapping[str, Sequence[CompletionRecord]], count: int = MAX_SHOWN_PROMPTS
+    answers: Mapping[str, Sequence[CompletionRecord]], count: int = MAX_SHOWN_PROMPTS, *, run: Path | None = None
 ) -> Iterator[str]:
-    """The first `count` prompts with each target's completion."""
+    """The first `count` prompts with each target's completion. `run` is the folder with the thumbnails."""
     targets = [label for label, rows in answers.items() if rows]
     if not targets:
         return
     yield render_heading("Completions")
     for index, prompt in enumerate(answers[targets[0]][:count]):
         completions = ((label, answers[label][index]) for label in targets if index < len(answers[label]))
-        yield render_completions(prompt, completions)
+        yield render_completions(prompt, completions, run=run)

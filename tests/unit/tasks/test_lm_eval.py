@@ -24,6 +24,7 @@ from lmray.job import EvaluateJob
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.storage.store import run_folder
 from lmray.tasks.lm_eval import LmEval, flatten_results
+from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder
 
@@ -225,3 +226,29 @@ def test_training_run_evaluates_benchmarks_before_and_after_without_held_out_dat
     report = (run_folder(job) / "report.html").read_text(encoding="utf-8")
     before = format_metric("base.lm_eval.choosing.acc", result.metrics)
     assert "lm_eval.choosing.acc" in report and "±" in before and before in report
+
+
+def test_benchmark_with_images_is_refused(tmp_path):
+    rows = [{"question": "what?", "answer": "cat", "image": "0.png"}]
+    fields = {"output_type": "loglikelihood", "doc_to_image": ["image"], "metric_list": mean_of("acc")}
+    benchmark(tmp_path, "seeing", rows, **fields)
+    with pytest.raises(ConfigError, match="`seeing` has images"):
+        LmEval(tasks=("seeing",), include_path=str(tmp_path)).check()
+
+
+@pytest.mark.slow  # the tests above run the harness on a text model
+@pytest.mark.parametrize("family", ["llava", "qwen3_5", "gemma3"])
+def test_multimodal_checkpoint_reads_text_prompts(family, place, tmp_path):
+    folder = tiny_family_folder(tmp_path / "model", family)
+    model, tokenizer = load_model(folder, "float32"), load_tokenizer(folder)
+    fields = {"output_type": "loglikelihood", "target_delimiter": "", "metric_list": [{"metric": "perplexity"}]}
+    benchmark(tmp_path, "likely", [{"question": "say a", "answer": "b"}], **fields)
+    task = LmEval(tasks=("likely",), include_path=str(tmp_path), apply_chat_template=True)
+    ids = tokenizer.encode("<|im_start|>user\nsay a<|im_end|>\n<|im_start|>assistant\nb")
+    with torch.no_grad():
+        logprob = model(input_ids=torch.tensor([ids[:-2]])).logits[0, -1].log_softmax(-1)[ids[-2]]
+        last = model(input_ids=torch.tensor([ids[:-1]])).logits[0, -1].log_softmax(-1)[ids[-1]]
+    # The harness counts the prompt's trailing line break as part of the continuation.
+    found = task.run(model, tokenizer, batch_size=2)["lm_eval.likely.perplexity"]
+    assert math.log(found) == pytest.approx(-float(logprob + last), abs=1e-3)
+    assert LmEval(tasks=("saying",), include_path=str(place.own)).run(model, tokenizer, batch_size=2)
