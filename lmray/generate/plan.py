@@ -10,15 +10,18 @@ from typing import Any, TypeGuard
 
 from lmray.config import dump_for_run_key
 from lmray.data.chat.template import add_template_shims
+from lmray.data.images.reader import has_image_processor
 from lmray.data.prompts import PromptDataset, read_prompts
 from lmray.engines._native.grammar import find_grammar_error, json_grammar
 from lmray.engines.base import SamplingParams
 from lmray.errors import ArtifactError, ConfigError
 from lmray.job import GenerateJob
+from lmray.models.kinds import get_image_inputs
 from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
 from lmray.models.loading.load import load_empty_model, load_tokenizer
 from lmray.models.loading.quantization import check_not_prequantized, check_quantizable
 from lmray.models.loading.source import ResolvedModel, find_job_model
+from lmray.models.vision.processor import require_image_processor
 from lmray.runs.archive import RESTART_HINT
 from lmray.runs.resume_check import check_same_plan, is_same_plan
 from lmray.storage.files import check_writable, read_json, sha256_json
@@ -53,7 +56,7 @@ class GeneratePlan:
     adapters: Mapping[str, Mapping[str, str]]
     """`name` (with the version, for an artifact) and `digest`, keyed by the reference used in the job or its rows."""
     data: Mapping[str, Any]
-    """`digest`, `rows`, `formats`."""
+    """`digest` (of the prompts and, if they have images, the processor's settings), `rows`, `formats`."""
     num_shards: int
 
     def to_json(self) -> dict[str, Any]:
@@ -93,7 +96,7 @@ def prepare_generation(job: GenerateJob, plan: GeneratePlan | None = None) -> Pr
     if plan is not None:
         job = job.model_copy(update={"model": job.model.model_copy(update={"source": plan.model["source"]})})
     model = find_job_model(job, [job.adapter] if job.adapter else ())
-    prompts = read_prompts(job.data)
+    prompts = read_prompts(job.data, takes_images=has_image_processor(model.folder))
     tokenizer = load_tokenizer(model.folder, chat=prompts.has_chats, trust_remote_code=job.model.trust_remote_code)
     add_template_shims(tokenizer, prompts.features)
     pinned = {text: adapter["name"] for text, adapter in plan.adapters.items()} if plan else {}
@@ -105,6 +108,8 @@ def prepare_generation(job: GenerateJob, plan: GeneratePlan | None = None) -> Pr
     if job.model.quantization:
         check_quantizable(meta_model, job.model.quantization)
     job.engine.check(meta_model, {adapter.name: adapter.folder for adapter in adapters.values()})
+    if prompts.has_images:
+        _check_takes_images(job, meta_model, tokenizer)
     make_sampling_params(job, 0, 0)
     _check_schema(job, tokenizer)
     return PreparedGeneration(model, tokenizer, prompts, adapters)
@@ -116,6 +121,9 @@ def make_plan(job: GenerateJob, prepared: PreparedGeneration) -> GeneratePlan:
     adapters = {text: {"name": item.name, "digest": item.digest} for text, item in sorted(prepared.adapters.items())}
     digests, prompts = {text: adapter["digest"] for text, adapter in adapters.items()}, prepared.prompts
     data = {"digest": prompts.digest, "rows": len(prompts), "formats": list(prompts.formats)}
+    if prompts.has_images:
+        processor = require_image_processor(prepared.tokenizer, "data")
+        data["digest"] = sha256_json([prompts.digest, processor.digest])
     run_key = sha256_json([fields, model["digest"], data["digest"], digests])
     num_shards = -(-len(prompts) // job.output.shard_size)
     return GeneratePlan(job.name, run_key, fields, model, adapters, data, num_shards)
@@ -216,6 +224,16 @@ def _resolve_adapters(
         hint = f"set `engine.max_adapters` to {count}, or split them across several jobs"
         raise ConfigError("engine.max_adapters", f"{count} adapters exceed the engine's limit", hint=hint)
     return adapters
+
+
+def _check_takes_images(job: GenerateJob, model: Any, tokenizer: Any) -> None:
+    """Raise DataError, ArtifactError or ConfigError unless model and engine take images."""
+    _ = require_image_processor(tokenizer, "data").placeholder  # loads the processor, which may need a missing package
+    if job.engine.needs_weights and (inputs := get_image_inputs(model)) is not None:
+        inputs.check(model.base_model)
+    if not job.engine.supports_images:
+        problem = f"`{job.engine.name}` does not take images as configured, and the data has some"
+        raise ConfigError("engine", problem, hint="set `engine: {name: native}`")
 
 
 def _check_schema(job: GenerateJob, tokenizer: Any) -> None:

@@ -32,6 +32,8 @@ SCHEMA = pa.schema(
     ]
 )
 """The schema of an output row."""
+_IMAGES = pa.field("images", pa.list_(pa.string()))
+"""A further column of every row, if any prompt of the run has an image."""
 OutputRow = dict[str, Any]
 
 
@@ -143,7 +145,8 @@ def _to_jsonl(outputs: Sequence[OutputRow]) -> bytes:
 
 
 def _to_parquet(outputs: Sequence[OutputRow]) -> bytes:
-    table, file = pa.Table.from_pylist(list(outputs), schema=SCHEMA), io.BytesIO()
+    schema = SCHEMA.append(_IMAGES) if any(_IMAGES.name in row for row in outputs) else SCHEMA
+    table, file = pa.Table.from_pylist(list(outputs), schema=schema), io.BytesIO()
     pq.write_table(table, file)
     return file.getvalue()
 

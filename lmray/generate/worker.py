@@ -30,6 +30,7 @@ from lmray.generate.plan import (
 )
 from lmray.generate.shards import OutputRow, ShardRecord, ShardStore
 from lmray.job import GenerateJob
+from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.precision import resolve_dtype
 from lmray.resources.hardware import limit_onednn_cache
@@ -92,12 +93,14 @@ class GenerateWorker:
         named = item.adapter or self._job.adapter
         adapter = self._prepared.adapters[named].name if named else None
         output: OutputRow = {"index": row, "id": item.id, "adapter": adapter, "choices": []}
-        usage = {"prompt_tokens": 0, "completion_tokens": 0}
+        usage, images = {"prompt_tokens": 0, "completion_tokens": 0}, item.prompt.images
+        if self._prepared.prompts.has_images:
+            output["images"] = [image.digest for image in images]
         try:
             if isinstance(ids, DataError):
                 raise ids
             requests = [
-                Request(f"{row}-{index}", ids, make_sampling_params(self._job, row, index), adapter, cache_salt=salt)
+                Request(f"{row}-{index}", ids, make_sampling_params(self._job, row, index), adapter, salt, images)
                 for index in range(self._job.sampling.n)
             ]
             results = await gather_or_cancel(self._complete_with_retry(request) for request in requests)
@@ -141,6 +144,8 @@ def _start_engine(job: GenerateJob, prepared: PreparedGeneration, *, device: str
     dtype, _ = resolve_dtype(job.model.dtype, device)
     options: Any = {name: getattr(job.model, name) for name in ("quantization", "rope_scaling", "trust_remote_code")}
     model = load_model_for_engine(job.engine, prepared.model.folder, dtype=dtype, device=device, **options)
+    if job.engine.needs_weights:
+        enable_feature_cache(model, prepared.model.digest, dtype, job.model.quantization)
     stops = get_stop_token_ids(model, prepared.tokenizer)
     needs_tokenizer = not job.engine.needs_weights or job.sampling.json_schema is not None  # locally: for grammars
     tokenizer = prepared.tokenizer if needs_tokenizer else None
@@ -153,6 +158,8 @@ def _tokenize_prompt(tokenizer: PreTrainedTokenizerBase, prompt: Prompt) -> tupl
         if prompt.text is not None:
             return tuple(tokenizer(prompt.text)["input_ids"])  # type: ignore[arg-type]
         return encode_prompt(tokenizer, prompt.messages, prompt.tools)
+    except DataError as error:
+        return error
     except Exception as error:  # templates are arbitrary code, and lone surrogates break tokenizers
         first = (str(error).strip().splitlines() or [type(error).__name__])[0]
         return DataError(prompt.where, f"cannot be tokenized: {first[:200]}")
