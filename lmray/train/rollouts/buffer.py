@@ -26,8 +26,10 @@ from lmray.data.base import Example
 from lmray.data.batching.batch import PackedSequence
 from lmray.data.batching.sampler import ShuffleSampler
 from lmray.data.caching.examples import deduplicate
+from lmray.data.chat.contents import get_digest, list_images
 from lmray.data.tokenization.table import IGNORED, TokenizedExample
-from lmray.evaluate.completions import sample_evenly
+from lmray.evaluate.completions import CompletionRecord, sample_evenly
+from lmray.evaluate.thumbnails import save_thumbnails
 from lmray.job import TrainJob
 from lmray.storage.files import sha256_json, write_atomic
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
@@ -35,6 +37,7 @@ from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.record import ROUNDS
+from lmray.train.reporting.report import MAX_SHOWN_PROMPTS
 from lmray.train.rollouts.collector import RolloutCollector, Rollouts
 
 NUM_EVAL_GENERATIONS = 4
@@ -102,7 +105,8 @@ class RolloutBuffer(TrainerCallback):
 
     def _load_or_collect(self, number: int) -> RolloutRound:
         prompts = self._prompts(number)
-        digest = sha256_json([self.plan.run_key, number, [prompt.messages for prompt in prompts]])
+        messages = json.loads(json.dumps([prompt.messages for prompt in prompts], default=get_digest))
+        digest = sha256_json([self.plan.run_key, number, messages])
         stored = self.ctx.broadcast_from_rank0(lambda: _read(self._path(number), digest))
         if stored is None:
             count, temperature, label = self._config.num_generations, self._config.temperature, f"round {number + 1}"
@@ -145,7 +149,8 @@ class RolloutBuffer(TrainerCallback):
                 **({} if old_AT is None else {"old_logprobs": old_AT[index, :length].numpy()}),
             }
             labels = np.concatenate([np.full(len(prompt_ids), IGNORED), ids])
-            yield (TokenizedExample(np.concatenate([prompt_ids, ids]), labels, example.where, extras=extras),)
+            input_ids, images = np.concatenate([prompt_ids, ids]), list_images(example.prompt)
+            yield (TokenizedExample(input_ids, labels, example.where, extras=extras, images=images),)
 
     def _old_logprobs(
         self, rows: Sequence[PackedSequence], rollouts: Rollouts, advantages_A: torch.Tensor
@@ -192,6 +197,7 @@ class RolloutBuffer(TrainerCallback):
 
         def write() -> None:
             path.parent.mkdir(exist_ok=True)
+            save_thumbnails(prompts[:MAX_SHOWN_PROMPTS], self.ctx.folder)
             write_atomic(path.with_suffix(".jsonl"), lines)
             write_atomic(path, save(tensors, metadata={"asked": digest}))
             self._path(number - self._num_stored_rounds).unlink(missing_ok=True)
@@ -218,7 +224,9 @@ class RolloutBuffer(TrainerCallback):
                 | {"learned": round(advantage, 4)}
                 for ids, length, reward, scores, advantage in islice(records, self._config.num_generations)
             ]
-            yield {"question": example.prompt[-1]["content"], "expected": example.completion, "answers": completions}
+            shown = CompletionRecord.from_example(example)
+            images = {"images": shown.images} if shown.images else {}
+            yield {"question": shown.prompt, **images, "expected": shown.expected, "answers": completions}
 
 
 def _read(path: Path, digest: str) -> tuple[Rollouts, torch.Tensor | None] | None:

@@ -6,13 +6,14 @@ Shapes: A completions, grouped by prompt; T tokens of the longest; R reward func
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
 
 from lmray.context import RunContext
 from lmray.data.base import Example
+from lmray.data.chat.contents import list_images
 from lmray.data.chat.control_tokens import decode_output, find_prompt_block
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.engines.base import SampledCompletion, SamplingInput, SamplingParams
@@ -20,10 +21,14 @@ from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
 from lmray.methods.base import RolloutConfig
 from lmray.models.loading.load import get_stop_token_ids
+from lmray.models.vision.image import Image
 from lmray.rewards.base import RewardInput
 from lmray.storage.files import sha256_json
 from lmray.train.interrupts import StepAbortedError, throttle
 from lmray.train.policy import Policy
+
+SUPPRESS = -100.0
+"""The logit bias of a token that must not be sampled."""
 
 
 class _StopRequestedError(Exception):
@@ -58,6 +63,10 @@ class RolloutCollector:
         self.job, self.tokenizer, self.policy, self.ctx, self.config = job, tokenizer, policy, ctx, config
         model: Any = policy.model
         self._stop_token_ids = get_stop_token_ids(model, tokenizer)
+        # Training would take a sampled image token for the place of an image.
+        image_token_id = getattr(model.config, "image_token_id", None)
+        can_be_sampled = image_token_id is not None and image_token_id < model.config.get_text_config().vocab_size
+        self._logit_bias: Any = ((image_token_id, SUPPRESS),) if can_be_sampled else ()
         with ctx.sync_errors():
             self._scorers = [reward.make_scorer(storage=job.storage, device=ctx.device) for reward in config.rewards]
 
@@ -74,8 +83,9 @@ class RolloutCollector:
         tensors, stopped = self._empty(len(examples) * num_generations), 0.0
         with self.ctx.sync_errors():
             prompts = {number: self.encode_prompt(examples[number]) for number in local}
+            images = {number: self._list_images(examples[number]) for number in local}
             requests = [
-                (prompt, self._sampling(prompt, temperature, f"{label} {number} {repeat}"))
+                (prompt, self._sampling(prompt, temperature, f"{label} {number} {repeat}"), images[number])
                 for number, prompt in prompts.items()
                 for repeat in range(num_generations)
             ]
@@ -93,6 +103,13 @@ class RolloutCollector:
         trimmed = {name: tensor[:, :longest] if name.endswith("T") else tensor for name, tensor in tensors.items()}
         return Rollouts(**trimmed)
 
+    def _list_images(self, example: Example) -> tuple[Image, ...]:
+        """The prompt's images; with their bytes for rollout workers, whose nodes may lack the files."""
+        images = list_images(example.prompt)
+        if self.ctx.remote_sampler is None:
+            return images
+        return tuple(replace(image, source=image.read_bytes()) for image in images)
+
     def _empty(self, count: int) -> dict[str, torch.Tensor]:
         shape = (count, self.config.max_tokens)
         return {
@@ -107,7 +124,9 @@ class RolloutCollector:
         available = self.job.data.max_length - len(prompt)
         seed = int(sha256_json([self.job.train.seed, label])[:12], 16)
         max_tokens = max(1, min(self.config.max_tokens, available))
-        return SamplingParams(max_tokens=max_tokens, temperature=temperature, seed=seed, logprobs=0)
+        return SamplingParams(
+            max_tokens=max_tokens, temperature=temperature, seed=seed, logprobs=0, logit_bias=self._logit_bias
+        )
 
     def _sample(self, requests: Sequence[SamplingInput], label: str) -> list[SampledCompletion]:
         def check_stop() -> None:

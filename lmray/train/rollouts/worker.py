@@ -11,6 +11,7 @@ from lmray.engines._gather import gather_or_cancel
 from lmray.engines._native.loading import load_model_for_engine
 from lmray.engines.base import Request, SampledCompletion, SamplingInput, TokenLogprob
 from lmray.job import TrainJob
+from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.load import get_stop_token_ids, load_tokenizer
 from lmray.models.loading.source import find_job_model
 from lmray.resources.hardware import limit_onednn_cache
@@ -28,6 +29,8 @@ class RolloutSampler:
         model = load_model_for_engine(
             engine, source.folder, dtype=dtype, device=device, trust_remote_code=job.model.trust_remote_code, **options
         )
+        if engine.needs_weights:
+            enable_feature_cache(model, source.digest, dtype, spec.quantization)
         tokenizer = load_tokenizer(source.folder, chat=False, trust_remote_code=job.model.trust_remote_code)
         stops = get_stop_token_ids(model, tokenizer)
         self._loop, self._number = asyncio.Runner(), 0
@@ -43,7 +46,10 @@ class RolloutSampler:
         handle = f"round-{self._number}"
         await self._engine.add_adapter(handle, adapter)
         try:
-            requests = (Request(f"{handle}-{index}", *prompt, handle) for index, prompt in enumerate(prompts))
+            requests = (
+                Request(f"{handle}-{index}", ids, sampling, handle, images=images[0] if images else ())
+                for index, (ids, sampling, *images) in enumerate(prompts)
+            )
             return await gather_or_cancel(self._sample_one(request) for request in requests)
         finally:
             await self._engine.remove_adapter(handle)
