@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import base64
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from dataclasses import dataclass, field
+from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -13,13 +15,14 @@ import typer
 
 from lmray.cli.chat_backends import ChatBackend, connect_endpoint, open_local_backend
 from lmray.cli.output import AsJson, clean_stdout, emit, print_stderr
-from lmray.errors import ConfigError, LmrayError, did_you_mean
+from lmray.errors import ConfigError, DataError, LmrayError, did_you_mean
 
 if TYPE_CHECKING:
     from lmray.serve.client import ChatDelta
 
 HELP = """\
 /model [NAME]   switch to another model or adapter; without NAME, list them
+/image FILE     attach an image to the next message
 /system [TEXT]  set the system message; without TEXT, clear it
 /reset          clear the conversation
 /help           show this list
@@ -40,6 +43,9 @@ MessageArgument = Annotated[
 ]
 ServedName = Annotated[str | None, typer.Option(help="Model name at the endpoint. Default: the first one it lists.")]
 KeyFile = Annotated[Path | None, typer.Option(help="File with the endpoint's API key. Default: $LMRAY_API_KEY.")]
+ImageFiles = Annotated[
+    list[Path] | None, typer.Option(metavar="FILE", help="An image for the first message; may be repeated.")
+]
 
 
 def chat(
@@ -51,6 +57,7 @@ def chat(
     max_tokens: Annotated[int, typer.Option(min=1, help="Maximum length of a response, in tokens.")] = 256,
     temperature: Annotated[float, typer.Option(min=0.0, max=2.0, help="Sampling temperature; 0 is greedy.")] = 0.0,
     as_json: AsJson = False,
+    image: ImageFiles = None,
 ) -> None:
     """Chat with a model, or send it a single prompt. Type /help in a chat to see its commands."""
     prompt = message if message is not None or sys.stdin.isatty() else sys.stdin.read().rstrip("\n")
@@ -59,13 +66,28 @@ def chat(
     if prompt is None and as_json:
         raise ConfigError("--json", "needs a single prompt", hint="pass MESSAGE, or pipe it to stdin")
     sampling = {"max_tokens": max_tokens, "temperature": temperature}
+    images = [_read_image_part(path, "--image") for path in image or ()]
     with clean_stdout(as_json), _open_backend(target, model, api_key_file, sampling) as backend:
-        conversation = Conversation(backend, backend.default_model, system)
+        conversation = Conversation(backend, backend.default_model, system, images=images)
         if prompt is None:
             conversation.run_interactive()
             return
-        response = conversation.send(prompt, (lambda text: None) if as_json else _print)
+        response = conversation.send(prompt, lambda text: None) if as_json else conversation.send_and_print(prompt)
     _print_result(conversation, response, as_json=as_json)
+
+
+def _read_image_part(path: Path, where: str) -> dict[str, Any]:
+    """The file as a content part with a `data:` URL. Raises DataError unless it is a valid image."""
+    import PIL.Image
+
+    from lmray.models.vision.image import read_image
+
+    path = path.expanduser()
+    if not path.is_file():
+        raise DataError(where, f"{path} is not a file", hint="give the path of an image on this machine")
+    data = read_image(path, where).read_bytes()
+    media_type = PIL.Image.open(BytesIO(data)).get_format_mimetype()
+    return {"type": "image_url", "image_url": {"url": f"data:{media_type};base64,{base64.b64encode(data).decode()}"}}
 
 
 def _open_backend(
@@ -87,9 +109,11 @@ class ChatResponse:
     usage: dict[str, int] | None = None
     stopped: bool = False
     """Whether Ctrl-C interrupted it."""
+    reasoning: str = ""
 
     def append(self, chunk: ChatDelta) -> None:
         self.text += chunk.text
+        self.reasoning += chunk.reasoning
         self.finish_reason = chunk.finish_reason or self.finish_reason
         self.usage = dict(chunk.usage) if chunk.usage else self.usage
 
@@ -101,22 +125,47 @@ class Conversation:
     backend: ChatBackend
     model: str
     system: str = ""
-    history: list[dict[str, str]] = field(default_factory=list)
+    history: list[dict[str, Any]] = field(default_factory=list)
+    images: list[dict[str, Any]] = field(default_factory=list)
+    """Content parts for the next message. They go with it even if it fails, so that a bad one blocks no later one."""
 
-    def send(self, prompt: str, on_text: Callable[[str], None]) -> ChatResponse:
+    def send(
+        self, prompt: str, on_text: Callable[[str], None], on_reasoning: Callable[[str], None] = lambda text: None
+    ) -> ChatResponse:
         """Streams the response into `on_text`, until Ctrl-C. An empty response adds nothing to the history."""
-        messages = [*self.history, {"role": "user", "content": prompt}]
+        content = [*self.images, {"type": "text", "text": prompt}] if self.images else prompt
+        messages, self.images = [*self.history, {"role": "user", "content": content}], []
         system, response = [{"role": "system", "content": self.system}] if self.system else [], ChatResponse()
         try:
             with closing(self.backend.stream(self.model, [*system, *messages])) as chunks:
                 for chunk in chunks:
                     response.append(chunk)
+                    on_reasoning(chunk.reasoning)
                     on_text(chunk.text)
         except KeyboardInterrupt:
             response.stopped = True
         if response.text:
             self.history = [*messages, {"role": "assistant", "content": response.text}]
         return response
+
+    def send_and_print(self, prompt: str) -> ChatResponse:
+        """`send` with the answer on stdout and the reasoning on stderr."""
+        is_reasoning = False
+
+        def print_reasoning(text: str) -> None:
+            nonlocal is_reasoning
+            if text:
+                typer.secho(text, nl=False, err=True, dim=True)
+                is_reasoning = True
+
+        def print_text(text: str) -> None:
+            nonlocal is_reasoning
+            if text and is_reasoning:
+                typer.echo("\n", err=True)
+                is_reasoning = False
+            _print(text)
+
+        return self.send(prompt, print_text, print_reasoning)
 
     def run_interactive(self) -> None:
         """Runs the interactive loop until end of input. A failed request does not end it."""
@@ -130,7 +179,7 @@ class Conversation:
                 if line.startswith("/") and not line.startswith("//"):
                     self._run_command(*line.split(maxsplit=1))
                     continue
-                response = self.send(line.removeprefix("/") if line.startswith("//") else line, _print)
+                response = self.send_and_print(line.removeprefix("/") if line.startswith("//") else line)
                 print(flush=True)
                 if response.stopped:
                     print_stderr("(stopped)")
@@ -141,10 +190,15 @@ class Conversation:
         match command:
             case "/model":
                 self._switch_model(text)
+            case "/image":
+                if not text:
+                    raise ConfigError(command, "needs a file", hint="/image photo.jpg")
+                self.images.append(_read_image_part(Path(text.strip("'\"")), command))
+                print_stderr(f"{len(self.images)} image(s) go with the next message")
             case "/system":
                 self.system = text
             case "/reset":
-                self.history = []
+                self.history, self.images = [], []
             case "/help":
                 print_stderr(HELP)
             case _:
@@ -192,7 +246,7 @@ def _print_result(conversation: Conversation, response: ChatResponse, *, as_json
         "answer": response.text,
         "finish_reason": response.finish_reason,
         "usage": response.usage,
-    }
+    } | ({"reasoning": response.reasoning} if response.reasoning else {})
     emit(result, "", as_json=as_json)
     if response.stopped:
         raise typer.Exit(130)

@@ -20,8 +20,9 @@ if TYPE_CHECKING:
     from lmray.engines.base import Engine
     from lmray.models.loading.source import ResolvedModel
     from lmray.serve.client import ChatDelta
+    from lmray.serve.protocol.images import ImageReader
 
-Messages = Sequence[Mapping[str, str]]
+Messages = Sequence[Mapping[str, Any]]
 StreamChat = Callable[[str, Messages], "Generator[ChatDelta, None, None]"]
 KEY_VARIABLE = "LMRAY_API_KEY"
 MAX_LENGTH = 4096
@@ -77,7 +78,7 @@ def open_local_backend(target: str, **sampling: Any) -> Iterator[ChatBackend]:
     from lmray.models.loading.load import get_stop_token_ids, load_model, load_tokenizer
     from lmray.models.loading.source import find_model
     from lmray.models.precision import resolve_dtype
-    from lmray.models.rope import RopeScaling
+    from lmray.models.rope import RopeScaling, get_max_positions
     from lmray.resources.cuda import check_cuda
 
     source, ref = _split_target(target)
@@ -92,20 +93,29 @@ def open_local_backend(target: str, **sampling: Any) -> Iterator[ChatBackend]:
     dtype, _ = resolve_dtype("auto", device)
     loaded: Any = load_model(model.folder, dtype, device=device, rope_scaling=RopeScaling.from_record(base))
     tokenizer = load_tokenizer(model.folder)
-    window = getattr(loaded.config, "sliding_window", None) or MAX_LENGTH  # the engine has no sliding window
-    max_length = min(MAX_LENGTH, loaded.config.max_position_embeddings, window)
+    max_length = min(MAX_LENGTH, get_max_positions(loaded.config) or MAX_LENGTH)
     config = Native(max_batch_size=1, max_adapters=1, max_length=max_length)
     stops = get_stop_token_ids(loaded, tokenizer)
-    engine = config.start(loaded, stop_token_ids=stops, threads=len(os.sched_getaffinity(0)))
+    engine = config.start(loaded, stop_token_ids=stops, threads=len(os.sched_getaffinity(0)), tokenizer=tokenizer)
     with asyncio.Runner() as runner:
         try:
             if adapter is not None:
                 runner.run(engine.add_adapter(ref, adapter))
             print_stderr(f"{target}: {model.folder}, {device}")
-            local = _LocalBackend(engine, tokenizer, source, sampling)
+            local = _LocalBackend(engine, tokenizer, source, sampling, _make_image_reader())
             yield ChatBackend(ref or source, lambda: [source, *([ref] if ref else [])], local.bind(runner))
         finally:
             runner.run(engine.close())
+
+
+def _make_image_reader() -> ImageReader:
+    """With the limits for image files, and as many images as fit into the context."""
+    from lmray.config.endpoint import HttpLimits
+    from lmray.models.vision.image import DEFAULT_LIMITS
+    from lmray.serve.protocol.images import ImageReader
+
+    max_bytes, max_pixels = DEFAULT_LIMITS.max_bytes * MAX_LENGTH, DEFAULT_LIMITS.max_pixels
+    return ImageReader(HttpLimits(max_images=MAX_LENGTH, max_image_bytes=max_bytes, max_image_pixels=max_pixels))
 
 
 @dataclass(frozen=True)
@@ -117,6 +127,7 @@ class _LocalBackend:
     source: str
     """Name of the base model; any other name is an adapter."""
     sampling: Mapping[str, Any]
+    images: ImageReader
 
     def bind(self, runner: asyncio.Runner) -> StreamChat:
         """Wraps the async stream in a generator that `runner` drives. Ctrl-C cancels the current response."""
@@ -135,21 +146,23 @@ class _LocalBackend:
         return stream
 
     async def _stream(self, name: str, messages: Messages) -> AsyncGenerator[ChatDelta, None]:
+        from lmray.models.vision.processor import get_image_processor
         from lmray.serve.client import ChatDelta
-        from lmray.serve.protocol.completion import CompletionBuilder
         from lmray.serve.protocol.formats import ChatFormat, make_engine_requests
         from lmray.serve.protocol.openai import ChatRequest, parse_request
 
         body = {"model": name, "messages": [dict(message) for message in messages], **self.sampling}
-        chat = ChatFormat(parse_request(ChatRequest, body), self.tokenizer)
+        chat = ChatFormat(parse_request(ChatRequest, body), self.tokenizer, separate_reasoning=True)
+        if sources := chat.request.image_sources:
+            chat.set_images(await self.images.read(sources, get_image_processor(self.tokenizer)))
         adapter = None if name == self.source else name
-        [(request, _)] = make_engine_requests(chat, adapter, self.engine.capabilities.max_length)
-        completion, num_tokens = CompletionBuilder(self.tokenizer), 0
+        [(request, prompt)] = make_engine_requests(chat, adapter, self.engine.capabilities.max_length)
+        completion, num_tokens = chat.make_builder(prompt, ()), 0
         async with aclosing(self.engine.submit(request)) as events:
             async for event in events:
                 num_tokens += event.token_id is not None
                 delta = completion.push(event)
-                yield ChatDelta(delta.text, delta.finish_reason)
+                yield ChatDelta(delta.text, delta.finish_reason, reasoning=delta.reasoning)
         num_prompt = len(request.prompt_ids)
         usage = {"prompt_tokens": num_prompt, "completion_tokens": num_tokens, "total_tokens": num_prompt + num_tokens}
         yield ChatDelta(usage=usage)

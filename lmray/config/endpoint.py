@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from lmray.config.annotations import HoldsPath, OmitDefaultFromRunKey
 from lmray.config.base import Config
 
 Seconds = Annotated[float, Field(gt=0)]
+_HOST = re.compile(r"([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?", re.ASCII)
 
 
 class HttpLimits(Config):
     max_body_bytes: Annotated[int, Field(ge=1)] = 2**20
+    """Maximum size of a request's body. The `data:` URLs of images do not count."""
     max_messages: Annotated[int, Field(ge=1)] = 2000
     """Maximum number of messages in a conversation."""
     max_parts: Annotated[int, Field(ge=1)] = 2000
@@ -25,6 +28,14 @@ class HttpLimits(Config):
     send_timeout_s: Seconds = 60.0
     """Timeout for a client to read a streamed chunk; a slower client is disconnected. A rolling update does not change
     it."""
+    max_images: Annotated[int, Field(ge=0), OmitDefaultFromRunKey()] = 16
+    """Maximum number of images in a conversation. 0: text only."""
+    max_image_bytes: Annotated[int, Field(ge=1), OmitDefaultFromRunKey()] = 20 * 2**20
+    """Maximum size of all image files of a conversation together."""
+    max_image_pixels: Annotated[int, Field(ge=1), OmitDefaultFromRunKey()] = 25_000_000
+    """Maximum width times height of one image."""
+    image_timeout_s: Annotated[Seconds, OmitDefaultFromRunKey()] = 10.0
+    """Timeout for downloading one image from `http.allowed_image_hosts`."""
 
 
 class Http(Config):
@@ -43,6 +54,18 @@ class Http(Config):
     stream_interval_s: Annotated[float, Field(ge=0.0, le=10.0)] = 0.1
     """Interval at which streamed tokens are coalesced; the first token is sent at once. Each message between the
     endpoint's processes costs 2 to 3 ms of CPU time. 0: token by token."""
+    allowed_image_hosts: Annotated[tuple[str, ...], OmitDefaultFromRunKey()] = ()
+    """Hosts from which the endpoint downloads `image_url`s, each exactly `HOST` or `HOST:PORT`; redirects are not
+    followed. Empty: only `data:` URLs."""
+
+    @field_validator("allowed_image_hosts")
+    @classmethod
+    def _check_hosts(cls, hosts: tuple[str, ...]):
+        if (invalid := next((host for host in hosts if not _HOST.fullmatch(host)), None)) is not None:
+            raise ValueError(
+                f"`{invalid}` is not a host; hint: no scheme, path or wildcard, as in `images.example.com`"
+            )
+        return hosts
 
 
 class Autoscaling(Config):

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import re
+from collections.abc import Container
 from dataclasses import dataclass
 
 from lmray.data.detokenize import count_partial_match
@@ -30,11 +33,31 @@ MARKERS = (
     ReasoningMarkers("<seed:think>", "</seed:think>"),
 )
 MARKER_TOKENS = frozenset(token for markers in MARKERS for token in (markers.open, markers.close))
+CHANNEL, MESSAGE = "<|channel|>", "<|message|>"
+FINAL_HEADER = f"{CHANNEL}final{MESSAGE}"
+_MESSAGE_ENDS = ("<|end|>", "<|call|>", "<|return|>", "<|start|>")
+CHANNEL_TOKENS = frozenset((CHANNEL, MESSAGE, "<|constrain|>", *_MESSAGE_ENDS))
+"""The special tokens of gpt-oss's Harmony format, in which a response is a series of messages on channels."""
+_MESSAGE_END = re.compile("|".join(map(re.escape, _MESSAGE_ENDS)))
+_HEADER_STARTS = (CHANNEL, "to=functions.")
+_RECIPIENT = re.compile(r"to=functions\.([^\s<]+)")
+
+
+def has_channels(source: Container[str]) -> bool:
+    """Whether a chat template, or a set of special tokens, is that of the Harmony format."""
+    return CHANNEL in source and MESSAGE in source
+
+
+def find_output_markers(special_tokens: Container[str]) -> frozenset[str]:
+    """The tokens that must stay in the decoded output of a tokenizer, so that `split_reasoning` can split it."""
+    return MARKER_TOKENS | CHANNEL_TOKENS if has_channels(special_tokens) else MARKER_TOKENS
 
 
 def split_reasoning(text: str, *, opened: ReasoningMarkers | None = None) -> tuple[str, str]:
     """Splits `text` into reasoning and final answer; the answer is empty if the reasoning never ends. `opened` is the
     block that the prompt left open."""
+    if text.lstrip().startswith(_HEADER_STARTS) and CHANNEL in text:
+        return ChannelStream().push(text, last=True)
     for markers in MARKERS:
         before, close, answer = text.rpartition(markers.close)
         if close and not _is_quoted(before, markers):
@@ -101,3 +124,61 @@ class ReasoningStream:
         text = text.lstrip() if self._strips else text
         self._strips = self._strips and not text
         return text
+
+
+class ChannelStream:
+    """Streaming split of a Harmony response. The `analysis` channel is reasoning and the others are the answer, in
+    which a message to `functions.NAME` becomes a tool call in the Hermes format."""
+
+    def __init__(self) -> None:
+        self._held, self._state, self._function = "", "start", ""
+        self._parts = {"reasoning": "", "answer": ""}
+        self._separators = {"reasoning": "", "answer": ""}
+        """Text before the next piece of each part: a blank line between two messages."""
+
+    def push(self, delta: str, *, last: bool = False) -> tuple[str, str]:
+        """The new reasoning and the new answer text. Headers are dropped, and a call is held back until it ends."""
+        self._held += delta
+        if self._state == "start":
+            text = self._held.lstrip()
+            if text.startswith(_HEADER_STARTS):
+                self._state = "header"
+            elif last or not any(start.startswith(text) for start in _HEADER_STARTS):
+                self._state = "answer"
+        while self._state != "start" and (self._read_header() if self._state == "header" else self._read_body(last)):
+            pass
+        parts, self._parts = self._parts, dict.fromkeys(self._parts, "")
+        return parts["reasoning"], parts["answer"]
+
+    def _read_header(self) -> bool:
+        """Returns whether the header is complete."""
+        header, is_complete, rest = self._held.partition(MESSAGE)
+        if is_complete:
+            recipient = _RECIPIENT.search(header)
+            self._held, self._function = rest, recipient[1] if recipient else ""
+            self._state = "call" if recipient else "reasoning" if f"{CHANNEL}analysis" in header else "answer"
+        return bool(is_complete)
+
+    def _read_body(self, last: bool) -> bool:
+        """Returns whether the message is complete."""
+        text, end = self._held, _MESSAGE_END.search(self._held)
+        if end is None and not last:
+            if self._state != "call":
+                num_sent = len(text) - count_partial_match(text, _MESSAGE_ENDS)
+                self._held = text[num_sent:]
+                self._emit(self._state, text[:num_sent])
+            return False
+        body, self._held = (text[: end.start()], text[end.end() :]) if end else (text, "")
+        if self._state == "call":
+            name = json.dumps(self._function, ensure_ascii=False)
+            self._parts["answer"] += f'<tool_call>{{"name": {name}, "arguments": {body}}}</tool_call>'
+        else:
+            self._emit(self._state, body)
+            self._separators[self._state] = "\n\n"
+        self._state = "header"
+        return True
+
+    def _emit(self, part: str, text: str) -> None:
+        if text:
+            self._parts[part] += self._separators[part] + text
+            self._separators[part] = ""

@@ -30,9 +30,10 @@ class ChatDelta:
     text: str = ""
     finish_reason: str | None = None
     usage: Mapping[str, int] | None = None
+    reasoning: str = ""
 
 
-def stream_chat(url: str, model: str, messages: Sequence[Mapping[str, str]], **options: Any) -> Iterator[str]:
+def stream_chat(url: str, model: str, messages: Sequence[Mapping[str, Any]], **options: Any) -> Iterator[str]:
     """Streams only the text of `stream_chat_events`."""
     return (delta.text for delta in stream_chat_events(url, model, messages, **options))
 
@@ -40,7 +41,7 @@ def stream_chat(url: str, model: str, messages: Sequence[Mapping[str, str]], **o
 def stream_chat_events(
     url: str,
     model: str,
-    messages: Sequence[Mapping[str, str]],
+    messages: Sequence[Mapping[str, Any]],
     *,
     api_key: str | None = None,
     max_tokens: int | None = None,
@@ -115,7 +116,9 @@ def _parse_event(event: dict[str, Any], url: str) -> ChatDelta:
     if not event["choices"]:
         return ChatDelta(usage=event.get("usage"))
     choice = event["choices"][0]
-    return ChatDelta(choice["delta"].get("content") or "", choice.get("finish_reason"), event.get("usage"))
+    delta = choice["delta"]
+    reasoning = delta.get("reasoning_content") or delta.get("reasoning") or ""  # the second is vLLM's name
+    return ChatDelta(delta.get("content") or "", choice.get("finish_reason"), event.get("usage"), reasoning)
 
 
 def _base_url(url: str) -> str:

@@ -70,6 +70,9 @@ class ServePlan:
     separate_reasoning: bool = False
     page: bool = True
     monitor: EndpointMonitor = field(default_factory=EndpointMonitor)
+    supports_images: bool = True
+    """Whether the engine takes images, given a model that does."""
+    allowed_image_hosts: tuple[str, ...] = ()
 
     @property
     def adapter_requirements(self) -> AdapterRequirements:
@@ -80,7 +83,7 @@ class ServePlan:
     def for_engines(self) -> ServePlan:
         """The plan for engine replicas: without gateway-only settings such as the keys."""
         reset: dict[str, Any] = {"keys": (), "admin_keys": (), "filters": (), "merged": {}, "page": True}
-        reset["separate_reasoning"] = False
+        reset |= {"separate_reasoning": False, "allowed_image_hosts": ()}
         return replace(self, **reset, limits=HttpLimits(), monitor=EndpointMonitor(), min_replicas=1)
 
     @property

@@ -65,6 +65,8 @@ def prepare_endpoint(job: ServeJob, *, is_running: bool = False) -> ServePlan:
         page=job.http.page,
         separate_reasoning=job.http.separate_reasoning,
         monitor=job.monitor,
+        supports_images=job.engine.supports_images,
+        allowed_image_hosts=job.http.allowed_image_hosts,
     )
     artifacts = _find_named_adapters(job, store, plan)
     unmerged = [adapter.artifact for adapter in job.adapters if not adapter.is_pattern and not adapter.merged]

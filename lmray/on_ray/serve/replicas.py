@@ -132,6 +132,8 @@ class Gateway(AppBuilder):
             filters=plan.filters,
             page=plan.page,
             separate_reasoning=plan.separate_reasoning,
+            supports_images=plan.supports_images,
+            allowed_image_hosts=plan.allowed_image_hosts,
             max_concurrent_completions=self._max_concurrent,
             tokenizers=AdapterTokenizers(tokenizer, merged_tokenizers, catalog, store),
             aliases=lambda: catalog.aliases,

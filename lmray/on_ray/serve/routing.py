@@ -53,5 +53,7 @@ class AdapterRouter(make_router_base()):
     def _get_routing_key(self, pending: PendingRequest) -> str:
         request = pending.args[0] if pending.args else None
         if isinstance(request, Request):
-            return compute_routing_key(request.adapter, request.prompt_ids, request.cache_salt)
+            # Images of one size have the same ids. Only the first counts, so a growing conversation keeps its replica.
+            digest = request.images[0].digest if request.images else ""
+            return compute_routing_key(request.adapter, request.prompt_ids, request.cache_salt + digest)
         return self.get_call_id(pending)

@@ -25,9 +25,10 @@ from lmray.data.filters.base import TextFilter
 from lmray.engines.base import Request as EngineRequest
 from lmray.engines.base import TokenEvent
 from lmray.errors import LmrayError, RemoteError, did_you_mean
+from lmray.models.vision.processor import get_image_processor
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.fleet.retry import RequestGroup
-from lmray.serve.http.body import parse_body, read_body
+from lmray.serve.http.body import check_text_length, parse_body, read_body
 from lmray.serve.http.disconnect import ClientDisconnectedError, await_unless_disconnected, merge_streams
 from lmray.serve.http.keyring import Keyring
 from lmray.serve.http.middleware import CLIENT_CLOSED, add_error_handling
@@ -44,6 +45,7 @@ from lmray.serve.protocol.fields import ignored_header
 from lmray.serve.protocol.filters import select_completion_filters
 from lmray.serve.protocol.formats import ApiFormat, ChatFormat, CompletionFormat, make_engine_requests
 from lmray.serve.protocol.guided import check_grammar
+from lmray.serve.protocol.images import ImageReader
 from lmray.serve.protocol.json_text import iter_json_parts
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest, parse_request
 
@@ -81,6 +83,9 @@ class GatewaySettings:
     max_concurrent_completions: int = 32
     """Concurrent completions per request."""
     separate_reasoning: bool = False
+    supports_images: bool = True
+    """Whether the engine takes images, given a model that does."""
+    allowed_image_hosts: tuple[str, ...] = ()
 
 
 def make_app(backend: Backend, tokenizer: PreTrainedTokenizerBase, settings: GatewaySettings) -> FastAPI:
@@ -111,6 +116,9 @@ class _Gateway:
         self._backend, self._tokenizer, self._settings = backend, tokenizer, settings
         self._created = int(time.time())
         self._filters = PromptFilters(settings.filters, tokenizer)
+        self._images = ImageReader(settings.limits, settings.allowed_image_hosts)
+        self._processor = get_image_processor(tokenizer) if settings.supports_images else None
+        self._takes_images = self._processor is not None and settings.limits.max_images > 0
         self.keyring = Keyring(settings.keys)
         self._rate_limiters = RateLimiters(settings.keys, time.monotonic)
         self._executor = ThreadPoolExecutor(NUM_TOKENIZER_THREADS, thread_name_prefix="lmray-tokenize")
@@ -179,10 +187,12 @@ class _Gateway:
         charge_prompt = stats.exit_stack.enter_context(
             self._rate_limiters.admit(key, lambda: stats.num_completion_tokens)
         )
-        content = await read_body(http, limits)
-        api = await self._run_in_thread(http, lambda: parse(parse_body(content)))
+        api = await self._read_request(http, parse)
         adapter, stage = await self._resolve_model(api.request.model, key)
         stats.model = adapter or self._settings.model
+        if isinstance(api, ChatFormat) and (sources := api.request.image_sources):
+            processor = self._processor and get_image_processor(api.tokenizer)
+            api.set_images(await await_unless_disconnected(http, self._images.read(sources, processor)))
         requests = await self._run_in_thread(http, lambda: self._build_requests(api, adapter, stats))
         num_prompt_tokens = sum(len(request.prompt_ids) for request, _ in requests) // api.request.n
         charge_prompt(num_prompt_tokens)
@@ -203,6 +213,18 @@ class _Gateway:
         first = await anext(deltas)  # an error before the first token becomes an HTTP status, not an event
         events = _stream_events(head, api, len(streams), deltas, stats, first=first)
         return StreamingResponse(events, media_type="text/event-stream", headers=headers)
+
+    async def _read_request(self, http: Request, parse: Callable[[Any], ApiFormat]) -> ApiFormat:
+        limits = self._settings.limits
+        content = await read_body(http, limits, with_images=self._takes_images)
+
+        def parse_checked() -> ApiFormat:
+            check_text_length(content, limits)
+            api = parse(parse_body(content))
+            check_text_length(content, limits, api.request.image_sources)
+            return api
+
+        return await self._run_in_thread(http, parse_checked)
 
     def _stream(self, request: EngineRequest, group: RequestGroup) -> AsyncGenerator[TokenEvent, None]:
         """Only a fleet routes and retries; any other backend is a single engine."""
@@ -250,7 +272,8 @@ class _Gateway:
 
     def _model_card(self, name: str, adapter: str | None) -> dict[str, Any]:
         parent = self._settings.model if adapter else None
-        return {"id": name, "object": "model", "created": self._created, "owned_by": "lmray", "parent": parent}
+        card = {"id": name, "object": "model", "created": self._created, "owned_by": "lmray", "parent": parent}
+        return card | ({"supports_images": True} if self._takes_images else {})
 
     def _authenticate(self, http: Request) -> ApiKey | None:
         """The request's key; None if none is required. Raises HttpError (401) for a missing or wrong key."""

@@ -1,7 +1,8 @@
 """Tokenizers by adapter, so that each is prompted with the chat template that was saved with it.
 
 An unmerged adapter has the base model's template, or one extended for tool calls (`lmray.data.chat.template`); a merged
-one has its own tokenizer. Used only on the gateway's tokenizer threads.
+one has its own tokenizer. Without an image processor of their own, both use the base model's. Used only on the
+gateway's tokenizer threads.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.models.vision.processor import get_image_processor, set_image_processor
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.storage.store import Store
 
@@ -32,6 +34,8 @@ class AdapterTokenizers(Mapping[str, "PreTrainedTokenizerBase"]):
     ):
         self._base, self._merged, self._catalog, self._artifacts = base, merged, catalog, Artifacts(store)
         self._by_digest: dict[str, PreTrainedTokenizerBase] = {}
+        for tokenizer in merged.values():
+            set_image_processor(tokenizer, get_image_processor(tokenizer) or get_image_processor(base))
 
     def __getitem__(self, name: str) -> PreTrainedTokenizerBase:
         if name in self._merged:

@@ -104,7 +104,8 @@ class CompletionSampler:
             raise
         finally:
             if completion_ids and version is not None:
-                self._scoring.push(DriftSample(version, request.prompt_ids, tuple(completion_ids), is_complete))
+                tokens = request.prompt_ids, tuple(completion_ids)
+                self._scoring.push(DriftSample(version, *tokens, is_complete, has_images=bool(request.images)))
             if not has_started:
                 self._scoring.resume()
 

@@ -1,7 +1,7 @@
 """Scoring and retention of sampled completions.
 
 Metrics: `length` in tokens, unless a stop string ended the completion; `refusal`, 0 or 1; `log_perplexity`, the mean
-negative log-probability of its tokens under the base model, in nats.
+negative log-probability of its tokens under the base model, in nats, unless the prompt has images.
 """
 
 from __future__ import annotations
@@ -69,6 +69,8 @@ class DriftSample:
     completion_ids: tuple[int, ...]
     is_complete: bool
     """False if a client's stop string cut it."""
+    has_images: bool = False
+    """The images themselves are not kept, so such a completion has no perplexity."""
 
 
 class CompletionScorer:
@@ -83,7 +85,7 @@ class CompletionScorer:
         """Raises LmrayError if the request to the base model fails."""
         scores = {"length": float(len(sample.completion_ids))} if sample.is_complete else {}
         scores["refusal"] = float(self._refusals.match(split_reasoning(self.decode(sample.completion_ids))[1]))
-        if self._computes_perplexity:
+        if self._computes_perplexity and not sample.has_images:
             scores["log_perplexity"] = await self._log_perplexity(sample)
         return scores
 

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 from transformers import PreTrainedTokenizerBase
 
-from lmray.data.chat.control_tokens import decode_output
+from lmray.data.chat.control_tokens import get_control_tokens
 from lmray.data.detokenize import CompletionText, Detokenizer
 from lmray.data.filters.base import FilterMatch, TextFilter
-from lmray.data.reasoning import ReasoningStream
+from lmray.data.reasoning import CHANNEL_TOKENS, ChannelStream, ReasoningStream
 from lmray.engines.base import Request, TokenEvent, TokenLogprob
+from lmray.models.vision.image import Image
 from lmray.serve.protocol.filters import FilterChain, filter_tool_call
 from lmray.serve.protocol.tokens import TokenInfo
 from lmray.serve.protocol.tools import ToolCallParser
@@ -45,6 +46,7 @@ class TokenizedPrompt:
     ids: tuple[int, ...]
     text: str
     """The text that `echo` puts before the completion."""
+    images: tuple[Image, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -74,13 +76,14 @@ class CompletionBuilder:
         calls: ToolCallParser | None = None,
         echo: TokenizedPrompt | None = None,
         filters: Sequence[TextFilter] = (),
-        reasoning: ReasoningStream | None = None,
+        reasoning: ReasoningStream | ChannelStream | None = None,
     ):
         """`calls` and `reasoning` extract tool calls and reasoning content from the text. `echo` is a prompt to
         prepend, which `filters` do not see."""
         self._reasoning, self._reasoning_filters = reasoning, FilterChain(filters)
-        self._tokenizer = tokenizer
-        self._text = CompletionText(self._make_decoder(special=False), stops)
+        self._tokenizer, self._is_reasoning = tokenizer, False
+        markers = {*(calls.markers if calls else ()), *(CHANNEL_TOKENS if isinstance(reasoning, ChannelStream) else ())}
+        self._text = CompletionText(_make_decoder(tokenizer, _find_hidden_ids(tokenizer, markers)), stops)
         self._filter_configs, self._filters = tuple(filters), FilterChain(filters)
         self._calls = calls
         self._echo = echo
@@ -99,7 +102,7 @@ class CompletionBuilder:
             text, calls = self._calls.push(text)
             reason = "tool_calls" if self._calls.done else reason
             if reason is not None:
-                rest, last = self._calls.finish()
+                rest, last = self._calls.abort() if reason == "length" else self._calls.finish()
                 text, calls = text + rest, calls + last
                 reason = "tool_calls" if self._calls.num_calls and reason == "stop" else reason
         text, calls, reason, matches = self._apply_filters(text, calls, reason)
@@ -112,12 +115,12 @@ class CompletionBuilder:
         if self._reasoning is None:
             return "", text, ()
         reasoning, text = self._reasoning.push(text, last=last)
-        is_over = last or bool(text)
-        if is_over:
-            self._reasoning = None
-        if not self._filter_configs:
+        if not self._filter_configs or not (reasoning or self._is_reasoning):
             return reasoning, text, ()
-        reasoning, matches = self._reasoning_filters.push(reasoning, last=is_over)
+        self._is_reasoning = not (last or text)
+        reasoning, matches = self._reasoning_filters.push(reasoning, last=not self._is_reasoning)
+        if not self._is_reasoning and not self._reasoning_filters.stopped:  # channels may return to reasoning
+            self._reasoning_filters = FilterChain(self._filter_configs)
         return reasoning, text, tuple(matches)
 
     def _apply_filters(
@@ -147,15 +150,21 @@ class CompletionBuilder:
         current = () if event.logprob is None else (TokenInfo(event.logprob.token_id, position, event.logprob),)
         if self._echo is None or event.prompt_logprobs is None:
             return current
-        detokenizer, offset, echoed = Detokenizer(self._make_decoder(special=True)), 0, []
+        detokenizer, offset, echoed = Detokenizer(_make_decoder(self._tokenizer)), 0, []
         for token_id, logprob in zip(self._echo.ids, event.prompt_logprobs, strict=True):
             echoed.append((token_id, offset, logprob))
             offset += len(detokenizer.push(token_id))
         added = offset + len(detokenizer.finish()) - len(self._echo.text)  # special tokens that the tokenizer prepended
         return (*(TokenInfo(token_id, max(0, start - added), logprob) for token_id, start, logprob in echoed), *current)
 
-    def _make_decoder(self, *, special: bool) -> Callable[[list[int]], str]:
-        if not special:
-            return lambda ids: decode_output(self._tokenizer, ids)
-        options = {"skip_special_tokens": False, "clean_up_tokenization_spaces": False}
-        return lambda ids: str(self._tokenizer.decode(ids, **options))
+
+def _find_hidden_ids(tokenizer: PreTrainedTokenizerBase, markers: Collection[str]) -> frozenset[int]:
+    """The control tokens, other than the `markers` that a parser needs."""
+    hidden = get_control_tokens(tokenizer).hidden_ids
+    kept = {tokenizer.convert_tokens_to_ids(marker) for marker in markers} - {tokenizer.unk_token_id}
+    return hidden - kept if kept else hidden
+
+
+def _make_decoder(tokenizer: PreTrainedTokenizerBase, hidden: Collection[int] = ()) -> Callable[[list[int]], str]:
+    options = {"skip_special_tokens": False, "clean_up_tokenization_spaces": False}
+    return lambda ids: str(tokenizer.decode([token_id for token_id in ids if token_id not in hidden], **options))

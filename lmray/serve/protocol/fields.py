@@ -56,7 +56,7 @@ UNSUPPORTED_FIELDS: Mapping[str, UnsupportedField] = {
     "guided_grammar": _FORMAT,
     "guided_json": _FORMAT,
     "guided_regex": _FORMAT,
-    "images": UnsupportedField(_TEXT, ([],)),
+    "images": UnsupportedField("send each as a part of type `image_url` in a message", ([],)),
     "input": UnsupportedField("put it into `messages`, or `prompt` of `/v1/completions`", ("", [])),
     "json_schema": _FORMAT,
     "lora": _ADAPTER,

@@ -7,24 +7,29 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Any, Protocol
 
 from jinja2 import TemplateError
 from transformers import PreTrainedTokenizerBase
 
+from lmray.data.chat.contents import IMAGE_MARK, list_images
 from lmray.data.chat.control_tokens import find_prompt_block
 from lmray.data.chat.tool_calls import order_results
 from lmray.data.filters.base import TextFilter
-from lmray.data.reasoning import ReasoningStream
+from lmray.data.reasoning import FINAL_HEADER, ChannelStream, ReasoningStream, has_channels
 from lmray.data.tokenization.spans import Messages
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.engines.base import Request
+from lmray.errors import LmrayError
+from lmray.models.vision.image import Image
 from lmray.serve.protocol.completion import CompletionBuilder, Delta, TokenizedPrompt
 from lmray.serve.protocol.failures import RequestError
 from lmray.serve.protocol.json_text import map_json_values
+from lmray.serve.protocol.messages import remove_marks
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest, GenerationRequest
 from lmray.serve.protocol.tokens import chat_logprobs, prompt_logprobs, text_logprobs
-from lmray.serve.protocol.tool_formats import TAGGED, detect_tool_format
+from lmray.serve.protocol.tool_formats import TAGGED, get_tool_format, make_fallback_format
 
 Choice = dict[str, Any]
 """One entry of `choices`."""
@@ -95,11 +100,26 @@ class ChatFormat:
         self.id, self._separate_reasoning = f"chatcmpl-{uuid.uuid4().hex}", separate_reasoning
         self.request, self._tokenizer = body, tokenizer
         self._kwargs = _resolve_template_kwargs(tokenizer, body)
-        developer = self._kwargs.developer_role
-        self._messages = order_results([item.to_template_dict(developer=developer) for item in body.messages])
-        self._tool_format = detect_tool_format(tokenizer.chat_template)
-        body.set_tool_format(self._tool_format or TAGGED)
+        self._has_channels = has_channels(str(tokenizer.chat_template))
+        self.set_images(())
+        self._own_format = get_tool_format(tokenizer, constrained=body.constrains_calls) if body.offered_tools else None
+        self._tool_format = self._own_format or (make_fallback_format(tokenizer) if body.offered_tools else TAGGED)
+        body.set_tool_format(self._tool_format)
         self._num_calls: dict[int, int] = {}
+
+    @property
+    def tokenizer(self) -> PreTrainedTokenizerBase:
+        return self._tokenizer
+
+    def set_images(self, images: Iterable[Image]) -> None:
+        """Attach the images of `request.image_sources`. Must be called before `rewrite` and `tokenize_prompts`."""
+        messages, remaining = [], iter(images)
+        for item in self.request.messages:
+            message = item.to_template_dict(developer=self._kwargs.developer_role)
+            if attached := tuple(islice(remaining, len(item.image_urls))):
+                message["images"] = attached
+            messages.append(_add_thinking(message) if self._has_channels else message)
+        self._messages = order_results(messages)
 
     @property
     def ignored(self) -> Iterable[str]:
@@ -113,11 +133,12 @@ class ChatFormat:
     def tokenize_prompts(self) -> list[TokenizedPrompt]:
         kwargs = self._kwargs.known
         try:
-            return [TokenizedPrompt(self._tokenize_checked(partial(encode_prompt, self._tokenizer, **kwargs)), "")]
+            ids = self._tokenize_checked(partial(encode_prompt, self._tokenizer, **kwargs))
+            return [TokenizedPrompt(ids + self._skip_reasoning(ids), "", list_images(self._messages))]
         except TemplateError as error:
             raise RequestError("messages", f"the model's chat template rejects them: {error}") from None
         except Exception as error:
-            if not kwargs:
+            if not kwargs or isinstance(error, LmrayError):
                 raise
             problem = f"the model's chat template fails with {', '.join(kwargs)}: {type(error).__name__}"
             raise RequestError("chat_template_kwargs", problem) from None
@@ -129,24 +150,46 @@ class ChatFormat:
         if tools and tokenize(messages) == ids:
             hint = "remove them, or serve a model that was trained to call functions"
             raise RequestError("tools", "the model's chat template does not support them", hint=hint)
-        if tools and self._tool_format is None and self.request.grammar is None and self.request.tool_choice != "none":
+        if tools and self._own_format is None and self.request.tool_choice == "auto":
             hint = 'send `tool_choice: "required"` or name a function, which constrains the output to a known format'
+            hint += "; or remove `strict`" if get_tool_format(self._tokenizer) else ""
             problem = "the model's chat template uses a tool call format that lmray cannot parse"
             raise RequestError("tools", problem, hint=hint)
         without_calls: Messages = [{key: turn[key] for key in turn if key != "tool_calls"} for turn in messages]
         if without_calls != messages and tokenize(without_calls, tools) == ids:
             raise RequestError("messages", "the model's chat template does not support `tool_calls`")
+        first_calls = [
+            turn | {"tool_calls": turn["tool_calls"][:1]} if "tool_calls" in turn else turn for turn in messages
+        ]
+        if first_calls != messages and tokenize(first_calls, tools) == ids:
+            hint = "give each call an assistant message of its own, followed by its result"
+            raise RequestError("messages", "the model's chat template renders only one call per message", hint=hint)
         return ids
 
+    @property
+    def _may_reason(self) -> bool:
+        """Whether the grammar, which applies from the first token, leaves room for reasoning."""
+        request = self.request
+        return request.grammar is None or self._tool_format.allows_reasoning(required=request.tool_choice != "auto")
+
+    def _skip_reasoning(self, ids: tuple[int, ...]) -> tuple[int, ...]:
+        """The tokens that lead from the prompt `ids` to the final answer, if the model may not reason."""
+        if self._may_reason:
+            return ()
+        opened = find_prompt_block(self._tokenizer, ids)
+        text = FINAL_HEADER if self._has_channels else opened.finish("") if opened else ""
+        return tuple(self._tokenizer.encode(text, add_special_tokens=False))
+
     def make_builder(self, prompt: TokenizedPrompt, filters: Sequence[TextFilter]) -> CompletionBuilder:
-        """Tool calls are parsed if the template uses a known format, or a grammar enforces one."""
-        request, calls = self.request, None
-        tool_format = self._tool_format or (None if request.grammar is None else TAGGED)
-        if request.offered_tools and tool_format is not None:
-            calls = tool_format.parser({tool.function.name for tool in request.tools}, request.max_calls)
-        opened = find_prompt_block(self._tokenizer, prompt.ids) if self._separate_reasoning else None
-        # A grammar applies from the first token, which leaves no reasoning content.
-        reasoning = ReasoningStream(opened) if self._separate_reasoning and request.grammar is None else None
+        """Tool calls are parsed in the template's format, or in the one that a grammar enforces instead."""
+        request, calls, reasoning = self.request, None, None
+        if request.offered_tools:
+            functions = [tool.function for tool in request.tools]
+            calls = self._tool_format.make_parser(functions, request.max_calls)
+        if self._has_channels:
+            reasoning = ChannelStream()
+        elif self._separate_reasoning and self._may_reason:
+            reasoning = ReasoningStream(find_prompt_block(self._tokenizer, prompt.ids))
         stops = request.stop_strings
         return CompletionBuilder(self._tokenizer, stops, calls=calls, filters=filters, reasoning=reasoning)
 
@@ -256,7 +299,8 @@ def _resolve_template_kwargs(tokenizer: PreTrainedTokenizerBase, request: ChatRe
     ignored = [f"chat_template_kwargs.{name}" for name in request.chat_template_kwargs if name not in template]
     if effort and "reasoning_effort" not in template:
         ignored.append("reasoning_effort")
-    if "reasoning_content" not in template and any(message.reasoning_content for message in request.messages):
+    reads_reasoning = "reasoning_content" in template or has_channels(template)
+    if not reads_reasoning and any(message.reasoning_content for message in request.messages):
         ignored.append("messages.reasoning_content")
     return _TemplateKwargs(known, tuple(ignored), "developer" if "developer" in template else "system")
 
@@ -276,7 +320,7 @@ def make_engine_requests(
         for index in range(body.n):
             request_id = form.id if is_single else f"{form.id}-{len(requests)}"
             sampling = body.make_sampling_params(remaining, index)
-            requests.append((Request(request_id, prompt.ids, sampling, adapter, cache_salt), prompt))
+            requests.append((Request(request_id, prompt.ids, sampling, adapter, cache_salt, prompt.images), prompt))
     _check_logprob_count([request for request, _ in requests])
     return requests
 
@@ -303,12 +347,20 @@ def _too_long_error(param: str, num_tokens: int, max_length: int) -> RequestErro
     return RequestError(param, problem, allowed=allowed, hint=hint)
 
 
+def _add_thinking(message: dict[str, Any]) -> dict[str, Any]:
+    """gpt-oss's template reads reasoning as `thinking`, and rejects it beside the text of a tool call."""
+    if "reasoning_content" not in message or (message["content"] and "tool_calls" in message):
+        return message
+    return message | {"thinking": message["reasoning_content"]}
+
+
 def _rewrite_message(message: dict[str, Any], change: Callable[[str], str]) -> dict[str, Any]:
     calls = [
         {**call, "function": {**call["function"], "arguments": map_json_values(call["function"]["arguments"], change)}}
         for call in message.get("tool_calls", ())
     ]
-    texts = {field: change(message[field]) for field in ("content", "name", "reasoning_content") if field in message}
+    texts = {field: change(message[field]) for field in ("name", "reasoning_content", "thinking") if field in message}
+    texts["content"] = IMAGE_MARK.join(remove_marks(change(text)) for text in message["content"].split(IMAGE_MARK))
     return {**message, **texts} | ({"tool_calls": calls} if calls else {})
 
 

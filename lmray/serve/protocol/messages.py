@@ -8,6 +8,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
+from lmray.data.chat.contents import IMAGE_MARK
 from lmray.serve.protocol.json_text import MAX_DEPTH, parse_strict_json
 
 T = TypeVar("T")
@@ -19,6 +20,7 @@ LEGACY_CALL_ID = "functions"
 """Id for a legacy function call, which has none; nine letters, as Mistral's template requires."""
 _REASONING_TYPES = ("thinking", "redacted_thinking", "reasoning")
 """Content part types in which other servers store reasoning content."""
+_PART_TYPES = ("text", "image_url", "refusal")
 
 
 class RequestModel(BaseModel):
@@ -50,11 +52,24 @@ class NestedRequestModel(RequestModel):
         return {name: value for name, value in raw.items() if value is not None} if isinstance(raw, dict) else raw
 
 
-class Part(NestedRequestModel):
-    """A content part: text, or an assistant's refusal."""
+class ImageUrl(NestedRequestModel):
+    url: Annotated[str, Field(min_length=1, repr=False)]
+    """A base64 `data:` URL, or an HTTP(S) URL on a host that the endpoint allows."""
+    detail: Literal["auto", "low", "high", "original"] = "auto"
+    """Ignored: the model's processor sets the resolution."""
 
-    type: Literal["text", "refusal"] = "text"
+    def ignored_fields(self, prefix: str = "") -> Iterator[str]:
+        yield from super().ignored_fields(prefix)
+        if self.detail != "auto":
+            yield f"{prefix}detail"
+
+
+class Part(NestedRequestModel):
+    """A content part: text, an image, or an assistant's refusal."""
+
+    type: Literal["text", "image_url", "refusal"] = "text"
     text: str | None = None
+    image_url: ImageUrl | None = None
     refusal: str | None = None
 
     @model_validator(mode="before")
@@ -65,14 +80,15 @@ class Part(NestedRequestModel):
             return {**raw, "type": "text"}
         if kind in _REASONING_TYPES:
             return {**raw, "type": "text", "text": ""}
-        if isinstance(kind, str) and kind not in ("text", "refusal"):
-            raise ValueError(f"is a part of type `{kind[:40]}`, but this model only supports text: 'text' or 'refusal'")
+        if kind == "image_url" and isinstance(raw.get(kind), str):
+            return {**raw, kind: {"url": raw[kind]}}
+        if isinstance(kind, str) and kind not in _PART_TYPES:
+            raise ValueError(f"is a part of type `{kind[:40]}`; allowed: 'text', 'image_url' or 'refusal'")
         return raw
 
     @model_validator(mode="after")
     def _check_fields(self) -> Self:
-        other = self.refusal if self.type == "text" else self.text
-        if self.content_text is None or other is not None:
+        if [name for name in _PART_TYPES if getattr(self, name) is not None] != [self.type]:
             raise ValueError(f"a part of type `{self.type}` must have exactly one content field, `{self.type}`")
         return self
 
@@ -173,7 +189,9 @@ class ChatMessage(NestedRequestModel):
         if self.content is None and self.refusal is None and not may_be_empty:
             raise ValueError("content is missing")
         if (self.model_extra or {}).get("images"):
-            raise ValueError("has images, but this model only supports text")
+            raise ValueError("has `images`; send each as a part of type `image_url` in `content`")
+        if self.image_urls and self.role not in ("user", "tool"):
+            raise ValueError(f"images require role `user` or `tool`, not `{self.role}`")
         refuses = self.refusal is not None or any(part.type == "refusal" for part in self._parts)
         if refuses and self.role != "assistant":
             raise ValueError(f"refusals require role `assistant`, not `{self.role}`")
@@ -184,9 +202,10 @@ class ChatMessage(NestedRequestModel):
         return self
 
     def to_template_dict(self, *, developer: str = "system") -> dict[str, Any]:
-        """The message for chat templates, with string content. `developer` replaces the role of that name."""
-        joined = "".join(part.content_text or "" for part in self._parts)
-        text = self.content if isinstance(self.content, str) else joined
+        """The message for chat templates, with string content that has an `IMAGE_MARK` for each image. `developer`
+        replaces the role of that name."""
+        pieces = (IMAGE_MARK if part.image_url else remove_marks(part.content_text or "") for part in self._parts)
+        text = remove_marks(self.content) if isinstance(self.content, str) else "".join(pieces)
         role = {"developer": developer, "function": "tool"}.get(self.role, self.role)
         calls = [call.function.to_template_dict(call.id) for call in self.tool_calls or ()]
         if self.function_call is not None and not calls:
@@ -198,8 +217,18 @@ class ChatMessage(NestedRequestModel):
             "reasoning_content": self.reasoning_content or None,
         }
         present = {name: value for name, value in optional.items() if value is not None}
-        return {"role": role, "content": text or self.refusal or ""} | present
+        return {"role": role, "content": text or remove_marks(self.refusal or "")} | present
+
+    @property
+    def image_urls(self) -> dict[int, str]:
+        """The URLs of its images, by the index of their part."""
+        return {index: part.image_url.url for index, part in enumerate(self._parts) if part.image_url}
 
     @property
     def _parts(self) -> list[Part]:
         return self.content if isinstance(self.content, list) else []
+
+
+def remove_marks(text: str) -> str:
+    """`text` with the replacement character for `IMAGE_MARK`, which only an image may put into a message."""
+    return text.replace(IMAGE_MARK, "\ufffd")

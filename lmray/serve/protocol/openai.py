@@ -18,6 +18,7 @@ from lmray.errors import did_you_mean
 from lmray.serve.protocol.failures import RequestError
 from lmray.serve.protocol.fields import FIELD_ALIASES, UNSUPPORTED_FIELDS, check_unsupported_field
 from lmray.serve.protocol.guided import ResponseFormat, check_format, check_schema, get_schema_field, make_grammar
+from lmray.serve.protocol.images import ImageSource
 from lmray.serve.protocol.messages import ChatMessage, Items, NamedTool, NestedRequestModel, RequestModel, Tool
 from lmray.serve.protocol.tool_formats import TAGGED
 from lmray.serve.protocol.tools import ToolCallFormat
@@ -95,6 +96,10 @@ class GenerationRequest(RequestModel):
         return tuple(stop for stop in ([self.stop] if isinstance(self.stop, str) else self.stop) if stop)
 
     @property
+    def image_sources(self) -> list[ImageSource]:
+        return []
+
+    @property
     def include_usage(self) -> bool:
         return self.stream_options is not None and self.stream_options.include_usage
 
@@ -168,6 +173,15 @@ class ChatRequest(GenerationRequest):
         self._tool_format = form
 
     @property
+    def image_sources(self) -> list[ImageSource]:
+        """The images of all messages, in order."""
+        return [
+            ImageSource(f"messages.{number}.content.{index}.image_url", url)
+            for number, message in enumerate(self.messages)
+            for index, url in message.image_urls.items()
+        ]
+
+    @property
     def offered_tools(self) -> list[dict[str, Any]] | None:
         """The tools to pass to the chat template; None if the model is not to call any."""
         return [tool.to_template_dict() for tool in self.tools] if self.tools and self.tool_choice != "none" else None
@@ -176,6 +190,11 @@ class ChatRequest(GenerationRequest):
     def max_calls(self) -> int | None:
         """Number of tool calls after which the completion ends; None for no limit."""
         return None if self.parallel_tool_calls and not isinstance(self.tool_choice, NamedTool) else 1
+
+    @property
+    def constrains_calls(self) -> bool:
+        """Whether a grammar enforces the tool calls."""
+        return self.tool_choice != "auto" or any(tool.function.strict for tool in self.tools)
 
     @property
     def grammar_field(self) -> str:
@@ -193,7 +212,7 @@ class ChatRequest(GenerationRequest):
             return self._tool_format.make_grammar(chosen, required=True, several=False)
         if self.tool_choice == "required":
             return self._tool_format.make_grammar(functions, required=True, several=self.parallel_tool_calls)
-        if any(function.strict for function in functions):
+        if self.constrains_calls:
             return self._tool_format.make_grammar(functions, required=False, several=self.parallel_tool_calls)
         return None
 

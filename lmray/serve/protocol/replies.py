@@ -42,6 +42,8 @@ class ModelCard(ResponseModel):
     owned_by: str
     parent: str | None
     """The base model, if this is an adapter."""
+    supports_images: bool = False
+    """Present if messages to it may have `image_url` parts."""
 
 
 class ModelList(ResponseModel):
@@ -66,7 +68,7 @@ class Message(ResponseModel):
     content: str | None
     refusal: None
     reasoning_content: str = ""
-    """Present with `http.separate_reasoning`, if the model produced reasoning content."""
+    """Present if the model produced reasoning content: with `http.separate_reasoning`, and always for gpt-oss."""
     tool_calls: list[Call] = []
 
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, ClassVar
 
+from lmray.data.reasoning import MARKER_TOKENS
 from lmray.engines._native.grammar import FLEXIBLE_SPACE
 from lmray.serve.protocol.messages import Function
 
@@ -18,8 +20,12 @@ ToolCalls = tuple[dict[str, Any], ...]
 class ToolCallParser(ABC):
     """Extracts tool calls from one streamed completion, however it is chunked. Everything else stays text."""
 
+    markers: Collection[str] = ()
+    """Tokens that must reach the parser even if they are special."""
+
     def __init__(self, names: Collection[str] | None = None, max_calls: int | None = None) -> None:
-        """`names` are the known functions, which some formats need. Parsing stops after `max_calls` calls."""
+        """`names` are the known functions, which some formats need; a mapping also gives their parameters' schemas.
+        Parsing stops after `max_calls` calls."""
         self.num_calls, self._names, self._max_calls = 0, names, max_calls
 
     @abstractmethod
@@ -31,6 +37,10 @@ class ToolCallParser(ABC):
     def finish(self) -> tuple[str, ToolCalls]:
         """Flush what was held back, at the end of the completion."""
         raise NotImplementedError
+
+    def abort(self) -> tuple[str, ToolCalls]:
+        """`finish` for a completion that was cut off."""
+        return self.finish()
 
     @property
     def done(self) -> bool:
@@ -51,6 +61,16 @@ class ToolCallFormat(ABC):
     parser: ClassVar[type[ToolCallParser]]
     arguments_key: ClassVar[str] = "arguments"
     """The JSON key of a call's arguments."""
+    opening: ClassVar[str] = ""
+    """The marker that starts a call after free text."""
+
+    def __init__(self, token_ids: Mapping[str, int] | None = None) -> None:
+        """`token_ids`: the model's added tokens, which a grammar must name by id."""
+        self._token_ids = token_ids or {}
+
+    def make_parser(self, functions: Sequence[Function], max_calls: int | None = None) -> ToolCallParser:
+        """A parser for one completion that may call `functions`."""
+        return self.parser({function.name: function.parameters for function in functions}, max_calls)
 
     @abstractmethod
     def matches_template(self, template: str) -> bool:
@@ -68,11 +88,39 @@ class ToolCallFormat(ABC):
         rules = ["%llguidance {}", *self.make_start_rules(required=required, several=several)]
         rules += [f"call: {' | '.join(f'call_{index}' for index in range(len(functions)))}"]
         for index, function in enumerate(functions):
-            prefix = f'{{"name": {json.dumps(function.name, ensure_ascii=False)}, "{self.arguments_key}": '
             guidance = {**FLEXIBLE_SPACE, "lenient": not function.strict}
             schema = {"type": "object", **function.parameters, "x-guidance": guidance}
-            rules.append(f'call_{index}: {quote_literal(prefix)} %json {json.dumps(schema)} "}}"')
+            rules.append(f"call_{index}: {self.make_call_rule(function.name, f'%json {json.dumps(schema)}')}")
         return json.dumps({"grammars": [{"lark_grammar": "\n".join(rules)}]}, ensure_ascii=False)
+
+    def allows_reasoning(self, *, required: bool) -> bool:
+        """Whether the grammar lets the model write its reasoning markers before a call."""
+        return not required and self.opening in self._token_ids
+
+    def make_call_rule(self, name: str, arguments: str) -> str:
+        """Grammar expression for a call of `name`, around the expression for its JSON `arguments`."""
+        prefix = f'{{"name": {json.dumps(name, ensure_ascii=False)}, "{self.arguments_key}": '
+        return f'{quote_literal(prefix)} {arguments} "}}"'
+
+    def _quote_marker(self, marker: str) -> str:
+        """`marker` in a grammar: its token if it has one, because a literal never matches a special token."""
+        return f"<[{self._token_ids[marker]}]>" if marker in self._token_ids else quote_literal(marker)
+
+    def _make_marked_rules(self, rest: str, *, required: bool, several: bool, gap: str = "") -> list[str]:
+        """Top-level rules for calls that consist of `opening` and the expression `rest`, with `gap` between them."""
+        opening = self._quote_marker(self.opening)
+        if required:
+            return [f"start: one{f' ({gap} one)*' if several else ''}", f"one: {opening} {rest}"]
+        if self.opening not in self._token_ids:  # free text up to the first marker
+            start = f"start: one{'*' if several else '?'} TEXT"
+            return [start, f"one: opening {rest}", f"opening[lazy]: TEXT {opening}", r"TEXT: /(.|\n)*/"]
+        reasoning = " | ".join(map(self._quote_marker, sorted(MARKER_TOKENS & self._token_ids.keys())))
+        return [
+            f"start: text (one TEXT?){'*' if several else '?'}",
+            f"text: TEXT? (({reasoning}) TEXT?)*" if reasoning else "text: TEXT?",
+            f"one: {opening} {rest}",
+            rf"TEXT: /(.|\n)+/ & ~/(.|\n)*{re.escape(self.opening)}(.|\n)*/",
+        ]
 
 
 def quote_literal(text: str) -> str:

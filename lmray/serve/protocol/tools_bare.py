@@ -1,22 +1,27 @@
-"""Tool calls as bare JSON: Llama's `{"name", "parameters"}` and Mistral's `[{"name", "arguments"}]`.
+"""Tool calls without a closing tag: Llama's `{"name", "parameters"}`, and Mistral's `[{"name", "arguments"}]` or
+`name[ARGS]{...}` after `[TOOL_CALLS]`.
 
-Their markers, `<|python_tag|>` and `[TOOL_CALLS]`, are special tokens that do not appear in the text, and small models
-omit them. So a completion that starts like JSON is held back until it ends, and is parsed as calls if it consists
-entirely of calls of known functions.
+Small models omit the markers `<|python_tag|>` and `[TOOL_CALLS]`. So a completion that starts like JSON is held back
+until it ends, and is parsed as calls if it consists entirely of calls of known functions.
 """
 
 from __future__ import annotations
 
+import re
 import uuid
 from abc import abstractmethod
 from collections.abc import Collection
 from typing import Any
 
-from lmray.serve.protocol.tools import DECODER, ToolCallFormat, ToolCallParser, ToolCalls, make_tool_call
+from lmray.data.detokenize import count_partial_match
+from lmray.serve.protocol.tools import DECODER, ToolCallFormat, ToolCallParser, ToolCalls, make_tool_call, quote_literal
 
 _SPACE = " \t\r\n"
 _TEXT = r"TEXT: /[^\s{\[](.|\n)*/"
 """Grammar rule for text that the parser does not hold back."""
+_CALLS, _CALL_ID, _ARGS = "[TOOL_CALLS]", "[CALL_ID]", "[ARGS]"
+_MISTRAL_HEAD = re.compile(r"\s*\[TOOL_CALLS\]\s*(?:([^\s\[{]+)(?:\[CALL_ID\]\w*)?(?:\[ARGS\])?\s*)?")
+"""What precedes a call's arguments, with its name; without a name, what precedes a list of calls."""
 
 
 class BareJsonParser(ToolCallParser):
@@ -40,16 +45,31 @@ class BareJsonParser(ToolCallParser):
     def finish(self) -> tuple[str, ToolCalls]:
         buffered, self._buffer = self._buffer, ""
         values = _parse_values(buffered)
-        if not values or not all(map(self._is_call, values)):
+        if not values or not all(_is_call(value, self._names) for value in values):
             return buffered, ()
-        # Mistral's template requires ids of nine alphanumeric characters
-        calls = (make_tool_call(call["name"], _get_arguments(call), uuid.uuid4().hex[:9]) for call in values)
-        return "", self._accept(calls)
+        return "", self._accept(map(_make_call, values))
 
-    def _is_call(self, value: Any) -> bool:
-        if not isinstance(value, dict) or not isinstance(value.get("name"), str):
-            return False
-        return isinstance(_get_arguments(value), dict) and (self._names is None or value["name"] in self._names)
+
+class MistralParser(BareJsonParser):
+    """Also parses the calls that follow `[TOOL_CALLS]`, which text may precede."""
+
+    markers = (_CALLS, _CALL_ID, _ARGS)
+
+    def __init__(self, names: Collection[str] | None = None, max_calls: int | None = None) -> None:
+        super().__init__(names, max_calls)
+        self._marked = ""
+        """The completion from its first `[TOOL_CALLS]` on, or a prefix of that marker."""
+
+    def push(self, piece: str) -> tuple[str, ToolCalls]:
+        text = self._marked + piece
+        start = text.find(_CALLS) if _CALLS in text else len(text) - count_partial_match(text, (_CALLS,))
+        self._marked = text[start:]
+        return super().push(text[:start])
+
+    def finish(self) -> tuple[str, ToolCalls]:
+        (values, rest), self._marked = _parse_marked(self._marked), ""
+        text, calls = super().finish()
+        return text + rest, calls + self._accept(map(_make_call, values))
 
 
 class BareJsonFormat(ToolCallFormat):
@@ -80,13 +100,58 @@ class LlamaToolFormat(BareJsonFormat):
 
 
 class MistralToolFormat(BareJsonFormat):
-    """The format of Mistral's v3 tokenizer. Later versions separate names from arguments, which is not supported."""
+    """The format of Mistral's tokenizers up to v7: a JSON list of calls."""
+
+    parser = MistralParser
 
     def matches_template(self, template: str) -> bool:
-        return "[TOOL_CALLS]" in template and "[ARGS]" not in template
+        return _CALLS in template and _ARGS not in template
 
     def make_calls_rule(self, *, several: bool) -> str:
-        return '"[" call (", " call)* "]"' if several else '"[" call "]"'
+        marker = f'({self._quote_marker(_CALLS)} " "?)? ' if _CALLS in self._token_ids else ""
+        return marker + ('"[" call (", " call)* "]"' if several else '"[" call "]"')
+
+
+class MistralArgsToolFormat(ToolCallFormat):
+    """The format of Mistral's tokenizers from v11 on: `[TOOL_CALLS]name[ARGS]{...}` for each call."""
+
+    parser, opening = MistralParser, _CALLS
+
+    def matches_template(self, template: str) -> bool:
+        return _CALLS in template and _ARGS in template
+
+    def make_start_rules(self, *, required: bool, several: bool) -> list[str]:
+        return self._make_marked_rules("call", required=required, several=several)
+
+    def make_call_rule(self, name: str, arguments: str) -> str:
+        return f"{quote_literal(name)} {self._quote_marker(_ARGS)} {arguments}"
+
+
+def _is_call(value: Any, names: Collection[str] | None = None) -> bool:
+    if not isinstance(value, dict) or not isinstance(value.get("name"), str):
+        return False
+    return isinstance(_get_arguments(value), dict) and (names is None or value["name"] in names)
+
+
+def _make_call(value: dict[str, Any]) -> dict[str, Any]:
+    """Mistral's template requires ids of nine alphanumeric characters."""
+    return make_tool_call(value["name"], _get_arguments(value), uuid.uuid4().hex[:9])
+
+
+def _parse_marked(text: str) -> tuple[list[Any], str]:
+    """The calls at the start of `text`, each after `[TOOL_CALLS]`, and the rest."""
+    calls: list[Any] = []
+    while head := _MISTRAL_HEAD.match(text):
+        try:
+            value, end = DECODER.raw_decode(text, head.end())
+        except (ValueError, RecursionError):
+            break
+        value = {"name": head[1], "arguments": value} if head[1] else value
+        values = value if isinstance(value, list) else [value]
+        if not values or not all(map(_is_call, values)):
+            break
+        calls, text = calls + values, text[end:]
+    return calls, text
 
 
 def _get_arguments(call: dict[str, Any]) -> Any:

@@ -9,15 +9,18 @@ from collections.abc import Collection
 from typing import Any
 
 from lmray.data.detokenize import count_partial_match
-from lmray.serve.protocol.tools import DECODER, ToolCallFormat, ToolCallParser, ToolCalls, make_tool_call, quote_literal
+from lmray.serve.protocol.tools import DECODER, ToolCallFormat, ToolCallParser, ToolCalls, make_tool_call
 
 OPEN, CLOSE = "<tool_call>", "</tool_call>"
-_XML_MARKER = "<function="
-"""Marks a template that uses XML between the same tags."""
+XML_MARKER, GLM_MARKER = "<function=", "<arg_key>"
+"""Mark templates that write something other than JSON between the same tags."""
 
 
 class HermesParser(ToolCallParser):
     """Parses tool calls anywhere in the text. Tagged content that is not a call stays text."""
+
+    tags = (OPEN, CLOSE)
+    markers = tags
 
     def __init__(self, names: Collection[str] | None = None, max_calls: int | None = None) -> None:
         super().__init__(names, max_calls)
@@ -31,11 +34,11 @@ class HermesParser(ToolCallParser):
             rest = rest.lstrip()
             self._after_call = not rest
         while True:
-            before, opened, after = rest.partition(OPEN)
-            content, closed, tail = after.partition(CLOSE)
+            before, opened, after = rest.partition(self.tags[0])
+            content, closed, tail = after.partition(self.tags[1])
             if not closed:
                 break
-            calls = self._accept(_parse_calls(content))
+            calls = self._accept(self._parse(content))
             text += before if calls else before + opened + content + closed
             parsed += calls
             rest = tail.lstrip() if calls else tail
@@ -43,7 +46,7 @@ class HermesParser(ToolCallParser):
             if self.done:
                 self._buffer = ""
                 return text, parsed
-        num_held = len(opened + after) if opened else count_partial_match(rest, (OPEN,))
+        num_held = len(opened + after) if opened else count_partial_match(rest, self.tags[:1])
         self._buffer = rest[len(rest) - num_held :]
         return text + rest[: len(rest) - num_held], parsed
 
@@ -51,24 +54,20 @@ class HermesParser(ToolCallParser):
         buffered, self._buffer = self._buffer, ""
         return buffered, ()
 
+    def _parse(self, content: str) -> ToolCalls:
+        """The calls between one pair of tags; empty if it is anything else."""
+        return _parse_calls(content)
+
 
 class HermesToolFormat(ToolCallFormat):
-    parser = HermesParser
+    parser, opening = HermesParser, OPEN
 
     def matches_template(self, template: str) -> bool:
-        return OPEN in template and CLOSE in template and _XML_MARKER not in template
+        return OPEN in template and CLOSE in template and XML_MARKER not in template and GLM_MARKER not in template
 
     def make_start_rules(self, *, required: bool, several: bool) -> list[str]:
-        content, closing = r'"\n" call "\n"', quote_literal(CLOSE)
-        if required:
-            more = r' ("\n" one)*' if several else ""
-            return [f"start: one{more}", f"one: {quote_literal(OPEN)} {content} {closing}"]
-        return [  # free text up to the first tag
-            f"start: one{'*' if several else '?'} TEXT",
-            f"one: opening {content} {closing}",
-            f"opening[lazy]: TEXT {quote_literal(OPEN)}",
-            r"TEXT: /(.|\n)*/",
-        ]
+        rest = rf'"\n" call "\n" {self._quote_marker(CLOSE)}'
+        return self._make_marked_rules(rest, required=required, several=several, gap=r'"\n"')
 
 
 def _parse_calls(content: str) -> ToolCalls:

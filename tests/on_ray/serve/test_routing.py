@@ -27,6 +27,7 @@ from lmray.engines.base import Request, SamplingParams, TokenEvent
 from lmray.engines.openai import Openai
 from lmray.errors import CapacityError, RemoteError
 from lmray.job import ServeJob
+from lmray.models.vision.image import Image
 from lmray.on_ray.serve import pending_loads
 from lmray.on_ray.serve.deployments import SPARE_SLOTS, compute_engine_version
 from lmray.on_ray.serve.pending_loads import PendingLoad
@@ -240,3 +241,13 @@ def test_base_model_prompts_are_routed_by_prefix():
 
     assert len({home(number, *range(64), number) for number in range(6)}) == 1
     assert len({home(0, number) for number in range(20)}) == 3
+
+
+def test_equal_prompts_are_routed_by_their_first_image():
+    images = [Image(f"digest{number}", 8, 8, b"") for number in range(12)]
+
+    def route(*images: Image) -> str | None:
+        return chosen(replace(ADAPTED, adapter=None, images=images), a=0, b=0, c=0)
+
+    assert len({route(image) for image in images}) > 1
+    assert {route(images[0], image) for image in images} == {route(images[0])}

@@ -7,7 +7,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lmray.data.base import Example
-from lmray.data.reasoning import MARKERS, ReasoningStream, find_open_block, split_reasoning
+from lmray.data.reasoning import (
+    MARKERS,
+    ChannelStream,
+    ReasoningStream,
+    find_open_block,
+    find_output_markers,
+    split_reasoning,
+)
 from lmray.data.tokenization.table import IGNORED
 from lmray.data.tokenization.tokenize import encode_prompt, tokenize_all
 from lmray.errors import DataError
@@ -51,6 +58,37 @@ def test_streaming_matches_whole_text(markers, reasoning, answer, block, size):
     stream = ReasoningStream(opened)
     pieces = [stream.push(text[at : at + size]) for at in range(0, len(text), size)] + [stream.push("", last=True)]
     assert tuple(map("".join, zip(*pieces, strict=True))) == split_reasoning(text, opened=opened)
+
+
+ANALYSIS, NEXT = "<|channel|>analysis<|message|>", "<|end|><|start|>assistant"
+FINAL, CALL = "<|channel|>final<|message|>", '<tool_call>{"name": "f", "arguments": {"a": 1}}</tool_call>'
+
+
+@pytest.mark.parametrize(
+    ("text", "parts"),
+    [
+        (f"{ANALYSIS}hm{NEXT}{FINAL}4 < 5<|return|>", ("hm", "4 < 5")),
+        (f"{ANALYSIS}it is 42", ("it is 42", "")),
+        (f"{ANALYSIS}hm{NEXT}<|channel|>fin", ("hm", "")),
+        (f"{ANALYSIS}a{NEXT}{FINAL}b{NEXT}{ANALYSIS}c{NEXT}{FINAL}d", ("a\n\nc", "b\n\nd")),
+        (' to=functions.f<|channel|>commentary json<|message|>{"a": 1}<|call|>', ("", CALL)),
+        (
+            f'{ANALYSIS}hm{NEXT}<|channel|>commentary to=functions.f <|constrain|>json<|message|>{{"a": 1}}',
+            ("hm", CALL),
+        ),
+        (" to be or not", ("", " to be or not")),
+    ],
+)
+@pytest.mark.parametrize("size", [1, 5])
+def test_channels_are_split_whole_and_streamed(text, parts, size):
+    stream = ChannelStream()
+    pieces = [stream.push(text[at : at + size]) for at in range(0, len(text), size)] + [stream.push("", last=True)]
+    assert tuple(map("".join, zip(*pieces, strict=True))) == split_reasoning(text) == parts
+
+
+def test_channel_tokens_stay_in_the_output_only_of_models_with_channels():
+    assert "<|end|>" in find_output_markers({"<|channel|>", "<|message|>", "<|end|>"})
+    assert "<|end|>" not in find_output_markers({"<|assistant|>", "<|end|>"}), "Phi ends its turns with it"
 
 
 def test_open_block_is_detected_only_at_the_end_of_a_prompt():

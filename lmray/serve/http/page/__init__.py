@@ -1,7 +1,7 @@
 """The chat page at `/`: talks to one or two of the endpoint's models, and shows the load from `/load`.
 
-One self-contained file without a build step. Model output is untrusted, so the content security policy allows only this
-file's script and style, only this server, and no HTML from text.
+One self-contained page without a build step. Model output is untrusted, so the content security policy allows only this
+page's script and style, only this server, and no HTML from text.
 """
 
 from __future__ import annotations
@@ -23,10 +23,16 @@ from lmray.serve.protocol.completion import Backend
 FILE = Path(__file__).with_name("index.html")
 
 
+def read_page() -> str:
+    """The page with its style sheet inlined."""
+    style = FILE.with_name("style.css").read_text(encoding="utf-8")
+    return FILE.read_text(encoding="utf-8").replace("<style></style>", f"<style>\n{style}</style>")
+
+
 def add_page(app: FastAPI, backend: Backend, metrics: GatewayMetrics, check: Callable[[Request], object]) -> None:
     """Adds `/` and `/load` to `app`. `check` raises for a request that may not see the load. The page itself reveals
     nothing about the endpoint and needs no key."""
-    html = FILE.read_text(encoding="utf-8")
+    html = read_page()
     headers = build_security_headers(html)
 
     async def page() -> Response:

@@ -191,7 +191,7 @@ def test_unknown_model_error_lists_the_available_ones(chat):
         ({"messages": []}, "messages", "at least 1 item"),
         ({"messages": None}, "messages", "Field required"),
         ({"messages": [{"role": "robot", "content": "x"}]}, "messages.0.role", "'tool' or 'function'"),
-        ({"messages": [{"role": "user", "content": "x", "images": ["y"]}]}, "messages.0", "only supports text"),
+        ({"messages": [{"role": "user", "content": "x", "images": ["y"]}]}, "messages.0", "`image_url`"),
         ({"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}, "messages.0.content.0", "`image_url`"),
         ({"messages": [{"role": "user", "content": "x" * MAX_LENGTH}]}, "messages", "the messages are 275 tokens"),
     ],

@@ -18,7 +18,7 @@ from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.http.test_middleware import KEYS
 
-HTML = page.FILE.read_text(encoding="utf-8")
+HTML = page.read_page()
 IDLE = {
     "replicas": 2,
     "running": 3,
@@ -63,7 +63,7 @@ def test_policy_allows_only_the_pages_own_script_and_style(call):
 def test_page_has_no_external_resources_and_no_html_injection():
     assert not re.search(r"https?:|//\w+\.|@import|url\(|<link (?!rel=\"icon\" href=\"data:,\")", HTML)
     assert not re.search(r"(inner|outer)HTML|insertAdjacent|document\.write|\beval\b|localStorage", HTML)
-    assert len(HTML.splitlines()) <= 450
+    assert len(page.FILE.read_text(encoding="utf-8").splitlines()) <= 450
 
 
 def test_page_can_be_disabled(call):

@@ -18,7 +18,9 @@ import pytest
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.engines.base import Request
 from lmray.errors import CapacityError
+from lmray.models.loading.load import load_tokenizer
 from lmray.serve.http.gateway import GatewaySettings, make_app
+from lmray.testing.families import make_image_bytes, tiny_family_folder
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder, tiny_tokenizer
 from tests.unit.serve.fakes import FakeBackend
@@ -293,3 +295,33 @@ def test_the_page_fits_narrow_and_wide_screens(browser, made_up, scheme, width):
         assert page.get_by_role("button", name="Send").bounding_box()["y"] < 720
         ground = page.evaluate("getComputedStyle(document.body).backgroundColor")
         assert (sum(int(one) for one in ground[4:-1].split(",")) < 200) == (scheme == "dark")
+
+
+PASTE = """([box, bytes]) => {
+  const clipboardData = new DataTransfer();
+  clipboardData.items.add(new File([new Uint8Array(bytes)], "pasted.png", { type: "image/png" }));
+  box.dispatchEvent(new ClipboardEvent("paste", { clipboardData, bubbles: true, cancelable: true }));
+}"""
+
+
+def test_images_are_chosen_pasted_and_sent(browser, made_up, url, tmp_path):
+    backend, images = made_up("<think>Look.</think>Noise."), [make_image_bytes(seed) for seed in range(3)]
+    tokenizer = load_tokenizer(tiny_family_folder(tmp_path, "idefics3"))
+    app = make_app(backend, tokenizer, GatewaySettings("tiny", MAX_LENGTH, separate_reasoning=True))
+    files = [{"name": f"{seed}.png", "mimeType": "image/png", "buffer": images[seed]} for seed in range(2)]
+    with listening(app, path="/") as address, visiting(browser, address) as page:
+        with page.expect_file_chooser() as chooser:
+            page.get_by_role("button", name="Image", exact=True).click()
+        chooser.value.set_files(files)
+        page.get_by_label("Remove 1.png").click()
+        page.evaluate(PASTE, [page.get_by_label("Message").element_handle(), list(images[2])])
+        playwright.expect(page.locator("#attached img")).to_have_count(2)
+        say(page, "What are these?")
+        playwright.expect(page.locator(".assistant .text")).to_have_text("Noise.")
+        assert page.locator(".reasoning div").inner_text() == "Look."
+        assert page.locator(".user img").evaluate_all("images => images.map(image => image.naturalWidth)") == [32, 32]
+        assert page.locator("#attached img").count() == 0
+    assert [image.read_bytes() for image in backend.requests[0].images] == [images[0], images[2]]
+    with visiting(browser, url) as page:
+        playwright.expect(page.get_by_label("Model 1")).to_have_value("tiny")
+        assert not page.get_by_role("button", name="Image", exact=True).is_visible()

@@ -6,6 +6,7 @@ import pytest
 
 from lmray.artifacts.served import ServedAdapter
 from lmray.data.chat.template import TOOLS, add_template_shims
+from lmray.models.vision.processor import ImageProcessor, get_image_processor, set_image_processor
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.models.tokenizers import TEMPLATE, AdapterTokenizers
 from lmray.testing.tiny import tiny_tokenizer
@@ -20,6 +21,7 @@ def asked(tmp_path):
     """Tokenizers of `calls`, trained on tool calls, and `talks`, trained with the base model's template."""
     small, base, roomy = SmallStore(tmp_path), tiny_tokenizer(), tiny_tokenizer()
     add_template_shims(roomy, {TOOLS})
+    set_image_processor(base, ImageProcessor(tmp_path, "digest"))
     for name, tokenizer in {"calls": roomy, "talks": base}.items():
         (tmp_path / "folder").mkdir(exist_ok=True)
         (tmp_path / "folder" / TEMPLATE).write_text(tokenizer.chat_template, encoding="utf-8")
@@ -41,6 +43,10 @@ def test_tool_adapter_gets_tools_although_the_base_template_has_none(asked, call
             "weather" in "".join(tiny_tokenizer().decode(one.prompt_ids) for one in backend.requests),
         )
     assert answers == {"tiny": (400, False), "talks": (400, False), "calls": (200, True)}
+
+
+def test_adapters_without_an_image_processor_use_the_base_models(asked, tmp_path):
+    assert {get_image_processor(asked[name]) for name in asked} == {ImageProcessor(tmp_path, "digest")}
 
 
 def test_a_tokenizer_is_made_once_for_each_template(asked):

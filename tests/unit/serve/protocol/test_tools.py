@@ -114,8 +114,6 @@ def test_tool_format_is_detected_from_the_template():
     assert [type(one) for one in found[:3]] == [HermesToolFormat, LlamaToolFormat, MistralToolFormat] and found[3:] == [
         None
     ] * 3
-    assert detect_tool_format("<tool_call>\n<function=x>\n</function>\n</tool_call>") is None, "XML is not read"
-    assert detect_tool_format(MISTRAL + "[ARGS]") is None
 
 
 ONE = '{"name": "weather", "parameters": {"city": "大阪"}}'
