@@ -8,7 +8,7 @@ from pydantic import Field, field_validator, model_validator
 
 from lmray.adapters.base import Adapter
 from lmray.components import ADAPTERS, METHODS, OPTIMIZERS, SCHEDULES, SHARDINGS, TRACKERS
-from lmray.config import Component, Config
+from lmray.config import Component, Config, OmitDefaultFromRunKey
 from lmray.config.search import Seed
 from lmray.data.spec import DataSpec
 from lmray.job.base import EvaluateArgs, Job, Output
@@ -64,6 +64,9 @@ class TrainArgs(Config):
     divergence_factor: Annotated[float, Field(gt=1.0)] | None = 3.0
     """The run fails if its loss exceeds this multiple of its running median, and by at least one nat/token, for five
     consecutive steps. Empty: no limit. A NaN or infinite loss always fails it."""
+    router_aux_loss_coef: Annotated[Annotated[float, Field(ge=0.0)] | None, OmitDefaultFromRunKey()] = None
+    """Weight of the load-balancing loss of a mixture of experts. Default: the model's own if its router is trained,
+    else 0."""
     seed: Seed = 0
 
     @model_validator(mode="after")

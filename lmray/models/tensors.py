@@ -32,7 +32,8 @@ def check_same_shapes(path: Path, found: Mapping[str, torch.Tensor], expected: M
     actual, wanted = ({(name, tuple(tensor.shape)) for name, tensor in part.items()} for part in (found, expected))
     if mismatched := sorted(actual ^ wanted):
         name, shape = mismatched[0]
-        raise CheckpointError(str(path), f"does not match the job's adapter, first at {name} {list(shape)}")
+        hint = "if another version of lmray started the run, finish it with that one, or start over with `--restart`"
+        raise CheckpointError(str(path), f"does not match the job's adapter, first at {name} {list(shape)}", hint=hint)
 
 
 def save_tree(tree: Any, stem: Path) -> None:

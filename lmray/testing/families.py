@@ -5,7 +5,7 @@ All have two layers of width 32 over the byte vocabulary. Sliding windows are `W
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from io import BytesIO
 from pathlib import Path
@@ -19,6 +19,7 @@ import transformers
 from lmray.models.kinds import get_model_kind
 from lmray.models.quiet import quiet
 from lmray.storage.files import write_json
+from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 
 WINDOW = 16
@@ -211,3 +212,16 @@ def make_image_bytes(seed: int, size: tuple[int, int] = (32, 32), format: str = 
     file = BytesIO()
     PIL.Image.fromarray(pixels).save(file, format)
     return file.getvalue()
+
+
+def write_image_rows(path: Path, images: Sequence[Sequence[int]], *, as_pairs: bool = False) -> Path:
+    """Writes one row for each entry of `images`, which holds the seeds of its images, and those beside it."""
+    rows = []
+    for index, seeds in enumerate(images):
+        for seed in seeds:
+            (path.parent / f"{seed}.png").write_bytes(make_image_bytes(seed))
+        answers = {"chosen": f"yes {index}", "rejected": "no"} if as_pairs else {"completion": f"number {index}"}
+        rows.append(
+            {"prompt": "<image>" * len(seeds) + "what?", **answers, "images": [f"{seed}.png" for seed in seeds]}
+        )
+    return write_jsonl(path, rows)

@@ -17,6 +17,7 @@ from lmray.components import SHARDINGS
 from lmray.config import Component
 from lmray.context import RunContext
 from lmray.job import TrainArgs, TrainJob
+from lmray.methods._load_balancing import LoadBalancing
 from lmray.methods.base import ModelFinalizer
 from lmray.models.kernels.fused import FusedKernels
 from lmray.models.kernels.liger import LigerKernels
@@ -75,6 +76,7 @@ def make_policy(
     fused = FusedKernels(parallel.model) if plan.kernels == "fused" else None
     liger = LigerKernels(parallel.model) if plan.kernels == "liger" else None
     loss_contexts = make_loss_contexts(job.train, parallel.model, fused, liger)
+    coefficient = plan.model.get("router_aux_loss_coef")
     release_heap()
     return Policy(
         parallel,
@@ -84,6 +86,7 @@ def make_policy(
         fused=fused,
         loss_contexts=loss_contexts,
         method_callback=method_callback,
+        load_balancing=LoadBalancing(parallel.model, coefficient) if coefficient else None,
         device=ctx.device,
     )
 

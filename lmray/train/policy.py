@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -20,6 +20,7 @@ from lmray.data.batching.batch import Batch, PackedSequence, flatten_sequences
 from lmray.engines.base import SampledCompletion, SamplingInput
 from lmray.engines.native import sample
 from lmray.heartbeat import HEARTBEAT
+from lmray.methods._load_balancing import LoadBalancing
 from lmray.methods.base import MethodCallback, Objective
 from lmray.models.kernels.fused import FusedKernels
 from lmray.models.kernels.length_buckets import make_length_bucketer
@@ -64,6 +65,8 @@ class StepReport:
     """Before clipping."""
     num_supervised: int
     num_tokens: int
+    metrics: Mapping[str, float] = field(default_factory=dict)
+    """Further metrics of the step, by name."""
 
 
 class Policy:
@@ -81,8 +84,11 @@ class Policy:
         fused: FusedKernels | None = None,
         loss_contexts: Sequence[LossContext] = (),
         method_callback: MethodCallback | None = None,
+        load_balancing: LoadBalancing | None = None,
         device: str = "cpu",
     ):
+        self.load_balancing = load_balancing
+        objective = load_balancing.wrap_objective(objective) if load_balancing else objective
         self.parallel, self.max_grad_norm, self.method_callback = parallel, max_grad_norm, method_callback
         self.objective = method_callback.wrap_objective(objective) if method_callback else objective
         self.adapter, self.fused, self.loss_contexts = adapter, fused, loss_contexts
@@ -211,7 +217,9 @@ class Policy:
             self.parallel.all_reduce_sum(sum(getattr(batch, name) for batch in micro_batches.real_batches))
             for name in ("num_supervised", "num_tokens")
         )
-        return StepReport(loss, grad_norm, int(supervised), int(tokens))
+        balancing = self.load_balancing
+        metrics = balancing.pop_metrics(len(batches), num_dummy, self.parallel.all_reduce_sum) if balancing else {}
+        return StepReport(loss, grad_norm, int(supervised), int(tokens), metrics)
 
     def abort_step(self) -> None:
         """Discards the gradients of a step that was aborted before its update."""

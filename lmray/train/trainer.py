@@ -189,6 +189,7 @@ class Trainer:
     def _step_metrics(self, report: StepReport, lr: float, seconds: float) -> dict[str, float]:
         return {
             "train.loss": report.loss,
+            **report.metrics,
             "train.learning_rate": lr,
             "train.grad_norm": report.grad_norm,
             "train.tokens_per_s": report.num_tokens / seconds,

@@ -55,7 +55,7 @@ def load_model(
     fetch_weights(Path(folder))
     kwargs: dict[str, Any] = {"device_map": {"": device}} if quantization or device != "cpu" else {}
     if quantization:
-        kwargs["quantization_config"] = make_quantization_config(quantization, dtype)
+        kwargs["quantization_config"] = make_quantization_config(quantization, dtype, config)
     with quiet():
         try:
             model = (

@@ -9,6 +9,7 @@ Shapes: B sequences, T tokens, L tokens of one example.
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -164,7 +165,36 @@ def _make_inputs(body: Any, kwargs: dict[str, Any], features: Sequence[Features]
     if hasattr(body, "get_rope_index"):
         inputs[_GRID] = torch.cat(columns[_GRID])
         inputs["position_ids"] = _make_mrope_positions(body, ids_BT, kwargs.get("position_ids"), columns[_GRID])
+    elif getattr(body.config.get_text_config(), "sliding_window", None) and arguments.intersection(_TOKEN_TYPES):
+        inputs |= _make_packed_masks(body, ids_BT, kwargs.get("position_ids"))
     return inputs
+
+
+def _make_packed_masks(body: Any, ids_BT: torch.Tensor, positions_BT: torch.Tensor | None) -> dict[str, Any]:
+    """Gemma's attention masks, if examples are packed. In its sliding layers, `transformers` 5.27 looks
+    up an image's tokens by their position in the example instead of their index in the sequence."""
+    module: Any = sys.modules[type(body).get_image_features.__module__]
+    config = body.config.get_text_config()
+    make_masks = getattr(module, "create_masks_for_vision_model", None)
+    if make_masks is None or positions_BT is None or not (positions_BT[:, 1:] == 0).any():
+        return {}
+    if config.model_type != "gemma3_text" and config.use_bidirectional_attention != "vision":
+        return {}
+    if config._attn_implementation not in ("sdpa", "eager"):
+        found = f"`{config._attn_implementation}` cannot attend within the images of packed examples"
+        raise ConfigError("model.attn_implementation", found, allowed="sdpa, eager")
+    blocks_BT = module.get_block_sequence_ids_for_mask(ids_BT == body.config.image_token_id, ids_BT.device)
+    empty_BT0 = ids_BT.new_empty((*ids_BT.shape, 0), dtype=body.dtype)
+    examples_BT = (positions_BT == 0).cumsum(dim=1)
+    same_B1TT = (examples_BT[:, :, None] == examples_BT[:, None, :])[:, None]
+
+    def isolate(mask: torch.Tensor | None) -> torch.Tensor:
+        if mask is None:  # plain causal attention
+            return same_B1TT.tril()
+        return mask.masked_fill(~same_B1TT, False if mask.dtype == torch.bool else torch.finfo(mask.dtype).min)
+
+    masks = make_masks(config, empty_BT0, None, None, None, blocks_BT)
+    return {"attention_mask": {name: isolate(mask) for name, mask in masks.items()}}
 
 
 def _make_mrope_positions(

@@ -18,7 +18,13 @@ from lmray.models.shape import ModelShape
 from lmray.resources.capacity import find_eligible_nodes
 from lmray.resources.hardware import Machine, describe_machines, get_local_machine
 from lmray.sharding.base import Sharding
-from lmray.train.planning.data_facts import describe_unread, find_data_warnings, find_unused_columns, summarize_data
+from lmray.train.planning.data_facts import (
+    describe_images,
+    describe_unread,
+    find_data_warnings,
+    find_unused_columns,
+    summarize_data,
+)
 from lmray.train.planning.disk import describe_disk, estimate_disk
 from lmray.train.planning.duration import count_forward_flops, count_step_flops
 from lmray.train.planning.identity import compute_identity
@@ -30,6 +36,7 @@ from lmray.train.planning.memory import (
     find_worst_batch,
     get_process_bytes,
 )
+from lmray.train.planning.parts import add_tower_flops, count_images, describe_parts, find_part_warnings
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.row_counts import describe_rows
 from lmray.train.planning.shape import compute_shape
@@ -122,6 +129,7 @@ class TrainPlan:
             *self._describe_chat(),
             f"trained    {human_count(model['trainable_parameters'])} of {human_count(model['parameters'])} parameters "
             f"({share:.2%}), digest of the base {model['digest'][:12]}",
+            *model.get("parts", ()),
             *(f"data       {line}" for line in data["formats"]),
             f"data       {data['train_examples']} to train on, {self._search_note()}{data['eval_examples']} held out, "
             f"{data['dropped']} over {data['max_length']} tokens dropped, {data['truncated']} truncated",
@@ -131,6 +139,7 @@ class TrainPlan:
             *self._describe_mixture(),
             *self._describe_chunking(),
             f"tokens     {human_count(data['train_tokens'])} per epoch, {data['supervised_share']:.0%} supervised",
+            *describe_images(data),
             f"lengths    {data['tokens_median']} (median), {data['tokens_p90']} (p90), {data['tokens_p95']} (p95), "
             f"{data['tokens_p99']} (p99), {data['tokens_max']} (longest) tokens per example",
             *self._describe_special_tokens(),
@@ -238,11 +247,15 @@ def _build_plan(
     data["findings"]["unused_columns"] = find_unused_columns(job, data["findings"])
     micro_batch = replace(micro_batch, fused=kernels == "fused")
     disk = estimate_disk(job, shape, sharding, dtype=dtype, steps=steps, folder=prepared.model.folder)
+    flops = _estimate_flops(job, shape, data, rows_per_step=rows_per_step, steps=steps)
+    warnings = (*_job_warnings(job, sharding), *find_part_warnings(job, prepared, shape), *find_data_warnings(data))
     return TrainPlan(
         name=job.name,
         run_key=previous["run_key"] if previous else identity["run_key"],  # the data may have moved since
         fields=previous["fields"] if previous else identity["fields"],
-        model=_describe_model(job, prepared, shape) | {"disk_bytes": disk},
+        model=_describe_model(job, prepared, shape)
+        | {"disk_bytes": disk}
+        | describe_parts(job, prepared, shape, previous),
         data=data,
         machines=describe_machines(machines),
         device=device,
@@ -261,8 +274,8 @@ def _build_plan(
             job, shape, micro_batch, **settings, sharding=sharding, loads_unsharded=loading == "whole"
         ),
         row_bytes=estimate_sequence_bytes(shape, micro_batch, dtype, device=device),
-        flops=_estimate_flops(job, shape, data, rows_per_step=rows_per_step, steps=steps),
-        warnings=(*_dtype_warnings(dtype, dtype_reason), *_job_warnings(job, sharding), *find_data_warnings(data)),
+        flops=add_tower_flops(flops, prepared, shape, rows_per_step=rows_per_step, steps=steps),
+        warnings=(*_dtype_warnings(dtype, dtype_reason), *warnings),
     )
 
 
@@ -310,6 +323,7 @@ def _find_largest_batch(job: TrainJob, prepared: PreparedTraining, shape: ModelS
             eager=shape.attention == "eager",
             checkpointed=job.train.gradient_checkpointing,
             distilled=job.method.distills,
+            image_tokens=count_images(prepared).max_sequence_tokens,
         )
 
     largest = find_worst(prepared.sequences, job.train.per_device_train_batch_size)
