@@ -43,7 +43,7 @@ endef
 IN_TWO := --numprocesses 2 --dist loadscope --no-loadscope-reorder
 GROUP := $(BIN)/python -m pytest -m "not gpu" --group
 TEST_GROUPS := test-unit test-distributed test-train test-jobs test-tune test-serve test-load test-e2e test-chaos \
-  test-federated test-cluster
+  test-nodes test-federated test-cluster
 
 .PHONY: help venv demo test $(TEST_GROUPS) test-full test-gpu dashboards lint
 
@@ -86,8 +86,11 @@ test-load: $(READY)  ## an endpoint under load, and client libraries
 test-e2e: $(READY)  ## commands with signals, a real model, evaluation and batch inference on Ray
 	@$(GROUP) e2e
 
-test-chaos: $(READY)  ## training under killed workers and lost, drained and returning nodes
+test-chaos: $(READY)  ## training under twenty kills of its command and its workers
 	@$(GROUP) chaos
+
+test-nodes: $(READY)  ## training on several nodes that are lost, drained and return
+	@$(GROUP) nodes
 
 test-federated: $(READY)  ## federated learning on Ray, and through Flower in its own environment
 	@$(GROUP) federated

@@ -5,7 +5,8 @@ from __future__ import annotations
 GROUPS = {
     "cluster": ("cluster/", "distributed/test_bucket_resume.py", "unit/train/test_large_configs.py"),
     "federated": ("federated/", "on_ray/test_federate.py", "unit/federate/"),
-    "chaos": ("e2e/test_chaos.py", "e2e/test_cluster_chaos.py"),
+    "chaos": ("e2e/test_chaos.py",),
+    "nodes": ("e2e/test_cluster_chaos.py",),
     "load": ("e2e/test_load.py", "e2e/test_client_libraries.py"),
     "serve": ("on_ray/serve/",),
     "tune": ("on_ray/tune/", "e2e/test_sweep.py"),
