@@ -7,10 +7,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from transformers.cache_utils import get_layer_types_and_kwargs
+
 from lmray.engines.base import EngineConfig
 from lmray.models.loading.load import load_config
 from lmray.models.precision import choose_common_dtype
-from lmray.models.shape import read_shape
+from lmray.models.shape import DTYPE_BYTES, read_shape
 from lmray.resources.hardware import Machine
 
 
@@ -23,7 +25,7 @@ class Footprint:
     """GPUs that the model is split across; 1 if it is not split."""
     weights_bytes: int
     cache_bytes: int
-    """Size of a full KV cache."""
+    """Size of a full KV cache, with the states of recurrent layers."""
 
 
 def estimate_footprint(
@@ -35,11 +37,38 @@ def estimate_footprint(
     gpus, trust_remote_code = job.resources.gpus_per_worker, job.model.trust_remote_code
     planned, reason = choose_common_dtype(job.model.dtype, machines, on_gpu=gpus > 0)
     dtype, num_gpus = planned, 1
+    config = load_config(folder, trust_remote_code=trust_remote_code).get_text_config()
     if engine is not None and gpus:
-        config = load_config(folder, trust_remote_code=trust_remote_code).get_text_config()
         (dtype, why), num_gpus = engine.choose_gpu_dtype(planned, config), engine.count_gpus(int(gpus), config)
         reason = f"instead of {planned} ({reason}): {why}" if why else reason
     sized_as = "bfloat16" if dtype == "float16" else dtype
     shape = read_shape(folder, dtype=sized_as, quantization=job.model.quantization, trust_remote_code=trust_remote_code)
-    cache = shape.kv_cache_bytes(sized_as, rows=num_seqs, tokens=num_tokens)
+    cache = num_seqs * count_cache_bytes(config, num_tokens, DTYPE_BYTES[sized_as])
     return Footprint(dtype, reason, num_gpus, -(-shape.weights_bytes // num_gpus), -(-cache // num_gpus))
+
+
+def count_cache_bytes(config: Any, num_tokens: int, item_bytes: int) -> int:
+    """Cache size of one sequence, for a language model's `config`. A sliding layer holds only its window, a recurrent
+    one a state of fixed size, and one that shares another's keys and values nothing."""
+    total = 0
+    for layer_type, arguments, layer in zip(*get_layer_types_and_kwargs(config), config.per_layer_config, strict=False):
+        if "number_of_states" in arguments:
+            total += _count_state_bytes(layer, item_bytes)
+        if layer_type not in ("dummy", "conv", "linear_attention"):
+            heads = layer.num_attention_heads
+            head_dim = getattr(layer, "head_dim", None) or layer.hidden_size // heads
+            width = (getattr(layer, "num_key_value_heads", None) or heads) * head_dim
+            total += 2 * width * item_bytes * min(num_tokens, arguments.get("sliding_window") or num_tokens)
+    return total
+
+
+def _count_state_bytes(layer: Any, item_bytes: int) -> int:
+    """Size of a layer's convolutional state, and of its recurrent state, which is in float32."""
+    if hasattr(layer, "linear_num_value_heads"):  # Gated DeltaNet
+        values = layer.linear_num_value_heads * layer.linear_value_head_dim
+        channels = values + 2 * layer.linear_num_key_heads * layer.linear_key_head_dim
+        return channels * layer.linear_conv_kernel_dim * item_bytes + 4 * values * layer.linear_key_head_dim
+    if hasattr(layer, "conv_L_cache"):  # LFM2
+        return layer.hidden_size * layer.conv_L_cache * item_bytes
+    channels = layer.hidden_size * getattr(layer, "mamba_expand", 2)  # others: as Mamba-2, by default with its sizes
+    return channels * (getattr(layer, "mamba_d_conv", 4) * item_bytes + 4 * getattr(layer, "mamba_d_state", 128))

@@ -31,9 +31,10 @@ class ImageTokens:
         """The positions of each image's tokens in the prompt. Raises DataError unless images and tokens match."""
         if self.token_id is None:
             return []
-        where, token_id = f"request {request.id}", self.token_id
-        positions = [index for index, token in enumerate(request.prompt_ids) if token == token_id]
-        runs = [_count_runs(self.processor, image.width, image.height, token_id) for image in request.images]
+        where, positions = f"request {request.id}", self._find(request.prompt_ids)
+        with encoding_images(request):
+            expanded = [expand_ids(self.processor, image.width, image.height) for image in request.images]
+        runs = [_measure_runs(self._find(ids)) for ids in expanded]  # an image may have one run for each tile or row
         if len(positions) != (expected := sum(map(sum, runs))):
             found = f"the prompt has {len(positions)} image tokens and {len(runs)} image(s)"
             raise DataError(where, found, allowed=f"{expected} image tokens", hint=_HINT)
@@ -43,6 +44,9 @@ class ImageTokens:
             if _measure_runs(own) != lengths:
                 raise DataError(where, f"image {number} does not have the size of its tokens in the prompt", hint=_HINT)
         return located
+
+    def _find(self, ids: Sequence[int]) -> list[int]:
+        return [index for index, token in enumerate(ids) if token == self.token_id]
 
 
 def supports_images(model: Any) -> bool:
@@ -55,13 +59,9 @@ def supports_images(model: Any) -> bool:
 
 
 @contextmanager
-def encoding_images(model: Any, request: Request, *, is_adapted: bool) -> Iterator[None]:
-    """A block that runs the vision tower for `request`, and raises only LmrayError. `is_adapted`: the request's adapter
-    changes tower or projector, so the model's feature cache does not apply."""
-    inputs, where = get_image_inputs(model), f"request {request.id}"
-    assert inputs is not None  # ensured by `check_request`
-    cache = inputs.cache
-    inputs.cache = None if is_adapted else cache
+def encoding_images(request: Request) -> Iterator[None]:
+    """A block that processes the images of `request`, and raises only LmrayError."""
+    where = f"request {request.id}"
     try:
         yield
     except LmrayError:
@@ -70,15 +70,12 @@ def encoding_images(model: Any, request: Request, *, is_adapted: bool) -> Iterat
         raise DataError(where, f"an image cannot be used: {error}", hint="check it with `read_image`") from error
     except Exception as error:  # out of memory included: one image must not stop the engine
         raise LmrayError(where, f"encoding its images failed: {type(error).__name__}: {error}") from error
-    finally:
-        inputs.cache = cache
 
 
-@lru_cache(maxsize=4096)
-def _count_runs(processor: ImageProcessor, width: int, height: int, token_id: int) -> tuple[int, ...]:
-    """Lengths of the runs of image tokens for an image of that size: one for each tile or row, or just one."""
-    ids = processor.process(PIL.Image.new("RGB", (width, height)))["input_ids"][0].tolist()
-    return _measure_runs([index for index, token in enumerate(ids) if token == token_id])
+@lru_cache(maxsize=1024)
+def expand_ids(processor: ImageProcessor, width: int, height: int) -> tuple[int, ...]:
+    """The token ids that replace the placeholder of an image of that size."""
+    return tuple(processor.process(PIL.Image.new("RGB", (width, height)))["input_ids"][0].tolist())
 
 
 def _measure_runs(positions: Sequence[int]) -> tuple[int, ...]:

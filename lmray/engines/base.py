@@ -297,6 +297,9 @@ def check_request(
         raise DataError(where, "the prompt is empty")
     if request.images and not capabilities.supports_images:
         hint = "use a vision-language model, such as `HuggingFaceTB/SmolVLM-256M-Instruct`"
+        if not capabilities.exact_tokens:
+            hint = "images need a vLLM server and `engine.tokens: ids`"
+            raise DataError(where, "has an image, but this engine takes only text", hint=hint)
         raise DataError(where, "has an image, but the model takes only text", hint=hint)
     if num_tokens >= capabilities.max_length + (request.sampling.max_tokens == 0):
         allowed = f"up to {capabilities.max_length - 1}, so that a completion of one token fits"

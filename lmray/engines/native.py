@@ -1,8 +1,9 @@
-"""The native engine: continuous batching and multi-LoRA serving for any `transformers` causal model.
+"""The native engine: continuous batching and multi-LoRA serving for `transformers` causal and image-text models.
 
 One worker thread owns the model and runs the steps. Llama-like models use the paged core: paged attention, prefix
-caching, chunked prefill and all adapters in one pass. Other models use the slot core: their own `forward`, one
-preallocated KV cache row per request, and PEFT's mixed-adapter batches. The `forward` statistic says which, and why.
+caching, chunked prefill and all adapters in one pass. Other models, those with sliding windows, recurrent layers or
+experts among them, use the slot core: their own `forward`, one preallocated KV cache row per request, and PEFT's
+mixed-adapter batches. The `forward` statistic says which, and why. Both take images.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """Any OpenAI-compatible server as an engine, through `/v1/completions` with token-id prompts.
 
+That route takes no images, so requests with images need vLLM with `--enable-scale-out`.
+
 Only the tokenizer and the config are loaded locally. Nothing verifies that the server's weights are those of the job's
 model; that is up to its operator.
 """
@@ -16,6 +18,8 @@ from typing import Annotated, Any, ClassVar, Literal
 from pydantic import Field, field_validator
 
 from lmray.config import HoldsPath
+from lmray.engines._images import ImageTokens
+from lmray.engines._remote.adapters import check_applied
 from lmray.engines._remote.completions import TextCodec, TokenIdCodec, supports_piecewise_tokenization
 from lmray.engines._remote.engine import RemoteEngine, RemoteSettings
 from lmray.engines._remote.server import ServerAddress, ServerClient, fetch_models, read_api_key
@@ -41,7 +45,7 @@ class Openai(EngineConfig):
     tokens: Literal["ids", "text"] = "ids"
     """Format in which the server returns tokens. `ids`: through vLLM's `return_token_ids`, which supports everything
     that `native` does. `text`: plain OpenAI protocol; the text is exact, but token counts may differ from the server's,
-    and there are no log-probabilities, no JSON schemas and no separate prefix cache per API key."""
+    and there are no images, no log-probabilities, no JSON schemas and no separate prefix cache per API key."""
     adapters: str | None = None
     """Template of an adapter's name on the server, such as `{name}` or `{model}:{name}`; `{version}` is the artifact's
     version, which is not verified. Default: adapters are loaded by path through vLLM's API, so the server must be able
@@ -68,10 +72,16 @@ class Openai(EngineConfig):
     def supports_structured_output(self) -> bool:
         return self.tokens == "ids"
 
+    @property
+    def supports_images(self) -> bool:
+        return self.tokens == "ids"
+
     def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
         check_length(model, self.max_length)
         for folder in adapters.values():
-            read_adapter_folder(folder, model)
+            adapter = read_adapter_folder(folder, model)
+            if self.adapters is None:
+                check_applied(adapter, model)
 
     def start(
         self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None
@@ -88,14 +98,18 @@ class Openai(EngineConfig):
             raise ConfigError("engine.tokens", problem, allowed="ids")
         by_id, by_text = partial(TokenIdCodec, stop_token_ids=stop_token_ids), partial(TextCodec, tokenizer=tokenizer)
         codec = by_id if self.tokens == "ids" else by_text
-        remote = RemoteSettings(self.name, model, self.model, codec, adapter_name=self.adapters)
+        remote = RemoteSettings(self.name, model, self.model, codec, self.adapters, stop_token_ids=stop_token_ids)
         return RemoteEngine(ServerClient(address), remote, self.capabilities(model))
 
     def capabilities(self, model: Any) -> Capabilities:
         vocab_size = int(model.get_input_embeddings().weight.shape[0])
         sizes = self.max_batch_size, self.max_adapters, self.max_length, vocab_size
-        exact = self.tokens == "ids"
-        return Capabilities(*sizes, supports_structured_output=self.supports_structured_output, exact_tokens=exact)
+        return Capabilities(
+            *sizes,
+            supports_structured_output=self.supports_structured_output,
+            exact_tokens=self.tokens == "ids",
+            supports_images=self.supports_images and ImageTokens(model).processor is not None,
+        )
 
     def fingerprint(self) -> str:
         """Digest of the API key, if its file is also on this machine."""

@@ -18,7 +18,6 @@ from peft.tuners.lora.layer import ParamWrapper
 from torch import nn
 
 from lmray.errors import ArtifactError
-from lmray.models.kinds import find_parts
 from lmray.models.loading.adapter_folder import WEIGHTS, AdapterFolder
 
 _BASE = "__base__"
@@ -34,7 +33,6 @@ class _Targets:
     wrappers: dict[str, Any]
     """The outermost `ParamWrapper` of each module whose parameters it targets, by module name."""
     needs_own_pass: bool
-    has_vision: bool
 
 
 class PeftAdapterBank:
@@ -42,6 +40,8 @@ class PeftAdapterBank:
 
     Adapters that are already attached are available under their PEFT names (`default`).
     """
+
+    changes_modules = True
 
     def __init__(self, model: nn.Module):
         self.peft = model if isinstance(model, PeftModel) else None
@@ -51,7 +51,7 @@ class PeftAdapterBank:
         self._num_named = 0
         self._active: str | None = None
         self._undo = _snapshot_state(model, self.peft)
-        self._parts = find_parts(self.base)
+        self._parameter_orders = [(part, [*part._parameters]) for part in self.base.modules() if part._parameters]
         model.eval()
         self._attached_wrappers = self._wrappers = _find_wrappers(self.base)
         self._targets = {name: self._find_targets(name) for name in self._names.values()}
@@ -87,8 +87,7 @@ class PeftAdapterBank:
         wrappers = self._wrappers if getattr(config, "target_parameters", None) else {}
         is_plain = config.peft_type == PeftType.LORA and not config.use_dora
         is_routed = any(".experts." in key for key in keys)  # an expert that is a module sees only some of the rows
-        has_vision = any(self._parts.find_part(key) != "language" for key in keys)
-        return _Targets(wrappers, bool(wrappers) or is_routed or not is_plain, has_vision)
+        return _Targets(wrappers, bool(wrappers) or is_routed or not is_plain)
 
     def _load_weights(self, name: str, adapter: AdapterFolder) -> None:
         assert self.peft is not None
@@ -106,10 +105,6 @@ class PeftAdapterBank:
         name = self._names.pop(handle)
         self._swap_wrappers(self._targets.pop(name).wrappers)
         self._detach(name)
-
-    def targets_vision(self, handle: str | None) -> bool:
-        """Whether the adapter changes the vision tower or the projector."""
-        return handle is not None and self._targets[self._names[handle]].has_vision
 
     def get_batch_group(self, handle: str | None) -> str | None:
         """Adapters of the same group can share a forward pass."""
@@ -136,6 +131,9 @@ class PeftAdapterBank:
 
     def _attach(self, name: str, adapter: AdapterFolder) -> None:
         config = copy.deepcopy(adapter.config)
+        # A pass moves the targeted parameters to their module's end, and PEFT names their factors by that order.
+        for module, keys in self._parameter_orders if config.target_parameters else ():
+            module._parameters = {key: module._parameters[key] for key in keys} | module._parameters
         try:
             if self.peft is None:
                 base: Any = self.base

@@ -13,9 +13,10 @@ from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 
 
-def hash_block(parent: bytes, tokens: Iterable[int]) -> bytes:
-    """Hash of a full block: of its tokens and of `parent`, the previous block's hash."""
-    return blake2b(parent + array("q", tokens).tobytes(), digest_size=16).digest()
+def hash_block(parent: bytes, tokens: Iterable[int], digests: Iterable[str] = ()) -> bytes:
+    """Hash of a full block: of its tokens, of `parent`, the previous block's hash, and of the `digests` of the images
+    that begin in it, since different images have the same tokens."""
+    return blake2b(parent + array("q", tokens).tobytes() + "".join(digests).encode(), digest_size=16).digest()
 
 
 class BlockPool:

@@ -23,6 +23,8 @@ class AdapterBank(Protocol):
     """The adapters loaded on one model, in the model's dtype."""
 
     base: nn.Module
+    changes_modules: bool
+    """Whether loading and running adapters changes the modules of `base`, so that no other thread may walk them."""
 
     @property
     def handles(self) -> tuple[str, ...]: ...

@@ -1,6 +1,7 @@
 """Forward pass for Llama-like models over the tokens of many requests: no padding, paged attention, multi-LoRA.
 
 Reads the weights of the model's modules and calls only its rotary embedding and activation. Layers may differ in width.
+The model may be the language model of a multimodal one, whose image embeddings then replace token embeddings.
 
 Shapes: N tokens of a step, I hidden size, H query heads, K KV heads, E = H + 2K, D head dimension, V vocabulary, n
 tokens whose logits are needed.
@@ -17,11 +18,14 @@ import torch.nn.functional as F
 from peft import PeftModel, PeftType
 from peft.tuners.lora.layer import Linear as LoraLayer
 from peft.tuners.tuners_utils import BaseTunerLayer
+from peft.utils import AuxiliaryTrainingWrapper
 from torch import nn
 
 from lmray.models.architectures import list_class_prefixes
 from lmray.models.hetero import DeciLMForCausalLM
+from lmray.models.kinds import find_parts
 from lmray.models.rope import uses_dynamic_rope
+from lmray.models.vision.inputs import ImageInputs
 from lmray.ops.frozen_linear import FrozenLinear, PackedLinear, can_pack
 from lmray.ops.low_rank import LoraSegment, LowRankStack
 from lmray.ops.paged_attention import DecodeGroup, PagedAttention, PrefillChunk
@@ -29,6 +33,8 @@ from lmray.ops.pointwise import PointwiseOps
 
 SUPPORTED_CLASS_PREFIXES = list_class_prefixes("paged_engine")
 """Class name prefixes of the supported architectures."""
+MULTIMODAL_TYPES = ("idefics3", "smolvlm", "llava", "mistral3")
+"""Model types whose images change nothing but the decoder's input embeddings: no masks, positions or later layers."""
 QKV_PROJECTIONS = ("q_proj", "k_proj", "v_proj")
 GATE_UP_PROJECTIONS = ("gate_proj", "up_proj")
 
@@ -50,6 +56,8 @@ class ForwardBatch:
     """Like `lora_segments`, for those n tokens."""
     adapters: frozenset[str] = frozenset()
     """Handles of the adapters in `lora_segments`."""
+    image_embeddings: Sequence[tuple[list[int], torch.Tensor]] = ()
+    """Indices of image tokens, and the embeddings that replace theirs."""
 
 
 def unwrap_linear(module: Any) -> Any:
@@ -198,7 +206,8 @@ class PagedDecoder:
 
     def __init__(self, model: nn.Module, *, compiled: bool = False):
         base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
-        inner = base.model
+        prefix = _find_decoder_name(base)
+        inner = base.get_submodule(prefix)
         self._embedding = inner.embed_tokens.weight.detach()
         self._rotary, self._final_norm = inner.rotary_emb, _rms(inner.norm)
         self._ops = PointwiseOps().compile() if compiled else PointwiseOps()
@@ -206,7 +215,7 @@ class PagedDecoder:
         end = 0
         for index, module in enumerate(inner.layers):
             start, end = end, end + 2 * unwrap_linear(module.self_attn.k_proj).out_features // module.self_attn.head_dim
-            self.layers.append(_DecoderLayer(f"model.layers.{index}", module, slice(start, end), self._ops))
+            self.layers.append(_DecoderLayer(f"{prefix}.layers.{index}", module, slice(start, end), self._ops))
         self.head = FusedLinear("", base, ["lm_head"])
         self.num_kv = end
         """Number of key heads plus value heads, summed over all layers."""
@@ -244,6 +253,8 @@ class PagedDecoder:
     def forward(self, batch: ForwardBatch, attention: PagedAttention) -> torch.Tensor:
         """Logits [n, V] at `batch.logit_indices_n`."""
         x_NI = F.embedding(batch.ids_N, self._embedding)
+        for indices, embeddings in batch.image_embeddings:
+            x_NI[indices] = embeddings
         cos, sin = self._rotary(x_NI[None], batch.positions_N[None])
         half = self.head_dim // 2
         signed = torch.cat([-sin[..., :half], sin[..., half:]], dim=-1)
@@ -254,12 +265,20 @@ class PagedDecoder:
         return self.head(selected_nI, batch.logit_lora_segments, batch.adapters)
 
 
+def _find_decoder_name(base: Any) -> str:
+    return find_parts(base).decoder or "model"
+
+
 def find_unsupported_reason(model: nn.Module) -> str | None:
     """The reason why `PagedDecoder` cannot run `model` (with or without PEFT adapters), or None if it can."""
     base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
     name = type(base).__name__
     prefix = next((known for known in SUPPORTED_CLASS_PREFIXES if name == f"{known}ForCausalLM"), None)
-    if type(base) is DeciLMForCausalLM:
+    if base.config.model_type in MULTIMODAL_TYPES and type(base).__module__.startswith("transformers.models."):
+        name = type(base.get_decoder()).__name__
+        if (prefix := name.removesuffix("Model")) not in SUPPORTED_CLASS_PREFIXES:
+            return f"its {name} is not one of {', '.join(f'{known}Model' for known in SUPPORTED_CLASS_PREFIXES)}"
+    elif type(base) is DeciLMForCausalLM:
         prefix = "Mistral"
     elif prefix is None or not type(base).__module__.startswith("transformers.models."):
         return f"{name} is not one of {', '.join(f'{known}ForCausalLM' for known in SUPPORTED_CLASS_PREFIXES)}"
@@ -271,15 +290,26 @@ def find_unsupported_reason(model: nn.Module) -> str | None:
 
 
 def _check_modules(base: Any, prefix: str) -> str | None:
-    for module in base.modules():
+    parts = find_parts(base)
+    for name, module in base.named_modules():
+        if parts.find_part(name) != "language":  # runs through its own `forward`
+            if isinstance(module, BaseTunerLayer | AuxiliaryTrainingWrapper):
+                return "an attached adapter changes the vision tower or the projector"
+            continue
         if isinstance(module, BaseTunerLayer) and (type(module) is not LoraLayer or module.lora_variant):
             return f"PEFT attached an unsupported variant of {type(module).__name__}"
         if isinstance(module, LoraLayer) and (module.merged or any(module.lora_bias.values())):
             return "an attached adapter is merged or has biases"
-        if module._forward_hooks or module._forward_pre_hooks or "forward" in vars(module):
+        owners = [getattr(hook, "__self__", None) for hook in module._forward_pre_hooks.values()]
+        has_pre_hooks = not all(isinstance(owner, ImageInputs) for owner in owners)
+        if module._forward_hooks or has_pre_hooks or "forward" in vars(module):
             return f"{type(module).__name__} has hooks or a patched forward"
+    return _check_layers(base, prefix)
+
+
+def _check_layers(base: Any, prefix: str) -> str | None:
     dims = set()
-    for layer in base.model.layers:
+    for layer in base.get_submodule(_find_decoder_name(base)).layers:
         attention, mlp = layer.self_attn, layer.mlp
         if type(attention).__name__ != f"{prefix}Attention" or type(mlp).__name__ != f"{prefix}MLP":
             return f"its layers have {type(attention).__name__} and {type(mlp).__name__}"

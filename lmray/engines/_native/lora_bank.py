@@ -1,13 +1,18 @@
-"""Multi-LoRA for the paged core: loads PEFT adapters into stacked tensors next to the frozen weights."""
+"""Multi-LoRA for the paged core: loads PEFT adapters into stacked tensors next to the frozen weights.
+
+What an adapter changes in a vision tower or projector is added by hooks, while these run for one of its requests.
+"""
 
 from __future__ import annotations
 
 import copy
 import math
 from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
 import torch
+import torch.nn.functional as F
 from peft import LoraConfig, PeftModel
 from peft.tuners.lora.layer import Linear as LoraLayer
 from peft.tuners.tuners_utils import _maybe_include_all_linear_layers, check_target_module_exists
@@ -15,9 +20,10 @@ from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING
 from peft.utils.other import get_pattern_key
 from torch import nn
 
-from lmray.engines._native.decoder import FusedLinear, PagedDecoder
+from lmray.engines._native.decoder import PagedDecoder
 from lmray.errors import ArtifactError
-from lmray.models.loading.adapter_folder import WEIGHTS, AdapterFolder
+from lmray.models.kinds import find_parts
+from lmray.models.loading.adapter_folder import MERGE_HINT, WEIGHTS, AdapterFolder
 from lmray.ops.low_rank import count_slots
 
 PREFIX = "base_model.model."
@@ -63,15 +69,27 @@ class _Factors(NamedTuple):
     b_OR: torch.Tensor
     scale: float
 
+    def add_to_output(self, _module: nn.Module, args: tuple[torch.Tensor, ...], output: torch.Tensor) -> torch.Tensor:
+        """A forward hook for the layer."""
+        return output + F.linear(F.linear(args[0], self.a_RI), self.b_OR) * self.scale
+
 
 class LoraBank:
     """LoRA adapters by handle. Those already attached to the model are available under their PEFT names."""
 
+    changes_modules = False
+
     def __init__(self, model: nn.Module, decoder: PagedDecoder):
         self.base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
         self._modules = {name: (linear, part) for linear in decoder.linears() for part, name in enumerate(linear.names)}
+        self._sizes = {name: (linear.num_inputs, linear.sizes[part]) for name, (linear, part) in self._modules.items()}
+        parts = find_parts(self.base)
+        for name, module in self.base.named_modules():
+            if isinstance(module, nn.Linear) and parts.find_part(name) != "language":
+                self._sizes[name] = module.in_features, module.out_features
+        self._vision: dict[str | None, dict[str, _Factors]] = {}
         self._allocator = LoraSlotAllocator()
-        self._dtype = decoder.dtype
+        self._dtype, self._device = decoder.dtype, decoder.device
         self._num_loaded = 0
         self._cache_salts: dict[str, bytes] = {}
         for handle in model.peft_config if isinstance(model, PeftModel) else ():
@@ -96,7 +114,7 @@ class LoraBank:
 
     def add(self, handle: str, adapter: AdapterFolder) -> None:
         """Load a validated adapter. Raises ArtifactError if its weights mismatch its config or overflow the dtype."""
-        factors = _read_factors(adapter, self.base, self._modules)
+        factors = _read_factors(adapter, self.base, self._sizes)
         for name, layer in factors.items():
             if not torch.isfinite((layer.b_OR.float() * layer.scale).to(self._dtype)).all():
                 problem = f"`{name}` times its scale {layer.scale:g} is too large for {self._dtype}"
@@ -106,8 +124,17 @@ class LoraBank:
     def remove(self, handle: str) -> None:
         slots = self._allocator.free(handle)
         del self._cache_salts[handle]
+        self._vision.pop(handle, None)
         for linear in {id(linear): linear for linear, _ in self._modules.values()}.values():
             linear.remove_adapter(handle, slots)
+
+    @contextmanager
+    def adapt_vision(self, handle: str | None) -> Iterator[bool]:
+        """Apply the adapter to tower and projector within the block; yields whether it changes them."""
+        with ExitStack() as hooks:
+            for name, factors in self._vision.get(handle, {}).items():
+                hooks.enter_context(self.base.get_submodule(name).register_forward_hook(factors.add_to_output))
+            yield handle in self._vision
 
     def restore(self) -> None:
         """No-op: the model's modules are never modified."""
@@ -118,6 +145,10 @@ class LoraBank:
         self._cache_salts[handle] = str(self._num_loaded).encode()
         try:
             for name, (a_RI, b_OR, scale) in factors.items():
+                if name not in self._modules:
+                    sides = (side.to(self._device, self._dtype) for side in (a_RI, b_OR))
+                    self._vision.setdefault(handle, {})[name] = _Factors(*sides, scale)  # type: ignore[call-arg]
+                    continue
                 linear, part = self._modules[name]
                 linear.add_adapter(handle, part, slots, (a_RI, b_OR.float() * scale))
         except BaseException:
@@ -132,19 +163,20 @@ class LoraBank:
                 yield name, _Factors(a_RI, b_OR, module.scaling[handle])
 
 
-def _read_factors(
-    adapter: AdapterFolder, base: Any, modules: Mapping[str, tuple[FusedLinear, int]]
-) -> dict[str, _Factors]:
-    """The adapter's factors by module name, after checking that its weights match its config."""
-    targets = _resolve_targets(adapter.config, base, modules)
+def _read_factors(adapter: AdapterFolder, base: Any, sizes: Mapping[str, tuple[int, int]]) -> dict[str, _Factors]:
+    """The adapter's factors by module name, after checking that its weights match its config. `sizes` has the inputs
+    and outputs of each linear layer."""
+    if adapter.config.target_parameters:
+        problem = "uses `target_parameters`, which this engine supports only for mixtures of experts"
+        raise ArtifactError(str(adapter.path), problem, hint=MERGE_HINT)
+    targets = _resolve_targets(adapter.config, base, sizes)
     if not targets:
         requested = adapter.config.target_modules
         raise ArtifactError(str(adapter.path), f"cannot be attached: Target modules {requested} are not in the model")
     expected = {}
     for name, (rank, _) in targets.items():
-        linear, part = modules[name]
-        expected[f"{PREFIX}{name}.lora_A.weight"] = (rank, linear.num_inputs)
-        expected[f"{PREFIX}{name}.lora_B.weight"] = (linear.sizes[part], rank)
+        expected[f"{PREFIX}{name}.lora_A.weight"] = (rank, sizes[name][0])
+        expected[f"{PREFIX}{name}.lora_B.weight"] = (sizes[name][1], rank)
     actual = {key: tuple(tensor.shape) for key, tensor in adapter.tensors.items()}
     if actual != expected:
         key, shape = min(set(expected.items()) ^ set(actual.items()))

@@ -12,9 +12,11 @@ from typing import Any
 import torch
 from torch import nn
 
+from lmray.engines._images import ImageTokens
 from lmray.engines._native.batch import ModelRunner, SequenceInput
 from lmray.engines._native.core import BatchSampler, StepOutput, is_final_output, is_token
 from lmray.engines._native.decoder import ForwardBatch, PagedDecoder
+from lmray.engines._native.images import ImageEmbedder, ImageEmbeddings
 from lmray.engines._native.lora_bank import LoraBank
 from lmray.engines._native.scheduler import ScheduledChunk, Scheduler, SchedulerConfig
 from lmray.engines._native.speculation.base import Proposer
@@ -47,6 +49,9 @@ class PagedCore:
         self._runner = ModelRunner(decoder, limits)
         self._sampler = sampler
         self._speculator: Speculator | None = None
+        self._image_tokens, self._embedder = ImageTokens(model), ImageEmbedder(self.adapters)
+        self._failures: dict[str, StepOutput] = {}
+        """Errors of requests that never reached a forward pass, until a step returns them."""
 
     def enable_speculation(self, proposer: Proposer, num_tokens: int) -> None:
         """Enable speculative decoding with up to `num_tokens` draft tokens per sequence and step."""
@@ -58,19 +63,24 @@ class PagedCore:
 
     @property
     def has_unfinished_requests(self) -> bool:
-        return bool(self.scheduler.running or self.scheduler.waiting)
+        return bool(self.scheduler.running or self.scheduler.waiting or self._failures)
 
     def add(self, request: Request) -> None:
         salt = self.adapters.cache_salt(request.adapter) + b"/" + request.cache_salt.encode()
-        self.scheduler.add(request, cache_salt=salt)
+        try:
+            self.scheduler.add(request, salt, self._image_tokens.locate(request))
+        except LmrayError as error:
+            self._failures[request.id] = error
 
     def cancel(self, request_id: str) -> None:
+        self._failures.pop(request_id, None)
         self.scheduler.cancel(request_id)
 
     def adapters_in_use(self) -> set[str | None]:
         return {sequence.request.adapter for sequence in (*self.scheduler.running, *self.scheduler.waiting)}
 
     def clear(self) -> None:
+        self._failures.clear()
         self.scheduler.clear()
 
     def stats(self) -> dict[str, Any]:
@@ -91,28 +101,50 @@ class PagedCore:
     def step(self) -> list[tuple[str, StepOutput]]:
         """Run the scheduled decodes and prefill chunks in one forward pass; sample for each fully computed sequence."""
         scheduled = self.scheduler.schedule()
+        images = self._embed_images(scheduled.chunks)
+        failures, self._failures = self._failures, {}
+        if failures:
+            chunks = [chunk for chunk in scheduled.chunks if chunk.sequence.request.id not in failures]
+            scheduled = replace(scheduled, chunks=tuple(chunks))
         if not scheduled.chunks:
-            return []
+            return list(failures.items())
         if self._speculator is not None:
             scheduled = self._speculator.add_draft_tokens(scheduled)
         chunks = sorted(scheduled.chunks, key=self._batch_order)
         self._runner.zero_blocks(scheduled.new_blocks)
-        logits_nV = self._forward(chunks)
+        logits_nV = self._forward(chunks, images)
         for chunk in chunks:
             self.scheduler.mark_computed(chunk)
         outputs = self._sample([chunk for chunk in chunks if chunk.num_logits], logits_nV)
         if self._speculator is not None:
             self._speculator.record_step(chunks, len(outputs))
-        return outputs
+        return [*failures.items(), *outputs]
+
+    def _embed_images(self, chunks: Sequence[ScheduledChunk]) -> dict[str, list[ImageEmbeddings]]:
+        """The image embeddings of `chunks` by request id. A request whose image fails is finished."""
+        images = {}
+        for chunk in chunks:
+            try:
+                if chunk.sequence.image_positions:
+                    images[chunk.sequence.request.id] = self._embedder.embed(chunk)
+            except LmrayError as error:
+                self._failures[chunk.sequence.request.id] = error
+                self.scheduler.finish(chunk.sequence)
+        return images
 
     def _batch_order(self, chunk: ScheduledChunk) -> tuple[bool, int]:
         """Decodes first, ordered by their adapter's slots; then longer chunks."""
         slots = self.adapters.slots(chunk.sequence.request.adapter)
         return chunk.end_with_draft - chunk.start > 1, -1 if slots is None else slots.start
 
-    def _forward(self, chunks: list[ScheduledChunk]) -> torch.Tensor:
+    def _forward(self, chunks: list[ScheduledChunk], images: dict[str, list[ImageEmbeddings]]) -> torch.Tensor:
         """Logits [n, V], `num_logits` of each chunk."""
-        return self._runner.forward(self._make_batch(chunks))
+        batch, offset, placed = self._make_batch(chunks), 0, []
+        for chunk in chunks if images else ():
+            for indices, embeddings_MI in images.get(chunk.sequence.request.id, ()):
+                placed.append(([offset + index for index in indices], embeddings_MI))
+            offset += chunk.end_with_draft - chunk.start
+        return self._runner.forward(replace(batch, image_embeddings=placed) if placed else batch)
 
     def _make_batch(self, chunks: list[ScheduledChunk]) -> ForwardBatch:
         inputs = [

@@ -26,6 +26,8 @@ class Sequence(RequestState):
     """Seed of the block hashes (adapter and tenant). Sequences with different salts share no prefix cache blocks."""
     token_ids: list[int] = field(default_factory=list)
     """The prompt, followed by the generated tokens."""
+    image_positions: list[list[int]] = field(default_factory=list)
+    """For each of the request's images, the positions of its tokens."""
     block_table: list[int] = field(default_factory=list)
     block_hashes: list[bytes] = field(default_factory=list)
     acceptance: AcceptanceRate = field(default_factory=AcceptanceRate)
@@ -47,7 +49,10 @@ class Sequence(RequestState):
         """Prefix cache hashes of the first `count` blocks, which must be full."""
         for index in range(len(self.block_hashes), count):
             parent = self.block_hashes[-1] if self.block_hashes else self.cache_salt
-            self.block_hashes.append(hash_block(parent, self.token_ids[index * block_size : (index + 1) * block_size]))
+            images = zip(self.request.images, self.image_positions, strict=True)
+            digests = [image.digest for image, positions in images if positions[0] // block_size == index]
+            tokens = self.token_ids[index * block_size : (index + 1) * block_size]
+            self.block_hashes.append(hash_block(parent, tokens, digests))
         return self.block_hashes[:count]
 
 
@@ -123,9 +128,10 @@ class Scheduler:
         self.num_prefix_hit_tokens = 0
         """Tokens whose prefill was skipped thanks to the prefix cache."""
 
-    def add(self, request: Request, cache_salt: bytes = b"") -> None:
-        token_ids = list(request.prompt_ids)
-        self.waiting.append(Sequence(request, self.config.max_model_len, cache_salt=cache_salt, token_ids=token_ids))
+    def add(self, request: Request, cache_salt: bytes = b"", image_positions: list[list[int]] | None = None) -> None:
+        sequence = Sequence(request, self.config.max_model_len, cache_salt=cache_salt)
+        sequence.token_ids, sequence.image_positions = list(request.prompt_ids), image_positions or []
+        self.waiting.append(sequence)
 
     def schedule(self) -> SchedulerOutput:
         """Schedule running sequences, then admit waiting ones. Report each computed chunk with `mark_computed`."""

@@ -111,7 +111,7 @@ class SlotCore:
     def _run_with_images(self, row: RequestState, cache: Any) -> torch.Tensor:
         request, inputs = row.request, get_image_inputs(self.base)
         assert inputs is not None
-        with encoding_images(self.base, request, is_adapted=self.adapters.targets_vision(request.adapter)):
+        with encoding_images(request):
             next_position = inputs.count_positions(self.base.base_model, request.prompt_ids, request.images)
             row.position_offset = next_position - len(request.prompt_ids)
             return self._run_prompt(row, cache, images=request.images)

@@ -66,7 +66,9 @@ class NativeEngine:
         self._reserved.add(handle)  # reserved while loading and unloading, too
         try:
             bank = self._core.adapters
-            adapter = await asyncio.to_thread(read_adapter_folder, folder, bank.base)
+            adapter = (
+                folder if bank.changes_modules else await asyncio.to_thread(read_adapter_folder, folder, bank.base)
+            )
             await self._call(lambda done: _run_then(partial(_load_adapter, bank, handle, adapter), done))
         except BaseException:
             self._reserved.discard(handle)
@@ -163,14 +165,15 @@ class NativeEngine:
             self._pending_removals.pop(handle)()
 
 
-def _load_adapter(bank: AdapterBank, handle: str, adapter: AdapterFolder) -> None:
+def _load_adapter(bank: AdapterBank, handle: str, adapter: AdapterFolder | Path) -> None:
     """Load an adapter. Any failure, out of memory included, is reported as the adapter's and not the engine's."""
     try:
-        bank.add(handle, adapter)
+        bank.add(handle, read_adapter_folder(adapter, bank.base) if isinstance(adapter, Path) else adapter)
     except LmrayError:
         raise
     except Exception as error:
-        raise ArtifactError(str(adapter.path), f"cannot be loaded: {type(error).__name__}: {error}") from error
+        path = adapter if isinstance(adapter, Path) else adapter.path
+        raise ArtifactError(str(path), f"cannot be loaded: {type(error).__name__}: {error}") from error
 
 
 def _run_then(action: Callable[[], None], done: Callable[[], None]) -> None:

@@ -13,6 +13,7 @@ from typing import Any, Protocol
 
 from transformers import PreTrainedTokenizerBase
 
+from lmray.engines._remote.server import COMPLETIONS_PATH
 from lmray.engines.base import FinishReason, Request, SamplingParams, TokenEvent, TokenLogprob
 from lmray.errors import DataError, RemoteError
 
@@ -25,6 +26,8 @@ _REASONS: dict[str, FinishReason] = {"stop": "stop", "length": "length"}
 class CompletionCodec(Protocol):
     """Builds the body of one request and parses its response."""
 
+    path: str
+
     def make_body(self, model: str) -> dict[str, Any]: ...
 
     def parse(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
@@ -35,6 +38,8 @@ class CompletionCodec(Protocol):
 
 class TokenIdCodec:
     """Uses vLLM's extensions for token ids, log-probabilities by id, stop tokens and cache salts."""
+
+    path: str = COMPLETIONS_PATH
 
     def __init__(self, request: Request, stop_token_ids: Sequence[int]):
         self._request, self._stops = request, frozenset(stop_token_ids)
@@ -66,7 +71,7 @@ class TokenIdCodec:
                 yield self._make_event(None, "length")
             return
         for index, token_id in enumerate(token_ids):
-            logprob = None if sampling.logprobs is None else _get_logprob(choice["logprobs"], index, token_id, sampling)
+            logprob = None if sampling.logprobs is None else self._parse_logprob(choice["logprobs"], index, token_id)
             finish_reason = reason if index == last else None
             if token_id in self._stops or (finish_reason == "stop" and token_id == choice.get("stop_reason")):
                 yield self._make_event(None, "stop", logprob)
@@ -74,6 +79,9 @@ class TokenIdCodec:
             yield self._make_event(token_id, finish_reason, logprob)
         if reason is not None and not token_ids:
             yield self._make_event(None, reason)
+
+    def _parse_logprob(self, logprobs: dict[str, Any], index: int, token_id: int) -> TokenLogprob:
+        return _get_logprob(logprobs, index, token_id, self._request.sampling)
 
     def _make_event(
         self, token_id: int | None, reason: FinishReason | None, logprob: TokenLogprob | None = None
@@ -85,6 +93,8 @@ class TokenIdCodec:
 class TextCodec:
     """Re-tokenizes the returned text. The server may have sampled different tokens, and a different number of them, so
     its token-level data is ignored."""
+
+    path: str = COMPLETIONS_PATH
 
     def __init__(self, request: Request, tokenizer: PreTrainedTokenizerBase):
         sampling = request.sampling
@@ -155,7 +165,7 @@ def _parse_finish_reason(choice: dict[str, Any]) -> FinishReason | None:
 
 
 def _get_logprob(logprobs: dict[str, Any], index: int, token_id: int, sampling: SamplingParams) -> TokenLogprob:
-    top = ((_parse_token_id(name), float(value)) for name, value in (logprobs["top_logprobs"][index] or {}).items())
+    top = ((parse_token_id(name), float(value)) for name, value in (logprobs["top_logprobs"][index] or {}).items())
     most_likely = sorted(top, key=lambda entry: -entry[1])[: sampling.logprobs or 0]
     return TokenLogprob(token_id, float(logprobs["token_logprobs"][index]), tuple(most_likely))
 
@@ -173,7 +183,7 @@ def _prompt_logprobs(raw: list[Any], request: Request) -> tuple[TokenLogprob | N
     return tuple(parse(token_id, entries) for token_id, entries in zip(request.prompt_ids, raw, strict=True))
 
 
-def _parse_token_id(name: str) -> int:
+def parse_token_id(name: str) -> int:
     match = _TOKEN_ID.fullmatch(name)
     if match is None:
         raise ValueError(f"{name!r} is not `token_id:N`")

@@ -11,7 +11,10 @@ from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from lmray.engines._images import ImageTokens
+from lmray.engines._remote.adapters import check_applied, check_named
 from lmray.engines._remote.completions import CompletionCodec
+from lmray.engines._remote.images import ImageCodec
 from lmray.engines._remote.server import ServerClient, translate_error, translate_status
 from lmray.engines.base import (
     Capabilities,
@@ -57,6 +60,7 @@ class RemoteSettings:
     adapter_name: str | None = None
     """Template of an adapter's name on the server. None: adapters are loaded by path, under generated names."""
     max_rank: int | None = None
+    stop_token_ids: tuple[int, ...] = ()
 
 
 @dataclass
@@ -64,6 +68,7 @@ class _ServerAdapter:
     name: str
     folder: Path | None
     """The folder that it is loaded from; None if the server already has it."""
+    has_experts: bool = False
     num_requests: int = 0
     idle: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -74,6 +79,7 @@ class RemoteEngine:
     def __init__(self, server: ServerClient, remote: RemoteSettings, capabilities: Capabilities):
         self.capabilities = capabilities
         self._server, self._remote = server, remote
+        self._image_tokens = ImageTokens(remote.model)
         self._batch_slots = asyncio.Semaphore(capabilities.max_batch_size)
         self._streams: dict[str, asyncio.Queue[TokenEvent | LmrayError]] = {}
         self._running = 0
@@ -91,7 +97,7 @@ class RemoteEngine:
         check_request(request, self.capabilities, self._adapters, running=self._streams)
         remaining = self.capabilities.max_length - len(request.prompt_ids)  # servers reject more
         sampling = replace(request.sampling, max_tokens=min(request.sampling.max_tokens, remaining))
-        codec = self._remote.make_codec(replace(request, sampling=sampling))
+        codec = self._make_codec(replace(request, sampling=sampling))
         adapter = self._adapters.get(request.adapter or "")
         stream = self._streams[request.id] = asyncio.Queue()
         if adapter is not None:
@@ -119,6 +125,12 @@ class RemoteEngine:
                         adapter.idle.set()
             await asyncio.gather(task, return_exceptions=True)
 
+    def _make_codec(self, request: Request) -> CompletionCodec:
+        if request.images:
+            return ImageCodec(request, self._remote.stop_token_ids, self._image_tokens)
+        self._image_tokens.locate(request)  # refuses image tokens without images
+        return self._remote.make_codec(request)
+
     async def _run_request(
         self, codec: CompletionCodec, adapter: _ServerAdapter | None, stream: asyncio.Queue[TokenEvent | LmrayError]
     ) -> None:
@@ -131,7 +143,7 @@ class RemoteEngine:
                 except ArtifactError:  # before the first token
                     if adapter is None or adapter.folder is None:
                         raise
-                    await self._load(adapter.name, adapter.folder)  # the server restarted or unloaded it
+                    await self._load(adapter)  # the server restarted or unloaded it
                     await self._stream_completion(codec, adapter, stream)
                 stream.put_nowait(RemoteError(self._server.address.url, "the response ended prematurely"))
             except Exception as error:
@@ -146,8 +158,10 @@ class RemoteEngine:
     async def _stream_completion(
         self, codec: CompletionCodec, adapter: _ServerAdapter | None, stream: asyncio.Queue[TokenEvent | LmrayError]
     ) -> None:
-        body = codec.make_body(self._remote.base if adapter is None else adapter.name)
-        async with aclosing(self._server.stream_choices(body)) as choices:
+        model = self._remote.base if adapter is None else adapter.name
+        is_slow = isinstance(codec, ImageCodec)
+        body = await asyncio.to_thread(codec.make_body, model) if is_slow else codec.make_body(model)
+        async with aclosing(self._server.stream_choices(body, codec.path)) as choices:
             async for choice in choices:
                 for event in codec.parse(choice):
                     stream.put_nowait(event)
@@ -162,10 +176,13 @@ class RemoteEngine:
             check_rank(adapter, self._remote.max_rank)
             template = self._remote.adapter_name
             if template is None:
-                name = f"{handle}-{(await asyncio.to_thread(_digest, folder))[:NUM_DIGEST_DIGITS]}"
-                await self._load(name, folder)
-                self._adapters[handle] = _ServerAdapter(name, folder)
+                check_applied(adapter, self._remote.model)
+                name = f"{handle}-{(await asyncio.to_thread(_digest, adapter.path))[:NUM_DIGEST_DIGITS]}"
+                loaded = _ServerAdapter(name, adapter.path, bool(adapter.config.target_parameters))
+                await self._load(loaded)
+                self._adapters[handle] = loaded
             else:
+                check_named(adapter, folder, self._remote.model)
                 self._adapters[handle] = _ServerAdapter(await self._resolve_name(handle, template), None)
         except BaseException:
             self._reserved.discard(handle)
@@ -206,10 +223,12 @@ class RemoteEngine:
             await asyncio.gather(self._metrics_task, return_exceptions=True)
         await self._server.close()
 
-    async def _load(self, name: str, folder: Path) -> None:
+    async def _load(self, adapter: _ServerAdapter) -> None:
         """Make the server load the adapter; another process may already have done so."""
-        where, path = f"adapter `{name}`", str(folder.resolve())
-        response = await self._server.post("/v1/load_lora_adapter", {"lora_name": name, "lora_path": path})
+        assert adapter.folder is not None
+        name, where, path = adapter.name, f"adapter `{adapter.name}`", str(adapter.folder.resolve())
+        body = {"lora_name": name, "lora_path": path, **({"is_3d_lora_weight": True} if adapter.has_experts else {})}
+        response = await self._server.post("/v1/load_lora_adapter", body)
         if response.status_code == 200 or (await self._server.list_models()).get(name, {}).get("root") == path:
             return
         message = translate_status(response.status_code, response.content, self._server.address.url).found

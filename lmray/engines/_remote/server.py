@@ -18,6 +18,7 @@ from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, L
 
 SERVER = "the model's server"
 """The location in errors that reach clients, who must not learn the server's address."""
+COMPLETIONS_PATH, GENERATE_PATH = "/v1/completions", "/inference/v1/generate"
 
 
 @dataclass(frozen=True)
@@ -51,14 +52,20 @@ class ServerClient:
         self.address = address
         self._client = httpx.AsyncClient(**address.client_options)
 
-    async def stream_choices(self, body: dict[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
+    async def stream_choices(
+        self, body: dict[str, Any], path: str = COMPLETIONS_PATH
+    ) -> AsyncGenerator[dict[str, Any], None]:
         """Yield the chunks of a completion's first choice. Closing the iterator disconnects. Raises LmrayError."""
         try:
-            async with self._client.stream("POST", "/v1/completions", json=body) as response:
+            async with self._client.stream("POST", path, json=body) as response:
                 if response.status_code != 200:
-                    raise translate_status(response.status_code, await response.aread(), self.address.url)
+                    content = await response.aread()
+                    if path == GENERATE_PATH and _parse_message(content) == "Not Found":
+                        hint = "use vLLM 0.32 or later, with `--enable-scale-out`"
+                        raise RemoteError(SERVER, f"cannot take images: it has no route {path}", hint=hint)
+                    raise translate_status(response.status_code, content, self.address.url)
                 if not body["stream"]:
-                    yield json.loads(await response.aread())["choices"][0]
+                    yield _get_choice(json.loads(await response.aread()))
                     return
                 async with aclosing(_parse_events(response)) as events:
                     async for event in events:
@@ -66,7 +73,7 @@ class ServerClient:
                             content = json.dumps({"error": event["error"]}).encode()
                             raise translate_status(_status_code(event["error"]), content, self.address.url)
                         if event["choices"]:
-                            yield event["choices"][0]
+                            yield _get_choice(event)
         except Exception as error:
             raise translate_error(error, self.address.url) from None
 
@@ -144,6 +151,12 @@ def translate_status(status: int, content: bytes, url: str) -> LmrayError:
         case 429 | 503:
             return CapacityError(SERVER, f"is overloaded: {message}", hint="retry in a moment")
     return RemoteError(url, f"HTTP {status}: {message}")
+
+
+def _get_choice(response: dict[str, Any]) -> dict[str, Any]:
+    """The first choice, with what `GENERATE_PATH` returns about the prompt beside the choices."""
+    prompt = {name: response[name] for name in ("prompt_token_ids", "prompt_logprobs") if name in response}
+    return prompt | response["choices"][0]
 
 
 async def _parse_events(response: httpx.Response) -> AsyncGenerator[dict[str, Any], None]:

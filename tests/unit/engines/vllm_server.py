@@ -5,9 +5,11 @@ It rejects every field that vLLM 0.32 lacks, so that a request which vLLM would 
 
 from __future__ import annotations
 
+import base64
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,13 +20,17 @@ from lmray.engines.base import Request as EngineRequest
 from lmray.engines.base import SamplingParams, TokenEvent, TokenLogprob
 from lmray.engines.native import Native
 from lmray.errors import LmrayError
-from lmray.models.loading.load import load_model
+from lmray.models.loading.load import load_model, load_tokenizer
+from lmray.models.vision.image import read_image
+from lmray.models.vision.processor import get_image_processor
 
 FIELDS = {
     "model", "prompt", "max_tokens", "temperature", "top_p", "top_k", "min_p", "seed", "repetition_penalty",
     "frequency_penalty", "presence_penalty", "logit_bias", "logprobs", "prompt_logprobs", "stream", "stop_token_ids",
     "return_token_ids", "return_tokens_as_token_ids", "cache_salt",
 }  # fmt: skip
+GENERATE_FIELDS = {"model", "token_ids", "content_parts", "sampling_params", "stream", "return_token_ids", "cache_salt"}
+SAMPLING_FIELDS = FIELDS - GENERATE_FIELDS - {"prompt", "return_tokens_as_token_ids"}
 NAME = "lmray-base"
 
 
@@ -38,6 +44,7 @@ class VllmServer:
         self.adapters: dict[str, str] = {}
         self.bodies: list[dict[str, Any]] = []
         self.num = 0
+        self.folder = folder
 
     def app(self) -> FastAPI:
         app = FastAPI(lifespan=self._lifespan)
@@ -46,6 +53,7 @@ class VllmServer:
         app.add_api_route("/metrics", self.metrics, methods=["GET"])
         app.add_api_route("/v1/models", self.models, methods=["GET"])
         app.add_api_route("/v1/completions", self.complete, methods=["POST"])
+        app.add_api_route("/inference/v1/generate", self.generate, methods=["POST"])
         if self.loads:
             app.add_api_route("/v1/load_lora_adapter", self.load, methods=["POST"])
             app.add_api_route("/v1/unload_lora_adapter", self.unload, methods=["POST"])
@@ -59,7 +67,7 @@ class VllmServer:
     async def _guard(self, http: Request, call_next) -> Response:
         """vLLM's key protects only `/v1`, and its 401 body is not in OpenAI's format."""
         given = http.headers.get("authorization")
-        if self.key is not None and http.url.path.startswith("/v1") and given != f"Bearer {self.key}":
+        if self.key is not None and http.url.path.startswith(("/v1", "/inference")) and given != f"Bearer {self.key}":
             return JSONResponse({"error": "Unauthorized"}, 401)
         return await call_next(http)
 
@@ -81,6 +89,7 @@ class VllmServer:
 
     async def load(self, http: Request) -> Response:
         asked = await http.json()
+        self.last_load = asked
         name, path = asked["lora_name"], asked["lora_path"]
         if name in self.adapters:
             return _error(400, f"The lora adapter '{name}' has already been loaded.")
@@ -119,6 +128,35 @@ class VllmServer:
             read = events[0].prompt_logprobs or ()
             choice["prompt_logprobs"] = [None if one is None else _entries(one) for one in read]
         return JSONResponse({"object": "text_completion", "choices": [choice]})
+
+    async def generate(self, http: Request) -> Response:
+        """Expands the placeholders in `token_ids`, and has the prompt's data beside the choices."""
+        body = await http.json()
+        self.bodies.append(body)
+        if odd := sorted(set(body) - GENERATE_FIELDS | set(body["sampling_params"]) - SAMPLING_FIELDS):
+            return _error(400, f"unknown fields {odd}")
+        files = [base64.b64decode(part["url"].partition(";base64,")[2]) for part in body["content_parts"]]
+        images, tokenizer = tuple(read_image(file, "image") for file in files), load_tokenizer(self.folder)
+        text = get_image_processor(tokenizer).expand(tokenizer.decode(body["token_ids"]), images)
+        ids = tokenizer.encode(text, add_special_tokens=False)
+        self.num += 1
+        request = replace(self._request(body | body["sampling_params"] | {"prompt": ids}), images=images)
+        events = [event async for event in self.engine.submit(request)]
+        prompt: dict[str, Any] = {"prompt_token_ids": ids} if body.get("return_token_ids") else {}
+        if not body["stream"]:
+            prompt["prompt_logprobs"] = [one and _entries(one) for one in events[0].prompt_logprobs or ()]
+            return JSONResponse(prompt | {"choices": [self._generate_choice(events)]})
+        chunks = [{"choices": [self._generate_choice([event])]} for event in events]
+        lines = [*map(json.dumps, [prompt | chunks[0], *chunks[1:]]), "[DONE]"]
+        return Response("".join(f"data: {line}\n\n" for line in lines), media_type="text/event-stream")
+
+    def _generate_choice(self, events: list[TokenEvent]) -> dict[str, Any]:
+        def describe(one: TokenLogprob) -> dict[str, Any]:
+            top = [{"token_id": token, "logprob": value} for token, value in ((one.token_id, one.logprob), *one.top)]
+            return top[0] | {"top_logprobs": top}
+
+        content = [describe(event.logprob) for event in events if event.logprob is not None]
+        return self._choice(events, {"return_token_ids": True}) | {"logprobs": {"content": content}}
 
     def _request(self, body: dict[str, Any]) -> EngineRequest:
         same = ("max_tokens", "temperature", "top_p", "top_k", "min_p", "seed", "repetition_penalty")
