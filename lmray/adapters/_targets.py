@@ -61,21 +61,22 @@ class TargetResolver:
     def list_weights(self, part: str) -> dict[str, torch.nn.Parameter]:
         return {name: weight for name, weight in self.model.named_parameters() if self.parts.find_part(name) == part}
 
-    def resolve_modules(self, config: Any) -> None:
+    def resolve_modules(self, config: Any, *, has_parameters: bool = False) -> None:
         """Replaces the targets of `config` by full names. A trained part in which they match nothing gets all its
-        linear layers. `all-linear` leaves routers out."""
-        if not (self.parts.non_language or (self.experts and config.target_modules == ALL_LINEAR)):
+        linear layers. `all-linear` leaves routers out. `has_parameters`: the job sets `target_parameters`, so that PEFT
+        must not take a name such as `up_proj` for the experts."""
+        if not (self.parts.non_language or (self.experts and (has_parameters or config.target_modules == ALL_LINEAR))):
             return
         self._resolve_modules_to_save(config)
         selected = self._match(config, config.target_modules)
+        if config.target_modules and not selected:
+            found = f"{config.target_modules} match no layer of the model"
+            raise ConfigError("adapter.target_modules", found, hint="`all-linear` always works")
         for part in self.trained_parts:
             if not any(self.parts.find_part(name) == part for name in selected):
                 selected |= {name for name in self._list_linears(config) if self.parts.find_part(name) == part}
         if feedforward := getattr(config, "feedforward_modules", None):
             config.feedforward_modules = self._match(config, feedforward)
-        if config.target_modules and not selected and not getattr(config, "target_parameters", None):
-            found = f"{config.target_modules} match no layer of the language model"
-            raise ConfigError("adapter.target_modules", found, hint="`all-linear` always works")
         config.target_modules = selected
         if getattr(config, "layers_to_transform", None) is not None:
             config.layers_to_transform = None
@@ -117,7 +118,10 @@ class TargetResolver:
     def _make_matcher(self, config: Any, targets: str | set[str]) -> Callable[[str], object]:
         narrowed = copy(config)
         narrowed.target_modules = targets
-        return lambda name: check_target_module_exists(narrowed, name)
+        outside = copy(narrowed)
+        outside.layers_to_transform = None  # it counts decoder layers
+        find_part = self.parts.find_part
+        return lambda name: check_target_module_exists(narrowed if find_part(name) == "language" else outside, name)
 
     def _list_linears(self, config: Any) -> list[str]:
         """All linear layers but the output head, routers and `modules_to_save`."""

@@ -195,7 +195,7 @@ class Lora(PeftAdapter):
             parameters |= {name for layer in resolver.experts for name in layer.weights}
         parameters |= resolver.match_parameters(config, self.target_parameters or ())
         config.target_parameters = sorted(parameters) or None
-        resolver.resolve_modules(config)
+        resolver.resolve_modules(config, has_parameters=self.target_parameters is not None)
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
         if not self._has_nonzero_init:

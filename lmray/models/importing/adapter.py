@@ -15,7 +15,8 @@ from safetensors import safe_open
 
 from lmray.errors import ArtifactError
 from lmray.models.importing.folder import ImportRequest, quote_path
-from lmray.models.loading.load import load_empty_model, load_model
+from lmray.models.kinds import get_model_kind
+from lmray.models.loading.load import load_config, load_empty_model, load_model
 from lmray.models.loading.source import ResolvedModel, check_readable
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
@@ -141,8 +142,10 @@ class ExternalAdapter:
         """The error for an adapter that was trained on a base model with resized embeddings."""
         merged = f"{self.folder.name}-merged"
         tokenizer = self.folder if (self.folder / "tokenizer_config.json").is_file() else self.base.folder
+        kind = get_model_kind(load_config(self.base.folder))
+        classes = f"{kind.auto_class.__name__} as M, {'AutoProcessor' if kind.takes_images else 'AutoTokenizer'} as T"
         program = (
-            "from transformers import AutoModelForCausalLM as M, AutoTokenizer as T; from peft import PeftModel as P; "
+            f"from transformers import {classes}; from peft import PeftModel as P; "
             f"m = M.from_pretrained({quote_path(self.base.folder)}); m.resize_token_embeddings({saved_rows}); "
             f"P.from_pretrained(m, {quote_path(self.folder)}).merge_and_unload()"
             f".save_pretrained({quote_path(merged)}); "

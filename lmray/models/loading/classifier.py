@@ -49,6 +49,7 @@ def add_score_head(model: Any) -> Any:
 
 def get_classifier_pad_id(config: Any) -> int:
     """The padding token id; EOS if the model has none."""
+    config = config.get_text_config()
     token_id = config.eos_token_id if config.pad_token_id is None else config.pad_token_id
     return (token_id[0] if isinstance(token_id, list) else token_id) or 0
 
@@ -94,6 +95,7 @@ def to_classifier(model: Any) -> Any:
 def _make_config(config: Any) -> Any:
     changed = deepcopy(config)
     changed.num_labels, changed.pad_token_id = 1, get_classifier_pad_id(config)
+    changed.get_text_config().pad_token_id = changed.pad_token_id
     return changed
 
 

@@ -104,11 +104,12 @@ def count_saved_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, 
 
 
 def _count_expert_bytes(shape: ModelShape, tokens: int, width: int) -> int:
-    """Bytes saved in the routed experts: for each token and chosen expert its input, output, and the three activations
-    of a gated MLP. With LoRA also a copy of the adapted weights, to which PEFT adds the update."""
+    """Bytes saved in the routed experts: for each token and chosen expert its input, its output before and after
+    reordering, and gate, up, activated gate and their product. With LoRA also a copy of the adapted weights, to which
+    PEFT adds the update."""
     if (experts := shape.experts) is None:
         return 0
-    per_token = experts.top_k * width * (2 * shape.hidden + 3 * experts.width) + 4 * experts.count
+    per_token = experts.top_k * width * (3 * shape.hidden + 4 * experts.width) + 4 * experts.count
     return tokens * experts.layers * per_token + width * experts.adapted
 
 
