@@ -226,6 +226,7 @@ class _DatasetReader:
             self.features |= features
             writer.add(row, example)
             self.counter.update(len(writer))
+        stats.images.check_column_seen()
         stats.unreadable = self.bad_rows.count - num_bad_before
         stats.unused_columns = [name for name in columns.names if name not in stats.images.used_columns]
         if stats.accepted == stats.empty:

@@ -9,7 +9,7 @@ import hashlib
 import json
 import os
 from array import array
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from itertools import chain, islice
 from pathlib import Path
@@ -28,6 +28,7 @@ from lmray.data.chat.template import find_features
 from lmray.data.chat.turns import describe_type, read_column
 from lmray.data.detect import HEAD_ROWS, check_format, detect
 from lmray.data.examples import code_digest
+from lmray.data.images.columns import find_named_columns
 from lmray.data.images.files import ImageFiles, check_unchanged, dump_turns, load_turns
 from lmray.data.images.reader import ImageReader, list_key_inputs
 from lmray.data.readers.sources import OpenedSource, open_source
@@ -119,17 +120,27 @@ class _PromptReader:
             raise DataError(where, "is empty: it has no rows")
         mapping = opened.mapping or detect(head, require_completion=False).mapping
         images = ImageReader(mapping, head, source=source, opened=opened, files=self.image_files)
+        named = dict[str, None]()
         for row in chain(head, opened.rows):
             if self._is_full():
                 break
             if mapping.accepts(row):
+                named |= {column: None for column in find_named_columns(row) if row.value[column]}
                 self._add(row, _map_row(row, mapping, is_detected=opened.mapping is None), images)
+        images.check_column_seen()
         self.bad_rows.check(num_good=len(self.starts) - 1)
         count = len(self.starts) - before
         if not count and not self._is_full():
             found = f"has no row that the mapping `{mapping.name}` accepts"
             raise DataError(where, found, hint="check whether the rows are blank")
-        return f"{source.source}: {mapping.name}{images.describe()}; {count} rows"
+        return f"{source.source}: {mapping.name}{images.describe()}; {count} rows{self._describe_unread(images, named)}"
+
+    def _describe_unread(self, images: ImageReader, columns: Iterable[str]) -> str:
+        """A note on the image `columns` that are not read."""
+        read = (*images.used_columns, *dict(images.mapping).values(), self.spec.id, self.spec.adapter)
+        if not (unread := ", ".join(f"`{column}`" for column in columns if column not in read)):
+            return ""
+        return f"; the model does not see the column {unread}" + ": it takes only text" * (self.image_files is None)
 
     def _is_full(self) -> bool:
         return self.spec.max_rows is not None and len(self.starts) + self.bad_rows.count > self.spec.max_rows

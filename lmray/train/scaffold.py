@@ -29,7 +29,7 @@ from lmray.data.tokenization.tokenize import tokenize_all
 from lmray.errors import ConfigError
 from lmray.job import TrainJob, decode_job
 from lmray.models.chat import ChatSettings
-from lmray.models.loading.load import has_template, load_config, load_tokenizer
+from lmray.models.loading.load import has_template, load_config, load_tokenizer, read_stop_token_ids
 from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.rope import get_max_positions
 from lmray.models.vision.processor import IMAGE_PROCESSOR_FILE
@@ -186,7 +186,9 @@ def _choose_max_length(examples: DatasetSplits, model: ResolvedModel) -> int:
     sample = examples.train[:: math.ceil(len(examples.train) / SAMPLE_SIZE)]
     tokenizer = load_tokenizer(folder)
     add_template_shims(tokenizer, examples.features)
-    tokenized = tokenize_all(tokenizer, sample, max_length=2**31, over_long="drop")
+    tokenized = tokenize_all(
+        tokenizer, sample, max_length=2**31, over_long="drop", stop_token_ids=read_stop_token_ids(folder)
+    )
     return choose_max_length(tokenized.examples.lengths, positions)
 
 

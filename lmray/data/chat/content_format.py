@@ -17,7 +17,7 @@ from lmray.models.vision.processor import get_image_processor
 IMAGE_DELIMITERS = (("<|vision_start|>", "<|vision_end|>"), ("<|begin_of_image|>", "<|end_of_image|>"))
 """Tokens around an image that the chat template writes, not the processor (Qwen, GLM)."""
 IMAGE_VARIABLE = "lmray_image"
-"""Among the options, if the template writes images itself."""
+"""The option that holds the placeholder, if the template writes images itself."""
 _TO_PARTS = """\
 {%- set lmray = namespace(turns=[], parts=[]) %}
 {%- for message in messages %}
@@ -50,7 +50,8 @@ def make_format_options(tokenizer: Any, template: Any = None, placeholder: str |
 def _probe(tokenizer: Any, template: str, placeholder: str | None) -> dict[str, Any]:
     is_parts_only = _WORD not in _try_render(tokenizer, _WORD, {"chat_template": template})
     start = max((template.index(shim) + len(shim) for shim in PREAMBLES if shim in template), default=0)
-    options = {"chat_template": template[:start] + _TO_PARTS + template[start:], "lmray_parts_only": is_parts_only}
+    adapted = template[:start] + _TO_PARTS + template[start:]
+    options = {"chat_template": adapted, "lmray_parts_only": is_parts_only, IMAGE_VARIABLE: None}
     if placeholder is not None:
         with_images = options | {IMAGE_VARIABLE: placeholder}
         rendered = _try_render(tokenizer, placeholder + _WORD, with_images)

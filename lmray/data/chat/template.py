@@ -75,10 +75,13 @@ def render(
         "tokenize": False,
         "add_generation_prompt": as_prompt,
     }
-    options |= make_format_options(tokenizer, options.get("chat_template"), processor and processor.placeholder)
+    format_options = make_format_options(tokenizer, options.get("chat_template"), processor and processor.placeholder)
+    options |= format_options
     if processor is None:
         return _apply_template(tokenizer, escaped, options)
-    escaped = write_placeholders(tokenizer, escaped, processor.placeholder, delimit=IMAGE_VARIABLE not in options)
+    escaped = write_placeholders(
+        tokenizer, escaped, processor.placeholder, delimit=not format_options.get(IMAGE_VARIABLE)
+    )
     return processor.expand(_apply_template(tokenizer, escaped, options), images)
 
 

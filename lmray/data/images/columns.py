@@ -33,7 +33,8 @@ def list_references(cell: Any) -> list[Any]:
 
 def find_named_columns(row: DataRow) -> list[str]:
     """The columns of `row` that have one of the usual names."""
-    return [column for name in IMAGE_COLUMNS for column in row.value if column.casefold() == name]
+    named = [column for column in row.value if column.casefold() in IMAGE_COLUMNS]
+    return sorted(named, key=lambda column: IMAGE_COLUMNS.index(column.casefold()))
 
 
 def get_data_folders(row: DataRow) -> list[Path]:

@@ -19,7 +19,7 @@ from lmray.data.readers.downloads import is_url
 from lmray.data.values import describe_type
 from lmray.errors import DataError
 from lmray.models.vision.image import Image, read_image
-from lmray.storage.files import write_atomic
+from lmray.storage.files import make_temporary_path
 
 STATS_FILE = "image_files.jsonl"
 ALLOWED = "a path, a `data:` URL, or `{bytes, path}`"
@@ -69,9 +69,20 @@ class ImageFiles:
     def _store(self, image: Image) -> Image:
         path, data = cache_root() / "embedded_images" / image.digest[:2] / image.digest, image.read_bytes()
         if str(path) not in self._stats and not (path.is_file() and path.read_bytes() == data):
-            write_atomic(path, data)
+            _write_file(path, data)
         self._stats[str(path)] = [len(data)]  # no times: another process may write the same file
         return replace(image, source=path)
+
+
+def _write_file(path: Path, data: bytes) -> None:
+    """Atomic, but without fsync, which would dominate the time. `check_unchanged` finds a file that a crash cut."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    temporary = make_temporary_path(path)
+    try:
+        temporary.write_bytes(data)
+        os.replace(temporary, path)
+    finally:
+        temporary.unlink(missing_ok=True)
 
 
 def check_unchanged(folder: Path) -> None:

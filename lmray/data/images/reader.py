@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 from lmray.data.base import ChatMapping, DataRow, Example, Mapping, Prompt
 from lmray.data.chat.contents import IMAGE_MARK, IMAGE_ROLES, VISION_HINT, check_text_only, list_images, remove_marks
 from lmray.data.chat.turn_weights import Turn
+from lmray.data.chat.turns import read_column
 from lmray.data.images.columns import (
     find_named_columns,
     get_data_folders,
@@ -25,6 +26,8 @@ from lmray.data.images.columns import (
     list_references,
 )
 from lmray.data.images.files import ImageFiles
+from lmray.data.mappings.messages import Messages
+from lmray.data.mappings.sharegpt import Sharegpt
 from lmray.data.readers.sources import OpenedSource
 from lmray.data.spec import DataSource, PromptSource
 from lmray.errors import DataError
@@ -60,29 +63,36 @@ class ImageReader:
         opened: OpenedSource,
         files: ImageFiles | None,
     ):
-        self.files, self.num_images, self.used_columns = files, 0, dict[str, None]()
+        self.mapping, self.files, self.num_images = mapping, files, 0
+        self.used_columns = dict[str, None]()
         self._column = mapping.image if isinstance(mapping, ChatMapping) else False
         self._folder = Path(source.image_folder).expanduser().absolute() if source.image_folder else None
         self._roots = [opened.folder.absolute()] if opened.folder else []
         self._mapped = [value for name, value in mapping if name != "image"]
-        self._unrelated = set[str]()
+        named = [column for row in head for column in find_named_columns(row) if column not in self._mapped]
+        self._unrelated = {column for column in set(named) if _holds_descriptions(head, column)}
         """Columns with a usual name that hold something else, such as captions."""
-        if isinstance(self._column, str) and opened.folder is None:
-            _check_column(self._column, head)
-        if files is not None and self._column is None:
-            named = {column for row in head for column in find_named_columns(row)}
-            self._unrelated = {column for column in named if _holds_descriptions(head, column)}
-            if not named and opened.mapping is None:
-                self._column = guess_image_column(head, exclude=self._mapped)
+        self._usual = next((column for column in named if column not in self._unrelated), None)
+        if files is not None and self._column is None and not named and opened.mapping is None:
+            self._column = guess_image_column(head, exclude=self._mapped)
+        self._has_parts = files is not None and {_find_style(mapping, row) for row in head} - {None} == {"parts"}
+        """The source places images by parts alone, so `<image>` in a text-only row is no mark."""
+        self._first, self._is_column_seen = head[0], any(self._column in row.value for row in head)
 
     def describe(self) -> str:
         """Where the images were, as part of the source's line in the plan."""
         columns = ", ".join(f"`{column}`" for column in self.used_columns)
         return "" if not self.num_images else f", images in column {columns}" if columns else ", images in turns"
 
+    def check_column_seen(self) -> None:
+        """Raises DataError if no row had the column that the mapping names."""
+        if isinstance(self._column, str) and not self._is_column_seen:
+            read_column(self._first, self._column)
+
     def attach(self, row: DataRow, item: _Item) -> _Item:
         """`item` with the images of `row`. Raises DataError for a bad image, for unequal numbers of marks and images,
         for video and audio, and for an image if the model takes only text."""
+        self._is_column_seen = self._is_column_seen or self._column in row.value
         if self.files is None or item.text is not None:
             self._check_no_images(row, item)
             return item
@@ -93,7 +103,7 @@ class ImageReader:
         if isinstance(item, Example) and item.rejected is not None:
             changes["rejected"] = self._load(row, item.rejected, column)
         self.num_images += len(list_images(changes["messages"]))
-        if column is not None and list_references(row.value[column]):
+        if column is not None and list_references(row.value.get(column)):
             self.used_columns[column] = None
         return replace(item, **changes)
 
@@ -108,17 +118,26 @@ class ImageReader:
 
     def _find_column(self, row: DataRow, messages: Turns) -> str | None:
         if self._column is not None:
-            return self._column if self._column and self._column in row.value else None
+            return self._column or None
         is_marked = None in list_images(messages) or any(TEXT_MARK in turn["content"] for turn in messages)
         named = [name for name in find_named_columns(row) if name not in self._mapped]
         columns = [name for name in named if is_marked or name not in self._unrelated]
-        return next((name for name in columns if list_references(row.value[name])), next(iter(columns), None))
+        return next(
+            (name for name in columns if list_references(row.value[name])), self._usual or next(iter(columns), None)
+        )
+
+    def _read_tail(self, row: DataRow, messages: Turns) -> Turns:
+        """The turns that the mapping dropped after the last supervised one. Their marks count too."""
+        if not isinstance(self.mapping, Messages | Sharegpt) or len(messages) < 2:
+            return ()
+        return self.mapping.to_prompt(row).messages[len(messages) :]
 
     def _load(self, row: DataRow, messages: Turns, column: str | None) -> Turns:
         assert self.files is not None
         where = row.where if column is None else row.locate(column)
         if column is not None:
-            messages = _place(messages, list_references(row.value[column]), where)
+            if (references := list_references(row.value.get(column))) or list_images(messages) or not self._has_parts:
+                messages = _place((*messages, *self._read_tail(row, messages)), references, where)[: len(messages)]
         elif num_parts := list_images(messages).count(None):
             hint = "list them in a column `images`, or name their column: `image: COLUMN` in the `mapping`"
             raise DataError(where, f"has {num_parts} image mark(s) but no image", hint=hint)
@@ -133,13 +152,16 @@ class ImageReader:
         )
 
 
-def _check_column(column: str, head: Sequence[DataRow]) -> None:
-    """Raises DataError if none of the first rows has the column, whose name is then probably misspelled."""
-    if any(column in row.value for row in head):
-        return
-    names = list(dict.fromkeys(name for row in head for name in row.value))
-    hint = "correct `image` in the `mapping`; rows without an image may have `null` there"
-    raise DataError(head[0].locate(column), "is missing in the first rows", allowed=", ".join(names), hint=hint)
+def _find_style(mapping: Mapping, row: DataRow) -> str | None:
+    """How `row` places its images: by `parts`, by `marks` in the text, or not at all."""
+    try:
+        prompt = mapping.to_prompt(row)
+    except DataError:
+        return None
+    if prompt.images:
+        return "parts"
+    has_images = any(list_references(row.value[column]) for column in find_named_columns(row))
+    return "marks" if has_images and any(TEXT_MARK in turn["content"] for turn in prompt.messages) else None
 
 
 def _holds_descriptions(head: Sequence[DataRow], column: str) -> bool:

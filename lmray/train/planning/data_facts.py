@@ -141,7 +141,9 @@ def _describe_findings(findings: dict[str, Any], counts: dict[str, Any]) -> Iter
         yield f"{counts['escaped']} rows hold special tokens in a message, which are encoded as text; {hint}"
     for source, names in findings["unused_columns"].items():
         if likely := [f"`{name}`" for name in names if name.casefold() in LIKELY_INPUT]:
-            hint = "; images need a vision-language model" * any("image" in name.casefold() for name in likely)
+            hint = " (images are read in conversations, by a vision-language model)" * any(
+                "image" in name.casefold() for name in likely
+            )
             yield f"{source}: the model does not see the column {', '.join(likely)}{hint}; see `lmray show mappings`"
 
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 import shutil
 from io import BytesIO
+from pathlib import Path
 
 import datasets
 import PIL.Image
@@ -13,6 +15,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+import lmray
 from lmray.config.places import cache_root
 from lmray.data.caching.digests import hash_splits
 from lmray.data.caching.examples import find_duplicates, hash_examples
@@ -116,6 +119,27 @@ def test_several_images_and_text_rows_are_mixed(read_rows):
     ]
 
 
+def test_mark_without_an_image_is_text_only_among_rows_with_parts(read_rows):
+    row = {"messages": [user("<image> is a tag."), ANSWER]}
+    assert not read_rows(row, LAYOUTS["TRL"]).train[0].images
+    with pytest.raises(DataError, match=r"has 0 image\(s\) for 1"):
+        read_rows(row, LAYOUTS["LLaMA-Factory"])
+
+
+def test_image_of_a_dropped_masked_turn_does_not_move_forward(read_rows):
+    turns = [user("What?"), ANSWER, user("<image>And?"), ANSWER | {"weight": 0}]
+    assert show(read_rows({"messages": turns, "images": ["a.png"]}).train[0].messages) == ["What?", "It."]
+
+
+def test_prompts_name_an_unread_image_column_and_every_bad_image(folder):
+    path = write_jsonl(folder / "x.jsonl", [{"prompt": "What?", "image": f"{name}.png"} for name in "axy"])
+    spec = PromptSpec(sources=({"source": str(path)},))
+    assert "does not see the column `image`" in read_prompts(spec).formats[0]
+    with pytest.raises(DataError, match=r"(?s)x\.jsonl:2.*x\.jsonl:3") as caught:
+        read_prompts(spec, takes_images=True)
+    assert "bad_rows" not in str(caught.value)
+
+
 def test_examples_can_be_written_as_rows_again(read_rows):
     (example,) = read_rows(chat(TEXT, PART, TEXT, PART) | {"images": ["b.png", "a.png"]}).train
     assert read_rows({"messages": to_rows(example.messages)}).train[0].messages == example.messages
@@ -125,7 +149,7 @@ def test_csv_with_a_path_column_and_an_image_folder(folder, tmp_path):
     (path := tmp_path / "x.csv").write_text("q,a,file\nWhat?,It.,b.png\nWho?,Me.,\n")
     dataset = read(path, mapping={"prompt": "q", "completion": "a", "image": "file"}, image_folder=str(folder))
     assert [show(example.prompt) for example in dataset.train] == [["[b]What?"], ["Who?"]]
-    with pytest.raises(DataError, match="is missing in the first rows"):
+    with pytest.raises(DataError, match="column `fiel`: is missing"):
         read(path, mapping={"prompt": "q", "completion": "a", "image": "fiel"})
 
 
@@ -173,6 +197,15 @@ def test_hub_images_are_not_decoded_by_the_library(monkeypatch):
     rows = datasets.Dataset.from_list([PAIR | {"images": [{"bytes": A, "path": None}]}], features=features)
     monkeypatch.setattr(datasets, "load_dataset", lambda *_, **__: rows)
     assert show(read("hf:owner/name").train[0].prompt) == ["[a]What?"]
+
+
+def test_documented_samples_are_read(folder):
+    section = Path(lmray.__file__).parents[1].joinpath("docs/data.md").read_text().partition("\n## Images\n")[2]
+    samples = re.findall(r"^\| [^|]+ \| `(\{.*\})` \|$", section, re.MULTILINE)
+    assert len(samples) >= 6
+    for sample in samples:
+        (folder / "x.jsonl").write_text(sample.replace("iVBOR...", BASE64))
+        assert read(folder / "x.jsonl", preferences="chosen" in sample).train[0].images[0].read_bytes() == A
 
 
 def make_huge_png():
