@@ -120,7 +120,9 @@ def scaffold_train_job(sources: Sequence[str], *, model: str, name: str, vision_
     estimates = preflight(first, plan, (machine,), flops_per_s=measure_flops(plan.dtype, plan.device), disk=False)
     values |= choose_schedule(plan.data["rows"], estimates.max_micro_batch, on_gpu=machine.gpus > 0)
     final_plan = _plan_with_free_name(specs, values, prepared)
-    summary = _summarize(final_plan, estimates, values["epochs"])
+    # A frozen tower runs in the first epoch only, so with images the time is not proportional to the epochs.
+    scale = final_plan.flops["total"] / plan.flops["total"] if examples.has_images else values["epochs"]
+    summary = _summarize(final_plan, estimates, values["epochs"], time_scale=scale)
     return Scaffold(_render_job(specs, values | {"name": final_plan.name}), (*notes, *summary))
 
 
@@ -236,8 +238,8 @@ def _plan_with_free_name(
     raise AssertionError("unreachable")
 
 
-def _summarize(plan: TrainPlan, estimates: Preflight, epochs: int) -> list[str]:
-    data, times = plan.data, [human_seconds(epochs * seconds) for seconds in estimates.total_seconds]
+def _summarize(plan: TrainPlan, estimates: Preflight, epochs: int, *, time_scale: float) -> list[str]:
+    data, times = plan.data, [human_seconds(time_scale * seconds) for seconds in estimates.total_seconds]
     return [
         f"lengths    {data['tokens_median']} (median), {data['tokens_max']} (longest) tokens per example, "
         f"{data['dropped']} longer ones dropped",
