@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from lmray.config import ComponentConfig, OmitDefaultFromRunKey
-from lmray.data.chat.contents import list_images
 from lmray.data.reasoning import split_reasoning
 from lmray.errors import DataError
 from lmray.models.vision.image import Image
@@ -62,7 +61,7 @@ class Example:
 
     @property
     def images(self) -> tuple[Image, ...]:
-        return list_images(self.messages)
+        return _list_images(self.messages)
 
     @property
     def has_tools(self) -> bool:
@@ -90,6 +89,10 @@ class Example:
             raise DataError(self.where, "is plain text: it has no prompt and no completion", hint=hint)
 
 
+def _list_images(messages: tuple[dict[str, Any], ...]) -> tuple[Image, ...]:
+    return tuple(image for turn in messages for image in turn.get("images", ()))
+
+
 def check_pair_differs(example: Example) -> None:
     """Raises DataError for a pair whose chosen and rejected conversations are the same."""
     if example.rejected == example.messages:
@@ -108,7 +111,7 @@ class Prompt:
 
     @property
     def images(self) -> tuple[Image, ...]:
-        return list_images(self.messages)
+        return _list_images(self.messages)
 
 
 @dataclass(frozen=True)
