@@ -30,12 +30,7 @@ def prepare_endpoint(job: ServeJob, *, is_running: bool = False) -> ServePlan:
     check_exposure(job.http.host, keys)
     if not is_running:
         check_port(job.http.host, job.http.port)
-    if job.resources.workers.max != 1:
-        hint = "set `autoscaling.min_replicas` and `max_replicas`"
-        raise ConfigError("resources.workers", f"{job.resources.workers} has no effect on an endpoint", hint=hint)
-    if job.model.trust_remote_code:
-        hint = "serve a model whose architecture `transformers` supports"
-        raise ConfigError("model.trust_remote_code", "an endpoint does not run remote code", hint=hint)
+    _check_unsupported_fields(job)
     for text_filter in job.filters:
         text_filter.check()
     base = find_job_model(job, _get_chat_adapters(job))
@@ -84,6 +79,15 @@ def prepare_endpoint(job: ServeJob, *, is_running: bool = False) -> ServePlan:
         check_evaluations(job)
     merged = {adapter.artifact: plan_merged_model(adapter, plan) for adapter in job.adapters if adapter.merged}
     return replace(plan, adapters={name: artifact.id for name, artifact in named.items()}, merged=merged)
+
+
+def _check_unsupported_fields(job: ServeJob) -> None:
+    if job.resources.workers.max != 1:
+        hint = "set `autoscaling.min_replicas` and `max_replicas`"
+        raise ConfigError("resources.workers", f"{job.resources.workers} has no effect on an endpoint", hint=hint)
+    if job.model.trust_remote_code:
+        hint = "serve a model whose architecture `transformers` supports"
+        raise ConfigError("model.trust_remote_code", "an endpoint does not run remote code", hint=hint)
 
 
 def _get_model_name(job: ServeJob, model: ResolvedModel) -> str:

@@ -304,6 +304,7 @@ PASTE = """([box, bytes]) => {
 }"""
 
 
+@pytest.mark.slow
 def test_images_are_chosen_pasted_and_sent(browser, made_up, url, tmp_path):
     backend, images = made_up("<think>Look.</think>Noise."), [make_image_bytes(seed) for seed in range(3)]
     tokenizer = load_tokenizer(tiny_family_folder(tmp_path, "idefics3"))
