@@ -70,6 +70,7 @@ def make_policy(
 
     parallel = sharding.parallelize(adapted, make_optimizer, ctx.device, dtype=plan.dtype, **fill)
     if plan.data.get("images") and (inputs := get_image_inputs(parallel.model)) and ctx.world_size > 1:
+        inputs.is_trained = bool(job.model.vision.trained_parts)
         inputs.max_over_ranks = _make_tower_sync(job, sharding, parallel, ctx)
     objective = job.method.objective()
     method_callback = job.method.make_callback(parallel, steps=plan.steps, seed=job.train.seed)

@@ -46,6 +46,8 @@ class ImageInputs:
     """Set only if the tower's weights stay as they were loaded."""
     caches_projector: bool = True
     """Whether the projector's weights do too."""
+    is_trained: bool = False
+    """Whether tower or projector are trained."""
     max_over_ranks: Callable[[int], int] | None = None
     """Set if running the tower is collective. Every rank then runs it equally often, if need be on a dummy image."""
 
@@ -125,10 +127,13 @@ class ImageInputs:
         return features | ({_GRID: processed[_GRID]} if _GRID in processed else {})
 
     def _attach_dummies(self, _decoder: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
-        """Adds the dummy images' features times zero to the embeddings, so that the backward pass reaches the tower."""
+        """Adds the dummy images' features times zero to the embeddings, so that the backward pass reaches the tower.
+        It also reaches the embeddings of a batch without images, because all ranks must pass the same layers."""
         dummy_sum, self._dummy_sum = self._dummy_sum, None
         if dummy_sum is not None:
             kwargs["inputs_embeds"] = kwargs["inputs_embeds"] + 0 * dummy_sum.to(kwargs["inputs_embeds"].dtype)
+        if self.is_trained and torch.is_grad_enabled() and not kwargs["inputs_embeds"].requires_grad:
+            kwargs["inputs_embeds"] = kwargs["inputs_embeds"].detach().requires_grad_()
         return args, kwargs
 
 
