@@ -13,7 +13,7 @@ from lmray.config.annotations import HoldsPath, find_annotated
 from lmray.config.base import Config
 from lmray.config.reader import Document
 
-SOURCE_PREFIXES = ("pypi:", "hf:", "python:", "artifact:", "${")
+SOURCE_PREFIXES = ("pypi:", "hf:", "python:", "sklearn:", "artifact:", "${")
 """Prefixes of sources that are not paths; the last refers to the output of a pipeline step."""
 ENTRY = re.compile(r"(?P<path>.*dataset_info\.json)(:(?P<name>.+))?")
 """A dataset in a LLaMA-Factory data folder."""

@@ -29,6 +29,8 @@ VERSION = "chat-2"
 """Cache subfolder; bump the number when the content of these folders changes."""
 METADATA_SUFFIXES = (".json", ".jinja", ".model", ".txt", ".py")
 """Suffixes of a model's files other than weights."""
+SUPERSEDED_FILES = (LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE, "special_tokens_map.json")
+"""Legacy files of a vision-language model that would override the saved chat template and EOS."""
 FALLBACK_EOS = "<|endoftext|>"
 """EOS for a tokenizer that has none."""
 PROBE_PROMPT, PROBE_COMPLETION = "lmray asks", "lmray answers"
@@ -104,7 +106,7 @@ def _write(source: Path, target: Path, chat: ChatSettings, *, trust_remote_code:
     metadata = {"tokens": tokens, "ids": ids, "split_special_tokens": chat.split_special_tokens}
     write_json(target / CHAT_METADATA_FILE, metadata)
     for path in source.iterdir():
-        if path.name == LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE:  # it would take precedence in a processor
+        if path.name in SUPERSEDED_FILES and get_image_processor(tokenizer) is not None:
             continue
         if path.suffix in (".safetensors", *METADATA_SUFFIXES) and path.exists() and not (target / path.name).exists():
             (target / path.name).symlink_to(path.resolve())

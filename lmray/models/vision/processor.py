@@ -149,10 +149,10 @@ def _find_token_ids(processor: ImageProcessor) -> frozenset[int]:
 @lru_cache(maxsize=16)
 def _load(processor: ImageProcessor) -> Any:
     """Raises ArtifactError if the files are invalid, or if the processor needs a missing package."""
-    where = f"processor in {processor.folder}"
+    where, trust_remote_code = f"processor in {processor.folder}", processor.trust_remote_code
     try:
         with quiet():
-            return load_processor(processor.folder, trust_remote_code=processor.trust_remote_code)
+            return load_processor(processor.folder, trust_remote_code=trust_remote_code)
     except ImportError as error:
         found = f"needs a missing package: {' '.join(str(error).split())[:200]}"
         raise ArtifactError(where, found, hint="pip install 'lmray[vision]'") from None
