@@ -108,8 +108,8 @@ def prepare_generation(job: GenerateJob, plan: GeneratePlan | None = None) -> Pr
     if job.model.quantization:
         check_quantizable(meta_model, job.model.quantization)
     job.engine.check(meta_model, {adapter.name: adapter.folder for adapter in adapters.values()})
-    if prompts.has_images:
-        _check_takes_images(job, meta_model, tokenizer)
+    if prompts.first_image is not None:
+        _check_takes_images(job, meta_model, tokenizer, prompts.first_image)
     make_sampling_params(job, 0, 0)
     _check_schema(job, tokenizer)
     return PreparedGeneration(model, tokenizer, prompts, adapters)
@@ -121,8 +121,8 @@ def make_plan(job: GenerateJob, prepared: PreparedGeneration) -> GeneratePlan:
     adapters = {text: {"name": item.name, "digest": item.digest} for text, item in sorted(prepared.adapters.items())}
     digests, prompts = {text: adapter["digest"] for text, adapter in adapters.items()}, prepared.prompts
     data = {"digest": prompts.digest, "rows": len(prompts), "formats": list(prompts.formats)}
-    if prompts.has_images:
-        processor = require_image_processor(prepared.tokenizer, "data")
+    if prompts.first_image is not None:
+        processor = require_image_processor(prepared.tokenizer, prompts.first_image)
         data["digest"] = sha256_json([prompts.digest, processor.digest])
     run_key = sha256_json([fields, model["digest"], data["digest"], digests])
     num_shards = -(-len(prompts) // job.output.shard_size)
@@ -226,14 +226,14 @@ def _resolve_adapters(
     return adapters
 
 
-def _check_takes_images(job: GenerateJob, model: Any, tokenizer: Any) -> None:
-    """Raise DataError, ArtifactError or ConfigError unless model and engine take images."""
-    _ = require_image_processor(tokenizer, "data").placeholder  # loads the processor, which may need a missing package
+def _check_takes_images(job: GenerateJob, model: Any, tokenizer: Any, where: str) -> None:
+    """Raise DataError, ArtifactError or ConfigError unless model and engine take the image at `where`."""
+    _ = require_image_processor(tokenizer, where).placeholder  # loads the processor, which may need a missing package
     if job.engine.needs_weights and (inputs := get_image_inputs(model)) is not None:
         inputs.check(model.base_model)
     if not job.engine.supports_images:
-        problem = f"`{job.engine.name}` does not take images as configured, and the data has some"
-        raise ConfigError("engine", problem, hint="set `engine: {name: native}`")
+        problem = f"`{job.engine.name}` does not take images as configured, and {where} has one"
+        raise ConfigError("engine", problem, hint="set `engine.tokens: ids`, or `engine: {name: native}`")
 
 
 def _check_schema(job: GenerateJob, tokenizer: Any) -> None:

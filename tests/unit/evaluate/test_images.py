@@ -38,7 +38,7 @@ from tests.unit.evaluate.plain_vision import (
 )
 
 NUM_TOKENS = 6
-SLOW_FAMILIES = [pytest.param(family, marks=pytest.mark.slow) for family in ("qwen3_5", "gemma3", "llava")]
+SLOW_FAMILIES = [pytest.param(family, marks=pytest.mark.slow) for family in ("qwen3_5", "gemma3", "gemma4", "llava")]
 
 
 @pytest.fixture(scope="module")

@@ -10,6 +10,8 @@ from lmray.generate.plan import make_plan, output_folder, prepare_generation
 from lmray.storage.files import write_json
 from lmray.testing.families import PROCESSORS, make_image_bytes, tiny_family_folder
 from lmray.testing.jobs import tiny_generate_job
+from lmray.testing.listening import listening
+from tests.unit.engines.vllm_server import NAME, VllmServer
 from tests.unit.evaluate.plain_vision import IMAGES, PlainModel, list_digests, save_adapter, write_image_rows
 from tests.unit.generate.conftest import parts, rows_of, texts_of
 
@@ -51,3 +53,14 @@ def test_resume_needs_the_same_images_and_processor(run, tmp_path):
 def test_plan_refuses_images_for_a_text_model(job, tmp_path):
     with pytest.raises(DataError, match=r"(?s)rows.jsonl:2.*vision-language"):
         prepare_generation(job(data=write_image_rows(tmp_path, [(), ("0.png",)])))
+
+
+def test_server_gets_the_images_unless_it_takes_only_text(run, tmp_path):
+    model, data = tiny_family_folder(tmp_path / "model", "idefics3"), write_image_rows(tmp_path)
+    with listening(VllmServer(model, (2,)).app()) as url:
+        engine = {"name": "openai", "url": url, "model": NAME, "max_length": 128}
+        with pytest.raises(ConfigError, match=r"`openai` does not take images.*rows.jsonl:1"):
+            run(tiny_generate_job(model, data, tmp_path / "store", engine=engine | {"tokens": "text"}))
+        run(job := tiny_generate_job(model, data, tmp_path / "store", engine=engine))
+    plain = PlainModel(model, tmp_path)
+    assert texts_of(job) == [plain.generate(names, 8) for names in IMAGES]
