@@ -165,7 +165,7 @@ def _parse_finish_reason(choice: dict[str, Any]) -> FinishReason | None:
 
 
 def _get_logprob(logprobs: dict[str, Any], index: int, token_id: int, sampling: SamplingParams) -> TokenLogprob:
-    top = ((parse_token_id(name), float(value)) for name, value in (logprobs["top_logprobs"][index] or {}).items())
+    top = ((_parse_token_id(name), float(value)) for name, value in (logprobs["top_logprobs"][index] or {}).items())
     most_likely = sorted(top, key=lambda entry: -entry[1])[: sampling.logprobs or 0]
     return TokenLogprob(token_id, float(logprobs["token_logprobs"][index]), tuple(most_likely))
 
@@ -183,7 +183,7 @@ def _prompt_logprobs(raw: list[Any], request: Request) -> tuple[TokenLogprob | N
     return tuple(parse(token_id, entries) for token_id, entries in zip(request.prompt_ids, raw, strict=True))
 
 
-def parse_token_id(name: str) -> int:
+def _parse_token_id(name: str) -> int:
     match = _TOKEN_ID.fullmatch(name)
     if match is None:
         raise ValueError(f"{name!r} is not `token_id:N`")

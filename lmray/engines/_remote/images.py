@@ -16,7 +16,7 @@ import PIL.Image
 from PIL import ExifTags
 
 from lmray.engines._images import ImageTokens, encoding_images, expand_ids
-from lmray.engines._remote.completions import TokenIdCodec, parse_token_id
+from lmray.engines._remote.completions import TokenIdCodec
 from lmray.engines._remote.server import GENERATE_PATH, SERVER
 from lmray.engines.base import Request, TokenEvent, TokenLogprob
 from lmray.errors import DataError, RemoteError
@@ -61,13 +61,9 @@ class ImageCodec(TokenIdCodec):
 
     def _parse_logprob(self, logprobs: dict[str, Any], index: int, token_id: int) -> TokenLogprob:
         entry = logprobs["content"][index]
-        top = {_read_token_id(other): float(other["logprob"]) for other in entry["top_logprobs"]}
+        top = {int(other["token_id"]): float(other["logprob"]) for other in entry["top_logprobs"]}
         most_likely = sorted(top.items(), key=lambda pair: -pair[1])[: self._request.sampling.logprobs or 0]
         return TokenLogprob(token_id, float(entry["logprob"]), tuple(most_likely))
-
-
-def _read_token_id(entry: dict[str, Any]) -> int:
-    return entry["token_id"] if "token_id" in entry else parse_token_id(entry["token"])  # the latter in vLLM 0.32
 
 
 def make_data_url(image: Image) -> str:
@@ -121,4 +117,4 @@ def _strip_text(tokenizer: Any, ids: list[int], text: str, *, at_end: bool) -> l
 @lru_cache(maxsize=4)
 def _load_tokenizer(processor: ImageProcessor) -> Any:
     """A tokenizer of its own, since requests are prepared on other threads."""
-    return load_tokenizer(processor.folder, chat=False, trust_remote_code=processor.trust_remote_code)
+    return load_tokenizer(processor.folder, chat=False)

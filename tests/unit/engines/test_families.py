@@ -30,7 +30,7 @@ from tests.unit.engines.families import (
 from tests.unit.engines.test_core import SIZES, TOKENS, small_model
 
 LENGTHS = (WINDOW - 4, 2 * WINDOW + 9, 1, WINDOW, WINDOW - 1, 3)
-FAST = ("gemma3", "gpt_oss", "lfm2", "mistral")
+FAST = ("gemma3", "lfm2", "mistral")
 BASE = {**SIZES, **TOKENS, "head_dim": 8}
 FOUR_LAYERS = {**BASE, "num_hidden_layers": 4}
 MAMBA = {"mamba_n_heads": 4, "mamba_d_head": 8, "mamba_d_state": 8, "mamba_chunk_size": 8}
@@ -116,7 +116,7 @@ def test_estimated_cache_size_is_the_allocated_one(name, tmp_path):
     assert name != "qwen2" or estimate == 2 * 16 * 4 * (256 + WINDOW)
 
 
-@pytest.mark.parametrize("family", mark_slow(["gpt_oss", "qwen3_moe", "qwen3_5_moe"]))
+@pytest.mark.parametrize("family", ["gpt_oss", *mark_slow(["qwen3_moe", "qwen3_5_moe"])])
 def test_adapters_on_experts_are_served_beside_others_and_can_be_removed(family, tmp_path):
     folder = tiny_family_folder(tmp_path / "model", family)
     settings = {
