@@ -1,6 +1,6 @@
 """Resolves a PEFT config's targets on a model with a vision tower or with routed experts.
 
-PEFT matches names in the whole model and finds experts for some architectures only. Here the targets become full names,
+PEFT matches names in the tower too, and finds experts for some architectures only. Here the targets become full names,
 which select the same weights wherever the saved adapter is loaded. The configs of other models are left as they are.
 """
 

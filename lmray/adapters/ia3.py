@@ -42,7 +42,7 @@ class Ia3(PeftAdapter):
         return IA3Config(target_modules=targets, feedforward_modules=feedforward, task_type="CAUSAL_LM")
 
     def _resolve_targets(self, config: Any, resolver: TargetResolver) -> None:
-        if resolver.parts.non_language and not self.target_modules:  # `peft` looks up the whole model's type
+        if resolver.parts.non_language and not self.target_modules:  # `peft` looks up the outer `model_type`
             model_type = resolver.model.config.get_text_config().model_type
             if model_type not in TRANSFORMERS_MODELS_TO_IA3_TARGET_MODULES_MAPPING:
                 found = f"`peft` has no default for `{model_type}`"

@@ -103,7 +103,8 @@ def prepare_federation(job: FederateJob, machines: Sequence[Machine]) -> Federat
 def make_adapter_config(job: FederateJob, base: ResolvedModel) -> dict[str, Any]:
     """The global adapter's `adapter_config.json`."""
     adapter: Any = resolve_adapter(job.job, job.steps)
-    return adapter.config_json(load_empty_model(base.folder, trust_remote_code=job.job.model.trust_remote_code))
+    trust_remote_code = job.job.model.trust_remote_code
+    return adapter.config_json(load_empty_model(base.folder, trust_remote_code=trust_remote_code))
 
 
 def read_adapted_shapes(job: TrainJob, base: ResolvedModel, *, steps: int) -> dict[str, tuple[int, int]]:

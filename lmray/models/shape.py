@@ -149,8 +149,7 @@ def read_shape(
     text_config = config.get_text_config()
     heads, query_width, key_value_width = _get_attention_sizes(text_config)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    base, experts, parts = sum(counts.values()), read_expert_shape(model), find_parts(model)
-    adapted = _list_adapted_layers(model, embeddings)
+    base, experts = sum(counts.values()), read_expert_shape(model)
     return ModelShape(
         base=base,
         added=sum(parameter.numel() for parameter in model.parameters()) - base,
@@ -170,16 +169,24 @@ def read_shape(
         has_linear_head=head is not None,
         trained_shapes=tuple(tuple(parameter.shape) for parameter in trained),
         trained_head=0 if head is None else sum(p.numel() for p in head.parameters() if p.requires_grad),
-        adapted=tuple(layer for layer in adapted if parts.find_part(layer.name) == "language"),
         trained_norms=_count_trained_norms(model),
         fused_unsupported_reason="the weights are quantized" if quantization else find_unsupported_reason(model),
         liger_unsupported_reason=liger.find_unsupported_reason(model),
         full_load_reason=full_load_reason,
         experts=experts,
         vision=read_vision_shape(model, counts),
-        adapted_outside=tuple(layer for layer in adapted if parts.find_part(layer.name) != "language"),
-        adapted_parameters=tuple(name for name, module in model.named_modules() if isinstance(module, ParamWrapper)),
+        **_group_adapted(model, embeddings),
     )
+
+
+def _group_adapted(model: Any, embeddings: Container[int]) -> dict[str, Any]:
+    """The `adapted` fields of `ModelShape`."""
+    layers, parts = _list_adapted_layers(model, embeddings), find_parts(model)
+    return {
+        "adapted": tuple(layer for layer in layers if parts.find_part(layer.name) == "language"),
+        "adapted_outside": tuple(layer for layer in layers if parts.find_part(layer.name) != "language"),
+        "adapted_parameters": tuple(name for name, module in model.named_modules() if isinstance(module, ParamWrapper)),
+    }
 
 
 def _get_attention_sizes(text_config: Any) -> tuple[int, int, int]:
