@@ -77,7 +77,7 @@ def bench(
         typer.Argument(
             metavar="NAME",
             help="train, align, federate, serve, speculation, endpoint, soak, prune, sweep, reading, memory, overhead, "
-            "rope, bucket",
+            "rope, bucket, vision",
         ),
     ],
 ) -> None:

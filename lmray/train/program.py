@@ -2,8 +2,8 @@
 
 The run folder holds `job.yaml`, `plan.json`, `data.json`, `events.jsonl`, `progress.json`, `attempts.json`,
 checkpoints, `adapter/` or `model/`, `answers-*.jsonl`, `loss.png`, `report.html` and, written last, `result.json`.
-Pruning adds `masks.jsonl`, an OOM `memory.json`, and a hang `stacks-RANK.txt`. A run with a `result.json` is finished
-and is not run again.
+Images add `thumbnails/`, pruning `masks.jsonl`, an OOM `memory.json`, and a hang `stacks-RANK.txt`. A run with a
+`result.json` is finished and is not run again.
 """
 
 from __future__ import annotations

@@ -14,6 +14,7 @@ from lmray.job import KINDS
 from lmray.metrics.names import METRICS
 from lmray.models.architectures import render_support_matrix
 from tests.architecture.source import ROOT
+from tests.families import render_family_matrix
 
 INTRO = """# Reference
 
@@ -116,8 +117,9 @@ def render_reference() -> str:
 
 def render_pages() -> dict[Path, str]:
     models = ROOT / "docs" / "models.md"
-    marker = r"(?s)(?<=<!-- generated: support matrix -->\n).*?(?=<!-- end -->)"
-    text = re.sub(marker, lambda _: render_support_matrix(), models.read_text(encoding="utf-8"))
+    tables = {"support matrix": render_support_matrix(), "test matrix": render_family_matrix()}
+    marker = r"(?s)(<!-- generated: ([\w ]+) -->\n).*?(?=<!-- end -->)"
+    text = re.sub(marker, lambda match: match[1] + tables[match[2]], models.read_text(encoding="utf-8"))
     return {ROOT / "docs" / "reference.md": render_reference(), models: text}
 
 

@@ -18,8 +18,12 @@ from tests.architecture.source import ROOT, files, name_of
 CONFIGS = [path for path in files() if ROOT / "configs" in path.parents and path.name != "README.md"]
 KEPT = {f"artifact:{kept}" for path in CONFIGS if (kept := read_document(path).tree.get("output", {}).get("artifact"))}
 """Artifacts that other configs register."""
-HUB = {"8b": {"Qwen/Qwen3-8B"}, "70b": {"meta-llama/Llama-3.3-70B-Instruct"}}
-"""Models for GPUs, by how the names of their files end."""
+HUB = {
+    "8b": {"Qwen/Qwen3-8B", "Qwen/Qwen3-VL-8B-Instruct"},
+    "70b": {"meta-llama/Llama-3.3-70B-Instruct"},
+    "vision": {"HuggingFaceTB/SmolVLM-256M-Instruct"},
+}
+"""Other models than the default, by how the names of their files end."""
 
 
 def test_every_kind_has_a_demo_in_its_folder():
@@ -54,7 +58,7 @@ def test_a_config_refers_to_known_models_packages_and_files_of_the_repository_on
             allowed = HUB.get(path.stem.rpartition("-")[2], {DEFAULT_MODEL, *KEPT})
             assert value in allowed, f"{where}: `{value}`, allowed: {', '.join(allowed)}"
         elif where.endswith("source"):
-            assert value.startswith(("pypi:", "python:")) or (ROOT / value).exists(), f"{where}: `{value}` is not here"
+            assert value.startswith(("pypi:", "python:", "sklearn:")) or (ROOT / value).exists(), f"{where}: `{value}` is not here"
 
 
 def strings(tree: Any, where: str = "") -> Iterator[tuple[str, str]]:

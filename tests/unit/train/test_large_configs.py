@@ -11,15 +11,19 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, LlamaConfig, Qwen3Config
+from transformers import LlamaConfig, Qwen3Config, Qwen3VLConfig
 
 import lmray
 from lmray.engines._footprint import estimate_footprint
 from lmray.errors import CapacityError, ConfigError
+from lmray.models.kinds import get_model_kind
+from lmray.models.loading.load import load_tokenizer
 from lmray.resources import disk
 from lmray.resources.hardware import Machine
 from lmray.serve.plan import check_out
 from lmray.serve.prepare import prepare_endpoint
+from lmray.storage.files import write_json
+from lmray.testing.families import PROCESSORS, tiny_family_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.planning.plan import make_plan
@@ -41,18 +45,26 @@ MODELS = {
         hidden_size=8192, intermediate_size=28672, num_hidden_layers=80, num_attention_heads=64, vocab_size=128256,
         max_position_embeddings=131072, **SHARED,
     ),
+    "Qwen/Qwen3-VL-8B-Instruct": Qwen3VLConfig(
+        text_config={"hidden_size": 4096, "intermediate_size": 12288, "num_hidden_layers": 36, **SHARED},
+        vision_config={"out_hidden_size": 4096}, dtype="bfloat16",
+    ),
 }  # fmt: skip
 
 
 def publish(hub, repo: str, config, folder: Path) -> None:
     with torch.device("meta"):
-        tensors = AutoModelForCausalLM.from_config(config).state_dict()
+        tensors = get_model_kind(config).auto_class.from_config(config).state_dict()
     header, end, shard = {}, 0, f"{config.model_type}.safetensors"
     for name, tensor in tensors.items():
         header[name] = {"dtype": "BF16", "shape": list(tensor.shape), "data_offsets": [end, end + 2 * tensor.numel()]}
         end += 2 * tensor.numel()
     tokenizer, text = tiny_tokenizer(), json.dumps(header).encode()
     tokenizer.chat_template += "{% if enable_thinking %}{% endif %}"
+    if processor := PROCESSORS.get(config.model_type):
+        tokenizer = load_tokenizer(tiny_family_folder(folder.with_name("tiny"), config.model_type))
+        write_json(folder / "processor_config.json", processor.settings)
+        write_json(folder / "preprocessor_config.json", processor.image_settings | {"patch_size": 16})
     tokenizer.save_pretrained(folder)
     config.save_pretrained(folder)
     files = {one.name: one.read_bytes() for one in folder.iterdir()}
@@ -94,6 +106,7 @@ def check(job, machines):
     ("name", "nodes", "gpus", "parameters", "sharding"),
     [
         ("sft-8b", 1, 1, 8_190_735_360, "single"),
+        ("vision-8b", 1, 1, 8_767_123_696, "single"),
         ("qlora-70b", 1, 4, 70_553_706_496, "ddp"),
         ("full-70b", 4, 8, 70_553_706_496, "fsdp2"),
     ],
