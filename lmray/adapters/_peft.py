@@ -36,7 +36,7 @@ class PeftAdapter(Adapter):
     def config_for(self, model: Any) -> PeftConfig:
         """The PEFT config for `model`, with targets in its language model and its trained parts only."""
         config = self.config()
-        self._resolve_targets(config, TargetResolver(model, self._trained_parts))
+        self._resolve_targets(config, TargetResolver(model, self._trained_parts, self._target_rule))
         return config
 
     def _resolve_targets(self, config: Any, resolver: TargetResolver) -> None:

@@ -16,6 +16,7 @@ import torch
 from peft.tuners.tuners_utils import check_target_module_exists
 from transformers.pytorch_utils import Conv1D
 
+from lmray.adapters.base import TargetRule
 from lmray.errors import ConfigError, did_you_mean
 from lmray.models.experts import ExpertLayer, find_expert_layers
 from lmray.models.kinds import ModelParts, find_parts
@@ -29,6 +30,7 @@ class TargetResolver:
 
     model: Any
     trained_parts: tuple[str, ...] = ()
+    rule: TargetRule = "default"
 
     @cached_property
     def parts(self) -> ModelParts:
@@ -39,7 +41,7 @@ class TargetResolver:
         return find_expert_layers(self.model)
 
     def is_allowed(self, name: str) -> bool:
-        return self.parts.find_part(name) in ("language", *self.trained_parts)
+        return self.rule == "peft" or self.parts.find_part(name) in ("language", *self.trained_parts)
 
     def list_aliases(self, name: str) -> tuple[str, ...]:
         """`name` and, within the decoder of a multimodal model, its name in a text-only model: `model.layers.0`."""
@@ -65,6 +67,8 @@ class TargetResolver:
         """Replaces the targets of `config` by full names. A trained part in which they match nothing gets all its
         linear layers. `all-linear` leaves routers out. `has_parameters`: the job sets `target_parameters`, so that PEFT
         must not take a name such as `up_proj` for the experts."""
+        if self.rule == "peft" and not has_parameters:
+            return
         if not (self.parts.non_language or (self.experts and (has_parameters or config.target_modules == ALL_LINEAR))):
             return
         self._resolve_modules_to_save(config)

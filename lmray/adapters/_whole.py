@@ -34,7 +34,7 @@ class FullModelAdapter(Adapter):
 
     def _list_allowed(self, model: torch.nn.Module) -> list[torch.nn.Parameter]:
         """The weights of the language model and of the other trained parts."""
-        resolver = TargetResolver(model, self._trained_parts)
+        resolver = TargetResolver(model, self._trained_parts, self._target_rule)
         return [parameter for name, parameter in model.named_parameters() if resolver.is_allowed(name)]
 
     def _unfreeze(self, model: torch.nn.Module, parameters: list[torch.nn.Parameter]) -> torch.nn.Module:

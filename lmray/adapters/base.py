@@ -15,6 +15,10 @@ from lmray.errors import ConfigError
 if TYPE_CHECKING:
     import torch
 
+TargetRule = Literal["default", "linear", "peft"]
+"""How targets are resolved. `linear`: `all-linear` leaves routed experts out. `peft`: as PEFT matches names, in a
+vision tower too; earlier versions of lmray did so, and their runs resume that way."""
+
 
 class Adapter(ComponentConfig):
     """Base class of `lmray/adapters/*.py`."""
@@ -23,6 +27,7 @@ class Adapter(ComponentConfig):
     """Format of a saved folder: a PEFT adapter for the base model, or a full Hugging Face model."""
 
     _trained_parts: tuple[str, ...] = PrivateAttr(default=())
+    _target_rule: TargetRule = PrivateAttr(default="default")
 
     @abstractmethod
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
@@ -62,6 +67,15 @@ class Adapter(ComponentConfig):
         changed = self.model_copy()
         changed._trained_parts = tuple(parts)
         return changed
+
+    def with_target_rule(self, rule: TargetRule) -> Adapter:
+        changed = self.model_copy()
+        changed._target_rule = rule
+        return changed
+
+    @property
+    def target_rule(self) -> TargetRule:
+        return self._target_rule
 
     @property
     def frozen_experts_reason(self) -> str | None:

@@ -116,10 +116,12 @@ class Lora(PeftAdapter):
 
     @property
     def _implies_experts(self) -> bool:
-        return self.target_modules == ALL_LINEAR and self.target_parameters is None
+        return self.target_modules == ALL_LINEAR and self.target_parameters is None and self._target_rule == "default"
 
     @property
     def frozen_experts_reason(self) -> str | None:
+        if self._target_rule == "linear" and self.target_modules == ALL_LINEAR and self.target_parameters is None:
+            return "federated sites aggregate the updates of linear layers only"
         conflict = self._parameter_conflict
         return f"`peft` cannot adapt them with {conflict}" if conflict and self._implies_experts else None
 
@@ -180,7 +182,7 @@ class Lora(PeftAdapter):
         return config
 
     def _resolve_targets(self, config: Any, resolver: TargetResolver) -> None:
-        if self.bias == "all" and resolver.parts.non_language:
+        if self.bias == "all" and resolver.parts.non_language and resolver.rule != "peft":
             found = "`all` would also train the biases outside the language model"
             raise ConfigError("adapter.bias", found, allowed="none, lora_only")
         parameters = resolver.list_bare_matrices(config)

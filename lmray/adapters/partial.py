@@ -36,7 +36,7 @@ class Partial(FullModelAdapter):
         return changed
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
-        resolver = TargetResolver(model, self._trained_parts)
+        resolver = TargetResolver(model, self._trained_parts, self._target_rule)
         selected = self._select_by_name(resolver) if self.train_layers else self._select_last_layers(model)
         for part in self._trained_parts:  # in full, unless `train_layers` selects within it
             if set(selected).isdisjoint(weights := resolver.list_weights(part).values()):

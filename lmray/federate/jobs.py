@@ -69,6 +69,11 @@ def make_site_job(job: FederateJob, site: Site) -> TrainJob:
     return job.job.changed({**changes, "train.load_best_model_at_end": False})
 
 
+def without_experts(job: TrainJob) -> TrainJob:
+    """`job` to be planned at a site, where `all-linear` leaves routed experts out: sites aggregate linear layers."""
+    return job.model_copy(update={"adapter": job.adapter.with_target_rule("linear")})
+
+
 def has_per_site_eval(job: FederateJob) -> bool:
     """Whether each site evaluates on a held-out split of its own data."""
     eval_data = job.job.data.eval

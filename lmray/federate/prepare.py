@@ -9,7 +9,7 @@ from typing import Any
 
 from lmray.config import dump
 from lmray.errors import ConfigError, LmrayError
-from lmray.federate.jobs import get_aggregator, has_per_site_eval, make_site_job
+from lmray.federate.jobs import get_aggregator, has_per_site_eval, make_site_job, without_experts
 from lmray.federate.plan import SiteCapacity
 from lmray.federate.privacy import compute_epsilon
 from lmray.federate.setup import FederationSetup
@@ -47,7 +47,7 @@ def inspect_site(job: FederateJob, site: Site, machines: Sequence[Machine]) -> S
     rows = len(prepared.sequences) // (len(job.sites) if job.dealt else 1)
 
     def plan_with(weights: dict[str, Any]) -> tuple[TrainPlan, SiteCapacity]:
-        plan = make_plan(trained.changed(weights) if weights else trained, prepared, machines=machines)
+        plan = make_plan(without_experts(trained.changed(weights) if weights else trained), prepared, machines=machines)
         return plan, replace(_estimate_capacity(site, plan, machines, rows=rows), weights=weights)
 
     plan, capacity = plan_with({})
@@ -102,7 +102,7 @@ def prepare_federation(job: FederateJob, machines: Sequence[Machine]) -> Federat
 
 def make_adapter_config(job: FederateJob, base: ResolvedModel) -> dict[str, Any]:
     """The global adapter's `adapter_config.json`."""
-    adapter: Any = resolve_adapter(job.job, job.steps)
+    adapter: Any = resolve_adapter(without_experts(job.job), job.steps)
     trust_remote_code = job.job.model.trust_remote_code
     return adapter.config_json(load_empty_model(base.folder, trust_remote_code=trust_remote_code))
 
@@ -112,7 +112,7 @@ def read_adapted_shapes(job: TrainJob, base: ResolvedModel, *, steps: int) -> di
     the adapter also updates other matrices."""
 
     def attach(model: Any) -> Any:
-        return resolve_adapter(job, steps).attach(model, seed=0)
+        return resolve_adapter(without_experts(job), steps).attach(model, seed=0)
 
     shape = read_shape(base.folder, attach, trust_remote_code=job.model.trust_remote_code)
     if shape.adapted_parameters:

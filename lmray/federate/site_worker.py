@@ -16,6 +16,7 @@ from lmray.data.tokenization.cache import hash_tokenizer
 from lmray.errors import RemoteError
 from lmray.evaluate.program import prepare_evaluation
 from lmray.federate.aggregation import AggregationMode
+from lmray.federate.jobs import without_experts
 from lmray.federate.messages import EvalRequest, TrainRequest, TrainResult
 from lmray.job import EvaluateJob, Target, TrainJob
 from lmray.metrics.events import read_events
@@ -98,7 +99,7 @@ class SiteWorker:
         if self._cached is None or self._cached.job != job:
             prepared = prepare_training(job)
             stored = load_stored_plan(job, prepared, open_run_storage(job, place).folder)
-            plan = make_plan(job, prepared, machines=self._machines, previous=stored)
+            plan = make_plan(without_experts(job), prepared, machines=self._machines, previous=stored)
             base = compute_base_digest(job, prepared.model)
             self._cached = _PreparedJob(job, prepared, plan, base)
             freeze_gc()

@@ -25,6 +25,8 @@ class Architecture:
     """Training can use Liger's GPU kernels."""
     paged_engine: bool = False
     """The native engine runs it with a paged KV cache, instead of the `transformers` forward pass."""
+    embeds_images_only: bool = False
+    """Its images change nothing but the decoder's input embeddings, so it is paged if its decoder is."""
     pruning: bool = False
     """Structured pruning is verified, and may also drop whole layers."""
     hetero_pruning: bool = False
@@ -53,6 +55,7 @@ _ROWS = (
     Architecture("gemma3", vllm_float16=False),
     Architecture("glm4", vllm_float16=False),
     Architecture("shieldgemma2", vllm_float16=False),
+    *(Architecture(name, embeds_images_only=True) for name in ("idefics3", "smolvlm", "llava", "mistral3")),
     # The result of `shape: hetero`. Its model class is lmray's own (`hetero.py`), built of Mistral's layers.
     Architecture("nemotron-nas", paged_engine=True, hetero_pruning=True),
 )
@@ -86,5 +89,7 @@ def render_support_matrix() -> str:
     """The table in Markdown, architecture by feature."""
     rows = [["`model_type`", *_HEADINGS.values()], ["---", *[":-:"] * len(_HEADINGS)]]
     for label, row in [*((f"`{row.model_type}`", row) for row in _ROWS), ("any other", Architecture(""))]:
-        rows.append([label, *("yes" if getattr(row, feature) else "no" for feature in _HEADINGS)])
+        cells = {feature: "yes" if getattr(row, feature) else "no" for feature in _HEADINGS}
+        cells |= dict.fromkeys(("fused_kernels", "paged_engine"), "as its decoder") if row.embeds_images_only else {}
+        rows.append([label, *cells.values()])
     return "".join(f"| {' | '.join(cells)} |\n" for cells in rows)

@@ -155,6 +155,7 @@ def _cache_features(job: TrainJob, plan: TrainPlan, model: torch.nn.Module) -> N
 def attach_adapter(job: TrainJob, plan: TrainPlan, model: torch.nn.Module) -> torch.nn.Module:
     """Attaches the job's freshly initialized adapter to `model`."""
     adapter = resolve_adapter(job, plan.steps).with_tokens(plan.model.get("token_ids", ()))
+    adapter = adapter.with_target_rule(plan.model.get("target_rule", "peft"))
     return adapter.attach(job.method.with_head(model.requires_grad_(False)), seed=job.train.seed)
 
 

@@ -80,7 +80,7 @@ def measure_trl(settings: dict[str, Any], folder: Path) -> dict[str, Any]:
 
 def render_table(measured: dict[str, list[dict[str, Any]]], epochs: int) -> str:
     totals = {name: [sum(one["seconds"]) for one in rounds] for name, rounds in measured.items()}
-    lines = ["| | seconds (range) | speed | first epoch | later epochs | peak memory |", "|---" * 6 + "|"]
+    lines = ["| | seconds (range) | speed | first epoch | each later epoch | peak memory |", "|---" * 6 + "|"]
     for name, rounds in measured.items():
         total, steps = statistics.median(totals[name]), len(rounds[0]["seconds"]) // epochs
         first = statistics.median(sum(one["seconds"][:steps]) for one in rounds)

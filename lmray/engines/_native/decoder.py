@@ -21,7 +21,7 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from peft.utils import AuxiliaryTrainingWrapper
 from torch import nn
 
-from lmray.models.architectures import list_class_prefixes
+from lmray.models.architectures import get_architecture, list_class_prefixes
 from lmray.models.hetero import DeciLMForCausalLM
 from lmray.models.kinds import find_parts
 from lmray.models.rope import uses_dynamic_rope
@@ -33,8 +33,6 @@ from lmray.ops.pointwise import PointwiseOps
 
 SUPPORTED_CLASS_PREFIXES = list_class_prefixes("paged_engine")
 """Class name prefixes of the supported architectures."""
-MULTIMODAL_TYPES = ("idefics3", "smolvlm", "llava", "mistral3")
-"""Model types whose images change nothing but the decoder's input embeddings: no masks, positions or later layers."""
 QKV_PROJECTIONS = ("q_proj", "k_proj", "v_proj")
 GATE_UP_PROJECTIONS = ("gate_proj", "up_proj")
 
@@ -274,7 +272,9 @@ def find_unsupported_reason(model: nn.Module) -> str | None:
     base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
     name = type(base).__name__
     prefix = next((known for known in SUPPORTED_CLASS_PREFIXES if name == f"{known}ForCausalLM"), None)
-    if base.config.model_type in MULTIMODAL_TYPES and type(base).__module__.startswith("transformers.models."):
+    if get_architecture(base.config.model_type).embeds_images_only and type(base).__module__.startswith(
+        "transformers.models."
+    ):
         name = type(base.get_decoder()).__name__
         if (prefix := name.removesuffix("Model")) not in SUPPORTED_CLASS_PREFIXES:
             return f"its {name} is not one of {', '.join(f'{known}Model' for known in SUPPORTED_CLASS_PREFIXES)}"

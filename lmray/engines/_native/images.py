@@ -53,7 +53,7 @@ class ImageEmbedder:
             inputs.cache = None if is_adapted else cache  # it holds the base model's features
             try:
                 with torch.no_grad(), torch.autocast(like.device.type, enabled=False):
-                    (features,) = inputs._encode_all(self._base.eval().base_model, [image])[image].values()
+                    (features,) = inputs.encode_all(self._base.eval().base_model, [image])[image].values()
             finally:
                 inputs.cache = cache
                 self._base.train(training)

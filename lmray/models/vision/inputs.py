@@ -81,12 +81,13 @@ class ImageInputs:
         images: Sequence[Image] = kwargs.pop("images", ())
         if images or self.max_over_ranks is not None:
             self.check(body)
-            features = self._encode_all(body, images)
+            features = self.encode_all(body, images)
             if images:
                 kwargs |= _make_inputs(body, kwargs, [features[image] for image in images])
         return args, kwargs
 
-    def _encode_all(self, body: Any, images: Sequence[Image]) -> dict[Image, Features]:
+    def encode_all(self, body: Any, images: Sequence[Image]) -> dict[Image, Features]:
+        """The features of each of `images`, from the cache or from tower and projector of `body`."""
         modules = [module for module in body.children() if module is not body.get_decoder()]
         cache = self.cache if self.caches_projector and _are_frozen(modules) else None
         cached = {image: cache.get(image.digest) if cache else None for image in dict.fromkeys(images)}

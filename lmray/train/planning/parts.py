@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from lmray.adapters.base import Adapter
 from lmray.data.batching.batch import PackedDataset
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
@@ -50,7 +51,12 @@ def describe_parts(
     coefficient = _choose_aux_loss_coef(job, shape, previous)
     lines = [*_describe_experts(job, shape, coefficient), *_describe_vision(shape)]
     active = {"active_parameters": shape.active, "router_aux_loss_coef": coefficient} if shape.experts else {}
-    return {"parts": lines, **active} if lines else {}
+    return {"parts": lines, "target_rule": job.adapter.target_rule, **active} if lines else {}
+
+
+def resume_targets(adapter: Adapter, previous: Mapping[str, Any] | None) -> Adapter:
+    """`adapter` with the target rule of the run's first plan, so that it matches the run's checkpoints."""
+    return adapter if previous is None else adapter.with_target_rule(previous["model"].get("target_rule", "peft"))
 
 
 def _choose_aux_loss_coef(job: TrainJob, shape: ModelShape, previous: Mapping[str, Any] | None) -> float:

@@ -36,7 +36,7 @@ from lmray.train.planning.memory import (
     find_worst_batch,
     get_process_bytes,
 )
-from lmray.train.planning.parts import add_tower_flops, count_images, describe_parts, find_part_warnings
+from lmray.train.planning.parts import add_tower_flops, count_images, describe_parts, find_part_warnings, resume_targets
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.row_counts import describe_rows
 from lmray.train.planning.shape import compute_shape
@@ -221,7 +221,9 @@ def _build_plan(
     job: TrainJob, prepared: PreparedTraining, machines: Sequence[Machine], previous: Mapping[str, Any] | None
 ) -> TrainPlan:
     identity = compute_identity(job, prepared)
-    job = job.model_copy(update={"adapter": job.adapter.with_tokens(prepared.model.token_ids)})
+    job = job.model_copy(
+        update={"adapter": resume_targets(job.adapter.with_tokens(prepared.model.token_ids), previous)}
+    )
     device = "cuda" if job.resources.gpus_per_worker else "cpu"
     dtype, dtype_reason = _choose_dtype(job, machines, previous)
     attention, attention_reason = choose_attention(job, prepared.packing_support, machines, dtype=dtype, device=device)

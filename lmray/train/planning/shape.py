@@ -27,7 +27,9 @@ def compute_shape(
     options["attn_implementation"] = None if attention == FLASH else attention  # its kernels may be missing here
     config = (prepared.model.folder / "config.json").read_text(encoding="utf-8")
     sections = map(dump, (job.model, job.adapter, job.method))
-    key = sha256_json([prepared.model.digest, config, str(prepared.model.folder), steps, options, *sections])
+    key = sha256_json(
+        [prepared.model.digest, config, str(prepared.model.folder), steps, options, *sections, job.adapter.target_rule]
+    )
     if key not in _SHAPES:
         _SHAPES[key] = read_shape(
             prepared.model.folder,

@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 
 from lmray.adapters.lora import Lora
 from lmray.artifacts.artifact import Artifacts
-from lmray.errors import ArtifactError, CheckpointError
+from lmray.errors import ArtifactError
 from lmray.models.exporting.export import export
 from lmray.models.loading.classifier import load_classifier
 from lmray.models.loading.load import load_model, load_tokenizer
@@ -74,11 +74,14 @@ def test_quantized_models_get_lora_on_their_unquantized_experts(job, tmp_path):
     assert saved["base_model.model.model.layers.0.mlp.experts.lora_B.weight"].abs().max() > 0
 
 
-@pytest.mark.parametrize("name", ["gemma3", "qwen3_moe"])
-def test_a_run_that_started_with_pefts_own_targets_is_not_resumed_with_others(job, name, tmp_path, monkeypatch):
-    with monkeypatch.context() as patch:
+@pytest.mark.parametrize(("name", "expected"), [("gemma3", "vision_tower"), ("qwen3_moe", "mlp.gate.")])
+def test_a_run_that_started_with_pefts_own_targets_resumes_with_them(job, name, expected, tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:  # as in earlier versions
         patch.setattr(Lora, "config_for", lambda self, model: self.config())
         patch.setattr("lmray.train.planning.shape._SHAPES", {})
+        patch.setattr("lmray.train.planning.plan.describe_parts", lambda *_: {})
+        run_here(straight := job(name).changed({"name": "straight"}), tmp_path / "scratch")
         run_here(job(name), tmp_path / "scratch", stop_at=2)
-    with pytest.raises(CheckpointError, match=r"(?s)(vision_tower|mlp\.).*hint: .*--restart"):
-        run_here(job(name), tmp_path / "scratch")
+    run_here(job(name), tmp_path / "scratch")
+    assert curve(job(name)) == pytest.approx(curve(straight), abs=1e-6)
+    assert any(expected in key for key in load_file(run_folder(job(name)) / "adapter" / "adapter_model.safetensors"))

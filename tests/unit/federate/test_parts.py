@@ -25,10 +25,10 @@ def test_shared_rows_with_images_train_the_language_model_and_the_projector(make
     assert set(map(find_parts(loaded).find_part, changed)) == {"language", "projector"}
 
 
-def test_experts_are_refused_and_the_hint_works(make, run, tmp_path):
+def test_experts_stay_frozen_and_cannot_be_targeted(make, run, tmp_path):
     model = tiny_family_folder(tmp_path / "model", "qwen3_moe")
     with pytest.raises(ConfigError, match=r"(?s)experts.*job\.adapter\.target_parameters=\[\]"):
-        run(make(2, job={"model__source": str(model)}))
-    result, _ = run(make(2, job={"model__source": str(model), "adapter__target_parameters": []}, rounds=1))
+        run(make(2, job={"model__source": str(model), "adapter__target_parameters": ["experts.down_proj"]}))
+    result, _ = run(make(2, job={"model__source": str(model)}, rounds=1))
     loaded = load_with_peft(model, Path(result.details["adapter"]))
     assert not any("experts" in name and "lora_" in name for name, _ in loaded.named_parameters())
