@@ -43,7 +43,7 @@ endef
 IN_TWO := --numprocesses 2 --dist loadscope --no-loadscope-reorder
 GROUP := $(BIN)/python -m pytest -m "not gpu" --group
 TEST_GROUPS := test-unit test-distributed test-train test-jobs test-tune test-serve test-load test-e2e test-chaos \
-  test-nodes test-federated test-cluster
+  test-nodes test-resume test-federated test-cluster
 
 .PHONY: help venv demo test $(TEST_GROUPS) test-full test-gpu dashboards lint
 
@@ -68,8 +68,11 @@ test-unit: $(READY)  ## slow tests without Ray or ranks, and the optimizers of t
 test-distributed: $(READY)  ## DDP, FSDP2 and DeepSpeed on two to four ranks
 	@$(GROUP) distributed
 
-test-train: $(READY)  ## Ray Train: several workers, kills, hangs, OOM
+test-train: $(READY)  ## Ray Train: every sharding strategy against one worker
 	@$(GROUP) train
+
+test-resume: $(READY)  ## Ray Train: kills, hangs, OOM, and resuming on other workers
+	@$(GROUP) resume
 
 test-jobs: $(READY)  ## the Jobs API: the queue, killed drivers, pipelines
 	@$(GROUP) jobs

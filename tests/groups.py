@@ -11,12 +11,13 @@ GROUPS = {
     "serve": ("on_ray/serve/",),
     "tune": ("on_ray/tune/", "e2e/test_sweep.py"),
     "jobs": ("on_ray/jobs/",),
-    "train": ("on_ray/train/",),
+    "train": ("on_ray/train/test_driver.py::test_two_workers_match_one",),
+    "resume": ("on_ray/train/",),
     "e2e": ("e2e/", "on_ray/"),
     "distributed": ("distributed/",),
     "unit": ("",),
 }
-"""Group -> prefixes of paths below `tests/`. The first match counts, so every slow test is in exactly one group."""
+"""Group -> prefixes of test ids below `tests/`. The first match counts, so every slow test is in exactly one group."""
 
 
 def find_group(node_id: str) -> str:

@@ -44,7 +44,7 @@ def has_images(source: str) -> bool:
     head = list(islice(opened.rows, HEAD_ROWS))
     if _find_image_column(head) or getattr(opened.mapping, "image", None):
         return True
-    mapping = opened.mapping or (head and (_try_detect(head) or guess_mapping(head)))
+    mapping = opened.mapping or ((_try_detect(head) or guess_mapping(head)) if head else None)
     for row in chain(head, islice(opened.rows, IMAGE_SEARCH_ROWS)) if mapping else ():
         with suppress(DataError):  # reported when the data is read
             if _find_named_column([row]) or (mapping and mapping.to_example(row).images):

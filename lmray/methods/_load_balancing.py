@@ -55,9 +55,8 @@ class LoadBalancing:
         self._logits: list[torch.Tensor] | None = None
         self._losses: list[tuple[torch.Tensor, int]] = []
         for router in routers:  # Gemma 4's returns probabilities, so its projection is read
-            getattr(router, "proj", router).register_forward_hook(self._record)
+            getattr(router, "proj", router).register_forward_hook(torch.compiler.disable(self._record))
 
-    @torch.compiler.disable
     def _record(self, _router: Any, _args: Any, output: Any) -> None:
         """Computes nothing: gradient checkpointing must see the same operations when it recomputes the layer."""
         if self._logits is not None and torch.is_grad_enabled():

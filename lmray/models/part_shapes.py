@@ -86,7 +86,7 @@ def read_expert_shape(model: Any) -> ExpertShape | None:
 
 def count_by_part(model: Any) -> dict[str, int]:
     """Parameters of `model` in `language`, `tower`, `projector` and `other`."""
-    parts, counts = find_parts(model), dict.fromkeys(("language", "tower", "projector", "other"), 0)
+    parts, counts = find_parts(model), {"language": 0, "tower": 0, "projector": 0, "other": 0}
     for name, weight in unwrap_peft(model).named_parameters():
         counts[parts.find_part(name)] += weight.numel()
     return counts

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import PIL.Image
 import torch
-import transformers
+from transformers import AutoConfig
 
 from lmray.models.kinds import get_model_kind
 from lmray.models.quiet import quiet
@@ -24,6 +24,7 @@ from lmray.testing.tiny import tiny_tokenizer
 
 WINDOW = 16
 VOCAB_SIZE = 320
+_make_config = AutoConfig.for_model
 _IDS = {"vocab_size": VOCAB_SIZE, "bos_token_id": 1, "eos_token_id": 2, "pad_token_id": 0}
 _SIZES = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
 _TEXT = {**_IDS, **_SIZES, "num_key_value_heads": 2, "head_dim": 8, "max_position_embeddings": 1024}
@@ -63,10 +64,13 @@ class TinyProcessor:
     """False: like LLaVA's, the template renders only content that is a list of parts."""
 
 
-def _make_qwen(config: Any, text: dict[str, Any], **tower: Any) -> Callable[[dict[str, int]], Any]:
+def _make_qwen(model_type: str, text: dict[str, Any], **tower: Any) -> Callable[[dict[str, int]], Any]:
     names = ("image_token", "video_token", "vision_start_token", "vision_end_token")
-    return lambda ids: config(
-        text_config=text, vision_config={**_QWEN_TOWER, **tower}, **{f"{name}_id": ids[name] for name in names}
+    return lambda ids: _make_config(
+        model_type,
+        text_config=text,
+        vision_config={**_QWEN_TOWER, **tower},
+        **{f"{name}_id": ids[name] for name in names},
     )
 
 
@@ -74,7 +78,7 @@ def _make_gemma3(ids: dict[str, int]) -> Any:
     tokens = {f"{name}_index": token_id for name, token_id in ids.items()}
     text = {**_TEXT, **_SLIDING, "query_pre_attn_scalar": 8}
     tower = {**_TOWER, "vision_use_head": False}
-    return transformers.Gemma3Config(text_config=text, vision_config=tower, mm_tokens_per_image=4, **tokens)
+    return _make_config("gemma3", text_config=text, vision_config=tower, mm_tokens_per_image=4, **tokens)
 
 
 def _make_gemma4(ids: dict[str, int]) -> Any:
@@ -83,44 +87,42 @@ def _make_gemma4(ids: dict[str, int]) -> Any:
     text |= {"final_logit_softcapping": 30.0}
     tower = {**_SIZES, "num_key_value_heads": 4, "head_dim": 8, "patch_size": 2, "pooling_kernel_size": 2}
     tokens = {f"{name}_id": token_id for name, token_id in ids.items()}
-    return transformers.Gemma4Config(
-        text_config=text, vision_config={**tower, "position_embedding_size": 80}, audio_config=None, **tokens
+    return _make_config(
+        "gemma4", text_config=text, vision_config={**tower, "position_embedding_size": 80}, audio_config=None, **tokens
     )
 
 
 def _make_mistral3(ids: dict[str, int]) -> Any:
     text = {**_TEXT, "model_type": "mistral", "sliding_window": None}
     tower = {**_TOWER, "model_type": "pixtral", "head_dim": 8}
-    return transformers.Mistral3Config(text_config=text, vision_config=tower, image_token_index=ids["image_token"])
+    return _make_config("mistral3", text_config=text, vision_config=tower, image_token_index=ids["image_token"])
 
 
 def _make_idefics3(ids: dict[str, int]) -> Any:
     text = {**_TEXT, "model_type": "llama"}
     tokens = {"image_token_id": ids["image_token"], "pad_token_id": 0}
-    return transformers.Idefics3Config(text_config=text, vision_config=_TOWER, scale_factor=2, **tokens)
+    return _make_config("idefics3", text_config=text, vision_config=_TOWER, scale_factor=2, **tokens)
 
 
 def _make_llava(ids: dict[str, int]) -> Any:
     text, tower = {**_TEXT, "model_type": "llama"}, {**_TOWER, "model_type": "clip_vision_model"}
-    return transformers.LlavaConfig(text_config=text, vision_config=tower, image_token_index=ids["image_token"])
+    return _make_config("llava", text_config=text, vision_config=tower, image_token_index=ids["image_token"])
 
 
 _HYBRID_MOE = {**_HYBRID, **_EXPERTS, "shared_expert_intermediate_size": 16}
 CONFIGS: dict[str, Callable[[dict[str, int]], Any]] = {
-    "llama": lambda _: transformers.LlamaConfig(**_TEXT),
-    "qwen3": lambda _: transformers.Qwen3Config(**_TEXT),
-    "qwen3_moe": lambda _: transformers.Qwen3MoeConfig(**_TEXT, **_EXPERTS),
-    "qwen3_vl": _make_qwen(
-        transformers.Qwen3VLConfig, {**_TEXT, "rope_parameters": _MROPE}, deepstack_visual_indexes=[0]
-    ),
-    "qwen3_5": _make_qwen(transformers.Qwen3_5Config, _HYBRID),
-    "qwen3_5_moe": _make_qwen(transformers.Qwen3_5MoeConfig, _HYBRID_MOE),
+    "llama": lambda _: _make_config("llama", **_TEXT),
+    "qwen3": lambda _: _make_config("qwen3", **_TEXT),
+    "qwen3_moe": lambda _: _make_config("qwen3_moe", **_TEXT, **_EXPERTS),
+    "qwen3_vl": _make_qwen("qwen3_vl", {**_TEXT, "rope_parameters": _MROPE}, deepstack_visual_indexes=[0]),
+    "qwen3_5": _make_qwen("qwen3_5", _HYBRID),
+    "qwen3_5_moe": _make_qwen("qwen3_5_moe", _HYBRID_MOE),
     "gemma3": _make_gemma3,
     "gemma4": _make_gemma4,
-    "gpt_oss": lambda _: transformers.GptOssConfig(**_TEXT, **_SLIDING, num_local_experts=4, num_experts_per_tok=2),
+    "gpt_oss": lambda _: _make_config("gpt_oss", **_TEXT, **_SLIDING, num_local_experts=4, num_experts_per_tok=2),
     "mistral3": _make_mistral3,
-    "phi3": lambda _: transformers.Phi3Config(**_TEXT, sliding_window=WINDOW),
-    "gpt2": lambda _: transformers.GPT2Config(**_IDS, n_embd=32, n_layer=2, n_head=4, n_positions=1024, **_NO_DROPOUT),
+    "phi3": lambda _: _make_config("phi3", **_TEXT, sliding_window=WINDOW),
+    "gpt2": lambda _: _make_config("gpt2", **_IDS, n_embd=32, n_layer=2, n_head=4, n_positions=1024, **_NO_DROPOUT),
     "idefics3": _make_idefics3,
     "llava": _make_llava,
 }

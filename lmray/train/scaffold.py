@@ -168,7 +168,7 @@ def _resolve_model(
     section: dict[str, Any] = {"source": source}
     if examples.has_images and not on_gpu and _splits_images(model):
         section["vision"] = {"processor_kwargs": {"do_image_splitting": False}}
-        model = model.with_chat(ChatSettings(**section["vision"]))
+        model = model.with_chat(ChatSettings(processor_kwargs=section["vision"]["processor_kwargs"]))
     model = apply_plain_template(model, examples)
     if not examples.has_chats or has_template(model.folder):
         return section, model

@@ -164,5 +164,6 @@ def drop_embedded(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [drop_embedded(item) for item in value]
     data = value.encode("utf-8", "replace") if isinstance(value, str) and is_data_url(value) else value
-    is_embedded = isinstance(data, bytes) and len(data) > _MAX_KEPT_BYTES
-    return f"sha256:{hashlib.sha256(data).hexdigest()}" if is_embedded else value
+    if isinstance(data, bytes) and len(data) > _MAX_KEPT_BYTES:
+        return f"sha256:{hashlib.sha256(data).hexdigest()}"
+    return value

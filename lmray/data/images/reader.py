@@ -118,7 +118,7 @@ class ImageReader:
 
     def _find_column(self, row: DataRow, messages: Turns) -> str | None:
         if self._column is not None:
-            return self._column or None
+            return self._column if isinstance(self._column, str) and self._column else None
         is_marked = None in list_images(messages) or any(TEXT_MARK in turn["content"] for turn in messages)
         named = [name for name in find_named_columns(row) if name not in self._mapped]
         columns = [name for name in named if is_marked or name not in self._unrelated]

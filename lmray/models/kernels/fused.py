@@ -35,7 +35,7 @@ def find_unsupported_reason(model: torch.nn.Module) -> str | None:
         return "the model's own weights are trained"
     if model.active_peft_config.peft_type != PeftType.LORA:
         return "an adapter other than LoRA"
-    base = model.get_base_model()
+    base: Any = model.get_base_model()
     trained = [param for name, param in base.named_parameters() if param.requires_grad and ".lora_" not in name]
     if any(len(parameter) > 1 for parameter in trained):  # a one-row score head runs unpatched
         return "weights besides LoRA's are trained"

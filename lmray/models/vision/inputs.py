@@ -19,7 +19,7 @@ import PIL.Image
 import torch
 from peft.tuners.tuners_utils import BaseTunerLayer
 from peft.utils import AuxiliaryTrainingWrapper
-from transformers.utils import ModelOutput
+from transformers.utils.generic import ModelOutput
 
 from lmray.errors import ConfigError, DataError
 from lmray.heartbeat import HEARTBEAT

@@ -161,7 +161,7 @@ class CompletionBuilder:
 def _find_hidden_ids(tokenizer: PreTrainedTokenizerBase, markers: Collection[str]) -> frozenset[int]:
     """The control tokens, other than the `markers` that a parser needs."""
     hidden = get_control_tokens(tokenizer).hidden_ids
-    kept = {tokenizer.convert_tokens_to_ids(marker) for marker in markers} - {tokenizer.unk_token_id}
+    kept = {token_id for token_id, token in tokenizer.added_tokens_decoder.items() if token.content in markers}
     return hidden - kept if kept else hidden
 
 

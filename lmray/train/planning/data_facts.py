@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import unicodedata
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from itertools import groupby
@@ -68,7 +68,7 @@ def _summarize_images(prepared: PreparedTraining) -> dict[str, int]:
     return counts | {"train_tokens": train.num_tokens, "eval_tokens": validation.num_tokens}
 
 
-def describe_images(facts: dict[str, Any]) -> list[str]:
+def describe_images(facts: Mapping[str, Any]) -> list[str]:
     """The plan's line about images, if there are any."""
     if not (images := facts.get("images")):
         return []
