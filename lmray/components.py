@@ -56,6 +56,7 @@ ADAPTERS = ComponentType("lmray.adapters", "adapter")
 SHARDINGS = ComponentType("lmray.sharding", "sharding strategy")
 AGGREGATORS = ComponentType("lmray.aggregators", "aggregator")
 REWARDS = ComponentType("lmray.rewards", "reward")
+RECIPES = ComponentType("lmray.recipes", "recipe")
 TASKS = ComponentType("lmray.tasks", "evaluation task")
 TRACKERS = ComponentType("lmray.trackers", "tracker")
 ENGINES = ComponentType("lmray.engines", "engine")
@@ -71,6 +72,7 @@ COMPONENT_TYPES = {
     "sharding": SHARDINGS,
     "aggregators": AGGREGATORS,
     "rewards": REWARDS,
+    "recipes": RECIPES,
     "tasks": TASKS,
     "trackers": TRACKERS,
     "engines": ENGINES,

@@ -1,4 +1,4 @@
-"""The in-process runner: runs a train, evaluate or generate program in this process, without Ray or a supervisor."""
+"""The in-process runner: runs training, evaluation or batch inference in this process, without Ray or a supervisor."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ def run_program(job: Any, ctx: RunContext, **options: Any) -> Result:
         from lmray.train.program import train as program
     elif job.kind == "evaluate":
         from lmray.evaluate.program import evaluate as program
-    elif job.kind == "generate":
+    elif job.kind in ("generate", "synthesize"):
         from lmray.generate.program import run_batch_inference as program
     else:
         found, hint = f"a `{job.kind}` job cannot run in a single process", "`lmray run` starts it on Ray"
-        raise ConfigError(f"job `{job.name}`", found, allowed="train, evaluate, generate", hint=hint)
+        raise ConfigError(f"job `{job.name}`", found, allowed="train, evaluate, generate, synthesize", hint=hint)
     return program(job, ctx, **options)
 
 

@@ -110,7 +110,8 @@ def _show_models(as_json: bool) -> None:
 
 def schema(
     kind: Annotated[
-        str, typer.Argument(metavar="KIND", help="train, evaluate, sweep, federate, serve, generate, pipeline")
+        str,
+        typer.Argument(metavar="KIND", help="train, evaluate, sweep, federate, serve, generate, synthesize, pipeline"),
     ],
 ) -> None:
     """Print the JSON schema of a job kind, for editors."""

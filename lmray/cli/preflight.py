@@ -14,7 +14,17 @@ from lmray.storage.store import check_run_writable
 from lmray.units import human_bytes, human_seconds
 
 if TYPE_CHECKING:
-    from lmray.job import EvaluateJob, FederateJob, GenerateJob, PipelineJob, Resources, ServeJob, SweepJob, TrainJob
+    from lmray.job import (
+        BatchJob,
+        EvaluateJob,
+        FederateJob,
+        PipelineJob,
+        Resources,
+        ServeJob,
+        SweepJob,
+        SynthesizeJob,
+        TrainJob,
+    )
     from lmray.resources.hardware import Machine
     from lmray.train.planning.data_facts import PreviewSpan
 
@@ -250,7 +260,7 @@ def check_serve(job: ServeJob, *, cluster: bool, examples: int) -> CheckReport:
     return CheckReport(value | memory, head + lines)
 
 
-def check_generate(job: GenerateJob, *, cluster: bool, examples: int) -> CheckReport:
+def check_generate(job: BatchJob, *, cluster: bool, examples: int) -> CheckReport:
     """The plan, and a worker's memory for weights and KV cache."""
     from lmray.generate.plan import adopt_stored_identity, check_can_start, make_plan, output_folder, prepare_generation
 
@@ -261,6 +271,19 @@ def check_generate(job: GenerateJob, *, cluster: bool, examples: int) -> CheckRe
     memory, lines = _estimate_generation(job, prepared.model.folder, cluster=cluster, **shape)
     head = [*plan.lines(), f"output     {output_folder(job)} ({job.output.format})"]
     return CheckReport(plan.to_json() | {"answers": str(output_folder(job))} | memory, head + lines)
+
+
+def check_synthesize(job: SynthesizeJob, *, cluster: bool, examples: int) -> CheckReport:
+    """The check of batch inference, and the first prompts for the teacher."""
+    from lmray.generate.teacher import TeacherPrompts
+
+    report = check_generate(job, cluster=cluster, examples=0)
+    prompts = [row.prompt for row in TeacherPrompts(job)[:examples]] if examples else []
+    for prompt in prompts:
+        turns = (f"{turn['role']}: {turn['content']}" for turn in prompt.messages)
+        report.lines += ["", f"the teacher's prompt for {prompt.where}:", *turns]
+    report.value["prompts"] = [prompt.messages for prompt in prompts]
+    return report
 
 
 def check_pipeline(job: PipelineJob, *, cluster: bool, examples: int) -> CheckReport:
@@ -334,5 +357,6 @@ CHECKS = {
     "evaluate": check_evaluate,
     "serve": check_serve,
     "generate": check_generate,
+    "synthesize": check_synthesize,
     "pipeline": check_pipeline,
 }

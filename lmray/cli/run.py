@@ -135,6 +135,8 @@ def _format_result(result: Result) -> list[str]:
     lines += [f"run       {result.run}"] if result.run else []
     lines += [f"artifact  {result.artifact}"] if result.artifact else []
     lines += [f"output    {result.details['answers']}"] if "answers" in result.details else []
+    lines += [f"data      {result.details['data']}"] if "data" in result.details else []
+    lines += [f"dropped   {count} {reason}" for reason, count in result.details.get("dropped", {}).items()]
     lines += [f"regressed {text}" for text in result.details.get("worse", ())]
     lines += [f"failed    {text}" for text in result.details.get("failed", ())]
     if "steps" in result.details:

@@ -6,7 +6,7 @@ Sources are streamed once into a cache entry; about forty bytes per row stay in 
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import chain, islice
@@ -27,10 +27,13 @@ from lmray.data.chat.turn_weights import find_label_columns, has_false_label
 from lmray.data.detect import HEAD_ROWS, DetectedFormat, check_format, find_format
 from lmray.data.images.files import ImageFiles, check_unchanged
 from lmray.data.images.reader import ImageReader, list_key_inputs
+from lmray.data.provenance import COLUMN as PROVENANCE
+from lmray.data.provenance import read_parents
 from lmray.data.readers.folder_splits import Split
 from lmray.data.readers.sources import OpenedSource, open_source
+from lmray.data.source_stats import SourceStats, describe_source, make_no_examples_error
 from lmray.data.spec import DataSource, DataSpec
-from lmray.data.split import apply_weight, get_group_id, select_validation
+from lmray.data.split import apply_weight, find_relatives, get_group_id, select_real_validation
 from lmray.data.unused_columns import UnusedColumns
 from lmray.errors import DataError
 from lmray.metrics.counter import ProgressCounter
@@ -127,33 +130,6 @@ def _load_splits(folder: Path, metadata: Mapping[str, Any]) -> DatasetSplits:
     return DatasetSplits(train, validation, tuple(metadata["formats"]), mixture, summary, skipped_rows, *accounting)
 
 
-@dataclass
-class _SourceStats:
-    """Row counts and findings of one source."""
-
-    detected: DetectedFormat
-    images: ImageReader
-    accepted: int = 0
-    skipped: int = 0
-    """Rows that the mapping does not accept."""
-    undesirable: int = 0
-    """Rows labeled as undesirable."""
-    unreadable: int = 0
-    empty: int = 0
-    """Accepted rows with an empty completion. They are dropped after the split, so that they do not shift it."""
-    unused_columns: Sequence[str] = ()
-    has_tools: bool = False
-    unread: str | None = None
-    """A note on content that the mapping ignores."""
-
-    @property
-    def format(self) -> str:
-        """For example `messages with tools, could also be read as text`."""
-        tools = " with tools" if self.has_tools else ""
-        also = f", could also be read as {', '.join(self.detected.alternatives)}" if self.detected.alternatives else ""
-        return f"{self.detected.mapping.name}{tools}{self.images.describe()}{also}"
-
-
 class _DatasetReader:
     """Reads the sources of one `data` section: first the training sources, then the validation sources."""
 
@@ -171,6 +147,8 @@ class _DatasetReader:
         ]
         self.groups, self.has_chats, self.features = array("Q"), False, set[str]()
         self.prompts, self.empty, self.empty_rows = array("q"), array("q"), list[str]()
+        self.parents = dict[int, tuple[int, ...]]()
+        """The parents of each model-generated example, by its index."""
 
     def key(self) -> str:
         """The cache key: a digest of everything that determines the result."""
@@ -188,9 +166,10 @@ class _DatasetReader:
             counts = [self._read_source(opened, source, writer) for opened, source in sources]
             self.counter.update(len(writer))
             self.bad_rows.check(num_good=len(writer))
-            parts, summary = self._split(counts)
+            metadata = writer.finish()
+            parts, summary = self._split(counts, partial(ExampleStore, folder, metadata))
             summary |= self._account_for_rows(counts, parts)
-            metadata, digest = writer.finish(), writer.digest(parts.values())
+            digest = writer.digest(parts.values())
         save_arrays(parts, folder / SPLITS_FILE)
         content = {"digest": digest, "has_chats": self.has_chats, "held": sorted(self.features)}
         content["has_images"] = any(stats.images.num_images for stats in counts)
@@ -198,7 +177,7 @@ class _DatasetReader:
             self.image_files.save(folder)
         return metadata | summary | content | {"bad_rows": self.bad_rows.to_dict()}
 
-    def _read_source(self, opened: OpenedSource, source: DataSource, writer: ExampleStoreWriter) -> _SourceStats:
+    def _read_source(self, opened: OpenedSource, source: DataSource, writer: ExampleStoreWriter) -> SourceStats:
         num_bad_before = self.bad_rows.count
         head = list(islice(opened.rows, HEAD_ROWS))
         if not head:
@@ -207,7 +186,7 @@ class _DatasetReader:
         detected = opened.mapping and DetectedFormat(opened.mapping)
         detected = detected or find_format(head, require_completion=self.require_completion)
         mapping = detected.mapping
-        stats = _SourceStats(detected, ImageReader(mapping, head, source=source, opened=opened, files=self.image_files))
+        stats = SourceStats(detected, ImageReader(mapping, head, source=source, opened=opened, files=self.image_files))
         stats.unread = next(filter(None, map(mapping.describe_unused, head)), None)
         writer.begin_source(
             mapping, assistant_only_loss=source.assistant_only_loss, require_completion=self.require_completion
@@ -228,22 +207,26 @@ class _DatasetReader:
             self.counter.update(len(writer))
         stats.images.check_column_seen()
         stats.unreadable = self.bad_rows.count - num_bad_before
-        stats.unused_columns = [name for name in columns.names if name not in stats.images.used_columns]
+        used = [*stats.images.used_columns, *([PROVENANCE] if stats.generated else [])]
+        stats.unused_columns = [name for name in columns.names if name not in used]
         if stats.accepted == stats.empty:
             self.bad_rows.check(num_good=0)
-            raise _make_no_examples_error(source, stats)
+            raise make_no_examples_error(source, stats)
         return stats
 
-    def _track_example(self, example: Example, index: int, stats: _SourceStats) -> None:
+    def _track_example(self, example: Example, index: int, stats: SourceStats) -> None:
         if self.split or self.eval_sources:
             prompt = (example.text, *((turn["content"] or "").strip() for turn in example.messages[:-1]))
             self.prompts.append(hash((*prompt, *example.images)))
+        if (parents := read_parents(example.columns)) is not None:
+            stats.generated += 1
+            self.parents[index] = parents
         if self.require_completion and example.has_empty_completion:
             stats.empty += 1
             self.empty.append(index)
             self.empty_rows += [example.where][: MAX_LISTED - len(self.empty_rows)]
 
-    def _account_for_rows(self, counts: Sequence[_SourceStats], parts: Mapping[str, np.ndarray]) -> dict[str, Any]:
+    def _account_for_rows(self, counts: Sequence[SourceStats], parts: Mapping[str, np.ndarray]) -> dict[str, Any]:
         """Accounts for every row read. The reasons are keys in `plan.json`."""
         reasons = {"skipped": "not taken by the mapping", "undesirable": "labeled as bad", "unreadable": "unreadable"}
         dropped = {reason: sum(getattr(item, name) for item in counts) for name, reason in reasons.items()}
@@ -251,7 +234,9 @@ class _DatasetReader:
         num_used = len(np.unique(parts["train"])) + len(parts["eval"])
         read = num_accepted + sum(dropped.values())
         dropped["empty completion"] = len(self.empty)
-        dropped["by a weight below 1"] = num_accepted - len(self.empty) - num_used
+        if excluded := sum(stats.excluded for stats in counts):
+            dropped["model-generated, of the validation set"] = excluded
+        dropped["by a weight below 1"] = num_accepted - len(self.empty) - excluded - num_used
         prompts, names = np.array(self.prompts), [item.source for item in (*self.train, *self.eval_sources)]
         unused = {name: item.unused_columns for name, item in zip(names, counts, strict=True) if item.unused_columns}
         findings = {
@@ -264,7 +249,7 @@ class _DatasetReader:
         return {"read": read, "dropped": dropped, "findings": findings}
 
     def _map_rows(
-        self, rows: Iterable[DataRow], stats: _SourceStats, *, is_detected: bool
+        self, rows: Iterable[DataRow], stats: SourceStats, *, is_detected: bool
     ) -> Iterator[tuple[DataRow, Example]]:
         """Yields the rows that become examples, and counts the others."""
         mapping = stats.detected.mapping
@@ -292,25 +277,41 @@ class _DatasetReader:
             else:
                 yield row, example
 
-    def _split(self, counts: Sequence[_SourceStats]) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
+    def _split(
+        self, counts: Sequence[SourceStats], open_store: Callable[[], ExampleStore]
+    ) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
         """The example indices of `train` and `eval`, and each source's plan line and example count."""
         ends = np.cumsum([stats.accepted for stats in counts])
         num_eval = sum(stats.accepted for stats in counts[len(self.train) :])
         is_eval = np.zeros(ends[-1] - num_eval, dtype=bool)
+        generated, empty = np.array([*self.parents], dtype=np.int64), np.array(self.empty, dtype=np.int64)
+        groups = np.array(self.groups, dtype=np.uint64)
         if self.split:
-            is_eval = select_validation(np.array(self.groups, dtype=np.uint64)[: len(is_eval)], self.split)
-        train, formats, mixture, empty = [], [], [], np.array(self.empty, dtype=np.int64)
+            is_eval = select_real_validation(groups[: len(is_eval)], generated, self.split)
+        held_out = np.concatenate([np.flatnonzero(is_eval), np.arange(len(is_eval), ends[-1])])
+        eval_indices, unused = np.setdiff1d(held_out, np.union1d(empty, generated)), empty
+        if self.parents:
+            relatives = find_relatives(self.parents, eval_indices, open_store().__getitem__)
+            in_group = generated[np.isin(groups[generated], groups[eval_indices])] if self.split else relatives
+            excluded = np.setdiff1d(np.concatenate([relatives, in_group, np.intersect1d(generated, held_out)]), empty)
+            for stats, end in zip(counts, ends, strict=True):
+                stats.excluded = int(((end - stats.accepted <= excluded) & (excluded < end)).sum())
+            unused = np.union1d(empty, excluded)
+        train, formats, mixture = [], [], []
         for stats, source, end in zip(counts, self.train, ends, strict=False):
-            remaining = np.setdiff1d(np.flatnonzero(~is_eval[end - stats.accepted : end]) + end - stats.accepted, empty)
+            start = end - stats.accepted
+            remaining = np.setdiff1d(np.flatnonzero(~is_eval[start:end]) + start, unused)
             train.append(apply_weight(remaining, source))
             mixture.append((source.source, len(np.unique(train[-1]))))
-            num_held_out = stats.accepted - stats.empty - len(remaining)
-            formats.append(_describe_source(stats, source, num_held_out=num_held_out, num_seen=len(train[-1])))
+            num_held_out = stats.usable - len(remaining)
+            formats.append(describe_source(stats, source, num_held_out=num_held_out, num_seen=len(train[-1])))
         if not sum(map(len, train)):
             raise DataError("data.train", "no example is left to train on", hint="lower `eval.split` or add data")
         for stats, source in zip(counts[len(self.train) :], self.eval_sources, strict=True):
-            formats.append(_describe_source(stats, source, num_held_out=stats.accepted - stats.empty, num_seen=0))
-        eval_indices = np.setdiff1d(np.concatenate([np.flatnonzero(is_eval), np.arange(len(is_eval), ends[-1])]), empty)
+            formats.append(describe_source(stats, source, num_held_out=stats.usable, num_seen=0))
+        if self.eval_sources and not len(eval_indices):
+            found = "every row is model-generated; evaluation uses real rows only"
+            raise DataError("data.eval.sources", found, hint="name real rows, or set `data.eval=null`")
         if self.split and not len(eval_indices):
             found, hint = "every validation row has an empty completion", "raise `split`, or change `seed`"
             raise DataError("data.eval", found, hint=hint)
@@ -339,31 +340,3 @@ def _check_supervised(example: Example) -> None:
         label_note = "" if example.label is None else f" (`label: {str(example.label).lower()}`)"
         found = f"is a preference row{label_note}, which supervised training cannot use"
         raise DataError(example.where, found, allowed="conversations or text for supervised training", hint=hint)
-
-
-def _make_no_examples_error(source: DataSource, stats: _SourceStats) -> DataError:
-    if stats.empty:
-        found, hint = f"has an empty completion in all {stats.empty} rows", "name the completion column in `mapping`"
-    elif stats.undesirable:
-        found, hint = f"labels all {stats.undesirable} completions as undesirable", "add rows whose label is true"
-    else:
-        found = f"has no row that the mapping `{stats.detected.mapping.name}` accepts"
-        hint = "check whether the rows are blank"
-    return DataError(f"data source `{source.source}`", found, hint=hint)
-
-
-def _describe_source(stats: _SourceStats, source: DataSource, *, num_held_out: int, num_seen: int) -> str:
-    notes = (
-        (stats.empty, "of them dropped for an empty completion"),
-        (stats.skipped, "more skipped by the mapping"),
-        (stats.undesirable, "more dropped as labeled undesirable"),
-        (stats.unreadable, "unreadable skipped"),
-    )
-    parts = [f"{stats.accepted} rows", *(f"{count} {note}" for count, note in notes if count)]
-    if stats.unread:
-        parts.append(stats.unread)
-    if num_held_out:
-        parts.append(f"{num_held_out} held out")
-    if num_seen:
-        parts.append(f"{num_seen} per epoch" + (f" (weight {source.weight})" if source.weight != 1.0 else ""))
-    return f"{source.source}: {stats.format}; {', '.join(parts)}"

@@ -107,6 +107,13 @@ class PromptSource(Config):
     """Folder that relative image paths start from. Default: the folder of the data file."""
 
 
+class DocumentSource(Config):
+    source: Annotated[str, HoldsPath()]
+    """A file, folder or glob of `.md .txt .html .pdf .docx` files. The last three need the extra `documents`."""
+    encoding: Encoding | None = None
+    """Encoding of text and HTML files that are not UTF-8, like `cp1252`."""
+
+
 class PromptSpec(Config):
     """The prompts of a batch inference job, in file order."""
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Callable, Mapping
 from decimal import ROUND_HALF_UP, Decimal
 
 import numpy as np
@@ -14,6 +15,7 @@ import numpy as np
 from lmray.data.base import Example
 from lmray.data.chat.contents import get_digest
 from lmray.data.chat.turn_weights import strip_weights
+from lmray.data.provenance import read_parents
 from lmray.data.spec import DataSource, EvalData
 from lmray.errors import ConfigError, DataError
 
@@ -23,6 +25,8 @@ def get_group_id(example: Example, spec: EvalData) -> int:
     if spec.by is None:
         return hash_prompt(example, None) if spec.by_prompt else _hash64(example.where)
     if spec.by not in example.columns:
+        if read_parents(example.columns) is not None:
+            return hash_prompt(example, None)
         found = f"no column `{spec.by}` in {example.where}"
         raise ConfigError("data.eval.by", found, allowed=", ".join(example.columns))
     return _hash64(f"{spec.seed} {example.columns[spec.by]}")
@@ -48,10 +52,33 @@ def select_validation(groups_M: np.ndarray, spec: EvalData) -> np.ndarray:
     return chosen[group_M]
 
 
+def select_real_validation(groups_M: np.ndarray, generated: np.ndarray, spec: EvalData) -> np.ndarray:
+    """Like `select_validation`, as if the model-generated examples at the indices `generated` were not there. Raises
+    DataError if there are no others."""
+    is_real_M, is_eval_M = ~np.isin(np.arange(len(groups_M)), generated), np.zeros(len(groups_M), dtype=bool)
+    if not is_real_M.any():
+        hint = "add real rows to `data.train`, name them in `data.eval.sources`, or set `data.eval=null`"
+        raise DataError("data.eval.split", "every row is model-generated; evaluation uses real rows only", hint=hint)
+    is_eval_M[is_real_M] = select_validation(groups_M[is_real_M], spec)
+    return is_eval_M
+
+
+def find_relatives(
+    parents: Mapping[int, tuple[int, ...]], held_out: np.ndarray, load: Callable[[int], Example]
+) -> np.ndarray:
+    """The indices among the keys of `parents` that have a parent among the examples at the indices `held_out`."""
+    ids = {hash_prompt(load(index), None) for index in held_out.tolist()}
+    return np.array([index for index, own in parents.items() if not ids.isdisjoint(own)], dtype=np.int64)
+
+
 def hash_prompt(example: Example, by: str | None) -> int:
-    """A 64-bit group id from the column `by`; without it, from the prompt or the plain text."""
-    if by is not None:
+    """A 64-bit group id from the column `by`; without it, from the prompt or the plain text. A model-generated row
+    without that column is in the group of its first parent's prompt."""
+    parents = read_parents(example.columns)
+    if by is not None and (parents is None or by in example.columns):
         return _hash64(str(example.columns[by]))
+    if parents:
+        return parents[0]
     prompt = [example.text] if example.text is not None else [*strip_weights(example.prompt), example.tools]
     return _hash64(json.dumps(prompt, ensure_ascii=False, sort_keys=True, default=get_digest))
 

@@ -214,6 +214,11 @@ class EngineConfig(ComponentConfig):
         return True
 
     @property
+    def supports_logprobs(self) -> bool:
+        """Whether the engine, as configured, returns log-probabilities."""
+        return True
+
+    @property
     def draft(self) -> str | None:
         """The draft model, in the format of `model.source`, if there is one."""
         return None

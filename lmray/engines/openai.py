@@ -76,6 +76,10 @@ class Openai(EngineConfig):
     def supports_images(self) -> bool:
         return self.tokens == "ids"
 
+    @property
+    def supports_logprobs(self) -> bool:
+        return self.tokens == "ids"
+
     def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
         check_length(model, self.max_length)
         for folder in adapters.values():

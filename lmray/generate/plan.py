@@ -15,7 +15,8 @@ from lmray.data.prompts import PromptDataset, read_prompts
 from lmray.engines._native.grammar import find_grammar_error, json_grammar
 from lmray.engines.base import SamplingParams
 from lmray.errors import ArtifactError, ConfigError
-from lmray.job import GenerateJob
+from lmray.generate.teacher import TeacherPrompts, describe_synthesis
+from lmray.job import BatchJob, GenerateJob, SynthesizeJob
 from lmray.models.kinds import get_image_inputs
 from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
 from lmray.models.loading.load import load_empty_model, load_tokenizer
@@ -38,7 +39,7 @@ class PreparedGeneration:
 
     model: ResolvedModel
     tokenizer: Any
-    prompts: PromptDataset
+    prompts: PromptDataset | TeacherPrompts
     adapters: Mapping[str, ResolvedAdapter]
     """Keyed by the reference used in the job or its rows."""
 
@@ -56,7 +57,8 @@ class GeneratePlan:
     adapters: Mapping[str, Mapping[str, str]]
     """`name` (with the version, for an artifact) and `digest`, keyed by the reference used in the job or its rows."""
     data: Mapping[str, Any]
-    """`digest` (of the prompts and, if they have images, the processor's settings), `rows`, `formats`."""
+    """`digest` (of the prompts and, if they have images, the processor's settings), `rows`, `formats`; for a synthesis
+    job also `synthesis`, from `TeacherPrompts.summarize`."""
     num_shards: int
 
     def to_json(self) -> dict[str, Any]:
@@ -77,11 +79,13 @@ class GeneratePlan:
             f"adapters   {adapters}",
             *(f"data       {line}" for line in self.data["formats"]),
             f"rows       {self.data['rows']} in {self.num_shards} shard(s) of {size}",
+            *(describe_synthesis(self.data["synthesis"]) if "synthesis" in self.data else ()),
         ]
 
 
-def output_folder(job: GenerateJob) -> Path:
-    return Path(job.output.folder).expanduser() if job.output.folder else run_folder(job) / "answers"
+def output_folder(job: BatchJob) -> Path:
+    name = "data" if isinstance(job, SynthesizeJob) else "answers"
+    return Path(job.output.folder).expanduser() if job.output.folder else run_folder(job) / name
 
 
 def read_output_owner(output: Path) -> str | None:
@@ -90,13 +94,16 @@ def read_output_owner(output: Path) -> str | None:
     return read_json(path, hint=RESTART_HINT).get("run") if path.is_file() else None
 
 
-def prepare_generation(job: GenerateJob, plan: GeneratePlan | None = None) -> PreparedGeneration:
+def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> PreparedGeneration:
     """Resolve the model and adapters (with `plan`, in its pinned versions) and read the prompts. Raises ArtifactError,
     ConfigError, DataError or CapacityError if the job cannot run."""
     if plan is not None:
         job = job.model_copy(update={"model": job.model.model_copy(update={"source": plan.model["source"]})})
     model = find_job_model(job, [job.adapter] if job.adapter else ())
-    prompts = read_prompts(job.data, takes_images=has_image_processor(model.folder))
+    if isinstance(job, SynthesizeJob):
+        prompts = TeacherPrompts(job)
+    else:
+        prompts = read_prompts(job.data, takes_images=has_image_processor(model.folder))
     tokenizer = load_tokenizer(model.folder, chat=prompts.has_chats, trust_remote_code=job.model.trust_remote_code)
     add_template_shims(tokenizer, prompts.features)
     pinned = {text: adapter["name"] for text, adapter in plan.adapters.items()} if plan else {}
@@ -115,12 +122,14 @@ def prepare_generation(job: GenerateJob, plan: GeneratePlan | None = None) -> Pr
     return PreparedGeneration(model, tokenizer, prompts, adapters)
 
 
-def make_plan(job: GenerateJob, prepared: PreparedGeneration) -> GeneratePlan:
+def make_plan(job: BatchJob, prepared: PreparedGeneration) -> GeneratePlan:
     fields = _identity_fields(job)
     model = {"source": prepared.model.source, "digest": prepared.model.digest}
     adapters = {text: {"name": item.name, "digest": item.digest} for text, item in sorted(prepared.adapters.items())}
     digests, prompts = {text: adapter["digest"] for text, adapter in adapters.items()}, prepared.prompts
-    data = {"digest": prompts.digest, "rows": len(prompts), "formats": list(prompts.formats)}
+    data: dict[str, Any] = {"digest": prompts.digest, "rows": len(prompts), "formats": list(prompts.formats)}
+    if isinstance(job, SynthesizeJob) and isinstance(prompts, TeacherPrompts):
+        data["synthesis"] = prompts.summarize(job)
     if prompts.first_image is not None:
         processor = require_image_processor(prepared.tokenizer, prompts.first_image)
         data["digest"] = sha256_json([prompts.digest, processor.digest])
@@ -129,11 +138,15 @@ def make_plan(job: GenerateJob, prepared: PreparedGeneration) -> GeneratePlan:
     return GeneratePlan(job.name, run_key, fields, model, adapters, data, num_shards)
 
 
-def _identity_fields(job: GenerateJob) -> dict[str, Any]:
+def _identity_fields(job: BatchJob) -> dict[str, Any]:
     """The fields that affect completions, which excludes batch sizes, placement and locations."""
     tree = dump_for_run_key(job)
     fields = {"adapter": tree["adapter"]}
-    fields |= {f"{part}.{name}": value for part in ("model", "data", "sampling") for name, value in tree[part].items()}
+    parts = ("model", "data", "sampling")
+    if isinstance(job, SynthesizeJob):  # the real data counts through the prompts' digest
+        recipe = {name: value for name, value in tree["recipe"].items() if name not in job.recipe.excluded_from_run_key}
+        parts, tree["recipe"] = ("model", "recipe", "sampling"), recipe | {"needs_logprobs": job.recipe.needs_logprobs}
+    fields |= {f"{part}.{name}": value for part in parts for name, value in tree[part].items()}
     engine = {name: value for name, value in tree["engine"].items() if name not in job.engine.excluded_from_run_key}
     fields |= {f"engine.{name}": value for name, value in engine.items()}
     return fields | {f"output.{name}": tree["output"][name] for name in ("format", "shard_size")}
@@ -148,7 +161,7 @@ def check_worker_plan(plan: GeneratePlan, local: GeneratePlan) -> None:
     raise ArtifactError(f"run `{plan.name}`", f"this node differs in: {', '.join(parts) or 'job'}", hint=hint)
 
 
-def adopt_stored_identity(job: GenerateJob, plan: GeneratePlan) -> GeneratePlan:
+def adopt_stored_identity(job: BatchJob, plan: GeneratePlan) -> GeneratePlan:
     """`plan` with the identity of the run that it resumes, whose data may have moved since."""
     path = run_folder(job) / PLAN
     stored = read_json(path, hint=RESTART_HINT) if path.is_file() else None
@@ -157,7 +170,7 @@ def adopt_stored_identity(job: GenerateJob, plan: GeneratePlan) -> GeneratePlan:
     return replace(plan, run_key=stored["run_key"], fields=stored["fields"])
 
 
-def check_can_start(job: GenerateJob, plan: GeneratePlan) -> None:
+def check_can_start(job: BatchJob, plan: GeneratePlan) -> None:
     """Raise ConfigError if the run folder holds a different run or the output folder holds other files, and
     CapacityError if either is not writable."""
     if "://" in (job.output.folder or ""):
@@ -189,7 +202,7 @@ def _is_plan(value: Any) -> TypeGuard[dict[str, Any]]:
     return isinstance(value, dict) and {"run_key", "fields", "model", "adapters", "data"} <= value.keys()
 
 
-def make_sampling_params(job: GenerateJob, row: int, index: int) -> SamplingParams:
+def make_sampling_params(job: BatchJob, row: int, index: int) -> SamplingParams:
     """Sampling parameters, with a distinct seed, for completion `index` of `row`. Raises DataError if invalid."""
     args = job.sampling
     return SamplingParams(
@@ -202,14 +215,16 @@ def make_sampling_params(job: GenerateJob, row: int, index: int) -> SamplingPara
         frequency_penalty=args.frequency_penalty,
         presence_penalty=args.presence_penalty,
         seed=int(sha256_json([args.seed, row, index])[:12], 16),
+        logprobs=0 if isinstance(job, SynthesizeJob) and job.recipe.needs_logprobs else None,
         grammar=None if args.json_schema is None else json_grammar(args.json_schema),
     )
 
 
 def _resolve_adapters(
-    job: GenerateJob, base: ResolvedModel, prompts: PromptDataset, pinned: Mapping[str, str]
+    job: BatchJob, base: ResolvedModel, prompts: PromptDataset | TeacherPrompts, pinned: Mapping[str, str]
 ) -> dict[str, ResolvedAdapter]:
-    named = {text: f"{where}: column `{job.data.adapter}`" for text, where in prompts.adapters.items()}
+    column = job.data.adapter if isinstance(job, GenerateJob) else None
+    named = {text: f"{where}: column `{column}`" for text, where in prompts.adapters.items()}
     named |= {job.adapter: "adapter"} if job.adapter else {}
     adapters: dict[str, ResolvedAdapter] = {}
     for text, where in named.items():
@@ -226,7 +241,7 @@ def _resolve_adapters(
     return adapters
 
 
-def _check_takes_images(job: GenerateJob, model: Any, tokenizer: Any, where: str) -> None:
+def _check_takes_images(job: BatchJob, model: Any, tokenizer: Any, where: str) -> None:
     """Raise DataError, ArtifactError or ConfigError unless model and engine take the image at `where`."""
     _ = require_image_processor(tokenizer, where).placeholder  # loads the processor, which may need a missing package
     if job.engine.needs_weights and (inputs := get_image_inputs(model)) is not None:
@@ -236,7 +251,7 @@ def _check_takes_images(job: GenerateJob, model: Any, tokenizer: Any, where: str
         raise ConfigError("engine", problem, hint="set `engine.tokens: ids`, or `engine: {name: native}`")
 
 
-def _check_schema(job: GenerateJob, tokenizer: Any) -> None:
+def _check_schema(job: BatchJob, tokenizer: Any) -> None:
     """Raise ConfigError for a JSON schema that cannot be enforced."""
     where = "sampling.json_schema"
     if job.sampling.json_schema is None:

@@ -1,4 +1,7 @@
-"""The batch inference program: plans the run, has workers generate the missing shards, and aggregates the results."""
+"""The batch inference program: plans the run, has workers generate the missing shards, and aggregates the results.
+
+A synthesis job is batch inference whose prompts come from a recipe, and whose completions are then filtered into rows.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +28,9 @@ from lmray.generate.plan import (
     prepare_generation,
 )
 from lmray.generate.shards import ShardRecord, busy_seconds
+from lmray.generate.synthesis import has_current_rows, write_rows
 from lmray.generate.worker import GenerateWorker, open_shard_store
-from lmray.job import GenerateJob
+from lmray.job import BatchJob, SynthesizeJob
 from lmray.metrics.display import ProgressDisplay, ProgressState
 from lmray.metrics.events import EventLog
 from lmray.resources.cuda import select_device
@@ -34,11 +38,11 @@ from lmray.storage.files import MANIFEST, read_json, sha256_json, write_atomic, 
 from lmray.storage.store import run_folder
 
 RESULT = "result.json"
-ShardRunner = Callable[[GenerateJob, GeneratePlan, Sequence[int]], Iterator[ShardRecord]]
+ShardRunner = Callable[[BatchJob, GeneratePlan, Sequence[int]], Iterator[ShardRecord]]
 """Generates the given shards and yields each one's record when it is finished, in any order."""
 
 
-def run_batch_inference(job: GenerateJob, ctx: RunContext) -> Result:
+def run_batch_inference(job: BatchJob, ctx: RunContext) -> Result:
     """Run batch inference in this process. Planning errors are raised before anything is written."""
     plan = adopt_stored_identity(job, make_plan(job, prepare_generation(job)))
     check_can_start(job, plan)
@@ -47,7 +51,7 @@ def run_batch_inference(job: GenerateJob, ctx: RunContext) -> Result:
 
 
 def generate_in_process(
-    job: GenerateJob,
+    job: BatchJob,
     plan: GeneratePlan,
     shards: Sequence[int],
     *,
@@ -63,7 +67,7 @@ def generate_in_process(
             yield worker.generate_shard(index)
 
 
-def load_finished_result(job: GenerateJob, plan: GeneratePlan) -> Result | None:
+def load_finished_result(job: BatchJob, plan: GeneratePlan) -> Result | None:
     """The stored result, as `already-done`, if the run has finished and all its files are intact."""
     path, manifest = run_folder(job) / RESULT, output_folder(job) / MANIFEST
     has_result = path.is_file() and manifest.is_file()
@@ -72,11 +76,12 @@ def load_finished_result(job: GenerateJob, plan: GeneratePlan) -> Result | None:
     hint = "remove it, and the same command rebuilds it from the shards"
     if read_json(manifest, hint=hint).get("run_key") != plan.run_key:
         return None
-    return Result(**{"details": {}, **read_json(path, hint=hint), "status": "already-done"}).seen_in(run_folder(job))
+    result = Result(**{"details": {}, **read_json(path, hint=hint), "status": "already-done"}).seen_in(run_folder(job))
+    return None if isinstance(job, SynthesizeJob) and not has_current_rows(job, plan, result.details) else result
 
 
 def generate(
-    job: GenerateJob, plan: GeneratePlan, workers: ShardRunner, *, display: ProgressDisplay | None = None
+    job: BatchJob, plan: GeneratePlan, workers: ShardRunner, *, display: ProgressDisplay | None = None
 ) -> Result:
     """Generate every unfinished shard. Writes `job.yaml`, `plan.json` and `events.jsonl` to the run folder, and
     `run.json` (first) and `manifest.json` (last) to the output folder. Raises the workers' errors; finished shards
@@ -86,6 +91,7 @@ def generate(
     write_atomic(folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
     write_json(folder / PLAN, plan.to_json())
     shards.clean_up()
+    (folder / RESULT).unlink(missing_ok=True)
     write_json(output_folder(job) / OWNER, plan.owner)
     done = shards.find_finished()
     reporter = _ProgressReporter(folder, plan, done, display)
@@ -137,15 +143,19 @@ def aggregate_shard_metrics(records: Sequence[ShardRecord]) -> dict[str, float]:
     }
 
 
-def _write_result(job: GenerateJob, plan: GeneratePlan, records: Sequence[ShardRecord], seconds: float) -> Result:
+def _write_result(job: BatchJob, plan: GeneratePlan, records: Sequence[ShardRecord], seconds: float) -> Result:
     metrics, output, folder = aggregate_shard_metrics(records), output_folder(job), run_folder(job)
     files = {name: entry for record in records for name, entry in record.files.items()}
     totals: dict[str, Any] = {name.removeprefix("generate."): value for name, value in metrics.items()}
     totals["seconds"] = round(busy_seconds(records), 3)
     digest = sha256_json([entry["sha256"] for _, entry in sorted(files.items())])
     header = {"run": job.name, "run_key": plan.run_key, "model": plan.model, "adapters": plan.adapters}
+    details: dict[str, Any] = {"answers": str(output), "digest": digest}
+    if isinstance(job, SynthesizeJob):
+        started = time.time()
+        counts, details = write_rows(job, plan, open_shard_store(job, plan).read_rows(), metrics)
+        metrics, seconds = counts | metrics, seconds + time.time() - started
     write_json(output / MANIFEST, {**header, **totals, "digest": digest, "files": dict(sorted(files.items()))})
-    details = {"answers": str(output), "digest": digest}
     metrics["run.seconds"] = round(seconds, 3)
     result = Result("succeeded", str(folder), metrics=metrics, seconds=seconds, details=details)
     write_json(folder / RESULT, result.to_json())

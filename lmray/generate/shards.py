@@ -9,7 +9,7 @@ import io
 import json
 import os
 import platform
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from lmray.errors import LmrayError
+from lmray.errors import CheckpointError, LmrayError
 from lmray.storage.files import remove_abandoned, sha256_file, write_atomic, write_json
 
 _CHOICE = pa.struct([("index", pa.int64()), ("text", pa.string()), ("finish_reason", pa.string())])
@@ -70,6 +70,14 @@ class ShardStore:
     def find_finished(self) -> dict[int, ShardRecord]:
         """The records of all shards whose files match them, by index."""
         return {index: record for index in range(len(self)) if (record := self._read_record(index)) is not None}
+
+    def read_rows(self) -> Iterator[OutputRow]:
+        """The output rows of all shards, from their JSON lines. Raises CheckpointError if one is not finished."""
+        for index in range(len(self)):
+            path = self.output_folder / f"part-{index:06d}.jsonl"
+            if self._read_record(index) is None:
+                raise CheckpointError(str(path), "is missing or was changed", hint="run the same command again")
+            yield from map(json.loads, path.read_bytes().splitlines())
 
     def clean_up(self) -> None:
         """Reset attempt counts and remove leftovers of killed writers. The caller must be the only active run."""

@@ -29,7 +29,7 @@ from lmray.generate.plan import (
     prepare_generation,
 )
 from lmray.generate.shards import OutputRow, ShardRecord, ShardStore
-from lmray.job import GenerateJob
+from lmray.job import BatchJob
 from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.precision import resolve_dtype
@@ -46,7 +46,7 @@ class GenerateWorker:
 
     def __init__(
         self,
-        job: GenerateJob,
+        job: BatchJob,
         plan: GeneratePlan,
         *,
         device: str = "cpu",
@@ -109,11 +109,11 @@ class GenerateWorker:
             if not is_row_error or self._engine.stats()["failure"] is not None:
                 raise
             return output | {"usage": usage, "error": _one_line(error)}
-        choices = [{"index": index, "text": text, "finish_reason": end} for index, (text, end, _) in enumerate(results)]
-        usage = {"prompt_tokens": len(ids), "completion_tokens": sum(count for _, _, count in results)}
+        choices = [{"index": index, **choice} for index, (choice, _) in enumerate(results)]
+        usage = {"prompt_tokens": len(ids), "completion_tokens": sum(count for _, count in results)}
         return output | {"choices": choices, "usage": usage, "error": None}
 
-    async def _complete_with_retry(self, request: Request) -> tuple[str, str, int]:
+    async def _complete_with_retry(self, request: Request) -> tuple[dict[str, Any], int]:
         """Like `_complete`, with backoff while the server is overloaded."""
         for pause_s in BACKOFF_S:
             with suppress(CapacityError):
@@ -121,26 +121,28 @@ class GenerateWorker:
             await asyncio.sleep(pause_s)
         return await self._complete(request)
 
-    async def _complete(self, request: Request) -> tuple[str, str, int]:
-        """Text, finish reason and token count of one completion."""
-        tokenizer, pieces, count = self._prepared.tokenizer, list[str](), 0
+    async def _complete(self, request: Request) -> tuple[dict[str, Any], int]:
+        """One completion's text, finish reason and, if requested, mean log-probability; and its token count."""
+        tokenizer, pieces, count, logprobs = self._prepared.tokenizer, list[str](), 0, list[float]()
         text = CompletionText(lambda ids: decode_output(tokenizer, ids), self._job.sampling.stop)
         async with aclosing(self._engine.submit(request)) as events:
             async for event in events:
                 count += event.token_id is not None
+                logprobs += [] if event.logprob is None else [event.logprob.logprob]
                 piece, reason = text.push(event.token_id, event.finish_reason)
                 pieces.append(piece)
                 if reason is not None:
-                    return "".join(pieces), reason, count
+                    mean = {"logprob": sum(logprobs) / len(logprobs)} if logprobs else {}
+                    return {"text": "".join(pieces), "finish_reason": reason, **mean}, count
         raise LmrayError(f"request {request.id}", "the completion ended prematurely")
 
 
-def open_shard_store(job: GenerateJob, plan: GeneratePlan) -> ShardStore:
+def open_shard_store(job: BatchJob, plan: GeneratePlan) -> ShardStore:
     sizes = {"num_rows": plan.data["rows"], "size": job.output.shard_size}
     return ShardStore(run_folder(job), output_folder(job), **sizes, suffixes=job.output.suffixes)
 
 
-def _start_engine(job: GenerateJob, prepared: PreparedGeneration, *, device: str, threads: int) -> Engine:
+def _start_engine(job: BatchJob, prepared: PreparedGeneration, *, device: str, threads: int) -> Engine:
     dtype, _ = resolve_dtype(job.model.dtype, device)
     options: Any = {name: getattr(job.model, name) for name in ("quantization", "rope_scaling", "trust_remote_code")}
     model = load_model_for_engine(job.engine, prepared.model.folder, dtype=dtype, device=device, **options)

@@ -28,10 +28,12 @@ from lmray.job.generate import GenerateJob
 from lmray.job.pipeline import Export, PipelineJob, Promotion, Step
 from lmray.job.serve import EndpointMonitor, ScheduledEvaluation, ServeJob
 from lmray.job.sweep import SweepJob
+from lmray.job.synthesize import BatchJob, RealData, RowFilters, SynthesisOutput, SynthesizeJob, TeacherSampling
 from lmray.job.train import Fraction, TrainArgs, TrainJob
 from lmray.methods.base import Method
 from lmray.models.spec import ModelSpec
 from lmray.optim.base import OptimizerConfig
+from lmray.recipes.base import Recipe
 from lmray.resources.spec import Resources
 from lmray.schedules.base import Schedule
 from lmray.sharding.base import Sharding
@@ -43,6 +45,7 @@ __all__ = [
     "Adapter",
     "AdapterCache",
     "Autoscaling",
+    "BatchJob",
     "DataSpec",
     "EndpointMonitor",
     "EngineConfig",
@@ -66,7 +69,10 @@ __all__ = [
     "Promotion",
     "PromptSpec",
     "Protection",
+    "RealData",
+    "Recipe",
     "Resources",
+    "RowFilters",
     "SamplingArgs",
     "Schedule",
     "ScheduledEvaluation",
@@ -81,8 +87,11 @@ __all__ = [
     "Step",
     "Superlink",
     "SweepJob",
+    "SynthesisOutput",
+    "SynthesizeJob",
     "Target",
     "Task",
+    "TeacherSampling",
     "TextFilter",
     "Tracker",
     "TrainArgs",
@@ -98,6 +107,7 @@ KINDS: dict[str, type[Job]] = {
     "federate": FederateJob,
     "serve": ServeJob,
     "generate": GenerateJob,
+    "synthesize": SynthesizeJob,
     "pipeline": PipelineJob,
 }
 

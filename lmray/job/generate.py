@@ -29,8 +29,13 @@ class GenerateJob(Job):
 
     @model_validator(mode="after")
     def _check_length(self):
-        self.engine.check_spec(self.model)
-        if self.sampling.max_tokens >= self.engine.max_length:
-            found = f"`sampling.max_tokens` {self.sampling.max_tokens} leaves no tokens for a prompt"
-            raise ValueError(f"{found}; hint: raise `engine.max_length`, which is {self.engine.max_length}")
+        check_engine(self.engine, self.model, self.sampling)
         return self
+
+
+def check_engine(engine: EngineConfig, model: ModelSpec, sampling: SamplingArgs) -> None:
+    """Raises ValueError if `engine` cannot run `model` or completions of this length."""
+    engine.check_spec(model)
+    if sampling.max_tokens >= engine.max_length:
+        found = f"`sampling.max_tokens` {sampling.max_tokens} leaves no tokens for a prompt"
+        raise ValueError(f"{found}; hint: raise `engine.max_length`, which is {engine.max_length}")

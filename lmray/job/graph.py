@@ -25,10 +25,12 @@ OUTPUTS = {
     "federate": ("artifact", "run"),
     "evaluate": ("run",),
     "generate": ("run", "answers"),
+    "synthesize": ("run", "data"),
     "promote": ("artifact",),
     "export": ("folder",),
 }
-"""Kind of step -> its outputs: the registered `NAME@VERSION`, the run folder, the completions' folder, the export."""
+"""Kind of step -> its outputs: the registered `NAME@VERSION`, the run folder, the completions' folder, the file of
+new rows, the export."""
 TRAINING_KINDS = ("train", "sweep", "federate")
 """Kinds of job that register an artifact."""
 DEFAULT_METRICS = {
@@ -37,6 +39,7 @@ DEFAULT_METRICS = {
     "federate": ("eval.loss", "federate.*", "run.seconds"),
     "evaluate": ("run.seconds",),
     "generate": ("generate.*", "run.seconds"),
+    "synthesize": ("synthesize.*", "generate.*", "run.seconds"),
 }
 """Kind of job -> patterns of the metrics that it always reports."""
 

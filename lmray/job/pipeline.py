@@ -18,6 +18,7 @@ from lmray.job.gate import GRAMMAR, Gate
 from lmray.job.generate import GenerateJob
 from lmray.job.graph import GraphProblem, check_graph
 from lmray.job.sweep import SweepJob
+from lmray.job.synthesize import SynthesizeJob
 from lmray.job.train import TrainJob
 
 STEP_KINDS: dict[str, type[Job]] = {
@@ -26,6 +27,7 @@ STEP_KINDS: dict[str, type[Job]] = {
     "sweep": SweepJob,
     "federate": FederateJob,
     "generate": GenerateJob,
+    "synthesize": SynthesizeJob,
 }
 """Kinds of job that terminate with a result."""
 StepName = Annotated[str, StringConstraints(pattern=r"^\w[\w\-]{0,31}$")]
@@ -90,7 +92,7 @@ class Step(Config):
 
     job: Annotated[Job, JobByKind()] | None = None
     """A job of any kind but `serve` and `pipeline`. Its strings may refer to outputs of earlier steps:
-    `${steps.train.artifact}`, `${steps.train.run}`, `${steps.generate.answers}`."""
+    `${steps.train.artifact}`, `${steps.train.run}`, `${steps.generate.answers}`, `${steps.synthesize.data}`."""
     promote: Promotion | None = None
     """A promotion runs after every gated step that does not depend on it."""
     export: Export | None = None

@@ -106,6 +106,7 @@ JOB_KINDS = {
     "train": JobKind(_load_ray_train, _load_local_train),
     "evaluate": JobKind(_load_ray_evaluate, _load_local_evaluate),
     "generate": JobKind(_load_ray_generate, _load_local_generate, _list_generate_outputs),
+    "synthesize": JobKind(_load_ray_generate, _load_local_generate, _list_generate_outputs),
     "sweep": JobKind(_load_sweep),
     "serve": JobKind(_load_serve),
     "federate": JobKind(_load_federate),

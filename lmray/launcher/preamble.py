@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
-from lmray.job import EvaluateJob, GenerateJob, TrainJob
+from lmray.job import BatchJob, EvaluateJob, TrainJob
 from lmray.logs import get_logger
 from lmray.metrics.progress import display_run_progress
 from lmray.runs.storage import RunStorage, open_run_storage
@@ -54,7 +54,7 @@ class EvaluatePreamble:
 class GeneratePreamble:
     """Preamble of batch inference. `result` is set if the run is already done."""
 
-    def __init__(self, job: GenerateJob, *, logs_plan: bool):
+    def __init__(self, job: BatchJob, *, logs_plan: bool):
         from lmray.generate.plan import adopt_stored_identity, check_can_start, make_plan, prepare_generation
         from lmray.generate.program import load_finished_result
 

@@ -29,8 +29,9 @@ def run(
     restart: bool = False,
     anew: bool = False,
 ) -> Result:
-    """Runs `job` on the cluster at RAY_ADDRESS, else on this machine: a single-worker train, evaluate or generate job
-    in a child process, anything else on a temporary local Ray. Raises the LmrayError that stopped it, even a worker's.
+    """Runs `job` on the cluster at RAY_ADDRESS, else on this machine: training, evaluation and batch inference with
+    one worker in a child process, anything else on a temporary local Ray. Raises the LmrayError that stopped it, even
+    a worker's.
 
     `progress`: display it on stderr; messages go to the `lmray` logger. `again`: reloads an endpoint's job on SIGUSR1.
     `restart` (formerly `anew`): archive an earlier run of this name and start from scratch."""

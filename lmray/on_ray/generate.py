@@ -26,7 +26,7 @@ from lmray.generate.plan import GeneratePlan
 from lmray.generate.program import generate as generate_program
 from lmray.generate.shards import ShardRecord
 from lmray.generate.worker import GenerateWorker
-from lmray.job import GenerateJob
+from lmray.job import BatchJob
 from lmray.launcher.preamble import GeneratePreamble, lock_run
 from lmray.metrics.display import make_display
 from lmray.on_ray.cluster import connect_ray
@@ -39,7 +39,7 @@ from lmray.scheduling.queue import to_request
 from lmray.storage.retry import Retry
 
 
-def generate(job: GenerateJob, *, progress: bool = True) -> Result:
+def generate(job: BatchJob, *, progress: bool = True) -> Result:
     """Runs batch inference on the cluster. An interrupted or failed job resumes with the missing shards."""
     preamble = GeneratePreamble(job, logs_plan=progress)
     if preamble.result is not None:
@@ -57,7 +57,7 @@ def generate(job: GenerateJob, *, progress: bool = True) -> Result:
             return generate_program(job, preamble.plan, partial(_run_shards, attempt=attempt), display=display)
 
 
-def _run_shards(job: GenerateJob, plan: GeneratePlan, shards: Sequence[int], *, attempt: str) -> Iterator[ShardRecord]:
+def _run_shards(job: BatchJob, plan: GeneratePlan, shards: Sequence[int], *, attempt: str) -> Iterator[ShardRecord]:
     """Yields each shard's record as it finishes. `attempt`: an id shared by the processes that write the run."""
     resources = job.resources
     with DataContext.current(_make_data_context()):
@@ -78,6 +78,7 @@ def _run_shards(job: GenerateJob, plan: GeneratePlan, shards: Sequence[int], *, 
                 if "error" in reply:
                     raise getattr(errors, reply["error"], LmrayError)(**reply["fields"])
                 yield ShardRecord(**reply["record"])
+    open_run_storage(job).refresh()  # with a bucket, the last shards are not on this node yet
 
 
 def _make_data_context() -> DataContext:
@@ -96,7 +97,7 @@ def _make_data_context() -> DataContext:
 class _GenerateActor:
     """An actor of the pool. Returns an LmrayError as data, since Ray Data keeps only an exception's text."""
 
-    def __init__(self, job: GenerateJob, plan: GeneratePlan, folder: str, attempt: str):
+    def __init__(self, job: BatchJob, plan: GeneratePlan, folder: str, attempt: str):
         self._job, self._plan, self._folder = job, plan, folder
         self._storage, self._attempt = open_run_storage(job), attempt
         self._worker: GenerateWorker | None = None

@@ -27,7 +27,7 @@ from lmray.units import human_seconds
 
 REPORTS = ("report.html", "comparison.html", "sweep.png")
 """The report files of the different job kinds."""
-SHOWN_PREFIXES = ("eval.", "generate.", "train.loss")
+SHOWN_PREFIXES = ("eval.", "generate.", "synthesize.", "train.loss")
 """Prefixes of the metrics shown here; a run's own report has all."""
 
 

@@ -50,6 +50,7 @@ def _look_up(reference: str, outputs: Mapping[str, Mapping[str, str]]) -> str:
 def extract_outputs(result: Result) -> dict[str, str]:
     """The outputs of `result` that later steps can reference."""
     outputs = {"run": result.run, "artifact": result.artifact, "answers": result.details.get("answers")}
+    outputs["data"] = result.details.get("data")
     return {name: str(value) for name, value in outputs.items() if value}
 
 

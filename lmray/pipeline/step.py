@@ -113,7 +113,7 @@ def describe_outcome(record: StepRecord, *, is_cached: bool) -> str:
         return f"failed: {record.error}"
     if record.state == STOPPED:
         return "stopped; rerun the command to resume"
-    details = [record.gives[name] for name in ("artifact", "folder") if name in record.gives]
+    details = [record.gives[name] for name in ("artifact", "folder", "data") if name in record.gives]
     details += [f"{name} {value:.4g}" for name, value in record.metrics.items() if name.startswith("eval.")]
     head = "already done" if is_cached else f"done in {human_seconds(record.seconds)}"
     return "\n  ".join([", ".join([head, *details]), *(verdict.describe() for verdict in record.verdicts)])

@@ -20,6 +20,7 @@ BASES = {
     "sharding": "lmray.sharding.base.Sharding",
     "aggregators": "lmray.aggregators.base.Aggregator",
     "rewards": "lmray.rewards.base.Reward",
+    "recipes": "lmray.recipes.base.Recipe",
     "tasks": "lmray.tasks.base.Task",
     "trackers": "lmray.trackers.base.Tracker",
     "engines": "lmray.engines.base.EngineConfig",

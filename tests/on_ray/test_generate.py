@@ -23,6 +23,7 @@ from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.testing.waiting import wait_until
+from tests.unit.generate.teacher import make_job, read_rows
 
 
 @pytest.fixture
@@ -101,3 +102,14 @@ def test_relative_paths_become_absolute(job, tiny_model, tmp_path):
     assert Path(moved.output.folder).is_absolute()
     with pytest.raises(ConfigError, match=r"data\.sources\.0\.source: relative path `gone.jsonl`"):
         make_paths_absolute(job(data__sources=[{"source": "gone.jsonl"}]), folder=tmp_path)
+
+
+@pytest.mark.slow  # tests/unit/generate covers recipes and filters
+def test_synthesis_on_two_workers_gives_the_rows_of_one_process(ray_cluster, tiny_model, tmp_path):
+    prompts = {"source": str(write_jsonl(tmp_path / "rows.jsonl", tiny_rows(6)))}
+    sampling = {"max_tokens": 50, "temperature": 2.0, "stop": list("aeiou0123456789")}
+    sections = {"recipe": {"name": "label", "unlabeled": [prompts], "min_confidence": 1e-6}, "sampling": sampling}
+    one, two = (make_job(tiny_model, tmp_path / store, None, sections) for store in ("one", "two"))
+    expected = generate_program(one, make_plan(one, prepare_generation(one)), generate_in_process)
+    result = generate(two.changed({"resources.workers": 2}), progress=False)
+    assert result.metrics["synthesize.rows"] > 0 and read_rows(result) == read_rows(expected)

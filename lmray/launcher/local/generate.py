@@ -10,7 +10,7 @@ from lmray.generate.plan import GeneratePlan
 from lmray.generate.program import generate as generate_program
 from lmray.generate.program import generate_in_process
 from lmray.generate.shards import ShardRecord
-from lmray.job import GenerateJob
+from lmray.job import BatchJob
 from lmray.launcher.preamble import GeneratePreamble, lock_run
 from lmray.launcher.resources import make_gpu_variables, resolve_resources
 from lmray.launcher.spawn import call_in_subprocess
@@ -21,7 +21,7 @@ from lmray.runs.storage import open_run_storage
 from lmray.storage.retry import Retry
 
 
-def generate(job: GenerateJob, *, progress: bool = True) -> Result:
+def generate(job: BatchJob, *, progress: bool = True) -> Result:
     """Runs batch inference on this machine. An interrupted or failed job resumes with the missing shards."""
     preamble = GeneratePreamble(job, logs_plan=progress and not SupervisedProcess.is_restarted())
     if preamble.result is not None:
@@ -34,11 +34,11 @@ def generate(job: GenerateJob, *, progress: bool = True) -> Result:
         return call_in_subprocess(_generate_supervised, job, preamble.plan, progress, **variables)
 
 
-def _generate_supervised(job: GenerateJob, plan: GeneratePlan, progress: bool) -> Result:
+def _generate_supervised(job: BatchJob, plan: GeneratePlan, progress: bool) -> Result:
     child, storage = SupervisedProcess.get(), open_run_storage(job)
     started = Started(job.name, str(storage.folder), job.resources.max_failures, saves_on_stop=False)
 
-    def run_shards(job: GenerateJob, plan: GeneratePlan, shards: Sequence[int]) -> Iterator[ShardRecord]:
+    def run_shards(job: BatchJob, plan: GeneratePlan, shards: Sequence[int]) -> Iterator[ShardRecord]:
         for record in generate_in_process(job, plan, shards):
             child.send(started)  # a finished shard resets the failure count
             yield record

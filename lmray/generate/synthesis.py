@@ -1,0 +1,102 @@
+"""The last phase of a synthesis job: turns the stored completions into rows, filters them, and reports."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from lmray.data.base import Example
+from lmray.data.provenance import COLUMN, make_provenance
+from lmray.data.reasoning import split_reasoning
+from lmray.errors import DataError
+from lmray.generate.filters import NewRow, apply_filters
+from lmray.generate.plan import GeneratePlan, check_worker_plan, make_plan, output_folder, prepare_generation
+from lmray.generate.report import REPORT, render_report
+from lmray.generate.shards import OutputRow
+from lmray.generate.teacher import TeacherPrompts
+from lmray.job import SynthesizeJob
+from lmray.recipes.base import TeacherRequest, TeacherSample
+from lmray.storage.files import sha256_file, write_atomic
+from lmray.storage.store import run_folder
+
+ROWS, DROPPED = "train.jsonl", "dropped.jsonl"
+
+
+def write_rows(
+    job: SynthesizeJob, plan: GeneratePlan, outputs: Iterable[OutputRow], spent: Mapping[str, float]
+) -> tuple[dict[str, float], dict[str, Any]]:
+    """Writes the kept and the dropped rows and the report; returns the result's further metrics and details. `outputs`
+    are the teacher's completions, `spent` their metrics. Raises DataError if no row is kept, and rewards' errors."""
+    prepared = prepare_generation(job, plan)
+    check_worker_plan(plan, make_plan(job, prepared))
+    prompts, folder = prepared.prompts, output_folder(job)
+    assert isinstance(prompts, TeacherPrompts)
+    rows, num_samples = list[NewRow](), 0
+    for request, output in zip(prompts.requests, outputs, strict=True):
+        rows += _make_rows(job, plan, request, _read_samples(output, job.sampling.n))
+        num_samples += len(output["choices"])
+    apply_filters(rows, job, train=prompts.train, held_out=prompts.held_out, tokenizer=prepared.tokenizer)
+    kept, dropped = [row for row in rows if row.reason is None], [row for row in rows if row.reason is not None]
+    reasons = dict(Counter(str(row.reason) for row in dropped).most_common())
+    metrics: dict[str, float] = {"synthesize.samples": num_samples, "synthesize.rows": len(kept)}
+    metrics |= {"synthesize.dropped": len(dropped), "synthesize.yield": len(kept) / len(rows)}
+    write_atomic(folder / DROPPED, _to_jsonl(dropped))
+    page = render_report(plan, rows, {**spent, **metrics}, prompts.skipped)
+    write_atomic(run_folder(job) / REPORT, page.encode("utf-8", "replace"))
+    if not kept:
+        (folder / ROWS).unlink(missing_ok=True)
+        found = "no row was kept: " + ", ".join(f"{count} {reason}" for reason, count in reasons.items())
+        hint = f"see {folder / DROPPED}; other `filters` reuse the completions, other prompts need `--restart`"
+        raise DataError(f"run `{job.name}`", found, hint=hint)
+    write_atomic(folder / ROWS, _to_jsonl(kept))
+    details = {"data": str(folder / ROWS), "data_sha256": sha256_file(folder / ROWS), "dropped": reasons}
+    return metrics, details | {"selection": plan.data["synthesis"]["selection"]}
+
+
+def has_current_rows(job: SynthesizeJob, plan: GeneratePlan, details: Mapping[str, Any]) -> bool:
+    """Whether the rows of the result with `details` are intact, and were selected as `plan` says."""
+    path, is_current = output_folder(job) / ROWS, details.get("selection") == plan.data["synthesis"]["selection"]
+    return is_current and path.is_file() and sha256_file(path) == details.get("data_sha256")
+
+
+def _read_samples(output: OutputRow, count: int) -> list[TeacherSample]:
+    if output["error"] is not None:
+        return [TeacherSample(output["error"], "teacher error")] * count
+    samples = []
+    for choice in output["choices"]:
+        text = split_reasoning(choice["text"])[1].strip()
+        failure = "truncated" if choice["finish_reason"] == "length" else None if text else "empty"
+        samples.append(TeacherSample(choice["text"] if failure else text, failure, choice.get("logprob")))
+    return samples
+
+
+def _make_rows(
+    job: SynthesizeJob, plan: GeneratePlan, request: TeacherRequest, samples: Sequence[TeacherSample]
+) -> Iterator[NewRow]:
+    where, inherited = request.prompt.where, request.seed.columns if request.seed is not None else {}
+    facts = {"source": where, "recipe": job.recipe.name, "teacher": _name_teacher(job, plan), "run": job.name}
+    passage = {} if request.passage is None else {"passage": request.passage}
+    by = job.data.eval.by if job.data.eval is not None else None
+    group = {by: inherited[by]} if by is not None and by in inherited else {}
+    for candidate in job.recipe.make_candidates(request, samples):
+        example = Example(candidate.messages, where, {**inherited, **passage}, tools=candidate.tools)
+        provenance = make_provenance(request.parents, **facts, **passage, **candidate.facts)
+        yield NewRow(example, provenance, candidate.reason, candidate.detail, group)
+
+
+def _name_teacher(job: SynthesizeJob, plan: GeneratePlan) -> str:
+    """The model, by its name on the server if it is remote, and its adapter."""
+    model = plan.model["source"] if job.engine.loads_job_model else getattr(job.engine, "model", plan.model["source"])
+    return " + ".join([model, *(adapter["name"] for adapter in plan.adapters.values())])
+
+
+def _to_jsonl(rows: Sequence[NewRow]) -> bytes:
+    lines = []
+    for row in rows:
+        record: dict[str, Any] = {} if row.reason is None else {"reason": row.reason, "detail": row.detail}
+        record |= row.columns | ({"messages": row.example.messages} if row.example.messages else {})
+        record |= ({"tools": row.example.tools} if row.example.tools else {}) | {COLUMN: row.provenance}
+        lines.append(json.dumps(record, ensure_ascii=False, default=str) + "\n")
+    return "".join(lines).encode("utf-8", "replace")

@@ -1,0 +1,125 @@
+"""The prompts of a synthesis job: its recipe makes them from the real training rows, documents or unlabeled prompts."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from lmray.config import dump
+from lmray.config.paths import list_paths
+from lmray.data.base import Example
+from lmray.data.caching.digests import hash_splits
+from lmray.data.caching.examples import deduplicate
+from lmray.data.caching.lazy import LazySequence
+from lmray.data.chat.template import find_features
+from lmray.data.examples import read_examples
+from lmray.data.prompts import PromptRow
+from lmray.data.spec import DataSpec
+from lmray.data.split import hash_prompt
+from lmray.errors import ConfigError, DataError
+from lmray.job import SynthesizeJob
+from lmray.recipes.base import RecipeInput
+from lmray.storage.files import sha256_file, sha256_json
+
+MAX_LISTED = 3
+
+
+class TeacherPrompts(LazySequence[PromptRow]):
+    """The teacher's prompts, with the attributes of a `PromptDataset`, and the real data that filters compare with.
+    Raises DataError for unreadable input or if no prompt is left, and ConfigError for an unusable reward."""
+
+    has_chats, has_images = True, False
+    first_image: str | None = None
+
+    def __init__(self, job: SynthesizeJob):
+        _check_rewards(job)
+        self.train, self.held_out, lines = _read_real_data(job)
+        ids = frozenset(hash_prompt(example, None) for example in self.held_out)
+        data = RecipeInput(self.train, ids, job.data.bad_rows, job.sampling.seed, lines)
+        requests = job.recipe.make_requests(data)
+        self.requests = requests[: job.recipe.max_prompts]
+        for request in requests[len(self.requests) :]:
+            data.skip(request.prompt.where, "over `recipe.max_prompts`")
+        if not self.requests:
+            found = f"`{job.recipe.name}` has nothing to work on; skipped: {'; '.join(describe_skipped(data.skipped))}"
+            raise DataError("recipe", found, allowed="text-only conversations whose prompts are not held out")
+        self.formats, self.skipped, self.adapters = tuple(data.lines), data.skipped, dict[str, str]()
+        self.digest = hash_splits([(Example(request.prompt.messages, "") for request in self.requests)])
+        self.features = frozenset(name for item in self.requests for name in find_features(item.prompt.messages, None))
+
+    def __len__(self) -> int:
+        return len(self.requests)
+
+    def item(self, index: int) -> PromptRow:
+        request = self.requests[index]
+        return PromptRow(request.prompt, id=request.prompt.where)
+
+    def summarize(self, job: SynthesizeJob) -> dict[str, Any]:
+        """The plan's facts. `selection` is a digest of all that turns the stored completions into the kept rows."""
+        seeds = [request.seed for request in self.requests if request.seed is not None]
+        files = [sha256_file(Path(text)) for _, text, _ in list_paths(job.filters) if Path(text).is_file()]
+        settings = [dump(job.recipe), dump(job.filters), dump(job.data), files]
+        by = job.data.eval.by if job.data.eval is not None else None
+        groups = [ascii(seed.columns.get(by)) for seed in seeds] if by else []
+        urls = [getattr(reward, "url", None) for reward in job.filters.rewards]
+        return {
+            "recipe": job.recipe.name,
+            "samples": len(self) * job.sampling.n,
+            "max_completion_tokens": len(self) * job.sampling.n * job.sampling.max_tokens,
+            "held_out": len(self.held_out),
+            "skipped": {reason: len(places) for reason, places in self.skipped.items()},
+            "skipped_lines": describe_skipped(self.skipped),
+            "remote_teacher": _hide_credentials(url) if (url := getattr(job.engine, "url", None)) else None,
+            "remote_rewards": [_hide_credentials(url) for url in urls if url],
+            "selection": sha256_json([settings, groups, hash_splits((self.train, self.held_out, seeds))]),
+        }
+
+
+def describe_synthesis(facts: Mapping[str, Any]) -> list[str]:
+    """The plan's lines for the result of `TeacherPrompts.summarize`."""
+    compared = f"near-duplicates of {facts['held_out']} held-out rows are dropped"
+    lines = [
+        *(f"skipped    {line}" for line in facts["skipped_lines"]),
+        f"recipe     {facts['recipe']}: {facts['samples']} samples, at most {facts['max_completion_tokens']} tokens",
+        f"held out   {compared if facts['held_out'] else 'nothing: set `data.eval` to keep new rows away from it'}",
+    ]
+    if facts["remote_teacher"]:
+        lines.append(f"remote     the prompts, with the text of your data, are sent to {facts['remote_teacher']}")
+    return lines + [f"remote     the new rows are sent to {url} for their reward" for url in facts["remote_rewards"]]
+
+
+def describe_skipped(skipped: Mapping[str, Sequence[str]]) -> list[str]:
+    return [
+        f"{len(places)}, {reason}: {'; '.join(places[:MAX_LISTED])}{'; ...' if len(places) > MAX_LISTED else ''}"
+        for reason, places in skipped.items()
+    ]
+
+
+def _hide_credentials(url: str) -> str:
+    return re.sub(r"(?<=//)[^/]*@|\?.*", "", url)
+
+
+def _read_real_data(job: SynthesizeJob) -> tuple[Sequence[Example], Sequence[Example], list[str]]:
+    """The distinct training rows, the validation rows, and the plan's lines. Images are read, so that no row that has
+    one passes for text."""
+    data = job.data
+    sources = data.train or (data.eval.sources if data.eval is not None else ())
+    if not sources:
+        return (), (), []
+    splits = read_examples(DataSpec(train=sources, eval=data.eval, bad_rows=data.bad_rows), takes_images=True)
+    lines = list(splits.formats if data.train else splits.formats[len(sources) :])
+    lines += [str(splits.skipped_rows)] if splits.skipped_rows else []
+    for source, columns in splits.findings["unused_columns"].items() if data.train else ():
+        lines.append(f"{source}: the teacher does not see the column(s) {', '.join(columns)}")
+    return deduplicate(splits.train)[0] if data.train else (), splits.eval, lines
+
+
+def _check_rewards(job: SynthesizeJob) -> None:
+    for index, reward in enumerate(job.filters.rewards):
+        reward.check(storage=job.storage)
+        if reward.needs_expected():
+            found = f"`{reward.name}` compares with an expected answer, which a new row does not have"
+            hint = "use a reward that judges the completion itself, such as `regex`, `json_schema` or `model`"
+            raise ConfigError(f"filters.rewards.{index}", found, hint=hint)

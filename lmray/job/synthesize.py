@@ -1,0 +1,102 @@
+"""The synthesis job: a teacher model writes training rows by a recipe, and filters select among them."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import Field, model_validator
+
+from lmray.components import ENGINES, RECIPES, REWARDS
+from lmray.config import Component, Config, HoldsPath
+from lmray.config.generation import OutputFiles, SamplingArgs
+from lmray.data.bad_rows import BadRows
+from lmray.data.spec import DataSource, EvalData
+from lmray.engines.base import EngineConfig
+from lmray.job.base import Job
+from lmray.job.generate import GenerateJob, check_engine
+from lmray.models.spec import ModelSpec
+from lmray.recipes.base import Recipe
+from lmray.resources.spec import WHOLE_GPUS, Resources
+from lmray.rewards.base import Reward
+
+
+class RealData(Config):
+    """The real rows, written as in the training job that will read the result."""
+
+    train: tuple[DataSource, ...] = ()
+    """The seed rows of `paraphrase` and `self_instruct`. With any recipe, a new row with one of their prompts is
+    dropped."""
+    eval: EvalData | None = None
+    """The validation set. The teacher never sees it, and new rows that resemble it are dropped."""
+    bad_rows: BadRows = "error"
+    """Handling of unreadable rows and documents. `error` lists them and does not start the run. `skip` drops them, and
+    lists them in the plan and the report."""
+
+    @model_validator(mode="after")
+    def _check_split(self):
+        if self.eval is not None and self.eval.split is not None and not self.train:
+            raise ValueError("`eval.split` needs `train`; hint: name the validation rows in `eval.sources`")
+        return self
+
+
+class RowFilters(Config):
+    """Conditions for keeping a new row. Changing them filters the stored completions again, without the teacher."""
+
+    max_similarity: Annotated[float, Field(gt=0.0, le=1.0)] = 0.7
+    """A row is dropped if the ROUGE-L F-measure between its last user turn and a validation row's reaches this. 1:
+    only for the same words in the same order."""
+    rewards: tuple[Annotated[Reward, Component(REWARDS)], ...] = ()
+    """Rewards that score a row's completion; see `lmray show rewards`."""
+    min_reward: float | None = None
+    """Minimum weighted sum of the `rewards`."""
+
+    @model_validator(mode="after")
+    def _check_rewards(self):
+        if bool(self.rewards) != (self.min_reward is not None):
+            raise ValueError("needs both `rewards` and `min_reward`, or neither; hint: `min_reward: 1.0`")
+        return self
+
+
+class TeacherSampling(SamplingArgs):
+    """The teacher's sampling parameters, under OpenAI's names."""
+
+    temperature: Annotated[float, Field(ge=0.0, le=2.0)] = 0.7
+    """0: greedy decoding."""
+
+
+class SynthesisOutput(OutputFiles):
+    folder: Annotated[str | None, HoldsPath(is_output=True)] = None
+    """Output folder, visible to every worker. Empty: `data` in the run folder."""
+    format: Literal["jsonl"] = "jsonl"  # type: ignore[assignment]
+    shard_size: Annotated[int, Field(ge=1)] = 32
+    """Prompts per file of completions. An interrupted run resumes with the missing files."""
+
+
+class SynthesizeJob(Job):
+    kind: Literal["synthesize"] = "synthesize"
+    model: ModelSpec
+    """The teacher. With `engine: openai`, only its tokenizer and config are loaded."""
+    adapter: Annotated[str | None, HoldsPath(or_name=True)] = None
+    """The teacher's adapter: an artifact (`NAME`, `NAME@STAGE`, `NAME@VERSION`) or a folder. Empty: no adapter."""
+    data: RealData = RealData()
+    recipe: Annotated[Recipe, Component(RECIPES)]
+    filters: RowFilters = RowFilters()
+    engine: Annotated[EngineConfig, Component(ENGINES)]
+    sampling: TeacherSampling = TeacherSampling()
+    output: SynthesisOutput = SynthesisOutput()
+    resources: Annotated[Resources, WHOLE_GPUS] = Resources()
+
+    @model_validator(mode="after")
+    def _check_recipe(self):
+        check_engine(self.engine, self.model, self.sampling)
+        self.recipe.check_num_samples(self.sampling.n)
+        if self.recipe.needs_examples and not self.data.train:
+            raise ValueError(f"`{self.recipe.name}` needs seed rows; hint: `data: {{train: [{{source: FILE}}]}}`")
+        if self.recipe.needs_logprobs and not self.engine.supports_logprobs:
+            hint = "set `engine.tokens: ids`, or use `recipe.min_agreement`"
+            raise ValueError(f"the recipe needs log-probabilities, which the engine lacks as configured; hint: {hint}")
+        return self
+
+
+BatchJob = GenerateJob | SynthesizeJob
+"""The jobs that the batch inference program runs."""

@@ -1,0 +1,93 @@
+"""Pseudo-labels: the teacher's completions for unlabeled prompts, kept by confidence or by agreement of samples.
+
+With the student's own adapter as the teacher it is self-training, with a larger model sequence-level distillation.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from typing import Annotated, ClassVar
+
+from pydantic import Field
+
+from lmray.data.base import Example, Prompt
+from lmray.data.prompts import read_prompts
+from lmray.data.spec import PromptSource, PromptSpec
+from lmray.recipes.base import (
+    Candidate,
+    Recipe,
+    RecipeInput,
+    TeacherRequest,
+    TeacherSample,
+    find_user_text,
+    list_parents,
+    replace_user_text,
+)
+from lmray.tasks._words import tokenize_answer
+
+Fraction = Annotated[float, Field(gt=0.0, le=1.0)]
+
+
+class Label(Recipe):
+    """Completes each prompt. Of its `sampling.n` completions, the most frequent one becomes the row."""
+
+    unlabeled: Annotated[tuple[PromptSource, ...], Field(min_length=1)]
+    """The prompts. Completions in these files are ignored."""
+    min_agreement: Fraction | None = None
+    """Minimum fraction of a prompt's completions that equal the chosen one, as in the task `exact_match`."""
+    min_confidence: Fraction | None = None
+    """Minimum geometric mean of the probabilities of the chosen completion's tokens."""
+    prompt: str = "{prompt}"
+    """What the teacher sees in place of the last user turn, which `{prompt}` stands for. The row keeps the original."""
+    system: str | None = None
+    """System message for the teacher. Default: that of the row, which the row keeps in any case."""
+    placeholders: ClassVar[tuple[str, ...]] = ("prompt",)
+    excluded_from_run_key: ClassVar[frozenset[str]] = frozenset({"min_agreement", "min_confidence"})
+
+    @property
+    def needs_logprobs(self) -> bool:
+        return self.min_confidence is not None
+
+    def check_num_samples(self, count: int) -> None:
+        if self.min_agreement is not None and count < 2:
+            raise ValueError("`recipe.min_agreement` needs several completions per prompt; hint: set `sampling.n=5`")
+
+    def make_requests(self, data: RecipeInput) -> list[TeacherRequest]:
+        rows = read_prompts(PromptSpec(sources=self.unlabeled), takes_images=True)
+        data.lines += rows.formats
+        seeds = data.select((_to_example(row.prompt) for row in rows), lambda seed: "has tools" if seed.tools else None)
+        return [TeacherRequest(self._rewrite(seed), list_parents(seed), seed) for seed in seeds]
+
+    def _rewrite(self, seed: Example) -> Prompt:
+        turns = replace_user_text(seed.prompt, self.fill(prompt=find_user_text(seed.prompt)))
+        if self.system is not None:
+            turns = ({"role": "system", "content": self.system}, *(turn for turn in turns if turn["role"] != "system"))
+        return Prompt(turns, seed.where)
+
+    def make_candidates(self, request: TeacherRequest, samples: Sequence[TeacherSample]) -> Iterator[Candidate]:
+        assert request.seed is not None
+        votes = dict[tuple[str, ...], list[TeacherSample]]()
+        for sample in samples:
+            if sample.failure is None:
+                votes.setdefault(tuple(tokenize_answer(sample.text)) or (sample.text,), []).append(sample)
+        if not votes:
+            yield Candidate(reason=samples[0].failure, detail=samples[0].text)
+            return
+        majority = max(votes.values(), key=len)
+        chosen = max(majority, key=lambda sample: sample.logprob or 0.0)
+        facts, reason = {"agreement": len(majority) / len(samples)}, None
+        if chosen.logprob is not None:
+            facts["confidence"] = math.exp(chosen.logprob)
+        if facts["agreement"] < (self.min_agreement or 0.0):
+            reason = "low agreement"
+        elif self.min_confidence is not None and facts["confidence"] < self.min_confidence:
+            reason = "low confidence"
+        messages = (*request.seed.prompt, {"role": "assistant", "content": chosen.text})
+        detail = ", ".join(f"{name} {value:.3g}" for name, value in facts.items())
+        yield Candidate(messages, facts=facts, reason=reason, detail=detail)
+
+
+def _to_example(prompt: Prompt) -> Example:
+    messages = (*prompt.messages, {"role": "assistant", "content": ""})
+    return Example(messages, prompt.where, tools=prompt.tools, text=prompt.text)

@@ -1,0 +1,255 @@
+"""`kind: synthesize` from the job to the rows, with a scripted remote teacher and with the native engine."""
+
+from __future__ import annotations
+
+import json
+import math
+import random
+from pathlib import Path
+
+import pytest
+import torch
+from fastapi import Response
+from PIL import Image
+from transformers import AutoModelForCausalLM
+
+from lmray.cli.preflight import check_synthesize
+from lmray.config import Document, decode, dump
+from lmray.context import LocalContext
+from lmray.data.base import Example
+from lmray.data.examples import read_examples
+from lmray.data.spec import DataSpec
+from lmray.data.tokenization.tokenize import encode_prompt
+from lmray.errors import CapacityError, ConfigError, DataError, RemoteError
+from lmray.generate.filters import SimilarityIndex
+from lmray.generate.plan import make_plan, output_folder, prepare_generation
+from lmray.job import PipelineJob
+from lmray.pipeline.program import StepExecutor, pipeline
+from lmray.programs import run_in_process
+from lmray.storage.store import run_folder
+from lmray.tasks.rouge import Rouge
+from lmray.testing.jobs import tiny_job, write_jsonl
+from lmray.testing.listening import listening
+from lmray.testing.tiny import tiny_tokenizer
+from tests.unit.generate.teacher import HANG, Teacher, list_pairs, make_job, read_rows
+
+FAQ = {"canteen": "At noon.", "parking": "Behind B.", "wifi": "Ask IT.", "休暇": "人事へ。", "badge": "Gate 1."}
+PARAPHRASE = {"name": "paraphrase", "prompt": "[{prompt}]"}
+
+
+def topic_of(prompt: str) -> str:
+    return prompt.partition("[")[2].partition("]")[0]
+
+
+@pytest.fixture(scope="module")
+def server():
+    teacher = Teacher()
+    with listening(teacher.app()) as teacher.url:
+        yield teacher
+
+
+@pytest.fixture
+def teacher(server):
+    server.prompts.clear()
+    server.reply = lambda prompt: f"tell me about {topic_of(prompt)}"
+    return server
+
+
+@pytest.fixture
+def data(tmp_path):
+    rows = [{"prompt": prompt, "completion": completion, "team": prompt[0]} for prompt, completion in FAQ.items()]
+    return {"train": [{"source": str(write_jsonl(tmp_path / "faq.jsonl", rows))}]}
+
+
+@pytest.fixture
+def synthesis(tiny_model, tmp_path, teacher, data):
+    def make(*, remote: bool = True, **changes):
+        sections = {"data": data, "recipe": PARAPHRASE} | changes
+        return make_job(tiny_model, tmp_path / "store", teacher.url if remote else None, sections)
+
+    return make
+
+
+def test_rows_have_provenance_and_the_teacher_never_sees_the_validation_set(synthesis, teacher, data):
+    data["eval"] = {"split": 0.4, "by": "team"}
+    real = read_examples(DataSpec(**data))
+    result = run_in_process(synthesis())
+    seeds = [example.prompt[0]["content"] for example in real.train]
+    assert sorted(map(topic_of, teacher.prompts)) == sorted(seeds) and len(seeds) == 3
+    assert list_pairs(result) == [(f"tell me about {seed}", FAQ[seed]) for seed in seeds]
+    for row, seed in zip(read_rows(result), real.train, strict=True):
+        facts = {"model_generated": True, "source": seed.where, "recipe": "paraphrase", "teacher": "big", "run": "more"}
+        assert len(row["provenance"].pop("parents")) == 1 and row["provenance"] == facts
+        assert row["team"] == seed.columns["team"]
+    assert result.metrics["generate.completion_tokens"] == sum(len(row[0].encode()) for row in list_pairs(result))
+    train = [*data["train"], {"source": result.details["data"]}]
+    for seed in range(4):  # whatever the training job holds out
+        both = read_examples(DataSpec(train=train, eval={"split": 0.4, "seed": seed}))
+        held_out = {example.completion for example in both.eval}
+        assert len(both.eval) == 2 and held_out.isdisjoint(example.completion for example in both.train)
+
+
+def test_every_candidate_is_kept_or_counted_with_its_reason(synthesis, teacher, data, tmp_path):
+    replies = {
+        "kept": "<b>a new wording</b>",
+        "same": " SAME? ",
+        "again": "<b>A new  wording</b>",
+        "near": "when does the big canteen open today",
+        "cut": {"text": "and then", "finish_reason": "length"},
+        "blank": " ",
+        "thinks": "<think>no answer",
+        "refused": Response("too long", 400),
+        "wrong": "fine wording",
+    }
+    rows = [{"prompt": prompt, "completion": "no" if prompt == "wrong" else "yes"} for prompt in replies]
+    write_jsonl(Path(data["train"][0]["source"]), rows)
+    held_out = write_jsonl(tmp_path / "eval.jsonl", [{"prompt": "When does the canteen open?", "completion": "12"}])
+    data["eval"], teacher.reply = {"sources": [{"source": str(held_out)}]}, lambda prompt: replies[topic_of(prompt)]
+    result = run_in_process(synthesis(filters={"rewards": [{"name": "regex", "pattern": "yes"}], "min_reward": 1}))
+    reasons = {"duplicate": 2, "empty": 2, "near a held-out row": 1, "truncated": 1, "teacher error": 1}
+    assert result.details["dropped"] == reasons | {"low reward": 1}
+    assert list_pairs(result) == [("<b>a new wording</b>", "yes")]
+    counts = [result.metrics[f"synthesize.{name}"] for name in ("samples", "rows", "dropped", "yield")]
+    assert counts == [8, 1, 8, 1 / 9]
+    details = {row["reason"]: row["detail"] for row in read_rows(result, "dropped.jsonl")}
+    assert (
+        details["near a held-out row"] == f"ROUGE-L 0.83 with {held_out}:1" and "too long" in details["teacher error"]
+    )
+    page = (Path(result.run) / "report.html").read_text(encoding="utf-8")
+    assert "&lt;b&gt;a new wording" in page and "11%" in page and all(f"Dropped: {name}" in page for name in reasons)
+
+
+def test_other_filters_reuse_the_completions_and_other_prompts_do_not(synthesis, teacher):
+    first = run_in_process(synthesis())
+    assert run_in_process(synthesis()).status == "already-done"
+    only_gates = {"rewards": [{"name": "regex", "pattern": "Gate.*"}], "min_reward": 1}
+    assert list_pairs(run_in_process(synthesis(filters=only_gates))) == [("tell me about badge", "Gate 1.")]
+    with pytest.raises(DataError, match=r"(?s)no row was kept: 5 low reward.*dropped\.jsonl"):
+        run_in_process(synthesis(filters=only_gates | {"min_reward": 2}))
+    assert not Path(first.details["data"]).exists() and not (Path(first.run) / "result.json").exists()
+    assert run_in_process(synthesis()).details == first.details and len(teacher.prompts) == 5
+    with pytest.raises(ConfigError, match=r"recipe\.prompt"):
+        run_in_process(synthesis(recipe=PARAPHRASE | {"prompt": "Again: [{prompt}]"}))
+
+
+@pytest.mark.parametrize(
+    ("failure", "error", "text"),
+    [
+        (Response("slow down", 429), CapacityError, "overloaded: slow down"),
+        (HANG, RemoteError, "ReadTimeout"),
+        (Response('data: {"choices": [{"te\n\n'), RemoteError, "JSONDecodeError"),
+    ],
+    ids=["429", "timeout", "broken JSON"],
+)
+def test_a_failing_teacher_ends_the_run_and_nothing_is_lost(synthesis, teacher, monkeypatch, failure, error, text):
+    monkeypatch.setattr("lmray.generate.worker.BACKOFF_S", (0.0,))
+    job, healthy = synthesis(), teacher.reply
+    if failure is HANG:  # the healthy requests come first, so that none has the short timeout
+        teacher.reply = lambda prompt: Response("down", 500) if topic_of(prompt) == "badge" else healthy(prompt)
+        with pytest.raises(RemoteError, match="HTTP 500"):
+            run_in_process(job)
+    teacher.reply = lambda prompt: failure if topic_of(prompt) == "badge" else healthy(prompt)
+    with pytest.raises(error, match=text):
+        run_in_process(job.changed({"engine.read_timeout_s": 0.05}) if failure is HANG else job)
+    assert not (output_folder(job) / "train.jsonl").exists()
+    teacher.reply = healthy
+    assert len(read_rows(run_in_process(job))) == 5
+    assert sorted(topic for topic in map(topic_of, teacher.prompts) if topic != "badge") == sorted({*FAQ} - {"badge"})
+
+
+def test_a_brief_overload_is_retried(synthesis, teacher, monkeypatch):
+    monkeypatch.setattr("lmray.generate.worker.BACKOFF_S", (0.0,))
+    healthy = teacher.reply
+    teacher.reply = lambda prompt: Response("busy", 429) if teacher.prompts.count(prompt) == 1 else healthy(prompt)
+    assert len(read_rows(run_in_process(synthesis()))) == 5 and len(teacher.prompts) == 10
+
+
+def test_check_states_a_remote_teacher_and_sends_nothing(synthesis, teacher):
+    url = teacher.url.replace("//", "//me:secret@")
+    filters = {"rewards": [{"name": "endpoint", "url": f"{teacher.url}/score"}], "min_reward": 0}
+    job = synthesis(filters=filters).changed({"engine.url": url})
+    text = "\n".join(check_synthesize(job, cluster=False, examples=1).lines)
+    assert f"your data, are sent to {teacher.url}\n" in text and f"rows are sent to {teacher.url}/score" in text
+    assert "user: [canteen]" in text and "5 samples, at most 1000 tokens" in text and "secret" not in text
+    assert not teacher.prompts and not run_folder(job).exists()
+    local = synthesis(remote=False)
+    assert not any(line.startswith("remote") for line in make_plan(local, prepare_generation(local)).lines())
+
+
+@pytest.mark.parametrize("recipe", ["paraphrase", "label"])
+def test_rows_with_images_are_skipped_and_named(synthesis, teacher, data, tmp_path, recipe):
+
+    Image.new("RGB", (8, 8)).save(tmp_path / "a.png")
+    rows = [{"prompt": "photo", "completion": "cat", "image": "a.png"}, {"prompt": "text", "completion": "dog"}]
+    path = write_jsonl(Path(data["train"][0]["source"]), rows)
+    unlabeled = {"data": {}, "recipe": PARAPHRASE | {"name": "label", "unlabeled": data["train"]}}
+    job = synthesis(**(unlabeled if recipe == "label" else {}))
+    page = (Path(run_in_process(job).run) / "report.html").read_text(encoding="utf-8")
+    assert list(map(topic_of, teacher.prompts)) == ["text"] and f"skipped    1, has an image: {path}:1" in page
+    write_jsonl(path, rows[:1])
+    with pytest.raises(DataError, match="nothing to work on; skipped: 1, has an image"):
+        prepare_generation(job)
+
+
+@pytest.mark.parametrize(
+    ("changes", "text"),
+    [
+        ({"data": {}}, "needs seed rows"),
+        ({"data": {"eval": {"split": 0.1}}}, "`eval.split` needs `train`"),
+        ({"recipe": {"name": "paraphrase", "prompt": "Reword {promt}"}}, r"lacks `\{prompt\}`"),
+        ({"filters": {"min_reward": 1}}, "needs both"),
+        ({"filters": {"rewards": ["exact_match"], "min_reward": 1}}, "expected answer"),
+        ({"recipe": {"name": "label", "unlabeled": [{"source": "x"}], "min_agreement": 0.5}}, r"sampling\.n=5"),
+        ({"recipe": {"name": "label", "unlabeled": [{"source": "x"}], "min_confidence": 0.5}}, "log-probabilities"),
+    ],
+)
+def test_a_job_that_cannot_work_is_refused(synthesis, changes, text):
+    with pytest.raises(ConfigError, match=text):
+        prepare_generation(synthesis(**changes))
+
+
+def test_confidence_is_that_of_the_native_teacher(synthesis, data, tiny_model):
+    model, tokenizer = AutoModelForCausalLM.from_pretrained(tiny_model), tiny_tokenizer()
+    ids = torch.tensor([encode_prompt(tokenizer, [{"role": "user", "content": "canteen"}])])
+    options = {"do_sample": False, "output_logits": True, "return_dict_in_generate": True}
+    logits = model.generate(ids, max_new_tokens=4, **options).logits
+    expected = sum(float(step.log_softmax(-1).max()) for step in logits) / len(logits)
+    recipe = {"name": "label", "unlabeled": data["train"], "min_confidence": 1e-6, "max_prompts": 1}
+    job = synthesis(remote=False, data={}, recipe=recipe, sampling={"max_tokens": 4, "temperature": 0})
+    with pytest.raises(DataError, match="1 truncated"):  # a random model does not stop
+        run_in_process(job)
+    (choice,) = json.loads((output_folder(job) / "part-000000.jsonl").read_bytes())["choices"]
+    assert math.isclose(choice["logprob"], expected, abs_tol=1e-5)
+
+
+def test_similarity_is_rouge_l():
+    generator = random.Random(0)
+    texts = [" ".join(generator.choices("abcd語", k=generator.randint(1, 9))) for _ in range(30)]
+    examples = [Example(({"role": "user", "content": text}, {"role": "", "content": text}), text) for text in texts[:6]]
+    index, outcomes = SimilarityIndex(examples), set()
+    for text in texts:
+        scores = {example.where: Rouge().score(example, text)["rougeL"] for example in examples}
+        match = index.find(text, 0.61)
+        assert (match is not None) == (max(scores.values()) >= 0.61)
+        assert match is None or match[1] == pytest.approx(scores[match[0]])
+        outcomes.add(match is None)
+    assert outcomes == {True, False} and SimilarityIndex([]).find("a", 0.5) is None
+
+
+def test_a_training_step_reads_the_rows_of_a_document(synthesis, teacher, tiny_model, data, tmp_path):
+    (tmp_path / "rules.md").write_text("The gate opens at six.", encoding="utf-8")
+    teacher.reply = lambda prompt: "Question: When does the gate open?\nAnswer: At six.\nQ: What opens?\nA: The gate."
+    recipe = {"name": "document_qa", "documents": [{"source": str(tmp_path / "rules.md")}]}
+    only_eval = {"eval": {"sources": data["train"]}}
+    train = dump(tiny_job(tiny_model, tmp_path, tmp_path / "store", train__max_steps=1))
+    train["data"] |= {"train": [{"source": "${steps.write.data}"}], **only_eval}
+    write = {"job": dump(synthesis(data=only_eval, recipe=recipe)), "gate": ["synthesize.rows >= 2"]}
+    tree = {"name": "docs", "storage": train["storage"], "steps": {"write": write, "train": {"job": train}}}
+    job = decode(PipelineJob, Document("pipeline", tree))
+    result = pipeline(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch"), StepExecutor(run_in_process))
+    assert result.status == "succeeded", result.details
+    runs = run_folder(job).parent
+    plan = (runs / "docs.train" / "plan.json").read_text(encoding="utf-8")
+    assert "2 rows, 2 of them model-generated" in plan and "5 held out" in plan
+    first = json.loads((runs / "docs.write" / "data" / "train.jsonl").read_bytes().splitlines()[0])
+    assert first["provenance"]["passage"] == "The gate opens at six."
