@@ -2,7 +2,6 @@
 
 Hinton et al., "Distilling the Knowledge in a Neural Network", arXiv 1503.02531, at temperature 1.
 Differs from the paper in: the teacher is not a second model, and changes as the student trains.
-Shapes: N supervised tokens, V vocabulary.
 """
 
 from __future__ import annotations
@@ -13,8 +12,8 @@ import torch
 
 from lmray.data.batching.batch import Batch
 from lmray.methods.base import Policy
-from lmray.models.kernels.lm_loss import supervised_logits
-from lmray.ops.cross_entropy import cross_entropy_sum
+from lmray.models.kernels.lm_loss import supervised_distillation_loss, supervised_lazy_logits
+from lmray.ops.distillation import DistillationLoss
 from lmray.pruning.gates import MaskGates
 
 
@@ -24,15 +23,14 @@ def make_distillation_loss(gates: MaskGates, weight: float) -> Callable[[Policy,
     def loss(policy: Policy, batch: Batch) -> torch.Tensor:
         model = policy.model
         training = model.training
-        with torch.no_grad(), gates.disabled():
+        with gates.disabled():
             if training:  # the mask search sets the mode of each module itself
                 model.eval()
-            teacher_NV, _ = supervised_logits(model, batch.inputs, batch.labels_BT)
+            teacher = supervised_lazy_logits(model, batch.inputs, batch.labels_BT)
             if training:
                 model.train()
-        logits_NV, targets_N = supervised_logits(model, batch.inputs, batch.labels_BT)
-        teacher_logprobs_NV, logprobs_NV = teacher_NV.float().log_softmax(-1), logits_NV.float().log_softmax(-1)
-        kl = torch.nn.functional.kl_div(logprobs_NV, teacher_logprobs_NV, reduction="sum", log_target=True)
-        return cross_entropy_sum(logits_NV, targets_N) + weight * kl
+        return supervised_distillation_loss(
+            model, batch.inputs, batch.labels_BT, teacher, DistillationLoss(weight=weight)
+        )
 
     return loss

@@ -16,12 +16,14 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
 from lmray.config import ComponentConfig
 from lmray.data.spec import ConcatMode
 from lmray.engines.base import EngineConfig
+from lmray.methods._teacher import TeacherSpec
 from lmray.rewards.base import Reward
 
 if TYPE_CHECKING:
     import torch
 
     from lmray.data.batching.batch import Batch
+    from lmray.ops.distillation import SoftTargets
 
 DataKind = Literal["answers", "pairs", "marked", "questions"]
 GradientFn = Callable[[Sequence["torch.Tensor"]], tuple[float, "list[torch.Tensor]"]]
@@ -47,6 +49,14 @@ class Policy(Protocol):
 
     def token_logprobs(self, batch: Batch, *, reference: bool = False) -> torch.Tensor:
         """(N,) the same per supervised token, row by row."""
+        ...
+
+    def reference_targets(self, batch: Batch) -> SoftTargets:
+        """The reference model's predictions for the supervised tokens."""
+        ...
+
+    def teacher_targets(self, batch: Batch) -> SoftTargets:
+        """The same of the teacher in `Method.teacher_config`."""
         ...
 
 
@@ -78,6 +88,7 @@ class RolloutConfig:
     temperature: float
     engine: EngineConfig
     rewards: tuple[Reward, ...]
+    """Empty if the objective judges the completions itself. It is then also the held-out metric."""
     num_trained: int
     """Maximum completions per prompt that are trained on."""
     num_iterations: int
@@ -87,6 +98,19 @@ class RolloutConfig:
 
     def steps_per_round(self, rows_per_step: int) -> int:
         return -(-self.num_prompts * self.num_trained * self.num_iterations // rows_per_step)
+
+
+@dataclass(frozen=True)
+class TeacherConfig:
+    """A second, frozen model whose predictions the objective reads."""
+
+    spec: TeacherSpec
+    top_k: int | None
+    """The number of its likeliest tokens to keep; None: all."""
+    temperature: float
+    """Of the top-k probabilities."""
+    is_cached: bool
+    """Whether each example's top k are stored on disk."""
 
 
 class Collectives(Protocol):
@@ -187,8 +211,13 @@ class Method(ComponentConfig):
 
     @property
     def distills(self) -> bool:
-        """Whether the loss also holds a teacher's logits, for all supervised tokens at once."""
+        """Whether the loss compares the logits with a teacher's, which may be the model itself in another state."""
         return False
+
+    @property
+    def teacher_config(self) -> TeacherConfig | None:
+        """The teacher, if it is a second model."""
+        return None
 
     @property
     def reserved_fraction(self) -> float:

@@ -11,7 +11,7 @@ Shapes: N rows, M rows of a chunk, D hidden size, V vocabulary.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -22,6 +22,8 @@ IGNORE_INDEX = -100
 """Target of a row that is excluded from the loss."""
 CHUNK_BYTES = {"cpu": 32 * 2**20, "cuda": 512 * 2**20}
 """Bytes of float32 logits per chunk: small enough for a CPU's caches, large enough to saturate a GPU."""
+Chunk = tuple[slice, Tensor, Tensor, Tensor]
+"""A chunk's rows, its losses or their sum, and the gradient of its logits as two factors, (M, V) and (M, 1)."""
 
 
 def get_chunk_rows(num_vocabulary: int, device: str) -> int:
@@ -39,7 +41,15 @@ def linear_cross_entropy_sum(
     """Summed negative log-likelihood in nats of `targets_N` under the logits `hidden @ weight.T + bias`, a float32
     scalar. Rows with target IGNORE_INDEX are skipped. Matmuls run in the weight's dtype, sums in float32."""
     rows = num_chunk_rows or get_chunk_rows(len(weight_VD), weight_VD.device.type)
-    return _LinearCrossEntropy.apply(hidden_ND.to(weight_VD.dtype), weight_VD, bias_V, targets_N.split(rows))  # type: ignore[return-value]
+    hidden_ND = hidden_ND.to(weight_VD.dtype)
+    chunks = _iterate_chunks(hidden_ND, weight_VD, bias_V, targets_N.split(rows))
+    return sum_chunk_losses(hidden_ND, weight_VD, bias_V, chunks)
+
+
+def sum_chunk_losses(hidden_ND: Tensor, weight_VD: Tensor, bias_V: Tensor | None, chunks: Iterable[Chunk]) -> Tensor:
+    """The sum of any loss of the logits `hidden @ weight.T + bias`, with gradient. `chunks` is a generator that covers
+    all rows; it runs without gradient, and must have autocast disabled while it yields."""
+    return _ChunkedLoss.apply(hidden_ND, weight_VD, bias_V, chunks)  # type: ignore[return-value]
 
 
 def linear_cross_entropy_unreduced(
@@ -71,7 +81,7 @@ def linear_cross_entropy_per_token(
 
 def _iterate_chunks(
     hidden_ND: Tensor, weight_VD: Tensor, bias_V: Tensor | None, targets: Sequence[Tensor]
-) -> Iterator[tuple[slice, Tensor, Tensor, Tensor]]:
+) -> Iterator[Chunk]:
     """Per chunk: its slice, its losses (M,), e - s [i = t] (M, V), and 1 / s (M, 1), which is 0 for ignored rows."""
     with torch.autocast(hidden_ND.device.type, enabled=False):
         stop = 0
@@ -94,17 +104,17 @@ def _shift_logits(hidden_MD: Tensor, weight_VD: Tensor, bias_V: Tensor | None) -
     return logits_MV.float().sub_(max_M1)
 
 
-class _LinearCrossEntropy(torch.autograd.Function):
+class _ChunkedLoss(torch.autograd.Function):
     @staticmethod
     def forward(
-        ctx: Any, hidden_ND: Tensor, weight_VD: Tensor, bias_V: Tensor | None, targets: Sequence[Tensor]
+        ctx: Any, hidden_ND: Tensor, weight_VD: Tensor, bias_V: Tensor | None, chunks: Iterable[Chunk]
     ) -> Tensor:
         needs_dhidden, needs_dweight, needs_dbias, *_ = ctx.needs_input_grad
         loss = hidden_ND.new_zeros((), dtype=torch.float32)
         dhidden_ND = torch.empty_like(hidden_ND) if needs_dhidden else None
         dweight_VD = torch.zeros_like(weight_VD, dtype=torch.float32) if needs_dweight else None
         dbias_V = torch.zeros_like(bias_V, dtype=torch.float32) if needs_dbias and bias_V is not None else None
-        for rows, losses_M, dlogits_MV, inv_sum_M1 in _iterate_chunks(hidden_ND, weight_VD, bias_V, targets):
+        for rows, losses_M, dlogits_MV, inv_sum_M1 in chunks:
             loss += losses_M.sum()
             if dbias_V is not None:
                 dbias_V += torch.mv(dlogits_MV.T, inv_sum_M1[:, 0])

@@ -37,6 +37,7 @@ from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.shape import resolve_adapter
 from lmray.train.policy import LossContext, Policy
+from lmray.train.teacher import Teacher
 
 NO_DELTAS: LoraDeltas = {}
 
@@ -62,6 +63,7 @@ def make_policy(
             apply_deltas(base, base_deltas)
             adapted = attach_adapter(job, plan, base)
             del base
+        teacher = Teacher.load(prepared.teacher, dtype=plan.dtype, device=ctx.device) if prepared.teacher else None
     torch.manual_seed(job.train.seed + ctx.rank)  # different dropout masks on each rank
 
     def make_optimizer(model: torch.nn.Module) -> torch.optim.Optimizer:
@@ -88,6 +90,7 @@ def make_policy(
         loss_contexts=loss_contexts,
         method_callback=method_callback,
         load_balancing=LoadBalancing(parallel.model, coefficient) if coefficient else None,
+        teacher=teacher,
         device=ctx.device,
     )
 

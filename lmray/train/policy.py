@@ -7,8 +7,8 @@ gradient does not depend on how a step's rows are split into micro-batches.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -24,15 +24,17 @@ from lmray.methods._load_balancing import LoadBalancing
 from lmray.methods.base import MethodCallback, Objective
 from lmray.models.kernels.fused import FusedKernels
 from lmray.models.kernels.length_buckets import make_length_bucketer
-from lmray.models.kernels.lm_loss import supervised_logprobs, supervised_losses
+from lmray.models.kernels.lm_loss import supervised_lazy_logits, supervised_logprobs, supervised_losses
 from lmray.models.kernels.packing_support import is_padding_free
 from lmray.models.layers import find_decoder_layers
 from lmray.models.precision import mixed_precision
 from lmray.models.reference import disable_adapter
 from lmray.models.rope import uses_dynamic_rope
+from lmray.ops.distillation import SoftTargets
 from lmray.optim.base import use_averaged_weights
 from lmray.sharding.base import ParallelModel
 from lmray.train.interrupts import layer_abort_points
+from lmray.train.teacher import Teacher
 
 LossContext = Callable[[Batch], AbstractContextManager[object]]
 FUSED_MULTIPLE = 64
@@ -85,9 +87,10 @@ class Policy:
         loss_contexts: Sequence[LossContext] = (),
         method_callback: MethodCallback | None = None,
         load_balancing: LoadBalancing | None = None,
+        teacher: Teacher | None = None,
         device: str = "cpu",
     ):
-        self.load_balancing = load_balancing
+        self.load_balancing, self.teacher = load_balancing, teacher
         objective = load_balancing.wrap_objective(objective) if load_balancing else objective
         self.parallel, self.max_grad_norm, self.method_callback = parallel, max_grad_norm, method_callback
         self.objective = method_callback.wrap_objective(objective) if method_callback else objective
@@ -130,25 +133,44 @@ class Policy:
         without gradient. That is the base model with the adapter disabled, so no second copy is held."""
         if not reference:
             return supervised_logprobs(self.model, batch.inputs, batch.labels_BT)
+        with self._as_reference():
+            return -supervised_losses(self.model, batch.inputs, batch.labels_BT)
+
+    def reference_targets(self, batch: Batch) -> SoftTargets:
+        """The reference model's predictions for the supervised tokens."""
+        with self._as_reference():
+            return supervised_lazy_logits(self.model, batch.inputs, batch.labels_BT)
+
+    def teacher_targets(self, batch: Batch) -> SoftTargets:
+        """The teacher's predictions for the supervised tokens."""
+        assert self.teacher is not None
+        return self.teacher.predict(batch)
+
+    @contextmanager
+    def _as_reference(self) -> Iterator[None]:
         training, runs_fused = self.model.training, self.fused is not None and self.fused.is_active
-        adapter_disabled = self.fused.disable_adapter() if self.fused and runs_fused else disable_adapter(self.model)
+        fused_disabled = self.fused.disable_adapter() if self.fused and runs_fused else nullcontext()
         self.model.eval()
         try:
-            with torch.no_grad(), adapter_disabled:
-                return -supervised_losses(self.model, batch.inputs, batch.labels_BT)
+            with torch.no_grad(), fused_disabled, disable_adapter(self.model):  # an added token is not fused
+                yield
         finally:
             self.model.train(training)
 
-    @torch.no_grad()
     def logprobs_no_grad(self, batch: Batch) -> torch.Tensor:
         """`token_logprobs` with a training step's kernels, without gradient. Ranks may call it unequally often."""
+        return self.loss_no_grad(batch, lambda policy, batch: policy.token_logprobs(batch))
+
+    @torch.no_grad()
+    def loss_no_grad(self, batch: Batch, loss: Callable[[Any, Batch], torch.Tensor] | None = None) -> torch.Tensor:
+        """The same for `loss`, by default the objective's."""
         training, abort_check = self.model.training, self.abort_check
         self.model.eval()
         self.abort_check = None
-        logprobs = self._loss(batch, lambda policy, batch: policy.token_logprobs(batch))
+        value = self._loss(batch, loss)
         self.abort_check = abort_check
         self.model.train(training)
-        return logprobs
+        return value
 
     def sample(self, requests: Sequence[SamplingInput], **options: Any) -> list[SampledCompletion]:
         """Samples completions for this rank's prompts from the current weights, with the native serving engine.

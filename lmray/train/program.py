@@ -200,11 +200,16 @@ def _check_workers(job: TrainJob, ctx: RunContext) -> None:
 
 
 def _check_same_data(plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext) -> None:
-    if prepared.model.digest != plan.model["digest"] or prepared.digest != plan.data["digest"]:
-        what = "model" if prepared.model.digest != plan.model["digest"] else "dataset"
-        hint = "use a location that is the same for every worker: a URL, or a path that all machines share"
-        problem = f"worker {ctx.rank} reads a {what} that differs from the plan's"
-        raise DataError(f"run `{plan.name}`", problem, hint=hint)
+    digests = {
+        "model": (prepared.model.digest, plan.model["digest"]),
+        "dataset": (prepared.digest, plan.data["digest"]),
+        "teacher": (prepared.teacher and prepared.teacher.digest, plan.model.get("teacher", {}).get("digest")),
+    }
+    for what, (found, planned) in digests.items():
+        if found != planned:
+            hint = "use a location that is the same for every worker: a URL, or a path that all machines share"
+            problem = f"worker {ctx.rank} reads a {what} that differs from the plan's"
+            raise DataError(f"run `{plan.name}`", problem, hint=hint)
 
 
 def _resume_hint(ctx: RunContext) -> str:

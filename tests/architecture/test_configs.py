@@ -24,6 +24,8 @@ HUB = {
     "vision": {"HuggingFaceTB/SmolVLM-256M-Instruct"},
 }
 """Other models than the default, by how the names of their files end."""
+TEACHER = "HuggingFaceTB/SmolLM2-360M-Instruct"
+"""The teacher of the default model, which any config may name."""
 
 
 def test_every_kind_has_a_demo_in_its_folder():
@@ -54,11 +56,15 @@ def test_a_config_refers_to_known_models_packages_and_files_of_the_repository_on
     for where, value in strings(read_document(path).tree):
         assert "://" not in value, f"{where}: a URL"
         assert not value.startswith(("/", "~")), f"{where}: a path of one machine"
-        if where.endswith("model.source"):
-            allowed = HUB.get(path.stem.rpartition("-")[2], {DEFAULT_MODEL, *KEPT})
+        if value.startswith("${steps."):
+            continue
+        if where.endswith(("model.source", "teacher.source")):
+            allowed = HUB.get(path.stem.rpartition("-")[2], {DEFAULT_MODEL, TEACHER, *KEPT})
             assert value in allowed, f"{where}: `{value}`, allowed: {', '.join(allowed)}"
         elif where.endswith("source"):
-            assert value.startswith(("pypi:", "python:", "sklearn:")) or (ROOT / value).exists(), f"{where}: `{value}` is not here"
+            assert value.startswith(("pypi:", "python:", "sklearn:")) or (ROOT / value).exists(), (
+                f"{where}: `{value}` is not here"
+            )
 
 
 def strings(tree: Any, where: str = "") -> Iterator[tuple[str, str]]:

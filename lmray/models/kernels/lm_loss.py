@@ -4,17 +4,20 @@ The output head is the widest layer of a small model. The model's own forward ru
 supervised positions. If nothing follows the head (`lmray.models.kernels.head`), it returns the chunked loss in place of
 logits. Otherwise it returns their logits, and the architecture applies its own soft cap or scale.
 
-Shapes: B batch, T positions, D hidden size, N supervised tokens, V vocabulary.
+Shapes: B batch, T positions, D hidden size, N supervised tokens, V vocabulary, X either D or V.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
 
 import torch
 
 from lmray.models.kernels.head import find_linear_head
 from lmray.ops.cross_entropy import cross_entropy_per_token, cross_entropy_sum
+from lmray.ops.distillation import DistillationLoss, SoftTargets
 from lmray.ops.linear_cross_entropy import (
     linear_cross_entropy_per_token,
     linear_cross_entropy_sum,
@@ -46,6 +49,41 @@ def supervised_logprobs(model: torch.nn.Module, inputs: Inputs, labels_BT: torch
     if head is None or any(parameter.requires_grad for parameter in head.parameters()):
         return -cross_entropy_per_token(*supervised_logits(model, inputs, labels_BT))
     return -_compute_in_head(model, head, inputs, labels_BT, linear_cross_entropy_unreduced)
+
+
+def supervised_distillation_loss(
+    model: torch.nn.Module, inputs: Inputs, labels_BT: torch.Tensor, teacher: SoftTargets, loss: DistillationLoss
+) -> torch.Tensor:
+    """`loss` summed over the supervised tokens, which are the rows of `teacher`: a float32 scalar, with gradient."""
+    if (head := find_linear_head(model)) is None:
+        return loss.sum_from_logits(*supervised_logits(model, inputs, labels_BT), teacher=teacher)
+    return _compute_in_head(model, head, inputs, labels_BT, partial(loss.sum_from_hidden, teacher=teacher))
+
+
+@dataclass(frozen=True)
+class LazyLogits:
+    """The logits of N tokens, computed for a slice of them at a time. The head's weight is read only then, so those of
+    a sharded model can be used within that model's own loss, where it is gathered."""
+
+    values_NX: torch.Tensor
+    """The input of `head`, or without one the logits."""
+    head: torch.nn.Linear | None
+    num_tokens: int | None = None
+    """Logits beyond this many are dropped."""
+
+    def __call__(self, rows: slice) -> torch.Tensor:
+        values_NX, head = self.values_NX[rows], self.head
+        if head is not None:
+            values_NX = torch.nn.functional.linear(values_NX.to(head.weight.dtype), head.weight, head.bias)
+        return values_NX[:, : self.num_tokens]
+
+
+@torch.no_grad()
+def supervised_lazy_logits(model: torch.nn.Module, inputs: Inputs, labels_BT: torch.Tensor) -> LazyLogits:
+    """The logits of the supervised tokens, in row-major order, without gradient."""
+    if (head := find_linear_head(model)) is None:
+        return LazyLogits(supervised_logits(model, inputs, labels_BT)[0], None)
+    return LazyLogits(_compute_in_head(model, head, inputs, labels_BT, lambda hidden_ND, *_: hidden_ND), head)
 
 
 def _compute_in_head(

@@ -67,13 +67,15 @@ def disable_cpu_repacking(model: torch.nn.Module) -> None:
             module.support_avx512bf16_for_cpu = False  # type: ignore[assignment]
 
 
-def check_bitsandbytes() -> None:
+def check_bitsandbytes(where: str = "model.quantization") -> None:
     if not is_installed("bitsandbytes"):
         found = "needs the library `bitsandbytes`, which is not installed where the job runs"
-        raise ConfigError("model.quantization", found, hint="pip install 'lmray[quant]'")
+        raise ConfigError(where, found, hint="pip install 'lmray[quant]'")
 
 
-def check_not_prequantized(config: Any, folder: Path, *, where: str = "model.source") -> None:
+def check_not_prequantized(
+    config: Any, folder: Path, *, where: str = "model.source", setting: str = "model.quantization"
+) -> None:
     """Raises ConfigError for pre-quantized weights that stay quantized, since the planner would misjudge their size."""
     inner = getattr(config.get_text_config(), "quantization_config", None)
     given = getattr(config, "quantization_config", None) or inner
@@ -81,7 +83,7 @@ def check_not_prequantized(config: Any, folder: Path, *, where: str = "model.sou
     if not settings or settings.get("quant_method") in DEQUANTIZED_METHODS:
         return
     found = f"the weights in {folder} are pre-quantized ({settings.get('quant_method', 'unknown')})"
-    hint = "use the original model; `model.quantization: nf4` quantizes it during loading"
+    hint = f"use the original model; `{setting}: nf4` quantizes it during loading"
     raise ConfigError(where, found, hint=f"{hint}; `engine: vllm` serves it as it is")
 
 

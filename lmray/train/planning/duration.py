@@ -3,16 +3,50 @@
 A trainable parameter costs 6 FLOPs per token (2 forward, 4 backward: Kaplan et al., arXiv 2001.08361, section 2.1); a
 frozen one 4, since it needs no gradient. Attention adds 12 T Q per token and layer (T sequence length, Q query width).
 The LM head is counted for supervised tokens only. Of routed experts only the chosen ones count, and with LoRA they
-cost 6, because PEFT computes the gradient of their whole weights. The vision tower is counted per image.
+cost 6, because PEFT computes the gradient of their whole weights. The vision tower is counted per image. A
+teacher costs a forward pass per example, and none for an example whose top-k logits an earlier epoch cached.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
+from lmray.job import TrainJob
 from lmray.models.shape import ModelShape
 
 FORMULA = "4 per frozen and 6 per trainable parameter and token, 12 T Q per token and layer for attention, plus head"
 EFFICIENCY = (0.1, 0.25, 0.5)
 """Lowest, likely and highest fraction of matmul throughput that a training step reaches."""
+
+
+def estimate_flops(
+    job: TrainJob,
+    shape: ModelShape,
+    data: Mapping[str, Any],
+    *,
+    rows_per_step: int,
+    steps: int,
+    teacher: ModelShape | None = None,
+) -> dict[str, float]:
+    """The plan's `flops`, without those of a vision tower. `data`: the plan's."""
+    row_tokens = data["train_tokens"] / data["rows"]
+    supervised = rows_per_step * data["supervised_tokens"] / data["rows"]
+    sizes = {"tokens": rows_per_step * row_tokens, "supervised": supervised, "seq_length": row_tokens}
+    step, validation = count_step_flops(shape, **sizes), count_forward_flops(shape, tokens=data["eval_tokens"])
+    passes = 1 + (steps - 1) // job.train.eval_steps if job.train.eval_steps else 1
+    passes += 2 * bool(job.evaluate.tasks and job.evaluate.base)  # the base model, and the tuned model per example
+    total = job.method.estimate_step_cost(steps) * step + passes * validation
+    if teacher is not None and (config := job.method.teacher_config):
+        teacher_step = _count_teacher_flops(teacher, **sizes)
+        step += teacher_step
+        total += teacher_step * (min(steps, data["rows"] / rows_per_step) if config.is_cached else steps)
+    return {"step": step, "eval": validation, "total": total}
+
+
+def _count_teacher_flops(shape: ModelShape, *, tokens: float, supervised: float, seq_length: float) -> float:
+    attention = tokens * 4 * shape.layers * seq_length * shape.query_width
+    return count_forward_flops(shape, tokens=tokens) + attention + supervised * 2 * shape.hidden * shape.vocabulary
 
 
 def count_step_flops(shape: ModelShape, *, tokens: float, supervised: float, seq_length: float) -> float:

@@ -27,6 +27,8 @@ def compute_identity(job: TrainJob, prepared: PreparedTraining) -> dict[str, Any
     job = job.model_copy(update={"adapter": job.adapter.with_tokens(prepared.model.token_ids)})
     fields = _flatten({key: value for key, value in dump_for_run_key(job).items() if key not in PLACEMENT_FIELDS})
     fields = {key: value for key, value in fields.items() if key not in FAILURE_FIELDS}
+    if prepared.teacher is not None:
+        fields["method.teacher.digest"] = prepared.teacher.digest
     model, data = prepared.model.digest, prepared.digest
     digests = {"model": {"digest": model}, "data": {"digest": data}}
     return {"name": job.name, "run_key": sha256_json([fields, model, data]), "fields": fields, **digests}

@@ -19,6 +19,7 @@ import psutil
 from lmray.data.batching import batch
 from lmray.data.batching.concat_chunk import ChunkedDataset
 from lmray.models.shape import DTYPE_BYTES, AdaptedLinear, ModelShape
+from lmray.ops.distillation import NUM_CHUNK_COPIES, get_distillation_chunk_rows
 from lmray.ops.linear_cross_entropy import get_chunk_rows
 from lmray.sharding.base import Sharding
 
@@ -57,11 +58,13 @@ class PlannedBatch:
     searched: bool = False
     """The batch trains pruning masks, which need the unmasked activations."""
     distilled: bool = False
-    """Self-distillation against the unmasked model, which needs the full logits of both."""
+    """The loss has a divergence from a teacher's logits."""
     search: PlannedBatch | None = None
     """The largest single sequence of the mask search, which runs `get_search_batch_size` at a time."""
     image_tokens: int = 0
     """The most image tokens in one sequence."""
+    teacher: ModelShape | None = None
+    """The teacher, if it is a second model."""
 
 
 def find_worst_batch(
@@ -127,6 +130,12 @@ def _count_tower_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str)
     return micro_batch.count * vision.layers * layer
 
 
+def _count_teacher_bytes(teacher: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
+    """Bytes of a teacher's forward pass, which holds one layer's activations at a time."""
+    unpacked = PlannedBatch(micro_batch.count, micro_batch.tokens, 0, packed=False, eager=teacher.attention == "eager")
+    return count_saved_bytes(teacher, unpacked, dtype, device=device) // teacher.layers
+
+
 def _count_fused_bytes(shape: ModelShape, width: int) -> int:
     """Bytes saved per token and fused layer: the norms' inputs and outputs plus one float32 each; queries, keys, values
     and the attention output, which is saved again as the next input; gate, up and their product; the adapters' r
@@ -170,6 +179,7 @@ def estimate_memory(
     `sharding` divides weights, gradients and optimizer state among the `workers`, and may add `masters` (fp32 master
     weights), `buffers` and `gathered` (all-gathered weights). With `loads_unsharded`, `loading` is the extra peak from
     loading all weights before sharding. Mixed precision also holds bf16 copies of the fp32 trainable weights.
+    `teacher` is the weights of a second model, which are never sharded.
     """
     sharded = sharding.sharded_state if sharding else frozenset()
     copies = shape.trained * DTYPE_BYTES[dtype] if shape.trained_bytes > shape.trained * DTYPE_BYTES[dtype] else 0
@@ -184,13 +194,16 @@ def estimate_memory(
         parts["gathered"] = _count_gathered_bytes(shape, "float32" if casts else dtype)
         copies = copies if casts else 0  # each matmul saves its own copy for the backward pass
     parts |= {
+        **({"teacher": micro_batch.teacher.weights_bytes} if micro_batch.teacher else {}),
         "activations": _activation_bytes(shape, micro_batch, dtype, device) + copies,
         "logits": _logit_bytes(shape, micro_batch, dtype, device),
         **({"search": _count_search_bytes(shape, micro_batch, dtype, device)} if micro_batch.search else {}),
         "process": CUDA_PROCESS_BYTES if device == "cuda" else process_bytes,
     }
     if shards_weights and loads_unsharded:
-        parts["loading"] = max(0, shape.weights_bytes + parts["process"] - sum(parts.values()))
+        parts["loading"] = max(
+            0, shape.weights_bytes + parts["process"] + parts.get("teacher", 0) - sum(parts.values())
+        )
     return parts | {"total": sum(parts.values())}
 
 
@@ -225,6 +238,8 @@ def _sequence_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, de
 def _activation_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
     saved = count_saved_bytes(shape, micro_batch, dtype, device=device)
     saved += _count_tower_bytes(shape, micro_batch, dtype)
+    if teacher := micro_batch.teacher:  # its pass is over before the student's begins
+        saved = max(saved, _count_teacher_bytes(teacher, micro_batch, dtype, device))
     if experts := shape.experts:  # one layer's gradient of the adapted weights, from which LoRA's is computed
         saved += DTYPE_BYTES[dtype] * experts.adapted // experts.layers
     if micro_batch.fused:
@@ -238,13 +253,22 @@ def _logit_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, devic
     all logits in the compute dtype, and in float32 with their gradient."""
     width, tokens = DTYPE_BYTES[dtype], micro_batch.count * micro_batch.supervised
     low = width if width < 4 else 0
-    if micro_batch.distilled:  # two models' logits; in float32 their log-probs, one probability and two gradients
-        return tokens * shape.vocabulary * (2 * width + 5 * 4)
+    if micro_batch.distilled:
+        return _count_distillation_bytes(shape, micro_batch.teacher or shape, tokens, width, device)
     if not shape.has_linear_head:
         return tokens * shape.vocabulary * (2 * 4 + low)
     chunk_tokens = min(tokens, get_chunk_rows(shape.vocabulary, device))
     chunk = chunk_tokens * shape.vocabulary * (4 + low)
     return chunk + tokens * shape.hidden * 2 * width + shape.trained_head * (4 + width)
+
+
+def _count_distillation_bytes(shape: ModelShape, teacher: ModelShape, tokens: int, width: int, device: str) -> int:
+    """One chunk's temporaries, and per token the input of each model's head, or without a linear head its logits:
+    twice for the teacher, whose examples are concatenated, and with their gradient for the student."""
+    chunk = min(tokens, get_distillation_chunk_rows(shape.vocabulary, device)) * shape.vocabulary * 4 * NUM_CHUNK_COPIES
+    student = 2 * shape.hidden if shape.has_linear_head else 4 * shape.vocabulary  # also before a soft cap
+    taught = 2 * (teacher.hidden if teacher.has_linear_head else teacher.vocabulary)
+    return chunk + tokens * width * (student + taught) + shape.trained_head * (4 + width)
 
 
 def find_max_micro_batch(total_bytes: int, *, rows: int, row_bytes: int, memory_bytes: int) -> int:

@@ -97,7 +97,8 @@ def _describe_state(is_trained: bool) -> str:
 
 
 def find_part_warnings(job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> Iterator[str]:
-    """Warnings about parts that the job seems to train, but does not."""
+    """Warnings about parts that the job seems to train, but does not, and about its teacher."""
+    yield from prepared.teacher.find_warnings() if prepared.teacher else ()
     if shape.experts and not shape.experts.is_trained and (reason := job.adapter.frozen_experts_reason):
         yield f"the routed experts stay frozen despite `all-linear`: {reason}"
     if (parts := job.model.vision.trained_parts) and not count_images(prepared).per_epoch:

@@ -26,7 +26,7 @@ from lmray.train.planning.data_facts import (
     summarize_data,
 )
 from lmray.train.planning.disk import describe_disk, estimate_disk
-from lmray.train.planning.duration import count_forward_flops, count_step_flops
+from lmray.train.planning.duration import estimate_flops
 from lmray.train.planning.identity import compute_identity
 from lmray.train.planning.kernels import choose_attention, choose_kernels
 from lmray.train.planning.memory import (
@@ -70,7 +70,7 @@ class TrainPlan:
     """The job fields that determine the result, by dotted path: the input of `run_key`."""
     model: Mapping[str, Any]
     """`source`, `revision`, `digest`, `parameters`, `trainable_parameters`, `disk_bytes`; and if the job sets them,
-    `rope_scaling`, `chat_template`, `add_tokens` and their `token_ids`."""
+    `rope_scaling`, `chat_template`, `add_tokens` and their `token_ids`, and the `teacher`."""
     data: Mapping[str, Any]
     """`digest`, `formats`, counts of examples, sequences and tokens, lengths, EOS and BOS."""
     machines: tuple[str, ...]
@@ -187,6 +187,7 @@ class TrainPlan:
             f"run        {self.name}, key {self.run_key[:12]}",
             f"model      {model['source']}, {human_count(model['parameters'])} parameters, "
             f"{human_count(model['trainable_parameters'])} trained, {self.dtype} on {self.device}",
+            *([f"teacher    {teacher['summary']}"] if (teacher := model.get("teacher")) else []),
             f"steps      {self.steps} of {self.rows_per_step} sequences, {data['rows']} sequences per epoch",
         ]
 
@@ -234,7 +235,8 @@ def _build_plan(
     shape = compute_shape(job, prepared, steps, dtype=dtype, attention=attention)
     check_layers(job.train, shape)
     job.train.optim.check(shape.trained_shapes, device=device)
-    micro_batch, settings = _find_largest_batch(job, prepared, shape), _make_memory_settings(job, shape, dtype, device)
+    micro_batch = _find_largest_batch(job, prepared, shape, dtype)
+    settings = _make_memory_settings(job, shape, dtype, device)
     sharding, sharding_reason = choose_sharding(job, shape, micro_batch, settings, machines)
     check_sharding(job, sharding)
     check_loftq(job, shape)
@@ -249,15 +251,14 @@ def _build_plan(
     data["findings"]["unused_columns"] = find_unused_columns(job, data["findings"])
     micro_batch = replace(micro_batch, fused=kernels == "fused")
     disk = estimate_disk(job, shape, sharding, dtype=dtype, steps=steps, folder=prepared.model.folder)
-    flops = _estimate_flops(job, shape, data, rows_per_step=rows_per_step, steps=steps)
+    flops = estimate_flops(job, shape, data, rows_per_step=rows_per_step, steps=steps, teacher=micro_batch.teacher)
     warnings = (*_job_warnings(job, sharding), *find_part_warnings(job, prepared, shape), *find_data_warnings(data))
+    model = _describe_model(job, prepared, shape, dtype=dtype, data=data) | {"disk_bytes": disk}
     return TrainPlan(
         name=job.name,
         run_key=previous["run_key"] if previous else identity["run_key"],  # the data may have moved since
         fields=previous["fields"] if previous else identity["fields"],
-        model=_describe_model(job, prepared, shape)
-        | {"disk_bytes": disk}
-        | describe_parts(job, prepared, shape, previous),
+        model=model | describe_parts(job, prepared, shape, previous),
         data=data,
         machines=describe_machines(machines),
         device=device,
@@ -316,7 +317,7 @@ def count_epoch_samples(job: TrainJob, num_rows: int, rows_per_step: int) -> flo
     return num_rows / rollouts.num_prompts * rollouts.steps_per_round(rows_per_step) * rows_per_step
 
 
-def _find_largest_batch(job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> PlannedBatch:
+def _find_largest_batch(job: TrainJob, prepared: PreparedTraining, shape: ModelShape, dtype: str) -> PlannedBatch:
     def find_worst(sequences: batch.PackedDataset | ChunkedDataset, count: int) -> PlannedBatch:
         largest = find_worst_batch(sequences, count)
         return replace(
@@ -325,6 +326,7 @@ def _find_largest_batch(job: TrainJob, prepared: PreparedTraining, shape: ModelS
             eager=shape.attention == "eager",
             checkpointed=job.train.gradient_checkpointing,
             distilled=job.method.distills,
+            teacher=prepared.teacher.get_shape(dtype) if prepared.teacher else None,
             image_tokens=count_images(prepared).max_sequence_tokens,
         )
 
@@ -362,12 +364,16 @@ def _make_memory_settings(job: TrainJob, shape: ModelShape, dtype: str, device: 
     return {"dtype": dtype, "device": device, "workers": fewest, **sizes}
 
 
-def _describe_model(job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> dict[str, Any]:
+def _describe_model(
+    job: TrainJob, prepared: PreparedTraining, shape: ModelShape, *, dtype: str, data: Mapping[str, Any]
+) -> dict[str, Any]:
     resolved = prepared.model
     model: dict[str, Any] = {"source": resolved.source, "revision": resolved.revision, "digest": resolved.digest}
     if job.model.rope_scaling is not None:
         model["rope_scaling"] = dump(job.model.rope_scaling)
     model |= resolved.chat.to_record() | ({"token_ids": list(resolved.token_ids)} if resolved.token_ids else {})
+    if prepared.teacher is not None:
+        model["teacher"] = prepared.teacher.to_record(dtype, data)
     return model | {"parameters": shape.total, "trainable_parameters": shape.trained}
 
 
@@ -381,19 +387,3 @@ def _job_warnings(job: TrainJob, sharding: Sharding) -> Iterator[str]:
         yield f"{found}: set `train.lr_scheduler_type: constant`"
     if not sharding.can_resume:
         yield "sharding: with `nvme` a failure ends the run; with `cpu` it resumes from its checkpoint"
-
-
-def _estimate_flops(
-    job: TrainJob, shape: ModelShape, data: Mapping[str, Any], *, rows_per_step: int, steps: int
-) -> dict[str, float]:
-    row_tokens = data["train_tokens"] / data["rows"]
-    supervised = rows_per_step * data["supervised_tokens"] / data["rows"]
-    step = count_step_flops(shape, tokens=rows_per_step * row_tokens, supervised=supervised, seq_length=row_tokens)
-    validation = count_forward_flops(shape, tokens=data["eval_tokens"])
-    passes = 1 + (steps - 1) // job.train.eval_steps if job.train.eval_steps else 1
-    passes += 2 * bool(job.evaluate.tasks and job.evaluate.base)  # the base model, and the tuned model per example
-    return {
-        "step": step,
-        "eval": validation,
-        "total": job.method.estimate_step_cost(steps) * step + passes * validation,
-    }

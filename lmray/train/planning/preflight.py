@@ -93,6 +93,7 @@ def preflight(
         max_batch = find_max_micro_batch(total_bytes, rows=count, row_bytes=plan.row_bytes, memory_bytes=memory)
         at_min_workers = memory_at(workers=resources.workers.min) or memory
         check_weights(plan.memory_bytes["weights"], at_min_workers)
+        _check_teacher(plan, at_min_workers)
         _check_state(job, plan, at_min_workers)
         if total_bytes > USABLE_FRACTION * memory:
             warnings.append(_describe_oom_risk(plan, memory, max_batch, count))
@@ -152,6 +153,15 @@ def check_weights(weights_bytes: int, memory_bytes: int) -> None:
         hint = "use a smaller model, `model.dtype: bfloat16`, or a machine with more memory"
         found = f"the weights alone take {human_bytes(weights_bytes)}"
         raise CapacityError("model", found, allowed=f"{human_bytes(memory_bytes)} per worker", hint=hint)
+
+
+def _check_teacher(plan: TrainPlan, memory_bytes: int) -> None:
+    """Raises CapacityError if the weights of student and teacher together exceed a worker's memory."""
+    weights, teacher = plan.memory_bytes["weights"], plan.memory_bytes.get("teacher", 0)
+    if weights + teacher > memory_bytes:
+        found = f"every worker holds all its {human_bytes(teacher)}, beside the student's {human_bytes(weights)}"
+        hint = "use a smaller teacher, or `method.teacher.quantization=nf4`"
+        raise CapacityError("method.teacher", found, allowed=f"{human_bytes(memory_bytes)} per worker", hint=hint)
 
 
 def _check_state(job: TrainJob, plan: TrainPlan, memory_bytes: int) -> None:

@@ -44,6 +44,7 @@ from lmray.models.vision.processor import get_image_processor
 from lmray.storage.files import sha256_json
 from lmray.train.planning.kernels import check_packing_support
 from lmray.train.planning.row_counts import count_rows
+from lmray.train.planning.teacher import PreparedTeacher, prepare_teacher
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -72,6 +73,7 @@ class PreparedTraining:
     """The model's means of isolating packed examples."""
     row_counts: Mapping[str, Any] = field(default_factory=dict)
     """See `lmray.train.planning.row_counts.count_rows`."""
+    teacher: PreparedTeacher | None = None
 
     @cached_property
     def digest(self) -> str:
@@ -119,6 +121,7 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
     options = TokenizeOptions.from_spec(job.data, model.folder, trust_remote_code=job.model.trust_remote_code)
     support = probe_packing_support(config, trust_remote_code=job.model.trust_remote_code)
     check_packing_support(job, support)
+    teacher = prepare_teacher(job, tokenizer, config, has_images=examples.has_images)
     train_options = replace(options, max_length=None) if job.method.concat_mode else options
     if data_kind in ("pairs", "marked"):
         splits = examples.train, examples.eval
@@ -139,7 +142,9 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
     tables = {"trained": train.examples, "searched": search.examples, "held_out": validation.examples}
     counts = count_rows(examples, tables, paired=False, duplicates=duplicates)
     parts = model, tokenizer, examples, train, validation, sequences, eval_sequences, search, search_sequences
-    return PreparedTraining(*parts, num_duplicates=len(duplicates), packing_support=support, row_counts=counts)
+    return PreparedTraining(
+        *parts, num_duplicates=len(duplicates), packing_support=support, row_counts=counts, teacher=teacher
+    )
 
 
 def read_job_examples(job: TrainJob, *, takes_images: bool = False) -> DatasetSplits:

@@ -50,7 +50,8 @@ def describe_steps(job: TrainJob, shape: ModelShape, steps: int) -> dict[str, st
     elif not job.method.is_generative:
         loss = "from a score at the end of each completion"
     elif job.method.distills:
-        loss = "from all logits at once: compared with a teacher's"
+        loss = "chunked, with the divergence from a teacher's logits"
+        loss += ": those of the base model" if job.method.needs_reference else ""
     return {
         "loss": loss,
         **({"quantization": QUANTIZATION_LABELS[job.model.quantization]} if job.model.quantization else {}),
@@ -123,6 +124,9 @@ def check_reference(job: TrainJob) -> None:
         return
     found = f"`{job.method.name}` needs a reference model, which disabling `{job.adapter.name}` does not restore"
     hint = "`adapter: {name: lora}`, or a reference-free method: `simpo`, `orpo`"
+    if job.method.distills:
+        teacher = f"`method: {{name: distill, teacher: {{source: {job.model.source}}}}}`"
+        hint = f"`adapter: {{name: lora}}`, or a second copy of the base model as the teacher: {teacher}"
     raise ConfigError("adapter.name", found, hint=hint)
 
 

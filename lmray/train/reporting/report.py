@@ -275,13 +275,18 @@ def _counts_row(label: str, stats: Mapping[str, int]) -> tuple[str | Cell, ...]:
 
 
 def _rollouts_section(rollouts: Sequence[Mapping[str, Any]], run: Path) -> Iterator[str]:
-    """The first prompts of the last round, each with its best and worst completion."""
+    """The first prompts of the last round, each with its best and worst completion, or its only one."""
     if not rollouts:
         return
     yield render_heading("Rollouts")
-    yield render_paragraph(f"From the {len(rollouts)} prompts of the last round: best and worst completions.", "quiet")
+    has_rewards = "reward" in rollouts[0]["answers"][0]
+    shown = "best and worst" if has_rewards else "sampled"
+    yield render_paragraph(f"From the {len(rollouts)} prompts of the last round: {shown} completions.", "quiet")
     for group in rollouts[:MAX_SHOWN_PROMPTS]:
         prompt = CompletionRecord(group["question"], group["expected"], "", images=group.get("images", ()))
+        if not has_rewards:
+            yield render_completions(prompt, [(shown, replace(prompt, answer=group["answers"][0]["answer"]))], run=run)
+            continue
         by_reward = sorted(group["answers"], key=lambda sample: -sample["reward"])
         ranked = [replace(prompt, answer=sample["answer"], scores={"reward": sample["reward"]}) for sample in by_reward]
         yield render_completions(prompt, [("best", ranked[0]), ("worst", ranked[-1])], run=run)

@@ -1,4 +1,4 @@
-"""The rollout buffer: the batch source of online RL methods. Runs on every rank.
+"""The rollout buffer: the batch source of online methods. Runs on every rank.
 
 A round samples completions for some prompts, scores them, and trains on them for a fixed number of steps. Before its
 first step they are written to the run folder: `rounds/NUMBER.safetensors`, so that a resumed run trains on the same
@@ -30,6 +30,7 @@ from lmray.data.chat.contents import get_digest, list_images
 from lmray.data.tokenization.table import IGNORED, TokenizedExample
 from lmray.evaluate.completions import CompletionRecord, sample_evenly
 from lmray.evaluate.thumbnails import save_thumbnails
+from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
 from lmray.storage.files import sha256_json, write_atomic
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
@@ -76,7 +77,7 @@ class RolloutBuffer(TrainerCallback):
         steps = self._steps_per_round
         number, offset = divmod(start // self.plan.rows_per_step, steps)
         if number == offset == 0 and self.job.evaluate.base and self.prepared.eval_sequences:
-            self._base_metrics = {"base.reward": self.evaluate()["eval.reward"]}
+            self._base_metrics = {name.replace("eval.", "base."): value for name, value in self.evaluate().items()}
         if self._round is None or self._round.number != number:
             self._round = self._load_or_collect(number)
         rows = self._round.rows
@@ -85,16 +86,27 @@ class RolloutBuffer(TrainerCallback):
         return rows, order[offset * len(order) // steps : (offset + 1) * len(order) // steps]
 
     def evaluate(self) -> dict[str, float]:
-        """The mean reward of completions for held-out prompts, sampled as in training."""
+        """The mean reward of completions for held-out prompts, sampled as in training; without reward functions,
+        the objective's mean on them."""
         prompts = sample_evenly(self.prepared.examples.eval, self.job.evaluate.max_examples)
         label, temperature = "held-out questions", self._config.temperature  # the label seeds the sampling: keep it
-        rollouts = self._collector.collect(
-            prompts, num_generations=NUM_EVAL_GENERATIONS, temperature=temperature, label=label
-        )
-        return {"eval.reward": float(rollouts.rewards(self._config).mean())}
+        count = NUM_EVAL_GENERATIONS if self._config.rewards else self._config.num_generations
+        rollouts = self._collector.collect(prompts, num_generations=count, temperature=temperature, label=label)
+        if self._config.rewards:
+            return {"eval.reward": float(rollouts.rewards(self._config).mean())}
+        rows = list(self._rows(prompts, rollouts, self._advantages(rollouts), None))
+        return {"eval.rollout_loss": self._evaluate_objective(rows)}
+
+    def _evaluate_objective(self, rows: Sequence[PackedSequence]) -> float:
+        policy, total, count = self._collator.policy, 0.0, 0
+        for batch in self._collator.split(rows, range(len(rows)), self._collator.micro_batch).real_batches:
+            HEARTBEAT.beat("loss of held-out rollouts")
+            total += float(policy.loss_no_grad(batch.to(self.ctx.device)))
+            count += policy.objective.count(batch)
+        return policy.parallel.all_reduce_sum(total) / policy.parallel.all_reduce_sum(count)
 
     def on_step_end(self, state: TrainerState, metrics: dict[str, float], control: TrainerControl) -> None:
-        """Adds a round's metrics to its first step, and the base model's reward to step 1."""
+        """Adds a round's metrics to its first step, and the base model's to step 1."""
         if self._round is not None and (state.step - 1) % self._steps_per_round == 0:
             metrics |= self._round.metrics
         if state.step == 1:
@@ -113,7 +125,8 @@ class RolloutBuffer(TrainerCallback):
             rollouts = self._collector.collect(prompts, num_generations=count, temperature=temperature, label=label)
             advantages_A = self._advantages(rollouts)
             rows = list(self._rows(prompts, rollouts, advantages_A, None))
-            old_AT = self._old_logprobs(rows, rollouts, advantages_A) if self._steps_per_round > 1 else None
+            needs_old = self._steps_per_round > 1 and bool(self._config.rewards)  # only a policy gradient reads them
+            old_AT = self._old_logprobs(rows, rollouts, advantages_A) if needs_old else None
             with self.ctx.sync_errors():
                 if self.ctx.rank == 0:
                     self._write(number, prompts, rollouts, advantages_A, old_AT=old_AT, digest=digest)
@@ -170,7 +183,7 @@ class RolloutBuffer(TrainerCallback):
 
     def _round_metrics(self, rollouts: Rollouts, advantages_A: torch.Tensor) -> dict[str, float]:
         return {
-            "train.reward": float(rollouts.rewards(self._config).mean()),
+            **({"train.reward": float(rollouts.rewards(self._config).mean())} if self._config.rewards else {}),
             "train.answer_tokens": float(rollouts.lengths_A.double().mean()),
             "train.answers_cut": float(1 - rollouts.finished_A.double().mean()),
             "train.answers_learned": float((advantages_A != 0).double().mean()),
@@ -219,7 +232,8 @@ class RolloutBuffer(TrainerCallback):
         )
         for example in prompts:
             completions = [
-                {"answer": self._collector.decode(ids[:length]), "reward": reward}
+                {"answer": self._collector.decode(ids[:length])}
+                | ({"reward": reward} if names else {})
                 | ({"rewards": dict(zip(names, scores, strict=True))} if len(names) > 1 else {})
                 | {"learned": round(advantage, 4)}
                 for ids, length, reward, scores, advantage in islice(records, self._config.num_generations)

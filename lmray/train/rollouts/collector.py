@@ -66,7 +66,10 @@ class RolloutCollector:
         # Training would take a sampled image token for the place of an image.
         image_token_id = getattr(model.config, "image_token_id", None)
         can_be_sampled = image_token_id is not None and image_token_id < model.config.get_text_config().vocab_size
-        self._logit_bias: Any = ((image_token_id, SUPPRESS),) if can_be_sampled else ()
+        suppressed = [image_token_id] if can_be_sampled else []
+        if policy.teacher is not None:  # it may have no embedding for the student's padding ids
+            suppressed += range(policy.teacher.num_tokens, model.config.get_text_config().vocab_size)
+        self._logit_bias: Any = tuple((token_id, SUPPRESS) for token_id in suppressed)
         with ctx.sync_errors():
             self._scorers = [reward.make_scorer(storage=job.storage, device=ctx.device) for reward in config.rewards]
 
@@ -166,7 +169,7 @@ class RolloutCollector:
             tensors["lengths_A"][index], tensors["finished_A"][index] = length, finished
             ids = tuple(token.token_id for token in item.logprobs)
             completions.append(RewardInput(example, self.decode(item.token_ids), length, ids, blocks[id(example)]))
-        if completions:
+        if completions and self._scorers:
             with HEARTBEAT.suspend("scoring completions"):
                 scores = [score(completions) for score in self._scorers]
             tensors["scores_AR"][list(indices)] = torch.tensor(scores, dtype=torch.float64).T

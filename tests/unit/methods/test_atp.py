@@ -219,7 +219,7 @@ def test_search_uses_half_the_micro_batch_and_the_plan_counts_its_memory(job, tm
         assert plan.row_bytes == tuned.row_bytes
     loss = make_plan(one), make_plan(one.changed({"method.distill": 1.0}))
     assert loss[1].memory_bytes["logits"] > 4 * loss[0].memory_bytes["logits"], "a teacher's logits are there, too"
-    assert "teacher" in loss[1].reasons["loss"] and "chunked" in loss[0].reasons["loss"]
+    assert "teacher" in loss[1].reasons["loss"] and "teacher" not in loss[0].reasons["loss"]
 
 
 def test_plan_accounts_for_longer_search_rows(tiny_model):

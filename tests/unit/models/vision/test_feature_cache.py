@@ -10,6 +10,7 @@ from transformers.models.idefics3.modeling_idefics3 import Idefics3VisionEmbeddi
 
 from lmray.config.places import cache_root
 from lmray.errors import ConfigError
+from lmray.models import tensor_cache
 from lmray.models.vision import feature_cache
 from lmray.storage.store import run_folder
 from lmray.testing.families import tiny_family_folder, write_image_rows
@@ -79,7 +80,7 @@ def test_a_trained_tower_is_not_cached(train):
 @pytest.mark.parametrize("freeze_projector", [True, False])
 def test_a_full_disk_stops_the_cache_and_changes_no_loss(train, monkeypatch, freeze_projector):
     with monkeypatch.context() as patch:
-        patch.setattr(feature_cache, "shutil", SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=1)))
+        patch.setattr(tensor_cache, "shutil", SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=1)))
         uncached, num_calls = train("uncached", model__vision__freeze_projector=freeze_projector)
     assert (num_calls, list_entries()) == (9, [])
     cached, num_calls = train("cached", model__vision__freeze_projector=freeze_projector)
