@@ -54,8 +54,8 @@ class Teacher:
     def load(cls, prepared: PreparedTeacher, *, dtype: str, device: str) -> Teacher:
         """Raises the errors of `load_model`."""
         config, folder, quantization = prepared.config, prepared.model.folder, prepared.config.spec.quantization
-        trusted = prepared.trust_remote_code
-        model = load_model(folder, dtype, quantization=quantization, device=device, trust_remote_code=trusted)
+        trust_remote_code = prepared.trust_remote_code
+        model = load_model(folder, dtype, quantization=quantization, device=device, trust_remote_code=trust_remote_code)
         settings = [prepared.digest, dtype, quantization, prepared.num_tokens, config.top_k, config.temperature]
         cache = TopKCache(cache_root() / "teachers" / VERSION / sha256_json([transformers.__version__, settings]))
         kept = cache if config.is_cached else None

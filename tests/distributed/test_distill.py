@@ -9,6 +9,7 @@ import pytest
 from lmray.config.places import cache_root
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.matrix import sharding
+from lmray.testing.pruned import TINY_ATP
 from lmray.testing.ranks import train_ranks
 from lmray.testing.tiny import tiny_model_folder
 
@@ -17,8 +18,10 @@ METHODS = {
     "top_k": {"name": "distill", "divergence": "reverse_kl", "top_k": 5},
     "on_policy": {"name": "distill", "on_policy": {"num_prompts": 5, "max_completion_length": 6}},
     "kl_to_base": {"name": "sft", "kl_to_base": 0.5},
+    "pruning": {**TINY_ATP, "distill": 0.5},
 }
 SLOW = [("full", "fsdp2"), ("kl_to_base", "fsdp2"), ("kl_to_base", "ddp"), ("on_policy", "ddp"), ("top_k", "zero 3")]
+SLOW += [("kl_to_base", "zero 3"), ("pruning", "fsdp2")]
 
 
 @pytest.mark.parametrize(
@@ -26,7 +29,7 @@ SLOW = [("full", "fsdp2"), ("kl_to_base", "fsdp2"), ("kl_to_base", "ddp"), ("on_
 )
 def test_two_resumed_ranks_match_one(tiny_model, tiny_data, tmp_path, method, strategy):
     teacher = {"source": str(tiny_model_folder(tmp_path / "teacher", seed=1, hidden_size=64, vocab_size=272))}
-    settings = {"method": METHODS[method] | ({} if method == "kl_to_base" else {"teacher": teacher})}
+    settings = {"method": METHODS[method] | ({"teacher": teacher} if METHODS[method]["name"] == "distill" else {})}
     settings |= {"data__packing": method == "full", "adapter": "full" if method == "full" else "lora"}
     settings |= {"train__max_steps": 5, "train__learning_rate": 1e-3}
     alone = tiny_job(tiny_model, tiny_data, tmp_path / "store", name="alone", **settings)

@@ -40,8 +40,10 @@ class PreparedTeacher:
         if quantization := self.config.spec.quantization:
             check_bitsandbytes("method.teacher.quantization")
         if dtype not in self._shapes:
-            options = {"quantization": quantization, "trust_remote_code": self.trust_remote_code}
-            self._shapes[dtype] = read_shape(self.model.folder, dtype=dtype, **options)
+            folder, trust_remote_code = self.model.folder, self.trust_remote_code
+            self._shapes[dtype] = read_shape(
+                folder, dtype=dtype, quantization=quantization, trust_remote_code=trust_remote_code
+            )
         return self._shapes[dtype]
 
     def to_record(self, dtype: str, data: Mapping[str, Any]) -> dict[str, Any]:
@@ -73,11 +75,13 @@ def prepare_teacher(job: TrainJob, tokenizer: Any, student: Any, *, has_images: 
     if has_images:
         hint = "train `method: sft`, whose `kl_to_base` takes images"
         raise DataError("data", f"has images, and the teacher of `{job.method.name}` reads only text", hint=hint)
-    spec, trusted = config.spec, job.model.trust_remote_code
+    spec, trust_remote_code = config.spec, job.model.trust_remote_code
     try:
-        model = find_model(spec.source, spec.revision, storage=job.storage, trust_remote_code=trusted, weights=False)
-        model_config = load_config(model.folder, trust_remote_code=trusted)
-        own_tokenizer = load_tokenizer(model.folder, chat=False, trust_remote_code=trusted)
+        model = find_model(
+            spec.source, spec.revision, storage=job.storage, trust_remote_code=trust_remote_code, weights=False
+        )
+        model_config = load_config(model.folder, trust_remote_code=trust_remote_code)
+        own_tokenizer = load_tokenizer(model.folder, chat=False, trust_remote_code=trust_remote_code)
     except ArtifactError as error:
         hint = error.hint and error.hint.replace("`model.revision`", "`method.teacher.revision`")
         raise ArtifactError(f"{FIELD}: {error.where}", error.found, allowed=error.allowed, hint=hint) from None
@@ -90,7 +94,7 @@ def prepare_teacher(job: TrainJob, tokenizer: Any, student: Any, *, has_images: 
     settings.pop("transformers_version", None)  # a merged or converted model records the installed one
     digest = sha256_json([model.digest, settings])
     has_same_template = own_tokenizer.chat_template == tokenizer.chat_template
-    return PreparedTeacher(config, model, digest, num_tokens, trusted, has_same_template)
+    return PreparedTeacher(config, model, digest, num_tokens, trust_remote_code, has_same_template)
 
 
 def _check_vocabulary(job: TrainJob, source: str, teacher: Mapping[str, int], student: Mapping[str, int]) -> None:
