@@ -24,7 +24,7 @@ def parse_pairs(text: str, *, prefix: Turns = ()) -> list[Candidate]:
     pairs = _parse_json(body) if body.startswith(("{", "[")) else _parse_labels(body)
     return [
         Candidate((*prefix, {"role": "user", "content": question}, {"role": "assistant", "content": answer}))
-        if question and answer
+        if question.strip(". ") and answer.strip(". ")  # a teacher may repeat the dots of the form
         else Candidate(reason="unparsable", detail=text)
         for question, answer in pairs
     ]
@@ -39,7 +39,7 @@ def _parse_labels(text: str) -> list[tuple[str, str]]:
             pairs.append((content, ""))
         elif pairs and not pairs[-1][1]:
             pairs[-1] = (pairs[-1][0], content)
-        else:  # a second answer: the first may be an option `A:` of the question
+        elif content:  # a second answer: the first may be an option `A:` of the question
             pairs[-1:] = [("", content)]
     return pairs
 

@@ -105,6 +105,9 @@ class Recipe(ComponentConfig):
     """Maximum number of prompts for the teacher, counted from the first. Default: all."""
     placeholders: ClassVar[tuple[str, ...]]
     """Names that `prompt` may have in braces. It must have the first."""
+    demonstrations: ClassVar[tuple[tuple[str, str], ...]] = ()
+    """Few-shot turns before the default prompt, without which small teachers stray: pairs of a text for the first
+    placeholder and a reply."""
     needs_examples: ClassVar[bool] = False
     """Whether it makes its prompts from `data.train`."""
     excluded_from_run_key: ClassVar[frozenset[str]] = frozenset()
@@ -144,8 +147,11 @@ class Recipe(ComponentConfig):
         return re.sub(rf"\{{({'|'.join(self.placeholders)})\}}", lambda match: values[match[1]], self.prompt)
 
     def make_prompt(self, where: str, **values: str) -> Prompt:
-        system = ({"role": "system", "content": self.system},) if self.system is not None else ()
-        return Prompt((*system, {"role": "user", "content": self.fill(**values)}), where)
+        turns = [] if self.system is None else [("system", self.system)]
+        for text, reply in self.demonstrations if self.prompt == type(self).model_fields["prompt"].default else ():
+            turns += [("user", self.fill(**{self.placeholders[0]: text})), ("assistant", reply)]
+        turns.append(("user", self.fill(**values)))
+        return Prompt(tuple({"role": role, "content": content} for role, content in turns), where)
 
 
 def list_parents(example: Example) -> tuple[int, ...]:

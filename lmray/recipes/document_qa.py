@@ -25,6 +25,16 @@ Write one question that the text above answers, and its answer. The question mus
 Use exactly this form:
 Question: ...
 Answer: ..."""
+DEMONSTRATIONS = (
+    (
+        "Members may borrow up to ten books at a time. The library charges no fee for the first reminder.",
+        "Question: How many books may a library member borrow at a time?\nAnswer: A member may borrow up to ten books.",
+    ),
+    (
+        "If the status light blinks red, the pump's filter is blocked. Switch the pump off and rinse the filter.",
+        "Question: What should I do if the pump's light blinks red?\nAnswer: Switch it off and rinse the filter.",
+    ),
+)
 
 
 class DocumentQa(Recipe):
@@ -37,6 +47,7 @@ class DocumentQa(Recipe):
     """The teacher's prompt; `{passage}` stands for the text. It must ask for one or more pairs, as lines that start
     with `Question:` and `Answer:`, or as JSON objects with `question` and `answer`."""
     placeholders: ClassVar[tuple[str, ...]] = ("passage",)
+    demonstrations: ClassVar[tuple[tuple[str, str], ...]] = DEMONSTRATIONS
 
     def make_requests(self, data: RecipeInput) -> list[TeacherRequest]:
         bad_files = BadRowCollector(data.bad_rows)

@@ -18,10 +18,15 @@ from lmray.recipes.base import (
     replace_user_text,
 )
 
-PROMPT = """Rewrite the message below in different words. Keep its meaning, its language, and all names and numbers. \
-Do not answer it. Reply with the rewritten message only.
+PROMPT = """Say this in other words, with the same meaning, language, names and numbers. Do not answer it.
 
-Message: {prompt}"""
+"{prompt}\""""
+DEMONSTRATIONS = (
+    ("How do I reset my password?", "What are the steps to get a new password?"),
+    ("Convert 12 miles to kilometers.", "How many kilometers are 12 miles?"),
+    ("My order from May 3 still has not arrived.", "I am still waiting for what I ordered on May 3."),
+    ("Find the average of 4, 9 and 20.", "Given the numbers 4, 9 and 20, work out their mean."),
+)
 
 
 class Paraphrase(Recipe):
@@ -30,6 +35,7 @@ class Paraphrase(Recipe):
     prompt: str = PROMPT
     """The teacher's prompt. `{prompt}` stands for the user turn, `{completion}` for the row's completion."""
     placeholders: ClassVar[tuple[str, ...]] = ("prompt", "completion")
+    demonstrations: ClassVar[tuple[tuple[str, str], ...]] = DEMONSTRATIONS
     needs_examples: ClassVar[bool] = True
 
     def make_requests(self, data: RecipeInput) -> list[TeacherRequest]:

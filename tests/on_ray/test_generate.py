@@ -112,4 +112,7 @@ def test_synthesis_on_two_workers_gives_the_rows_of_one_process(ray_cluster, tin
     one, two = (make_job(tiny_model, tmp_path / store, None, sections) for store in ("one", "two"))
     expected = generate_program(one, make_plan(one, prepare_generation(one)), generate_in_process)
     result = generate(two.changed({"resources.workers": 2}), progress=False)
-    assert result.metrics["synthesize.rows"] > 0 and read_rows(result) == read_rows(expected)
+    rows = [read_rows(run) for run in (result, expected)]
+    actual, wanted = ([row["provenance"].pop("confidence") for row in part] for part in rows)
+    assert rows[0] and rows[0] == rows[1]
+    assert actual == pytest.approx(wanted, rel=1e-5)  # float32 logits depend on what else is in the batch

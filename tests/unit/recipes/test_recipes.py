@@ -53,6 +53,8 @@ def test_paraphrase_changes_the_last_user_turn_only_and_skips_what_it_must_not_s
     examples = [seed, chat("x", "other"), child, Example((), "text", text="plain"), chat(" ", "y")]
     data = RecipeInput(examples, frozenset([hash_prompt(held_out, None)]))
     (request,) = Paraphrase().make_requests(data)
+    *shots, last = (turn["content"] for turn in request.prompt.messages)
+    assert last.endswith('"where?"') and len(shots) == 8 and shots[0].endswith('my password?"')
     assert data.skipped == {"its prompt is also held out": ["x", "z"], "plain text": ["text"], "no user text": [" "]}
     rows = list(Paraphrase().make_candidates(request, [TeacherSample('"which place?"'), TeacherSample('"a" or "b"')]))
     assert contents(rows[0]) == ["Help.", "hi", "hello", "which place?", "here"] and rows[0].tools == seed.tools
@@ -99,6 +101,7 @@ def test_label_takes_the_majority_among_all_samples(tmp_path, limits, reason):
         ("Question: Which?\nA: red\nB: blue\nAnswer: blue", [[]]),
         ('```json\n[{"question": "a", "answer": "b"}, {"question": 1}]\n```', [["a", "b"], []]),
         ('{"question": "a", "answer": "b', []),
+        ("Question: ...\nAnswer: ...", [[]]),
         ("The text is about cats.", []),
     ],
 )
