@@ -43,7 +43,7 @@ endef
 IN_TWO := --numprocesses 2 --dist loadscope --no-loadscope-reorder
 GROUP := $(BIN)/python -m pytest -m "not gpu" --group
 TEST_GROUPS := test-unit test-distributed test-train test-jobs test-tune test-serve test-load test-e2e test-chaos \
-  test-nodes test-resume test-federated test-cluster
+  test-nodes test-resume test-updates test-federated test-cluster
 
 .PHONY: help venv demo test $(TEST_GROUPS) test-full test-gpu dashboards lint
 
@@ -82,6 +82,9 @@ test-tune: $(READY)  ## sweeps on Ray Tune
 
 test-serve: $(READY)  ## Ray Serve: failing replicas, scale to zero, merged models
 	@$(GROUP) serve
+
+test-updates: $(READY)  ## rolling updates of an endpoint that fail
+	@$(GROUP) updates
 
 test-load: $(READY)  ## an endpoint under load, and client libraries
 	@$(GROUP) load

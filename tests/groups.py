@@ -7,6 +7,7 @@ GROUPS = {
     "federated": ("federated/", "on_ray/test_federate.py", "unit/federate/"),
     "chaos": ("e2e/test_chaos.py",),
     "nodes": ("e2e/test_cluster_chaos.py",),
+    "updates": ("e2e/test_load.py::test_failed_update",),
     "load": ("e2e/test_load.py", "e2e/test_client_libraries.py"),
     "serve": ("on_ray/serve/",),
     "tune": ("on_ray/tune/", "e2e/test_sweep.py"),
