@@ -41,7 +41,8 @@ endef
 
 # The slow tests, in groups of tests/groups.py.
 IN_TWO := --numprocesses 2 --dist loadscope --no-loadscope-reorder
-GROUP := $(BIN)/python -m pytest -m "not gpu" --group
+# With a space, pytest would take the groups `jobs` and `cluster` for those folders.
+GROUP := $(BIN)/python -m pytest -m "not gpu" --group=
 TEST_GROUPS := test-unit test-distributed test-train test-jobs test-tune test-serve test-load test-e2e test-chaos \
   test-nodes test-resume test-updates test-federated test-cluster
 
@@ -62,51 +63,51 @@ test: $(READY)  ## lint and every test but the slow ones and those that need a G
 
 test-unit: $(READY)  ## slow tests without Ray or ranks, and the optimizers of the extra `optimizers`
 	@$(INSTALL) --editable ".[dev,optimizers]"
-	@$(GROUP) unit $(IN_TWO)
+	@$(GROUP)unit $(IN_TWO)
 	@$(BIN)/python -m pytest -m "not gpu" tests/contracts/test_optimizers.py
 
 test-distributed: $(READY)  ## DDP, FSDP2 and DeepSpeed on two to four ranks
-	@$(GROUP) distributed
+	@$(GROUP)distributed
 
 test-train: $(READY)  ## Ray Train: every sharding strategy against one worker
-	@$(GROUP) train
+	@$(GROUP)train
 
 test-resume: $(READY)  ## Ray Train: kills, hangs, OOM, and resuming on other workers
-	@$(GROUP) resume
+	@$(GROUP)resume
 
 test-jobs: $(READY)  ## the Jobs API: the queue, killed drivers, pipelines
-	@$(GROUP) jobs
+	@$(GROUP)jobs
 
 test-tune: $(READY)  ## sweeps on Ray Tune
-	@$(GROUP) tune
+	@$(GROUP)tune
 
 test-serve: $(READY)  ## Ray Serve: failing replicas, scale to zero, merged models
-	@$(GROUP) serve
+	@$(GROUP)serve
 
 test-updates: $(READY)  ## rolling updates of an endpoint that fail
-	@$(GROUP) updates
+	@$(GROUP)updates
 
 test-load: $(READY)  ## an endpoint under load, and client libraries
-	@$(GROUP) load
+	@$(GROUP)load
 
 test-e2e: $(READY)  ## commands with signals, a real model, evaluation and batch inference on Ray
-	@$(GROUP) e2e
+	@$(GROUP)e2e
 
 test-chaos: $(READY)  ## training under twenty kills of its command and its workers
-	@$(GROUP) chaos
+	@$(GROUP)chaos
 
 test-nodes: $(READY)  ## training on several nodes that are lost, drained and return
-	@$(GROUP) nodes
+	@$(GROUP)nodes
 
 test-federated: $(READY)  ## federated learning on Ray, and through Flower in its own environment
-	@$(GROUP) federated
+	@$(GROUP)federated
 	@[ -x $(FLOWER)/python ] || $(BIN)/python -m venv .venv/flower
 	@$(FLOWER)/python -m pip --disable-pip-version-check install --quiet --progress-bar off --editable ".[federated]" \
 	  pytest hypothesis
 	@$(FLOWER)/python -m pytest --noconftest tests/federated
 
 test-cluster: $(READY) $(PROGRAMS)/bin/promtool .venv/ray-$(NEWEST_RAY)  ## against Kubernetes, an autoscaler, two hosts, S3
-	@$(GROUP) cluster $(IN_TWO)
+	@$(GROUP)cluster $(IN_TWO)
 	@echo "test-cluster: Ray $(NEWEST_RAY)"
 	@PYTHONPATH=$(CURDIR)/.venv/ray-$(NEWEST_RAY) $(BIN)/python -m pytest -m "not gpu and not slow" \
 	  $(addprefix tests/on_ray/,test_private.py test_autoscaler.py jobs/test_enqueue.py jobs/test_submission.py train \
