@@ -43,8 +43,8 @@ endef
 IN_TWO := --numprocesses 2 --dist loadscope --no-loadscope-reorder
 # With a space, pytest would take the groups `jobs` and `cluster` for those folders.
 GROUP := $(BIN)/python -m pytest -m "not gpu" --group=
-TEST_GROUPS := test-unit test-distributed test-train test-jobs test-tune test-serve test-load test-e2e test-chaos \
-  test-nodes test-resume test-updates test-federated test-cluster
+TEST_GROUPS := test-unit test-distributed test-train test-resume test-jobs test-pipelines test-tune test-serve \
+  test-updates test-load test-e2e test-chaos test-nodes test-federated test-cluster test-newest-ray
 
 .PHONY: help venv demo test $(TEST_GROUPS) test-full test-gpu dashboards lint
 
@@ -75,8 +75,11 @@ test-train: $(READY)  ## Ray Train: every sharding strategy against one worker
 test-resume: $(READY)  ## Ray Train: kills, hangs, OOM, and resuming on other workers
 	@$(GROUP)resume
 
-test-jobs: $(READY)  ## the Jobs API: the queue, killed drivers, pipelines
+test-jobs: $(READY)  ## the Jobs API: the queue, killed drivers
 	@$(GROUP)jobs
+
+test-pipelines: $(READY)  ## submitted pipelines: gates, a killed driver, a bucket's outage
+	@$(GROUP)pipelines
 
 test-tune: $(READY)  ## sweeps on Ray Tune
 	@$(GROUP)tune
@@ -106,9 +109,10 @@ test-federated: $(READY)  ## federated learning on Ray, and through Flower in it
 	  pytest hypothesis
 	@$(FLOWER)/python -m pytest --noconftest tests/federated
 
-test-cluster: $(READY) $(PROGRAMS)/bin/promtool .venv/ray-$(NEWEST_RAY)  ## against Kubernetes, an autoscaler, two hosts, S3
+test-cluster: $(READY) $(PROGRAMS)/bin/promtool  ## against Kubernetes, an autoscaler, two hosts, S3
 	@$(GROUP)cluster $(IN_TWO)
-	@echo "test-cluster: Ray $(NEWEST_RAY)"
+
+test-newest-ray: $(READY) .venv/ray-$(NEWEST_RAY)  ## the fast Ray tests on the newest Ray that is supported
 	@PYTHONPATH=$(CURDIR)/.venv/ray-$(NEWEST_RAY) $(BIN)/python -m pytest -m "not gpu and not slow" \
 	  $(addprefix tests/on_ray/,test_private.py test_autoscaler.py jobs/test_enqueue.py jobs/test_submission.py train \
 	  serve/test_routing.py serve/test_endpoint.py)

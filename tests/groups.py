@@ -11,6 +11,7 @@ GROUPS = {
     "load": ("e2e/test_load.py", "e2e/test_client_libraries.py"),
     "serve": ("on_ray/serve/",),
     "tune": ("on_ray/tune/", "e2e/test_sweep.py"),
+    "pipelines": tuple(f"on_ray/jobs/test_submission.py::test_{name}" for name in ("pipeline", "failed_gate")),
     "jobs": ("on_ray/jobs/",),
     "train": ("on_ray/train/test_driver.py::test_two_workers_match_one",),
     "resume": ("on_ray/train/",),
