@@ -43,6 +43,7 @@ endef
 IN_TWO := --numprocesses 2 --dist loadscope --no-loadscope-reorder
 # With a space, pytest would take the groups `jobs` and `cluster` for those folders.
 GROUP := $(BIN)/python -m pytest -m "not gpu" --group=
+ON_NEWEST_RAY := PYTHONPATH=$(CURDIR)/.venv/ray-$(NEWEST_RAY) $(BIN)/python -m pytest -m "not gpu and not slow"
 TEST_GROUPS := test-unit test-distributed test-train test-resume test-jobs test-pipelines test-tune test-serve \
   test-updates test-load test-e2e test-chaos test-nodes test-federated test-cluster test-newest-ray
 
@@ -112,9 +113,10 @@ test-federated: $(READY)  ## federated learning on Ray, and through Flower in it
 test-cluster: $(READY) $(PROGRAMS)/bin/promtool  ## against Kubernetes, an autoscaler, two hosts, S3
 	@$(GROUP)cluster $(IN_TWO)
 
+# The submission tests change the token, so they get a process that is not connected to a local cluster with another.
 test-newest-ray: $(READY) .venv/ray-$(NEWEST_RAY)  ## the fast Ray tests on the newest Ray that is supported
-	@PYTHONPATH=$(CURDIR)/.venv/ray-$(NEWEST_RAY) $(BIN)/python -m pytest -m "not gpu and not slow" \
-	  $(addprefix tests/on_ray/,test_private.py test_autoscaler.py jobs/test_enqueue.py jobs/test_submission.py train \
+	@$(ON_NEWEST_RAY) tests/on_ray/jobs/test_submission.py
+	@$(ON_NEWEST_RAY) $(addprefix tests/on_ray/,test_private.py test_autoscaler.py jobs/test_enqueue.py train \
 	  serve/test_routing.py serve/test_endpoint.py)
 
 $(PROGRAMS)/bin/weed:
