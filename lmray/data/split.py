@@ -5,16 +5,13 @@ Shapes: M examples in reading order.
 
 from __future__ import annotations
 
-import hashlib
-import json
 from collections.abc import Callable, Mapping
 from decimal import ROUND_HALF_UP, Decimal
 
 import numpy as np
 
 from lmray.data.base import Example
-from lmray.data.chat.contents import get_digest
-from lmray.data.chat.turn_weights import strip_weights
+from lmray.data.group_ids import hash64, hash_prompt
 from lmray.data.provenance import read_parents
 from lmray.data.spec import DataSource, EvalData
 from lmray.errors import ConfigError, DataError
@@ -23,17 +20,13 @@ from lmray.errors import ConfigError, DataError
 def get_group_id(example: Example, spec: EvalData) -> int:
     """The 64-bit group id of `example`; a split keeps groups together. Raises ConfigError for a missing column."""
     if spec.by is None:
-        return hash_prompt(example, None) if spec.by_prompt else _hash64(example.where)
+        return hash_prompt(example, None) if spec.by_prompt else hash64(example.where)
     if spec.by not in example.columns:
         if read_parents(example.columns) is not None:
             return hash_prompt(example, None)
         found = f"no column `{spec.by}` in {example.where}"
         raise ConfigError("data.eval.by", found, allowed=", ".join(example.columns))
-    return _hash64(f"{spec.seed} {example.columns[spec.by]}")
-
-
-def _hash64(text: str) -> int:
-    return int.from_bytes(hashlib.sha256(text.encode("utf-8", "surrogatepass")).digest()[:8])
+    return hash64(f"{spec.seed} {example.columns[spec.by]}")
 
 
 def select_validation(groups_M: np.ndarray, spec: EvalData) -> np.ndarray:
@@ -44,7 +37,7 @@ def select_validation(groups_M: np.ndarray, spec: EvalData) -> np.ndarray:
     if spec.by is None:  # paths are not stable, so groups are named by order of appearance
         names = np.empty(len(first), dtype=np.int64)
         names[np.argsort(first)] = np.arange(len(first))
-        group_ids = np.fromiter((_hash64(f"{spec.seed} {name}") for name in names), np.uint64, len(names))
+        group_ids = np.fromiter((hash64(f"{spec.seed} {name}") for name in names), np.uint64, len(names))
     order = np.argsort(group_ids, kind="stable")
     enough = np.searchsorted(np.cumsum(sizes[order]), spec.split * len(groups_M)) + 1
     chosen = np.zeros(len(sizes), dtype=bool)
@@ -71,18 +64,6 @@ def find_relatives(
     return np.array([index for index, own in parents.items() if not ids.isdisjoint(own)], dtype=np.int64)
 
 
-def hash_prompt(example: Example, by: str | None) -> int:
-    """A 64-bit group id from the column `by`; without it, from the prompt or the plain text. A model-generated row
-    without that column is in the group of its first parent's prompt."""
-    parents = read_parents(example.columns)
-    if by is not None and (parents is None or by in example.columns):
-        return _hash64(str(example.columns[by]))
-    if parents:
-        return parents[0]
-    prompt = [example.text] if example.text is not None else [*strip_weights(example.prompt), example.tools]
-    return _hash64(json.dumps(prompt, ensure_ascii=False, sort_keys=True, default=get_digest))
-
-
 def select_search_examples(sources_M: np.ndarray, groups_R: np.ndarray, fraction: float, seed: int) -> np.ndarray:
     """Boolean mask of the examples reserved for the mask search: at least one whole group, in seeded order, as close as
     possible to `fraction` of the rows. `sources_M` is each example's row and `groups_R` (uint64) each row's group.
@@ -92,7 +73,7 @@ def select_search_examples(sources_M: np.ndarray, groups_R: np.ndarray, fraction
     if len(group_ids) < 2:
         found = f"has {len(rows)} row(s) of one group, so reserving rows for the mask search leaves none to train on"
         raise DataError("data.train", found, hint="add data: rows with one prompt, or one `data.eval.by`, are a group")
-    order = np.argsort(np.fromiter((_hash64(f"{seed} search {id}") for id in group_ids), np.uint64, len(group_ids)))
+    order = np.argsort(np.fromiter((hash64(f"{seed} search {id}") for id in group_ids), np.uint64, len(group_ids)))
     count = 1 + np.abs(np.cumsum(sizes[order])[:-1] - fraction * len(rows)).argmin()
     chosen = np.zeros(len(group_ids), dtype=bool)
     chosen[order[:count]] = True

@@ -8,9 +8,9 @@ from typing import Any
 
 from lmray.data.base import Example
 from lmray.data.examples import read_examples
+from lmray.data.group_ids import hash_prompt
 from lmray.data.images.files import to_rows
 from lmray.data.images.reader import has_image_processor
-from lmray.data.split import hash_prompt
 from lmray.errors import DataError
 from lmray.federate.jobs import get_partition_file
 from lmray.job import FederateJob

@@ -15,9 +15,9 @@ from lmray.data.caching.examples import deduplicate
 from lmray.data.caching.lazy import LazySequence
 from lmray.data.chat.template import find_features
 from lmray.data.examples import read_examples
+from lmray.data.group_ids import hash_prompt
 from lmray.data.prompts import PromptRow
 from lmray.data.spec import DataSpec
-from lmray.data.split import hash_prompt
 from lmray.errors import ConfigError, DataError
 from lmray.job import SynthesizeJob
 from lmray.recipes.base import RecipeInput

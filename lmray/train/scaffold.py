@@ -17,6 +17,7 @@ from lmray.config.reader import parse_value
 from lmray.config.writer import Scaffold, fill_template
 from lmray.data.chat.template import add_template_shims
 from lmray.data.examples import DatasetSplits, read_examples
+from lmray.data.group_ids import hash_prompt
 from lmray.data.guess import guess_source, has_images
 from lmray.data.images.reader import has_image_processor
 from lmray.data.prompt_completion import apply_plain_template
@@ -24,7 +25,6 @@ from lmray.data.readers.files import SUFFIXES
 from lmray.data.readers.folder_splits import select_split
 from lmray.data.readers.sources import find_files
 from lmray.data.spec import DataSource, DataSpec
-from lmray.data.split import hash_prompt
 from lmray.data.tokenization.tokenize import tokenize_all
 from lmray.errors import ConfigError
 from lmray.job import TrainJob, decode_job

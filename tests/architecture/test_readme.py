@@ -27,7 +27,7 @@ from tests.groups import GROUPS
 PAGES = [path for path in files() if path.suffix == ".md"]
 BENCHES = ROOT / "tests" / "bench"
 FOLDERS = ("cluster", "lmray", "jobs", "configs", "docs", "tests", "dashboards")
-TARGETS = {"help", "venv", "demo", "test", "test-full", "test-gpu", "lint", "bench", "dashboards"}
+TARGETS = {"help", "venv", "demo", "test", "test-full", "test-gpu", "test-newest-ray", "lint", "bench", "dashboards"}
 TARGETS |= {f"test-{group}" for group in GROUPS}
 SHELL = ("", "sh", "bash", "shell", "console")
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
@@ -239,8 +239,10 @@ def test_every_make_target_has_help_and_is_known():
 
 def test_test_full_runs_every_group():
     planned = subprocess.run(["make", "--dry-run", "test-full"], cwd=ROOT, capture_output=True, text=True, check=True)
-    assert sorted(re.findall(r"--group (\w+)", planned.stdout)) == sorted(GROUPS)
-    assert all((ROOT / "tests" / prefix).exists() for prefixes in GROUPS.values() for prefix in prefixes)
+    assert sorted(re.findall(r"--group=(\w+)", planned.stdout)) == sorted(GROUPS)
+    for path, _, test in (prefix.partition("::") for prefixes in GROUPS.values() for prefix in prefixes):
+        assert (ROOT / "tests" / path).exists()
+        assert not test or f"def {test}" in (ROOT / "tests" / path).read_text(encoding="utf-8")
 
 
 def test_ci_calls_the_test_command_of_the_readme():

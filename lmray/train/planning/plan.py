@@ -222,15 +222,13 @@ def _build_plan(
     job: TrainJob, prepared: PreparedTraining, machines: Sequence[Machine], previous: Mapping[str, Any] | None
 ) -> TrainPlan:
     identity = compute_identity(job, prepared)
-    job = job.model_copy(
-        update={"adapter": resume_targets(job.adapter.with_tokens(prepared.model.token_ids), previous)}
-    )
+    adapter = resume_targets(job.adapter.with_tokens(prepared.model.token_ids), previous)
+    job = job.model_copy(update={"adapter": adapter})
     device = "cuda" if job.resources.gpus_per_worker else "cpu"
     dtype, dtype_reason = _choose_dtype(job, machines, previous)
     attention, attention_reason = choose_attention(job, prepared.packing_support, machines, dtype=dtype, device=device)
-    check_virtual_tokens(job)
-    check_reference(job)
-    check_pruning(job)
+    for check in (check_virtual_tokens, check_reference, check_pruning):
+        check(job)
     rows_per_step, samples, steps = _compute_schedule(job, len(prepared.sequences), previous)
     shape = compute_shape(job, prepared, steps, dtype=dtype, attention=attention)
     check_layers(job.train, shape)

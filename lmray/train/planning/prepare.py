@@ -24,9 +24,10 @@ from lmray.data.batching.preference_pairs import (
 from lmray.data.caching.examples import deduplicate, find_duplicates
 from lmray.data.chat.template import add_template_shims
 from lmray.data.examples import DatasetSplits, read_examples
+from lmray.data.group_ids import hash_prompt
 from lmray.data.images.reader import has_image_processor
 from lmray.data.prompt_completion import apply_plain_template
-from lmray.data.split import hash_prompt, select_search_examples
+from lmray.data.split import select_search_examples
 from lmray.data.tokenization.cache import hash_tokenizer, tokenize_cached
 from lmray.data.tokenization.options import TokenizeOptions
 from lmray.data.tokenization.table import NO_INDICES, ImageCounts, TokenTable, count_images

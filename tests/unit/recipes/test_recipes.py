@@ -8,8 +8,8 @@ import pytest
 
 from lmray.components import RECIPES
 from lmray.data.base import Example
+from lmray.data.group_ids import hash_prompt
 from lmray.data.provenance import make_provenance
-from lmray.data.split import hash_prompt
 from lmray.errors import DataError
 from lmray.recipes._pairs import parse_pairs
 from lmray.recipes.base import RecipeInput, TeacherSample

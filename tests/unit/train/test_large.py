@@ -20,6 +20,7 @@ from lmray.train.planning.plan import make_plan
 GIB = 2**30
 NODE = Machine("node", 96, 4, 900 * GIB, 80 * GIB, gpu_bfloat16=True)
 CONFIGS = sorted((Path(lmray.__file__).parents[1] / "configs" / "train").glob("*-8b.yaml"))
+CONFIGS = [path for path in CONFIGS if path.stem != "vision-8b"]  # another architecture: see test_large_configs.py
 QWEN3_8B = {
     "architectures": ["Qwen3ForCausalLM"],
     "model_type": "qwen3",

@@ -71,5 +71,5 @@ def test_rate_limit_is_retried_after_the_requested_delay(published, monkeypatch,
 def test_non_decoder_model_is_rejected(tmp_path, config, kind):
     folder = tmp_path / "models--acme--other" / "snapshots" / "commit"
     config().save_pretrained(folder)
-    with pytest.raises(ArtifactError, match=f"model `acme/other`: is {kind} .*decoder-only causal language models"):
+    with pytest.raises(ArtifactError, match=f"model `acme/other`: is {kind} .*decoder-only"):
         load_config(folder)

@@ -9,7 +9,7 @@ from transformers import PreTrainedModel
 from lmray.engines._native.loading import load_model_for_engine
 from lmray.engines.native import Native
 from lmray.errors import ArtifactError
-from lmray.models.loading import load
+from lmray.models.kinds import CausalLm
 from lmray.models.loading.load import has_template, load_model
 
 
@@ -45,7 +45,7 @@ def test_gpu_out_of_memory_is_not_masked(tiny_model, monkeypatch):
     def full(*_, **__):
         raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 14.96 GiB.")
 
-    monkeypatch.setattr(load.AutoModelForCausalLM, "from_pretrained", full)
+    monkeypatch.setattr(CausalLm.auto_class, "from_pretrained", full)
     with pytest.raises(torch.OutOfMemoryError):
         load_model(tiny_model, "float32", device="cuda")
 

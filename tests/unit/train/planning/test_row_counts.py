@@ -52,7 +52,8 @@ def make_row(kind: str, number: int, takes: str) -> dict:
 def test_the_rows_add_up_for_any_mix(model, tmp_path, method, kinds, weight):
     folder, kinds = Path(tempfile.mkdtemp(dir=tmp_path)), ["good"] * 12 + kinds
     data = {"data__train": [{"source": str(folder / "rows.jsonl"), "weight": weight}], "data__eval": {"split": 0.5}}
-    job = tiny_job(model, folder, folder, method={"name": method, **SETTINGS.get(method, {})}, **data)
+    settings = {"teacher": {"source": str(model)}} if method == "distill" else SETTINGS.get(method, {})
+    job = tiny_job(model, folder, folder, method={"name": method, **settings}, **data)
     job = job.changed({"data.eval.by": None, "data.bad_rows": "skip"})
     write_jsonl(folder / "rows.jsonl", [make_row(kind, at, job.method.data_kind) for at, kind in enumerate(kinds)])
     counts = prepare_training(job).row_counts
