@@ -188,7 +188,7 @@ class TrainPlan:
             f"model      {model['source']}, {human_count(model['parameters'])} parameters, "
             f"{human_count(model['trainable_parameters'])} trained, {self.dtype} on {self.device}",
             *([f"teacher    {teacher['summary']}"] if (teacher := model.get("teacher")) else []),
-            f"steps      {self.steps} of {self.rows_per_step} sequences, {data['rows']} sequences per epoch",
+            f"steps      {self.steps} of {self.rows_per_step} rows, {data['rows']} rows an epoch",
         ]
 
     def _describe_special_tokens(self) -> list[str]:

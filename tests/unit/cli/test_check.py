@@ -28,7 +28,7 @@ def free_port() -> int:
 
 def test_check_prints_the_plan(cli, train_file):
     result = cli("check", train_file, "train.max_steps=5")
-    assert result.code == 0 and "run        実験" in result.out and "steps      5 of 8 sequences" in result.out
+    assert result.code == 0 and "run        実験" in result.out and "steps      5 of 8 rows" in result.out
     assert json.loads(cli("check", train_file, "--json").out)["steps"] == 4
 
 

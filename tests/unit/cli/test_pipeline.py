@@ -43,7 +43,7 @@ def test_show_prints_graph_above_runnable_yaml(cli, pipeline_file):
 def test_check_covers_independent_steps(cli, pipeline_file):
     result = cli("check", pipeline_file)
     assert result.code == 0, result.err
-    assert "\ntrain:\n  run        公開.train" in result.out and "steps      3 of 8 sequences" in result.out
+    assert "\ntrain:\n  run        公開.train" in result.out and "steps      3 of 8 rows" in result.out
     assert "again: checked once" in result.out
     assert list(json.loads(cli("check", pipeline_file, "--json").out)["steps"]) == ["train"]
     wrong = cli("check", pipeline_file, "steps.train.job.data.train.0.source=nowhere.jsonl")
