@@ -55,7 +55,6 @@ class ModelParts:
 class CausalLm:
     """A decoder-only language model."""
 
-    name: ClassVar[str] = "causal LM"
     auto_class: ClassVar[Any] = AutoModelForCausalLM
     takes_images: ClassVar[bool] = False
 
@@ -73,7 +72,6 @@ class CausalLm:
 class ImageTextToText(CausalLm):
     """A decoder-only language model whose image tokens are embedded by a vision tower and a projector."""
 
-    name: ClassVar[str] = "image-text-to-text"
     auto_class: ClassVar[Any] = AutoModelForImageTextToText
     takes_images: ClassVar[bool] = True
 
