@@ -25,6 +25,7 @@ from lmray.data.caching.examples import ExampleStore, ExampleStoreWriter, Stored
 from lmray.data.chat.template import TOOL_CALLS, TOOL_RESULT, TOOLS, find_features
 from lmray.data.chat.turn_weights import find_label_columns, has_false_label
 from lmray.data.detect import HEAD_ROWS, DetectedFormat, check_format, find_format
+from lmray.data.group_ids import hash_prompt
 from lmray.data.images.files import ImageFiles, check_unchanged
 from lmray.data.images.reader import ImageReader, list_key_inputs
 from lmray.data.provenance import COLUMN as PROVENANCE
@@ -33,7 +34,7 @@ from lmray.data.readers.folder_splits import Split
 from lmray.data.readers.sources import OpenedSource, open_source
 from lmray.data.source_stats import SourceStats, describe_source, make_no_examples_error
 from lmray.data.spec import DataSource, DataSpec
-from lmray.data.split import apply_weight, find_relatives, get_group_id, select_real_validation
+from lmray.data.split import apply_weight, find_relatives, get_group_id, select_fraction, select_real_validation
 from lmray.data.unused_columns import UnusedColumns
 from lmray.errors import DataError
 from lmray.metrics.counter import ProgressCounter
@@ -137,6 +138,7 @@ class _DatasetReader:
         self.train, self.eval_sources = spec.train, spec.eval.sources if spec.eval is not None else ()
         self.split = spec.eval if spec.eval is not None and spec.eval.split is not None else None
         self.preferences, self.require_completion = preferences, require_completion
+        self.fraction, self.seed = spec.train_fraction, spec.seed
         self.bad_rows, self.image_files = BadRowCollector(spec.bad_rows), ImageFiles() if takes_images else None
         parts: dict[Split, Sequence[DataSource]] = {"train": self.train, "validation": self.eval_sources}
         open_rows = partial(open_source, bad_row=self.bad_rows.add)
@@ -155,7 +157,7 @@ class _DatasetReader:
         sources = [[dump(source) for source in part] for part in (self.train, self.eval_sources)]
         split = dump(self.split) if self.split else None
         inputs = [opened.inputs for opened in self.opened]
-        options = self.preferences, self.require_completion, self.bad_rows.policy
+        options = self.preferences, self.require_completion, self.bad_rows.policy, self.fraction, self.seed
         images = list_key_inputs((*self.train, *self.eval_sources), takes_images=self.image_files is not None)
         return sha256_json([code_digest(), sources, inputs, split, *options, images])
 
@@ -236,7 +238,9 @@ class _DatasetReader:
         dropped["empty completion"] = len(self.empty)
         if excluded := sum(stats.excluded for stats in counts):
             dropped["model-generated, of the validation set"] = excluded
-        dropped["by a weight below 1"] = num_accepted - len(self.empty) - excluded - num_used
+        if omitted := sum(stats.omitted for stats in counts):
+            dropped["by `train_fraction`"] = omitted
+        dropped["by a weight below 1"] = num_accepted - len(self.empty) - excluded - omitted - num_used
         prompts, names = np.array(self.prompts), [item.source for item in (*self.train, *self.eval_sources)]
         unused = {name: item.unused_columns for name, item in zip(names, counts, strict=True) if item.unused_columns}
         findings = {
@@ -298,9 +302,12 @@ class _DatasetReader:
                 stats.excluded = int(((end - stats.accepted <= excluded) & (excluded < end)).sum())
             unused = np.union1d(empty, excluded)
         train, formats, mixture = [], [], []
+        available = np.setdiff1d(np.flatnonzero(~is_eval), unused)
+        selected = self._select_fraction(available, open_store)
         for stats, source, end in zip(counts, self.train, ends, strict=False):
-            start = end - stats.accepted
-            remaining = np.setdiff1d(np.flatnonzero(~is_eval[start:end]) + start, unused)
+            bounds = end - stats.accepted, end
+            remaining = selected[slice(*np.searchsorted(selected, bounds))]
+            stats.omitted = int(np.ptp(np.searchsorted(available, bounds))) - len(remaining)
             train.append(apply_weight(remaining, source))
             mixture.append((source.source, len(np.unique(train[-1]))))
             num_held_out = stats.usable - len(remaining)
@@ -316,6 +323,18 @@ class _DatasetReader:
             found, hint = "every validation row has an empty completion", "raise `split`, or change `seed`"
             raise DataError("data.eval", found, hint=hint)
         return {"train": np.concatenate(train), "eval": eval_indices}, {"formats": formats, "mixture": mixture}
+
+    def _select_fraction(self, indices: np.ndarray, open_store: Callable[[], ExampleStore]) -> np.ndarray:
+        """The `train_fraction` of the examples at `indices`, without those that were made from an omitted real one."""
+        if self.fraction == 1.0 or not len(indices):
+            return indices
+        store, by = open_store(), self.split.by if self.split else None
+        groups = np.fromiter((hash_prompt(store[index], by) for index in indices.tolist()), np.uint64, len(indices))
+        is_selected = select_fraction(groups, self.fraction, self.seed)
+        if not self.parents:
+            return indices[is_selected]
+        omitted = np.setdiff1d(indices[~is_selected], [*self.parents])
+        return np.setdiff1d(indices[is_selected], find_relatives(self.parents, omitted, store.__getitem__))
 
 
 @cache

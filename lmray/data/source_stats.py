@@ -29,6 +29,8 @@ class SourceStats:
     """Accepted rows that are model-generated."""
     excluded: int = 0
     """Model-generated rows that are dropped, because they or their parents are in the validation set."""
+    omitted: int = 0
+    """Training rows outside `train_fraction`."""
     unused_columns: Sequence[str] = ()
     has_tools: bool = False
     unread: str | None = None
@@ -36,7 +38,7 @@ class SourceStats:
 
     @property
     def usable(self) -> int:
-        return self.accepted - self.empty - self.excluded
+        return self.accepted - self.empty - self.excluded - self.omitted
 
     @property
     def format(self) -> str:
@@ -62,6 +64,7 @@ def describe_source(stats: SourceStats, source: DataSource, *, num_held_out: int
         (stats.empty, "of them dropped for an empty completion"),
         (stats.generated, "of them model-generated"),
         (stats.excluded, "of those dropped, as they or their parents are in the validation set"),
+        (stats.omitted, "omitted by `train_fraction`"),
         (stats.skipped, "more skipped by the mapping"),
         (stats.undesirable, "more dropped as labeled undesirable"),
         (stats.unreadable, "unreadable skipped"),

@@ -91,6 +91,11 @@ class DataSpec(Config):
     bad_rows: Annotated[BadRows, OmitDefaultFromRunKey()] = "error"
     """Handling of unreadable rows. `error` lists them and does not start the run. `skip` drops them, and lists them in
     the plan and the report."""
+    train_fraction: Annotated[float, Field(gt=0.0, le=1.0), OmitDefaultFromRunKey()] = 1.0
+    """Trains on this fraction of the training rows: whole groups by `eval.by`, else by prompt. A smaller fraction is a
+    subset of a larger one, and the validation set stays the same."""
+    seed: Annotated[int, OmitDefaultFromRunKey()] = 0
+    """Random seed of `train_fraction`. The split has its own."""
 
 
 class PromptSource(Config):

@@ -80,6 +80,17 @@ def select_search_examples(sources_M: np.ndarray, groups_R: np.ndarray, fraction
     return np.isin(sources_M, rows[chosen[group_of_row]])
 
 
+def select_fraction(groups_M: np.ndarray, fraction: float, seed: int) -> np.ndarray:
+    """Boolean mask of at least one whole group (uint64 ids), in seeded order, as close as possible to `fraction` of the
+    examples. The masks of one seed are nested. If there is only one group, each example is its own."""
+    if len(np.unique(groups_M)) == 1:
+        groups_M = np.arange(len(groups_M), dtype=np.uint64)
+    group_ids, group_M, sizes = np.unique(groups_M, return_inverse=True, return_counts=True)
+    order = np.argsort(np.fromiter((hash64(f"{seed} fraction {id}") for id in group_ids), np.uint64, len(group_ids)))
+    count = 1 + np.abs(np.cumsum(sizes[order]) - fraction * len(groups_M)).argmin()
+    return np.isin(group_M, order[:count])
+
+
 def apply_weight(indices: np.ndarray, source: DataSource) -> np.ndarray:
     """One epoch of the examples at `indices`: `weight` times their number, rounded half up.
 

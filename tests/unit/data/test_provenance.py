@@ -84,3 +84,11 @@ def test_a_users_own_provenance_column_changes_nothing(tmp_path, real):
     own = source(tmp_path / "own.jsonl", [row | {"provenance": {"parents": ["wiki"]}} for row in REAL])
     plain, marked = (read_examples(DataSpec(train=[item], eval={"split": 0.4})) for item in (real, own))
     assert marked.digest == plain.digest and marked.dropped == plain.dropped
+
+
+@pytest.mark.parametrize("grouping", [{}, {"by": "topic"}])
+def test_a_train_fraction_keeps_children_with_their_parents(tmp_path, real, generated, grouping):
+    train = [real, source(tmp_path / "new.jsonl", generated)]
+    splits = read_examples(DataSpec(train=train, eval={"split": 0.2, **grouping}, train_fraction=0.5))
+    parents = {example.completion for example in splits.train if "provenance" not in example.columns}
+    assert 0 < len(parents) < 8 and set(completions(splits.train)) == parents
