@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.artifacts.artifact import KINDS, Artifacts
-from lmray.config import Document, decode, dump
+from lmray.config import Document, decode, dump, set_value
 from lmray.config.reader import parse_value
 from lmray.errors import ArtifactError, ConfigError
 from lmray.job import EvaluateJob
@@ -140,17 +140,23 @@ def _infer_base_model(targets: Sequence[str]) -> dict[str, Any]:
 
 def _parse_mapping(text: str) -> Any:
     """A mapping's name unchanged, or `column=name` pairs as a dict."""
-    return _parse_pairs("--mapping", text, ",") if "=" in text else text
+    return _parse_pairs("--mapping", text.split(",")) if "=" in text else text
 
 
 def _parse_task(text: str) -> Any:
+    """A colon starts a field only before `NAME=`, so that values may be URLs. A dotted name is a nested field."""
     name, sign, fields = text.strip().partition(":")
-    return {"name": name, **_parse_pairs(f"--tasks {name}", fields, ":")} if sign else name
+    if not sign:
+        return name
+    document, where = Document("command line", {"name": name}), f"--tasks {name}"
+    for key, value in _parse_pairs(where, re.split(r":(?=\s*[\w.]+\s*=)", fields)).items():
+        document = set_value(document, key.split("."), value, where)
+    return document.tree
 
 
-def _parse_pairs(where: str, text: str, separator: str) -> dict[str, Any]:
+def _parse_pairs(where: str, texts: Sequence[str]) -> dict[str, Any]:
     pairs: dict[str, Any] = {}
-    for pair in text.split(separator):
+    for pair in texts:
         key, sign, value = pair.partition("=")
         if not (key.strip() and sign and value.strip()):
             raise ConfigError(where, f"`{pair}` is not `field=value`")

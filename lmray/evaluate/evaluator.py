@@ -16,11 +16,14 @@ from lmray.evaluate.choices import choice_log_likelihoods
 from lmray.evaluate.completions import CompletionRecord, generate_completions, sample_evenly
 from lmray.evaluate.loss import example_losses
 from lmray.evaluate.result_cache import ResultCache
+from lmray.evaluate.retention import tokenize_retention
 from lmray.job import EvaluateArgs
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.loading.load import get_pad_token_id
+from lmray.models.rope import get_max_positions
 from lmray.storage.files import sha256_json
 from lmray.tasks.base import ScoredExample, Task
+from lmray.tasks.retention import Retention
 
 if TYPE_CHECKING:
     import torch
@@ -64,11 +67,16 @@ class ModelEvaluator:
     progress: ProgressCallback
     cache: ResultCache
 
-    def compute_losses(self, rows: Sequence[PackedSequence]) -> list[tuple[float, int]]:
+    def compute_losses(self, rows: Sequence[PackedSequence], key: str = LOSSES) -> list[tuple[float, int]]:
         pad_token_id = get_pad_token_id(self.tokenizer)
         compute = partial(example_losses, self.model, rows, batch_size=8, pad_token_id=pad_token_id, device=self.device)
         with _with_adapter(self.model, self.adapter):
-            return [(loss, count) for loss, count in self._run_cached(LOSSES, compute, phase="loss", total=len(rows))]
+            return [(loss, count) for loss, count in self._run_cached(key, compute, phase="loss", total=len(rows))]
+
+    def compute_retention_losses(self, task: Retention) -> list[tuple[float, int]]:
+        sequences = tokenize_retention(task, self.tokenizer, max_positions=get_max_positions(self.model.config))
+        digest = sha256_json([item.input_ids.tolist() for item in sequences])
+        return self.compute_losses([(item,) for item in sequences], f"retention {digest[:16]}")
 
     def generate(self, examples: Sequence[Example], args: EvaluateArgs) -> list[str]:
         """Greedy completions for `examples`."""
@@ -143,7 +151,11 @@ def evaluate_model(
     for task in tasks:
         if task.needs == "loss" and held_out.rows:
             sums = evaluator.compute_losses(held_out.rows) if loss is None else [(loss, 1)]
-            scores.append((task, tuple(ScoredExample("", "", {}, statistics=statistics) for statistics in sums)))
+        elif isinstance(task, Retention):
+            sums = evaluator.compute_retention_losses(task)
+        else:
+            continue
+        scores.append((task, tuple(ScoredExample("", "", {}, statistics=statistics) for statistics in sums)))
     records, scored = _score_examples(evaluator, tasks, sample_evenly(held_out.examples, args.max_examples), args)
     scores += scored
     metrics = {f"{prefix}.{name}": value for task, items in scores for name, value in task.aggregate(items).items()}

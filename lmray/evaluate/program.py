@@ -31,6 +31,7 @@ from lmray.evaluate.confidence import deltas_json, reference_label
 from lmray.evaluate.evaluator import EvalData, TargetResult, check_tasks, evaluate_model
 from lmray.evaluate.recheck import check_regressions, pin_versions, resolve_versions
 from lmray.evaluate.result_cache import ResultCache, clear_result_cache, make_processor_key, result_cache_path
+from lmray.evaluate.retention import check_retention
 from lmray.evaluate.thumbnails import save_thumbnails
 from lmray.job import EvaluateJob, Target
 from lmray.logs import get_logger
@@ -100,6 +101,8 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
         if examples.has_images:
             _check_processor(resolved, base)
     add_template_shims(tokenizer, examples.features)
+    is_test_file = job.data and job.data.eval and job.data.eval.sources == job.data.train  # from `lmray evaluate`
+    check_retention(job.evaluate.tasks, tokenizer, () if is_test_file else examples.train)
     held_out = _tokenize_held_out(job, examples.eval, tokenizer, base, packs=packs)
     return PreparedEvaluation(base, models, tokenizer, held_out, examples.train)
 

@@ -33,7 +33,7 @@ class EvaluateArgs(Config):
     @property
     def needs_data(self) -> bool:
         """Whether a task needs a validation set."""
-        return any(task.needs != "model" for task in self.tasks)
+        return any(task.needs not in ("own_loss", "model") for task in self.tasks)
 
 
 class Output(Config):

@@ -28,9 +28,10 @@ class ScoredExample:
 class Task(ComponentConfig):
     """Base class of the tasks. A task needs one kind of model output, scores each example and aggregates the scores."""
 
-    needs: ClassVar[Literal["answers", "choices", "loss", "model"]] = "loss"
+    needs: ClassVar[Literal["answers", "choices", "loss", "own_loss", "model"]] = "loss"
     """`answers`: generated completions, for `score`. `choices`: the log-likelihood of each choice, for `score_choices`.
-    `loss`: only the held-out loss. `model`: the model itself, for `run`, without the job's data."""
+    `loss`: only the held-out loss. Without the job's data: `own_loss`, the loss on the task's own text, and `model`,
+    the model itself, for `run`."""
 
     metrics: ClassVar[tuple[str, ...]] = ()
     """Patterns of its metric names, without `eval.`; which ones appear depends on the data. Empty: the task's name."""
