@@ -104,16 +104,25 @@ class DatasetSplits:
 
 
 def read_examples(
-    spec: DataSpec, *, preferences: bool = False, require_completion: bool = True, takes_images: bool = False
+    spec: DataSpec,
+    *,
+    preferences: bool = False,
+    require_completion: bool = True,
+    takes_images: bool = False,
+    max_rows: int | None = None,
 ) -> DatasetSplits:
     """Reads all examples of `spec`. `preferences` allows preference rows; without `require_completion`, rows may be
-    prompts only. Unless the model `takes_images`, a row with an image is a bad row.
+    prompts only. Unless the model `takes_images`, a row with an image is a bad row. `max_rows` limits each source.
 
     The validation split is taken first, then each source's weight is applied to the rest. Raises DataError for missing,
     malformed or empty data, with the file, row and column; CapacityError if the cache cannot be written.
     """
     reader = _DatasetReader(
-        spec, preferences=preferences, require_completion=require_completion, takes_images=takes_images
+        spec,
+        preferences=preferences,
+        require_completion=require_completion,
+        takes_images=takes_images,
+        max_rows=max_rows,
     )
     return load_or_build("examples", reader.key(), make=reader.make, read=_load_splits)
 
@@ -134,11 +143,19 @@ def _load_splits(folder: Path, metadata: Mapping[str, Any]) -> DatasetSplits:
 class _DatasetReader:
     """Reads the sources of one `data` section: first the training sources, then the validation sources."""
 
-    def __init__(self, spec: DataSpec, *, preferences: bool, require_completion: bool, takes_images: bool = False):
+    def __init__(
+        self,
+        spec: DataSpec,
+        *,
+        preferences: bool,
+        require_completion: bool,
+        takes_images: bool = False,
+        max_rows: int | None = None,
+    ):
         self.train, self.eval_sources = spec.train, spec.eval.sources if spec.eval is not None else ()
         self.split = spec.eval if spec.eval is not None and spec.eval.split is not None else None
         self.preferences, self.require_completion = preferences, require_completion
-        self.fraction, self.seed = spec.train_fraction, spec.seed
+        self.fraction, self.seed, self.max_rows = spec.train_fraction, spec.seed, max_rows
         self.bad_rows, self.image_files = BadRowCollector(spec.bad_rows), ImageFiles() if takes_images else None
         parts: dict[Split, Sequence[DataSource]] = {"train": self.train, "validation": self.eval_sources}
         open_rows = partial(open_source, bad_row=self.bad_rows.add)
@@ -157,7 +174,14 @@ class _DatasetReader:
         sources = [[dump(source) for source in part] for part in (self.train, self.eval_sources)]
         split = dump(self.split) if self.split else None
         inputs = [opened.inputs for opened in self.opened]
-        options = self.preferences, self.require_completion, self.bad_rows.policy, self.fraction, self.seed
+        options = (
+            self.preferences,
+            self.require_completion,
+            self.bad_rows.policy,
+            self.fraction,
+            self.seed,
+            self.max_rows,
+        )
         images = list_key_inputs((*self.train, *self.eval_sources), takes_images=self.image_files is not None)
         return sha256_json([code_digest(), sources, inputs, split, *options, images])
 
@@ -181,7 +205,8 @@ class _DatasetReader:
 
     def _read_source(self, opened: OpenedSource, source: DataSource, writer: ExampleStoreWriter) -> SourceStats:
         num_bad_before = self.bad_rows.count
-        head = list(islice(opened.rows, HEAD_ROWS))
+        rows = islice(opened.rows, self.max_rows)
+        head = list(islice(rows, HEAD_ROWS))
         if not head:
             self.bad_rows.check(num_good=0)
             raise DataError(f"data source `{source.source}`", "is empty: it has no rows")
@@ -196,7 +221,7 @@ class _DatasetReader:
         read = mapping.to_example if self.require_completion else mapping.to_prompt_example
         used = [*find_label_columns(head[0].value), *filter(None, [self.split and self.split.by])]
         columns = UnusedColumns(read, used=used)
-        for row, example in self._map_rows(chain(head, opened.rows), stats, is_detected=opened.mapping is None):
+        for row, example in self._map_rows(chain(head, rows), stats, is_detected=opened.mapping is None):
             example = set_loss_mask(example, assistant_only_loss=source.assistant_only_loss)
             stats.accepted += 1
             columns.add(row)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import codecs
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, model_validator
 
@@ -76,6 +76,29 @@ class EvalData(Config):
         return self
 
 
+class Replay(DataSource):
+    """General text or conversations that are mixed into training, so that the model forgets less."""
+
+    fraction: Annotated[float, Field(gt=0.0, lt=1.0)] = 0.1
+    """Fraction of an epoch's supervised tokens that come from a random sample of this source."""
+    max_rows: Annotated[int, Field(ge=1)] | None = None
+    """Rows to sample from, counted from the first. Default: 1000, or as many as the training set has."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _check_form(cls, value: Any):
+        if isinstance(value, int | float):
+            hint = f"name general text or conversations: `replay: {{source: general.jsonl, fraction: {value}}}`"
+            raise ValueError(f"needs a source, as lmray ships no general text; hint: {hint}")
+        return value
+
+    @model_validator(mode="after")
+    def _check_unused(self):
+        if self.weight != 1.0 or self.image_folder is not None:
+            raise ValueError("replay takes no `weight` and no images; hint: `fraction` sets its share")
+        return self
+
+
 class DataSpec(Config):
     train: Annotated[tuple[DataSource, ...], Field(min_length=1)]
     eval: EvalData | None = None
@@ -94,8 +117,11 @@ class DataSpec(Config):
     train_fraction: Annotated[float, Field(gt=0.0, le=1.0), OmitDefaultFromRunKey()] = 1.0
     """Trains on this fraction of the training rows: whole groups by `eval.by`, else by prompt. A smaller fraction is a
     subset of a larger one, and the validation set stays the same."""
+    replay: Annotated[Replay | None, OmitDefaultFromRunKey()] = None
+    """General data mixed into supervised training, like `{source: general.jsonl, fraction: 0.1}`. It is never in the
+    validation set. Default: none."""
     seed: Annotated[int, OmitDefaultFromRunKey()] = 0
-    """Random seed of `train_fraction`. The split has its own."""
+    """Random seed of `train_fraction` and `replay`. The split has its own."""
 
 
 class PromptSource(Config):

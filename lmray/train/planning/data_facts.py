@@ -14,6 +14,7 @@ import numpy as np
 from lmray.config import dump
 from lmray.data.bad_rows import SkippedRows
 from lmray.data.chat.template import drops_speaker_names
+from lmray.data.replay import ReplaySample, describe_replay
 from lmray.data.tokenization.image_spans import ImageSpan, find_image_spans
 from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
 from lmray.data.unused_columns import LIKELY_INPUT
@@ -35,7 +36,8 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> dict[str, 
     percentiles = {name: int(lengths[-(-len(lengths) * share // 100) - 1]) for name, share in PERCENTILES.items()}
     return {
         "digest": prepared.digest,
-        "formats": list(prepared.examples.formats),
+        "formats": [*prepared.examples.formats, *([describe_replay(prepared.replay.facts)] if prepared.replay else [])],
+        **({"replay": _summarize_replay(prepared.tokenizer, prepared.replay)} if prepared.replay else {}),
         "train_examples": len(examples),
         "eval_examples": len(prepared.eval.examples),
         **({"search_examples": len(prepared.search.examples)} if prepared.search_sequences else {}),
@@ -62,6 +64,11 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> dict[str, 
     }
 
 
+def _summarize_replay(tokenizer: Any, replay: ReplaySample) -> dict[str, Any]:
+    """Pieces of a long text rightly end without the EOS token."""
+    return replay.facts | {"without_eos": len(replay.table) - _count_eos(tokenizer, replay.table)["examples"]}
+
+
 def _summarize_images(prepared: PreparedTraining) -> dict[str, int]:
     train, validation = prepared.train.examples.image_counts, prepared.eval.examples.image_counts
     counts = {"train": train.num_images, "eval": validation.num_images, "distinct": prepared.image_counts.num_distinct}
@@ -81,6 +88,8 @@ def describe_images(facts: Mapping[str, Any]) -> list[str]:
 def _count_mixture(prepared: PreparedTraining) -> dict[str, int]:
     """Tokens per epoch by source; empty for a single source."""
     table, sources = prepared.train.examples, prepared.examples.mixture
+    if prepared.replay is not None:
+        sources = (*sources, (prepared.replay.facts["source"], len(prepared.replay.table)))
     if len(sources) < 2:
         return {}
     ends = np.cumsum([count for _, count in sources])
@@ -117,7 +126,7 @@ def find_data_warnings(facts: dict[str, Any]) -> list[str]:
     if "bad_rows" in facts:
         warnings.append(str(SkippedRows.from_dict(facts["bad_rows"])))
     warnings += _describe_findings(facts["findings"], facts["row_counts"])
-    if num_without_eos := count - facts["stop"]["examples"]:
+    if num_without_eos := count - facts["stop"]["examples"] - facts.get("replay", {}).get("without_eos", 0):
         warnings.append(f"{num_without_eos} of {count} examples do not end with the EOS token: raise `data.max_length`")
     if facts["bos"]["doubled"]:
         warnings.append(f"{facts['bos']['doubled']} of {count} examples begin with two {facts['bos']['token']} tokens")

@@ -27,6 +27,7 @@ from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.group_ids import hash_prompt
 from lmray.data.images.reader import has_image_processor
 from lmray.data.prompt_completion import apply_plain_template
+from lmray.data.replay import ReplaySample, append_replay, read_replay_rows, sample_replay
 from lmray.data.split import select_search_examples
 from lmray.data.tokenization.cache import hash_tokenizer, tokenize_cached
 from lmray.data.tokenization.options import TokenizeOptions
@@ -75,15 +76,16 @@ class PreparedTraining:
     row_counts: Mapping[str, Any] = field(default_factory=dict)
     """See `lmray.train.planning.row_counts.count_rows`."""
     teacher: PreparedTeacher | None = None
+    replay: ReplaySample | None = None
+    """The last examples of `train`. They are not among `examples` and `row_counts`."""
 
     @cached_property
     def digest(self) -> str:
-        """Digest of the examples, tokenizer and chat template; with images, also of those and the processor. Part of
-        the run key."""
+        """Digest of the examples, replayed ones included, tokenizer and chat template; with images, also of those and
+        the processor. Part of the run key."""
         processor = get_image_processor(self.tokenizer) if self.has_images else None
-        return sha256_json(
-            [self.examples.digest, hash_tokenizer(self.tokenizer), *([processor.digest] if processor else [])]
-        )
+        digests = [self.examples.digest, hash_tokenizer(self.tokenizer), *([processor.digest] if processor else [])]
+        return sha256_json([*digests, *([self.replay.facts["digest"]] if self.replay else [])])
 
     @property
     def has_images(self) -> bool:
@@ -104,6 +106,7 @@ def hash_preparation_inputs(job: TrainJob) -> str:
 def prepare_training(job: TrainJob) -> PreparedTraining:
     """Resolves the model and reads the data. Raises ArtifactError or DataError for missing or malformed input, and
     ConfigError if `max_length` exceeds the model's context length."""
+    _check_replay(job)
     spec, model = job.model, find_job_model(job)
     config = load_config(model.folder, trust_remote_code=job.model.trust_remote_code, rope_scaling=spec.rope_scaling)
     check_not_prequantized(config, model.folder)
@@ -117,8 +120,8 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
         reward.check(storage=job.storage)
         reward.check_examples(chain(deduplicate(examples.train)[0], examples.eval))
     model = apply_plain_template(model, examples, trust_remote_code=job.model.trust_remote_code)
-    tokenizer = load_tokenizer(model.folder, chat=examples.has_chats, trust_remote_code=job.model.trust_remote_code)
-    add_template_shims(tokenizer, examples.features)
+    replay_rows = read_replay_rows(job.data, examples)
+    tokenizer = _load_tokenizer(job, model, [examples, *filter(None, [replay_rows])])
     options = TokenizeOptions.from_spec(job.data, model.folder, trust_remote_code=job.model.trust_remote_code)
     support = probe_packing_support(config, trust_remote_code=job.model.trust_remote_code)
     check_packing_support(job, support)
@@ -135,17 +138,39 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
     train = tokenize_cached(tokenizer, examples.train, train_options)
     validation = tokenize_cached(tokenizer, examples.eval, options)
     train, search, duplicates = _reserve_search_data(job, train, examples)
-    sequences = _make_sequences(job, train)
     search_sequences = _make_sequences(job, search) if len(search.examples) else None
     eval_sequences = pack(validation.examples, max_length=job.data.max_length)
     if job.adapter.virtual_tokens or not support.is_isolated_with(job.model.attn_implementation):
         eval_sequences = make_unpacked(validation.examples)
     tables = {"trained": train.examples, "searched": search.examples, "held_out": validation.examples}
     counts = count_rows(examples, tables, paired=False, duplicates=duplicates)
+    replay = None
+    if replay_rows is not None:
+        replay = sample_replay(job.data, replay_rows, tokenizer, train_options, train=train.examples, examples=examples)
+        train = replace(train, examples=append_replay(train.examples, replay))
+    sequences = _make_sequences(job, train)
     parts = model, tokenizer, examples, train, validation, sequences, eval_sequences, search, search_sequences
-    return PreparedTraining(
-        *parts, num_duplicates=len(duplicates), packing_support=support, row_counts=counts, teacher=teacher
-    )
+    extras = {"packing_support": support, "row_counts": counts, "teacher": teacher, "replay": replay}
+    return PreparedTraining(*parts, num_duplicates=len(duplicates), **extras)
+
+
+def _check_replay(job: TrainJob) -> None:
+    if (replay := job.data.replay) is None:
+        return
+    if job.method.data_kind != "answers":
+        found = f"`{job.method.name}` does not learn from given text here, so it cannot replay any"
+        raise ConfigError("data.replay", found, allowed="supervised methods, like `sft`", hint="set `data.replay=null`")
+    if any(task.name == "retention" and getattr(task, "source", None) == replay.source for task in job.evaluate.tasks):
+        found = f"`{replay.source}` is also the text of the task `retention`, which would then hide forgetting"
+        raise ConfigError("data.replay.source", found, hint="give one of the two another source")
+
+
+def _load_tokenizer(job: TrainJob, model: ResolvedModel, datasets: Sequence[DatasetSplits]) -> PreTrainedTokenizerBase:
+    """The tokenizer, with a chat template that renders all of `datasets`."""
+    has_chats = any(dataset.has_chats for dataset in datasets)
+    tokenizer = load_tokenizer(model.folder, chat=has_chats, trust_remote_code=job.model.trust_remote_code)
+    add_template_shims(tokenizer, frozenset[str]().union(*(dataset.features for dataset in datasets)))
+    return tokenizer
 
 
 def read_job_examples(job: TrainJob, *, takes_images: bool = False) -> DatasetSplits:
