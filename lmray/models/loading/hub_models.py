@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
-from huggingface_hub import HfApi, RepoFile, constants, snapshot_download
-from huggingface_hub.errors import GatedRepoError
+from huggingface_hub import HfApi, RepoFile, constants, hf_hub_download, snapshot_download
+from huggingface_hub.errors import EntryNotFoundError, GatedRepoError
 from huggingface_hub.utils.tqdm import are_progress_bars_disabled, disable_progress_bars, enable_progress_bars
 from safetensors import safe_open
 
@@ -64,6 +64,7 @@ def download_model(repo: str, revision: str | None, *, code: bool, weights: bool
     library's own errors."""
     patterns = [*METADATA_PATTERNS, *(["*.py"] if code else [])]
     with _hide_progress(True):
+        revision = _resolve_commit(repo, revision)
         folder = Path(_retry(repo, lambda: snapshot_download(repo, revision=revision, allow_patterns=patterns)))
     commit = folder.name if re.fullmatch("[0-9a-f]{40}", folder.name) else None
     shards, listed = list_shards(folder), _list_lfs_files(repo, commit) if commit else {}
@@ -151,6 +152,15 @@ def count_shards(repo: str, commit: str, names: Iterable[str] | None = None) -> 
 
 def make_download_need(num_bytes: int) -> DiskNeed:
     return DiskNeed("the model's download", Path(constants.HF_HUB_CACHE), num_bytes, "set HF_HOME to a larger volume")
+
+
+def _resolve_commit(repo: str, revision: str | None) -> str | None:
+    """The commit that `config.json` is served from, as in transformers: a mirror's API may name a newer one, whose
+    files it cannot list yet. `revision` itself if there is no such file."""
+    try:
+        return Path(_retry(repo, lambda: hf_hub_download(repo, "config.json", revision=revision))).parent.name
+    except EntryNotFoundError:
+        return revision
 
 
 def _download_shards(repo: str, revision: str | None, names: Sequence[str]) -> None:

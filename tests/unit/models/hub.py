@@ -48,6 +48,8 @@ class Hub:
     """False: a mirror that lists no SHA-256 of large files."""
     has_ranges: bool = True
     """False: a mirror that refuses range requests."""
+    announced: str | None = None
+    """A commit that a mirror's API names as the newest, but cannot list yet."""
     sizes: dict[str, int] = field(default_factory=dict)
     """By file name, the claimed size of weight files of which only the header is stored."""
     downloads: list[str] = field(default_factory=list)
@@ -99,10 +101,13 @@ def add_reading(app: FastAPI, hub: Hub) -> None:
         siblings: list[dict[str, Any]] = [{"rfilename": path} for path in repo.files]
         for one in siblings if "blobs" in request.query_params else ():
             one |= hub.describe_lfs(one["rfilename"], repo.files[one["rfilename"]], "sha256")
-        return {"id": f"{owner}/{name}", "sha": repo.sha, "private": repo.private, "siblings": siblings, "tags": []}
+        sha = hub.announced or repo.sha
+        return {"id": f"{owner}/{name}", "sha": sha, "private": repo.private, "siblings": siblings, "tags": []}
 
     @app.get("/api/models/{owner}/{name}/tree/{revision}")
-    async def tree(owner: str, name: str, request: Request):
+    async def tree(owner: str, name: str, revision: str, request: Request):
+        if revision == hub.announced:
+            return Response(status_code=404)
         repo = open_repo(f"{owner}/{name}", request)
         if isinstance(repo, JSONResponse):
             return repo

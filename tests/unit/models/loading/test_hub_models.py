@@ -41,6 +41,12 @@ def test_one_copy_of_the_weights_is_downloaded_and_the_digest_covers_all(hub, pu
     assert find_model("acme/tiny") == found and capsys.readouterr().err == ""
 
 
+def test_commit_is_the_one_that_a_lagging_mirror_serves(hub, published):
+    hub.announced = "a" * 40
+    found = find_model("acme/tiny")
+    assert found.revision == hub.repos["acme/tiny"].sha and (found.folder / "tokenizer.json").is_file()
+
+
 def test_gated_model_asks_to_log_in(hub, published):
     hub.gated.add("acme/tiny")
     with pytest.raises(ArtifactError, match=r"is gated(.|\n)*hf auth login"):
