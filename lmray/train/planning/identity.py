@@ -18,6 +18,8 @@ PLACEMENT_FIELDS = ("name", "storage", "sharding", "resources", "output", "repor
 """Job fields that do not affect the computation."""
 FAILURE_FIELDS = ("train.divergence_factor", "data.bad_rows")
 """Nested fields that only decide when a run fails; they may change on resume."""
+SPEED_FIELDS = ("train.prefix_sharing", "train.profile")
+"""Nested fields that only change or measure the speed of a run; they may change too."""
 INHERITED_FIELDS = ("run_key", "fields", "rows_per_step", "samples", "steps", "dtype")
 """Plan fields that a resumed run inherits, so that its loss curve is the same on any machines and world size."""
 
@@ -26,7 +28,8 @@ def compute_identity(job: TrainJob, prepared: PreparedTraining) -> dict[str, Any
     """The input of `check_same_plan`: `name`, `run_key`, `fields`, and the digests of `model` and `data`."""
     job = job.model_copy(update={"adapter": job.adapter.with_tokens(prepared.model.token_ids)})
     fields = _flatten({key: value for key, value in dump_for_run_key(job).items() if key not in PLACEMENT_FIELDS})
-    fields = {key: value for key, value in fields.items() if key not in FAILURE_FIELDS}
+    changeable = tuple(f"{name}." for name in (*FAILURE_FIELDS, *SPEED_FIELDS))
+    fields = {key: value for key, value in fields.items() if not f"{key}.".startswith(changeable)}
     if prepared.teacher is not None:
         fields["method.teacher.digest"] = prepared.teacher.digest
     model, data = prepared.model.digest, prepared.digest

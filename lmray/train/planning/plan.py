@@ -8,8 +8,6 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from lmray.config import dump
-from lmray.data.batching import batch
-from lmray.data.batching.concat_chunk import ChunkedDataset
 from lmray.job import TrainJob
 from lmray.libraries import assume_installed
 from lmray.models.precision import choose_common_dtype
@@ -28,15 +26,12 @@ from lmray.train.planning.data_facts import (
 from lmray.train.planning.disk import describe_disk, estimate_disk
 from lmray.train.planning.duration import estimate_flops
 from lmray.train.planning.identity import compute_identity
+from lmray.train.planning.job_memory import estimate_job_memory, find_largest_batch, make_memory_settings
 from lmray.train.planning.kernels import choose_attention, choose_kernels
 from lmray.train.planning.memory import (
-    PlannedBatch,
-    estimate_memory,
     estimate_sequence_bytes,
-    find_worst_batch,
-    get_process_bytes,
 )
-from lmray.train.planning.parts import add_tower_flops, count_images, describe_parts, find_part_warnings, resume_targets
+from lmray.train.planning.parts import add_tower_flops, describe_parts, find_part_warnings, resume_targets
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.row_counts import describe_rows
 from lmray.train.planning.shape import compute_shape
@@ -233,8 +228,8 @@ def _build_plan(
     shape = compute_shape(job, prepared, steps, dtype=dtype, attention=attention)
     check_layers(job.train, shape)
     job.train.optim.check(shape.trained_shapes, device=device)
-    micro_batch = _find_largest_batch(job, prepared, shape, dtype)
-    settings = _make_memory_settings(job, shape, dtype, device)
+    micro_batch = find_largest_batch(job, prepared, shape, dtype)
+    settings = make_memory_settings(job, shape, dtype, device)
     sharding, sharding_reason = choose_sharding(job, shape, micro_batch, settings, machines)
     check_sharding(job, sharding)
     check_loftq(job, shape)
@@ -271,7 +266,7 @@ def _build_plan(
         rows_per_step=rows_per_step,
         samples=samples,
         steps=steps,
-        memory_bytes=_estimate_memory(
+        memory_bytes=estimate_job_memory(
             job, shape, micro_batch, **settings, sharding=sharding, loads_unsharded=loading == "whole"
         ),
         row_bytes=estimate_sequence_bytes(shape, micro_batch, dtype, device=device),
@@ -313,53 +308,6 @@ def count_epoch_samples(job: TrainJob, num_rows: int, rows_per_step: int) -> flo
     if rollouts is None:
         return num_rows
     return num_rows / rollouts.num_prompts * rollouts.steps_per_round(rows_per_step) * rows_per_step
-
-
-def _find_largest_batch(job: TrainJob, prepared: PreparedTraining, shape: ModelShape, dtype: str) -> PlannedBatch:
-    def find_worst(sequences: batch.PackedDataset | ChunkedDataset, count: int) -> PlannedBatch:
-        largest = find_worst_batch(sequences, count)
-        return replace(
-            largest,
-            tokens=largest.tokens + job.adapter.virtual_tokens,
-            eager=shape.attention == "eager",
-            checkpointed=job.train.gradient_checkpointing,
-            distilled=job.method.distills,
-            teacher=prepared.teacher.get_shape(dtype) if prepared.teacher else None,
-            image_tokens=count_images(prepared).max_sequence_tokens,
-        )
-
-    largest = find_worst(prepared.sequences, job.train.per_device_train_batch_size)
-    if rollouts := job.method.rollout_config:
-        longest_prompt = int((prepared.sequences.lengths - prepared.sequences.supervised).max())
-        tokens = min(job.data.max_length, longest_prompt + rollouts.max_tokens)
-        return replace(largest, tokens=tokens, supervised=rollouts.max_tokens)
-    if not job.method.is_generative:
-        return replace(largest, supervised=2)  # one score at the end of each completion
-    if not prepared.search_sequences:
-        return largest
-    return replace(largest, search=replace(find_worst(prepared.search_sequences, 1), searched=True))
-
-
-def _estimate_memory(
-    job: TrainJob, shape: ModelShape, micro_batch: PlannedBatch, dtype: str, **settings: Any
-) -> dict[str, int]:
-    """`estimate_memory`, plus the KV cache's excess over a step if the worker samples rollouts itself."""
-    parts, rollouts = estimate_memory(shape, micro_batch, dtype, **settings), job.method.rollout_config
-    if rollouts is None or job.resources.answer_workers:
-        return parts
-    num_concurrent = min(rollouts.engine.max_batch_size, rollouts.num_prompts * rollouts.num_generations)
-    cache = shape.kv_cache_bytes(dtype, rows=num_concurrent, tokens=micro_batch.tokens)
-    extra = max(0, cache - parts["activations"] - parts["logits"])
-    return {**parts, "answers": extra, "total": parts["total"] + extra}
-
-
-def _make_memory_settings(job: TrainJob, shape: ModelShape, dtype: str, device: str) -> dict[str, Any]:
-    """Arguments of the memory estimate. Optimizers report their state size for float32 weights."""
-    optimizer_bytes = job.train.optim.state_bytes(shape.trained_shapes) * shape.trained_bytes
-    optimizer_bytes //= 4 * max(1, shape.trained)
-    sizes = {"process_bytes": get_process_bytes(), "optimizer_bytes": optimizer_bytes}
-    fewest = job.resources.workers.min  # the largest shards
-    return {"dtype": dtype, "device": device, "workers": fewest, **sizes}
 
 
 def _describe_model(
