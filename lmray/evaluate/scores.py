@@ -1,0 +1,31 @@
+"""`scores.json` of a training run: the per-example scores behind its metrics, for a bootstrap across runs."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from pathlib import Path
+
+from lmray.config import Document, decode, dump
+from lmray.evaluate.confidence import TaskScores
+from lmray.job import EvaluateArgs
+from lmray.runs.archive import RESTART_HINT
+from lmray.storage.files import read_json, write_json
+from lmray.tasks.base import ScoredExample
+
+SCORES_FILE = "scores.json"
+
+
+def save_scores(folder: Path, scores: TaskScores) -> None:
+    """Writes each task, with its data-dependent settings, and its scored examples."""
+    examples = [[asdict(example) for example in scored] for _, scored in scores]
+    write_json(folder / SCORES_FILE, {"tasks": [dump(task) for task, _ in scores], "examples": examples})
+
+
+def read_scores(folder: Path) -> TaskScores:
+    """The scores of the run in `folder`. Raises ArtifactError if they are missing or corrupt."""
+    stored = read_json(folder / SCORES_FILE, hint=RESTART_HINT)
+    tasks = decode(EvaluateArgs, Document(str(folder / SCORES_FILE), {"tasks": stored["tasks"]})).tasks
+    return [
+        (task, [ScoredExample(**fields | {"statistics": tuple(fields["statistics"])}) for fields in scored])
+        for task, scored in zip(tasks, stored["examples"], strict=True)
+    ]
