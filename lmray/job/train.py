@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal, cast
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import BeforeValidator, Field, field_validator, model_validator
 
 from lmray.adapters.base import Adapter
 from lmray.components import ADAPTERS, METHODS, OPTIMIZERS, SCHEDULES, SHARDINGS, TRACKERS
@@ -21,6 +21,11 @@ from lmray.sharding.base import Sharding
 from lmray.trackers.base import Tracker
 
 Fraction = Annotated[float, Field(ge=0.0, le=1.0)]
+
+
+def _name_switch(value: Any) -> Any:
+    """YAML reads `on` and `off` as booleans."""
+    return ("on" if value else "off") if isinstance(value, bool) else value
 
 
 class TrainArgs(Config):
@@ -48,6 +53,11 @@ class TrainArgs(Config):
     """NEFTune noise on the embeddings during training; its paper uses 5 to 15. Empty: off."""
     torch_compile: bool = False
     """Compile the decoder layers with `torch.compile`; `train.compile_seconds` reports the time."""
+    prefix_sharing: Annotated[Literal["auto", "on", "off"], BeforeValidator(_name_switch), OmitDefaultFromRunKey()] = (
+        "auto"
+    )
+    """Compute a prefix that examples of a micro-batch share only once. `auto`: where that is exact and saves work.
+    `on`: also where it saves little, and an error where it is not exact. Not part of the run key."""
     num_train_epochs: Annotated[float, Field(gt=0.0)] = 1.0
     max_steps: Annotated[int, Field(ge=1)] | None = None
     """Optimizer steps; overrides `num_train_epochs`."""
