@@ -56,6 +56,7 @@ def make_site_job(job: FederateJob, site: Site) -> TrainJob:
         "storage": get_storage(job),
         "data.train": sources,
         "data.eval": dump(eval_data) if eval_data and splits else None,
+        "data.train_fraction": 1.0 if job.dealt else job.job.data.train_fraction,  # a partition is already reduced
         "output": None,
         "report_to": [],
         "sharding": "single",
