@@ -1,5 +1,5 @@
-"""Gates of pipeline steps: `METRIC OPERATOR NUMBER`, or `METRIC OPERATOR production.METRIC` with an optional offset.
-They are parsed, never passed to `eval`."""
+"""Gates of pipeline steps: `METRIC OPERATOR NUMBER`, or a comparison with `production.METRIC` or `base.NAME` and an
+optional offset. They are parsed, never passed to `eval`."""
 
 from __future__ import annotations
 
@@ -9,14 +9,15 @@ from dataclasses import dataclass
 
 OPERATORS = {">=": operator.ge, "<=": operator.le, ">": operator.gt, "<": operator.lt}
 GRAMMAR = (
-    "METRIC, then >= <= > or <, then a number or `production.METRIC`, optionally followed by `+ NUMBER` or `- NUMBER`"
+    "METRIC, then >= <= > or <, then a number, or `production.METRIC` or `base.NAME`, "
+    "optionally followed by `+ NUMBER` or `- NUMBER`"
 )
 PRODUCTION = "production."
 
 _METRIC, _NUMBER = r"[A-Za-z][\w.\-]*", r"\d+(?:\.\d*)?(?:[eE][+-]?\d+)?|\.\d+"
 _GATE = re.compile(
     rf"\s*(?P<metric>{_METRIC})\s*(?P<operator>>=|<=|>|<)\s*"
-    rf"(?:(?P<number>[+-]?(?:{_NUMBER}))|production\.(?P<production>{_METRIC})"
+    rf"(?:(?P<number>[+-]?(?:{_NUMBER}))|(?:production\.(?P<production>{_METRIC})|(?P<base>base\.{_METRIC}))"
     rf"(?:\s*(?P<sign>[+-])\s*(?P<offset>{_NUMBER}))?)\s*"
 )
 
@@ -30,9 +31,11 @@ class Gate:
     """The step's metric."""
     operator: str
     number: float
-    """The threshold, or the offset added to the production metric."""
+    """The threshold, or the offset added to the production or base metric."""
     production: str | None = None
     """The production version's metric; None for a plain threshold."""
+    base: str | None = None
+    """The step's metric of the base model, like `base.loss`, if the gate compares with that."""
 
     @classmethod
     def parse(cls, text: str) -> Gate:
@@ -42,8 +45,10 @@ class Gate:
             hint = "write it like `eval.loss <= 1.2` or `eval.exact_match >= production.eval.exact_match - 0.01`"
             raise ValueError(f"`{text}` is not a comparison; hint: {hint}")
         number = float(match["number"] or (match["sign"] or "") + (match["offset"] or "0"))
-        return cls(" ".join(text.split()), match["metric"], match["operator"], number, match["production"])
+        return cls(
+            " ".join(text.split()), match["metric"], match["operator"], number, match["production"], match["base"]
+        )
 
     def passes(self, value: float, production_value: float = 0.0) -> bool:
-        """Whether `value` passes, given the production version's value. NaN never does."""
+        """Whether `value` passes, given the value of the production version or the base model. NaN never does."""
         return OPERATORS[self.operator](value, production_value + self.number)

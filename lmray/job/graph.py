@@ -155,7 +155,15 @@ def list_metrics(job: Tree) -> tuple[str, ...]:
     tasks = [one.get("name") if isinstance(one, Mapping) else one for one in args.get("tasks") or ()]
     names = [name for task in tasks if task in TASKS.names() for name in TASKS.load(str(task)).metrics or (task,)]
     found += tuple(f"eval.{name}" for name in names)
-    return found + tuple(f"base.{name}" for name in names if kind in ("train", "federate") and args.get("base", True))
+    has_base = args.get("base", True) if kind in ("train", "federate") else _has_base_target(job)
+    return found + tuple(f"base.{name}" for name in names if has_base)
+
+
+def _has_base_target(job: Tree) -> bool:
+    """Whether an evaluation has a target `base` before its last, whose metrics the step reports as `base.*`."""
+    targets = job.get("targets")
+    others = targets[:-1] if isinstance(targets, list | tuple) else ()
+    return any(isinstance(target, Mapping) and target.get("label") == "base" for target in others)
 
 
 def check_graph(steps: Mapping[str, Tree]) -> list[GraphProblem]:
@@ -215,10 +223,12 @@ def _check_gates(steps: Mapping[str, Tree], name: str) -> Iterator[GraphProblem]
         except ValueError:  # decoding reports it
             continue
         reported = list_metrics(job)
-        for one in filter(None, (gate.metric, gate.production)):
+        for one in filter(None, (gate.metric, gate.production, gate.base)):
             if not any(fnmatchcase(one, pattern) for pattern in reported) or not is_metric(one):
                 found = f"`{name}` does not report `{one}`"
                 hint = did_you_mean(one, reported) or "add a task to its job's `evaluate.tasks`"
+                if one.startswith("base.") and job.get("kind") == "evaluate" and not _has_base_target(job):
+                    hint = "add `{label: base}` as the first of its `targets`"
                 yield GraphProblem((name, "gate", index), found, ", ".join(reported), hint)
                 break
         else:

@@ -77,7 +77,7 @@ class SweepJob(Job):
                 yield f"no trial reports `{name}`, only {', '.join(reported)}; hint: {_suggest_task(name, reported)}"
         for name, text in self.constraints.items():
             try:
-                wrong = Gate.parse(f"{name} {text}").production
+                wrong = (gate := Gate.parse(f"{name} {text}")).production or gate.base
             except ValueError:
                 wrong = text
             if wrong:

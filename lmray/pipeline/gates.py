@@ -1,4 +1,4 @@
-"""Quality gates: compare a step's metrics with fixed thresholds or with the production version."""
+"""Quality gates: compare a step's metrics with fixed thresholds, the base model or the production version."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from lmray.pipeline.record import GateResult
 from lmray.storage.store import open_store
 
 PRODUCTION_STAGE = "production"
+BASE_MODEL = "the base model"
 
 
 def evaluate_gates(
@@ -33,6 +34,11 @@ def _check_gate(
     gate: Gate, metrics: Mapping[str, float], production: tuple[str, Mapping[str, float]] | None
 ) -> GateResult:
     value = metrics.get(gate.metric)
+    if gate.base is not None:
+        if (base := metrics.get(gate.base)) is None:
+            return GateResult(gate.text, False, value, None, BASE_MODEL)
+        passed = value is not None and gate.passes(value, base)
+        return GateResult(gate.text, passed, value, base + gate.number, BASE_MODEL)
     if gate.production is None:
         return GateResult(gate.text, value is not None and gate.passes(value), value, gate.number)
     if production is None:
@@ -83,7 +89,7 @@ def check_gates(job: PipelineJob, tree: Mapping[str, Any], names: Sequence[str])
             continue
         step_job = step.job.model_copy(update={"storage": job.storage})
         for verdict in evaluate_gates(step.gate, {}, step_job, artifact):
-            if verdict.bound is None and verdict.version is not None:
+            if verdict.bound is None and verdict.version not in (None, BASE_MODEL):
                 hint = f"`lmray artifacts show {verdict.version}` lists its metrics; remove the gate for one run"
                 problem = f"`{verdict.gate}`: {verdict.version} in production has no such metric"
                 raise ConfigError(f"steps.{name}.gate", problem, hint=hint)

@@ -27,7 +27,7 @@ class GateResult:
     bound: float | None
     """The threshold; None if there was no production value."""
     version: str | None = None
-    """`NAME@VERSION` of the production version."""
+    """`NAME@VERSION` of the production version, or the words for the base model."""
 
     def describe(self) -> str:
         """The outcome as a sentence, with the numbers."""

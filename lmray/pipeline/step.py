@@ -59,13 +59,19 @@ def run_step(step: ReadyStep, started: StepRecord, run: JobRunner, call: Callabl
     result = _run_job(config, run)
     if result.status == "stopped":
         return started.finish(STOPPED, gives=extract_outputs(result))
-    changes: dict[str, Any] = {"gives": extract_outputs(result), "metrics": dict(result.metrics)}
+    changes: dict[str, Any] = {"gives": extract_outputs(result), "metrics": {**result.metrics, **_get_base(result)}}
     if result.status == "failed":
         return started.finish(FAILED, error="; ".join(result.details.get("worse", ())) or "failed", **changes)
     ended = started.finish(SUCCEEDED, **changes)
     if isinstance(config, EvaluateJob) and not config.tolerances and artifact_of(step.tree, step.name) is not None:
         record_evaluation(config, result.metrics, run=result.run)
     return _with_verdicts(step, ended)
+
+
+def _get_base(result: Result) -> dict[str, float]:
+    """The metrics of an evaluation's target `base`, under the names that training gives them."""
+    metrics = result.details.get("targets", {}).get("base", {})
+    return {f"base.{name.removeprefix('eval.')}": value for name, value in metrics.items() if name.startswith("eval.")}
 
 
 def _with_verdicts(step: ReadyStep, record: StepRecord) -> StepRecord:
