@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from lmray.cli.output import clean_stdout, print_stderr
+from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
     from lmray.config.writer import Scaffold
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 DEFAULT_VISION_MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
 MODEL_HELP = f"Base model: a Hub id, or a folder. Default: {DEFAULT_MODEL}; for images, {DEFAULT_VISION_MODEL}."
+DEFAULT_TEACHER = "HuggingFaceTB/SmolLM2-360M-Instruct"
+TEACHER_HELP = f"The model that writes new rows. Default: {DEFAULT_TEACHER}; with --model, that model."
 app = typer.Typer(no_args_is_help=True, help="Generate a job file for your own data or artifacts.")
 NameOption = Annotated[
     str | None, typer.Option("--name", help="Name of the run and its artifact. Default: derived from the data.")
@@ -25,19 +28,46 @@ NameOption = Annotated[
 
 @app.command()
 def train(
-    data: Annotated[list[str], typer.Argument(metavar="DATA...", help="Files, folders, URLs or hf:OWNER/NAME.")],
+    data: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[DATA...]", help="Labeled rows: files, folders, URLs or hf:OWNER/NAME."),
+    ] = None,
     model: Annotated[str | None, typer.Option(help=MODEL_HELP)] = None,
     name: NameOption = None,
+    *,
+    documents: Annotated[
+        list[str] | None,
+        typer.Option(metavar="FOLDER", help="Documents that a teacher writes questions and answers about."),
+    ] = None,
+    unlabeled: Annotated[
+        list[str] | None,
+        typer.Option("--unlabeled", "--unlabelled", metavar="FILE", help="Prompts that a teacher completes."),
+    ] = None,
+    teacher: Annotated[str | None, typer.Option(help=TEACHER_HELP)] = None,
 ) -> None:
-    """Generate a training job for your data.
+    """Generate a training job for your data; with --documents or --unlabeled, a pipeline from synthesis to promotion.
 
     Example: lmray new train faq.csv > job.yaml
     """
+    data, documents, unlabeled = data or [], documents or [], unlabeled or []
+    if not (data or documents or unlabeled):
+        raise ConfigError(
+            "DATA", "is missing", hint="name a file of examples, `--documents FOLDER` or `--unlabeled FILE`"
+        )
+    if teacher is not None and not (documents or unlabeled):
+        raise ConfigError("--teacher", "has nothing to work on", hint="add `--documents FOLDER` or `--unlabeled FILE`")
     with clean_stdout(True):
         from lmray.train.scaffold import derive_name, scaffold_train_job
 
-        models = {"model": model or DEFAULT_MODEL, "vision_model": model or DEFAULT_VISION_MODEL}
-        scaffold = scaffold_train_job(data, **models, name=name or derive_name(data[0]))
+        name = name or derive_name([*data, *documents, *unlabeled][0])
+        if documents or unlabeled:
+            from lmray.pipeline.scaffold import PipelineInputs, scaffold_pipeline
+
+            models = {"model": model or DEFAULT_MODEL, "teacher": teacher or model or DEFAULT_TEACHER}
+            scaffold = scaffold_pipeline(PipelineInputs(data, documents, unlabeled), **models, name=name)
+        else:
+            models = {"model": model or DEFAULT_MODEL, "vision_model": model or DEFAULT_VISION_MODEL}
+            scaffold = scaffold_train_job(data, **models, name=name)
     _print_scaffold(scaffold, "job.yaml")
 
 

@@ -73,8 +73,8 @@ class DatasetSplits:
     dropped: Mapping[str, int] = field(default_factory=dict)
     """Number of rows that are in neither split, by reason."""
     findings: Mapping[str, Any] = field(default_factory=dict)
-    """`unused_columns` by source, `empty_rows`, `notes` on unread files, `commits` of Hub datasets by source, and
-    `overlap`: the number of validation rows whose prompt also occurs in training."""
+    """`unused_columns` by source, `empty_rows`, `notes` on unread files, `commits` of Hub datasets by source,
+    `overlap`: the number of validation rows whose prompt also occurs in training, and that of `generated` rows."""
 
     @property
     def digest(self) -> str:
@@ -275,6 +275,7 @@ class _DatasetReader:
             "commits": {name: item.commit for name, item in zip(names, self.opened, strict=True) if item.commit},
             "overlap": int(np.isin(prompts[parts["eval"]], prompts[parts["train"]]).sum()) if len(prompts) else 0,
         }
+        findings |= {"generated": len(self.parents)} if self.parents else {}
         return {"read": read, "dropped": dropped, "findings": findings}
 
     def _map_rows(

@@ -19,7 +19,7 @@ from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.sharegpt import Sharegpt
 from lmray.data.mappings.text import Text
 from lmray.data.readers.sources import open_source
-from lmray.data.spec import DataSource
+from lmray.data.spec import DataSource, PromptSource
 from lmray.errors import DataError
 
 PROMPT_WORDS = """
@@ -84,6 +84,26 @@ def guess_source(source: str, *, takes_images: bool = False) -> tuple[DataSource
     fields = sorted(mapping, key=lambda field: field[0] == "image")
     columns = [f"{role} `{name}`" for role, name in fields if isinstance(name, str) and name in head[0].value]
     return data_source, f"{mapping.name}{': ' if columns else ''}{', '.join(columns)}"
+
+
+def guess_prompt_source(source: str, known: Iterable[Mapping | None] = ()) -> PromptSource:
+    """A source of unlabeled prompts: read by the first of the `known` mappings that fits, else by its detected format,
+    else from its likeliest column. Raises DataError if it has no text."""
+    opened = open_source(source, None)
+    if not (head := list(islice(opened.rows, HEAD_ROWS))):
+        raise DataError(f"data source `{source}`", "is empty: it has no rows")
+    for mapping in () if opened.mapping else filter(None, known):
+        with suppress(DataError):
+            if mapping.to_prompt(head[0]).text is None:
+                return PromptSource(source=source, mapping=mapping)
+    with suppress(DataError):
+        if opened.mapping or not isinstance(detect(head, require_completion=False).mapping, Text):
+            return PromptSource(source=source)
+    texts = {column: size for column in head[0].value if (size := _mean_length(head, column))}
+    if not texts:
+        raise DataError(head[0].where, f"has no text to use as the prompt in its columns {', '.join(head[0].value)}")
+    column = _find_by_name(texts, PROMPT_WORDS) or max(texts, key=texts.__getitem__)
+    return PromptSource(source=source, mapping=Columns(prompt=column))
 
 
 def _try_detect(head: Sequence[DataRow]) -> Mapping | None:

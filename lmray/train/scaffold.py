@@ -6,7 +6,8 @@ import math
 import re
 import unicodedata
 from collections.abc import Mapping, Sequence
-from itertools import count
+from dataclasses import dataclass
+from itertools import count, islice
 from pathlib import Path
 from typing import Any
 
@@ -14,20 +15,22 @@ import numpy as np
 
 from lmray.config import Document
 from lmray.config.reader import parse_value
-from lmray.config.writer import Scaffold, fill_template
+from lmray.config.writer import Scaffold, fill_template, to_inline_yaml
 from lmray.data.chat.template import add_template_shims
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.group_ids import hash_prompt
 from lmray.data.guess import guess_source, has_images
 from lmray.data.images.reader import has_image_processor
 from lmray.data.prompt_completion import apply_plain_template
+from lmray.data.provenance import read_parents
 from lmray.data.readers.files import SUFFIXES
 from lmray.data.readers.folder_splits import select_split
 from lmray.data.readers.sources import find_files
-from lmray.data.spec import DataSource, DataSpec
+from lmray.data.spec import DataSource, DataSpec, PromptSource
 from lmray.data.tokenization.tokenize import tokenize_all
 from lmray.errors import ConfigError
 from lmray.job import TrainJob, decode_job
+from lmray.job.hyperparameters import BATCH_SIZE, Hyperparameters, choose_eval_split, choose_hyperparameters
 from lmray.models.chat import ChatSettings
 from lmray.models.loading.load import has_template, load_config, load_tokenizer, read_stop_token_ids
 from lmray.models.loading.source import ResolvedModel, find_model
@@ -47,15 +50,20 @@ HEAD = """\
 # Trains a model on your own data. `lmray check` shows what this file will do, `lmray run` does it.
 kind: train
 name: $name  # of the run; to start over: `lmray run job.yaml --restart`
+"""
+MODEL = """\
 model: $model  # a Hugging Face Hub id, or a folder
 data:
   train:
 """
 EVAL_SPLIT = """\
-  eval: {split: $split, by_prompt: $by_prompt}  # fraction held out as the validation set
+  eval: {split: $split, by_prompt: $by_prompt}  # the validation set: a fraction of the real rows
 """
 EVAL_SOURCES = """\
   eval: {sources: $held_out}  # the validation files of the folder, else its test files
+"""
+GROUPED = """\
+  # `by_prompt` keeps rows with one prompt together, so that no validation prompt is trained on
 """
 TRAIN = """\
   max_length: $max_length  # tokens; longer examples are dropped
@@ -64,8 +72,6 @@ method: $method
 adapter: {name: lora, r: 16, lora_alpha: 32, target_modules: all-linear}
 sharding: auto
 train:
-  learning_rate: $learning_rate  # change this first: half of it, or twice as much
-  num_train_epochs: $epochs  # passes over the data; raise it if the model underfits
   per_device_train_batch_size: $rows  # on out-of-memory (OOM), halve this and double the next
   gradient_accumulation_steps: $accumulation
 """
@@ -80,15 +86,22 @@ SAMPLE_SIZE = 1000
 """Number of examples tokenized to choose `max_length`."""
 MIN_PACKED_EXAMPLES = 1000
 """Minimum examples for packing; a smaller dataset would give too few steps."""
-BATCH_SIZE = 8
-"""Sequences per optimizer step."""
-MIN_STEPS = 60
-"""Minimum steps of a run, within ten epochs."""
 FILE_SUFFIXES = (*SUFFIXES, ".gz")
 TEMPLATE = "chatml"
 """The chat template for a model that has none."""
 ENTRY = "dataset_info.json:"
 """Precedes the dataset name in a LLaMA-Factory source."""
+
+
+@dataclass(frozen=True)
+class DataDraft:
+    """The user's data, as a job for one model will read it."""
+
+    sources: tuple[DataSource, ...]
+    examples: DatasetSplits
+    values: dict[str, Any]
+    """The values of `render_train_job` that follow from the data."""
+    notes: tuple[str, ...]
 
 
 def scaffold_train_job(sources: Sequence[str], *, model: str, name: str, vision_model: str | None = None) -> Scaffold:
@@ -97,33 +110,47 @@ def scaffold_train_job(sources: Sequence[str], *, model: str, name: str, vision_
     model."""
     if vision_model is not None and any(map(has_images, sources)):
         model = vision_model
-    found = find_model(model, weights=False)
+    draft, machine = draft_data(sources, model), get_local_machine()
+    values = draft.values | {"name": name, "rows": BATCH_SIZE, "accumulation": 1}
+    first = _decode(values, None)
+    prepared = prepare_training(first)
+    plan = make_plan(first, prepared)
+    estimates = preflight(first, plan, (machine,), flops_per_s=measure_flops(plan.dtype, plan.device), disk=False)
+    values |= choose_schedule(plan.data["rows"], estimates.max_micro_batch, on_gpu=machine.gpus > 0)
+    chosen = choose_hyperparameters(plan.data["rows"], plan.data["eval_examples"])
+    final_plan = _plan_with_free_name(values, chosen, prepared)
+    # A frozen tower runs in the first epoch only, so with images the time is not proportional to the epochs.
+    scale = final_plan.flops["total"] / plan.flops["total"] if prepared.has_images else chosen.num_train_epochs
+    summary = _summarize(final_plan, estimates, chosen, time_scale=scale)
+    return Scaffold(_render_file(values | {"name": final_plan.name}, chosen), (*draft.notes, *summary))
+
+
+def draft_data(sources: Sequence[str], model: str) -> DataDraft:
+    """Reads `sources`, and chooses how `model` is trained on them. Raises like `scaffold_train_job`."""
+    found, on_gpu = find_model(model, weights=False), get_local_machine().gpus > 0
     takes_images = has_image_processor(found.folder)
     guesses = [guess_source(source, takes_images=takes_images) for source in sources]
-    specs, machine = tuple(source for source, _ in guesses), get_local_machine()
+    specs = tuple(source for source, _ in guesses)
     examples = read_examples(DataSpec(train=specs), takes_images=takes_images)
     notes = [
         f"read       {source.source}: {num_rows} rows, {description}"
         for (source, description), (_, num_rows) in zip(guesses, examples.mixture, strict=True)
     ]
-    model_section, resolved = _resolve_model(examples, model, found, on_gpu=machine.gpus > 0)
-    values: dict[str, Any] = {"name": name, "model": model_section, "gpus": int(machine.gpus > 0)}
-    values["split"] = choose_eval_split(len(examples.train))
-    values |= {"method": "sft" if examples.has_chats else "pretrain", "learning_rate": 5e-4}
-    values |= {"max_length": _choose_max_length(examples, resolved), "epochs": 1, "rows": BATCH_SIZE, "accumulation": 1}
+    section, resolved = _resolve_model(examples, model, found, on_gpu=on_gpu)
+    values: dict[str, Any] = {"model": section, "gpus": int(on_gpu), "sources": list(map(format_source, specs))}
+    values |= {
+        "method": "sft" if examples.has_chats else "pretrain",
+        "max_length": measure_max_length(examples, resolved),
+    }
     values["packing"] = len(examples.train) >= MIN_PACKED_EXAMPLES
-    values["by_prompt"] = len({hash_prompt(example, None) for example in examples.train[:SAMPLE_SIZE]}) > 1
-    values["held_out"] = [_format_source(source) for source in specs if _has_splits(source)]
-    first = _decode(specs, values)
-    prepared = prepare_training(first)
-    plan = make_plan(first, prepared)
-    estimates = preflight(first, plan, (machine,), flops_per_s=measure_flops(plan.dtype, plan.device), disk=False)
-    values |= choose_schedule(plan.data["rows"], estimates.max_micro_batch, on_gpu=machine.gpus > 0)
-    final_plan = _plan_with_free_name(specs, values, prepared)
-    # A frozen tower runs in the first epoch only, so with images the time is not proportional to the epochs.
-    scale = final_plan.flops["total"] / plan.flops["total"] if examples.has_images else values["epochs"]
-    summary = _summarize(final_plan, estimates, values["epochs"], time_scale=scale)
-    return Scaffold(_render_job(specs, values | {"name": final_plan.name}), (*notes, *summary))
+    num_generated = examples.findings.get("generated", 0)
+    values["split"] = choose_eval_split(len(examples.train) - num_generated)
+    real = (example for example in examples.train if read_parents(example.columns) is None)
+    values["by_prompt"] = len({hash_prompt(example, None) for example in islice(real, SAMPLE_SIZE)}) > 1
+    values["held_out"] = [format_source(source) for source in specs if _has_splits(source)]
+    if num_generated and not render_eval(values):
+        notes.append("warning    no validation set: the rows are model-generated; name a file of real rows too")
+    return DataDraft(specs, examples, values, tuple(notes))
 
 
 def derive_name(source: str) -> str:
@@ -136,13 +163,6 @@ def derive_name(source: str) -> str:
     return "own-data"
 
 
-def choose_eval_split(num_examples: int) -> float | None:
-    """The validation fraction: 20% of a small dataset, 10% of a medium one, about 500 examples of a large one."""
-    if num_examples < 2:
-        return None
-    return 0.2 if num_examples < 200 else 0.1 if num_examples <= 5000 else float(f"{500 / num_examples:.1g}")
-
-
 def choose_max_length(lengths: np.ndarray, positions: int | None) -> int:
     """A `max_length` that covers the longest example, or the 99th percentile if there are outliers."""
     p99, longest = int(np.quantile(lengths, 0.99, method="higher")), int(lengths.max())
@@ -151,12 +171,11 @@ def choose_max_length(lengths: np.ndarray, positions: int | None) -> int:
 
 
 def choose_schedule(num_sequences: int, max_micro_batch: int | None, *, on_gpu: bool) -> dict[str, Any]:
-    """Epochs, micro-batch size and gradient accumulation for `num_sequences` per epoch. On a CPU, a micro-batch of two
-    is as fast as a larger one."""
+    """Epochs without early stopping, micro-batch size and gradient accumulation for `num_sequences` per epoch. On a
+    CPU, a micro-batch of two is as fast as a larger one."""
     limit = min(BATCH_SIZE if on_gpu else 2, max_micro_batch or 1)
     micro_batch = 2 ** int(math.log2(limit))
-    min_epochs = 3 if num_sequences < 1000 * BATCH_SIZE else 1
-    epochs = min(10, max(min_epochs, math.ceil(MIN_STEPS * BATCH_SIZE / num_sequences)))
+    epochs = choose_hyperparameters(num_sequences, 0).num_train_epochs
     return {"epochs": epochs, "rows": micro_batch, "accumulation": BATCH_SIZE // micro_batch}
 
 
@@ -180,7 +199,8 @@ def _splits_images(model: ResolvedModel) -> bool:
     return path.is_file() and bool(read_json(path, hint="download the model again").get("do_image_splitting"))
 
 
-def _choose_max_length(examples: DatasetSplits, model: ResolvedModel) -> int:
+def measure_max_length(examples: DatasetSplits, model: ResolvedModel) -> int:
+    """`choose_max_length` for a sample of the training examples."""
     folder = model.folder
     positions = get_max_positions(load_config(folder))
     if not examples.has_chats:  # documents are concatenated and chunked
@@ -194,11 +214,31 @@ def _choose_max_length(examples: DatasetSplits, model: ResolvedModel) -> int:
     return choose_max_length(tokenized.examples.lengths, positions)
 
 
-def _render_job(specs: Sequence[DataSource], values: Mapping[str, Any]) -> str:
-    sources = {f"source{number}": _format_source(source) for number, source in enumerate(specs)}
-    eval_section = EVAL_SOURCES if values["held_out"] else EVAL_SPLIT * (values["split"] is not None)
-    parts = [HEAD, *(f"    - ${name}\n" for name in sources), eval_section, TRAIN, EVALUATE * bool(eval_section), TAIL]
-    return fill_template("".join(parts), **sources, **values)
+def render_eval(values: Mapping[str, Any]) -> str:
+    """The `eval` entry of a `data` section; empty if there is no validation set."""
+    template = EVAL_SOURCES if values["held_out"] else EVAL_SPLIT * (values["split"] is not None)
+    return fill_template(template, **values)
+
+
+def render_train_job(values: Mapping[str, Any], chosen: Hyperparameters | None, *, evaluates: bool = True) -> str:
+    """A training job without `kind` and `name`, with the reason for each of the `chosen` settings as a comment."""
+    eval_section = render_eval(values)
+    is_grouped = bool(eval_section) and values["by_prompt"] and not values["held_out"]
+    reasons = chosen.reasons.items() if chosen else ()
+    parts = [
+        fill_template(MODEL, **values),
+        *(f"    - {to_inline_yaml(source)}\n" for source in values["sources"]),
+        eval_section + GROUPED * is_grouped,
+        fill_template(TRAIN, **values),
+        *(f"  {name}: {to_inline_yaml(getattr(chosen, name))}  # {reason}\n" for name, reason in reasons),
+        EVALUATE * (evaluates and bool(eval_section)),
+        fill_template(TAIL, **values),
+    ]
+    return "".join(parts)
+
+
+def _render_file(values: Mapping[str, Any], chosen: Hyperparameters | None) -> str:
+    return fill_template(HEAD, **values) + render_train_job(values, chosen)
 
 
 def _has_splits(source: DataSource) -> bool:
@@ -207,7 +247,7 @@ def _has_splits(source: DataSource) -> bool:
     return len(select_split(folder, files, "train")) < len(files)
 
 
-def _format_source(source: DataSource) -> dict[str, Any]:
+def format_source(source: DataSource | PromptSource) -> dict[str, Any]:
     """The source as a person would write it, without defaults."""
     if source.mapping is None:
         return {"source": source.source}
@@ -219,17 +259,15 @@ def _format_source(source: DataSource) -> dict[str, Any]:
     return {"source": source.source, "mapping": fields}
 
 
-def _decode(specs: Sequence[DataSource], values: Mapping[str, Any]) -> TrainJob:
-    return decode_job(Document("the draft", parse_value(_render_job(specs, values), "the draft")))
+def _decode(values: Mapping[str, Any], chosen: Hyperparameters | None) -> TrainJob:
+    return decode_job(Document("the draft", parse_value(_render_file(values, chosen), "the draft")))
 
 
-def _plan_with_free_name(
-    specs: Sequence[DataSource], values: Mapping[str, Any], prepared: PreparedTraining
-) -> TrainPlan:
+def _plan_with_free_name(values: Mapping[str, Any], chosen: Hyperparameters, prepared: PreparedTraining) -> TrainPlan:
     """The plan of the job, with a number appended to its name if another run has it."""
     for number in count(1):
         name = values["name"] if number == 1 else f"{values['name'][:60]}-{number}"
-        job = _decode(specs, {**values, "name": name})
+        job = _decode({**values, "name": name}, chosen)
         try:
             previous = load_stored_plan(job, prepared, run_folder(job))
         except ConfigError:
@@ -238,14 +276,15 @@ def _plan_with_free_name(
     raise AssertionError("unreachable")
 
 
-def _summarize(plan: TrainPlan, estimates: Preflight, epochs: int, *, time_scale: float) -> list[str]:
+def _summarize(plan: TrainPlan, estimates: Preflight, chosen: Hyperparameters, *, time_scale: float) -> list[str]:
     data, times = plan.data, [human_seconds(time_scale * seconds) for seconds in estimates.total_seconds]
     return [
         f"lengths    {data['tokens_median']} (median), {data['tokens_max']} (longest) tokens per example, "
         f"{data['dropped']} longer ones dropped",
         *describe_images(data),
         *describe_unread(data["findings"]),
-        f"steps      {plan.steps} in {epochs} epoch(s), {data['eval_examples']} examples held out",
+        f"steps      {plan.steps} in {chosen.num_train_epochs} epoch(s), {data['eval_examples']} examples held out"
+        + ", with early stopping" * chosen.load_best_model_at_end,
         f"time       about {times[1]} here, likely between {times[0]} and {times[2]}",
         *(f"warning    {line}" for line in (*plan.warnings, *estimates.warnings)),
     ]

@@ -1,0 +1,255 @@
+"""Generates the pipeline of `lmray new train --documents` and `--unlabeled`: synthesize, train, evaluate, promote."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from lmray.config import Document
+from lmray.config.reader import parse_value
+from lmray.config.writer import Scaffold, fill_template
+from lmray.data.base import Example
+from lmray.data.examples import DatasetSplits, read_examples
+from lmray.data.guess import guess_prompt_source, has_images
+from lmray.data.prompts import read_prompts
+from lmray.data.spec import DataSpec, DocumentSource, PromptSpec
+from lmray.errors import ArtifactError, DataError
+from lmray.generate.teacher import describe_skipped
+from lmray.job import decode_job
+from lmray.job.hyperparameters import choose_hyperparameters
+from lmray.models.loading.load import has_template, load_config
+from lmray.models.loading.source import ResolvedModel, find_model
+from lmray.models.rope import get_max_positions
+from lmray.recipes.base import RecipeInput, Turns
+from lmray.recipes.document_qa import DocumentQa
+from lmray.resources.hardware import get_local_machine
+from lmray.train.scaffold import (
+    SAMPLE_SIZE,
+    TEMPLATE,
+    DataDraft,
+    draft_data,
+    format_source,
+    measure_max_length,
+    render_eval,
+    render_train_job,
+)
+
+T = TypeVar("T")
+HEAD = """\
+# A teacher writes training rows, and a model is trained on them. `lmray check` shows what this file will do,
+# `lmray run` does it and resumes it. Read some new rows in the report: a small teacher makes mistakes.
+kind: pipeline
+name: $name
+max_concurrent_steps: 1
+steps:
+"""
+QUESTIONS = """\
+model: {source: $teacher}  # the teacher
+recipe:
+  name: document_qa
+  documents: $documents
+  max_passage_chars: $passage_chars
+  max_prompts: null  # a number limits a trial to the first passages
+engine: {name: native, max_length: $engine_length}
+sampling: {n: $num_samples, temperature: 0.7, max_tokens: $max_tokens}  # `n` questions about each passage
+resources: {gpus_per_worker: $gpus}
+"""
+LABELS = """\
+model: {source: $teacher}  # the teacher
+recipe:
+  name: label
+  unlabeled: $unlabeled
+  prompt: "{prompt}"  # what the teacher sees; add instructions here
+filters: {max_similarity: 1.0}  # these prompts are real, so only those equal to a validation prompt are dropped
+engine: {name: native, max_length: $engine_length}
+sampling: {temperature: 0.0, max_tokens: $max_tokens}  # a completion that is cut off is dropped
+resources: {gpus_per_worker: $gpus}
+"""
+ADAPTER = """\
+adapter: "${steps.teacher.artifact}"  # to skip training the teacher, remove this line and the step `teacher`
+"""
+REAL_DATA = """\
+data:  # as in the step `train`, so that the same real rows are held out
+  train: $sources
+"""
+EVALUATE = """\
+  max_length: $max_length
+model: $model
+targets: [{label: base}, {label: tuned, adapter: "$${steps.train.artifact}"}]
+evaluate: {tasks: [loss]}  # `lmray show tasks` lists others, which score completions
+resources: {gpus_per_worker: $gpus}
+"""
+YIELD_GATE = """\
+    gate: [synthesize.yield >= 0.1]  # fails if nearly all new rows are dropped
+"""
+QUALITY_GATE = """\
+    gate:  # on the real validation rows, which early stopping also sees; add the score that you need
+      - eval.loss < base.loss
+      - eval.loss <= production.eval.loss + 0.02  # passes while nothing is in production
+"""
+PROMOTE = """\
+  promote:
+    promote: {artifact: "${steps.train.artifact}", stage: production}
+"""
+STAGE = """\
+  promote:  # not to production: without real rows to evaluate on, nothing has checked the result
+    promote: {artifact: "${steps.train.artifact}", stage: staging}
+"""
+PASSAGE_CHARS, QUESTIONS_PER_PASSAGE = 800, 4
+MAX_PAIR_TOKENS = 128
+"""Maximum tokens of a question with its answer."""
+MAX_LABEL_TOKENS = 256
+"""Maximum tokens of a label, unless labeled rows show how long they are."""
+MARGIN_TOKENS = 64
+"""Allowance for a chat template, or for another tokenizer."""
+BATCH = {"rows": 2, "accumulation": 4}
+"""A small micro-batch, because memory cannot be planned before the rows exist."""
+
+
+@dataclass(frozen=True)
+class PipelineInputs:
+    """The user's sources; `documents` or `unlabeled` has at least one."""
+
+    labeled: Sequence[str]
+    documents: Sequence[str]
+    unlabeled: Sequence[str]
+
+
+@dataclass(frozen=True)
+class _Synthesis:
+    """A draft of a synthesis step."""
+
+    job: str
+    num_rows: int
+    """Rows that it writes, at most."""
+    max_length: int
+    """Tokens that its rows need in training."""
+    notes: Sequence[str]
+
+
+def scaffold_pipeline(inputs: PipelineInputs, *, model: str, teacher: str, name: str) -> Scaffold:
+    """A pipeline file that trains `model` on the labeled rows and on those that `teacher` writes. If there are real
+    rows to validate on, it promotes the adapter to production behind a gate, else to staging. Raises DataError for
+    unusable data and ArtifactError for an unusable model."""
+    real, resolved = _draft_labeled(inputs.labeled, model), _find_teacher(teacher)
+    values = (real.values if real else _make_default_values(model)) | BATCH | {"name": name, "packing": False}
+    num_train, num_eval = _count_rows(real)
+    real_data = fill_template(REAL_DATA, **values) + render_eval(values) if real else ""
+    shared, steps, drafts = {"teacher": teacher, "gpus": values["gpus"]}, [], dict[str, _Synthesis]()
+    if inputs.documents:
+        drafts["questions"] = _draft_questions(inputs.documents, resolved, shared)
+    if inputs.unlabeled:
+        drafts["labels"] = _draft_labels(inputs.unlabeled, real, resolved, shared)
+    if inputs.unlabeled and real:
+        tuning = draft_data(inputs.labeled, teacher).values | BATCH | {"name": f"{name[:56]}-teacher", "packing": False}
+        job = render_train_job(tuning, choose_hyperparameters(num_train, num_eval), evaluates=False)
+        steps.append(_render_step("teacher:  # learns the task from your labeled rows", "train", job))
+    for step, draft in drafts.items():
+        adapter = ADAPTER if step == "labels" and real else ""
+        steps.append(_render_step(f"{step}:", "synthesize", draft.job + adapter + real_data) + YIELD_GATE)
+    longest = max(values["max_length"], *(draft.max_length for draft in drafts.values()))
+    values["max_length"] = _limit_length(longest, find_model(model, weights=False))
+    num_new = sum(draft.num_rows for draft in drafts.values())
+    sources = [*values["sources"], *({"source": f"${{steps.{step}.data}}"} for step in drafts)]
+    chosen = choose_hyperparameters(num_train + num_new, num_eval)
+    job = render_train_job(values | {"sources": sources}, chosen, evaluates=False)
+    steps.append(_render_step(f"train:  # settings for {num_train} real and up to {num_new} new rows", "train", job))
+    if num_eval:
+        steps.append(
+            _render_step("evaluate:", "evaluate", real_data + fill_template(EVALUATE, **values)) + QUALITY_GATE
+        )
+    text = fill_template(HEAD, name=name) + "".join(steps) + (PROMOTE if num_eval else STAGE)
+    decode_job(Document("the draft", parse_value(text, "the draft")))  # refuses an invalid name
+    notes = [*(real.notes if real else ()), *(note for draft in drafts.values() for note in draft.notes)]
+    notes.append(f"teacher    {teacher} writes up to {num_new} rows")
+    return Scaffold(text, (*notes, _describe_gate(num_eval)))
+
+
+def _describe_gate(num_eval: int) -> str:
+    if num_eval:
+        return f"gate       promotes to production if the loss on {num_eval} real row(s) is below the base model's"
+    return "warning    no real rows to evaluate on, so the result goes to staging only; name a file of them as DATA"
+
+
+def _render_step(heading: str, kind: str, job: str) -> str:
+    lines = f"kind: {kind}\n{job}".split("\n")  # a file name may hold other line separators
+    return f"  {heading}\n    job:\n" + "".join(f"      {line}\n" for line in lines if line)
+
+
+def _draft_labeled(sources: Sequence[str], model: str) -> DataDraft | None:
+    hint = "train on it without `--documents` and `--unlabeled`"
+    for source in filter(has_images, sources):
+        raise DataError(f"data source `{source}`", "has images, and a teacher writes text only", hint=hint)
+    draft = draft_data(sources, model) if sources else None
+    if draft is not None and not draft.examples.has_chats:
+        hint = "pass it as `--documents` or `--unlabeled`"
+        raise DataError(f"data source `{sources[0]}`", "is plain text, not prompts with completions", hint=hint)
+    return draft
+
+
+def _find_teacher(teacher: str) -> ResolvedModel:
+    resolved = find_model(teacher, weights=False)
+    if not has_template(resolved.folder):
+        hint = "name an instruction-tuned model with `--teacher`"
+        raise ArtifactError(f"teacher `{teacher}`", "has no chat template", hint=hint)
+    return resolved
+
+
+def _make_default_values(model: str) -> dict[str, Any]:
+    """The values of a `DataDraft` if there are no labeled rows."""
+    template = {} if has_template(find_model(model, weights=False).folder) else {"chat_template": TEMPLATE}
+    values = {"model": {"source": model, **template}, "gpus": int(get_local_machine().gpus > 0), "method": "sft"}
+    return values | {"sources": [], "held_out": [], "split": None, "by_prompt": False, "max_length": 0}
+
+
+def _count_rows(real: DataDraft | None) -> tuple[int, int]:
+    """The numbers of labeled training and validation rows."""
+    if real is None:
+        return 0, 0
+    section = parse_value(render_eval(real.values), "the draft") or {}
+    splits = read_examples(DataSpec(train=real.sources, **section))
+    return len(splits.train), len(splits.eval)
+
+
+def _limit_length(length: int, model: ResolvedModel) -> int:
+    return min(length, get_max_positions(load_config(model.folder)) or length)
+
+
+def _draft_questions(sources: Sequence[str], teacher: ResolvedModel, shared: Mapping[str, Any]) -> _Synthesis:
+    documents, data = tuple(DocumentSource(source=source) for source in sources), RecipeInput(())
+    requests = DocumentQa(documents=documents, max_passage_chars=PASSAGE_CHARS).make_requests(data)
+    length = _measure_prompts([request.prompt.messages for request in _sample(requests)], teacher)
+    values = {"documents": [{"source": source} for source in sources], "passage_chars": PASSAGE_CHARS}
+    values |= {"num_samples": QUESTIONS_PER_PASSAGE, "max_tokens": MAX_PAIR_TOKENS}
+    job = fill_template(QUESTIONS, **shared, **values, engine_length=_limit_length(length + MAX_PAIR_TOKENS, teacher))
+    notes = [f"read       {line}" for line in data.lines]
+    notes += [f"skipped    {line}" for line in describe_skipped(data.skipped)]
+    return _Synthesis(job, len(requests) * QUESTIONS_PER_PASSAGE, MAX_PAIR_TOKENS + 2 * MARGIN_TOKENS, notes)
+
+
+def _draft_labels(
+    sources: Sequence[str], real: DataDraft | None, teacher: ResolvedModel, shared: Mapping[str, Any]
+) -> _Synthesis:
+    known = [source.mapping for source in real.sources] if real else []
+    specs = tuple(guess_prompt_source(source, known) for source in sources)
+    rows = read_prompts(PromptSpec(sources=specs))
+    if len(rows) == 1:
+        hint = "write one prompt per row of a `.csv` or `.jsonl` file; for running text, use `--documents`"
+        raise DataError(f"data source `{sources[0]}`", "holds a single prompt", hint=hint)
+    max_tokens = real.values["max_length"] if real else MAX_LABEL_TOKENS
+    length = _measure_prompts([row.prompt.messages for row in _sample(rows)], teacher) + max_tokens
+    values = {"unlabeled": list(map(format_source, specs)), "max_tokens": max_tokens}
+    job = fill_template(LABELS, **shared, **values, engine_length=_limit_length(length, teacher))
+    return _Synthesis(job, len(rows), length, [f"read       {line}" for line in rows.formats])
+
+
+def _sample(items: Sequence[T]) -> Sequence[T]:
+    return items[:: math.ceil(len(items) / SAMPLE_SIZE)]
+
+
+def _measure_prompts(prompts: Sequence[Turns], teacher: ResolvedModel) -> int:
+    """A length in tokens that covers `prompts`."""
+    examples = [Example((*turns, {"role": "assistant", "content": "."}), "a prompt") for turns in prompts]
+    return measure_max_length(DatasetSplits(examples, (), ()), teacher) + MARGIN_TOKENS

@@ -1,0 +1,101 @@
+"""`lmray new train --documents` and `--unlabeled`: the generated pipeline passes `lmray check` and runs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from lmray.artifacts.artifact import Artifacts
+from lmray.context import LocalContext
+from lmray.data.provenance import make_provenance
+from lmray.job import load
+from lmray.pipeline.program import StepExecutor, pipeline
+from lmray.programs import run_in_process
+from lmray.storage.store import open_store, run_folder
+from lmray.testing.jobs import write_jsonl
+
+DOCUMENTS = "my docs: #1"
+
+
+@pytest.fixture(autouse=True)
+def _files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for module in ("lmray.train.scaffold", "lmray.resources.hardware"):
+        monkeypatch.setattr(f"{module}.measure_flops", lambda *_, **__: 1e12)
+    write_jsonl(Path("faq.jsonl"), [{"Frage": f"{index // 2}?", "Antwort": "yes"} for index in range(60)])
+    Path("tickets.csv").write_text("id,text\n1,70?\n2,71?\n3,72?\n", encoding="utf-8")
+    Path(DOCUMENTS).mkdir()
+    Path(DOCUMENTS, "a.md").write_text("The red chair is in the hall.", encoding="utf-8")
+    generated = {"prompt": "a?", "completion": "b", "provenance": make_provenance([1])}
+    write_jsonl(Path("new.jsonl"), [generated] * 300)
+
+
+@pytest.fixture
+def new(cli, tiny_model):
+    """The job that the arguments give, once it has passed the check."""
+
+    def make(*arguments: str):
+        result = cli("new", "train", "--model", tiny_model, *arguments)
+        assert result.code == 0, result.err
+        Path("job.yaml").write_text(result.out, encoding="utf-8")
+        checked = cli("check", "job.yaml")
+        assert checked.code == 0, checked.err + result.out
+        return load("job.yaml")
+
+    return make
+
+
+def test_with_labeled_rows_every_step_holds_out_the_same_ones_and_a_gate_guards_production(new):
+    steps = new("faq.jsonl", "--documents", DOCUMENTS, "--unlabelled", "tickets.csv").steps
+    assert list(steps) == ["teacher", "questions", "labels", "train", "evaluate", "promote"]
+    train = steps["train"].job
+    assert [one.source for one in train.data.train] == ["faq.jsonl", "${steps.questions.data}", "${steps.labels.data}"]
+    for name in ("teacher", "questions", "labels", "evaluate"):
+        assert (steps[name].job.data.train, steps[name].job.data.eval) == (train.data.train[:1], train.data.eval), name
+    assert train.data.eval.by_prompt and train.train.load_best_model_at_end
+    assert steps["labels"].job.recipe.unlabeled[0].mapping.prompt == "text"
+    assert "eval.loss < base.loss" in steps["evaluate"].gate and steps["promote"].promote.stage == "production"
+
+
+@pytest.mark.parametrize(
+    "arguments", [("--documents", DOCUMENTS), ("--unlabeled", "tickets.csv"), ("new.jsonl", "--documents", DOCUMENTS)]
+)
+def test_without_real_rows_the_result_goes_to_staging_only(new, arguments):
+    steps = new(*arguments).steps
+    assert len(steps) == 3 and steps["promote"].promote.stage == "staging" and steps["train"].job.data.eval is None
+
+
+def test_the_validation_set_is_sized_by_the_real_rows(new):
+    assert new("new.jsonl").data.eval is None
+    assert new("new.jsonl", "faq.jsonl").data.eval.split == 0.2
+
+
+def test_the_pipeline_labels_trains_and_promotes(new, tmp_path):
+    changes = {"steps.teacher.job.train.learning_rate": 0.02, "steps.train.job.train.max_steps": 3}
+    write_jsonl(Path("faq.jsonl"), [{"prompt": f"{index}?", "completion": "y"} for index in range(10)])
+    job = new("faq.jsonl", "--unlabeled", "tickets.csv").changed(changes | {"steps.teacher.job.train.max_steps": 30})
+    result = pipeline(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch"), StepExecutor(run_in_process))
+    assert result.status == "succeeded", result.details.get("failed")
+    assert Artifacts(open_store()).find("faq@production").ref == result.artifact
+    evaluation = result.details["steps"]["evaluate"]
+    assert evaluation["gate"][0]["bound"] == evaluation["metrics"]["base.loss"] > evaluation["metrics"]["eval.loss"]
+
+
+def test_unusable_input_exits_2_without_output(cli, tiny_model, base_model):
+    write_jsonl(Path("numbers.jsonl"), [{"a": 1}] * 2)
+    write_jsonl(Path("photos.jsonl"), [{"prompt": "a", "completion": "b", "image": "a.png"}])
+    cases = {
+        (): "--documents FOLDER",
+        ("faq.jsonl", "--teacher", "big"): "nothing to work on",
+        ("--documents", "nowhere"): "no such file",
+        ("--documents", DOCUMENTS, "--teacher", base_model): "no chat template",
+        ("--documents", DOCUMENTS, "--name", "a/b"): "name",
+        ("--unlabeled", f"{DOCUMENTS}/a.md"): "a single prompt",
+        ("--unlabeled", "numbers.jsonl"): "no text",
+        (f"{DOCUMENTS}/a.md", "--unlabeled", "tickets.csv"): "is plain text",
+        ("photos.jsonl", "--unlabeled", "tickets.csv"): "has images",
+    }
+    for arguments, message in cases.items():
+        result = cli("new", "train", "--model", tiny_model, *arguments)
+        assert (result.code, result.out) == (2, "") and message in result.err, (arguments, result.err)
