@@ -77,17 +77,18 @@ def bench(
         typer.Argument(
             metavar="NAME",
             help="train, align, federate, serve, speculation, endpoint, soak, prune, sweep, reading, memory, overhead, "
-            "rope, bucket, vision",
+            "rope, bucket, vision, little-data",
         ),
     ],
 ) -> None:
     """Run a benchmark, from a clone of the repository. `lmray bench NAME -- --help` lists its options."""
-    helpers = ("machine", "environments", "prune_data", "prune_rows")
-    names = sorted(path.stem for path in BENCHES.glob("*.py") if path.stem not in helpers)
+    helpers = ("machine", "environments", "prune_data", "prune_rows", "little_data_arms")
+    names = sorted(path.stem.replace("_", "-") for path in BENCHES.glob("*.py") if path.stem not in helpers)
     if name not in names:
         hint = did_you_mean(name, names) or "benchmarks are part of the repository: run this command from a clone"
         raise ConfigError(f"benchmark `{name}`", "does not exist", allowed=", ".join(names) or "none here", hint=hint)
-    raise typer.Exit(subprocess.call([sys.executable, str(BENCHES / f"{name}.py"), *context.args]))
+    script = BENCHES / f"{name.replace('-', '_')}.py"
+    raise typer.Exit(subprocess.call([sys.executable, str(script), *context.args]))
 
 
 @app.command()
