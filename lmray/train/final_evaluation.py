@@ -11,6 +11,7 @@ from lmray.context import RunContext
 from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.evaluator import LOSSES, EvalData, TargetResult, evaluate_model
 from lmray.evaluate.result_cache import ResultCache, make_processor_key, result_cache_path
+from lmray.evaluate.scores import save_scores
 from lmray.evaluate.thumbnails import save_thumbnails
 from lmray.models.layers import find_decoder_layers
 from lmray.train.interrupts import layer_abort_points, throttle
@@ -28,7 +29,7 @@ def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str
     per-example losses, not just their mean, for its confidence interval."""
     job, plan, prepared, ctx = trainer.job, trainer.plan, trainer.prepared, trainer.ctx
     has_tasks = bool(job.evaluate.tasks)
-    if has_tasks and job.evaluate.base and trainer.final_losses and trained.finalizer is None:  # it changes losses
+    if has_tasks and trainer.final_losses and trained.finalizer is None:  # it changes losses
         _result_cache(trainer, "tuned").get_or_compute(LOSSES, lambda: trainer.final_losses)
     _check_stop(ctx)
     if not has_tasks:
@@ -63,15 +64,15 @@ def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str
     free_memory()
     reloads_base, handle = must_reload_base(job), None if job.kept == "model" else "default"
     model = load_base_model(job, plan, prepared, ctx.device).to(ctx.device) if reloads_base else trained.load()
-    if not job.evaluate.base:
-        known = trainer.final_loss if trained.finalizer is None else None
-        return {"tuned": evaluate("tuned", model, handle, loss=known)}
-    base = evaluate("base", model, None, prefix="base")
+    results = {"base": evaluate("base", model, None, prefix="base")} if job.evaluate.base else {}
     if reloads_base:
         del model
         free_memory()
         model = trained.load()
-    return {"base": base, "tuned": evaluate("tuned", model, handle)}
+    results["tuned"] = evaluate("tuned", model, handle)
+    save = partial(save_scores, ctx.folder, results["tuned"].task_scores)
+    ctx.retry(f"writing to {ctx.folder}", save, hint=f"once {ctx.folder} can be written, the same command resumes")
+    return results
 
 
 def _check_stop(ctx: RunContext) -> None:
