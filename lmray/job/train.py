@@ -28,6 +28,20 @@ def _name_switch(value: Any) -> Any:
     return ("on" if value else "off") if isinstance(value, bool) else value
 
 
+class WeightAveraging(Config):
+    """An average of the trained weights over the last steps."""
+
+    last_fraction: Annotated[float, Field(gt=0.0, le=1.0)] = 0.5
+    """Fraction of the planned steps, at the end of the run, whose weights are averaged."""
+    ema_decay: Annotated[float, Field(gt=0.0, lt=1.0)] | None = None
+    """Decay per step of an exponential moving average (EMA), which spans about 1 / (1 - decay) steps. Empty: all steps
+    count equally, as in stochastic weight averaging (SWA)."""
+
+    def count_steps(self, steps: int) -> int:
+        """The number of averaged steps in a run of `steps`."""
+        return max(1, round(self.last_fraction * steps))
+
+
 class TrainArgs(Config):
     per_device_train_batch_size: Annotated[int, Field(ge=1)] = 8
     """Micro-batch size: sequences per forward pass on one worker."""
@@ -71,6 +85,9 @@ class TrainArgs(Config):
     """Minimum decrease of the best validation loss that counts as an improvement, in nats/token."""
     load_best_model_at_end: bool = False
     """Return the model with the lowest validation loss instead of the last."""
+    weight_averaging: Annotated[WeightAveraging | None, OmitDefaultFromRunKey()] = None
+    """Evaluate and save an average of the weights (SWA or EMA) instead of the last step's, such as `{last_fraction:
+    0.5}`. Takes 4 bytes per trained parameter. Empty: off."""
     divergence_factor: Annotated[float, Field(gt=1.0)] | None = 3.0
     """The run fails if its loss exceeds this multiple of its running median, and by at least one nat/token, for five
     consecutive steps. Empty: no limit. A NaN or infinite loss always fails it."""
@@ -124,6 +141,23 @@ class TrainJob(Job):
             raise ValueError("`resources.rollout_workers` are sent adapters, not full models; hint: remove it")
         if rollout is not None and rollout.engine.name != "native" and not num_workers:
             raise ValueError(f"`{rollout.engine.name}` needs its own workers; hint: `resources.rollout_workers: 1`")
+        return self
+
+    @model_validator(mode="after")
+    def _check_weight_averaging(self):
+        if self.train.weight_averaging is None:
+            return self
+        adapter, optim = self.adapter, self.train.optim
+        changes_weights = type(adapter).after_step is not Adapter.after_step
+        for applies, name, reason, instead in (
+            (self.method.prunes, self.method.name, "an average would restore pruned weights", "method: sft"),
+            (changes_weights, adapter.name, "it changes which weights are trained", "adapter: lora"),
+            (optim.is_schedule_free, optim.name, "it averages the weights itself", "train.optim: adamw_torch"),
+            (self.sharding.has_master_weights, self.sharding.name, "its engine owns the weights", "sharding: fsdp2"),
+        ):
+            if applies:
+                found = f"`train.weight_averaging` does not work with `{name}`: {reason}"
+                raise ValueError(f"{found}; hint: `train.weight_averaging: null`, or `{instead}`")
         return self
 
     @model_validator(mode="after")

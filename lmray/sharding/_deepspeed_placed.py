@@ -33,6 +33,7 @@ class DeepspeedModel(DistributedCollectives):
         self.engine, self.model, self.optimizer, self.device = engine, engine.module, engine.optimizer, engine.device
         self.rank, self.world_size = torch.distributed.get_rank(), torch.distributed.get_world_size()
         self.is_replicated: bool = engine.zero_optimization_stage() < 3
+        self.extra_weights: dict[str, torch.Tensor] = {}
         self.saves_independently = False
         self.can_abort_step = self.can_retry_step = False  # the engine would be left amid its buckets and fetches
         self._limit, self._on_disk = math.inf, on_disk

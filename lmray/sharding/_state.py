@@ -8,6 +8,7 @@ they are frozen at this step.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,7 @@ from lmray.sharding._optimizer_state import optimizer_tensors, set_optimizer_ten
 
 WEIGHTS, SHARDS = "weights.safetensors", "shards"
 METADATA = f"{SHARDS}/.metadata"
+Weights = Mapping[str, torch.Tensor]
 
 
 def trained_weights(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, torch.nn.Parameter]:
@@ -37,37 +39,36 @@ def trained_weights(model: torch.nn.Module, optimizer: torch.optim.Optimizer) ->
     return {name: parameter for name, parameter in model.named_parameters() if id(parameter) in held}
 
 
-def save_unsharded(model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> None:
+def save_unsharded(weights: Weights, optimizer: torch.optim.Optimizer, folder: Path) -> None:
     """Saves the state of an unsharded model from one rank."""
-    save_tensors(trained_weights(model, optimizer), folder / WEIGHTS)
+    save_tensors(weights, folder / WEIGHTS)
     save_optimizer(optimizer, folder)
 
 
-def save_sharded(model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> None:
+def save_sharded(weights: Weights, optimizer: torch.optim.Optimizer, folder: Path) -> None:
     """Saves this rank's shard into its own `folder`. Collective."""
-    weights = _weight_entries(model, optimizer)
     state = {f"optimizer.{name}": tensor for name, tensor in optimizer_tensors(optimizer).items()}
-    save_distributed({**weights, **state}, checkpoint_id=folder / SHARDS)
+    save_distributed({**_weight_entries(weights), **state}, checkpoint_id=folder / SHARDS)
 
 
 @torch.no_grad()
-def load_state(model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> None:
+def load_state(weights: Weights, optimizer: torch.optim.Optimizer, folder: Path) -> None:
     """Loads model and optimizer state saved in either format by any number of ranks. Collective. Raises CheckpointError
     if the job trains other weights, or another strategy saved them in its own format."""
     if (folder / METADATA).is_file():
-        _load_sharded(model, optimizer, folder / SHARDS)
+        _load_sharded(weights, optimizer, folder / SHARDS)
     elif (folder / WEIGHTS).is_file():
-        _load_unsharded(model, optimizer, folder)
+        _load_unsharded(weights, optimizer, folder)
     else:
         hint = "resume with the `sharding` that the run started with"
         raise CheckpointError(str(folder), "was saved by a strategy with its own checkpoint format", hint=hint)
 
 
-def _load_unsharded(model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> None:
-    weights, loaded = trained_weights(model, optimizer), load_file(folder / WEIGHTS)
+def _load_unsharded(weights: Weights, optimizer: torch.optim.Optimizer, folder: Path) -> None:
+    loaded = load_file(folder / WEIGHTS)
     check_same_shapes(folder / WEIGHTS, loaded, weights)
     for name, parameter in weights.items():
-        _local(parameter).copy_(_local(_shard_like(loaded[name], parameter)))
+        to_local(parameter).copy_(to_local(_shard_like(loaded[name], parameter)))
     parameters = _parameters(optimizer)
 
     def shard(index: int, value: Any) -> Any:
@@ -76,27 +77,27 @@ def _load_unsharded(model: torch.nn.Module, optimizer: torch.optim.Optimizer, fo
     load_optimizer(optimizer, folder, shard)
 
 
-def list_shards(model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> set[str]:
+def list_shards(weights: Weights, optimizer: torch.optim.Optimizer, folder: Path) -> set[str]:
     """The shard files that `load_state` opens on this rank. Raises CheckpointError if the job trains other weights."""
     if not (folder / METADATA).is_file():
         return set()
     metadata = FileSystemReader(folder / SHARDS).read_metadata()
-    weights, layouts, _ = _plan_reads(model, optimizer, folder, metadata)
+    entries, layouts, _ = _plan_reads(weights, optimizer, folder, metadata)
     stored = _stored_tensors(metadata)
     state = {
         name: torch.empty(stored[name].size, device="meta") if like is None else like.detach()
         for name, like in layouts.items()
     }
-    plan = create_default_local_load_plan({**weights, **state}, metadata)
+    plan = create_default_local_load_plan({**entries, **state}, metadata)
     return {_file_of(item.storage_index, metadata) for item in plan.items}
 
 
-def _load_sharded(model: torch.nn.Module, optimizer: torch.optim.Optimizer, path: Path) -> None:
+def _load_sharded(weights: Weights, optimizer: torch.optim.Optimizer, path: Path) -> None:
     metadata = FileSystemReader(path).read_metadata()
-    weights, layouts, relayed = _plan_reads(model, optimizer, path.parent, metadata)
+    entries, layouts, relayed = _plan_reads(weights, optimizer, path.parent, metadata)
     stored = _stored_tensors(metadata)
     state = {name: _allocate(stored[name], like) for name, like in layouts.items()}
-    load_distributed({**weights, **state}, checkpoint_id=path)
+    load_distributed({**entries, **state}, checkpoint_id=path)
     if relayed:
         by_rank: list[Any] = [None] * dist.get_world_size()
         dist.all_gather_object(by_rank, {name: state[name] for name in relayed & state.keys()})
@@ -106,7 +107,7 @@ def _load_sharded(model: torch.nn.Module, optimizer: torch.optim.Optimizer, path
 
 
 def _plan_reads(
-    model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path, metadata: Metadata
+    weights: Weights, optimizer: torch.optim.Optimizer, folder: Path, metadata: Metadata
 ) -> tuple[dict[str, torch.Tensor], dict[str, torch.nn.Parameter | None], set[str]]:
     """Returns the weights; the optimizer state that this rank reads, each entry with the parameter whose sharding it
     has; and the names of the entries that one rank reads for all.
@@ -115,23 +116,23 @@ def _plan_reads(
     every rank would need every file.
     """
     stored, parameters = _stored_tensors(metadata), _parameters(optimizer)
-    weights = _weight_entries(model, optimizer)
+    entries = _weight_entries(weights)
     saved = {key: torch.empty(item.size, device="meta") for key, item in stored.items() if key.startswith("weights.")}
-    check_same_shapes(folder / SHARDS, saved, weights)
+    check_same_shapes(folder / SHARDS, saved, entries)
     sizes = {name: item.size for name, item in stored.items() if name.startswith("optimizer.")}
     layouts = {name: _owner(_index(name), size, parameters) for name, size in sizes.items()}
     if not any(isinstance(parameter, DTensor) for parameter in parameters):
-        return weights, layouts, set()
+        return entries, layouts, set()
     own_files = set(assign_files(list_files(folder), rank=dist.get_rank(), world_size=dist.get_world_size()))
     relayed = {name for name, like in layouts.items() if like is None and len(stored[name].chunks) == 1}
     for name in relayed:
         if _file_of(MetadataIndex(name, stored[name].chunks[0].offsets), metadata) not in own_files:
             del layouts[name]
-    return weights, layouts, relayed
+    return entries, layouts, relayed
 
 
-def _weight_entries(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, torch.Tensor]:
-    return {f"weights.{name}": item.detach() for name, item in trained_weights(model, optimizer).items()}
+def _weight_entries(weights: Weights) -> dict[str, torch.Tensor]:
+    return {f"weights.{name}": item.detach() for name, item in weights.items()}
 
 
 def _stored_tensors(metadata: Metadata) -> dict[str, TensorStorageMetadata]:
@@ -166,7 +167,8 @@ def _shard_like(tensor: torch.Tensor, like: torch.Tensor | None) -> torch.Tensor
     return distribute_tensor(tensor, like.device_mesh, like.placements, src_data_rank=None)
 
 
-def _local(tensor: torch.Tensor) -> torch.Tensor:
+def to_local(tensor: torch.Tensor) -> torch.Tensor:
+    """This rank's part of `tensor`, in the same memory."""
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor.detach()
 
 

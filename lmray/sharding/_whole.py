@@ -19,12 +19,16 @@ class BaseParallelModel:
     saves_independently: bool = field(default=True, init=False)
     can_abort_step: bool = field(default=True, init=False)
     can_retry_step: bool = field(default=True, init=False)
+    extra_weights: dict[str, torch.Tensor] = field(default_factory=dict, init=False)
     model: torch.nn.Module
     optimizer: torch.optim.Optimizer
 
     @property
     def trainable_parameters(self) -> list[torch.nn.Parameter]:
         return [parameter for parameter in self.model.parameters() if parameter.requires_grad]
+
+    def _collect_saved_weights(self) -> dict[str, torch.Tensor]:
+        return {**trained_weights(self.model, self.optimizer), **self.extra_weights}
 
     def all_reduce_sum(self, value: float) -> float:
         return value
@@ -55,10 +59,10 @@ class BaseParallelModel:
         return {name: tensor.detach().to("cpu") for name, tensor in state.items()}
 
     def save(self, folder: Path) -> None:
-        save_unsharded(self.model, self.optimizer, folder)
+        save_unsharded(self._collect_saved_weights(), self.optimizer, folder)
 
     def list_shards(self, folder: Path) -> set[str]:
-        return list_shards(self.model, self.optimizer, folder)
+        return list_shards(self._collect_saved_weights(), self.optimizer, folder)
 
     def load(self, folder: Path) -> None:
-        load_state(self.model, self.optimizer, folder)
+        load_state(self._collect_saved_weights(), self.optimizer, folder)

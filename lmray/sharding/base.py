@@ -35,6 +35,9 @@ class ParallelModel(Protocol):
 
     model: torch.nn.Module
     optimizer: torch.optim.Optimizer
+    extra_weights: dict[str, torch.Tensor]
+    """Further tensors, each sharded like a weight, that `save` and `load` treat as trained weights. Not for strategies
+    with master weights."""
     is_replicated: bool
     """Whether every rank holds all weights."""
     saves_independently: bool

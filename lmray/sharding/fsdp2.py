@@ -85,11 +85,16 @@ class _FsdpModel(DistributedCollectives, BaseParallelModel):
 
     def zero_grad(self) -> None:
         self.optimizer.zero_grad(set_to_none=True)
+        self._reshard()
+
+    def _reshard(self) -> None:
+        """Frees all-gathered weights, which an aborted step or an evaluation may have left in place of the shards."""
         for module in self.model.modules():
-            if isinstance(module, FSDPModule):  # an all-gathered block has no shards to save
+            if isinstance(module, FSDPModule):
                 module.reshard()
 
     def full_state_dict(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
+        self._reshard()
         options = StateDictOptions(full_state_dict=True, cpu_offload=True, ignore_frozen_params=trained_only)
         state: dict[str, Any] = get_model_state_dict(self.model, options=options)
         if dist.get_rank() != 0:
@@ -98,7 +103,8 @@ class _FsdpModel(DistributedCollectives, BaseParallelModel):
         return {name: tensor for name, tensor in state.items() if name in trained or not trained_only}
 
     def save(self, folder: Path) -> None:
-        save_sharded(self.model, self.optimizer, folder)
+        self._reshard()
+        save_sharded(self._collect_saved_weights(), self.optimizer, folder)
 
 
 def _blocks(model: torch.nn.Module) -> list[torch.nn.Module]:

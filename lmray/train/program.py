@@ -37,6 +37,7 @@ from lmray.train.callbacks.base import TrainerCallback
 from lmray.train.callbacks.early_stopping import EarlyStoppingCallback
 from lmray.train.callbacks.pruning import PruningCallback
 from lmray.train.callbacks.tracking import TrackingCallback
+from lmray.train.callbacks.weight_averaging import WeightAveragingCallback
 from lmray.train.final_evaluation import EvaluationStoppedError, evaluate_final_model
 from lmray.train.local_round import LocalRound
 from lmray.train.micro_batches import MicroBatchCollator, SamplerBatchSource
@@ -170,6 +171,8 @@ def _make_trainer(
     built_in: list[TrainerCallback] = [rollouts] if rollouts else []
     if policy.method_callback is not None:
         built_in.append(PruningCallback(policy.method_callback, job, plan, prepared, collator=collator))
+    if job.train.weight_averaging is not None:
+        built_in.append(WeightAveragingCallback(job.train.weight_averaging, policy.parallel, steps=plan.steps))
     if job.train.early_stopping_patience is not None:
         built_in.append(EarlyStoppingCallback(job.train.early_stopping_patience))
     if ctx.rank == 0:
@@ -263,6 +266,9 @@ def _train_metrics(trainer: Trainer) -> dict[str, float]:
     metrics |= {"train.tokens_per_s": speeds[len(speeds) // 2]} if speeds else {}
     gpu = [event["train.peak_gpu_memory_bytes"] for event in events if "train.peak_gpu_memory_bytes" in event]
     metrics |= {"train.peak_gpu_memory_bytes": max(gpu)} if gpu else {}
+    result_step = trainer.monitor.best_step if trainer.best_folder else trainer.state.step
+    averaged = {event["step"]: event["train.averaged_steps"] for event in events if "train.averaged_steps" in event}
+    metrics |= {"train.averaged_steps": averaged[result_step]} if result_step in averaged else {}
     if trainer.monitor.best_step is not None and trainer.monitor.best_loss is not None:
         metrics["train.best_step"] = trainer.monitor.best_step
         if trainer.job.train.load_best_model_at_end:

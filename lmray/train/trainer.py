@@ -10,7 +10,7 @@ import shutil
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -123,12 +123,12 @@ class Trainer:
                     self._save()
             if self._has_unsaved_step:
                 self._save()
+        for callback in self.callbacks:
+            callback.on_train_end(self.state)
         if self.is_done and self.best_folder is not None:
             if self.policy.parallel.is_replicated:
                 self.job.adapter.load(self.policy.model, self.ctx.localize(self.best_folder))
             self.final_loss, self.final_losses = self.monitor.best_loss, None
-        for callback in self.callbacks:
-            callback.on_train_end(self.state)
         return self.is_done
 
     def _train_step(self) -> None:
@@ -239,11 +239,19 @@ class Trainer:
 
     def _evaluate(self) -> dict[str, float]:
         started = time.perf_counter()
-        metrics = self._source.evaluate()
-        if metrics is None:
-            has_metrics = self.policy.objective.eval_metrics is not None
-            metrics = self._evaluate_objective() if has_metrics else {"eval.loss": self._evaluate_loss()}
+        with self._using_result_weights():
+            metrics = self._source.evaluate()
+            if metrics is None:
+                has_metrics = self.policy.objective.eval_metrics is not None
+                metrics = self._evaluate_objective() if has_metrics else {"eval.loss": self._evaluate_loss()}
         return metrics | {"eval.seconds": time.perf_counter() - started}
+
+    @contextmanager
+    def _using_result_weights(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for callback in self.callbacks:
+                stack.enter_context(callback.use_result_weights(self.state))
+            yield
 
     def _evaluate_loss(self) -> float:
         """Mean loss per held-out token. The rows are split over the ranks."""
@@ -292,7 +300,8 @@ class Trainer:
         write, parallel, adapter = self._retrying_write(snapshot.folder), self.policy.parallel, self.job.adapter
         with self.ctx.sync_errors():  # so that no rank waits for one whose disk is full
             if self.job.train.load_best_model_at_end and self.monitor.best_step == self.state.step:
-                save_weights(snapshot.best, parallel, adapter, self.ctx, write=write)
+                with self._using_result_weights():
+                    save_weights(snapshot.best, parallel, adapter, self.ctx, write=write)
             save_checkpoint(
                 snapshot.checkpoint, self.state, parallel, adapter, self.ctx, write=write, callbacks=self.callbacks
             )

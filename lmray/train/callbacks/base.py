@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -85,6 +86,11 @@ class TrainerCallback:
 
     def on_step_end(self, state: TrainerState, metrics: dict[str, float], control: TrainerControl) -> None:
         """Called after the step, before the divergence check. Entries added to `metrics` are logged."""
+
+    def use_result_weights(self, state: TrainerState) -> AbstractContextManager[None]:
+        """A context in which the model has the weights that would be the run's result if it ended now. Evaluations run
+        in it, and the best model is saved in it. Put those weights into the model for good in `on_train_end`."""
+        return nullcontext()
 
     def on_evaluate(self, state: TrainerState, metrics: dict[str, float], control: TrainerControl) -> None:
         """Called after an evaluation, with its metrics and the step's. Entries added to `metrics` are logged."""

@@ -53,7 +53,7 @@ def estimate_disk(
     saved = shape.trained_bytes if job.adapter.artifact_kind == "adapter" else shape.total * DTYPE_BYTES[dtype]
     saves_best, every = job.train.load_best_model_at_end, job.train.save_steps
     sizes = {
-        "checkpoint": weights + optimizer,
+        "checkpoint": weights + optimizer + (4 * shape.trained if job.train.weight_averaging else 0),
         "result": shape.base * DTYPE_BYTES[dtype] if job.method.prunes else saved,
         "best": saved if saves_best else 0,
         "gathered": saved if "weights" in sharding.sharded_state else 0,

@@ -63,4 +63,5 @@ def make_memory_settings(job: TrainJob, shape: ModelShape, dtype: str, device: s
     optimizer_bytes //= 4 * max(1, shape.trained)
     sizes = {"process_bytes": get_process_bytes(), "optimizer_bytes": optimizer_bytes}
     fewest = job.resources.workers.min  # the largest shards
-    return {"dtype": dtype, "device": device, "workers": fewest, **sizes}
+    averages = job.train.weight_averaging is not None
+    return {"dtype": dtype, "device": device, "workers": fewest, "averages_weights": averages, **sizes}

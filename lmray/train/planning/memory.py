@@ -170,6 +170,7 @@ def estimate_memory(
     optimizer_bytes: int,
     device: str,
     process_bytes: int,
+    averages_weights: bool = False,
     workers: int = 1,
     sharding: Sharding | None = None,
     loads_unsharded: bool = False,
@@ -179,12 +180,14 @@ def estimate_memory(
     `sharding` divides weights, gradients and optimizer state among the `workers`, and may add `masters` (fp32 master
     weights), `buffers` and `gathered` (all-gathered weights). With `loads_unsharded`, `loading` is the extra peak from
     loading all weights before sharding. Mixed precision also holds bf16 copies of the fp32 trainable weights.
-    `teacher` is the weights of a second model, which are never sharded.
+    `teacher` is the weights of a second model, which are never sharded. `averaged` is the weight average, in float32.
     """
     sharded = sharding.sharded_state if sharding else frozenset()
     copies = shape.trained * DTYPE_BYTES[dtype] if shape.trained_bytes > shape.trained * DTYPE_BYTES[dtype] else 0
     sizes = {"weights": shape.weights_bytes, "gradients": shape.trained_bytes, "optimizer": optimizer_bytes}
     parts = {part: -(-size // (workers if part in sharded else 1)) for part, size in sizes.items()}
+    if averages_weights:
+        parts["averaged"] = -(-4 * shape.trained // (workers if "weights" in sharded else 1))
     if sharding and sharding.has_master_weights:
         parts["masters"] = -(-4 * shape.trained // workers)
         parts["buffers"] = sharding.buffer_bytes(shape.trained)

@@ -169,7 +169,8 @@ def _check_state(job: TrainJob, plan: TrainPlan, memory_bytes: int) -> None:
     offloads = any(value not in (False, "none") for key, value in plan.sharding.items() if "offload" in key)
     if plan.device != "cuda" or offloads or plan.sharding.get("config") or job.train.optim.name.startswith("paged"):
         return
-    state = sum(plan.memory_bytes.get(part, 0) for part in ("weights", "gradients", "optimizer", "masters"))
+    parts = ("weights", "gradients", "optimizer", "masters", "averaged")
+    state = sum(plan.memory_bytes.get(part, 0) for part in parts)
     if state > memory_bytes:
         found = f"weights, gradients and optimizer state take {human_bytes(state)} per worker at any batch size"
         hint = "shard them over more GPUs, offload them (`sharding: {name: fsdp2, cpu_offload: true}`), or train LoRA"
