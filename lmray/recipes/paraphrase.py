@@ -18,14 +18,16 @@ from lmray.recipes.base import (
     replace_user_text,
 )
 
-PROMPT = """Say this in other words, with the same meaning, language, names and numbers. Do not answer it.
+PROMPT = """Rewrite this message in other words. Keep its meaning, language, names and numbers.
 
-"{prompt}\""""
+Message: "{prompt}\""""
+LABEL = "Rewritten message:"
+"""Starts each demonstrated reply. A small teacher that has written it rewords the message instead of answering it."""
 DEMONSTRATIONS = (
-    ("How do I reset my password?", "What are the steps to get a new password?"),
-    ("Convert 12 miles to kilometers.", "How many kilometers are 12 miles?"),
-    ("My order from May 3 still has not arrived.", "I am still waiting for what I ordered on May 3."),
-    ("Find the average of 4, 9 and 20.", "Given the numbers 4, 9 and 20, work out their mean."),
+    ("How do I reset my password?", f'{LABEL} "What are the steps to get a new password?"'),
+    ("Convert 12 miles to kilometers.", f'{LABEL} "How many kilometers are 12 miles?"'),
+    ("My order from May 3 still has not arrived.", f'{LABEL} "I am still waiting for what I ordered on May 3."'),
+    ("Find the average of 4, 9 and 20.", f'{LABEL} "Given the numbers 4, 9 and 20, work out their mean."'),
 )
 
 
@@ -50,6 +52,7 @@ class Paraphrase(Recipe):
 
     def parse(self, request: TeacherRequest, text: str) -> list[Candidate]:
         assert request.seed is not None
-        is_quoted = text[0] + text[-1] in ('""', "“”") and not set(text[1:-1]) & set('"“”')
+        text = text.removeprefix(LABEL).strip()
+        is_quoted = text[:1] + text[-1:] in ('""', "“”") and not set(text[1:-1]) & set('"“”')
         wording = text[1:-1].strip() if is_quoted else text
         return [Candidate(replace_user_text(request.seed.messages, wording), request.seed.tools)] if wording else []

@@ -59,6 +59,8 @@ def test_paraphrase_changes_the_last_user_turn_only_and_skips_what_it_must_not_s
     rows = list(Paraphrase().make_candidates(request, [TeacherSample('"which place?"'), TeacherSample('"a" or "b"')]))
     assert contents(rows[0]) == ["Help.", "hi", "hello", "which place?", "here"] and rows[0].tools == seed.tools
     assert contents(rows[1])[3] == '"a" or "b"'
+    assert contents(*Paraphrase().parse(request, shots[1]))[3] == "What are the steps to get a new password?"
+    assert Paraphrase().parse(request, "Rewritten message:") == []
 
 
 def test_self_instruct_shows_rows_of_one_system_message_and_names_all_as_parents():
