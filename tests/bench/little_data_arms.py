@@ -120,7 +120,7 @@ def make_parts(jobs: Jobs) -> dict[str, Part]:
     steps = 64
     plain = Arm("LoRA", (jobs.train("lora-100", ["e2e-100"], steps),))
     return {
-        "faq": _make_faq(jobs, 240),
+        "faq": _make_faq(jobs, 160),
         "unlabeled": _make_unlabeled(jobs, plain, steps),
         "distill": _make_distill(jobs, plain, steps),
         "forgetting": _make_forgetting(jobs, plain, steps),
