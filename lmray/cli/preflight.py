@@ -211,6 +211,7 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
     length = job.data.max_length if job.data else BENCHMARK_TOKENS
     shape = {"rows": args.batch_size, "tokens": length + args.max_new_tokens}
     memory, lines = _estimate_generation(job, prepared.model.folder, cluster=cluster, **shape)
+    lines = _plan_judges(job, memory["worker_memory_bytes"], cluster=cluster) + lines
     tasks = ", ".join(task.name for task in args.tasks)
     head = [
         f"evaluate   {len(job.targets)} target(s): {', '.join(target.label for target in job.targets)}",
@@ -228,6 +229,20 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
         "model": {"source": job.model.source, "digest": prepared.model.digest},
     }
     return CheckReport(value | memory, head + lines)
+
+
+def _plan_judges(job: EvaluateJob, available: int | None, *, cluster: bool) -> list[str]:
+    """The lines of a judge, which is loaded after the targets are freed. Raises CapacityError."""
+    from lmray.models.precision import choose_common_dtype
+    from lmray.tasks._judge.plan import find_judges, plan_judge
+
+    on_gpu, lines = job.resources.gpus_per_worker > 0, []
+    for judge in find_judges(job.evaluate.tasks):
+        machines = find_machines(on_gpu=on_gpu, cluster=cluster, resources=job.resources)
+        plan = plan_judge(judge, storage=job.storage, dtype=choose_common_dtype("auto", machines, on_gpu=on_gpu)[0])
+        plan.check_fits(available)
+        lines.append(f"judge      {plan.summary}")
+    return lines
 
 
 def check_serve(job: ServeJob, *, cluster: bool, examples: int) -> CheckReport:

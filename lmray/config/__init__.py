@@ -1,6 +1,6 @@
 """Job files: reading YAML with line numbers, and decoding it into frozen objects, reporting all problems at once."""
 
-from lmray.config.annotations import HoldsPath, OmitDefaultFromRunKey, dump_for_run_key
+from lmray.config.annotations import HoldsPath, OmitDefaultFromRunKey, OmitFromRunKey, dump_for_run_key
 from lmray.config.base import Component, ComponentConfig, Config, Name, is_name, validate_name
 from lmray.config.decode import decode, dump, with_overrides
 from lmray.config.reader import read_document
@@ -14,6 +14,7 @@ __all__ = [
     "HoldsPath",
     "Name",
     "OmitDefaultFromRunKey",
+    "OmitFromRunKey",
     "decode",
     "dump",
     "dump_for_run_key",

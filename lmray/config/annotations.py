@@ -16,6 +16,11 @@ class OmitDefaultFromRunKey:
 
 
 @dataclass(frozen=True)
+class OmitFromRunKey(OmitDefaultFromRunKey):
+    """The field does not affect the result, so it is left out of the run key at any value."""
+
+
+@dataclass(frozen=True)
 class HoldsPath:
     """The field holds a path, possibly relative, or is empty."""
 
@@ -47,13 +52,14 @@ def find_annotated(value: Any, kind: type[Mark], place: Place = ()) -> Iterator[
 
 
 def dump_for_run_key(config: Config) -> dict[str, Any]:
-    """`dump(config)` without the `OmitDefaultFromRunKey` fields that are at their default."""
+    """`dump(config)` without the `OmitFromRunKey` fields, and the `OmitDefaultFromRunKey` ones at their default."""
     tree = dump(config)
-    for place, value, _ in find_annotated(config, OmitDefaultFromRunKey):
+    for place, value, mark in find_annotated(config, OmitDefaultFromRunKey):
         holder, plain = config, tree
         for key in place[:-1]:
             holder = getattr(holder, str(key)) if isinstance(holder, Config) else holder[key]
             plain = plain[key]  # type: ignore[index]
-        if value == type(holder).model_fields[str(place[-1])].get_default(call_default_factory=True):
+        default = type(holder).model_fields[str(place[-1])].get_default(call_default_factory=True)
+        if isinstance(mark, OmitFromRunKey) or value == default:
             del plain[str(place[-1])]
     return tree

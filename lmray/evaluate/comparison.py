@@ -8,10 +8,12 @@ from typing import Any
 
 from lmray.context import Result
 from lmray.evaluate.completions import CompletionRecord
+from lmray.evaluate.judge_report import render_judge_section
 from lmray.evaluate.page import (
     INTERVALS,
     format_delta,
     format_metric,
+    format_name,
     get_change_style,
     render_completions,
     select_table_metrics,
@@ -31,7 +33,7 @@ def write_comparison(
     """Write the report of evaluation `name`; `result.details` holds `targets`, `reference` and `deltas`."""
     num_targets = len(result.details["targets"])
     summary = render_paragraph(f"{num_targets} target(s) in {human_seconds(result.seconds)}", "quiet")
-    body = [render_heading(name, 1), summary, *_render_metrics(result.details)]
+    body = [render_heading(name, 1), summary, *_render_metrics(result.details), *render_judge_section(path.parent)]
     body += _render_completions(completions, Path(result.run))
     write_atomic(path, render_page(name, body))
 
@@ -41,15 +43,19 @@ def _render_metrics(details: Mapping[str, Any]) -> Iterator[str]:
     labels = [reference, *(label for label in targets if label != reference)]
     yield render_heading("Metrics")
     rows = []
-    for name in select_table_metrics(targets[reference]):
+    for name in _list_metrics(targets):
         cells = (_cell(name, targets[label], deltas.get(label, {}).get(name)) for label in labels)
-        rows.append((Cell(name.partition(".")[2], title=get_metric(name).help), *cells))
+        rows.append((Cell(format_name(name.partition(".")[2]), title=get_metric(name).help), *cells))
     yield render_table(rows, ("held out", *map(number_cell, labels)))
     if deltas:
         caption = f"Small print: difference from {reference}, with the {INTERVALS}. Colored if it excludes zero."
         yield render_paragraph(caption, "quiet")
     if any(name.endswith("_stderr") for name in targets[reference]):
         yield render_paragraph("±: standard error, as reported by the benchmark.", "quiet")
+
+
+def _list_metrics(targets: Mapping[str, Mapping[str, float]]) -> list[str]:
+    return select_table_metrics({name: value for metrics in targets.values() for name, value in metrics.items()})
 
 
 def _cell(name: str, metrics: Mapping[str, float], delta: Mapping[str, float] | None) -> Cell:
@@ -65,12 +71,13 @@ def comparison_rows(details: Mapping[str, Any]) -> tuple[list[str], list[list[st
     reference and its 95 % confidence interval."""
     targets, reference = details["targets"], details["reference"]
     header = ["", reference]
-    rows = [[name, format_metric(name, targets[reference])] for name in select_table_metrics(targets[reference])]
+    names = _list_metrics(targets)
+    rows = [[format_name(name), format_metric(name, targets[reference])] for name in names]
     for label, deltas in details["deltas"].items():
         header += [label, "difference, 95 %"]
-        for row in rows:
-            delta = deltas.get(row[0])
-            row += [format_metric(row[0], targets[label]), format_delta(delta) if delta else ""]
+        for name, row in zip(names, rows, strict=True):
+            delta = deltas.get(name)
+            row += [format_metric(name, targets[label]), format_delta(delta) if delta else ""]
     return header, rows
 
 

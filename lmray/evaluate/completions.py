@@ -38,9 +38,14 @@ class CompletionRecord:
     """Per choice, in nats."""
     images: tuple[str, ...] = ()
     """SHA-256 of each image in any turn of the prompt; see `lmray.evaluate.thumbnails`."""
+    judge_replies: tuple[str, ...] = ()
+    """The judge's reply; in a comparison two, with this completion as A and as B."""
+    judge_failure: str = ""
+    """Why the judge gave no score."""
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "images", tuple(self.images))  # a list in JSON
+        for name in ("images", "judge_replies"):
+            object.__setattr__(self, name, tuple(getattr(self, name)))  # a list in JSON
 
     @classmethod
     def from_example(cls, example: Example, answer: str = "") -> CompletionRecord:
@@ -62,7 +67,7 @@ def completions_path(folder: Path, label: str) -> Path:
 
 def save_completions(completions: Sequence[CompletionRecord], path: Path) -> None:
     """Write one JSON line per completion."""
-    lines, optional = (asdict(completion) for completion in completions), ("log_likelihoods", "images")
+    lines, optional = map(asdict, completions), ("log_likelihoods", "images", "judge_replies", "judge_failure")
     compact = ({key: value for key, value in line.items() if key not in optional or value} for line in lines)
     write_atomic(path, "".join(json.dumps(line, ensure_ascii=False) + "\n" for line in compact))
 

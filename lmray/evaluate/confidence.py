@@ -7,6 +7,7 @@ and each task recomputes its metrics from them.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
@@ -52,7 +53,8 @@ def compute_deltas(
         observed = {label: task.aggregate(values) for label, values in scores.items()}
         for label in others:
             for name in observed[label].keys() & observed[reference].keys():
-                differences = resampled[label][name] - resampled[reference][name]
+                own, other = resampled[label][name], resampled[reference][name]
+                differences = [own[draw] - other[draw] for draw in own.keys() & other.keys()]
                 low, high = np.quantile(differences, [(1 - CONFIDENCE_LEVEL) / 2, (1 + CONFIDENCE_LEVEL) / 2])
                 delta = observed[label][name] - observed[reference][name]
                 by_label[label][f"eval.{name}"] = MetricDelta(float(delta), float(low), float(high), len(scored))
@@ -65,15 +67,24 @@ def deltas_json(targets: Mapping[str, TaskScores]) -> dict[str, dict[str, dict[s
     return {label: {name: asdict(delta) for name, delta in row.items()} for label, row in deltas.items()}
 
 
+def wilson_interval(rate: float, count: int) -> tuple[float, float]:
+    """95 % Wilson score interval of a proportion `rate` over `count` trials. For a mean of scores between 0 and 1,
+    which have less variance, it is conservative."""
+    z = 1.959963984540054
+    middle = (rate + z * z / (2 * count)) / (1 + z * z / count)
+    half = z / (1 + z * z / count) * math.sqrt(rate * (1 - rate) / count + z * z / (4 * count * count))
+    return max(middle - half, 0.0), min(middle + half, 1.0)
+
+
 def _resample(
     task: Task, scores: Mapping[str, Sequence[ScoredExample]], generator: np.random.Generator, num_resamples: int
-) -> dict[str, dict[str, np.ndarray]]:
-    """Each target's metrics on every resample, in float64."""
-    values: dict[str, dict[str, list[float]]] = {label: {} for label in scores}
+) -> dict[str, dict[str, dict[int, float]]]:
+    """Each target's metrics by resample. A resample lacks a metric if none of its examples has that score."""
+    values: dict[str, dict[str, dict[int, float]]] = {label: {} for label in scores}
     (count,) = {len(scored) for scored in scores.values()}
-    for _ in range(num_resamples):
+    for draw in range(num_resamples):
         indices = generator.integers(0, count, count).tolist()
         for label, scored in scores.items():
             for name, value in task.aggregate([scored[index] for index in indices]).items():
-                values[label].setdefault(name, []).append(value)
-    return {label: {name: np.array(samples) for name, samples in row.items()} for label, row in values.items()}
+                values[label].setdefault(name, {})[draw] = value
+    return values

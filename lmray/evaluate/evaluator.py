@@ -133,24 +133,23 @@ def evaluate_model(
     *,
     adapter: str | None,
     prefix: str = "eval",
-    loss: float | None = None,
     shots: Sequence[Example] = (),
     device: str = "cpu",
     threads: int = 1,
     progress: ProgressCallback = ignore_progress,
     cache: ResultCache | None = None,
 ) -> TargetResult:
-    """Run every task of `args`. With `adapter=None`, evaluates the base model even if an adapter is attached.
+    """Run the tasks of `args`. With `adapter=None`, evaluates the base model even if an adapter is attached.
 
-    `loss` is the held-out loss if already known. The loss never uses few-shot examples, from which the model could
-    copy. Outputs in `cache` are not recomputed.
+    The loss never uses few-shot examples, from which the model could copy. Outputs in `cache` are not recomputed. A
+    judge's scores are left to `lmray.evaluate.judging`.
     """
     evaluator = ModelEvaluator(model, tokenizer, adapter, shots, device, threads, progress, cache or ResultCache())
     tasks = [task.for_examples(held_out.examples) for task in args.tasks]
     scores: list[tuple[Task, tuple[ScoredExample, ...]]] = []
     for task in tasks:
         if task.needs == "loss" and held_out.rows:
-            sums = evaluator.compute_losses(held_out.rows) if loss is None else [(loss, 1)]
+            sums = evaluator.compute_losses(held_out.rows)
         elif isinstance(task, Retention):
             sums = evaluator.compute_retention_losses(task)
         else:
@@ -181,7 +180,7 @@ def _score_examples(
         if task.needs == "choices":
             likelihoods = evaluator.score_choices(task, examples, batch_size=args.batch_size)
             scores.append((task, tuple(map(partial(_score_choices, task), examples, likelihoods))))
-        else:
+        elif not task.is_deferred:
             scores.append((task, tuple(map(partial(_score_completion, task), examples, final_answers))))
     texts = texts or [max(item, key=lambda choice: item[choice]) for item in likelihoods]
     per_example = zip(examples, texts, likelihoods, *(results for _, results in scores), strict=True)

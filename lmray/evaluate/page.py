@@ -26,8 +26,15 @@ def select_table_metrics(metrics: Mapping[str, float]) -> list[str]:
     return [name for name in metrics if not name.endswith("_stderr")]
 
 
+def format_name(name: str) -> str:
+    """A metric's name, marked if a model gave the score."""
+    return f"{name} (model-judged)" if name.endswith(("judge_score", "judge_win_rate")) else name
+
+
 def format_metric(name: str, metrics: Mapping[str, float]) -> str:
     """Format as `0.75`, or `0.75 ± 0.02` if the standard error is known."""
+    if name not in metrics:  # a judge's consistency, for a target without judged pairs
+        return "-"
     error = metrics.get(f"{name}_stderr")
     return f"{metrics[name]:.4g}" + (f" ± {error:.2g}" if error is not None else "")
 
@@ -47,13 +54,21 @@ def render_completions(
     folder with the thumbnails of the prompt's images."""
     lines = [("prompt", "", example.prompt), ("expected", "", example.expected)]
     for label, completion in completions:
-        scores = ", ".join(f"{name} {value:.3g}" for name, value in completion.scores.items())
+        scores = ", ".join(f"{format_name(name)} {value:.3g}" for name, value in completion.scores.items())
         distinct = {*completion.scores.values()}
         style = "good" if distinct == {1.0} else "bad" if distinct == {0.0} else ""
         lines.append((f"{label}: {scores}" if scores else label, style, completion.answer))
+        lines += _list_judge_replies(label, completion)
     body = "".join(
         f'<dt class="{style}">{escape(term)}</dt><dd>{render_preformatted(text)}</dd>' for term, style, text in lines
     )
     if example.images:
         body = f"<dt>images</dt><dd>{render_thumbnails(example.images, run, max_images=MAX_SHOWN_IMAGES)}</dd>{body}"
     return f'<dl class="answer">{body}</dl>'
+
+
+def _list_judge_replies(label: str, completion: CompletionRecord) -> list[tuple[str, str, str]]:
+    sides = (" as A", " as B") if len(completion.judge_replies) == 2 else ("",)
+    failure = f"; no score: {completion.judge_failure}" if completion.judge_failure else ""
+    replies = zip(sides, completion.judge_replies, strict=False)
+    return [(f"judge on {label}{side}{failure}", "quiet", reply) for side, reply in replies]

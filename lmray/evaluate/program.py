@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -29,6 +30,8 @@ from lmray.evaluate.comparison import write_comparison
 from lmray.evaluate.completions import completions_path, sample_evenly, save_completions
 from lmray.evaluate.confidence import deltas_json, reference_label
 from lmray.evaluate.evaluator import EvalData, TargetResult, check_tasks, evaluate_model
+from lmray.evaluate.judge_report import SUMMARY, read_judge_summary
+from lmray.evaluate.judging import judge_targets
 from lmray.evaluate.recheck import check_regressions, pin_versions, resolve_versions
 from lmray.evaluate.result_cache import ResultCache, clear_result_cache, make_processor_key, result_cache_path
 from lmray.evaluate.retention import check_retention
@@ -47,6 +50,7 @@ from lmray.models.rope import RopeScaling, check_positions
 from lmray.models.vision.processor import ImageProcessor
 from lmray.resources.hardware import limit_onednn_cache
 from lmray.storage.files import folder_digests, write_atomic, write_json
+from lmray.tasks._judge.plan import check_judge, find_judges, plan_judge
 
 RESULT = "result.json"
 logger = get_logger(__name__)
@@ -93,6 +97,8 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     if job.data and not examples.eval:
         raise DataError("data.eval", "has no examples to evaluate on", hint="add `eval: {split: 0.1}`")
     check_tasks(job.evaluate.tasks, examples.eval)
+    for judge in find_judges(job.evaluate.tasks):
+        check_judge(judge, job.storage)
     chats = any(example.text is None for example in examples.eval)
     tokenizer = load_tokenizer(base.folder, chat=chats, trust_remote_code=job.model.trust_remote_code)
     tokenizer.chat_template = remove_template_shims(tokenizer.chat_template)
@@ -130,8 +136,9 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     `comparison.html` and finally `result.json` to the run folder.
 
     `Result.metrics` are the last target's. `Result.details` holds `targets` (metrics by label), `reference` (the label
-    that others are compared with), `deltas` (differences with intervals, by label and metric) and, with `tolerances`,
-    `worse` (regressions, which fail the run). Unless `prepared` is given, raises the errors of `prepare_evaluation`.
+    that others are compared with), `deltas` (differences with intervals, by label and metric), `judge` (a judge's
+    summary) and, with `tolerances`, `worse` (regressions, which fail the run).
+    Unless `prepared` is given, raises the errors of `prepare_evaluation`.
     """
     started = time.time()
     torch.set_num_threads(ctx.threads)
@@ -141,7 +148,7 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
         prepared = prepare_evaluation(pin_versions(job, artifact_versions))
     if (ctx.folder / RESULT).is_file():
         clear_result_cache(ctx.folder)  # without a result, the cache belongs to an interrupted run and is reused
-    for old in (ctx.folder / RESULT, *ctx.folder.glob("answers-*.jsonl")):
+    for old in (ctx.folder / RESULT, ctx.folder / SUMMARY, *ctx.folder.glob("answers-*.jsonl")):
         old.unlink(missing_ok=True)
     write_atomic(ctx.folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
     results = _evaluate_targets(pin_versions(job, artifact_versions), prepared, ctx)
@@ -154,6 +161,8 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
         "reference": reference_label([*results]),
         "deltas": deltas_json({label: target.task_scores for label, target in results.items()}),
     }
+    if summary := read_judge_summary(ctx.folder):
+        details["judge"] = summary
     if artifact_versions:
         details["versions"] = dict(artifact_versions)
         details["worse"] = check_regressions(job, details["targets"], artifact_versions, run=str(ctx.folder))
@@ -174,12 +183,20 @@ def _rope_scaling(job: EvaluateJob, model: ResolvedModel, base: ResolvedModel) -
 
 
 def _evaluate_targets(job: EvaluateJob, prepared: PreparedEvaluation, ctx: RunContext) -> dict[str, TargetResult]:
-    """Evaluate every target, loading each distinct model once and one at a time."""
+    """Evaluate every target, loading each distinct model once and one at a time, and a judge after them."""
+    for judge in find_judges(job.evaluate.tasks):
+        plan = plan_judge(judge, storage=job.storage, dtype=resolve_dtype("auto", ctx.device)[0])
+        logger.info(f"judge      {plan.summary}")
     results: dict[str, TargetResult] = {}
     for model in {model.folder: model for model in prepared.models.values()}.values():
         targets = [target for target in job.targets if prepared.models[target.label].folder == model.folder]
         results |= _evaluate_on_model(model, targets, job, prepared, ctx)
-    return {target.label: results[target.label] for target in job.targets}
+    results = {target.label: results[target.label] for target in job.targets}
+    if find_judges(job.evaluate.tasks):
+        gc.collect()  # PEFT models have reference cycles
+        torch.cuda.empty_cache()  # a judge on vLLM is another process
+    place: dict[str, Any] = {"folder": ctx.folder, "storage": job.storage, "device": ctx.device}
+    return judge_targets(results, prepared.held_out.examples, job.evaluate, **place, progress=ctx.report_progress)
 
 
 def _evaluate_on_model(
@@ -200,7 +217,10 @@ def _evaluate_on_model(
     for folder, handle in zip(folders, handles, strict=True):
         if folder is not None and handle is not None:
             model = _attach_adapter(model, folder, handle)
-    shared = [{name: dump_for_run_key(job)[name] for name in ("evaluate", "data", "model")}, resolved.digest, dtype]
+    fields = {name: dump_for_run_key(job)[name] for name in ("evaluate", "data", "model")}
+    tasks = zip(job.evaluate.tasks, fields["evaluate"]["tasks"], strict=True)
+    fields["evaluate"]["tasks"] = [tree for task, tree in tasks if not task.is_deferred]  # another judge reuses them
+    shared = [fields, resolved.digest, dtype]
     shared += [hash_examples(prepared.held_out.examples), hash_examples(prepared.few_shot_pool)]
     shared += make_processor_key(prepared.tokenizer)
     results = {}

@@ -9,6 +9,7 @@ from typing import Any
 
 from lmray.models.vision.processor import get_image_processor
 from lmray.storage.files import sha256_json, write_json
+from lmray.tasks._judge.session import REPLIES
 
 FILES = "measured-*.json"
 
@@ -19,8 +20,8 @@ def result_cache_path(folder: Path, label: str) -> Path:
 
 
 def clear_result_cache(folder: Path) -> None:
-    for path in folder.glob(FILES):
-        path.unlink()
+    for path in (*folder.glob(FILES), folder / REPLIES):
+        path.unlink(missing_ok=True)
 
 
 def make_processor_key(tokenizer: Any) -> list[str]:

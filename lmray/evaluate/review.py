@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import math
 import random
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -18,8 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from lmray.errors import ArtifactError, DataError
+from lmray.evaluate.agreement import JudgeAgreement, measure_agreement
 from lmray.evaluate.completions import CompletionRecord, read_completions, sample_evenly
-from lmray.evaluate.confidence import reference_label
+from lmray.evaluate.confidence import reference_label, wilson_interval
 from lmray.evaluate.thumbnails import render_thumbnails
 from lmray.metrics.page import render_page
 from lmray.storage.files import sha256_json, write_atomic, write_json
@@ -66,6 +66,8 @@ class ReviewResult:
     high: float
     """95 % score interval (Wilson 1927, Probable Inference, the Law of Succession). Ties have less variance than it
     assumes, so it is conservative when there are any."""
+    judge_agreement: JudgeAgreement | None = None
+    """Agreement of the run's model-judged scores with the votes, if it has any."""
 
 
 def write_sheet(run: Path, out: Path, *, seed: int = 0, max_examples: int | None = None) -> int:
@@ -86,40 +88,43 @@ def write_sheet(run: Path, out: Path, *, seed: int = 0, max_examples: int | None
 
 def count_votes(run: Path, votes: Path) -> ReviewResult:
     """Tally `votes` and add `eval.human_win_rate` to the run's `result.json`, with counts and interval under
-    `details.human_review`. Raises ArtifactError without a key or result, and DataError for votes of another sheet."""
+    `details.human_review`, and `eval.judge_agreement` if the run has a judge.
+    Raises ArtifactError without a key or result, and DataError for votes of another sheet."""
     key = _read_key(run)
     result_path = run / RESULT
     if not result_path.is_file():
         raise ArtifactError(str(result_path), "does not exist: the run has not finished")
-    changed = [label for label, records in _read_completions(run).items() if key.answers.get(label) != _digest(records)]
+    by_label = _read_completions(run)
+    changed = [label for label, records in by_label.items() if key.answers.get(label) != _digest(records)]
     if changed:
         hint = f"`lmray evaluate --review {run}` creates a new sheet"
         raise ArtifactError(str(run), f"the completions of `{changed[0]}` changed since the sheet", hint=hint)
-    review = _tally(key, _read_votes(votes, key))
+    review = _tally(key, _read_votes(votes, key), by_label)
     result = json.loads(result_path.read_text(encoding="utf-8"))
     result["metrics"]["eval.human_win_rate"] = review.win_rate
+    result["metrics"].pop("eval.judge_agreement", None)  # of earlier votes
+    if review.judge_agreement is not None:
+        result["metrics"]["eval.judge_agreement"] = review.judge_agreement.rate
     result.setdefault("details", {})["human_review"] = asdict(review)
     write_json(result_path, result)
     return review
 
 
-def wilson_interval(rate: float, count: int) -> tuple[float, float]:
-    """95 % Wilson score interval of a proportion `rate` over `count` trials."""
-    z = 1.959963984540054
-    middle = (rate + z * z / (2 * count)) / (1 + z * z / count)
-    half = z / (1 + z * z / count) * math.sqrt(rate * (1 - rate) / count + z * z / (4 * count * count))
-    return max(middle - half, 0.0), min(middle + half, 1.0)
-
-
-def _tally(key: ReviewKey, votes: Mapping[int, str]) -> ReviewResult:
+def _tally(
+    key: ReviewKey, votes: Mapping[int, str], by_label: Mapping[str, Sequence[CompletionRecord]]
+) -> ReviewResult:
     against, target = key.targets
-    counts = Counter(
-        choice if choice in ("tie", "bad") else ("win" if (choice == "left") == (key.left[index] == target) else "loss")
-        for index, choice in votes.items()
-    )
-    rate = (counts["win"] + (counts["tie"] + counts["bad"]) / 2) / len(votes)
+    outcomes = dict.fromkeys(votes, "tie")
+    for index, choice in votes.items():
+        if choice in ("left", "right"):
+            outcomes[index] = "win" if (choice == "left") == (key.left[index] == target) else "loss"
+    counts, num_bad = Counter(outcomes.values()), [*votes.values()].count("bad")
+    pairs = sample_evenly([*zip(by_label.get(target, ()), by_label.get(against, ()), strict=False)], len(key.left))
+    agreement = measure_agreement((outcome, *pairs[index]) for index, outcome in outcomes.items() if pairs)
+    rate = (counts["win"] + counts["tie"] / 2) / len(votes)
     low, high = wilson_interval(rate, len(votes))
-    return ReviewResult(target, against, counts["win"], counts["loss"], counts["tie"], counts["bad"], rate, low, high)
+    tally = counts["win"], counts["loss"], counts["tie"] - num_bad, num_bad
+    return ReviewResult(target, against, *tally, rate, low, high, agreement)
 
 
 def _read_votes(path: Path, key: ReviewKey) -> dict[int, str]:

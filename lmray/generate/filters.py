@@ -14,6 +14,8 @@ from lmray.data.base import Example
 from lmray.job import SynthesizeJob
 from lmray.recipes.base import find_user_text
 from lmray.rewards.base import RewardInput
+from lmray.storage.store import run_folder
+from lmray.tasks._judge.plan import find_judges, name_judge
 from lmray.tasks._words import split_words, tokenize_answer
 
 TOLERANCE = 1e-9
@@ -72,11 +74,19 @@ def _apply_rewards(rows: Sequence[NewRow], job: SynthesizeJob, tokenizer: Any) -
         ids = tuple(tokenizer(text, add_special_tokens=False)["input_ids"])
         items.append(RewardInput(row.example, text, len(ids), ids))
     for reward in job.filters.rewards:
-        totals += reward.weight * np.array(reward.make_scorer(storage=job.storage, device="cpu")(items))
+        for index, value in enumerate(reward.score_new_rows(items, storage=job.storage, folder=run_folder(job))):
+            if isinstance(value, str):
+                rows[index].reason, rows[index].detail = "no verdict", value
+            else:
+                totals[index] += reward.weight * value
+    judges = [name_judge(judge) for judge in find_judges(job.filters.rewards)]
+    note = f", model-judged by {', '.join(judges)}" if judges else ""
     for row, total in zip(rows, totals.tolist(), strict=True):
-        row.provenance["reward"] = total
+        if row.reason is not None:
+            continue
+        row.provenance |= {"reward": total} | ({"judges": judges} if judges else {})
         if not total >= job.filters.min_reward:
-            row.reason, row.detail = "low reward", f"reward {total:.4g}"
+            row.reason, row.detail = "low reward", f"reward {total:.4g}{note}"
 
 
 class SimilarityIndex:

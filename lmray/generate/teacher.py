@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -20,8 +19,10 @@ from lmray.data.prompts import PromptRow
 from lmray.data.spec import DataSpec
 from lmray.errors import ConfigError, DataError
 from lmray.job import SynthesizeJob
+from lmray.models.precision import resolve_dtype
 from lmray.recipes.base import RecipeInput
 from lmray.storage.files import sha256_file, sha256_json
+from lmray.tasks._judge.plan import find_judges, hash_judge, hide_credentials, plan_judge
 
 MAX_LISTED = 3
 
@@ -60,7 +61,9 @@ class TeacherPrompts(LazySequence[PromptRow]):
         """The plan's facts. `selection` is a digest of all that turns the stored completions into the kept rows."""
         seeds = [request.seed for request in self.requests if request.seed is not None]
         files = [sha256_file(Path(text)) for _, text, _ in list_paths(job.filters) if Path(text).is_file()]
+        judges = find_judges(job.filters.rewards)
         settings = [dump(job.recipe), dump(job.filters), dump(job.data), files]
+        settings += [hash_judge(judge, job.storage) for judge in judges]
         by = job.data.eval.by if job.data.eval is not None else None
         groups = [ascii(seed.columns.get(by)) for seed in seeds] if by else []
         urls = [getattr(reward, "url", None) for reward in job.filters.rewards]
@@ -71,8 +74,12 @@ class TeacherPrompts(LazySequence[PromptRow]):
             "held_out": len(self.held_out),
             "skipped": {reason: len(places) for reason, places in self.skipped.items()},
             "skipped_lines": describe_skipped(self.skipped),
-            "remote_teacher": _hide_credentials(url) if (url := getattr(job.engine, "url", None)) else None,
-            "remote_rewards": [_hide_credentials(url) for url in urls if url],
+            "remote_teacher": hide_credentials(url) if (url := getattr(job.engine, "url", None)) else None,
+            "remote_rewards": [hide_credentials(url) for url in urls if url],
+            "judges": [
+                plan_judge(judge, storage=job.storage, dtype=resolve_dtype("auto", "cpu")[0]).summary
+                for judge in judges
+            ],
             "selection": sha256_json([settings, groups, hash_splits((self.train, self.held_out, seeds))]),
         }
 
@@ -84,6 +91,7 @@ def describe_synthesis(facts: Mapping[str, Any]) -> list[str]:
         *(f"skipped    {line}" for line in facts["skipped_lines"]),
         f"recipe     {facts['recipe']}: {facts['samples']} samples, at most {facts['max_completion_tokens']} tokens",
         f"held out   {compared if facts['held_out'] else 'nothing: set `data.eval` to keep new rows away from it'}",
+        *(f"judge      on the driver, {summary}" for summary in facts.get("judges", ())),
     ]
     if facts["remote_teacher"]:
         lines.append(f"remote     the prompts, with the text of your data, are sent to {facts['remote_teacher']}")
@@ -95,10 +103,6 @@ def describe_skipped(skipped: Mapping[str, Sequence[str]]) -> list[str]:
         f"{len(places)}, {reason}: {'; '.join(places[:MAX_LISTED])}{'; ...' if len(places) > MAX_LISTED else ''}"
         for reason, places in skipped.items()
     ]
-
-
-def _hide_credentials(url: str) -> str:
-    return re.sub(r"(?<=//)[^/]*@|\?.*", "", url)
 
 
 def _read_real_data(job: SynthesizeJob) -> tuple[Sequence[Example], Sequence[Example], list[str]]:
@@ -121,5 +125,5 @@ def _check_rewards(job: SynthesizeJob) -> None:
         reward.check(storage=job.storage)
         if reward.needs_expected():
             found = f"`{reward.name}` compares with an expected answer, which a new row does not have"
-            hint = "use a reward that judges the completion itself, such as `regex`, `json_schema` or `model`"
+            hint = "use a reward that judges the completion itself, such as `regex`, `model` or `judge` with a rubric"
             raise ConfigError(f"filters.rewards.{index}", found, hint=hint)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
-from pydantic import Field, field_validator
+from pydantic import Field, field_validator, model_validator
 
 from lmray.components import TASKS
 from lmray.config import Component, Config, Document, HoldsPath, Name, decode, dump, set_value
@@ -29,6 +29,13 @@ class EvaluateArgs(Config):
         if duplicates := sorted({name for name in names if names.count(name) > 1}):
             raise ValueError(f"lists `{duplicates[0]}` more than once; its metrics would collide")
         return value
+
+    @model_validator(mode="after")
+    def _check_base(self):
+        if not self.base and any(task.needs_base for task in self.tasks):
+            hint = "set `evaluate.base: true`, or, as a sweep's trials need, `against: reference`"
+            raise ValueError(f"`against: base` needs the base model's completions; hint: {hint}")
+        return self
 
     @property
     def needs_data(self) -> bool:

@@ -67,6 +67,12 @@ class EvaluateJob(Job):
         return self
 
     @model_validator(mode="after")
+    def _check_comparison(self):
+        if len(self.targets) < 2 and any(task.needs_base for task in self.evaluate.tasks):
+            raise ValueError("`against: base` needs two targets; hint: add the target `base`, or `against: reference`")
+        return self
+
+    @model_validator(mode="after")
     def _check_data(self):
         if self.data is None and (self.evaluate.needs_data or any(target.num_fewshot for target in self.targets)):
             raise ValueError("its tasks need data, but it has no `data`; hint: add `data: {train: ..., eval: ...}`")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Annotated, ClassVar
 
 from pydantic import Field
@@ -77,6 +78,10 @@ class Reward(ComponentConfig):
     def make_scorer(self, *, storage: str | None, device: str) -> RewardFn:
         """Creates the scoring function; called once per worker."""
         return lambda completions: [self.score(completion) for completion in completions]
+
+    def score_new_rows(self, rows: Sequence[RewardInput], *, storage: str | None, folder: Path) -> list[float | str]:
+        """As a filter of synthetic data: each row's reward, or the reason why it has none. `folder` is the run's."""
+        return [*self.make_scorer(storage=storage, device="cpu")(rows)]
 
     def score(self, completion: RewardInput) -> float:
         raise NotImplementedError(f"{self.name} implements neither `score` nor `make_scorer`")

@@ -39,6 +39,14 @@ class Task(ComponentConfig):
     needs_idle_machine: ClassVar[bool] = False
     """Whether its metrics depend on machine load, so that a sweep evaluates it after its trials."""
 
+    is_deferred: ClassVar[bool] = False
+    """Whether its completions are scored after those of all targets are generated, instead of by `score`."""
+
+    @property
+    def needs_base(self) -> bool:
+        """Whether it compares completions with those of the base model."""
+        return False
+
     def check(self) -> None:
         """Raise ConfigError or DataError if a dependency, such as a package or a benchmark, is missing."""
 

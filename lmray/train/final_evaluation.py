@@ -8,12 +8,16 @@ from typing import Any
 
 from lmray.config import dump_for_run_key
 from lmray.context import RunContext
+from lmray.errors import LmrayError
 from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.evaluator import LOSSES, EvalData, TargetResult, evaluate_model
+from lmray.evaluate.judging import judge_targets
 from lmray.evaluate.result_cache import ResultCache, make_processor_key, result_cache_path
 from lmray.evaluate.scores import save_scores
 from lmray.evaluate.thumbnails import save_thumbnails
+from lmray.heartbeat import HEARTBEAT
 from lmray.models.layers import find_decoder_layers
+from lmray.models.loading.load import save_tokenizer
 from lmray.train.interrupts import layer_abort_points, throttle
 from lmray.train.model import TrainedModel, free_memory, load_base_model, must_reload_base
 from lmray.train.trainer import Trainer
@@ -70,9 +74,34 @@ def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str
         free_memory()
         model = trained.load()
     results["tuned"] = evaluate("tuned", model, handle)
+    results = _judge(trainer, trained, results)
     save = partial(save_scores, ctx.folder, results["tuned"].task_scores)
     ctx.retry(f"writing to {ctx.folder}", save, hint=f"once {ctx.folder} can be written, the same command resumes")
     return results
+
+
+def _judge(trainer: Trainer, trained: TrainedModel, results: Mapping[str, TargetResult]) -> dict[str, TargetResult]:
+    """Runs the task `judge`, if the job has it. If it fails, the model is saved: another judge would be another run."""
+    job, ctx, folder = trainer.job, trainer.ctx, trainer.ctx.folder / trainer.job.kept
+
+    def progress(activity: str, done: int, total: int) -> None:
+        ctx.report_progress(activity, done, total)
+        _check_stop(ctx)
+
+    examples = trainer.prepared.examples.eval
+    place: dict[str, Any] = {"folder": ctx.folder, "storage": job.storage, "device": ctx.device, "progress": progress}
+    try:
+        with HEARTBEAT.suspend("waiting for the judge"):
+            return judge_targets(results, examples, job.evaluate, **place, prefixes={"base": "base"})
+    except LmrayError as error:
+        trained.save(folder)
+        save_tokenizer(trainer.prepared.tokenizer, folder)
+        if job.model.rope_scaling is not None and job.kept == "adapter":
+            job.model.rope_scaling.save(folder)
+        saved = f"the trained {job.kept} is in {folder}, which `lmray evaluate` takes as a target"
+        raise type(error)(
+            error.where, error.found, allowed=error.allowed, hint="; ".join(filter(None, [error.hint, saved]))
+        ) from None
 
 
 def _check_stop(ctx: RunContext) -> None:

@@ -13,6 +13,7 @@ from lmray.rewards.base import RewardInput
 SETTINGS = {
     "endpoint": None,  # needs a server
     "json_schema": {"json_schema": {"type": "object"}},
+    "judge": None,  # needs a server or a model
     "length": {"short": 2, "long": 4},
     "model": None,  # needs a model
     "python": {"function": "tests.unit.rewards.functions:number_of_words"},

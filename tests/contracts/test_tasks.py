@@ -18,7 +18,7 @@ NONSENSE = "\ufffd nonsense"
 
 
 def task_names(needs: str) -> list[str]:
-    return [name for name in TASKS.names() if TASKS.load(name).needs == needs]
+    return [name for name in TASKS.names() if (task := TASKS.load(name)).needs == needs and not task.is_deferred]
 
 
 @pytest.fixture(params=task_names("answers"))

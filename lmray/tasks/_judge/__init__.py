@@ -1,0 +1,1 @@
+"""LLM-as-a-judge: what the task and the reward `judge` share."""
