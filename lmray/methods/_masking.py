@@ -17,9 +17,12 @@ import torch
 from lmray.data.batching.batch import Batch
 from lmray.methods._distill import make_distillation_loss
 from lmray.methods.base import Collectives, GradientFn, MethodCallback, Objective, Policy
+from lmray.methods.sft import sft_loss
+from lmray.models.kernels.fused import FusedKernels
 from lmray.models.merge_in_memory import merge_adapter
 from lmray.models.precision import cast_weights
 from lmray.pruning.gates import MaskGates, apply_group_lasso, kept_units
+from lmray.pruning.kernels import MaskedKernels
 from lmray.pruning.masks import Masks, PruningBudget, budget_loss, retained_fraction
 from lmray.pruning.record import KeptUnits, WeightCounts, make_pruning_record
 from lmray.pruning.search import MaskScheduler
@@ -49,7 +52,7 @@ class Masking(MethodCallback):
         self.decider, self.distill = decider, distill
         self.gates = MaskGates(collectives.model, structure)
         self.search_steps = decider.search_steps
-        self.masks_frozen = False
+        self.masks_frozen = self._uses_label_loss = False
         self._metrics: dict[str, float] = {}
 
     def wrap_objective(self, objective: Objective) -> Objective:
@@ -57,16 +60,24 @@ class Masking(MethodCallback):
 
         def loss(policy: Policy, batch: Batch) -> torch.Tensor:
             with self.gates.with_token_mask(batch.token_mask):
-                return inner(policy, batch)
+                return (sft_loss if self._uses_label_loss else inner)(policy, batch)
 
         return replace(objective, loss=loss)
+
+    def calibrate(self, gradients: GradientFn) -> None:
+        """Calibrates the decider before the first step, on the label loss: no teacher runs."""
+        self._uses_label_loss = True
+        try:
+            self.decider.calibrate(self.gates, gradients)
+        finally:
+            self._uses_label_loss = False
 
     def before_step(self, step: int, gradients: GradientFn) -> None:
         if self.masks_frozen:
             return
         decision = self.decider.decide(step, self.gates, gradients)
         self.gates.masks = self._broadcast(decision.masks or self.budget.project(decision.scores))
-        if decision.masks is None:
+        if decision.is_final or decision.masks is None:
             self.masks_frozen = self.gates.is_frozen = True
             apply_group_lasso(self.gates, float("inf"))
         self._metrics = {**self._budget_metrics(), **(decision.metrics or {})}
@@ -144,6 +155,11 @@ class PruningFinalizer:
         make_pruning_record(
             self.structure.sizes, self.units, shape=shape, asked=requested, parent=parent, parameters=counts
         ).save(folder)
+
+
+def make_fused_kernels(model: torch.nn.Module, callback: MethodCallback | None) -> FusedKernels:
+    """The fused kernels for `model`, which apply the masks of `callback` if it has any."""
+    return MaskedKernels(callback.gates) if isinstance(callback, Masking) else FusedKernels(model)
 
 
 def digest_masks(masks: Masks) -> str:

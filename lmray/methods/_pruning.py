@@ -6,12 +6,16 @@ import math
 from abc import abstractmethod
 from typing import Annotated, Any, ClassVar
 
+import torch
 from peft.tuners.lora import LoraLayer
 from pydantic import Field, model_validator
 
+from lmray.config import OmitDefaultFromRunKey
+from lmray.data.batching.batch import Batch
 from lmray.errors import ConfigError
+from lmray.methods._distill import PruningTeacher
 from lmray.methods._masking import Masking
-from lmray.methods.base import Collectives, Method, MethodCallback, Objective
+from lmray.methods.base import Collectives, Method, MethodCallback, Objective, Policy, TeacherConfig
 from lmray.methods.sft import sft_loss
 from lmray.pruning.gates import check_adapted
 from lmray.pruning.masks import PruningBudget, Shape
@@ -22,15 +26,18 @@ from lmray.pruning.structure import LAYOUTS, PrunableStructure, find_output_bias
 MAX_REMOVED_AT_ONCE = 1 / 3
 """Fraction of the prunable weights above which pruning at once loses more quality than pruning progressively."""
 
+DEFAULT_CALIBRATION_ROWS = 32
 REMAINING_TOLERANCE = 0.001
 """Tolerance by which `remaining` may exceed the fraction of remaining layers, so that three digits can express it."""
 OMIT_LAYERS_HINT = "omit `layers`, so that all layers remain"
+WIDTH_HINT = "`criterion: wanda_sp` prunes heads and MLP channels instead"
 
 
 class PruningMethod(Method):
     """Structured pruning: fine-tunes LoRA weights under masks, then saves the model without the masked units."""
 
     prunes: ClassVar[bool] = True
+    GRADUAL_HINT: ClassVar[str] = "set `schedule: progressive`"
 
     remaining: Annotated[float, Field(gt=0.0, le=1.0)] = 0.8
     """Fraction of the prunable weights (attention and MLP of the decoder layers) that remains: 1 - sparsity."""
@@ -49,6 +56,16 @@ class PruningMethod(Method):
     distill: Annotated[float, Field(ge=0.0)] = 0.0
     """Self-distillation weight: the coefficient of the KL divergence (nats/token) from the same weights without masks.
     0 turns it off, which takes a third less time."""
+    teacher: Annotated[PruningTeacher | None, OmitDefaultFromRunKey()] = None
+    """A frozen model to distill from, usually the dense model after fine-tuning: `{source: "artifact:NAME"}`. Also
+    takes `alpha`, `divergence`, `temperature`, `beta` and `top_k`, as `method: distill` does."""
+
+    @model_validator(mode="after")
+    def _check_single_teacher(self):
+        if self.distill and self.teacher is not None:
+            found = "`distill` is self-distillation, and `teacher` is a second teacher"
+            raise ValueError(f"{found}; hint: `distill: 0`, and weigh the teacher with `teacher.alpha`")
+        return self
 
     @model_validator(mode="after")
     def _check_tensor_parallel(self):
@@ -66,7 +83,13 @@ class PruningMethod(Method):
 
     @property
     def distills(self) -> bool:
-        return self.distill > 0
+        return self.distill > 0 or self.teacher is not None
+
+    @property
+    def teacher_config(self) -> TeacherConfig | None:
+        if (teacher := self.teacher) is None:
+            return None
+        return TeacherConfig(teacher, teacher.top_k, teacher.temperature, is_cached=teacher.top_k is not None)
 
     @property
     def is_progressive(self) -> bool:
@@ -74,13 +97,24 @@ class PruningMethod(Method):
         return False
 
     def objective(self) -> Objective:
-        return Objective(self.name, sft_loss, lambda batch: batch.num_supervised)
+        distillation_loss = self.teacher and self.teacher.make_loss()
+
+        def loss(policy: Policy, batch: Batch) -> torch.Tensor:
+            has_examples = bool(batch.lengths)  # a dummy micro-batch of the search has none for the teacher
+            return (distillation_loss if distillation_loss and has_examples else sft_loss)(policy, batch)
+
+        return Objective(self.name, loss, lambda batch: batch.num_supervised)
+
+    def count_layers(self, total: int) -> int | None:
+        """The number of the `total` decoder layers that remain; None: all."""
+        return self.layers
 
     def make_budget(self, model: Any, structure: PrunableStructure) -> PruningBudget:
         """The pruning budget for `model`, which `structure` describes."""
         counts = group_counts(model, structure, self.shape)
         counts = tuple(count for count in counts if count % self.tensor_parallel == 0)
-        return PruningBudget(structure.sizes, self.remaining, self.shape, counts, self.multiple_of, self.layers)
+        layers = self.count_layers(structure.sizes.layers)
+        return PruningBudget(structure.sizes, self.remaining, self.shape, counts, self.multiple_of, layers)
 
     def check(self, model: Any, *, steps: int) -> None:
         structure = find_structure(model, block=1)
@@ -95,8 +129,8 @@ class PruningMethod(Method):
         if sizes.groups % self.tensor_parallel:
             problem = f"{self.tensor_parallel} devices do not divide {sizes.groups} key-value heads"
             raise ConfigError("method.tensor_parallel", problem, hint="a divisor of them")
-        if self.layers is not None:
-            self._check_layers(model, structure, self.layers)
+        if (layers := self.count_layers(sizes.layers)) is not None:
+            self._check_layers(model, structure, layers)
         budget = self.make_budget(model, structure)
         if not budget.group_counts:
             problem = "no valid model config exists for any number of remaining heads"
@@ -119,13 +153,14 @@ class PruningMethod(Method):
         total = structure.sizes.layers
         if layers > total:
             raise ConfigError("method.layers", f"the model has {total} layers, not {layers}", allowed=f"1 to {total}")
+        where, hint = ("method.layers", OMIT_LAYERS_HINT) if self.layers else ("method.criterion", WIDTH_HINT)
         if layers < total and structure.model_type not in LAYOUTS:
             problem = f"a fully masked layer of `{structure.model_type}` may still change the hidden state"
-            raise ConfigError("method.layers", problem, allowed=f"of {', '.join(LAYOUTS)}", hint=OMIT_LAYERS_HINT)
+            raise ConfigError(where, problem, allowed=f"of {', '.join(LAYOUTS)}", hint=hint)
         if layers < total and (biased := find_output_bias(model, structure)):
             problem = f"`{biased}` has a bias, which a fully masked layer would still add"
-            raise ConfigError("method.layers", problem, hint=OMIT_LAYERS_HINT)
-        if self.remaining > layers / total + REMAINING_TOLERANCE:
+            raise ConfigError(where, problem, hint=hint)
+        if self.layers and self.remaining > layers / total + REMAINING_TOLERANCE:
             problem = f"{layers} of {total} layers are less than the {self.remaining:g} of the weights that remain"
             limit = math.ceil(layers / total / REMAINING_TOLERANCE) * REMAINING_TOLERANCE
             hint = f"`remaining: {limit:g}` or less, or more `layers`"
@@ -141,13 +176,17 @@ class PruningMethod(Method):
             warnings += [f"{problem}; `uniform` loads everywhere"]
         if not self.is_progressive and self.remaining < 1 - MAX_REMOVED_AT_ONCE - 1e-9:
             problem = f"method: {1 - self.remaining:.0%} of the prunable weights are removed at once"
-            warnings += [f"{problem}; above a third, quality drops: set `schedule: progressive`"]
+            warnings += [f"{problem}; above a third, quality drops: {self.GRADUAL_HINT}"]
         return tuple(warnings)
 
     def describe_pruning(self, steps: int) -> str:
         layers = f"in {self.layers} layers, " if self.layers is not None else ""
         summary = f"at most {self.remaining:.1%} of the attention and MLP weights remain, {layers}`{self.shape}`"
-        return f"{summary}; masks are searched in {self.num_search_steps(steps)} of {steps} steps, then frozen"
+        return f"{summary}; {self.describe_schedule(steps)}"
+
+    def describe_schedule(self, steps: int) -> str:
+        """A description of how the masks are chosen in a run of `steps` steps."""
+        return f"masks are searched in {self.num_search_steps(steps)} of {steps} steps, then frozen"
 
     def estimate_step_cost(self, steps: int) -> float:
         """A search step costs one more gradient; the teacher's forward pass costs half an adapter step."""

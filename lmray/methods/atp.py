@@ -18,7 +18,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field
 
 from lmray.errors import ConfigError
-from lmray.methods._pruning import PruningMethod
+from lmray.methods._pruning import DEFAULT_CALIBRATION_ROWS, PruningMethod
 from lmray.methods.base import Collectives
 from lmray.pruning.masks import PruningBudget
 from lmray.pruning.search import MaskScheduler, MaskSearch, SearchArgs, count_stages
@@ -31,8 +31,10 @@ class Atp(PruningMethod):
     """Fraction of the training examples that is reserved for the mask search, and not used to train weights."""
     freeze_after: Annotated[float, Field(gt=0.0, lt=1.0)] = 0.5
     """Fraction of the steps after which the masks are frozen."""
-    schedule: Literal["at once", "progressive"] = "at once"
-    """Pruning schedule. `progressive` removes units in stages, each taking at most a third of what is left."""
+    schedule: Literal["at once", "progressive", "warm_start"] = "at once"
+    """Pruning schedule. `at once` starts dense, and reaches the budget after about a third of the search. `progressive`
+    removes units in stages, each taking at most a third of what is left. `warm_start` begins at the budget, from the
+    Wanda-sp masks of 32 training sequences."""
     gate: Literal["deterministic", "gumbel"] = "deterministic"
     """Mask sampling. `deterministic`: no noise (arXiv 2603.08065). `gumbel`: Gumbel noise as in the paper, which
     explores other masks; with one seed it was worse (`docs/benchmarks.md`)."""
@@ -54,6 +56,10 @@ class Atp(PruningMethod):
     def num_search_steps(self, steps: int) -> int:
         return math.floor(self.freeze_after * steps)
 
+    def describe_schedule(self, steps: int) -> str:
+        start = "starting from Wanda-sp's, " if self.schedule == "warm_start" else ""
+        return start + super().describe_schedule(steps)
+
     def check(self, model: Any, *, steps: int) -> None:
         super().check(model, steps=steps)
         if not self.num_search_steps(steps):
@@ -70,5 +76,6 @@ class Atp(PruningMethod):
             proximal=self.proximal,
             stages=count_stages(self.remaining) if self.is_progressive else 1,
             seed=seed,
+            warm_start_rows=DEFAULT_CALIBRATION_ROWS if self.schedule == "warm_start" else 0,
         )
         return MaskSearch(budget, args, ranks)

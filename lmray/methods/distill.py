@@ -10,45 +10,24 @@ Differs from the papers in: a run trains either on the dataset's completions or 
 
 from __future__ import annotations
 
-from typing import Annotated
-
 import torch
-from pydantic import Field, model_validator
+from pydantic import model_validator
 
-from lmray.data.batching.batch import Batch
+from lmray.methods._distill import DistillationArgs
 from lmray.methods._teacher import OnPolicy, TeacherSpec
-from lmray.methods.base import DataKind, Method, Objective, Policy, RolloutConfig, TeacherConfig
-from lmray.models.kernels.lm_loss import supervised_distillation_loss
-from lmray.ops.distillation import DistillationLoss, Divergence
-
-DEFAULT_ALPHA = DEFAULT_BETA = 0.5
+from lmray.methods.base import DataKind, Method, Objective, RolloutConfig, TeacherConfig
 
 
-class Distill(Method):
+class Distill(Method, DistillationArgs):
     """Knowledge distillation from the logits of a teacher with the same vocabulary."""
 
     teacher: TeacherSpec
     """The frozen model to learn from. Every worker holds all of it."""
-    divergence: Divergence = "forward_kl"
-    """`forward_kl`: KL(teacher || student), which covers all that the teacher may say. `reverse_kl`: KL(student ||
-    teacher), which seeks the teacher's modes. `jsd`: the generalized Jensen-Shannon divergence."""
-    temperature: Annotated[float, Field(gt=0.0)] = 1.0
-    """Divides both models' logits in the divergence, which is then multiplied by its square."""
-    alpha: Annotated[float, Field(gt=0.0, le=1.0)] | None = None
-    """Weight of the divergence; the label loss gets 1 - `alpha`. Default: 0.5, and 1 with `on_policy`."""
-    beta: Annotated[float, Field(gt=0.0, lt=1.0)] = DEFAULT_BETA
-    """The teacher's share of the mixture in `jsd`. Near 0 it behaves like a scaled forward KL, near 1 like a scaled
-    reverse KL."""
-    top_k: Annotated[int, Field(ge=1)] | None = None
-    """Compares only the teacher's `top_k` likeliest tokens and the total probability of all others, and caches them on
-    disk across epochs and runs. Default: the whole vocabulary, from a teacher pass in every step."""
     on_policy: OnPolicy | None = None
     """Trains on completions that the student samples, so the data needs only prompts. `{}` turns it on."""
 
     @model_validator(mode="after")
     def _check_unused(self):
-        if self.beta != DEFAULT_BETA and self.divergence != "jsd":
-            raise ValueError(f"`beta` applies to `jsd`, not to `{self.divergence}`; hint: `divergence: jsd`")
         if self.on_policy is not None and self.alpha not in (None, 1):
             raise ValueError("`on_policy` samples have no labels for `alpha` to mix in; hint: `alpha: null`")
         return self
@@ -86,12 +65,6 @@ class Distill(Method):
         return torch.ones_like(rewards_PK)
 
     def objective(self) -> Objective:
-        alpha = self.alpha or (DEFAULT_ALPHA if self.on_policy is None else 1.0)
-        mixed = DistillationLoss(1 - alpha, alpha, self.divergence, self.temperature, self.beta)
-
-        def loss(policy: Policy, batch: Batch) -> torch.Tensor:
-            teacher = policy.teacher_targets(batch)
-            return supervised_distillation_loss(policy.model, batch.inputs, batch.labels_BT, teacher, mixed)
-
+        loss = self.make_loss() if self.on_policy is None else self.make_loss(default_alpha=1.0)
         best = "eval.loss" if self.on_policy is None else "eval.rollout_loss"
         return Objective(self.name, loss, lambda batch: batch.num_supervised, metric_for_best=best)

@@ -6,6 +6,7 @@ Men et al., "ShortGPT: Layers in Large Language Models are More Redundant Than Y
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
@@ -64,11 +65,16 @@ def accumulate_influence(
 def layers_to_keep(influence: Sequence[float], remaining: float) -> list[int]:
     """Sorted indices of the most influential layers, at most the fraction `remaining` of all (equally sized) layers.
     Raises ConfigError if that leaves no layer."""
-    count = int(remaining * len(influence) + 1e-9)
-    if not 1 <= count <= len(influence):
-        allowed = f"{1 / len(influence):.3f} to 1"
-        raise ConfigError("remaining", f"{remaining:g} of {len(influence)} layers leaves no layer", allowed=allowed)
-    return most_influential(influence, count)
+    return most_influential(influence, count_retained_layers(len(influence), remaining))
+
+
+def count_retained_layers(total: int, remaining: float) -> int:
+    """The most of `total` layers that fit into the fraction `remaining`. Raises ConfigError if that is none."""
+    count = int(remaining * total + 1e-9)
+    if not 1 <= count <= total:
+        allowed = f"{math.ceil(1000 / total) / 1000:.3f} to 1"
+        raise ConfigError("method.remaining", f"{remaining:g} of {total} layers leaves no layer", allowed=allowed)
+    return count
 
 
 def most_influential(influence: Sequence[float], count: int) -> list[int]:

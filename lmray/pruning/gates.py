@@ -36,7 +36,9 @@ class MaskGates:
         """True once the masks are frozen: training then uses the evaluation form, and no pruned unit is restored."""
         self.token_mask_BT: torch.Tensor | None = None
         """Mask of the non-padding tokens of the current batch, if known."""
-        self._enabled = True
+        self.is_enabled, self.is_calibrating = True, False
+        self.gated: dict[Any, tuple[UnitKind, int]] = {}
+        """The kind and layer index of every linear layer whose outputs are masked."""
         self._unit_of: dict[UnitKind, torch.Tensor] = {}
         for kind in UNIT_KINDS:
             widths = torch.tensor(structure.sizes.widths(kind))
@@ -45,32 +47,49 @@ class MaskGates:
         for index, layer in enumerate(self.layers):
             for kind in UNIT_KINDS:
                 for name in structure.layout[kind].gated:
-                    self._register_hooks(get_linear(layer, name), kind, index)
+                    self.gated[get_linear(layer, name)] = kind, index
+        for adapted in self.gated:
+            self._register_hooks(adapted)
 
-    def _register_hooks(self, adapted: Any, kind: UnitKind, index: int) -> None:
+    def _register_hooks(self, adapted: Any) -> None:
         def mask_base_output(module: Any, inputs: Any, output: torch.Tensor) -> torch.Tensor | None:
             is_tuning = adapted.training and not self.is_frozen
-            return self._apply_mask(output, kind, index) if self._enabled and is_tuning else None
+            return self._apply_mask(output, adapted) if self.is_enabled and is_tuning else None
 
         def mask_full_output(module: Any, inputs: Any, output: torch.Tensor) -> torch.Tensor | None:
             masks_all = self.is_frozen or not module.training
-            return self._apply_mask(output, kind, index) if self._enabled and masks_all else None
+            return self._apply_mask(output, adapted) if self.is_enabled and masks_all else None
 
         adapted.base_layer.register_forward_hook(mask_base_output)
         adapted.register_forward_hook(mask_full_output)
 
-    def _apply_mask(self, output: torch.Tensor, kind: UnitKind, index: int) -> torch.Tensor:
-        mask_U = self.masks[kind][index].to(output.device)
-        return output * mask_U[self._unit_of[kind].to(output.device)].to(output.dtype)
+    def _apply_mask(self, output: torch.Tensor, adapted: Any) -> torch.Tensor:
+        return output * self.get_output_mask(adapted, output.device).to(output.dtype)
+
+    def get_output_mask(self, linear: Any, device: torch.device | str = "cpu") -> torch.Tensor:
+        """[O]: the mask of the outputs of `linear`; all ones if it is not gated."""
+        if linear not in self.gated:
+            return torch.ones(linear.out_features, device=device)
+        kind, index = self.gated[linear]
+        return self.masks[kind][index].to(device)[self._unit_of[kind].to(device)]
 
     @contextmanager
     def disabled(self) -> Iterator[None]:
         """Temporarily disables the masks."""
-        self._enabled = False
+        self.is_enabled = False
         try:
             yield
         finally:
-            self._enabled = True
+            self.is_enabled = True
+
+    @contextmanager
+    def calibrating(self) -> Iterator[None]:
+        """Marks passes whose activations are read by hooks, which fused kernels would bypass."""
+        self.is_calibrating = True
+        try:
+            yield
+        finally:
+            self.is_calibrating = False
 
     @contextmanager
     def with_token_mask(self, mask_BT: torch.Tensor) -> Iterator[None]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Literal
+from typing import Any, Literal
 
 import torch
 
@@ -110,12 +110,17 @@ class PruningBudget:
         """The minimum number of key-value heads per layer."""
         return self.group_counts[0] if self.group_counts else 1
 
-    def project(self, scores: Masks, fraction: float | None = None) -> dict[UnitKind, torch.Tensor]:
-        """Exportable masks of the highest `scores` within the budget, or within a larger `fraction`."""
+    def project(
+        self,
+        scores: Masks,
+        fraction: float | None = None,
+        *,
+        importance: Callable[[torch.Tensor], torch.Tensor] = torch.sigmoid,
+    ) -> dict[UnitKind, torch.Tensor]:
+        """Exportable masks of the highest `scores` within the budget, or within a larger `fraction`; see `project`."""
         target = self.remaining if fraction is None else fraction
-        return project(
-            scores, self.sizes, target, shape=self.shape, multiple_of=self.multiple_of, group_counts=self.group_counts
-        )
+        limits: dict[str, Any] = {"multiple_of": self.multiple_of, "group_counts": self.group_counts}
+        return project(scores, self.sizes, target, shape=self.shape, importance=importance, **limits)
 
 
 def _uniform_counts(

@@ -6,10 +6,10 @@ data that the weights are not trained on, and updates the generator. It runs on 
 
 Shapes: L layers, U units. Masks are [L, U] per kind.
 Differs from the paper in: the budget is met in every step by a score threshold, instead of a penalty that a short
-search would not satisfy in time, and it falls gradually to the target. The generator is initialized from Wanda-sp
-scores, not randomly. Whole layers can be dropped first, by lowest block influence. With `uniform`, every intermediate
-mask is uniform too. Weights are tuned under the noise-free decisions; without noise, masks are deterministic soft gates
-(arXiv 2603.08065).
+search would not satisfy in time; it falls gradually to the target, or with a warm start is there from the first step.
+The generator is initialized from Wanda-sp scores, not randomly. Whole layers can be dropped first, by lowest block
+influence. With `uniform`, every intermediate mask is uniform too. Weights are tuned under the noise-free decisions;
+without noise, masks are deterministic soft gates (arXiv 2603.08065).
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from __future__ import annotations
 import hashlib
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 import torch
 
 from lmray.errors import DivergenceError
-from lmray.pruning.depth import accumulate_influence, most_influential
+from lmray.pruning.calibration import GradientFn, calibrate
+from lmray.pruning.depth import most_influential
 from lmray.pruning.gates import MaskGates
 from lmray.pruning.generator import WIDTH, MaskGenerator, add_gumbel_noise, harden, soften
-from lmray.pruning.importance.wanda_sp import SquaredInputs, accumulate_inputs, compute_scores, zero_inputs
+from lmray.pruning.importance.wanda_sp import SquaredInputs, compute_scores
 from lmray.pruning.masks import Masks, PruningBudget, make_full_masks
 from lmray.pruning.structure import UNIT_KINDS, UnitKind
 
@@ -40,9 +40,6 @@ class SearchCollectives(Protocol):
 
     def all_reduce_tensor(self, tensor: torch.Tensor) -> torch.Tensor: ...
 
-
-GradientFn = Callable[[Sequence[torch.Tensor]], tuple[float, list[torch.Tensor]]]
-"""Computes the search loss and its gradients with respect to the given tensors; see `lmray.methods.base`."""
 
 RAMP_FRACTION = 1 / 3
 """Fraction of the search over which the budget falls to the target, unless it is tightened in stages."""
@@ -68,6 +65,8 @@ class MaskDecision:
     masks: Masks | None = None
     """None freezes the masks: they are then projected from `scores`."""
     metrics: Mapping[str, float] | None = None
+    is_final: bool = False
+    """Freezes `masks` as they are."""
 
 
 class MaskScheduler(ABC):
@@ -75,6 +74,12 @@ class MaskScheduler(ABC):
 
     search_steps: int = 0
     """Number of initial steps that may compute search gradients."""
+    calibration_rows: int = 0
+    """Number of training sequences that `calibrate` needs; with 0 it is not called."""
+
+    def calibrate(self, gates: MaskGates, gradients_of: GradientFn) -> None:
+        """Called before the first decision. `gradients_of` runs the calibration rows, one per forward pass."""
+        raise NotImplementedError
 
     @abstractmethod
     def decide(self, step: int, gates: MaskGates, gradients_of: GradientFn) -> MaskDecision:
@@ -104,6 +109,8 @@ class SearchArgs:
     proximal: float
     stages: int
     seed: int
+    warm_start_rows: int = 0
+    """Calibration rows of a warm start, which begins at the target. 0: the first steps calibrate instead."""
 
 
 class MaskSearch(MaskScheduler):
@@ -111,9 +118,9 @@ class MaskSearch(MaskScheduler):
 
     def __init__(self, budget: PruningBudget, args: SearchArgs, ranks: SearchCollectives):
         self.budget, self.args, self.ranks = budget, args, ranks
-        self.search_steps = args.steps
+        self.search_steps, self.calibration_rows = args.steps, args.warm_start_rows
         self.generator = MaskGenerator(budget.sizes, seed=args.seed)
-        self.calibration_steps = math.ceil(CALIBRATION_FRACTION * args.steps)
+        self.calibration_steps = 0 if args.warm_start_rows else math.ceil(CALIBRATION_FRACTION * args.steps)
         self.update_steps = args.steps - self.calibration_steps
         """Steps that update the generator; 0 for a one-step search."""
         self.learning_rate = args.learning_rate or default_learning_rate(max(1, self.update_steps))
@@ -130,7 +137,8 @@ class MaskSearch(MaskScheduler):
 
     def decide(self, step: int, gates: MaskGates, gradients_of: GradientFn) -> MaskDecision:
         if step <= self.calibration_steps:
-            return self._calibrate(step, gates, gradients_of)
+            masks = make_full_masks(self.budget.sizes)
+            return MaskDecision(masks, masks, {"prune.search_loss": self._add_calibration(gates, gradients_of)})
         if step == self.calibration_steps + 1:
             self.generator.init_scores(standardize(compute_scores(gates.model, gates.structure, self.inputs)))
             self.inputs = {}
@@ -146,20 +154,16 @@ class MaskSearch(MaskScheduler):
             scores = self._thresholded_scores(target)
         return MaskDecision(scores, harden(soften(scores)), {"prune.search_loss": loss})
 
-    def _calibrate(self, step: int, gates: MaskGates, gradients_of: GradientFn) -> MaskDecision:
-        """A calibration step: collects statistics with all units retained."""
-        masks = make_full_masks(self.budget.sizes)
-        inputs, influence = zero_inputs(gates.structure), torch.zeros_like(self.influence)
-        model, token_mask = gates.model, lambda: gates.token_mask_BT
-        with ExitStack() as hooks:
-            hooks.enter_context(accumulate_inputs(model, gates.structure, inputs, token_mask))
-            if self.budget.layer_fraction < 1:
-                hooks.enter_context(accumulate_influence(model, influence, token_mask))
-            loss, _ = self._mask_gradients(step, masks, gates, gradients_of)
-        self.influence = self.influence + self.ranks.all_reduce_tensor(influence)
-        previous = self.inputs or zero_inputs(gates.structure)
-        self.inputs = {kind: previous[kind] + self.ranks.all_reduce_tensor(inputs[kind]) for kind in UNIT_KINDS}
-        return MaskDecision(masks, masks, {"prune.search_loss": loss})
+    def calibrate(self, gates: MaskGates, gradients_of: GradientFn) -> None:
+        self._add_calibration(gates, gradients_of)
+
+    def _add_calibration(self, gates: MaskGates, gradients_of: GradientFn) -> float:
+        """Adds the statistics of the rows of `gradients_of`, and returns their loss."""
+        drops_layers = self.budget.layer_fraction < 1
+        found = calibrate(gates, gradients_of, self.ranks.all_reduce_tensor, with_influence=drops_layers)
+        self.influence = self.influence + found.influence_L
+        self.inputs = {kind: self.inputs.get(kind, 0) + found.columns[kind] for kind in UNIT_KINDS}
+        return found.loss
 
     def _mask_gradients(
         self, step: int, masks: Masks, gates: MaskGates, gradients_of: GradientFn
@@ -252,6 +256,8 @@ class MaskSearch(MaskScheduler):
     def _target(self, step: int) -> float:
         """The fraction to retain after `step`. With a single stage, layers are dropped at the first update."""
         goal, stages, update = self.budget.remaining, self.args.stages, step - self.calibration_steps
+        if self.args.warm_start_rows:
+            return goal
         if stages == 1:
             start = self.budget.layer_fraction
             progress = min(1.0, update / (RAMP_FRACTION * self.update_steps))

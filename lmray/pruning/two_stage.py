@@ -1,4 +1,4 @@
-"""Two-stage pruning, first stage: prunes a model before fine-tuning. The second stage is an ordinary training job."""
+"""One-shot pruning of a model in memory or in a folder, without recovery. In a job, that is `method: prune`."""
 
 from __future__ import annotations
 

@@ -21,6 +21,7 @@ EXCEPTIONS: dict[str, str] = {}
 """`path` or `path: function` -> `YYYY-MM-DD why`. An entry that is no longer needed fails the test as well."""
 
 FIELD_EXCEPTIONS = {
+    "Atp": "2026-12-26 twelve released fields, and the `teacher` section",
     "Lora": "2026-11-22 flat, as PEFT's LoraConfig is, whose names these are",
     "ModelSpec": "2026-12-25 flat, as the arguments of from_pretrained are, whose names most of these are",
     "TrainArgs": "2026-11-21 flat, so that what people know from Hugging Face's TrainingArguments holds",

@@ -7,10 +7,11 @@ U units of a kind in a layer, B sequences, T tokens, O outputs and I inputs of a
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import torch
+from torch.distributed.tensor import DTensor
 from torch.utils.hooks import RemovableHandle
 
 from lmray.pruning.structure import UNIT_KINDS, LinearSlice, PrunableStructure, UnitKind, get_linear
@@ -19,6 +20,8 @@ CalibrationRows = Sequence[tuple[torch.Tensor, torch.Tensor]]
 """Calibration batches of training data: token ids and labels (-100 if not in the loss), [B, T] each, unpadded."""
 Scores = dict[UnitKind, torch.Tensor]
 """[L, U] per kind, float64: the mean importance of a unit's weights, 0 or more."""
+ColumnSums = dict[UnitKind, torch.Tensor]
+"""[L, I] per kind, float64 on the CPU: a statistic of each input of the output projections."""
 
 
 def run_calibration(model: Any, rows: CalibrationRows) -> None:
@@ -34,6 +37,37 @@ def temporary_hooks(handles: Iterable[RemovableHandle]) -> Iterator[None]:
     finally:
         for handle in handles:
             handle.remove()
+
+
+def find_output_part(structure: PrunableStructure, kind: UnitKind) -> LinearSlice:
+    """The output projection through which units of `kind` write to the residual stream."""
+    (part,) = (part for part in structure.layout[kind].parts if part.side == "columns")
+    return part
+
+
+def zero_inputs(structure: PrunableStructure) -> ColumnSums:
+    """An empty accumulator of a statistic of the output projections' inputs."""
+    sizes = structure.sizes
+    widths = {kind: len(sizes.unit_of(find_output_part(structure, kind))) for kind in UNIT_KINDS}
+    return {kind: torch.zeros(sizes.layers, widths[kind], dtype=torch.float64) for kind in UNIT_KINDS}
+
+
+def hook_output_projections(
+    model: Any, structure: PrunableStructure, make_hook: Callable[[UnitKind, int], Callable[..., None]]
+) -> AbstractContextManager[None]:
+    """Gives each output projection the forward pre-hook `make_hook(kind, layer index)`, until the context exits."""
+    handles = [
+        get_linear(layer, find_output_part(structure, kind).linear).register_forward_pre_hook(make_hook(kind, index))
+        for index, layer in enumerate(structure.layers(model))
+        for kind in UNIT_KINDS
+    ]
+    return temporary_hooks(handles)
+
+
+def gather_base_weight(linear: Any) -> torch.Tensor:
+    """The weight of `linear` without its adapter's, in float64. Collective if it is sharded."""
+    weight = getattr(linear, "base_layer", linear).weight.detach()
+    return (weight.full_tensor() if isinstance(weight, DTensor) else weight).double()
 
 
 def unit_scores(

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from lmray.pruning.importance.base import CalibrationRows, Scores, normalize_per_layer, unit_scores
+from lmray.pruning.importance.base import CalibrationRows, Scores, gather_base_weight, normalize_per_layer, unit_scores
 from lmray.pruning.structure import PrunableStructure
 
 
 def magnitude(model: Any, structure: PrunableStructure, rows: CalibrationRows = ()) -> Scores:
     """Scores of all units of `model`, normalized per layer and kind."""
-    scores = unit_scores(model, structure, lambda linear, part: linear.weight.detach().double() ** 2)
+    scores = unit_scores(model, structure, lambda linear, part: gather_base_weight(linear) ** 2)
     return normalize_per_layer(scores, structure)

@@ -1,46 +1,70 @@
 """Taylor importance: the first-order estimate of the change in loss when a unit is removed.
 
-Ma et al., "LLM-Pruner", arXiv 2305.11627, equation 3 to first order: |w * dL/dw|, summed over the coupled weights. L is
-the loss of all calibration rows, so scores of different layers and kinds are comparable.
+For an input x of `o_proj` or `down_proj`, that is |sum over tokens of x dL/dx|, which equals |sum of w dL/dw| over its
+column of weights (Ma et al., "LLM-Pruner", arXiv 2305.11627). The absolute value is taken per sequence (Michel et al.,
+"Are Sixteen Heads Really Better than One?", arXiv 1905.10650), and no weight needs a gradient. All scores are of one
+loss, so they compare across layers and kinds. Shapes: B sequences, T tokens, I inputs, L layers, U units.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 
-from lmray.pruning.importance.base import CalibrationRows, Scores, unit_scores
-from lmray.pruning.structure import UNIT_KINDS, PrunableStructure, get_linear
+from lmray.pruning.importance.base import (
+    CalibrationRows,
+    ColumnSums,
+    Scores,
+    find_output_part,
+    hook_output_projections,
+    zero_inputs,
+)
+from lmray.pruning.structure import UNIT_KINDS, PrunableStructure, UnitKind
 
 
 def taylor(model: Any, structure: PrunableStructure, rows: CalibrationRows) -> Scores:
-    """Scores in nats per supervised token and weight, on `rows`. Restores `requires_grad` and clears gradients."""
-    weights = {
-        id(get_linear(layer, part.linear).weight)
-        for layer in structure.layers(model)
-        for kind in UNIT_KINDS
-        for part in structure.layout[kind].parts
-    }
-    original_flags = {parameter: parameter.requires_grad for parameter in model.parameters()}
-    try:
-        for parameter in original_flags:
-            parameter.requires_grad_(id(parameter) in weights)
-            parameter.grad = None
-        _backward(model, rows)
-        return unit_scores(model, structure, lambda linear, part: (linear.weight.double() * linear.weight.grad).abs())
-    finally:
-        for parameter, requires_grad in original_flags.items():
-            parameter.requires_grad_(requires_grad)
-            parameter.grad = None
-
-
-def _backward(model: Any, rows: CalibrationRows) -> None:
-    """Gradients of the mean loss over all supervised tokens of `rows`."""
+    """Scores in nats per supervised token and weight, on `rows`."""
+    saliency = zero_inputs(structure)
     total = sum(int((labels_BT[:, 1:] >= 0).sum()) for _, labels_BT in rows)
-    for ids_BT, labels_BT in rows:
-        logits = model(input_ids=ids_BT.to(model.device), use_cache=False).logits[:, :-1]
-        logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
-        targets = labels_BT[:, 1:].to(logits.device)
-        loss = torch.nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten(), reduction="sum")
-        (loss / total).backward()
+    with accumulate_saliency(model, structure, saliency):
+        for ids_BT, labels_BT in rows:
+            embedded = model.get_input_embeddings()(ids_BT.to(model.device)).detach().requires_grad_()
+            logits = model(inputs_embeds=embedded, use_cache=False).logits[:, :-1]
+            logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
+            targets = labels_BT[:, 1:].to(logits.device)
+            loss = torch.nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten(), reduction="sum")
+            torch.autograd.grad(loss / total, embedded)
+    return compute_taylor_scores(structure, saliency)
+
+
+@contextmanager
+def accumulate_saliency(model: Any, structure: PrunableStructure, saliency: ColumnSums) -> Iterator[None]:
+    """Adds each sequence's |sum of x dL/dx| to `saliency` in backward passes. Padding has no gradient, and adds 0."""
+
+    def make_hook(kind: UnitKind, index: int) -> Callable[..., None]:
+        def hook(module: Any, inputs: tuple[torch.Tensor, ...]) -> None:
+            x_BTI = inputs[0].detach()
+
+            def add(gradient_BTI: torch.Tensor) -> None:
+                products_BTI = x_BTI * gradient_BTI.to(torch.promote_types(gradient_BTI.dtype, torch.float32))
+                saliency[kind][index] += products_BTI.sum(1).abs().sum(0).cpu()
+
+            inputs[0].register_hook(add)
+
+        return hook
+
+    with hook_output_projections(model, structure, make_hook):
+        yield
+
+
+def compute_taylor_scores(structure: PrunableStructure, saliency: ColumnSums) -> Scores:
+    """Scores of all units from the accumulated `saliency`."""
+    sizes, scores = structure.sizes, {}
+    for kind in UNIT_KINDS:
+        sums_LU = torch.zeros(sizes.layers, sizes.units(kind), dtype=torch.float64)
+        sums_LU.index_add_(1, sizes.unit_of(find_output_part(structure, kind)), saliency[kind])
+        scores[kind] = sums_LU / torch.tensor(sizes.costs(kind))
+    return scores

@@ -12,20 +12,23 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch.distributed.tensor import DTensor
 
 from lmray.pruning.importance.base import (
     CalibrationRows,
+    ColumnSums,
     Scores,
+    find_output_part,
+    gather_base_weight,
+    hook_output_projections,
     normalize_per_layer,
     run_calibration,
-    temporary_hooks,
     unit_scores,
+    zero_inputs,
 )
 from lmray.pruning.structure import UNIT_KINDS, LinearSlice, PrunableStructure, UnitKind, get_linear
 
-SquaredInputs = dict[UnitKind, torch.Tensor]
-"""[L, I] per kind, float64 on the CPU: the squared inputs of the output projections, summed over tokens."""
+SquaredInputs = ColumnSums
+"""The squared inputs of the output projections, summed over tokens."""
 
 
 def wanda_sp(model: Any, structure: PrunableStructure, rows: CalibrationRows) -> Scores:
@@ -34,13 +37,6 @@ def wanda_sp(model: Any, structure: PrunableStructure, rows: CalibrationRows) ->
     with torch.no_grad(), accumulate_inputs(model, structure, squares):
         run_calibration(model, rows)
     return compute_scores(model, structure, squares)
-
-
-def zero_inputs(structure: PrunableStructure) -> SquaredInputs:
-    """An empty accumulator for `accumulate_inputs`."""
-    sizes = structure.sizes
-    widths = {kind: len(sizes.unit_of(_output_part(structure, kind))) for kind in UNIT_KINDS}
-    return {kind: torch.zeros(sizes.layers, widths[kind], dtype=torch.float64) for kind in UNIT_KINDS}
 
 
 @contextmanager
@@ -63,12 +59,7 @@ def accumulate_inputs(
 
         return hook
 
-    handles = [
-        get_linear(layer, _output_part(structure, kind).linear).register_forward_pre_hook(make_hook(kind, index))
-        for index, layer in enumerate(structure.layers(model))
-        for kind in UNIT_KINDS
-    ]
-    with temporary_hooks(handles):
+    with hook_output_projections(model, structure, make_hook):
         yield
 
 
@@ -76,7 +67,7 @@ def accumulate_inputs(
 def compute_scores(model: Any, structure: PrunableStructure, squares: SquaredInputs) -> Scores:
     """Scores of all units of `model` from accumulated activations; an adapter's weights are ignored."""
     norms = {
-        get_linear(layer, _output_part(structure, kind).linear): squares[kind][index].sqrt()
+        get_linear(layer, find_output_part(structure, kind).linear): squares[kind][index].sqrt()
         for index, layer in enumerate(structure.layers(model))
         for kind in UNIT_KINDS
     }
@@ -84,14 +75,7 @@ def compute_scores(model: Any, structure: PrunableStructure, squares: SquaredInp
     def importance(linear: Any, part: LinearSlice) -> torch.Tensor | None:
         if linear not in norms:
             return None
-        weight = getattr(linear, "base_layer", linear).weight
-        weight = weight.full_tensor() if isinstance(weight, DTensor) else weight
-        return weight.double().abs() * norms[linear].to(weight.device)
+        weight = gather_base_weight(linear)
+        return weight.abs() * norms[linear].to(weight.device)
 
     return normalize_per_layer(unit_scores(model, structure, importance), structure)
-
-
-def _output_part(structure: PrunableStructure, kind: UnitKind) -> LinearSlice:
-    """The output projection through which units of `kind` write to the residual stream."""
-    (part,) = (part for part in structure.layout[kind].parts if part.side == "columns")
-    return part

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 import torch
 
 from lmray.data.batching.sampler import ShuffleSampler
 from lmray.errors import DivergenceError
+from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
+from lmray.methods._masking import Masking
 from lmray.methods.base import MethodCallback
 from lmray.optim.base import use_averaged_weights
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.loss_monitor import raise_divergence
-from lmray.train.micro_batches import MicroBatchCollator
+from lmray.train.micro_batches import MicroBatchCollator, Rows
 from lmray.train.planning.memory import get_search_batch_size
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
@@ -28,7 +32,7 @@ NUM_LOG_LINES = 100
 
 
 class PruningCallback(TrainerCallback):
-    """Drives `masking`, and gives it gradients on the search rows until the masks are frozen."""
+    """Drives `masking`: calibrates it on training rows, and gives it gradients on the search rows."""
 
     def __init__(
         self,
@@ -42,7 +46,8 @@ class PruningCallback(TrainerCallback):
         self._masking, self._collator, self._ctx, self._run_name = masking, collator, collator.ctx, job.name
         self._rows = prepared.search_sequences or ()
         self._rows_per_step = min(plan.rows_per_step, len(self._rows))
-        self._sampler = ShuffleSampler(len(self._rows), job.train.seed + SEED_OFFSET)
+        self._train_rows, self._seed = prepared.sequences, job.train.seed + SEED_OFFSET
+        self._sampler = ShuffleSampler(len(self._rows), self._seed)
         self._before_step: dict[str, torch.Tensor] | None = None
         self._was_frozen = False
 
@@ -64,11 +69,43 @@ class PruningCallback(TrainerCallback):
         state = None if masking.masks_frozen else masking.state_dict()
         self._before_step = state and {key: value.clone() for key, value in state.items()}
         use_averaged_weights(policy.parallel.optimizer, False)
+        if step == 1 and isinstance(masking, Masking) and masking.decider.calibration_rows:
+            self._calibrate(masking)
+        with self._naming_divergent_rows(step, self._rows, lambda: self._indices(step)):
+            masking.before_step(step, lambda leaves: self._compute_gradients(self._load_micro_batches(step), leaves))
+
+    def _calibrate(self, masking: Masking) -> None:
+        """One row per forward pass, so that per-sequence statistics do not depend on batch size or world size."""
+        rows = self._train_rows
+        indices = ShuffleSampler(len(rows), self._seed).get_indices(0, min(masking.decider.calibration_rows, len(rows)))
+        micro_batches = self._collator.split(rows, indices, 1).to(self._ctx.device)
+        with self._naming_divergent_rows(1, rows, lambda: indices):
+            masking.calibrate(lambda leaves: self._compute_gradients(micro_batches, leaves))
+
+    @contextmanager
+    def _naming_divergent_rows(self, step: int, rows: Rows, get_indices: Callable[[], Sequence[int]]) -> Iterator[None]:
         try:
-            masking.before_step(step, lambda leaves: policy.compute_gradients(self._load_micro_batches(step), leaves))
+            yield
         except DivergenceError as error:  # raised on all ranks
-            rows = [self._rows[index] for index in self._indices(step)]
-            raise_divergence(error.found, self._ctx, run_name=self._run_name, step=step, rows=rows)
+            named = [rows[index] for index in get_indices()]
+            raise_divergence(error.found, self._ctx, run_name=self._run_name, step=step, rows=named)
+
+    def _compute_gradients(
+        self, micro_batches: MicroBatches, leaves: Sequence[torch.Tensor]
+    ) -> tuple[float, list[torch.Tensor]]:
+        """A `GradientFn` on `micro_batches`; without `leaves`, only forward passes."""
+        policy = self._collator.policy
+        if leaves:
+            return policy.compute_gradients(micro_batches, leaves)
+        total, real = 0.0, micro_batches.real_batches
+        for number, batch in enumerate(micro_batches.batches, 1):
+            HEARTBEAT.beat(f"calibration batch {number} of {len(micro_batches.batches)}")
+            if policy.abort_check is not None:
+                policy.abort_check()
+            is_real = number <= len(real)
+            total += float(policy.loss_no_grad(batch if is_real else replace(batch, lengths=()))) * is_real
+        count = policy.parallel.all_reduce_sum(sum(map(policy.objective.count, real)))
+        return policy.parallel.all_reduce_sum(total) / count, []
 
     def on_step_abort(self, step: int) -> None:
         # Weights that freezing the masks has zeroed stay zero: the repeated step arrives at the same masks.

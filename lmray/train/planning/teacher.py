@@ -125,5 +125,6 @@ def _check_sizes(job: TrainJob, config: TeacherConfig, model_config: Any, num_to
         found = f"{job.data.max_length} tokens exceed the teacher's context length"
         raise ConfigError("data.max_length", found, allowed=f"up to {limit}", hint=f"`data.max_length={limit}`")
     if config.top_k is not None and config.top_k >= num_tokens:
-        found, hint = f"is {config.top_k}, of {num_tokens} tokens", "`method.top_k=null` compares them all"
-        raise ConfigError("method.top_k", found, allowed=f"1 to {num_tokens - 1}", hint=hint)
+        where = "method.teacher.top_k" if job.method.prunes else "method.top_k"
+        found, hint = f"is {config.top_k}, of {num_tokens} tokens", f"`{where}=null` compares them all"
+        raise ConfigError(where, found, allowed=f"1 to {num_tokens - 1}", hint=hint)

@@ -200,15 +200,15 @@ def test_search_uses_half_the_micro_batch_and_the_plan_counts_its_memory(job, tm
     seen, gradients = [], Policy.compute_gradients
 
     def record(self, micro_batches, leaves):
-        seen.append([len(batch.lengths) for batch in micro_batches.batches])
+        seen.append([len(batch.example_lengths) for batch in micro_batches.batches])
         return gradients(self, micro_batches, leaves)
 
     monkeypatch.setattr(Policy, "compute_gradients", record)
     path = write_jsonl(tmp_path / "alike.jsonl", [{"prompt": f"{n:02}?", "completion": "yes"} for n in range(40)])
     one = job().changed({"data.train": [{"source": str(path)}], "data.eval": None, "train.eval_steps": None})
-    one = one.changed({"train.max_steps": 2, "train.per_device_train_batch_size": 4})
+    one = one.changed({"train.max_steps": 4, "train.per_device_train_batch_size": 4, "model.kernels": "plain"})
     run_here(one, tmp_path / "scratch")
-    assert seen == [[2, 2]]
+    assert seen == [[2, 2]], "the first of two search steps calibrates, without a backward pass"
     plain = {"method": {"name": "sft"}, "model.kernels": "plain"}
     for rows in (4, 2, 1):
         sized = one.changed({"train.per_device_train_batch_size": rows})
@@ -391,9 +391,9 @@ def test_non_finite_search_ends_the_run_and_names_its_rows(job, tmp_path, monkey
 
     monkeypatch.setattr(Policy, "compute_gradients", gradients)
     one = job()
-    with pytest.raises(DivergenceError, match="step 1: the search loss is nan") as caught:
+    with pytest.raises(DivergenceError, match="step 2: the search loss is nan") as caught:
         run_here(one, tmp_path / "scratch")
     written = json.loads((folder_of(one) / "diverged.json").read_text())
     searched = {example.where for example in prepare_training(one).search.examples}
-    assert written["step"] == 1 and written["rows"] and set(written["rows"]) <= searched
+    assert written["step"] == 2 and written["rows"] and set(written["rows"]) <= searched
     assert caught.value.final and (folder_of(one) / "report.html").exists()

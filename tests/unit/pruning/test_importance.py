@@ -124,16 +124,16 @@ def test_taylor_is_the_first_order_change_of_the_mean_loss(model, rows):
     assert {name: parameter.requires_grad for name, parameter in model.named_parameters()} == before
     assert all(parameter.grad is None for parameter in model.parameters())
 
-    losses, count = [], 0
+    outputs = [linear for layer in model.model.layers for linear in (layer.self_attn.o_proj, layer.mlp.down_proj)]
+    saliency, count = dict.fromkeys(outputs, 0), sum(int((labels != -100).sum()) for _, labels in rows)
     for ids, labels in rows:
         for row, wanted in zip(ids, labels, strict=True):
             logprobs = model(row[None]).logits[0].log_softmax(-1)
-            for place in range(1, len(row)):
-                if wanted[place] != -100:
-                    losses.append(-logprobs[place - 1, wanted[place]])
-                    count += 1
-    (sum(losses) / count).backward()
-    assert_equal(found, expected(model, lambda linear: (linear.weight * linear.weight.grad).detach().abs()))
+            loss = -sum(logprobs[at - 1, wanted[at]] for at in range(1, len(row)) if wanted[at] != -100) / count
+            for linear in outputs:
+                (gradient,) = torch.autograd.grad(loss, linear.weight, retain_graph=True)
+                saliency[linear] += (linear.weight.detach() * gradient).sum(0, keepdim=True).abs()
+    assert_equal(found, expected(model, saliency.get, columns_only=True))
 
 
 def test_normalized_scores_are_invariant_to_layer_scale(model):

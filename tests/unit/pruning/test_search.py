@@ -40,7 +40,7 @@ def gradients_of(model):
     def compute_gradients(leaves):
         model.eval()
         loss = model(IDS, labels=IDS).loss
-        return float(loss.detach()), list(torch.autograd.grad(loss, leaves))
+        return float(loss.detach()), list(torch.autograd.grad(loss, leaves)) if leaves else []
 
     return compute_gradients
 
@@ -126,7 +126,7 @@ def test_loss_gradient_decides_which_units_are_retained():
     def compute_gradients(leaves):
         groups, channels = leaves
         loss = channels[:, :half].sum() - channels[:, half:].sum() + 0 * groups.sum()
-        return float(loss.detach()), list(torch.autograd.grad(loss, leaves))
+        return float(loss.detach()), list(torch.autograd.grad(loss, leaves)) if leaves else []
 
     for step in range(5, 41):
         scores = search.decide(step, gates, compute_gradients).scores["channels"]
@@ -250,10 +250,12 @@ def test_no_stage_removes_more_than_a_third(share, stages):
     ("loss", "slope", "found"), [(math.nan, 0.0, "loss is nan"), (1.0, math.inf, "gradient is not")]
 )
 def test_non_finite_loss_or_gradient_raises_without_update(loss, slope, found):
-    _, gates, search = make_search()
+    model, gates, search = make_search()
+    calibrate(search, gates, model)
+    search.decide(5, gates, gradients_of(model))
     before = {name: tensor.clone() for name, tensor in search.generator.state_dict().items()}
-    with pytest.raises(DivergenceError, match=f"search step 3: the search {found}"):
-        search.decide(3, gates, lambda leaves: (loss, [torch.full_like(leaf, slope) for leaf in leaves]))
+    with pytest.raises(DivergenceError, match=f"search step 6: the search {found}"):
+        search.decide(6, gates, lambda leaves: (loss, [torch.full_like(leaf, slope) for leaf in leaves]))
     assert all(torch.equal(tensor, before[name]) for name, tensor in search.generator.state_dict().items())
 
 

@@ -1,0 +1,51 @@
+"""One-shot pruning during a run: the final masks come from importance scores, before the first optimizer step."""
+
+from __future__ import annotations
+
+import math
+from typing import Literal
+
+from lmray.pruning.calibration import Calibration, GradientFn, calibrate
+from lmray.pruning.depth import most_influential
+from lmray.pruning.gates import MaskGates
+from lmray.pruning.importance.magnitude import magnitude
+from lmray.pruning.importance.taylor import compute_taylor_scores
+from lmray.pruning.importance.wanda_sp import compute_scores
+from lmray.pruning.masks import Masks, PruningBudget, make_full_masks
+from lmray.pruning.search import MaskDecision, MaskScheduler, SearchCollectives
+from lmray.pruning.structure import UNIT_KINDS
+
+Criterion = Literal["wanda_sp", "taylor", "magnitude", "depth"]
+
+
+class OneShot(MaskScheduler):
+    """Drops the layers of least block influence that `budget` has no room for, then the units of least importance. It
+    has no state to resume: every checkpoint is written after its decision."""
+
+    def __init__(self, budget: PruningBudget, criterion: Criterion, ranks: SearchCollectives, *, calibration_rows: int):
+        self.budget, self.criterion, self.ranks, self.calibration_rows = budget, criterion, ranks, calibration_rows
+        self._calibration: Calibration | None = None
+
+    def calibrate(self, gates: MaskGates, gradients_of: GradientFn) -> None:
+        wanted = {"with_influence": self.budget.layer_fraction < 1, "with_saliency": self.criterion == "taylor"}
+        self._calibration = calibrate(gates, gradients_of, self.ranks.all_reduce_tensor, **wanted)
+
+    def decide(self, step: int, gates: MaskGates, gradients_of: GradientFn) -> MaskDecision:
+        scores, budget = self._compute_scores(gates), self.budget
+        if budget.layers is not None and budget.layer_fraction < 1:
+            assert self._calibration is not None
+            retained = most_influential(self._calibration.influence_L.tolist(), budget.layers)
+            dropped = sorted(set(range(budget.sizes.layers)) - set(retained))
+            for kind in UNIT_KINDS:
+                scores[kind][dropped] = -math.inf
+        return MaskDecision(scores, budget.project(scores, importance=lambda score: score), is_final=True)
+
+    def _compute_scores(self, gates: MaskGates) -> Masks:
+        if self.criterion == "depth":  # the budget has room for all units of the retained layers
+            return make_full_masks(self.budget.sizes)
+        if self.criterion == "magnitude":
+            return magnitude(gates.model, gates.structure)
+        assert self._calibration is not None
+        if self.criterion == "taylor":
+            return compute_taylor_scores(gates.structure, self._calibration.columns)
+        return compute_scores(gates.model, gates.structure, self._calibration.columns)
