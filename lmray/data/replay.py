@@ -35,8 +35,8 @@ class ReplaySample:
 
     table: TokenTable
     facts: dict[str, Any]
-    """For the plan: `source`, its `rows` that were read, those `held_out_too`, and the sample's `examples`,
-    `supervised_tokens`, their `fraction` of an epoch's, and `digest`."""
+    """For the plan: `source`, its `rows` that were read, those `dropped` and `held_out_too`, `unused_columns`, and the
+    sample's `examples`, `supervised_tokens`, their `fraction` of an epoch's, and `digest`."""
 
 
 def read_replay_rows(spec: DataSpec, examples: DatasetSplits) -> DatasetSplits | None:
@@ -81,6 +81,7 @@ def sample_replay(
     facts = {"source": spec.replay.source, "rows": rows.num_read, "held_out_too": int(is_held_out.sum())}
     facts |= {"examples": count, "supervised_tokens": tokens, "fraction": tokens / (own + tokens)}
     facts |= {"dropped": {reason: num for reason, num in rows.dropped.items() if num}}
+    facts |= {"unused_columns": rows.findings["unused_columns"].get(spec.replay.source, [])}
     return ReplaySample(table, facts | {"digest": sha256_json([_list_tokens(example) for example in table])})
 
 
@@ -104,4 +105,5 @@ def describe_replay(facts: dict[str, Any]) -> str:
     dropped = facts["dropped"] | ({"also held out": facts["held_out_too"]} if facts["held_out_too"] else {})
     without = f" (without {', '.join(f'{count} {reason}' for reason, count in dropped.items())})" if dropped else ""
     sample = f"{facts['examples']} examples per epoch, sampled from its first {facts['rows']} rows{without}"
-    return f"{facts['source']}: replay; {sample}, {facts['fraction']:.1%} of the supervised tokens"
+    unused = f"; unused column {', '.join(facts['unused_columns'])}" if facts["unused_columns"] else ""
+    return f"{facts['source']}: replay; {sample}, {facts['fraction']:.1%} of the supervised tokens{unused}"

@@ -89,7 +89,7 @@ class Replay(DataSource):
     def _check_form(cls, value: Any):
         if isinstance(value, int | float):
             hint = f"name general text or conversations: `replay: {{source: general.jsonl, fraction: {value}}}`"
-            raise ValueError(f"needs a source, as lmray ships no general text; hint: {hint}")
+            raise ValueError(f"needs a source, as there is no built-in one; hint: {hint}")
         return value
 
     @model_validator(mode="after")

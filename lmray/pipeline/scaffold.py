@@ -134,7 +134,8 @@ def scaffold_pipeline(inputs: PipelineInputs, *, model: str, teacher: str, name:
     rows to validate on, it promotes the adapter to production behind a gate, else to staging. Raises DataError for
     unusable data and ArtifactError for an unusable model."""
     real, resolved = _draft_labeled(inputs.labeled, model), _find_teacher(teacher)
-    values = (real.values if real else _make_default_values(model)) | BATCH | {"name": name, "packing": False}
+    values: dict[str, Any] = real.values if real else _make_default_values(model)
+    values = {**values, **BATCH, "name": name, "packing": False}
     num_train, num_eval = _count_rows(real)
     real_data = fill_template(REAL_DATA, **values) + render_eval(values) if real else ""
     shared, steps, drafts = {"teacher": teacher, "gpus": values["gpus"]}, [], dict[str, _Synthesis]()

@@ -35,6 +35,7 @@ from lmray.data.tokenization.table import NO_INDICES, ImageCounts, TokenTable, c
 from lmray.data.tokenization.tokenize import TokenizedData
 from lmray.errors import ConfigError, DataError
 from lmray.evaluate.evaluator import check_tasks
+from lmray.evaluate.retention import check_retention
 from lmray.job import TrainJob
 from lmray.methods.base import DataKind
 from lmray.models.kernels.packing_support import PackingSupport, probe_packing_support
@@ -121,7 +122,10 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
         reward.check_examples(chain(deduplicate(examples.train)[0], examples.eval))
     model = apply_plain_template(model, examples, trust_remote_code=job.model.trust_remote_code)
     replay_rows = read_replay_rows(job.data, examples)
-    tokenizer = _load_tokenizer(job, model, [examples, *filter(None, [replay_rows])])
+    datasets = [examples, *filter(None, [replay_rows])]
+    tokenizer = _load_tokenizer(job, model, datasets)
+    for dataset in datasets:
+        check_retention(job.evaluate.tasks, tokenizer, dataset.train)
     options = TokenizeOptions.from_spec(job.data, model.folder, trust_remote_code=job.model.trust_remote_code)
     support = probe_packing_support(config, trust_remote_code=job.model.trust_remote_code)
     check_packing_support(job, support)
@@ -155,14 +159,9 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
 
 
 def _check_replay(job: TrainJob) -> None:
-    if (replay := job.data.replay) is None:
-        return
-    if job.method.data_kind != "answers":
+    if job.data.replay is not None and job.method.data_kind != "answers":
         found = f"`{job.method.name}` does not learn from given text here, so it cannot replay any"
         raise ConfigError("data.replay", found, allowed="supervised methods, like `sft`", hint="set `data.replay=null`")
-    if any(task.name == "retention" and getattr(task, "source", None) == replay.source for task in job.evaluate.tasks):
-        found = f"`{replay.source}` is also the text of the task `retention`, which would then hide forgetting"
-        raise ConfigError("data.replay.source", found, hint="give one of the two another source")
 
 
 def _load_tokenizer(job: TrainJob, model: ResolvedModel, datasets: Sequence[DatasetSplits]) -> PreTrainedTokenizerBase:

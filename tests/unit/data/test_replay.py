@@ -2,6 +2,7 @@
 
 import pytest
 
+from lmray.data.replay import describe_replay
 from lmray.errors import ConfigError, DataError
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.train.planning.plan import make_plan
@@ -55,6 +56,7 @@ def test_validation_prompts_are_not_replayed(make_job):
     held_out = {example.columns["prompt"] for example in prepared.examples.eval}
     replayed = {tiny_rows(96)[int(example.where.rpartition(":")[2]) - 1]["prompt"] for example in prepared.replay.table}
     assert replayed and replayed.isdisjoint(held_out) and prepared.replay.facts["held_out_too"] >= 24
+    assert describe_replay(prepared.replay.facts).endswith("unused column topic")
 
 
 def test_only_the_first_rows_are_read_and_too_few_are_an_error(make_job):
@@ -74,6 +76,12 @@ def test_only_the_first_rows_are_read_and_too_few_are_an_error(make_job):
 def test_what_cannot_work_is_refused(make_job, changes, message):
     with pytest.raises(ConfigError, match=message):
         prepare_training(make_job(**changes))
+
+
+def test_retention_is_not_measured_on_replayed_text(make_job, tmp_path):
+    task = {"name": "retention", "source": str(write_jsonl(tmp_path / "copy.jsonl", TEXTS[:2]))}
+    with pytest.raises(DataError, match="2 of its 2 rows"):
+        prepare_training(make_job(TEXTS, evaluate__tasks=[task]))
 
 
 @pytest.mark.parametrize("changes", [{"data__packing": True}, {"method": "pretrain"}])
