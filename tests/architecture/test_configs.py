@@ -15,7 +15,8 @@ from lmray.config import Document, decode, dump, read_document
 from lmray.job import KINDS
 from tests.architecture.source import ROOT, files, name_of
 
-CONFIGS = [path for path in files() if ROOT / "configs" in path.parents and path.name != "README.md"]
+CONFIGS = [path for path in files() if path.parent.parent == ROOT / "configs"]
+"""Deeper folders hold sample data."""
 KEPT = {f"artifact:{kept}" for path in CONFIGS if (kept := read_document(path).tree.get("output", {}).get("artifact"))}
 """Artifacts that other configs register."""
 HUB = {
@@ -62,9 +63,8 @@ def test_a_config_refers_to_known_models_packages_and_files_of_the_repository_on
             allowed = HUB.get(path.stem.rpartition("-")[2], {DEFAULT_MODEL, TEACHER, *KEPT})
             assert value in allowed, f"{where}: `{value}`, allowed: {', '.join(allowed)}"
         elif where.endswith("source"):
-            assert value.startswith(("pypi:", "python:", "sklearn:")) or (ROOT / value).exists(), (
-                f"{where}: `{value}` is not here"
-            )
+            is_here = any((folder / value).exists() for folder in (ROOT, path.parent))
+            assert is_here or value.startswith(("pypi:", "python:", "sklearn:")), f"{where}: `{value}` is not here"
 
 
 def strings(tree: Any, where: str = "") -> Iterator[tuple[str, str]]:
