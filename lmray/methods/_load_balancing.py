@@ -27,7 +27,7 @@ from lmray.models.kinds import unwrap_peft
 
 
 def compute_load_balancing_loss(logits: Sequence[torch.Tensor], mask_N: torch.Tensor, top_k: int) -> torch.Tensor:
-    """The loss over the tokens in `mask_N`, from each layer's (N, E) router `logits`."""
+    """The loss from each layer's (N, E) router `logits`. Each token counts `mask_N` times."""
     num_experts = logits[0].shape[-1]
     chosen_E = probability_E = torch.zeros(num_experts, device=mask_N.device)
     for logits_NE in logits:
@@ -72,7 +72,7 @@ class LoadBalancing:
             finally:
                 self._logits = None
             count = objective.count(batch)
-            weighted = count * compute_load_balancing_loss(logits, batch.token_mask.flatten(), self._top_k)
+            weighted = count * compute_load_balancing_loss(logits, batch.computed_token_counts, self._top_k)
             self._losses.append((weighted.detach(), count))
             return loss_sum + self.coefficient * (weighted - weighted.detach())
 

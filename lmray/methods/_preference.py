@@ -75,5 +75,5 @@ class PreferenceMethod(Method):
     def _pair_logprobs(self, policy: Policy, batch: Batch) -> PairLogprobs:
         reference_P2 = policy.logprobs(batch, reference=True).view(-1, 2) if self.needs_reference else None
         policy_P2 = policy.logprobs(batch).view(-1, 2)
-        lengths_P2 = torch.tensor(batch.completion_lengths, device=policy_P2.device).view(-1, 2)
+        lengths_P2 = batch.to_device(batch.completion_lengths).view(-1, 2)
         return PairLogprobs(policy_P2, reference_P2, lengths_P2)

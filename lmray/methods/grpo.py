@@ -80,7 +80,7 @@ class Grpo(OnlineMethod):
         losses_N = self.losses(logprobs_N, batch, ref_logprobs_N=ref_logprobs_N)
         if self.loss == "dapo":
             return losses_N.sum()
-        lengths_E = torch.tensor(batch.completion_lengths, device=losses_N.device)
+        lengths_E = batch.to_device(batch.completion_lengths)
         normalizer = lengths_E.clamp(min=1) if self.loss == "grpo" else self.max_completion_length
         return (batch.sum_by_example(losses_N) / normalizer).sum()
 

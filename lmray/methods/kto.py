@@ -49,14 +49,14 @@ class Kto(Method):
         return torch.where(is_desirable_E, desirable_loss_E, self.undesirable_weight * (1 - torch.sigmoid(-margin_E)))
 
     def _loss(self, policy: Policy, batch: Batch) -> torch.Tensor:
-        log_ratios_E, is_desirable_E = self._log_ratios(policy, batch)[:, 0], _is_desirable(batch, policy)
+        log_ratios_E, is_desirable_E = self._log_ratios(policy, batch)[:, 0], batch.to_device(batch.is_desirable[::2])
         return self.losses(log_ratios_E, is_desirable_E, policy.baseline).sum()
 
     def _kl_estimate(self, policy: Policy, batch: Batch) -> torch.Tensor:
         return self._log_ratios(policy, batch)[:, 1].sum()
 
     def _eval_metrics(self, policy: Policy, batch: Batch) -> Mapping[str, torch.Tensor]:
-        log_ratios_E, is_desirable_E = self._log_ratios(policy, batch)[:, 0], _is_desirable(batch, policy)
+        log_ratios_E, is_desirable_E = self._log_ratios(policy, batch)[:, 0], batch.to_device(batch.is_desirable[::2])
         margin_E = log_ratios_E - max(0.0, policy.baseline)
         return {
             "eval.preference_loss": self.losses(log_ratios_E, is_desirable_E, policy.baseline),
@@ -67,7 +67,3 @@ class Kto(Method):
     def _log_ratios(self, policy: Policy, batch: Batch) -> torch.Tensor:
         """(E, 2) policy-to-reference log-ratios: of each completion, and of a mismatched one for its prompt."""
         return (policy.logprobs(batch) - policy.logprobs(batch, reference=True)).view(-1, 2)
-
-
-def _is_desirable(batch: Batch, policy: Policy) -> torch.Tensor:
-    return torch.tensor(batch.is_desirable[::2], device=next(policy.model.parameters()).device)

@@ -43,9 +43,9 @@ class Sft(Method):
 
     def _loss_with_kl(self, policy: Policy, batch: Batch) -> torch.Tensor:
         base, loss = policy.reference_targets(batch), DistillationLoss(weight=self.kl_to_base)
-        return supervised_distillation_loss(policy.model, batch.inputs, batch.labels_BT, base, loss)
+        return supervised_distillation_loss(policy.model, batch.inputs, batch.targets, base, loss)
 
 
 def sft_loss(policy: Policy, batch: Batch) -> torch.Tensor:
     """Summed cross-entropy in nats over the batch's supervised tokens."""
-    return supervised_loss(policy.model, batch.inputs, batch.labels_BT)
+    return supervised_loss(policy.model, batch.inputs, batch.targets)

@@ -7,9 +7,18 @@ have further conditions (no sliding window, no biases, ...), which the feature c
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
-Feature = Literal["fused_kernels", "liger_kernels", "paged_engine", "pruning", "hetero_pruning", "gguf", "vllm_float16"]
+Feature = Literal[
+    "fused_kernels",
+    "liger_kernels",
+    "prefix_sharing",
+    "paged_engine",
+    "pruning",
+    "hetero_pruning",
+    "gguf",
+    "vllm_float16",
+]
 
 
 @dataclass(frozen=True)
@@ -23,6 +32,8 @@ class Architecture:
     """LoRA training can use lmray's fused CPU kernels."""
     liger_kernels: bool = False
     """Training can use Liger's GPU kernels."""
+    prefix_sharing: bool = False
+    """Its tokens interact only through the attention mask and `position_ids`, so training can run on a prefix tree."""
     paged_engine: bool = False
     """The native engine runs it with a paged KV cache, instead of the `transformers` forward pass."""
     embeds_images_only: bool = False
@@ -37,24 +48,29 @@ class Architecture:
     """False if vLLM 0.35 refuses to run it in float16."""
 
 
-_LLAMA_LIKE = {"liger_kernels": True, "paged_engine": True, "pruning": True}
+_DENSE: dict[str, Any] = {"liger_kernels": True, "prefix_sharing": True}
+_LLAMA_LIKE = {**_DENSE, "paged_engine": True, "pruning": True}
 _ROWS = (
     Architecture("llama", "Llama", fused_kernels=True, hetero_pruning=True, gguf="llama", **_LLAMA_LIKE),
     Architecture("mistral", "Mistral", fused_kernels=True, hetero_pruning=True, gguf="llama", **_LLAMA_LIKE),
     Architecture("qwen2", "Qwen2", fused_kernels=True, gguf="qwen2", **_LLAMA_LIKE),
     Architecture("qwen3", "Qwen3", gguf="qwen3", **_LLAMA_LIKE),
-    Architecture("gemma", liger_kernels=True, pruning=True),
-    Architecture("gemma2", liger_kernels=True, pruning=True, vllm_float16=False),
-    Architecture("gemma3_text", liger_kernels=True, pruning=True, vllm_float16=False),
-    Architecture("exaone4", liger_kernels=True),
-    Architecture("granite", liger_kernels=True),
-    Architecture("olmo2", liger_kernels=True),
-    Architecture("olmo3", liger_kernels=True),
-    Architecture("phi3", liger_kernels=True),
-    Architecture("smollm3", liger_kernels=True),
-    Architecture("gemma3", vllm_float16=False),
-    Architecture("glm4", vllm_float16=False),
+    Architecture("gemma", pruning=True, **_DENSE),
+    Architecture("gemma2", pruning=True, vllm_float16=False, **_DENSE),
+    Architecture("gemma3_text", pruning=True, vllm_float16=False, **_DENSE),
+    Architecture("exaone4", **_DENSE),
+    Architecture("granite", **_DENSE),
+    Architecture("olmo2", **_DENSE),
+    Architecture("olmo3", **_DENSE),
+    Architecture("phi3", **_DENSE),
+    Architecture("smollm3", **_DENSE),
+    Architecture("gemma3", prefix_sharing=True, vllm_float16=False),
+    Architecture("glm4", prefix_sharing=True, vllm_float16=False),
     Architecture("shieldgemma2", vllm_float16=False),
+    *(
+        Architecture(name, prefix_sharing=True)
+        for name in ("gemma4", "gpt2", "gpt_oss", "mixtral", "qwen3_moe", "qwen3_vl")
+    ),
     *(Architecture(name, embeds_images_only=True) for name in ("idefics3", "smolvlm", "llava", "mistral3")),
     # The result of `shape: hetero`. Its model class is lmray's own (`hetero.py`), built of Mistral's layers.
     Architecture("nemotron-nas", paged_engine=True, hetero_pruning=True),
@@ -63,6 +79,7 @@ ARCHITECTURES = {row.model_type: row for row in _ROWS}
 _HEADINGS: dict[Feature, str] = {
     "fused_kernels": "fused CPU kernels",
     "liger_kernels": "Liger kernels",
+    "prefix_sharing": "prefix sharing",
     "paged_engine": "paged KV cache (native engine)",
     "pruning": "structured pruning (verified)",
     "hetero_pruning": "`shape: hetero`",
@@ -90,6 +107,7 @@ def render_support_matrix() -> str:
     rows = [["`model_type`", *_HEADINGS.values()], ["---", *[":-:"] * len(_HEADINGS)]]
     for label, row in [*((f"`{row.model_type}`", row) for row in _ROWS), ("any other", Architecture(""))]:
         cells = {feature: "yes" if getattr(row, feature) else "no" for feature in _HEADINGS}
-        cells |= dict.fromkeys(("fused_kernels", "paged_engine"), "as its decoder") if row.embeds_images_only else {}
+        if row.embeds_images_only:
+            cells |= dict.fromkeys(("fused_kernels", "prefix_sharing", "paged_engine"), "as its decoder")
         rows.append([label, *cells.values()])
     return "".join(f"| {' | '.join(cells)} |\n" for cells in rows)

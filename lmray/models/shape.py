@@ -11,7 +11,7 @@ import torch
 from peft.tuners.lora import ParamWrapper
 
 from lmray.errors import ArtifactError
-from lmray.models.kernels import liger
+from lmray.models.kernels import liger, prefix_sharing
 from lmray.models.kernels.fused import find_unsupported_reason
 from lmray.models.kernels.head import find_linear_head
 from lmray.models.kinds import find_parts
@@ -22,7 +22,7 @@ from lmray.models.loading.quantization import count_saved_bytes
 from lmray.models.loading.sharded_load import find_full_load_reason
 from lmray.models.part_shapes import ExpertShape, VisionShape, count_by_part, read_expert_shape, read_vision_shape
 from lmray.models.quiet import quiet
-from lmray.models.rope import RopeScaling
+from lmray.models.rope import RopeScaling, uses_dynamic_rope
 
 DTYPE_BYTES = {"float32": 4, "bfloat16": 2}
 
@@ -82,6 +82,10 @@ class ModelShape:
     """The reason it cannot use the fused kernels; see `lmray.models.kernels.fused`."""
     liger_unsupported_reason: str | None = None
     """The reason it cannot use Liger's kernels; see `lmray.models.kernels.liger`."""
+    prefix_unsupported_reason: str | None = None
+    """The reason it cannot share prefixes; see `lmray.models.kernels.prefix_sharing`."""
+    dynamic_rope_length: int | None = None
+    """The length beyond which its RoPE frequencies depend on an example's length, if they do."""
     full_load_reason: str | None = None
     """The reason a worker cannot load only its own shard; see `lmray.models.loading.sharded_load`."""
     experts: ExpertShape | None = None
@@ -172,6 +176,8 @@ def read_shape(
         trained_norms=_count_trained_norms(model),
         fused_unsupported_reason="the weights are quantized" if quantization else find_unsupported_reason(model),
         liger_unsupported_reason=liger.find_unsupported_reason(model),
+        prefix_unsupported_reason=prefix_sharing.find_unsupported_reason(model),
+        dynamic_rope_length=text_config.max_position_embeddings if uses_dynamic_rope(config) else None,
         full_load_reason=full_load_reason,
         experts=experts,
         vision=read_vision_shape(model, counts),

@@ -60,8 +60,8 @@ def linear_cross_entropy_unreduced(
     *,
     num_chunk_rows: int | None = None,
 ) -> Tensor:
-    """Per-row losses, (N,), differentiable in `hidden_ND` only. The backward pass recomputes the logits, because each
-    row's upstream gradient is not known earlier."""
+    """Per-row losses, (N,), differentiable in `hidden_ND` only. A row's loss depends on that row alone, so its
+    gradient is computed with the loss, and the backward pass only scales it."""
     rows = num_chunk_rows or get_chunk_rows(len(weight_VD), weight_VD.device.type)
     return _UnreducedCrossEntropy.apply(hidden_ND.to(weight_VD.dtype), weight_VD, bias_V, targets_N.split(rows))  # type: ignore[return-value]
 
@@ -76,6 +76,7 @@ def linear_cross_entropy_per_token(
     num_chunk_rows: int | None = None,
 ) -> Tensor:
     """Per-row losses, (N,), without gradient."""
+    hidden_ND = hidden_ND.detach()
     return linear_cross_entropy_unreduced(hidden_ND, weight_VD, targets_N, bias_V, num_chunk_rows=num_chunk_rows)
 
 
@@ -145,16 +146,18 @@ class _UnreducedCrossEntropy(torch.autograd.Function):
     def forward(
         ctx: Any, hidden_ND: Tensor, weight_VD: Tensor, bias_V: Tensor | None, targets: Sequence[Tensor]
     ) -> Tensor:
-        ctx.save_for_backward(hidden_ND, weight_VD, bias_V)
-        ctx.targets = targets
-        return torch.cat([losses_M for _, losses_M, _, _ in _iterate_chunks(hidden_ND, weight_VD, bias_V, targets)])
+        jacobian_ND = torch.empty_like(hidden_ND, dtype=torch.float32) if ctx.needs_input_grad[0] else None
+        losses = []
+        for rows, losses_M, dlogits_MV, inv_sum_M1 in _iterate_chunks(hidden_ND, weight_VD, bias_V, targets):
+            losses.append(losses_M)
+            if jacobian_ND is not None:
+                jacobian_ND[rows] = torch.mm(dlogits_MV.to(weight_VD.dtype), weight_VD) * inv_sum_M1
+        ctx.save_for_backward(jacobian_ND)
+        ctx.dtype = hidden_ND.dtype
+        return torch.cat(losses)
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
-        (hidden_ND, weight_VD, bias_V), (grad_N,) = ctx.saved_tensors, grads
-        dhidden_ND = torch.empty_like(hidden_ND)
-        for rows, _, dlogits_MV, inv_sum_M1 in _iterate_chunks(hidden_ND, weight_VD, bias_V, ctx.targets):
-            scale_M1 = inv_sum_M1 * grad_N[rows, None]
-            dhidden_ND[rows] = torch.mm(dlogits_MV.to(weight_VD.dtype), weight_VD) * scale_M1
-        return dhidden_ND, None, None, None
+        (jacobian_ND,), (grad_N,) = ctx.saved_tensors, grads
+        return None if jacobian_ND is None else (jacobian_ND * grad_N[:, None]).to(ctx.dtype), None, None, None

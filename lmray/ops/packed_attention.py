@@ -4,20 +4,29 @@ Inputs and outputs are unpadded and there is no mask: examples of similar length
 attention kernel, right-padded, where causal attention never looks. RoPE: Su et al., arXiv 2104.09864, equation 34, in
 the half-split layout of `transformers`.
 
-Shapes: N tokens of all examples, H query heads, K key-value heads, D head size, T padded length of a group.
+In a prefix tree an example has queries for its own tokens only, and gathers the keys and values of its prefix. If the
+prefix is most of it, these queries run under a small mask.
+
+Shapes: N tokens of all examples, H query heads, K key-value heads, D head size, T padded length of a group,
+B its examples, M their tokens.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import Any
 
+import numpy as np
 import torch
+
+from lmray.ops.prefix_tree import TokenPath
 
 MIN_LENGTH_RATIO = 0.7
 """An example shorter than this fraction of its group's longest starts a new group."""
+MIN_QUERY_RATIO = 0.5
+"""The same for the numbers of queries under a mask, which are few."""
 LENGTH_MULTIPLE = 16
 """Group lengths are rounded up to a multiple of this, so that the kernel sees few shapes."""
 MAX_FLOAT32_BACKWARD_TOKENS = 384
@@ -28,32 +37,88 @@ _attend_backward = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_ba
 
 
 @dataclass(frozen=True)
-class LengthGroup:
-    """Examples of similar length, batched together."""
+class Padding:
+    """The places of some tokens in a padded batch of `num_examples` x `length`."""
 
     tokens_M: torch.Tensor
-    """Indices of their tokens among the N."""
+    """Their indices among the N."""
     places_M: torch.Tensor
-    """Indices of the same tokens in the padded `num_examples` x `length` batch."""
+    """Their indices in the flattened batch."""
     num_examples: int
     length: int
 
+    def pad(self, x_NHD: torch.Tensor) -> torch.Tensor:
+        """The tokens as [examples, H, T, D], padded with zeros."""
+        padded = x_NHD.index_select(0, self.tokens_M)
+        if len(padded) < (size := self.num_examples * self.length):
+            padded = x_NHD.new_zeros(size, *x_NHD.shape[1:]).index_copy_(0, self.places_M, padded)
+        return padded.unflatten(0, (self.num_examples, self.length)).transpose(1, 2)
 
-def make_length_groups(lengths: Sequence[int], device: torch.device | str = "cpu") -> tuple[LengthGroup, ...]:
+    def unpad(self, x_BHTD: torch.Tensor) -> torch.Tensor:
+        """The tokens of a padded batch, [M, H, D]."""
+        return x_BHTD.transpose(1, 2).flatten(0, 1).index_select(0, self.places_M)
+
+
+@dataclass(frozen=True)
+class LengthGroup:
+    """Examples of similar length, batched together."""
+
+    queries: Padding
+    """Their own tokens."""
+    keys: Padding
+    """All their tokens, shared prefixes included."""
+    mask_B1TT: torch.Tensor | None
+    """Added to the scores. None: attention is causal, and each query is in the place of its key."""
+
+
+def make_length_groups(lengths: Sequence[int]) -> tuple[LengthGroup, ...]:
     """Groups packed examples by length; `lengths` is in packing order."""
-    starts = [0, *accumulate(lengths)]
-    groups: list[list[int]] = []
-    for index in sorted(range(len(lengths)), key=lambda index: -lengths[index]):
-        if not groups or lengths[index] < MIN_LENGTH_RATIO * lengths[groups[-1][0]]:
-            groups.append([])
-        groups[-1].append(index)
-    blocks = []
-    for group in groups:
-        longest = -(-lengths[group[0]] // LENGTH_MULTIPLE) * LENGTH_MULTIPLE
-        tokens = [torch.arange(starts[index], starts[index + 1]) for index in group]
-        places = [torch.arange(row * longest, row * longest + lengths[index]) for row, index in enumerate(group)]
-        blocks.append(LengthGroup(torch.cat(tokens).to(device), torch.cat(places).to(device), len(group), longest))
-    return tuple(blocks)
+    return make_path_groups([TokenPath(np.arange(*span)) for span in pairwise(accumulate(lengths, initial=0))])
+
+
+def make_path_groups(paths: Sequence[TokenPath]) -> tuple[LengthGroup, ...]:
+    """Groups the examples of a prefix tree by their numbers of keys and of queries."""
+    groups: list[list[TokenPath]] = []
+    for path in sorted(paths, key=lambda path: -len(path.indices)):
+        if path.num_own:  # otherwise earlier examples compute all of it
+            if (group := next((group for group in groups if _is_similar(group[0], path)), None)) is None:
+                groups.append(group := [])
+            group.append(path)
+    return tuple(map(_make_group, groups))
+
+
+def _needs_mask(path: TokenPath) -> bool:
+    """Whether its own queries alone, under a mask, cost less than a causal pass over the whole example."""
+    return path.num_shared > path.num_own
+
+
+def _is_similar(longest: TokenPath, path: TokenPath) -> bool:
+    if _needs_mask(path) != _needs_mask(longest) or len(path.indices) < MIN_LENGTH_RATIO * len(longest.indices):
+        return False
+    fewer, more = sorted(_round_up(each.num_own) for each in (longest, path))
+    return not _needs_mask(path) or fewer >= MIN_QUERY_RATIO * more
+
+
+def _round_up(length: int) -> int:
+    return -(-length // LENGTH_MULTIPLE) * LENGTH_MULTIPLE
+
+
+def _make_group(paths: Sequence[TokenPath]) -> LengthGroup:
+    own, offsets = [path.indices[path.num_shared :] for path in paths], [path.num_shared for path in paths]
+    keys = _make_padding([path.indices for path in paths], [0] * len(paths))
+    if not _needs_mask(paths[0]):
+        return LengthGroup(_make_padding(own, offsets) if any(offsets) else keys, keys, None)
+    queries = _make_padding(own, [0] * len(paths))
+    positions_B1T1 = torch.tensor(offsets).view(-1, 1, 1, 1) + torch.arange(queries.length)[:, None]
+    return LengthGroup(queries, keys, torch.where(torch.arange(keys.length) <= positions_B1T1, 0.0, -torch.inf))
+
+
+def _make_padding(rows: Sequence[np.ndarray], offsets: Sequence[int]) -> Padding:
+    """The padding in which each of `rows` of token indices starts at its offset."""
+    spans = [np.arange(offset, offset + len(row)) for row, offset in zip(rows, offsets, strict=True)]
+    length = _round_up(max(int(span[-1]) for span in spans) + 1)
+    places = np.concatenate([number * length + span for number, span in enumerate(spans)])
+    return Padding(torch.from_numpy(np.concatenate(rows)), torch.from_numpy(places), len(rows), length)
 
 
 @dataclass(frozen=True)
@@ -87,22 +152,6 @@ def _apply_rope(x_NHD: torch.Tensor, cos_N1C: torch.Tensor, sin_N1C: torch.Tenso
     return out
 
 
-def _pad(x_NHD: torch.Tensor, block: LengthGroup) -> torch.Tensor:
-    """The group's tokens as [examples, H, T, D], right-padded with zeros."""
-    if len(block.places_M) == block.num_examples * block.length == len(x_NHD):
-        padded = x_NHD.contiguous()  # copies the slice, so that backward does not retain the full tensor
-    else:
-        padded = x_NHD.new_zeros(block.num_examples * block.length, *x_NHD.shape[1:])
-        padded.index_copy_(0, block.places_M, x_NHD.index_select(0, block.tokens_M))
-    return padded.unflatten(0, (block.num_examples, block.length)).transpose(1, 2)
-
-
-def _unpad(out_NHD: torch.Tensor, x_BHTD: torch.Tensor, block: LengthGroup) -> None:
-    """Scatters the group's tokens of `x_BHTD` back to their packed positions."""
-    flat = x_BHTD.transpose(1, 2).flatten(0, 1)
-    out_NHD.index_copy_(0, block.tokens_M, flat.index_select(0, block.places_M))
-
-
 class _PackedAttention(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, qkv_NE: torch.Tensor, angles_ND: Any, blocks: tuple[LengthGroup, ...], heads: HeadLayout):
@@ -110,13 +159,14 @@ class _PackedAttention(torch.autograd.Function):
         num_rotated = heads.num_heads + heads.num_kv_heads
         heads_NHD = qkv_NE.unflatten(-1, (num_rotated + heads.num_kv_heads, -1))
         rotated, values = _apply_rope(heads_NHD[:, :num_rotated], cos, sin, 1), heads_NHD[:, num_rotated:]
-        out_NHD = rotated.new_empty(len(rotated), heads.num_heads, rotated.shape[-1])
+        queries, keys = rotated.split([heads.num_heads, heads.num_kv_heads], dim=1)
+        out_NHD = queries.new_zeros(queries.shape)  # a tree's padding is in no group
         saved = []
         for block in blocks:
-            q, k = _pad(rotated, block).split([heads.num_heads, heads.num_kv_heads], dim=1)
-            v = _pad(values, block)
-            out, lse = _attend(q, k, v, 0.0, True, scale=heads.scale)
-            _unpad(out_NHD, out, block)
+            q, k, v = block.queries.pad(queries), block.keys.pad(keys), block.keys.pad(values)
+            mask = block.mask_B1TT
+            out, lse = _attend(q, k, v, 0.0, mask is None, attn_mask=mask, scale=heads.scale)
+            out_NHD.index_copy_(0, block.queries.tokens_M, block.queries.unpad(out))
             saved += [q, k, v, out, lse]
         ctx.save_for_backward(cos, sin, *saved)
         ctx.blocks, ctx.heads = blocks, heads
@@ -127,14 +177,18 @@ class _PackedAttention(torch.autograd.Function):
         cos, sin, *saved = ctx.saved_tensors
         heads: HeadLayout = ctx.heads
         dout_NHD = grads[0].unflatten(-1, (heads.num_heads, -1))
-        num_rotated = heads.num_heads + heads.num_kv_heads
-        dqkv = dout_NHD.new_empty(len(dout_NHD), num_rotated + heads.num_kv_heads, dout_NHD.shape[-1])
+        dq_NHD = dout_NHD.new_zeros(dout_NHD.shape)
+        shape = len(dout_NHD), heads.num_kv_heads, dout_NHD.shape[-1]
+        dk_NKD, dv_NKD = (dout_NHD.new_zeros(shape, dtype=torch.float32) for _ in range(2))  # summed over examples
         for index, block in enumerate(ctx.blocks):
             *inputs, lse = saved[5 * index : 5 * index + 5]
-            inputs.insert(0, _pad(dout_NHD, block))
-            if block.length <= MAX_FLOAT32_BACKWARD_TOKENS:
+            inputs.insert(0, block.queries.pad(dout_NHD))
+            if block.queries.length <= MAX_FLOAT32_BACKWARD_TOKENS:
                 inputs = [tensor.float() for tensor in inputs]
-            group_grads = _attend_backward(*inputs, lse, 0.0, True, scale=heads.scale)
-            _unpad(dqkv, torch.cat(group_grads, dim=1).to(dqkv.dtype), block)
-        dqkv[:, :num_rotated] = _apply_rope(dqkv[:, :num_rotated], cos, sin, -1)
-        return dqkv.flatten(1), None, None, None
+            mask = block.mask_B1TT
+            dq, dk, dv = _attend_backward(*inputs, lse, 0.0, mask is None, attn_mask=mask, scale=heads.scale)
+            dq_NHD.index_copy_(0, block.queries.tokens_M, block.queries.unpad(dq).to(dq_NHD.dtype))
+            dk_NKD.index_add_(0, block.keys.tokens_M, block.keys.unpad(dk).float())
+            dv_NKD.index_add_(0, block.keys.tokens_M, block.keys.unpad(dv).float())
+        unrotated = [_apply_rope(grad.to(dq_NHD.dtype), cos, sin, -1) for grad in (dq_NHD, dk_NKD)]
+        return torch.cat([*unrotated, dv_NKD.to(dq_NHD.dtype)], dim=1).flatten(1), None, None, None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Protocol
 
 from lmray.context import RunContext
@@ -55,11 +56,19 @@ class MicroBatchCollator:
 
     def split(self, rows: Rows, indices: Sequence[int], size: int) -> MicroBatches:
         """This rank's part of `indices` in micro-batches of `size`; dummies (the first row) even out the ranks."""
-        local = indices[self.ctx.rank :: self.ctx.world_size]
+        local = self.select_local(indices)
         chunks = [local[first : first + size] for first in range(0, len(local), size)]
         max_local = -(-len(indices) // self.ctx.world_size)  # rank 0 has the most rows
         num_dummy = -(-max_local // size) - len(chunks)
         return MicroBatches([self.collate(rows, chunk) for chunk in [*chunks, *[indices[:1]] * num_dummy]], num_dummy)
+
+    def select_local(self, indices: Sequence[int]) -> Sequence[int]:
+        """This rank's part of `indices`: every n-th, or a run of neighboring rows if those share their prompt."""
+        rank, world_size, sharing = self.ctx.rank, self.ctx.world_size, self.policy.prefix_sharing
+        if sharing is None or not sharing.keeps_groups:
+            return indices[rank::world_size]
+        counts = [len(indices[other::world_size]) for other in range(rank + 1)]
+        return sorted(indices)[sum(counts[:-1]) : sum(counts)]
 
     def collate(self, rows: Rows, indices: Sequence[int]) -> Batch:
         policy = self.policy
@@ -70,4 +79,7 @@ class MicroBatchCollator:
             isolate_padding=policy.isolate_padding,
             return_cu_seqlens=policy.needs_cu_seqlens,
         )
+        batch = replace(batch, row_indices=tuple(indices))
+        if policy.prefix_sharing is not None:
+            batch = policy.prefix_sharing.attach_tree(batch, policy.padded_length)
         return batch.pin_memory() if self.ctx.device.startswith("cuda") else batch

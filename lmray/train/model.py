@@ -91,6 +91,7 @@ def make_policy(
         method_callback=method_callback,
         load_balancing=LoadBalancing(parallel.model, coefficient) if coefficient else None,
         teacher=teacher,
+        prefix_sharing=plan.prefix_sharing,
         device=ctx.device,
     )
 

@@ -17,6 +17,7 @@ from peft import PeftModel
 
 from lmray.adapters.base import Adapter
 from lmray.data.batching.batch import Batch, PackedSequence, flatten_sequences
+from lmray.data.batching.prefix_sharing import PrefixSharing
 from lmray.engines.base import SampledCompletion, SamplingInput
 from lmray.engines.native import sample
 from lmray.heartbeat import HEARTBEAT
@@ -26,6 +27,7 @@ from lmray.models.kernels.fused import FusedKernels
 from lmray.models.kernels.length_buckets import make_length_bucketer
 from lmray.models.kernels.lm_loss import supervised_lazy_logits, supervised_logprobs, supervised_losses
 from lmray.models.kernels.packing_support import is_padding_free
+from lmray.models.kernels.prefix_sharing import share_prefixes
 from lmray.models.layers import find_decoder_layers
 from lmray.models.precision import mixed_precision
 from lmray.models.reference import disable_adapter
@@ -88,6 +90,7 @@ class Policy:
         method_callback: MethodCallback | None = None,
         load_balancing: LoadBalancing | None = None,
         teacher: Teacher | None = None,
+        prefix_sharing: PrefixSharing | None = None,
         device: str = "cpu",
     ):
         self.load_balancing, self.teacher = load_balancing, teacher
@@ -95,6 +98,9 @@ class Policy:
         self.parallel, self.max_grad_norm, self.method_callback = parallel, max_grad_norm, method_callback
         self.objective = method_callback.wrap_objective(objective) if method_callback else objective
         self.adapter, self.fused, self.loss_contexts = adapter, fused, loss_contexts
+        self.prefix_sharing = prefix_sharing
+        self.reference_cache: Callable[[Batch, Callable[[], torch.Tensor]], torch.Tensor] | None = None
+        """See `lmray.train.reference_cache.ReferenceCache.get`."""
         self.baseline = 0.0
         self.abort_check: Callable[[], None] | None = None
         """Called wherever a step may be aborted, which it does by raising StepAbortedError."""
@@ -118,28 +124,33 @@ class Policy:
         return flatten_sequences(rows) if self.fused or self.needs_cu_seqlens else rows
 
     def _loss(self, batch: Batch, loss: Callable[[Any, Batch], torch.Tensor] | None = None) -> torch.Tensor:
-        with ExitStack() as stack:
-            fused = self.fused.activate(batch.position_ids_BT) if self.fused else mixed_precision(self.model)
+        tree = batch.prefix_tree
+        with ExitStack() as stack, share_prefixes(self.model, tree):
+            fused = self.fused.activate(batch.position_ids_BT, tree) if self.fused else mixed_precision(self.model)
             for context in (fused, *(make(batch) for make in self.loss_contexts), self.abort_points()):
                 stack.enter_context(context)
             return (loss or self.objective.loss)(self, batch)
 
     def logprobs(self, batch: Batch, *, reference: bool = False) -> torch.Tensor:
         """(E,) log-probability of each example's supervised tokens; see `token_logprobs`."""
-        return batch.sum_by_example(self.token_logprobs(batch, reference=reference))
+
+        def compute() -> torch.Tensor:
+            return batch.sum_by_example(self.token_logprobs(batch, reference=reference))
+
+        return self.reference_cache(batch, compute) if reference and self.reference_cache else compute()
 
     def token_logprobs(self, batch: Batch, *, reference: bool = False) -> torch.Tensor:
         """(N,) log-probability of each supervised token, with gradient. `reference`: under the reference model instead,
         without gradient. That is the base model with the adapter disabled, so no second copy is held."""
         if not reference:
-            return supervised_logprobs(self.model, batch.inputs, batch.labels_BT)
+            return supervised_logprobs(self.model, batch.inputs, batch.targets)
         with self._as_reference():
-            return -supervised_losses(self.model, batch.inputs, batch.labels_BT)
+            return -supervised_losses(self.model, batch.inputs, batch.targets)
 
     def reference_targets(self, batch: Batch) -> SoftTargets:
         """The reference model's predictions for the supervised tokens."""
         with self._as_reference():
-            return supervised_lazy_logits(self.model, batch.inputs, batch.labels_BT)
+            return supervised_lazy_logits(self.model, batch.inputs, batch.targets)
 
     def teacher_targets(self, batch: Batch) -> SoftTargets:
         """The teacher's predictions for the supervised tokens."""

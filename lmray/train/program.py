@@ -50,6 +50,7 @@ from lmray.train.planning.preflight import compute_cost
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.statistics import compute_statistics
 from lmray.train.record import DATA, DIVERGED, JOB, PLAN, RESULT
+from lmray.train.reference_cache import ReferenceCache
 from lmray.train.reporting.report import write_report
 from lmray.train.rollouts.buffer import RolloutBuffer
 from lmray.train.trainer import Trainer
@@ -169,6 +170,8 @@ def _make_trainer(
     rollouts = RolloutBuffer(job, plan, prepared, collator) if job.method.rollout_config else None
     source = rollouts or SamplerBatchSource(prepared.sequences, plan, seed=job.train.seed)
     built_in: list[TrainerCallback] = [rollouts] if rollouts else []
+    if job.method.needs_reference and job.method.data_kind in ("pairs", "marked"):
+        built_in.append(ReferenceCache(collator, source, num_rows=plan.data["rows"], rows_per_step=plan.rows_per_step))
     if policy.method_callback is not None:
         built_in.append(PruningCallback(policy.method_callback, job, plan, prepared, collator=collator))
     if job.train.weight_averaging is not None:

@@ -19,8 +19,10 @@ import torch
 
 from lmray.data.caching.lazy import LazySequence
 from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
+from lmray.models.kernels.lm_loss import Targets
 from lmray.models.kernels.packing_support import make_varlen_kwargs
 from lmray.models.vision.image import Image
+from lmray.ops.prefix_tree import PrefixTree
 
 PackedSequence = tuple[TokenizedExample, ...]
 """The examples packed into one sequence."""
@@ -52,23 +54,46 @@ class Batch:
     """The examples' `TokenizedExample.extras`, concatenated."""
     images: tuple[Image, ...] = ()
     """The examples' images, in batch order."""
+    row_indices: tuple[int, ...] = ()
+    """Indices of its rows in the training data; empty for a held-out batch."""
+    prefix_tree: PrefixTree | None = None
+    """What the decoder runs on instead, if prefixes are shared. All other fields ignore it."""
+
+    @property
+    def num_computed_tokens(self) -> int:
+        """`num_tokens` with each shared prefix counted once."""
+        return self.num_tokens if self.prefix_tree is None else self.prefix_tree.num_tokens
+
+    @property
+    def computed_token_counts(self) -> torch.Tensor:
+        """For each token that the decoder computes, flattened, the number of examples it stands for; 0 for padding."""
+        return (self.token_mask if self.prefix_tree is None else self.prefix_tree.counts_RS).flatten()
 
     @property
     def example_lengths(self) -> torch.Tensor:
         """(B, T) int64; length of the example that each token belongs to, 1 for padding."""
-        lengths_BT = torch.ones_like(self.input_ids_BT)
+        lengths_BT = torch.ones_like(self.input_ids_BT, device="cpu")
         for row, lengths in enumerate(self.lengths):
             lengths_E = torch.tensor(lengths)
             lengths_BT[row, : sum(lengths)] = lengths_E.repeat_interleave(lengths_E)
-        return lengths_BT
+        return self.to_device(lengths_BT)
 
     @property
     def token_mask(self) -> torch.Tensor:
         """(B, T) bool; False for padding."""
-        mask_BT = torch.zeros_like(self.input_ids_BT, dtype=torch.bool)
+        mask_BT = torch.zeros_like(self.input_ids_BT, dtype=torch.bool, device="cpu")
         for row, lengths in enumerate(self.lengths):
             mask_BT[row, : sum(lengths)] = True
-        return mask_BT
+        return self.to_device(mask_BT)
+
+    @property
+    def targets(self) -> Targets:
+        """The supervised tokens."""
+        return Targets.from_labels(self.labels_BT, self.num_supervised)
+
+    def to_device(self, values: torch.Tensor | Sequence[float]) -> torch.Tensor:
+        """Host `values` as a tensor on the batch's device, without a host synchronization."""
+        return torch.as_tensor(values).to(self.input_ids_BT.device, non_blocking=True)
 
     @property
     def inputs(self) -> dict[str, Any]:
@@ -85,26 +110,28 @@ class Batch:
         return self._map_tensors(torch.Tensor.pin_memory)
 
     def to(self, device: str) -> Batch:
-        """Copies to `device`, asynchronously from pinned memory."""
-        return self._map_tensors(lambda tensor: tensor.to(device, non_blocking=tensor.is_pinned()))
+        """Copies to `device`, from the host without waiting for it."""
+        return self._map_tensors(lambda tensor: tensor.to(device, non_blocking=tensor.device.type == "cpu"))
 
     def _map_tensors(self, transform: Callable[[torch.Tensor], torch.Tensor]) -> Batch:
         names = ("input_ids_BT", "position_ids_BT", "labels_BT", "cu_seqlens_E")
         tensors = {name: transform(tensor) for name in names if (tensor := getattr(self, name)) is not None}
-        return replace(self, **tensors, extras={name: transform(tensor) for name, tensor in self.extras.items()})
+        extras = {name: transform(tensor) for name, tensor in self.extras.items()}
+        tree = self.prefix_tree and self.prefix_tree.map_tensors(transform)
+        return replace(self, **tensors, extras=extras, prefix_tree=tree)
 
     def sum_by_example(self, values_N: torch.Tensor) -> torch.Tensor:
         """(E,) per-example sums of `values_N`."""
-        indices_N = self._example_indices(values_N.device)
+        indices_N = self._example_indices()
         return values_N.new_zeros(len(self.completion_lengths)).index_add(0, indices_N, values_N)
 
     def expand_to_tokens(self, values_E: torch.Tensor) -> torch.Tensor:
         """(N,) each example's value, repeated for its supervised tokens."""
-        return values_E.index_select(0, self._example_indices(values_E.device))
+        return values_E.index_select(0, self._example_indices())
 
-    def _example_indices(self, device: torch.device) -> torch.Tensor:
+    def _example_indices(self) -> torch.Tensor:
         """(N,) example index of each supervised token."""
-        counts_E = torch.tensor(self.completion_lengths, device=device)
+        counts_E = self.to_device(self.completion_lengths)
         return torch.repeat_interleave(counts_E, output_size=self.num_supervised)
 
 

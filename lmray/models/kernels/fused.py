@@ -20,7 +20,8 @@ from peft.tuners.lora.layer import Linear as LoraLayer
 from lmray.models.architectures import list_class_prefixes
 from lmray.models.kinds import find_parts
 from lmray.ops.lora_linear import LoraGroup, lora_linear, make_group
-from lmray.ops.packed_attention import HeadLayout, LengthGroup, make_length_groups, packed_attention
+from lmray.ops.packed_attention import HeadLayout, LengthGroup, make_length_groups, make_path_groups, packed_attention
+from lmray.ops.prefix_tree import PrefixTree
 from lmray.ops.rms_norm import rms_norm
 from lmray.ops.swiglu import swiglu
 
@@ -83,11 +84,15 @@ class FusedKernels:
         self.forwards = {module: make(module) for module, make in module_makers if make is not None}
 
     @contextmanager
-    def activate(self, position_ids_1N: torch.Tensor) -> Iterator[None]:
-        """Runs the model fused within the block, on one packed sequence whose examples each start at position 0."""
-        starts = torch.nonzero(position_ids_1N[0] == 0)[:, 0].tolist()
-        ends = [*starts[1:], position_ids_1N.shape[1]]
-        self.length_groups = make_length_groups([end - start for start, end in zip(starts, ends, strict=True)])
+    def activate(self, position_ids_1N: torch.Tensor, tree: PrefixTree | None = None) -> Iterator[None]:
+        """Runs the model fused within the block, on one packed sequence whose examples each start at position 0, or on
+        its prefix `tree` of one row."""
+        if tree is not None:
+            self.length_groups = make_path_groups(tree.paths)
+        else:
+            starts = torch.nonzero(position_ids_1N[0] == 0)[:, 0].tolist()
+            ends = [*starts[1:], position_ids_1N.shape[1]]
+            self.length_groups = make_length_groups([end - start for start, end in zip(starts, ends, strict=True)])
         with self.reactivate():
             yield
 

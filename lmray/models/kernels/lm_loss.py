@@ -29,35 +29,61 @@ IGNORE_INDEX = -100
 Inputs = Mapping[str, torch.Tensor]
 
 
-def supervised_loss(model: torch.nn.Module, inputs: Inputs, labels_BT: torch.Tensor) -> torch.Tensor:
+@dataclass(frozen=True)
+class Targets:
+    """The supervised tokens of a batch, in row-major order."""
+
+    ids_N: torch.Tensor
+    indices_N: torch.Tensor
+    """Their indices in the flattened batch."""
+    length: int
+    """T of the batch."""
+
+    @classmethod
+    def from_labels(cls, labels_BT: torch.Tensor, count: int) -> Targets:
+        """`count`: the number of supervised tokens. Knowing it spares a GPU a host synchronization."""
+        is_supervised_BT = torch.nn.functional.pad(labels_BT[:, 1:] != IGNORE_INDEX, (1, 0))
+        indices_N = is_supervised_BT.flatten().byte().argsort(descending=True, stable=True)[:count]
+        return cls(labels_BT.flatten().index_select(0, indices_N), indices_N, labels_BT.shape[1])
+
+    def select(self, hidden_BTD: torch.Tensor) -> torch.Tensor:
+        """(N, D) the hidden states that predict them, one position earlier; skips an adapter's virtual tokens."""
+        return hidden_BTD[:, -self.length :].flatten(0, 1).index_select(0, self.indices_N - 1)
+
+
+Labels = torch.Tensor | Targets
+"""(B, T) the token at each position, or IGNORE_INDEX; or the targets that such labels hold."""
+
+
+def supervised_loss(model: torch.nn.Module, inputs: Inputs, labels: Labels) -> torch.Tensor:
     """Summed cross-entropy in nats over the supervised tokens: a float32 scalar, with gradient."""
     if (head := find_linear_head(model)) is None:
-        return cross_entropy_sum(*supervised_logits(model, inputs, labels_BT))
-    return _compute_in_head(model, head, inputs, labels_BT, linear_cross_entropy_sum)
+        return cross_entropy_sum(*supervised_logits(model, inputs, labels))
+    return _compute_in_head(model, head, inputs, labels, linear_cross_entropy_sum)
 
 
-def supervised_losses(model: torch.nn.Module, inputs: Inputs, labels_BT: torch.Tensor) -> torch.Tensor:
+def supervised_losses(model: torch.nn.Module, inputs: Inputs, labels: Labels) -> torch.Tensor:
     """Cross-entropy in nats of every supervised token, (N,), in row-major order; without gradient."""
     if (head := find_linear_head(model)) is None:
-        return cross_entropy_per_token(*supervised_logits(model, inputs, labels_BT)).detach()
-    return _compute_in_head(model, head, inputs, labels_BT, linear_cross_entropy_per_token)
+        return cross_entropy_per_token(*supervised_logits(model, inputs, labels)).detach()
+    return _compute_in_head(model, head, inputs, labels, linear_cross_entropy_per_token)
 
 
-def supervised_logprobs(model: torch.nn.Module, inputs: Inputs, labels_BT: torch.Tensor) -> torch.Tensor:
+def supervised_logprobs(model: torch.nn.Module, inputs: Inputs, labels: Labels) -> torch.Tensor:
     """Log-probabilities (N,) of the supervised tokens, with gradient. A trainable head materializes all logits."""
     head = find_linear_head(model)
     if head is None or any(parameter.requires_grad for parameter in head.parameters()):
-        return -cross_entropy_per_token(*supervised_logits(model, inputs, labels_BT))
-    return -_compute_in_head(model, head, inputs, labels_BT, linear_cross_entropy_unreduced)
+        return -cross_entropy_per_token(*supervised_logits(model, inputs, labels))
+    return -_compute_in_head(model, head, inputs, labels, linear_cross_entropy_unreduced)
 
 
 def supervised_distillation_loss(
-    model: torch.nn.Module, inputs: Inputs, labels_BT: torch.Tensor, teacher: SoftTargets, loss: DistillationLoss
+    model: torch.nn.Module, inputs: Inputs, labels: Labels, teacher: SoftTargets, loss: DistillationLoss
 ) -> torch.Tensor:
     """`loss` summed over the supervised tokens, which are the rows of `teacher`: a float32 scalar, with gradient."""
     if (head := find_linear_head(model)) is None:
-        return loss.sum_from_logits(*supervised_logits(model, inputs, labels_BT), teacher=teacher)
-    return _compute_in_head(model, head, inputs, labels_BT, partial(loss.sum_from_hidden, teacher=teacher))
+        return loss.sum_from_logits(*supervised_logits(model, inputs, labels), teacher=teacher)
+    return _compute_in_head(model, head, inputs, labels, partial(loss.sum_from_hidden, teacher=teacher))
 
 
 @dataclass(frozen=True)
@@ -79,27 +105,25 @@ class LazyLogits:
 
 
 @torch.no_grad()
-def supervised_lazy_logits(model: torch.nn.Module, inputs: Inputs, labels_BT: torch.Tensor) -> LazyLogits:
+def supervised_lazy_logits(model: torch.nn.Module, inputs: Inputs, labels: Labels) -> LazyLogits:
     """The logits of the supervised tokens, in row-major order, without gradient."""
     if (head := find_linear_head(model)) is None:
-        return LazyLogits(supervised_logits(model, inputs, labels_BT)[0], None)
-    return LazyLogits(_compute_in_head(model, head, inputs, labels_BT, lambda hidden_ND, *_: hidden_ND), head)
+        return LazyLogits(supervised_logits(model, inputs, labels)[0], None)
+    return LazyLogits(_compute_in_head(model, head, inputs, labels, lambda hidden_ND, *_: hidden_ND), head)
 
 
 def _compute_in_head(
     model: torch.nn.Module,
     head: torch.nn.Linear,
     inputs: Inputs,
-    labels_BT: torch.Tensor,
+    labels: Labels,
     loss: Callable[..., torch.Tensor],
 ) -> torch.Tensor:
     """Applies `loss` to the head's input and weight, inside the head's forward, where a sharded weight is gathered."""
-    targets_BT = labels_BT[:, 1:]
-    supervised_BT = targets_BT != IGNORE_INDEX
-    targets_N = targets_BT[supervised_BT]
+    targets = _as_targets(labels)
 
     def forward(hidden_BTD: torch.Tensor) -> torch.Tensor:
-        return loss(_select_hidden(hidden_BTD, supervised_BT), head.weight, targets_N, head.bias)
+        return loss(targets.select(hidden_BTD), head.weight, targets.ids_N, head.bias)
 
     head.forward = forward  # type: ignore[method-assign]
     try:
@@ -108,18 +132,12 @@ def _compute_in_head(
         del head.forward
 
 
-def supervised_logits(
-    model: torch.nn.Module, inputs: Inputs, labels_BT: torch.Tensor
-) -> tuple[torch.Tensor, torch.Tensor]:
-    """Runs `model` on `inputs` (`input_ids`, `position_ids`); returns (logits_NV, targets_N).
-
-    `labels_BT[b, t]` is the token at `t`, or IGNORE_INDEX; the logits that predict it are those of position `t - 1`.
-    """
-    targets_BT = labels_BT[:, 1:]
-    supervised_BT = targets_BT != IGNORE_INDEX
+def supervised_logits(model: torch.nn.Module, inputs: Inputs, labels: Labels) -> tuple[torch.Tensor, torch.Tensor]:
+    """Runs `model` on `inputs` (`input_ids`, `position_ids`); returns (logits_NV, targets_N)."""
+    targets = _as_targets(labels)
 
     def pick(_head: torch.nn.Module, args: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
-        return (_select_hidden(args[0], supervised_BT).unsqueeze(0), *args[1:])
+        return (targets.select(args[0]).unsqueeze(0), *args[1:])
 
     head = model.get_output_embeddings()  # type: ignore[operator]
     handle = head.register_forward_pre_hook(pick)
@@ -127,9 +145,10 @@ def supervised_logits(
         logits_1NV = model(**inputs, use_cache=False).logits
     finally:
         handle.remove()
-    return logits_1NV[0], targets_BT[supervised_BT]
+    return logits_1NV[0], targets.ids_N
 
 
-def _select_hidden(hidden_BTD: torch.Tensor, supervised_BT: torch.Tensor) -> torch.Tensor:
-    """Hidden states (N, D) that predict the supervised tokens; skips an adapter's leading virtual tokens."""
-    return hidden_BTD[:, -supervised_BT.shape[1] - 1 : -1][supervised_BT]
+def _as_targets(labels: Labels) -> Targets:
+    if isinstance(labels, Targets):
+        return labels
+    return Targets.from_labels(labels, int((labels[:, 1:] != IGNORE_INDEX).sum()))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from copy import deepcopy
+from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -56,28 +57,29 @@ def get_classifier_pad_id(config: Any) -> int:
 
 def score_sequences(model: Any, inputs: dict[str, Any], lengths: Sequence[Sequence[int]]) -> torch.Tensor:
     """Scores (E,) of the texts packed in `inputs`, whose `lengths` are given per sequence; float32, with gradient."""
-    ids_BT, padding = inputs["input_ids"].tolist(), get_classifier_pad_id(model.config)
-    rows, positions = [], []
-    for row, row_lengths in enumerate(lengths):
-        start = 0
-        for length in row_lengths:
-            text = ids_BT[row][start : start + length]
-            rows.append(row)
-            positions.append(start + next((index for index in reversed(range(length)) if text[index] != padding), 0))
-            start += length
-
+    ids_BT = inputs["input_ids"]
+    indices_E = _find_last_tokens(ids_BT, lengths, get_classifier_pad_id(model.config))
     head = model.get_output_embeddings()
     *_, weight = head.parameters()  # the trainable one, if PEFT also has a frozen copy
 
     def pick(_head: Any, args: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
-        hidden_BTD = args[0][:, -inputs["input_ids"].shape[1] :]  # skips an adapter's virtual tokens
-        return (hidden_BTD[rows, positions].unsqueeze(0).to(weight.dtype), *args[1:])
+        hidden_BTD = args[0][:, -ids_BT.shape[1] :]  # skips an adapter's virtual tokens
+        return (hidden_BTD.flatten(0, 1).index_select(0, indices_E).unsqueeze(0).to(weight.dtype), *args[1:])
 
     handle = head.register_forward_pre_hook(pick)
     try:
         return model(**inputs, use_cache=False).logits.flatten().float()
     finally:
         handle.remove()
+
+
+def _find_last_tokens(ids_BT: torch.Tensor, lengths: Sequence[Sequence[int]], pad_id: int) -> torch.Tensor:
+    """(E,) the index in the flattened batch of each text's last token that is not `pad_id`, or else of its first."""
+    rows = (accumulate(row_lengths, initial=row * ids_BT.shape[1]) for row, row_lengths in enumerate(lengths))
+    spans_E2 = torch.tensor([span for bounds in rows for span in pairwise(bounds)])
+    starts_E, stops_E = spans_E2.to(ids_BT.device, non_blocking=True).unbind(dim=1)
+    indices = torch.arange(ids_BT.numel(), device=ids_BT.device) * (ids_BT.flatten() != pad_id)
+    return indices.cummax(dim=0).values.index_select(0, stops_E - 1).maximum(starts_E)
 
 
 def to_classifier(model: Any) -> Any:

@@ -54,6 +54,8 @@ def _why_not_flash(job: TrainJob, support: PackingSupport, machines: Sequence[Ma
         return f"`flash_attention_2` does not run on the GPU of {old[0]}"
     if job.train.torch_compile:
         return "`flash_attention_2` is not chosen with `torch_compile`"
+    if job.train.prefix_sharing == "on":
+        return "`flash_attention_2` takes no mask, which `train.prefix_sharing` needs"
     if job.adapter.virtual_tokens:
         return "`flash_attention_2` does not support virtual tokens"
     missing = _describe_missing("flash_attn", machines)

@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from lmray.config import dump
+from lmray.data.batching.prefix_sharing import PrefixSharing
 from lmray.job import TrainJob
 from lmray.libraries import assume_installed
 from lmray.models.precision import choose_common_dtype
@@ -24,7 +25,7 @@ from lmray.train.planning.data_facts import (
     summarize_data,
 )
 from lmray.train.planning.disk import describe_disk, estimate_disk
-from lmray.train.planning.duration import estimate_flops
+from lmray.train.planning.duration import count_step_flops, estimate_flops
 from lmray.train.planning.identity import compute_identity
 from lmray.train.planning.job_memory import estimate_job_memory, find_largest_batch, make_memory_settings
 from lmray.train.planning.kernels import choose_attention, choose_kernels
@@ -32,6 +33,7 @@ from lmray.train.planning.memory import (
     estimate_sequence_bytes,
 )
 from lmray.train.planning.parts import add_tower_flops, describe_parts, find_part_warnings, resume_targets
+from lmray.train.planning.prefix_sharing import choose_prefix_sharing
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.row_counts import describe_rows
 from lmray.train.planning.shape import compute_shape
@@ -101,6 +103,12 @@ class TrainPlan:
         because those versions reject unknown top-level fields."""
         return self.model.get("disk_bytes", {})
 
+    @property
+    def prefix_sharing(self) -> PrefixSharing | None:
+        """None if it is off. Stored inside `data`, for the same reason."""
+        settings = self.data.get("prefix_sharing")
+        return PrefixSharing(**settings) if settings else None
+
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
 
@@ -117,6 +125,7 @@ class TrainPlan:
             f"attention  {self.attention}: {self.reasons['attention']}",
             f"loss       {self.reasons['loss']}",
             f"kernels    {self.kernels}: {self.reasons['kernels']}",
+            *([f"prefixes   {reason}"] if (reason := self.reasons.get("prefix_sharing")) else []),
             f"sharding   {self.sharding['name']}: {self.reasons['sharding']}",
             *([f"pruning    {reason}"] if (reason := self.reasons.get("pruning")) else []),
             *([f"loading    {self.loading}: {reason}"] if (reason := self.reasons.get("loading")) else []),
@@ -231,13 +240,7 @@ def _build_plan(
     micro_batch = find_largest_batch(job, prepared, shape, dtype)
     settings = make_memory_settings(job, shape, dtype, device)
     sharding, sharding_reason = choose_sharding(job, shape, micro_batch, settings, machines)
-    check_sharding(job, sharding)
-    check_loftq(job, shape)
-    check_evaluation_fits(job, shape, sharding, machines, dtype=dtype)
-    check_resumable(job, sharding)
-    check_pruning(job, sharding)
-    if job.model.quantization:
-        check_quantization(job, sharding)
+    _check_with_sharding(job, shape, sharding, machines, dtype=dtype)
     kernels, kernels_reason = choose_kernels(job, shape, machines, device=device, sharding=sharding)
     loading, loading_reason = choose_loading(job, shape, sharding)
     data: dict[str, Any] = summarize_data(prepared, max_length=job.data.max_length) | {"joined": job.method.concat_mode}
@@ -247,7 +250,7 @@ def _build_plan(
     flops = estimate_flops(job, shape, data, rows_per_step=rows_per_step, steps=steps, teacher=micro_batch.teacher)
     warnings = (*_job_warnings(job, sharding), *find_part_warnings(job, prepared, shape), *find_data_warnings(data))
     model = _describe_model(job, prepared, shape, dtype=dtype, data=data) | {"disk_bytes": disk}
-    return TrainPlan(
+    plan = TrainPlan(
         name=job.name,
         run_key=previous["run_key"] if previous else identity["run_key"],  # the data may have moved since
         fields=previous["fields"] if previous else identity["fields"],
@@ -272,6 +275,35 @@ def _build_plan(
         row_bytes=estimate_sequence_bytes(shape, micro_batch, dtype, device=device),
         flops=add_tower_flops(flops, prepared, shape, rows_per_step=rows_per_step, steps=steps),
         warnings=(*_dtype_warnings(dtype, dtype_reason), *warnings),
+    )
+    return _add_prefix_sharing(plan, job, prepared, shape)
+
+
+def _check_with_sharding(
+    job: TrainJob, shape: ModelShape, sharding: Sharding, machines: Sequence[Machine], *, dtype: str
+) -> None:
+    check_sharding(job, sharding)
+    check_loftq(job, shape)
+    check_evaluation_fits(job, shape, sharding, machines, dtype=dtype)
+    check_resumable(job, sharding)
+    check_pruning(job, sharding)
+    if job.model.quantization:
+        check_quantization(job, sharding)
+
+
+def _add_prefix_sharing(plan: TrainPlan, job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> TrainPlan:
+    """`plan` with the decision on prefix sharing, and without the FLOPs of the linear layers that it saves."""
+    settings = {"attention": plan.attention, "kernels": plan.kernels, "rows_per_step": plan.rows_per_step}
+    balances_load = bool(plan.model.get("router_aux_loss_coef"))
+    choice = choose_prefix_sharing(job, prepared, shape, **settings, balances_load=balances_load)
+    tokens = choice.saved_fraction * plan.rows_per_step * plan.data["train_tokens"] / plan.data["rows"]
+    saved = count_step_flops(shape, tokens=tokens, supervised=0, seq_length=0)
+    total = plan.flops["total"] - job.method.estimate_step_cost(plan.steps) * saved
+    return replace(
+        plan,
+        data={**plan.data, **({"prefix_sharing": asdict(choice.sharing)} if choice.sharing else {})},
+        reasons={**plan.reasons, "prefix_sharing": f"sharing {'on' if choice.sharing else 'off'}: {choice.reason}"},
+        flops={**plan.flops, "step": plan.flops["step"] - saved, "total": total},
     )
 
 

@@ -172,7 +172,7 @@ class RolloutBuffer(TrainerCallback):
         policy, micro_batch = self._collator.policy, self._collator.micro_batch
         old_AT = torch.zeros_like(rollouts.logprobs_AT)
         indices = advantages_A.nonzero()[:, 0].tolist()
-        local = range(self.ctx.rank, len(rows), self.ctx.world_size)
+        local = self._collator.select_local(range(len(rows)))
         for first in range(0, len(local), micro_batch):
             chunk = local[first : first + micro_batch]
             batch = self._collator.collate(rows, chunk).to(self.ctx.device)

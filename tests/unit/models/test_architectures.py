@@ -31,7 +31,7 @@ def test_kernels_and_paged_engine_match_table(model_type):
     assert (liger.find_unsupported_reason(adapted) is None) == row.liger_kernels
 
 
-@pytest.mark.parametrize("model_type", [*ARCHITECTURES, "gpt2"])
+@pytest.mark.parametrize("model_type", [*ARCHITECTURES, "starcoder2"])
 def test_gguf_export_matches_table(model_type, tmp_path):
     (tmp_path / "config.json").write_text(json.dumps({"model_type": model_type}))
     if get_architecture(model_type).gguf:
@@ -44,5 +44,5 @@ def test_gguf_export_matches_table(model_type, tmp_path):
 def test_support_matrix_has_a_row_per_architecture_and_one_for_the_rest():
     _, _, *rows = render_support_matrix().splitlines()
     assert len(rows) == len(ARCHITECTURES) + 1
-    assert "| `qwen3` | no | yes | yes | yes | no | yes | yes |" in rows
-    assert rows[-1] == "| any other | no | no | no | no | no | no | yes |"
+    assert "| `qwen3` | no | yes | yes | yes | yes | no | yes | yes |" in rows
+    assert rows[-1] == "| any other | no | no | no | no | no | no | no | yes |"
