@@ -84,6 +84,6 @@ class LoadBalancing:
         """The mean loss, without the coefficient, of the step that just ran `num_batches` micro-batches on this rank,
         of which the last `num_dummy` do not count. Collective."""
         losses, self._losses = self._losses[-num_batches:][: num_batches - num_dummy], []
-        total = all_reduce_sum(sum(float(weighted) for weighted, _ in losses))
+        total = all_reduce_sum(float(sum(weighted.double() for weighted, _ in losses)))
         count = all_reduce_sum(sum(count for _, count in losses))
         return {"train.router_aux_loss": total / count} if count else {}

@@ -38,7 +38,7 @@ class Policy(Protocol):
     def model(self) -> torch.nn.Module: ...
 
     @property
-    def baseline(self) -> float:
+    def baseline(self) -> float | torch.Tensor:
         """The mean of the objective's `baseline` in the current step, or else the last one."""
         ...
 

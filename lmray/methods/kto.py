@@ -42,9 +42,11 @@ class Kto(Method):
             metric_for_best="eval.preference_loss",
         )
 
-    def losses(self, log_ratios_E: torch.Tensor, is_desirable_E: torch.Tensor, baseline: float) -> torch.Tensor:
+    def losses(
+        self, log_ratios_E: torch.Tensor, is_desirable_E: torch.Tensor, baseline: float | torch.Tensor
+    ) -> torch.Tensor:
         """(E,) the loss of each completion, between 0 and its weight. `baseline`: the KL estimate z_0."""
-        margin_E = self.beta * (log_ratios_E - max(0.0, baseline))
+        margin_E = self.beta * (log_ratios_E - _clamp(baseline))
         desirable_loss_E = self.desirable_weight * (1 - torch.sigmoid(margin_E))
         return torch.where(is_desirable_E, desirable_loss_E, self.undesirable_weight * (1 - torch.sigmoid(-margin_E)))
 
@@ -57,7 +59,7 @@ class Kto(Method):
 
     def _eval_metrics(self, policy: Policy, batch: Batch) -> Mapping[str, torch.Tensor]:
         log_ratios_E, is_desirable_E = self._log_ratios(policy, batch)[:, 0], batch.to_device(batch.is_desirable[::2])
-        margin_E = log_ratios_E - max(0.0, policy.baseline)
+        margin_E = log_ratios_E - _clamp(policy.baseline)
         return {
             "eval.preference_loss": self.losses(log_ratios_E, is_desirable_E, policy.baseline),
             "eval.preference_accuracy": ((margin_E > 0) == is_desirable_E).float(),
@@ -67,3 +69,8 @@ class Kto(Method):
     def _log_ratios(self, policy: Policy, batch: Batch) -> torch.Tensor:
         """(E, 2) policy-to-reference log-ratios: of each completion, and of a mismatched one for its prompt."""
         return (policy.logprobs(batch) - policy.logprobs(batch, reference=True)).view(-1, 2)
+
+
+def _clamp(baseline: float | torch.Tensor) -> torch.Tensor:
+    """A KL divergence is not negative, but its estimate may be."""
+    return torch.as_tensor(baseline).clamp(min=0)
