@@ -81,7 +81,7 @@ def test_plan_says_what_sharing_saves_or_that_it_does_not_pay(job):
     assert shared.run_key == unshared.run_key and shared.flops["total"] < 0.8 * unshared.flops["total"]
     assert "on: about 39% fewer tokens" in describe(job())
     assert "off: it would save less than 10%" in describe(job(prefix=""))
-    assert "on: about 3% fewer tokens" in describe(job(prefix="", train__prefix_sharing=True))
+    assert "on: about 2% fewer tokens" in describe(job(prefix="", train__prefix_sharing=True))
     assert "on: about 2.3 of a prompt's 4 completions" in describe(job("grpo"))
 
 

@@ -112,7 +112,10 @@ def test_gpu_plan_runs_and_matches_the_loss_of_stock_kernels(job, tmp_path, monk
         on_gpus.model_copy(update={"model": on_gpus.model.model_copy(update={"dtype": "bfloat16"})}), machines=(FULL,)
     )
     assert (chosen.attention, chosen.kernels) == (FLASH, "liger")
-    plan = replace(make_plan(on_gpus, machines=(FULL,)), attention=FLASH, kernels="liger")  # float32, for comparison
+    assert chosen.prefix_sharing is None and FLASH in chosen.reasons["prefix_sharing"]
+    sharing = job(model__dtype="bfloat16", resources={"gpus_per_worker": 1}, train__prefix_sharing="on")
+    assert make_plan(sharing, machines=(FULL,)).attention == "sdpa"
+    plan = replace(make_plan(on_gpus, machines=(FULL,)), attention=FLASH, kernels="liger", data=chosen.data)  # float32
     with fake_flash_attention() as calls:
         context = LocalContext(run_folder(on_gpus), scratch=tmp_path / "scratch")
         assert program.train(on_gpus, context, plan=plan).status == "succeeded"
