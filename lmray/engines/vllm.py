@@ -13,7 +13,6 @@ import os
 import re
 import secrets
 import shutil
-import socket
 from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import pairwise
@@ -28,7 +27,7 @@ from lmray.engines._images import ImageTokens
 from lmray.engines._remote.adapters import check_applied
 from lmray.engines._remote.completions import TokenIdCodec
 from lmray.engines._remote.engine import RemoteEngine, RemoteSettings, check_rank
-from lmray.engines._remote.process import ServerProcess
+from lmray.engines._remote.process import ServerProcess, find_free_port
 from lmray.engines._remote.server import ServerAddress, ServerClient
 from lmray.engines.base import Capabilities, EngineConfig, check_length
 from lmray.errors import CapacityError, ConfigError, LmrayError, RemoteError
@@ -128,7 +127,7 @@ class Vllm(EngineConfig):
     ) -> RemoteEngine:
         """Blocks until the server is ready. Raises CapacityError if vLLM is not installed, and RemoteError with the
         tail of its log if it does not start."""
-        key, port = secrets.token_urlsafe(32), _free_port()
+        key, port = secrets.token_urlsafe(32), find_free_port()
         url = f"http://127.0.0.1:{port}"
         command = self._make_command(model, port)
         fetch_weights(Path(model.name_or_path))
@@ -190,7 +189,7 @@ class _VllmEngine(RemoteEngine):
         stats = super().stats()
         return {**stats, "failure": stats["failure"] or self._process.failure()}
 
-    def _add_context(self, error: LmrayError) -> LmrayError:
+    async def _add_context(self, error: LmrayError) -> LmrayError:
         """Put the log's root cause into the hint, which an endpoint does not show to clients."""
         cause = self._process.find_root_cause() if isinstance(error, RemoteError) else ""
         return RemoteError(error.where, error.found, hint=f"vLLM's log has: {cause}") if cause else error
@@ -214,12 +213,6 @@ def _make_environment(key: str, threads: int) -> dict[str, str]:
         "VLLM_NO_USAGE_STATS": "1",
         "HF_HUB_OFFLINE": "1",  # never treat a missing path as a Hub repository
     }
-
-
-def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 def _default_arguments(arguments: Sequence[str]) -> list[str]:

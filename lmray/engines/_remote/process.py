@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import re
+import socket
 import subprocess
 import sys
 import tempfile
@@ -65,10 +66,11 @@ class ServerProcess:
             self.close()
             raise
 
-    def failure(self) -> str | None:
-        """The reason why the process exited; None while it runs."""
-        code = self._process.poll()
-        return None if code is None else f"it exited with code {code}; {self._tail()}"
+    def failure(self, wait_s: float = 0.0) -> str | None:
+        """The reason why the process exited; None if it still runs after `wait_s`."""
+        with suppress(subprocess.TimeoutExpired):
+            return f"it exited with code {self._process.wait(wait_s)}; {self._tail()}"
+        return None
 
     def close(self) -> None:
         """Terminate the process and its children, and wait for them."""
@@ -95,3 +97,10 @@ class ServerProcess:
         """The first exception in the log, if any; vLLM refers to it with `See root cause above`."""
         match = None if self._log.closed else EXCEPTION.search(os.pread(self._log.fileno(), LOG_BYTES, 0))
         return match.group(1).decode(errors="replace") if match else ""
+
+
+def find_free_port() -> int:
+    """A loopback port on which nothing listens."""
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]

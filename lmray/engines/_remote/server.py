@@ -33,6 +33,8 @@ class ServerAddress:
     """Maximum time without data, before and during a response."""
     is_subprocess: bool = False
     """Whether this process started the server; proxy settings are then ignored."""
+    keep_alive: bool = True
+    """Whether connections are reused."""
 
     @property
     def client_options(self) -> dict[str, Any]:
@@ -40,7 +42,7 @@ class ServerAddress:
             "base_url": self.url,
             "headers": {"Authorization": f"Bearer {self.api_key}"} if self.api_key else {},
             "timeout": httpx.Timeout(self.read_timeout_s, connect=self.connect_timeout_s, pool=None),
-            "limits": httpx.Limits(max_connections=None, max_keepalive_connections=None),
+            "limits": httpx.Limits(max_connections=None, max_keepalive_connections=None if self.keep_alive else 0),
             "trust_env": not self.is_subprocess,
         }
 
@@ -57,6 +59,17 @@ class ServerClient:
     ) -> AsyncGenerator[dict[str, Any], None]:
         """Yield the chunks of a completion's first choice. Closing the iterator disconnects. Raises LmrayError."""
         try:
+            async with aclosing(self.stream_events(body, path)) as events:
+                async for event in events:
+                    if event["choices"] or not body["stream"]:
+                        yield _get_choice(event)
+        except Exception as error:
+            raise translate_error(error, self.address.url) from None
+
+    async def stream_events(self, body: dict[str, Any], path: str) -> AsyncGenerator[dict[str, Any], None]:
+        """Yield the server-sent events of a response, or its whole body unless `body["stream"]`. Closing the iterator
+        disconnects. Raises LmrayError."""
+        try:
             async with self._client.stream("POST", path, json=body) as response:
                 if response.status_code != 200:
                     content = await response.aread()
@@ -65,15 +78,14 @@ class ServerClient:
                         raise RemoteError(SERVER, f"cannot take images: it has no route {path}", hint=hint)
                     raise translate_status(response.status_code, content, self.address.url)
                 if not body["stream"]:
-                    yield _get_choice(json.loads(await response.aread()))
+                    yield json.loads(await response.aread())
                     return
                 async with aclosing(_parse_events(response)) as events:
                     async for event in events:
                         if "error" in event:
                             content = json.dumps({"error": event["error"]}).encode()
                             raise translate_status(_status_code(event["error"]), content, self.address.url)
-                        if event["choices"]:
-                            yield _get_choice(event)
+                        yield event
         except Exception as error:
             raise translate_error(error, self.address.url) from None
 
