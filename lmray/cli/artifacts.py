@@ -171,13 +171,18 @@ def export(
     format: Annotated[
         str | None,
         typer.Option(
-            help="hf or gguf: the merged model; peft: only the adapter. Default: hf; for an adapter with --push, peft."
+            help="hf or gguf: the merged model; peft or gguf-lora: only the adapter. "
+            "Default: hf; for an adapter with --push, peft."
         ),
     ] = None,
     dtype: Annotated[str, typer.Option(help="Weight dtype: auto (unchanged), float32 or bfloat16.")] = "auto",
     gguf_type: Annotated[
-        str, typer.Option(help="Weight type of a GGUF file: auto (unchanged), f32, f16, bf16 or q8_0.")
+        str, typer.Option(help="Weight type of a GGUF file: auto (unchanged), f32, f16, bf16, q8_0 or q4_k_m.")
     ] = "auto",
+    compare: Annotated[
+        bool,
+        typer.Option(help="Report the KL divergence and top-1 agreement of a quantized file against the original."),
+    ] = True,
     push: Annotated[
         str | None,
         typer.Option(metavar="hf:OWNER/NAME", help="Push to the Hugging Face Hub instead, with a model card."),
@@ -194,7 +199,7 @@ def export(
         raise ConfigError("--private", "applies only with --push", hint="add `--push hf:OWNER/NAME`")
     registry = _open_registry(store)
     version = registry.find(artifact)
-    options: dict[str, Any] = {"dtype": dtype, "gguf_type": gguf_type}
+    options: dict[str, Any] = {"dtype": dtype, "gguf_type": gguf_type, "compare": compare}
     if push is not None:
         from lmray.metrics.display import display_progress
         from lmray.models.exporting.publish import publish
@@ -210,8 +215,12 @@ def export(
     assert target is not None
     print_stderr(f"writing {version.ref} as {format or 'hf'} to {target}")
     with display_progress() as progress:
-        write(registry, version, target, format or "hf", **options, progress=progress)
-    emit({"artifact": version.ref, "folder": str(target), "format": format or "hf"}, str(target), as_json=as_json)
+        fidelity = write(registry, version, target, format or "hf", **options, progress=progress)
+    value: dict[str, Any] = {"artifact": version.ref, "folder": str(target), "format": format or "hf"}
+    if fidelity is not None:
+        print_stderr(f"{gguf_type} against the original: {fidelity}")
+        value["quantization"] = asdict(fidelity)
+    emit(value, str(target), as_json=as_json)
 
 
 def _summarize(artifact: Artifact, stages: dict[str, str]) -> dict[str, Any]:

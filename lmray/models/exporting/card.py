@@ -19,6 +19,7 @@ from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.artifacts.stages import read_store_json
 from lmray.errors import LmrayError
 from lmray.metrics.names import METRICS
+from lmray.models.exporting.export import ADAPTER_FORMATS
 from lmray.models.exporting.public_ids import PublicModel, find_public_model
 from lmray.models.kinds import CausalLm, ImageTextToText, get_model_kind
 from lmray.models.loading.hub import HUB_PREFIX
@@ -27,7 +28,7 @@ from lmray.models.loading.source import find_base
 from lmray.models.vision.processor import ImageProcessor
 from lmray.units import human_count
 
-LIBRARIES = {"peft": "peft", "hf": "transformers", "gguf": "gguf"}
+LIBRARIES = {"peft": "peft", "hf": "transformers", "gguf": "gguf", "gguf-lora": "gguf"}
 """The Hub's `library_name` for each export format."""
 HYPERPARAMETERS = (
     "data.max_length", "train.learning_rate", "train.optim.name", "train.lr_scheduler_type.name",
@@ -62,7 +63,7 @@ class ModelCard:
         return find_public_model(self.artifact.base.get("source"), self.artifacts)
 
     def _make_front_matter(self) -> dict[str, Any]:
-        relation = "adapter" if self.format == "peft" else "finetune"
+        relation = "adapter" if self.format in ADAPTER_FORMATS else "finetune"
         base = {"base_model": self.base.id, "base_model_relation": relation} if self.base.id else {}
         method = str(self._fields().get("method.name", "")) or None
         kind = str(self._adapter.get("peft_type", "")).lower() or None
@@ -72,7 +73,7 @@ class ModelCard:
         return {"library_name": library, **base, **license, "pipeline_tag": task, "tags": tags}
 
     def _render_summary(self) -> str:
-        what = "An adapter of" if self.format == "peft" else "A model derived from"
+        what = "An adapter of" if self.format in ADAPTER_FORMATS else "A model derived from"
         return f"{what} {self._render_base()}."
 
     def _render_base(self) -> str:
@@ -115,9 +116,10 @@ class ModelCard:
                 yield name.removeprefix("eval."), f"{value:.4g}", shown, metric.help if metric else ""
 
     def _render_usage(self) -> Iterator[str]:
-        if self.format == "gguf":
+        if self.format.startswith("gguf"):
             (file,) = (path.name for path in self.folder.glob("*.gguf"))
-            yield f"```sh\nllama-cli --hf-repo {self.repo} --hf-file {file}\n```"
+            merged, adapter = f"--hf-repo {self.repo} --hf-file {file}", f"--model BASE_MODEL.gguf --lora {file}"
+            yield f"```sh\nllama-cli {merged if self.format == 'gguf' else adapter}\n```"
             return
         base = self.base.id or "FOLDER OF THE BASE MODEL"
         tokenizer = self.repo if (self.folder / "tokenizer_config.json").is_file() else base
@@ -139,7 +141,7 @@ class ModelCard:
     @cached_property
     def _takes_images(self) -> bool:
         """Whether it is a multimodal model, or an adapter of one."""
-        if self.format == "gguf":
+        if self.format.startswith("gguf"):
             return False
         try:
             folder = self.folder if self.format == "hf" else find_base(self.artifacts, self.artifact).folder

@@ -1,25 +1,34 @@
-"""Exports an artifact for other tools: as a full model (`hf`, `gguf`) or as an adapter (`peft`)."""
+"""Exports an artifact for other tools: as a full model (`hf`, `gguf`) or as an adapter (`peft`, `gguf-lora`)."""
 
 from __future__ import annotations
 
 import shutil
 import tempfile
+from dataclasses import asdict
 from pathlib import Path
 
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.errors import ArtifactError, LmrayError
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
-from lmray.models.exporting.gguf_writer import TENSOR_TYPES, check_architecture, write_gguf
+from lmray.models.exporting.fidelity import Fidelity, measure_fidelity
+from lmray.models.exporting.gguf_adapter import ADAPTER_TYPES, write_gguf_adapter
+from lmray.models.exporting.gguf_writer import K_QUANT_TYPES, TENSOR_TYPES, check_architecture, write_gguf
+from lmray.models.exporting.llama_cpp import QUANTIZE, find_program
+from lmray.models.exporting.modelfile import MODELFILE, render_modelfile
 from lmray.models.loading.adapter_keys import match_adapter_to_base
+from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.merge_to_disk import PRUNING_FILE, write_merged
 from lmray.models.loading.progress import track_writing
 from lmray.models.loading.source import find_base
 from lmray.models.rope import RopeScaling
-from lmray.storage.files import move_folder
+from lmray.storage.files import move_folder, write_json
 
-FORMATS = ("hf", "peft", "gguf")
+FORMATS = ("hf", "peft", "gguf", "gguf-lora")
+ADAPTER_FORMATS = ("peft", "gguf-lora")
 DTYPES = ("auto", "float32", "bfloat16")
-GGUF_TYPES = ("auto", *TENSOR_TYPES)
+GGUF_TYPES = ("auto", *TENSOR_TYPES, *K_QUANT_TYPES)
+QUANTIZED_TYPES = ("q8_0", *K_QUANT_TYPES)
+FIDELITY_FILE = "quantization.json"
 
 
 def export(
@@ -30,25 +39,29 @@ def export(
     *,
     dtype: str = "auto",
     gguf_type: str = "auto",
+    compare: bool = True,
     progress: ProgressCallback = ignore_progress,
-) -> None:
+) -> Fidelity | None:
     """Writes `artifact` to the folder `target`, atomically.
 
     `hf`: model, tokenizer and chat template for `from_pretrained`; an adapter is merged into its base model in float32,
     and weights are cast once to `dtype` (`auto`: their own, or the base model's). `peft`: the adapter's files. `gguf`:
-    a single file with matrices of `gguf_type`.
+    a single file with matrices of `gguf_type`, and a Modelfile for Ollama. `gguf-lora`: the adapter as a GGUF file.
+    With `compare`, a quantized file is compared with the original; the result is returned and written beside it.
 
     Raises ArtifactError for an unknown or unsuitable format or dtype, a non-empty folder, or a base model that is
-    missing or has changed since training.
+    missing or has changed since training; CapacityError if `gguf_type` needs `llama-quantize` and there is none.
     """
     check_export_options(artifact, format, dtype, gguf_type)
     if target.exists() and (not target.is_dir() or any(target.iterdir())):
         raise ArtifactError(str(target), "already exists and is not empty", hint="choose a new folder")
     target.absolute().parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=target.absolute().parent, prefix=".export-") as scratch:
-        written = Path(scratch, format)
+        written, fidelity = Path(scratch, format), None
         if format == "gguf":
-            _write_gguf(artifacts, artifact, written, gguf_type, progress)
+            fidelity = _write_gguf(artifacts, artifact, written, type=gguf_type, compare=compare, progress=progress)
+        elif format == "gguf-lora":
+            _write_gguf_adapter(artifacts, artifact, written, gguf_type)
         elif format == "peft" or (artifact.kind == "model" and dtype == "auto"):
             folder = _checkout_adapter(artifacts, artifact) if format == "peft" else artifacts.checkout(artifact)
             with track_writing(written, artifact.num_bytes, progress):
@@ -56,6 +69,7 @@ def export(
         else:
             _write_full_model(artifacts, artifact, written, dtype, progress)
         move_folder(written, target)
+    return fidelity
 
 
 def _checkout_adapter(artifacts: Artifacts, artifact: Artifact) -> Path:
@@ -74,14 +88,19 @@ def check_export_options(artifact: Artifact, format: str, dtype: str, gguf_type:
     for option, value, allowed in options:
         if value not in allowed:
             raise ArtifactError(f"{option} `{value}`", "unknown", allowed=", ".join(allowed))
-    if format == "gguf" and dtype != "auto":
+    if format.startswith("gguf") and dtype != "auto":
         hint = f"use `--gguf-type`: {', '.join(GGUF_TYPES)}"
         raise ArtifactError(f"dtype `{dtype}`", "applies only to `hf`", hint=hint)
-    if format != "gguf" and gguf_type != "auto":
+    if not format.startswith("gguf") and gguf_type != "auto":
         raise ArtifactError(f"type `{gguf_type}`", f"applies only to `gguf`, but the format is `{format}`")
-    if format == "peft" and artifact.kind == "model":
+    if format == "gguf-lora" and gguf_type not in ("auto", *ADAPTER_TYPES):
+        hint = "quantize the merged model: `--format gguf`"
+        raise ArtifactError(f"type `{gguf_type}`", "is not for adapters", allowed=", ".join(ADAPTER_TYPES), hint=hint)
+    if gguf_type in K_QUANT_TYPES:
+        find_program(QUANTIZE, where=f"type `{gguf_type}`")
+    if format in ADAPTER_FORMATS and artifact.kind == "model":
         found, hint = "is a full model, not a PEFT adapter", f"lmray artifacts export {artifact.ref} ..."
-        raise ArtifactError(f"artifact `{artifact.ref}`", found, allowed="--format hf", hint=hint)
+        raise ArtifactError(f"artifact `{artifact.ref}`", found, allowed="--format hf or gguf", hint=hint)
 
 
 def _write_full_model(
@@ -95,8 +114,23 @@ def _write_full_model(
     write_merged(base, adapter, target, dtype=dtype, rope_scaling=scaling, progress=progress)
 
 
-def _write_gguf(artifacts: Artifacts, artifact: Artifact, target: Path, type: str, progress: ProgressCallback) -> None:
-    """Writes a folder with the GGUF file and, for a pruned model, its pruning record."""
+def _write_gguf_adapter(artifacts: Artifacts, artifact: Artifact, target: Path, type: str) -> None:
+    base = find_base(artifacts, artifact).folder
+    check_architecture(base)
+    if RopeScaling.from_record(artifact.base) is not None:
+        found, hint = "was trained with RoPE scaling, which a GGUF adapter cannot hold", "merge it: `--format gguf`"
+        raise ArtifactError(f"artifact `{artifact.ref}`", found, hint=hint)
+    target.mkdir()
+    options = {"name": artifact.name, "type": "f32" if type == "auto" else type}
+    write_gguf_adapter(
+        artifacts.checkout(artifact), load_empty_model(base), target / f"{artifact.name}.gguf", **options
+    )
+
+
+def _write_gguf(
+    artifacts: Artifacts, artifact: Artifact, target: Path, *, type: str, compare: bool, progress: ProgressCallback
+) -> Fidelity | None:
+    """Writes a folder with the GGUF file, its Modelfile, its fidelity if measured, and a pruned model's record."""
     model = target.with_name("model")
     if artifact.kind == "adapter":
         check_architecture(find_base(artifacts, artifact).folder)
@@ -105,6 +139,13 @@ def _write_gguf(artifacts: Artifacts, artifact: Artifact, target: Path, type: st
     else:
         model = artifacts.checkout(artifact)
     target.mkdir()
-    write_gguf(model, target / f"{artifact.name}.gguf", type=type, name=artifact.name, progress=progress)
+    file = target / f"{artifact.name}.gguf"
+    write_gguf(model, file, type=type, name=artifact.name, progress=progress)
+    (target / MODELFILE).write_text(render_modelfile(model, file.name), encoding="utf-8")
     if (model / PRUNING_FILE).is_file():
         shutil.copy(model / PRUNING_FILE, target)
+    if not compare or type not in QUANTIZED_TYPES:
+        return None
+    fidelity = measure_fidelity(model, file, progress=progress)
+    write_json(target / FIDELITY_FILE, {"type": type, **asdict(fidelity)})
+    return fidelity

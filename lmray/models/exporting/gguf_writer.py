@@ -11,7 +11,7 @@ Shapes: H heads, P RoPE pairs of a head.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from math import prod
 from pathlib import Path
@@ -28,6 +28,7 @@ from lmray.heartbeat import HEARTBEAT
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.architectures import get_architecture, list_model_types
 from lmray.models.exporting.gguf_vocabulary import add_vocabulary
+from lmray.models.exporting.llama_cpp import QUANTIZE, find_program, quantize_file
 from lmray.models.loading.load import load_model
 from lmray.models.loading.progress import track_loading
 from lmray.models.quiet import quiet
@@ -54,6 +55,8 @@ TENSOR_TYPES = {
     "bf16": GgufTypes(GGMLQuantizationType.BF16, LlamaFileType.MOSTLY_BF16, GGMLQuantizationType.BF16),
     "q8_0": GgufTypes(GGMLQuantizationType.Q8_0, LlamaFileType.MOSTLY_Q8_0, _F16),
 }
+K_QUANT_TYPES = ("q4_k_m",)
+"""Types that only `llama-quantize` writes."""
 TYPE_BY_DTYPE = {torch.float32: "f32", torch.float16: "f16", torch.bfloat16: "bf16"}
 
 
@@ -61,18 +64,47 @@ def write_gguf(
     folder: Path, target: Path, *, type: str, name: str, progress: ProgressCallback = ignore_progress
 ) -> None:
     """Writes the model in `folder` to the file `target`, with matrices of `type` (`auto`: their own dtype). Raises
-    ArtifactError for an unsupported architecture, RoPE scaling or tokenizer."""
+    ArtifactError for an unsupported architecture, RoPE scaling or tokenizer, and CapacityError if `type` needs
+    `llama-quantize` and there is none."""
+
+    def add_metadata(writer: GGUFWriter, vocab_size: int) -> None:
+        writer.add_name(name)
+        add_vocabulary(writer, folder, rows=vocab_size)
+
+    write_weights(folder, target, type=type, add_metadata=add_metadata, progress=progress)
+
+
+def write_weights(
+    folder: Path,
+    target: Path,
+    *,
+    type: str,
+    add_metadata: Callable[[GGUFWriter, int], None],
+    programs: str | None = None,
+    progress: ProgressCallback = ignore_progress,
+) -> None:
+    """`write_gguf` with the vocabulary left to `add_metadata`, which gets its size. `programs`: the folder of
+    `llama-quantize`, if it is not on `PATH`."""
     model_type = check_architecture(folder)
+    if type in K_QUANT_TYPES:
+        program, unquantized = find_program(QUANTIZE, folder=programs), target.with_suffix(".unquantized")
+        try:
+            write_weights(folder, unquantized, type="auto", add_metadata=add_metadata, progress=progress)
+            progress("quantizing", 0, 1)
+            quantize_file(program, unquantized, target, type)
+            progress("quantizing", 1, 1)
+        finally:
+            unquantized.unlink(missing_ok=True)
+        return
     with quiet(), track_loading(progress):
         model: Any = load_model(folder, read_weights_dtype(folder))
     writer = GGUFWriter(target, str(get_architecture(model_type).gguf))
     types = TENSOR_TYPES[TYPE_BY_DTYPE[model.dtype] if type == "auto" else type]
-    writer.add_name(name)
     _add_hyperparameters(writer, model.config, folder)
     writer.add_file_type(types.file)
     writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
-    add_vocabulary(writer, folder, rows=model.config.vocab_size)
-    _write_tensors(writer, model, types, progress)
+    add_metadata(writer, model.config.vocab_size)
+    write_tensors(writer, list(_rename_tensors(model)), types, progress)
 
 
 def check_architecture(folder: Path) -> str:
@@ -100,8 +132,7 @@ def read_weights_dtype(folder: Path) -> str:
 def _add_hyperparameters(writer: GGUFWriter, config: Any, folder: Path) -> None:
     heads = config.num_attention_heads
     head_dim = getattr(config, "head_dim", None) or config.hidden_size // heads
-    window = getattr(config, "sliding_window", None) or config.max_position_embeddings
-    writer.add_context_length(min(config.max_position_embeddings, window))  # within which the window has no effect
+    writer.add_context_length(get_context_length(config))
     writer.add_embedding_length(config.hidden_size)
     writer.add_block_count(config.num_hidden_layers)
     writer.add_feed_forward_length(config.intermediate_size)
@@ -116,15 +147,29 @@ def _add_hyperparameters(writer: GGUFWriter, config: Any, folder: Path) -> None:
     _add_rope_scaling(writer, config, folder)
 
 
-def _add_rope_scaling(writer: GGUFWriter, config: Any, folder: Path) -> None:
-    rope = config.rope_parameters
-    kind, allowed = rope["rope_type"], [name for name in ROPE_TYPES if name != "llama3" or writer.arch == "llama"]
+def check_rope(config: Any, folder: Path) -> None:
+    """Raises ArtifactError if GGUF cannot express the RoPE scaling of `config`."""
+    rope, architecture = config.rope_parameters, get_architecture(config.model_type).gguf
+    kind, allowed = rope["rope_type"], [name for name in ROPE_TYPES if name != "llama3" or architecture == "llama"]
     custom = [key for key in ("attention_factor", "mscale", "mscale_all_dim") if rope.get(key) is not None]
     custom += ["truncate"] if rope.get("truncate") is False else []
     if kind not in allowed or custom:
         with_custom = f" with `{custom[0]}`" if custom else ""
         found = f"has RoPE scaling `{kind}`{with_custom}, which cannot be written as GGUF"
         raise ArtifactError(f"model folder {folder}", found, allowed=", ".join(allowed), hint=_HF_HINT)
+
+
+def get_context_length(config: Any) -> int:
+    """The context length in GGUF: at most the sliding window, within which it has no effect."""
+    return min(
+        config.max_position_embeddings, getattr(config, "sliding_window", None) or config.max_position_embeddings
+    )
+
+
+def _add_rope_scaling(writer: GGUFWriter, config: Any, folder: Path) -> None:
+    check_rope(config, folder)
+    rope = config.rope_parameters
+    kind = rope["rope_type"]
     if kind in ("linear", "yarn"):
         writer.add_rope_scaling_type(gguf.RopeScalingType(kind))
         writer.add_rope_scaling_factor(rope["factor"])
@@ -136,9 +181,13 @@ def _add_rope_scaling(writer: GGUFWriter, config: Any, folder: Path) -> None:
                 getattr(writer, f"add_rope_scaling_yarn_{key}")(rope[key])
 
 
-def _write_tensors(writer: GGUFWriter, model: Any, types: GgufTypes, progress: ProgressCallback) -> None:
-    """Converts one tensor at a time, to bound memory."""
-    tensors = list(_rename_tensors(model, writer.arch))
+def write_tensors(
+    writer: GGUFWriter,
+    tensors: Sequence[tuple[str, torch.Tensor]],
+    types: GgufTypes,
+    progress: ProgressCallback = ignore_progress,
+) -> None:
+    """Writes and closes the file. Converts one tensor at a time, to bound memory."""
     for name, tensor in tensors:
         stored = _choose_type(tensor, types)
         shape = quant_shape_to_byte_shape(tuple(tensor.shape), stored)
@@ -163,24 +212,34 @@ def _choose_type(tensor: torch.Tensor, types: GgufTypes) -> GGMLQuantizationType
     return types.matrix if tensor.shape[-1] % block == 0 else types.fallback
 
 
-def _rename_tensors(model: Any, architecture: str) -> Iterator[tuple[str, torch.Tensor]]:
+def _rename_tensors(model: Any) -> Iterator[tuple[str, torch.Tensor]]:
     """The weights under their GGUF names, in layer order; a tied output head is skipped."""
-    config = model.config
-    (arch,) = [key for key, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture]
-    names = gguf.get_tensor_name_map(arch, config.num_hidden_layers)
+    config, names = model.config, make_name_map(model.config)
     if config.rope_parameters["rope_type"] == "llama3":
         yield "rope_freqs.weight", _compute_rope_divisors(model)
     for name, tensor in model.state_dict().items():
         if name == "lm_head.weight" and config.tie_word_embeddings:
             continue
-        heads = {"q_proj": config.num_attention_heads, "k_proj": config.num_key_value_heads}
-        layer = name.split(".")[-2]
-        if architecture == "llama" and layer in heads:
-            tensor = interleave_rope_rows(tensor, heads[layer])
         gguf_name = names.get_name(name, try_suffixes=(".weight", ".bias"))
         if gguf_name is None:
-            raise ArtifactError(f"weights `{name}`", f"have no name in GGUF's `{architecture}`")
-        yield gguf_name, tensor.detach().contiguous()
+            raise ArtifactError(
+                f"weights `{name}`", f"have no name in GGUF's `{get_architecture(config.model_type).gguf}`"
+            )
+        yield gguf_name, reorder_rows(tensor, name.rpartition(".")[0], config).detach().contiguous()
+
+
+def make_name_map(config: Any) -> gguf.TensorNameMap:
+    """The map from the module names of a model of `config` to GGUF's."""
+    architecture = get_architecture(config.model_type).gguf
+    (arch,) = [key for key, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture]
+    return gguf.get_tensor_name_map(arch, config.num_hidden_layers)
+
+
+def reorder_rows(tensor: torch.Tensor, module: str, config: Any) -> torch.Tensor:
+    """`tensor`, whose rows are the outputs of `module`, in GGUF's order."""
+    heads = {"q_proj": config.num_attention_heads, "k_proj": config.num_key_value_heads}.get(module.rpartition(".")[2])
+    is_interleaved = get_architecture(config.model_type).gguf == "llama"
+    return interleave_rope_rows(tensor, heads) if heads and is_interleaved else tensor
 
 
 def interleave_rope_rows(tensor: torch.Tensor, heads: int) -> torch.Tensor:

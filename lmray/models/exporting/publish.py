@@ -11,9 +11,11 @@ from huggingface_hub import HfApi, constants, get_token
 
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.errors import ArtifactError
+from lmray.logs import get_logger
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.exporting.card import ModelCard
-from lmray.models.exporting.export import check_export_options, export
+from lmray.models.exporting.export import FIDELITY_FILE, check_export_options, export
+from lmray.models.exporting.modelfile import MODELFILE
 from lmray.models.importing.folder import FOLDER_LAYOUTS, TOKENIZER_FILES
 from lmray.models.loading.hub import HUB_PREFIX, LOGIN_HINT, XET_HINT, HubLocation, translate_hub_errors
 from lmray.storage.files import write_json
@@ -22,8 +24,11 @@ MANAGED_FILES = (
     *(name for kind in FOLDER_LAYOUTS for name in (kind.config, *kind.file_patterns)),
     *TOKENIZER_FILES,
     "*.gguf",
+    MODELFILE,
+    FIDELITY_FILE,
 )
 """Files that a push may write; stale ones from an earlier push are deleted."""
+logger = get_logger(__name__)
 
 
 def publish(
@@ -35,6 +40,7 @@ def publish(
     private: bool = False,
     dtype: str = "auto",
     gguf_type: str = "auto",
+    compare: bool = True,
     progress: ProgressCallback = ignore_progress,
 ) -> str:
     """Uploads `artifact` to the repository `target` (`hf:OWNER/NAME`), creating it if needed, and returns its URL.
@@ -52,7 +58,9 @@ def publish(
             raise ArtifactError(str(location), "cannot be written without a token", hint=LOGIN_HINT)
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch, "files")
-        export(artifacts, artifact, folder, format, dtype=dtype, gguf_type=gguf_type, progress=progress)
+        options: dict[str, Any] = {"dtype": dtype, "gguf_type": gguf_type, "compare": compare, "progress": progress}
+        if (fidelity := export(artifacts, artifact, folder, format, **options)) is not None:
+            logger.info(f"{gguf_type} against the original: {fidelity}")
         card = ModelCard(artifacts, artifact, location.repo, format, folder)
         _remove_local_paths(folder, card.base.id)
         (folder / "README.md").write_text(card.render(), encoding="utf-8")
