@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
+import shutil
 import sys
 from collections.abc import Callable, Iterator
 from importlib.metadata import PackageNotFoundError, version
@@ -40,6 +41,7 @@ def run_checks() -> Iterator[CheckOutcome]:
     yield "memory", *_check_memory()
     for name, probe in (("gpus", _probe_gpus), ("precision", _probe_precision), ("cluster", _probe_cluster)):
         yield name, *_run_probe(probe)
+    yield "llama.cpp", True, shutil.which("llama-server") or "not on PATH: only `engine: llama_cpp` needs it"
     yield "store", *(_run_probe(_probe_bucket) if "://" in store_place() else _check_writable(store_root()))
     yield "cache", *_check_writable(cache_root())
 

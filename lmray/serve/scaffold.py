@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import torch
+
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.config import Document
 from lmray.config.reader import parse_value
 from lmray.config.writer import Scaffold, fill_template
-from lmray.errors import ArtifactError, CapacityError
+from lmray.errors import ArtifactError, CapacityError, LmrayError
 from lmray.job import ServeJob, decode_job
 from lmray.models.chat import ChatSettings
 from lmray.models.loading.load import load_empty_model
@@ -27,8 +29,16 @@ model: $model
 ADAPTERS = """\
 adapters:  # request each by name; without a `stage`, the newest version at startup is served
 """
+ENGINES = {
+    "native": "engine: {name: native, max_length: $max_length}  # prompt plus completion, in tokens\n",
+    "llama_cpp": """\
+engine:
+  name: llama_cpp  # llama.cpp, which is faster on CPUs than `native`
+  gguf_type: q8_0  # quantizes the model to 8 bits, which changes some completions; f32 does not
+  max_length: $max_length  # prompt plus completion, in tokens
+""",
+}
 TAIL = """\
-engine: {name: native, max_length: $max_length}  # prompt plus completion, in tokens
 http:
   port: $port  # localhost only; `host` and `api_keys_file` open it to others
   separate_reasoning: true  # return reasoning as `reasoning_content`, not in `content`
@@ -56,10 +66,24 @@ def scaffold_serve_job(names: Sequence[str], *, name: str) -> Scaffold:
     loaded = _load_empty_model(values)
     values["max_length"] = min(MAX_LENGTH, get_max_positions(loaded.config) or MAX_LENGTH)
     refs = [ref for ref, artifact in artifacts.items() if artifact.kind == "adapter" and str(ref) not in skipped]
-    adapters = [_adapter_entry(registry, ref, artifacts[ref], _decode(values), loaded) for ref in refs]
+    engine = _choose_engine(values, loaded)
+    adapters = [_adapter_entry(registry, ref, artifacts[ref], _decode(values, engine), loaded) for ref in refs]
     summary = [f"model      {model['source']}", *(f"adapter    {ref}: {artifacts[ref].ref}" for ref in refs)]
     summary += [f"skipped    {ref}: belongs to another model" for ref in skipped]
-    return Scaffold(_render(values, adapters), tuple(summary))
+    if engine == "llama_cpp":
+        summary += ["engine     llama_cpp, since there is no GPU: it quantizes the model to 8 bits; `native` does not"]
+    return Scaffold(_render(values, adapters, engine), tuple(summary))
+
+
+def _choose_engine(values: Mapping[str, Any], model: Any) -> str:
+    """`llama_cpp` on a machine without a GPU, if it is installed and runs the model."""
+    if torch.cuda.device_count():
+        return "native"
+    try:
+        _decode(values, "llama_cpp").engine.check(model, {})
+    except LmrayError:
+        return "native"
+    return "llama_cpp"
 
 
 def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> dict[ArtifactRef, Artifact]:
@@ -112,11 +136,11 @@ def _find_free_port() -> int:
     return PORTS[0]
 
 
-def _render(values: Mapping[str, Any], adapters: Sequence[dict[str, Any]]) -> str:
+def _render(values: Mapping[str, Any], adapters: Sequence[dict[str, Any]], engine: str) -> str:
     named = {f"adapter{number}": entry for number, entry in enumerate(adapters)}
     listed = [ADAPTERS, *(f"  - ${entry}\n" for entry in named)] if named else []
-    return fill_template("".join([HEAD, *listed, TAIL]), **named, **values)
+    return fill_template("".join([HEAD, *listed, ENGINES[engine], TAIL]), **named, **values)
 
 
-def _decode(values: Mapping[str, Any]) -> ServeJob:
-    return decode_job(Document("the generated job", parse_value(_render(values, []), "the generated job")))
+def _decode(values: Mapping[str, Any], engine: str = "native") -> ServeJob:
+    return decode_job(Document("the generated job", parse_value(_render(values, [], engine), "the generated job")))

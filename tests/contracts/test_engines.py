@@ -22,6 +22,7 @@ from lmray.models.loading.load import get_stop_token_ids, load_empty_model, load
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder, tiny_config, tiny_model_folder
 from tests.unit.engines import vllm_command
+from tests.unit.engines.llama_server import find_llama_cpp
 from tests.unit.engines.vllm_server import NAME, VllmServer
 
 VLLM_COMMAND = Path(vllm_command.__file__)
@@ -89,7 +90,10 @@ def engine_fields(request, tmp_path, monkeypatch) -> dict[str, Callable[[], dict
         monkeypatch.setenv("FAKE_VLLM_NOTES", str(tmp_path / "notes.json"))
         return {"python": str(command)}
 
-    return {"openai": ask_server, "vllm": be_server}
+    def use_real_server() -> dict[str, Any]:
+        return {"gguf_type": "f32", "programs": find_llama_cpp()}
+
+    return {"openai": ask_server, "vllm": be_server, "llama_cpp": use_real_server}
 
 
 @pytest.fixture(params=ENGINES.names())

@@ -11,7 +11,8 @@ def test_healthy_machine_passes(cli):
     result = cli("doctor", "--json")
     report = json.loads(result.out)
     names = [check["name"] for check in report["checks"]]
-    assert names == ["python", *PACKAGES, "cores", "memory", "gpus", "precision", "cluster", "store", "cache"]
+    last = ("llama.cpp", "store", "cache")
+    assert names == ["python", *PACKAGES, "cores", "memory", "gpus", "precision", "cluster", *last]
     assert report["ok"] and result.code == 0
     assert "BAD" not in cli("doctor").out
 

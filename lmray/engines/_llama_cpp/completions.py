@@ -1,0 +1,140 @@
+"""Runs a request on the route `/completion` of `llama-server` (tools/server/README.md in llama.cpp, build 9222).
+
+Most requests are one streamed call. Those that the server would treat differently than other engines take one call per
+token, which continues from the slot's KV cache: a grammar, because the server does not read llguidance's, so lmray
+sends each step's mask; frequency and presence penalties, because the server's count the prompt, so lmray sends them as
+a logit bias; and prompt log-probabilities, which the server has only for a token that it was forced to sample.
+
+V is the vocabulary.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing
+from typing import Any
+
+import numpy as np
+
+from lmray.engines._llama_cpp.model_file import get_character
+from lmray.engines._native.grammar import GrammarMatcher
+from lmray.engines.base import FinishReason, Request, SamplingParams, TokenEvent, TokenLogprob
+
+PATH = "/completion"
+NUM_SEEDS = 2**32 - 1
+"""The server's seeds have 32 bits, and the largest one means a random seed."""
+Send = Callable[[dict[str, Any]], AsyncGenerator[dict[str, Any], None]]
+"""Posts a body to the request's slot and adapter, and yields the response's chunks."""
+Sampled = tuple[int, TokenLogprob | None]
+
+
+class Completion:
+    """One request. `matcher` is that of its grammar, if it has one."""
+
+    def __init__(self, request: Request, send: Send, stop_token_ids: Sequence[int], matcher: GrammarMatcher | None):
+        self._request, self._send, self._stops, self._matcher = request, send, stop_token_ids, matcher
+        seed = request.sampling.seed
+        self._seeds = random.Random(None if seed is None else seed % 2**64)
+
+    async def run(self, emit: Callable[[TokenEvent], None]) -> None:
+        """Emit the request's events, up to the last one unless the server's response ends early."""
+        request, sampling = self._request, self._request.sampling
+        prompt_logprobs = None if sampling.prompt_logprobs is None else await self._score_prompt()
+        if sampling.max_tokens == 0:
+            emit(TokenEvent(request.id, None, "length", None, prompt_logprobs))
+            return
+        is_stepwise = self._matcher is not None or sampling.frequency_penalty or sampling.presence_penalty
+        count = 0
+        async with aclosing(self._sample_stepwise() if is_stepwise else self._sample_streaming()) as tokens:
+            async for token_id, logprob in tokens:
+                count += 1
+                is_stop = token_id in self._stops
+                reason: FinishReason | None = "stop" if is_stop else "length" if count == sampling.max_tokens else None
+                emit(TokenEvent(request.id, None if is_stop else token_id, reason, logprob, prompt_logprobs))
+                prompt_logprobs = None
+                if reason is not None:
+                    return
+
+    async def _sample_streaming(self) -> AsyncGenerator[Sampled, None]:
+        sampling = self._request.sampling
+        body = self._make_body(self._request.prompt_ids, sampling)
+        body |= {"stream": True, "n_predict": sampling.max_tokens, "stop": [*map(get_character, self._stops)]}
+        async with aclosing(self._send(body)) as chunks:
+            async for chunk in chunks:
+                if chunk["tokens"]:
+                    yield _parse_token(chunk, sampling.logprobs)
+
+    async def _sample_stepwise(self) -> AsyncGenerator[Sampled, None]:
+        sampling, matcher, ids = self._request.sampling, self._matcher, list(self._request.prompt_ids)
+        counts: Counter[int] = Counter()
+        while True:
+            body = self._make_body(ids, sampling) | {"logit_bias": make_logit_bias(sampling, counts)}
+            if matcher is not None:  # a mask can take a second
+                body["grammar"] = await asyncio.to_thread(lambda: make_mask_grammar(matcher.compute_mask().numpy()))
+            token_id, logprob = await self._sample_one(body, sampling.logprobs)
+            yield token_id, logprob
+            ids.append(token_id)
+            counts[token_id] += 1
+            if matcher is not None:
+                matcher.accept_token(token_id)
+
+    async def _score_prompt(self) -> tuple[TokenLogprob | None, ...]:
+        ids, greedy = self._request.prompt_ids, SamplingParams(1, logprobs=self._request.sampling.prompt_logprobs)
+        logprobs: list[TokenLogprob | None] = [None]
+        for index in range(1, len(ids)):
+            body = self._make_body(ids[:index], greedy) | {"grammar": f"root ::= [{get_character(ids[index])}]"}
+            logprobs.append((await self._sample_one(body, greedy.logprobs))[1])
+        return tuple(logprobs)
+
+    async def _sample_one(self, body: dict[str, Any], num_top: int | None) -> Sampled:
+        (response,) = [chunk async for chunk in self._send(body)]
+        return _parse_token(response, num_top)
+
+    def _make_body(self, prompt_ids: Sequence[int], sampling: SamplingParams) -> dict[str, Any]:
+        """A call for one token. Only the listed samplers run, here in the order of `transformers`."""
+        is_greedy = sampling.temperature == 0
+        return {
+            "prompt": list(prompt_ids),
+            "stream": False,
+            "n_predict": 1,
+            "samplers": ["penalties", *(["top_k"] if is_greedy else ["temperature", "top_k", "top_p", "min_p"])],
+            "temperature": sampling.temperature,
+            "top_k": 1 if is_greedy else min(sampling.top_k, 2**31 - 1),
+            "top_p": sampling.top_p,
+            "min_p": sampling.min_p,
+            "repeat_penalty": sampling.repetition_penalty,
+            "repeat_last_n": 0 if sampling.repetition_penalty == 1.0 else -1,  # -1: the whole context
+            "frequency_penalty": 0.0,
+            "presence_penalty": 0.0,
+            "logit_bias": make_logit_bias(sampling, Counter()),
+            "seed": self._seeds.randrange(NUM_SEEDS),
+            "n_probs": 0 if sampling.logprobs is None else max(sampling.logprobs, 1),
+            "return_tokens": True,
+            "response_fields": ["tokens", "completion_probabilities"],
+        }
+
+
+def make_logit_bias(sampling: SamplingParams, counts: Counter[int]) -> list[tuple[int, float]]:
+    """The request's logit bias, with the frequency and presence penalties of the tokens in `counts`."""
+    if not sampling.frequency_penalty and not sampling.presence_penalty:
+        return list(sampling.logit_bias)
+    penalties = [(token, -sampling.frequency_penalty * n - sampling.presence_penalty) for token, n in counts.items()]
+    return [*sampling.logit_bias, *penalties]  # the server adds up the entries of a token
+
+
+def make_mask_grammar(allowed_V: np.ndarray) -> str:
+    """A GBNF grammar of any one of the allowed tokens."""
+    edges = np.flatnonzero(np.diff(allowed_V, prepend=False, append=False)).reshape(-1, 2).tolist()
+    return f"root ::= [{''.join(f'{get_character(start)}-{get_character(end - 1)}' for start, end in edges)}]"
+
+
+def _parse_token(chunk: dict[str, Any], num_top: int | None) -> Sampled:
+    (token_id,) = chunk["tokens"]
+    if num_top is None:
+        return token_id, None
+    (entry,) = chunk["completion_probabilities"]
+    top = tuple((other["id"], other["logprob"]) for other in entry["top_logprobs"][:num_top])
+    return token_id, TokenLogprob(token_id, entry["logprob"], top)

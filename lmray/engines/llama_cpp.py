@@ -1,0 +1,84 @@
+"""llama.cpp as an engine: `llama-server` runs as a subprocess on a GGUF conversion of the model, quantized by default.
+
+The server listens on loopback with a private API key and exits with the engine. For its arguments see
+tools/server/README.md in https://github.com/ggml-org/llama.cpp. Tested with build 9222 on CPUs. Not tested on a GPU.
+
+The driver and the gateway import this file, so what needs torch is imported where it is used.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any, ClassVar, Literal
+
+from pydantic import Field, field_validator
+
+from lmray.config import HoldsPath
+from lmray.engines.base import Engine, EngineConfig
+from lmray.models.spec import ModelSpec
+
+_RESERVED_ARGUMENTS = (
+    "-m", "--model", "-mu", "--model-url", "-hf", "-hfr", "--hf-repo", "-dr", "--docker-repo", "--host", "--port",
+    "--api-key", "--api-key-file", "--api-prefix", "-c", "--ctx-size", "-np", "--parallel", "-n", "--predict",
+    "--n-predict", "--lora", "--lora-scaled", "-cram", "--cache-ram", "--cache-reuse",
+)  # fmt: skip
+"""Arguments that the engine sets itself, or that would replace them."""
+_TYPE_BY_DTYPE = {"float32": "f32", "float16": "f16", "bfloat16": "bf16"}
+
+
+class LlamaCpp(EngineConfig):
+    """Starts llama.cpp's `llama-server` on a quantized copy of the model: the fast engine for CPUs."""
+
+    needs_weights: ClassVar[bool] = False
+    excluded_from_run_key: ClassVar[frozenset[str]] = EngineConfig.excluded_from_run_key.union(
+        {"programs", "start_timeout_s", "read_timeout_s"}
+    )
+    max_batch_size: Annotated[int, Field(ge=1, le=256)] = 8
+    """Maximum number of sequences in a batch, up to 256. The KV cache for all of them is allocated at the start."""
+    gguf_type: Literal["q8_0", "q4_k_m", "f16", "bf16", "f32"] = "q8_0"
+    """Type of the model's matrices. `q8_0` and `q4_k_m` quantize to 8 and about 4 bits, which changes completions.
+    `f32` also keeps the KV cache in float32, and gives the greedy text of `native` in float32."""
+    programs: Annotated[str | None, HoldsPath()] = None
+    """Folder with `llama-server` and, for `q4_k_m`, `llama-quantize`, on every node. Default: they are on `PATH`."""
+    arguments: tuple[str, ...] = ()
+    """Extra arguments for `llama-server`, such as `--mlock`."""
+    start_timeout_s: Annotated[float, Field(gt=0.0)] = 300.0
+    """Startup timeout of the server, in seconds, without the conversion to GGUF."""
+    read_timeout_s: Annotated[float, Field(gt=0.0)] = 300.0
+    """Read timeout: maximum seconds without data from the server, before and during a response."""
+
+    @field_validator("arguments")
+    @classmethod
+    def _reject_reserved(cls, arguments: tuple[str, ...]) -> tuple[str, ...]:
+        if reserved := [arg for arg in arguments if arg.partition("=")[0].replace("_", "-") in _RESERVED_ARGUMENTS]:
+            raise ValueError(f"contains `{reserved[0]}`, which the engine sets itself; hint: use the engine's fields")
+        return arguments
+
+    @property
+    def supports_images(self) -> bool:
+        return False
+
+    def check_spec(self, model: ModelSpec) -> None:
+        if model.quantization:
+            hint = "remove it, and set `engine.gguf_type` to `q8_0` or `q4_k_m`"
+            raise ValueError(f"`model.quantization` does not apply to engine `llama_cpp`; hint: {hint}")
+        if model.rope_scaling:
+            hint = "serve an adapter that was trained with it as `source: artifact:NAME`, or use engine `native`"
+            raise ValueError(f"`model.rope_scaling` does not apply to engine `llama_cpp`; hint: {hint}")
+        if (type := _TYPE_BY_DTYPE.get(model.dtype, self.gguf_type)) != self.gguf_type:
+            problem = f"`model.dtype` is {model.dtype}, but engine `llama_cpp` runs the model in {self.gguf_type}"
+            raise ValueError(f"{problem}; hint: set `engine.gguf_type={type}` or `model.dtype=auto`")
+
+    def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
+        """Also raises CapacityError if llama.cpp is not installed on this node."""
+        from lmray.engines._llama_cpp import launch  # noqa: PLC0415
+
+        launch.check(self, model, adapters)
+
+    def start(self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None) -> Engine:
+        """Blocks until the model is converted and the server is ready. Raises as `check`, and RemoteError with the tail
+        of the server's log if it does not start."""
+        from lmray.engines._llama_cpp import launch  # noqa: PLC0415
+
+        return launch.start(self, model, stop_token_ids=stop_token_ids, threads=threads, tokenizer=tokenizer)

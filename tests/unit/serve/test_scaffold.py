@@ -1,0 +1,35 @@
+"""The engine that `lmray new serve` proposes."""
+
+from __future__ import annotations
+
+import pytest
+import yaml
+
+from lmray.artifacts.artifact import Artifacts
+from lmray.models.loading.source import find_model
+from lmray.serve.scaffold import scaffold_serve_job
+from lmray.storage.store import open_store
+from lmray.testing.tiny import tiny_adapter_folder
+
+
+@pytest.mark.parametrize(
+    ("is_installed", "num_gpus", "extra", "engine"),
+    [
+        (True, 0, {}, "llama_cpp"),
+        (False, 0, {}, "native"),
+        (True, 1, {}, "native"),
+        (True, 0, {"rope_scaling": {"rope_type": "linear", "factor": 2.0}}, "native"),
+    ],
+)
+def test_llama_cpp_is_proposed_where_it_runs_and_there_is_no_gpu(
+    tiny_model, tmp_path, monkeypatch, is_installed, num_gpus, extra, engine
+):
+    base = {"source": str(tiny_model), "digest": find_model(str(tiny_model)).digest, **extra}
+    Artifacts(open_store()).register("faq", tiny_adapter_folder(tiny_model, tmp_path / "faq", seed=1), base=base)
+    (tmp_path / "llama-server").touch(0o755 if is_installed else 0o644)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr("torch.cuda.device_count", lambda: num_gpus)
+    scaffold = scaffold_serve_job((), name="endpoint")
+    job = yaml.safe_load(scaffold.text)
+    assert job["engine"]["name"] == engine and job["adapters"] == [{"artifact": "faq"}]
+    assert ("quantizes" in scaffold.text) == ("quantizes" in scaffold.findings[-1]) == (engine == "llama_cpp")
