@@ -7,9 +7,8 @@ is off on purpose: pages of other origins get no access.
 from __future__ import annotations
 
 import asyncio
-import json
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
 from dataclasses import dataclass, field
@@ -29,12 +28,13 @@ from lmray.models.vision.processor import get_image_processor
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.http.body import check_text_length, parse_body, read_body
-from lmray.serve.http.disconnect import ClientDisconnectedError, await_unless_disconnected, merge_streams
+from lmray.serve.http.disconnect import await_unless_disconnected, merge_streams
 from lmray.serve.http.keyring import Keyring
-from lmray.serve.http.middleware import CLIENT_CLOSED, add_error_handling
+from lmray.serve.http.middleware import add_error_handling
 from lmray.serve.http.page import add_page
 from lmray.serve.http.prompt_filters import PromptFilters
 from lmray.serve.http.quotas import RateLimiters
+from lmray.serve.http.rendering import ChoicesRenderer, render_body, stream_events
 from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.keys import ApiKey
 from lmray.serve.monitoring.metrics import GatewayMetrics
@@ -46,14 +46,9 @@ from lmray.serve.protocol.filters import select_completion_filters
 from lmray.serve.protocol.formats import ApiFormat, ChatFormat, CompletionFormat, make_engine_requests
 from lmray.serve.protocol.guided import check_grammar
 from lmray.serve.protocol.images import ImageReader
-from lmray.serve.protocol.json_text import iter_json_parts
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest, parse_request
 
 T = TypeVar("T")
-IndexedDeltas = AsyncGenerator[tuple[int, Delta], None]
-"""Deltas of all completions of one request, each with its completion's index."""
-_LINE_END_ESCAPES = {ord(end): f"\\u{ord(end):04x}" for end in "\u0085\u2028\u2029"}
-"""Escapes for characters that `str.splitlines` treats as line ends but server-sent events do not."""
 NUM_TOKENIZER_THREADS = 4
 """Threads that parse bodies and tokenize prompts."""
 MAX_LISTED_MODELS = 20
@@ -205,13 +200,13 @@ class _Gateway:
         max_concurrent = self._settings.max_concurrent_completions
         deltas = merge_streams(http, streams, max_concurrent=max_concurrent, timeout_s=limits.answer_timeout_s)
         stats.exit_stack.push_async_callback(deltas.aclose)
-        head = {"id": api.id, "created": int(time.time()), "model": api.request.model}
-        headers = ignored_header(api.ignored)
+        renderer, headers = ChoicesRenderer(api), ignored_header(api.ignored)
         if not api.request.stream:
-            response = await _build_response(head, api, len(streams), deltas, stats)
+            is_slow = api.request.num_logprobs is not None or api.request.num_prompt_logprobs is not None
+            response = await render_body(renderer, len(streams), deltas, stats, is_slow=is_slow)
             return Response(response, media_type="application/json", headers=headers)
         first = await anext(deltas)  # an error before the first token becomes an HTTP status, not an event
-        events = _stream_events(head, api, len(streams), deltas, stats, first=first)
+        events = stream_events(renderer, len(streams), deltas, stats, first=first)
         return StreamingResponse(events, media_type="text/event-stream", headers=headers)
 
     async def _read_request(self, http: Request, parse: Callable[[Any], ApiFormat]) -> ApiFormat:
@@ -310,75 +305,3 @@ async def _decode_stream(
             if delta.finish_reason is not None:
                 return
     raise RemoteError("endpoint", "the token stream ended without a finish reason")
-
-
-async def _build_response(
-    head: Mapping[str, Any], api: ApiFormat, num_choices: int, deltas: IndexedDeltas, stats: RequestStats
-) -> bytes:
-    """The JSON body of a non-streaming response."""
-    by_choice: list[list[Delta]] = [[] for _ in range(num_choices)]
-    async with aclosing(deltas):
-        async for index, delta in deltas:
-            by_choice[index].append(delta)
-
-    def serialize() -> bytes:
-        choices = [api.make_choice(index, choice_deltas) for index, choice_deltas in enumerate(by_choice)]
-        body = {**head, "object": api.response_object, "choices": choices, "usage": _usage(stats)}
-        return "".join(iter_json_parts(body)).encode()
-
-    return await _run_formatting(api, serialize)
-
-
-async def _stream_events(
-    head: Mapping[str, Any],
-    api: ApiFormat,
-    num_choices: int,
-    deltas: IndexedDeltas,
-    stats: RequestStats,
-    *,
-    first: tuple[int, Delta],
-) -> AsyncIterator[str]:
-    """Server-sent events of all completions. An error is sent as an event, because the status is already sent."""
-    include_usage = api.request.include_usage
-    frame = {**head, "object": api.chunk_object} | ({"usage": None} if include_usage else {})
-    for index in range(num_choices):
-        for choice in api.make_opening_chunks(index):
-            yield _sse({**frame, "choices": [choice]})
-    try:
-        async with aclosing(deltas):
-            item: tuple[int, Delta] | None = first
-            while item is not None:
-                for choice in api.make_chunks(*item):
-                    yield _sse({**frame, "choices": [choice]})
-                item = await anext(deltas, None)
-    except ClientDisconnectedError:
-        stats.status = CLIENT_CLOSED
-        return
-    except Exception as error:
-        failure = to_http_error(error)
-        stats.status = failure.status
-        yield _sse(failure.body)
-        return
-    if include_usage:
-        yield _sse({**frame, "choices": [], "usage": _usage(stats)})
-    yield "data: [DONE]\n\n"
-
-
-async def _run_formatting(api: ApiFormat, work: Callable[[], T]) -> T:
-    """Runs `work`, on a thread if log-probabilities make it slow."""
-    request = api.request
-    is_slow = request.num_logprobs is not None or request.num_prompt_logprobs is not None
-    return await asyncio.to_thread(work) if is_slow else work()
-
-
-def _usage(stats: RequestStats) -> dict[str, int]:
-    return {
-        "prompt_tokens": stats.num_prompt_tokens,
-        "completion_tokens": stats.num_completion_tokens,
-        "total_tokens": stats.num_tokens,
-    }
-
-
-def _sse(body: Mapping[str, Any]) -> str:
-    text = json.dumps(body, ensure_ascii=False, separators=(",", ":"))
-    return f"data: {text.translate(_LINE_END_ESCAPES)}\n\n"
