@@ -1,4 +1,4 @@
-"""The OpenAPI document of an endpoint, built from the models in `protocol/openai.py` and `protocol/replies.py`."""
+"""The OpenAPI document of an endpoint, built from the models of its requests and responses."""
 
 from __future__ import annotations
 
@@ -10,10 +10,21 @@ from pydantic.json_schema import models_json_schema
 from lmray.serve.protocol.fields import IGNORED_HEADER, NO_EFFECT, UNSUPPORTED_FIELDS
 from lmray.serve.protocol.messages import RequestModel
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest
-from lmray.serve.protocol.replies import Alive, ChatReply, CompletionReply, ErrorReply, ModelCard, ModelList, Ready
+from lmray.serve.protocol.replies import (
+    Alive,
+    ChatReply,
+    CompletionReply,
+    ErrorReply,
+    ModelCard,
+    ModelList,
+    Ready,
+    ResponsesReply,
+)
+from lmray.serve.responses import request as responses
 
-_REQUESTS: tuple[type[BaseModel], ...] = (ChatRequest, CompletionRequest)
+_REQUESTS: tuple[type[BaseModel], ...] = (ChatRequest, CompletionRequest, responses.ResponsesRequest)
 _REPLIES: tuple[type[BaseModel], ...] = (ChatReply, CompletionReply, ErrorReply, ModelCard, ModelList, Alive, Ready)
+_REPLIES += (ResponsesReply,)
 _ERRORS = {
     400: "A field is invalid; `param` names it.",
     401: "The API key is missing or invalid.",
@@ -39,6 +50,7 @@ def openapi_document(*, version: str, has_keys: bool) -> dict[str, Any]:
     paths: dict[str, Any] = {
         "/v1/chat/completions": {"post": {**_post_operation(ChatRequest, ChatReply), **security}},
         "/v1/completions": {"post": {**_post_operation(CompletionRequest, CompletionReply), **security}},
+        "/v1/responses": {"post": {**_post_operation(responses.ResponsesRequest, ResponsesReply), **security}},
         "/v1/models": {"get": {**_operation("List the available models.", ModelList, _GET_ERRORS), **security}},
         "/v1/models/{name}": {
             "get": {**_operation("One model.", ModelCard, (*_GET_ERRORS, 403, 404)), "parameters": [name]} | security
@@ -62,7 +74,7 @@ def openapi_document(*, version: str, has_keys: bool) -> dict[str, Any]:
 
 def _post_operation(request: type[BaseModel], reply: type[BaseModel]) -> dict[str, Any]:
     operation = _operation((request.__doc__ or "").splitlines()[0], reply, _POST_ERRORS)
-    events = {"type": "string", "description": "Server-sent events if `stream` is true; the last one is `[DONE]`."}
+    events = {"type": "string", "description": "Server-sent events if `stream` is true."}
     operation["responses"]["200"]["content"]["text/event-stream"] = {"schema": events}
     operation["responses"]["200"]["headers"] = _IGNORED_HEADER
     return {**operation, "requestBody": {"required": True, "content": {"application/json": {"schema": _ref(request)}}}}
@@ -90,7 +102,11 @@ def _schemas() -> dict[str, Any]:
         if model.__name__ in schemas:
             _relax_schema(schemas[model.__name__])
     for request in _REQUESTS:
-        extra: dict[str, Any] = {field: {"enum": [*spec.neutral, None]} for field, spec in UNSUPPORTED_FIELDS.items()}
+        unsupported = {
+            **UNSUPPORTED_FIELDS,
+            **(responses.UNSUPPORTED_FIELDS if request is responses.ResponsesRequest else {}),
+        }
+        extra: dict[str, Any] = {field: {"enum": [*spec.neutral, None]} for field, spec in unsupported.items()}
         extra |= {field: {} for field in sorted(NO_EFFECT)}
         known = schemas[request.__name__]["properties"]
         schemas[request.__name__]["properties"] = extra | known

@@ -3,12 +3,13 @@ URL CLIENT` prints the outcomes of a non-streaming and a streaming one as JSON."
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import sys
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any
+from typing import Any, Literal
 
 os.environ |= {"LITELLM_LOCAL_MODEL_COST_MAP": "True", "LANGSMITH_TRACING": "false"}  # no network calls
 
@@ -37,6 +38,48 @@ def with_openai(url: str, stream: bool) -> Outcome:
             return events.get_final_completion().choices[0].message
 
     return _converse(ask)
+
+
+def with_openai_responses(url: str, stream: bool) -> Outcome:
+    responses = import_module("openai").OpenAI(base_url=url, api_key="none", max_retries=0).responses
+
+    def ask(items: list[Any], choice: str) -> Any:
+        tools = [{"type": "function", **TOOL["function"]}]
+        fields = {"model": "tiny", "input": items, "tools": tools, "tool_choice": choice, "extra_body": SETTINGS, **ONE}
+        if not stream:
+            return responses.create(**fields)
+        with responses.stream(**fields) as events:
+            return events.get_final_response()
+
+    items: list[Any] = [{"role": "user", "content": QUESTION}]
+    [call] = ask(items, "required").output
+    items += [call, {"type": "function_call_output", "call_id": call.call_id, "output": RESULT}]
+    return call.name, json.loads(call.arguments), ask(items, "none").output_text
+
+
+def with_openai_agents(url: str, stream: bool) -> Outcome:
+    """The SDK's default is the Responses API. It forces only the first call."""
+    agents, cities = import_module("agents"), []
+    agents.set_tracing_disabled(True)
+    agents.set_default_openai_client(import_module("openai").AsyncOpenAI(base_url=url, api_key="none"), False)
+
+    def weather(city: Literal["Osaka", "Paris"]) -> str:
+        cities.append(city)
+        return RESULT
+
+    settings = agents.ModelSettings(tool_choice="required", extra_body=SETTINGS, **ONE)
+    agent = agents.Agent("brief", tools=[agents.function_tool(weather)], model="tiny", model_settings=settings)
+
+    async def run() -> str:
+        if not stream:
+            return (await agents.Runner.run(agent, QUESTION)).final_output
+        result = agents.Runner.run_streamed(agent, QUESTION)
+        async for _ in result.stream_events():
+            pass
+        return result.final_output
+
+    answer = asyncio.run(run())
+    return "weather", {"city": cities[0]}, answer
 
 
 def with_litellm(url: str, stream: bool) -> Outcome:

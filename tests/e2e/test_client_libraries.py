@@ -23,7 +23,7 @@ from tests.homes import make_home
 from tests.unit.serve.servers import EngineBackend
 
 pytestmark = pytest.mark.slow
-CLIENTS = ("openai", "langchain-openai", "litellm")
+CLIENTS = ("openai", "langchain-openai", "litellm", "openai-agents")
 TEMPLATE = (
     "{% if tools %}{{ tools | tojson }} Answer <tool_call>{}</tool_call>\n{% endif %}"
     "{% for message in messages if message.tool_calls %}{{ message.tool_calls[0].function | tojson }}{% endfor %}"
@@ -58,7 +58,7 @@ def url(tmp_path_factory) -> Iterator[str]:
         asyncio.run(backend.engine.close())
 
 
-@pytest.mark.parametrize("client", CLIENTS)
+@pytest.mark.parametrize("client", [*CLIENTS, "openai-responses"])
 def test_client_completes_a_tool_conversation(python, url, client, tmp_path):
     script = Path(__file__).with_name("conversations.py")
     command = [str(python), str(script), url, client.replace("-", "_")]

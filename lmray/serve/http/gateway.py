@@ -34,21 +34,24 @@ from lmray.serve.http.middleware import add_error_handling
 from lmray.serve.http.page import add_page
 from lmray.serve.http.prompt_filters import PromptFilters
 from lmray.serve.http.quotas import RateLimiters
-from lmray.serve.http.rendering import ChoicesRenderer, render_body, stream_events
+from lmray.serve.http.rendering import ChoicesRenderer, Renderer, render_body, stream_events
 from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.keys import ApiKey
 from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.openapi import openapi_document
 from lmray.serve.protocol.completion import Backend, CompletionBuilder, Delta, TokenizedPrompt
-from lmray.serve.protocol.failures import HttpError, error_body, to_http_error
+from lmray.serve.protocol.failures import HttpError, RequestError, error_body, to_http_error
 from lmray.serve.protocol.fields import ignored_header
 from lmray.serve.protocol.filters import select_completion_filters
 from lmray.serve.protocol.formats import ApiFormat, ChatFormat, CompletionFormat, make_engine_requests
 from lmray.serve.protocol.guided import check_grammar
 from lmray.serve.protocol.images import ImageReader
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest, parse_request
+from lmray.serve.responses.rendering import ResponseRenderer
+from lmray.serve.responses.translation import ChatTranslation, ResponsesFormat
 
 T = TypeVar("T")
+F = TypeVar("F", bound=ApiFormat)
 NUM_TOKENIZER_THREADS = 4
 """Threads that parse bodies and tokenize prompts."""
 MAX_LISTED_MODELS = 20
@@ -96,6 +99,7 @@ def make_app(backend: Backend, tokenizer: PreTrainedTokenizerBase, settings: Gat
     app.add_api_route("/v1/models/{name:path}", gateway.model, methods=["GET"])
     app.add_api_route("/v1/chat/completions", gateway.chat, methods=["POST"])
     app.add_api_route("/v1/completions", gateway.complete, methods=["POST"])
+    app.add_api_route("/v1/responses", gateway.respond, methods=["POST"])
     if settings.page:
         add_page(app, backend, gateway.metrics, gateway.check_metrics_access)
     add_error_handling(app, metrics=gateway.metrics, sends_request_id=settings.sends_request_id)
@@ -169,13 +173,28 @@ class _Gateway:
 
         return await self._generate(http, parse)
 
+    async def respond(self, http: Request) -> Response:
+        translation: ChatTranslation | None = None
+
+        def parse(body: Any) -> ResponsesFormat:
+            nonlocal translation
+            translation = ChatTranslation(body, self._settings.limits)
+            return ResponsesFormat(translation, self._get_tokenizer(translation.request.model))
+
+        try:
+            return await self._generate(http, parse, ResponseRenderer)
+        except RequestError as error:
+            raise (translation.rename_error(error) if translation else error) from None
+
     def _get_tokenizer(self, model: str) -> PreTrainedTokenizerBase:
         """The tokenizer for `model`; the base model's if the name is unknown."""
         plain = model.removeprefix(f"{self._settings.model}:")
         adapter, _ = self._settings.aliases().get(plain, (plain, ""))
         return self._settings.tokenizers.get(adapter, self._tokenizer)
 
-    async def _generate(self, http: Request, parse: Callable[[Any], ApiFormat]) -> Response:
+    async def _generate(
+        self, http: Request, parse: Callable[[Any], F], make_renderer: Callable[[F], Renderer] = ChoicesRenderer
+    ) -> Response:
         """Handles a completion request. Request rate limits apply before the body is read, token rate limits after a
         worker thread has tokenized the prompts."""
         key, stats, limits = self._authenticate(http), http.state.stats, self._settings.limits
@@ -200,7 +219,7 @@ class _Gateway:
         max_concurrent = self._settings.max_concurrent_completions
         deltas = merge_streams(http, streams, max_concurrent=max_concurrent, timeout_s=limits.answer_timeout_s)
         stats.exit_stack.push_async_callback(deltas.aclose)
-        renderer, headers = ChoicesRenderer(api), ignored_header(api.ignored)
+        renderer, headers = make_renderer(api), ignored_header(api.ignored)
         if not api.request.stream:
             is_slow = api.request.num_logprobs is not None or api.request.num_prompt_logprobs is not None
             response = await render_body(renderer, len(streams), deltas, stats, is_slow=is_slow)
@@ -209,11 +228,11 @@ class _Gateway:
         events = stream_events(renderer, len(streams), deltas, stats, first=first)
         return StreamingResponse(events, media_type="text/event-stream", headers=headers)
 
-    async def _read_request(self, http: Request, parse: Callable[[Any], ApiFormat]) -> ApiFormat:
+    async def _read_request(self, http: Request, parse: Callable[[Any], F]) -> F:
         limits = self._settings.limits
         content = await read_body(http, limits, with_images=self._takes_images)
 
-        def parse_checked() -> ApiFormat:
+        def parse_checked() -> F:
             check_text_length(content, limits)
             api = parse(parse_body(content))
             check_text_length(content, limits, api.request.image_sources)

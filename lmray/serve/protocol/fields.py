@@ -57,7 +57,7 @@ UNSUPPORTED_FIELDS: Mapping[str, UnsupportedField] = {
     "guided_json": _FORMAT,
     "guided_regex": _FORMAT,
     "images": UnsupportedField("send each as a part of type `image_url` in a message", ([],)),
-    "input": UnsupportedField("put it into `messages`, or `prompt` of `/v1/completions`", ("", [])),
+    "input": UnsupportedField("put it into `messages`, or use `/v1/responses`", ("", [])),
     "json_schema": _FORMAT,
     "lora": _ADAPTER,
     "messages": UnsupportedField("send them to `/v1/chat/completions`", ([],)),
@@ -71,9 +71,9 @@ UNSUPPORTED_FIELDS: Mapping[str, UnsupportedField] = {
 }
 
 
-def check_unsupported_field(name: str, value: Any) -> None:
-    """Raise RequestError unless `value` is a neutral value of this field of `UNSUPPORTED_FIELDS`."""
-    field = UNSUPPORTED_FIELDS[name]
+def check_unsupported_field(name: str, value: Any, fields: Mapping[str, UnsupportedField] = UNSUPPORTED_FIELDS) -> None:
+    """Raise RequestError unless `value` is a neutral value of this one of `fields`."""
+    field = fields[name]
     if any(type(value) is type(neutral) and value == neutral for neutral in field.neutral):  # True must not equal 1
         return
     allowed = f"{field.neutral[0]!r}, or omit it" if field.neutral else "omit it"

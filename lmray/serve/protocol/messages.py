@@ -30,6 +30,9 @@ class RequestModel(BaseModel):
     no_effect_fields: ClassVar[tuple[str, ...]] = ()
     """Known fields that have no effect."""
 
+    def check(self) -> None:
+        """Raise RequestError for fields that contradict each other."""
+
     def ignored_fields(self, prefix: str = "") -> Iterator[str]:
         """Dotted paths, each with `prefix` before it, of the fields that were sent and have no effect."""
         for name, value in (self.model_extra or {}).items():

@@ -37,6 +37,7 @@ MAX_PROBLEMS = 1000
 MAX_SEED = 2**63 - 1 - MAX_CHOICES
 """The seed of every choice must fit into 64 bits."""
 MAX_STOPS = 16
+_PART_FIELDS = ("content", "tool_calls", "annotations", "output", "summary")
 
 
 def _reject_zero(num: int) -> int:
@@ -57,7 +58,7 @@ Prompt = str | tuple[int, ...]
 _Text = Annotated[str, Field(min_length=1)]
 _Tokens = Annotated[list[Annotated[int, Field(ge=0)]], Field(min_length=1)]
 _Prompts = Annotated[list[_Text | _Tokens], Field(min_length=1)]
-R = TypeVar("R", bound="GenerationRequest")
+R = TypeVar("R", bound=RequestModel)
 DEFAULT_LIMITS = HttpLimits()
 
 
@@ -145,7 +146,6 @@ class GenerationRequest(RequestModel):
         return None
 
     def check(self) -> None:
-        """Raise RequestError for fields that contradict each other."""
         check_format(self.response_format)
 
 
@@ -294,11 +294,12 @@ def _is_tokens(raw: Any) -> bool:
     return isinstance(raw, list) and bool(raw) and all(type(token) is int for token in raw)
 
 
-def parse_request(kind: type[R], body: Any, limits: HttpLimits = DEFAULT_LIMITS) -> R:
-    """Validate `body` (decoded JSON) as a request. Raises RequestError naming the field."""
+def parse_request(kind: type[R], body: Any, limits: HttpLimits = DEFAULT_LIMITS, *, items: str = "messages") -> R:
+    """Validate `body` (decoded JSON) as a request, whose field `items` holds the conversation. Raises RequestError
+    naming the field."""
     if not isinstance(body, dict):
         raise RequestError(None, "the body is not a JSON object")
-    _check_num_parts(body.get("messages"), limits)
+    _check_num_parts(body.get(items), limits, items)
     fields = {}
     for key, value in body.items():
         name = FIELD_ALIASES.get(key, key)
@@ -319,18 +320,18 @@ def parse_request(kind: type[R], body: Any, limits: HttpLimits = DEFAULT_LIMITS)
     return request
 
 
-def _check_num_parts(messages: Any, limits: HttpLimits) -> None:
+def _check_num_parts(messages: Any, limits: HttpLimits, name: str) -> None:
     """Raise RequestError for too many messages or parts, whose validation would block the gateway."""
     if not isinstance(messages, list):
         return
     if len(messages) > limits.max_messages:
-        raise RequestError("messages", f"has {len(messages)} items", allowed=f"up to {limits.max_messages}")
+        raise RequestError(name, f"has {len(messages)} items", allowed=f"up to {limits.max_messages}")
     num_parts = 0
     for index, message in enumerate(messages):
-        for field in ("content", "tool_calls", "annotations") if isinstance(message, dict) else ():
+        for field in _PART_FIELDS if isinstance(message, dict) else ():
             num_parts += len(message[field]) if isinstance(message.get(field), list) else 0
             if num_parts > limits.max_parts:
-                where, allowed = f"messages.{index}.{field}", f"up to {limits.max_parts} in all messages"
+                where, allowed = f"{name}.{index}.{field}", f"up to {limits.max_parts} in all messages"
                 raise RequestError(where, f"brings the total to {num_parts} parts and tool calls", allowed=allowed)
 
 
@@ -343,7 +344,13 @@ def _request_error(error: ValidationError) -> RequestError:
         return problem["type"] not in ("string_type", "list_type"), len(problem["loc"])
 
     deepest = max(error.errors(include_url=False), key=depth)
-    branches = ("str", "constrained-str", "[key]", NamedTool.__name__)  # union branch labels, not field names
+    branches = (
+        "str",
+        "constrained-str",
+        "[key]",
+        NamedTool.__name__,
+        "FunctionChoice",
+    )  # union branch labels, not field names
     parts = map(str, deepest["loc"])
     path = [part for part in parts if part not in branches and not part.startswith(("list[", "literal["))]
     return RequestError(".".join(path) or None, deepest["msg"])

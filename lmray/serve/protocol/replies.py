@@ -128,6 +128,38 @@ class CompletionReply(ResponseModel):
     usage: Usage
 
 
+class InputTokensDetails(ResponseModel):
+    cached_tokens: Literal[0]
+    """Prefix cache hits are not reported per request."""
+    cache_write_tokens: Literal[0]
+
+
+class OutputTokensDetails(ResponseModel):
+    reasoning_tokens: Count
+
+
+class ResponseUsage(ResponseModel):
+    input_tokens: Count
+    input_tokens_details: InputTokensDetails
+    output_tokens: Count
+    output_tokens_details: OutputTokensDetails
+    total_tokens: Count
+
+
+class ResponsesReply(BaseModel):
+    """It also repeats the request's settings."""
+
+    id: str
+    object: Literal["response"]
+    created_at: int
+    model: str
+    status: Literal["completed", "incomplete"]
+    incomplete_details: dict[Literal["reason"], Literal["max_output_tokens", "content_filter"]] | None
+    output: list[dict[str, Any]]
+    """Items of the types `reasoning`, `message` and `function_call`, which the next request's `input` can hold."""
+    usage: ResponseUsage
+
+
 class Alive(ResponseModel):
     status: Literal["alive"]
 

@@ -58,8 +58,8 @@ def call(tokenizer) -> Callable[..., httpx.Response]:
 def chat(call) -> Callable[..., httpx.Response]:
     """One chat completion of `backend`; keywords are fields of the request."""
 
-    def ask(backend: FakeBackend, **fields) -> httpx.Response:
+    def ask(backend: FakeBackend, settings: dict[str, Any] | None = None, **fields) -> httpx.Response:
         body = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}], **fields}
-        return call(backend, "POST", "/v1/chat/completions", json=body)
+        return call(backend, "POST", "/v1/chat/completions", json=body, settings=settings)
 
     return ask
