@@ -22,6 +22,9 @@ from lmray.metrics.names import METRICS, is_metric
 
 EARLY_STOPPING_METRIC = "eval.loss"
 """The metric by which schedulers stop trials early: the only one known before a trial ends."""
+FRACTION_KEY, SEED_KEY = "data.train_fraction", "train.seed"
+CURVE_FRACTIONS = (0.125, 0.25, 0.5, 1.0)
+"""The sizes of a learning curve, as fractions of the job's own training set."""
 
 
 class SweepJob(Job):
@@ -54,6 +57,16 @@ class SweepJob(Job):
         return self.scheduler.name != "none" and [*self.objectives] == [EARLY_STOPPING_METRIC]
 
     halves = stops_early  # its name in earlier releases
+
+    @property
+    def is_learning_curve(self) -> bool:
+        """Whether it is the sweep that `lmray curve` makes: a grid of sizes and seeds, which ends with a forecast
+        instead of a best trial."""
+        if self.space.keys() != {FRACTION_KEY, SEED_KEY} or not all(one.grid for one in self.space.values()):
+            return False
+        sizes = tuple(self.job.data.train_fraction * fraction for fraction in CURVE_FRACTIONS)
+        selects = self.job.output or self.constraints or self.stops_early or len(self.objectives) > 1
+        return self.space[FRACTION_KEY].choice == sizes and bool(self.job.evaluate.tasks) and not selects
 
     @property
     def num_trials(self) -> int:

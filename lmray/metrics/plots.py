@@ -103,6 +103,32 @@ def plot_comparison(curves: Sequence[Curve], name: str, *, by: str, title: str) 
     return render_png(figure)
 
 
+def plot_learning_curve(curve: Mapping[str, Any], *, title: str) -> bytes:
+    """A PNG of a `curve.json`: the metric by the number of examples, its intervals, single seeds and the forecast."""
+    figure, axis = _make_figure((6.6, 3.8))
+    points, forecast, blue, red = curve["points"], curve["forecast"], "#1f4e8c", "#c8502d"
+    sizes, values, lows, highs = ([point[key] for point in points] for key in ("examples", "value", "low", "high"))
+    axis.plot(sizes, values, "o-", color=blue, linewidth=2, label="measured")
+    axis.fill_between(sizes, lows, highs, color=blue, alpha=0.15, linewidth=0, label="95 % interval")
+    if curve["seeds"] > 1:
+        runs = [(point["examples"], value) for point in points for value in point["trials"].values()]
+        axis.plot(*zip(*runs, strict=True), "x", color=blue, alpha=0.6, markersize=4, label="single seeds")
+    if forecast is not None:
+        sizes, change = [*sizes, forecast["examples"]], forecast["change"]
+        errors = [[change["value"] - change["low"]], [change["high"] - change["value"]]]
+        expected, label = values[-1] + change["value"], "forecast, with the interval of the change"
+        axis.plot(sizes[-2:], [values[-1], expected], ":", color=red)
+        axis.errorbar(sizes[-1:], [expected], errors, fmt="o", color=red, markerfacecolor="w", capsize=4, label=label)
+    axis.set_xscale("log", base=2)
+    axis.set_xticks(sizes, [f"{size:,}" for size in sizes])
+    axis.minorticks_off()
+    better = "lower" if curve["mode"] == "min" else "higher"
+    axis.set(xlabel="training examples", ylabel=f"{curve['metric']} ({better} is better)")
+    axis.set_title(f"{title}: {curve['verdict']}", parse_math=False)
+    axis.legend(frameon=False)
+    return render_png(figure)
+
+
 def extract_series(events: Sequence[Mapping[str, Any]], name: str) -> tuple[list[int], list[float]]:
     """Steps and values of the events that hold metric `name`."""
     matching = [event for event in events if name in event]

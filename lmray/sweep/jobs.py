@@ -12,6 +12,7 @@ from lmray.errors import ConfigError
 from lmray.job import EvaluateJob, SweepJob, Target, TrainJob
 from lmray.job.space import check_space, with_values
 from lmray.job.stored import check_same, load_stored_job
+from lmray.job.sweep import SEED_KEY
 from lmray.resources.spec import ONE_WORKER
 from lmray.sweep.record import Trial
 
@@ -30,7 +31,12 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
     if sweep.job.data.eval is None:
         raise ConfigError("job.data.eval", "is missing, so trials cannot be compared", hint="add `eval: {split: 0.1}`")
     check_space(sweep.job, sweep.space)
-    check_same(f"sweep `{sweep.name}`", read_sweep(folder), sweep, ignore=(*PLACEMENT_FIELDS, *MUTABLE_FIELDS))
+    stored, ignore = read_sweep(folder), [*PLACEMENT_FIELDS, *MUTABLE_FIELDS]
+    if stored is not None and stored.is_learning_curve != sweep.is_learning_curve:
+        ignore.remove("space")  # their trials differ in tasks and subsets
+    elif sweep.is_learning_curve:
+        ignore.append("objectives")
+    check_same(f"sweep `{sweep.name}`", stored, sweep, ignore=ignore)
 
 
 def read_sweep(folder: Path) -> SweepJob | None:
@@ -44,11 +50,16 @@ def get_train_job(sweep: SweepJob) -> TrainJob:
 
 
 def make_trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) -> TrainJob:
-    """The job of one trial: it evaluates only the sweep's metrics and registers no artifact."""
+    """The job of one trial: it evaluates only the sweep's metrics and registers no artifact. That of a learning
+    curve runs all tasks, so that another metric needs no training, and each seed has its own subsets."""
     wanted = {*sweep.objectives, *sweep.constraints}
     relevant = [task for task in sweep.job.evaluate.tasks if _produces_any(task, wanted)]
     tasks = [dump(task) for task in relevant if not task.needs_idle_machine]
     changes = {"name": f"trial-{trial_id}", "output": None, "evaluate.tasks": tasks, "evaluate.base": False}
+    if sweep.is_learning_curve:
+        del changes["evaluate.tasks"]
+        changes["evaluate.base"] = any(task.needs_base for task in sweep.job.evaluate.tasks)
+        changes["data.seed"] = sweep.job.data.seed + values[SEED_KEY] - sweep.job.train.seed
     job = with_values(get_train_job(sweep), values).changed(changes)
     return job.model_copy(update={"report_to": tuple(tracker.with_group(sweep.name) for tracker in job.report_to)})
 

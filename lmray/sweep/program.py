@@ -4,7 +4,7 @@ The trial folders (`lmray.sweep.record`) are the only state: a kill at any momen
 can be extended.
 
 Run folder: `job.yaml`, `trials/`, and at the end `sweep.json`, `trials.csv`, `best.yaml`, `sweep.png`, `report.html`
-and, last, `result.json`.
+and, last, `result.json`. A learning curve has `curve.json` and `curve.png` in place of the first four of these.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.storage.retry import Retry
 from lmray.storage.store import open_store
 from lmray.sweep.baseline import describe_gain, find_baseline
+from lmray.sweep.curve.analysis import read_curve
+from lmray.sweep.curve.report import write_curve
 from lmray.sweep.jobs import make_timing_job, read_sweep
 from lmray.sweep.live import show_live_progress
 from lmray.sweep.outcome import log_table, make_no_eligible_trial_error, write_outcome
@@ -37,7 +39,7 @@ from lmray.sweep.search import Propose, SearchState, StopReason
 from lmray.sweep.trials import TrialStore
 
 logger = get_logger(__name__)
-SEARCH_FIELDS, PICK_FIELDS = ("space", "search", "time_budget_s"), ("constraints", "pick")
+SEARCH_FIELDS, PICK_FIELDS = ("space", "search", "time_budget_s"), ("constraints", "pick", "objectives")
 """Fields that reopen a finished sweep: for more trials, or only to pick the best one again."""
 
 
@@ -95,6 +97,8 @@ def run_sweep(
                 _measure_speed(job, engine, folder)
         except KeyboardInterrupt:
             stop_reason = "interrupt"
+    if job.is_learning_curve:
+        return _finalize_curve(job, folder, stop_reason, started)
     return _finalize(job, folder, stop_reason, started, progress=progress)
 
 
@@ -138,6 +142,19 @@ def _finalize(job: SweepJob, folder: Path, stop_reason: StopReason | None, start
     result = Result(status, str(folder), artifact, metrics, time.monotonic() - started, details)
     if is_complete:
         write_json(folder / RESULT_FILE, result.to_json())
+    return result
+
+
+def _finalize_curve(job: SweepJob, folder: Path, stop_reason: StopReason | None, started: float) -> Result:
+    trials = read_trials(folder)
+    details: dict[str, Any] = {"trials": len(trials)}
+    if stop_reason == "interrupt":
+        return Result("stopped", str(folder), seconds=time.monotonic() - started, details=details)
+    curve = read_curve(job, folder, trials)
+    details["curve"], metrics = curve.to_json(), {curve.metric: curve.fit.points[-1].value}
+    write_curve(folder, job.name, details["curve"])
+    result = Result("succeeded", str(folder), None, metrics, time.monotonic() - started, details)
+    write_json(folder / RESULT_FILE, result.to_json())
     return result
 
 

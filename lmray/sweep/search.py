@@ -124,7 +124,9 @@ class SearchState:
 
     def _make_trial(self) -> Trial | None:
         trials = read_trials(self._folder)
-        if len(trials) >= self.job.num_trials or (values := self._propose(trials)) is None:
+        # A learning curve needs its whole grid, even beside trials of seeds that it no longer has.
+        is_full = len(trials) >= self.job.num_trials and not self.job.is_learning_curve
+        if is_full or (values := self._propose(trials)) is None:
             return None
         taken, number = {trial.id for trial in trials}, len(trials) + 1
         while f"{number:03d}" in taken:

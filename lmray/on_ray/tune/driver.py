@@ -31,6 +31,7 @@ from lmray.scheduling.queue import ResourceRequest, to_request
 from lmray.storage.files import check_writable
 from lmray.storage.retry import Retry
 from lmray.storage.store import open_store
+from lmray.sweep.curve.jobs import check_curve
 from lmray.sweep.jobs import check_sweep, get_train_job
 from lmray.sweep.pareto import pick_best
 from lmray.sweep.program import read_finished_result, run_sweep
@@ -67,6 +68,8 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
     storage = open_run_storage(job)
     storage.pull()
     check_sweep(job, storage.folder)
+    if job.is_learning_curve:
+        check_curve(job, storage.folder)
     resolved = job.model_copy(update={"storage": open_store(job.storage).location})  # a worker's default may differ
     if (done := read_finished_result(job, storage.folder)) is not None:
         return SweepResult(*_get_fields(done), load_grid=lambda: _replay(resolved))

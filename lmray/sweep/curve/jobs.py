@@ -1,0 +1,118 @@
+"""Builds the sweep of a learning curve from a training job, and checks its data before anything trains."""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+from itertools import pairwise
+from pathlib import Path
+
+from lmray.components import TASKS
+from lmray.config import Document, decode, dump
+from lmray.errors import ConfigError, DataError, did_you_mean
+from lmray.job import Job, SweepJob, TrainJob
+from lmray.job.sweep import CURVE_FRACTIONS, FRACTION_KEY, SEED_KEY
+from lmray.metrics.names import get_metric, is_metric
+from lmray.sweep.jobs import make_trial_job
+from lmray.sweep.record import read_trials
+from lmray.sweep.trials import TrialStore
+from lmray.tasks.base import Task
+from lmray.train.planning.identity import load_stored_plan
+from lmray.train.planning.prepare import prepare_training
+
+MIN_TRAIN_EXAMPLES = 32
+MIN_EVAL_EXAMPLES = 10
+"""With fewer, a percentile bootstrap covers far less than it claims."""
+
+
+def make_curve_sweep(
+    job: Job, *, metric: str | None = None, num_seeds: int = 1, max_concurrent_trials: int = 2
+) -> SweepJob:
+    """The sweep `NAME-curve`, which trains `job` on each of CURVE_FRACTIONS of its data, `num_seeds` times. `metric`
+    defaults to that of the job's first task. Raises ConfigError."""
+    where = f"job `{job.name}`"
+    if not isinstance(job, TrainJob):
+        hint = "give the file of a training job, like one from `lmray new train`"
+        raise ConfigError(where, f"is of kind `{job.kind}`", allowed="kind: train", hint=hint)
+    if job.data.eval is None:
+        hint = "add `data.eval.split=0.2` to the command"
+        raise ConfigError(where, "has no validation set to compare the sizes on", hint=hint)
+    tasks = _select_tasks(job)
+    name = _find_metric(tasks, metric)
+    space = {
+        FRACTION_KEY: {"choice": [job.data.train_fraction * fraction for fraction in CURVE_FRACTIONS], "grid": True},
+        SEED_KEY: {"choice": [job.train.seed + offset for offset in range(num_seeds)], "grid": True},
+    }
+    trained = job.changed({"output": None, "evaluate.tasks": [dump(task) for task in tasks]})
+    fields = {"name": f"{job.name[:58]}-curve", "storage": job.storage, "job": dump(trained), "space": space}
+    fields |= {"objectives": {name: get_metric(name).better or "max"}, "scheduler": "none"}
+    return decode(SweepJob, Document(where, fields | {"max_concurrent_trials": max_concurrent_trials}))
+
+
+def _select_tasks(job: TrainJob) -> list[Task]:
+    """The job's tasks that score single examples, which a bootstrap needs; and the loss, which costs nothing."""
+    if not job.method.is_generative:
+        problem = f"`{job.method.name}` trains a model that no task evaluates, so there are no scores to bootstrap"
+        raise ConfigError("method.name", problem, hint=f"a plain sweep over `{FRACTION_KEY}` has no intervals")
+    tasks = [task for task in job.evaluate.tasks if task.needs != "model"]
+    if job.method.data_kind != "questions" and all(task.name != "loss" for task in tasks):
+        tasks.append(TASKS.load("loss")())
+    if not tasks:
+        problem = f"has none that scores examples, and the prompts of `{job.method.name}` have no loss"
+        raise ConfigError("evaluate.tasks", problem, hint="add `'evaluate.tasks=[exact_match]'` to the command")
+    return tasks
+
+
+def _find_metric(tasks: list[Task], wanted: str | None) -> str:
+    """The full name of the metric `wanted`, which may lack `eval.` or be the name of a task."""
+    short = tasks[0].name if wanted is None else wanted.removeprefix("eval.")
+    by_task = {task.name: task.metrics or (task.name,) for task in tasks}
+    allowed = [f"eval.{name}" for names in by_task.values() for name in names]
+    # A task whose settings decide what it reports, like `judge`, names its main metric.
+    main = {task.name: getattr(task, "metric", by_task[task.name][0]) for task in tasks}
+    for name in (f"eval.{short}", f"eval.{main.get(short)}"):
+        if is_metric(name) and any(fnmatchcase(name, pattern) for pattern in allowed):
+            return name
+    problem, hint = "is not a metric of the job's tasks", did_you_mean(f"eval.{short}", allowed)
+    for name in TASKS.names():
+        task = TASKS.load(name)
+        if any(fnmatchcase(short, pattern) for pattern in (name, *task.metrics)):
+            hint = f"add `'evaluate.tasks=[{name}]'` to the command"
+            if task.needs == "model":
+                problem, hint = "has no scores of single examples to bootstrap", None
+            break
+    raise ConfigError(f"--metric {wanted}", problem, allowed=", ".join(allowed), hint=hint)
+
+
+def check_curve(sweep: SweepJob, folder: Path) -> None:
+    """Raises DataError if the data is too small for a curve, and ConfigError if the trials in `folder` were trained on
+    other data: people add rows and ask again."""
+    TrialStore(sweep).pull()
+    planned = [trial for trial in read_trials(folder) if (folder / "trials" / trial.id / "plan.json").is_file()]
+    if planned:
+        largest = max(planned, key=lambda trial: trial.values.get(FRACTION_KEY, 0.0))
+        job = make_trial_job(sweep, largest.values, largest.id).model_copy(update={"name": sweep.name})
+        load_stored_plan(job, prepare_training(job), folder / "trials" / largest.id)
+        return
+    fractions, seeds = (sweep.space[key].values or () for key in (FRACTION_KEY, SEED_KEY))
+    jobs = [make_trial_job(sweep, {FRACTION_KEY: fraction, SEED_KEY: seeds[0]}, "0") for fraction in fractions]
+    counts = [prepare_training(job).row_counts for job in jobs]
+    _check_sizes(sweep, [count["trained"] for count in counts], counts[-1]["held_out"])
+
+
+def _check_sizes(sweep: SweepJob, sizes: list[int], num_held_out: int) -> None:
+    if sizes[-1] < MIN_TRAIN_EXAMPLES:
+        allowed, hint = f"at least {MIN_TRAIN_EXAMPLES}", "with so few, collect more before you measure"
+        problem = f"has {sizes[-1]} training examples, too few to train on an eighth of them"
+        raise DataError("data.train", problem, allowed=allowed, hint=hint)
+    if any(larger <= smaller for smaller, larger in pairwise(sizes)):
+        problem = f"subsets of whole groups have {', '.join(map(str, sizes))} examples: there are too few groups"
+        hint = "group by a column with more values (`data.eval.by`), or try another `data.seed`"
+        raise DataError("data.train", problem, allowed="four different sizes", hint=hint)
+    allowed, limit = f"at least {MIN_EVAL_EXAMPLES}", sweep.job.evaluate.max_examples
+    if num_held_out < MIN_EVAL_EXAMPLES:
+        problem = f"has {num_held_out} validation examples, too few for an interval"
+        raise DataError("data.eval", problem, allowed=allowed, hint="raise `data.eval.split`, or add validation rows")
+    generates = any(task.needs in ("answers", "choices") for task in sweep.job.evaluate.tasks)
+    if generates and limit is not None and limit < MIN_EVAL_EXAMPLES:
+        hint = "add `evaluate.max_examples=null` to the command"
+        raise ConfigError("evaluate.max_examples", f"is {limit}, too few for an interval", allowed=allowed, hint=hint)
