@@ -178,7 +178,8 @@ def describe_failures(judgments: Sequence[Judgment]) -> str | None:
     if not failed:
         return None
     reasons = ", ".join(f"{count} {reason}" for reason, count in Counter(item.failure for item in failed).most_common())
-    rows = ", ".join(item.where for item in failed[:MAX_LISTED]) + (", ..." if len(failed) > MAX_LISTED else "")
+    places = [*dict.fromkeys(item.where for item in failed)]
+    rows = ", ".join(places[:MAX_LISTED]) + (", ..." if len(places) > MAX_LISTED else "")
     first = failed[0].describe_failure()
     return f"{len(failed)} of {len(judgments)} completions got no verdict ({reasons}): {rows}; the first is {first}"
 

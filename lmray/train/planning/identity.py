@@ -12,6 +12,7 @@ from lmray.job import TrainJob
 from lmray.runs.archive import RESTART_HINT
 from lmray.runs.resume_check import check_same_plan
 from lmray.storage.files import read_json, sha256_json
+from lmray.train.planning.judges import hash_judges
 from lmray.train.planning.prepare import PreparedTraining
 
 PLACEMENT_FIELDS = ("name", "storage", "sharding", "resources", "output", "report_to")
@@ -32,6 +33,7 @@ def compute_identity(job: TrainJob, prepared: PreparedTraining) -> dict[str, Any
     fields = {key: value for key, value in fields.items() if not f"{key}.".startswith(changeable)}
     if prepared.teacher is not None:
         fields["method.teacher.digest"] = prepared.teacher.digest
+    fields |= hash_judges(job)
     model, data = prepared.model.digest, prepared.digest
     digests = {"model": {"digest": model}, "data": {"digest": data}}
     return {"name": job.name, "run_key": sha256_json([fields, model, data]), "fields": fields, **digests}

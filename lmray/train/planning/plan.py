@@ -28,6 +28,7 @@ from lmray.train.planning.disk import describe_disk, estimate_disk
 from lmray.train.planning.duration import count_step_flops, estimate_flops
 from lmray.train.planning.identity import compute_identity
 from lmray.train.planning.job_memory import estimate_job_memory, find_largest_batch, make_memory_settings
+from lmray.train.planning.judges import plan_judges
 from lmray.train.planning.kernels import choose_attention, choose_kernels
 from lmray.train.planning.memory import (
     estimate_sequence_bytes,
@@ -192,6 +193,7 @@ class TrainPlan:
             f"model      {model['source']}, {human_count(model['parameters'])} parameters, "
             f"{human_count(model['trainable_parameters'])} trained, {self.dtype} on {self.device}",
             *([f"teacher    {teacher['summary']}"] if (teacher := model.get("teacher")) else []),
+            *(f"judge      {summary}" for summary in model.get("judges", ())),
             f"steps      {self.steps} of {self.rows_per_step} rows, {data['rows']} rows an epoch",
         ]
 
@@ -219,7 +221,9 @@ def make_plan(
     prepared = prepared or prepare_training(job)
     workers = find_eligible_nodes(machines or (get_local_machine(),), job.resources)
     with assume_installed(set.intersection(*(set(machine.libraries) for machine in workers))):
-        return _build_plan(job, prepared, workers, previous)
+        plan = _build_plan(job, prepared, workers, previous)
+        judges, memory = plan_judges(job, plan.memory_bytes, workers)
+    return replace(plan, model={**plan.model, "judges": judges}, memory_bytes=memory) if judges else plan
 
 
 def _build_plan(
