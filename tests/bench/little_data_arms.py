@@ -129,7 +129,7 @@ def make_parts(jobs: Jobs) -> dict[str, Part]:
 
 
 def _make_faq(jobs: Jobs, steps: int) -> Part:
-    sampling = {"n": 4, "temperature": 0.7, "max_tokens": 48, "seed": jobs.seed}
+    sampling = {"n": 4, "temperature": 0.9, "max_tokens": 48, "seed": jobs.seed}
     reword = jobs.synthesize(
         "paraphrases", "faq", "faq-test", model={"source": TEACHER}, recipe="paraphrase", sampling=sampling
     )
@@ -185,6 +185,7 @@ def _make_forgetting(jobs: Jobs, plain: Arm, steps: int) -> Part:
     variants: dict[str, Tree] = {
         "kl_to_base-0.1": {"method": {"name": "sft", "kl_to_base": 0.1}},
         "kl_to_base-0.5": {"method": {"name": "sft", "kl_to_base": 0.5}},
+        "replay-0.1": {"data": {"replay": {"source": "python:pydoc_data.topics", "fraction": 0.1}}},
     }
     arms = (Arm(name, (jobs.train(name, ["e2e-100"], steps, **tree),), ("LoRA",)) for name, tree in variants.items())
     metrics = ("loss", "retention_loss")
