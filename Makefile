@@ -26,6 +26,8 @@ PROGRAMS := .venv/cluster
 CONDA_PACKAGES := kubernetes-server kubernetes-client etcd seaweedfs
 NEWEST_RAY := 2.61.0
 
+LLAMA_CPP := llama.cpp=9222=cpu*
+
 # Three test processes, because those with Ray mostly wait: one begins with `on_ray`, another with `e2e`
 # (tests/conftest.py).
 PYTEST := $(BIN)/python -m pytest --numprocesses 3 --dist loadscope --no-loadscope-reorder
@@ -47,7 +49,7 @@ ON_NEWEST_RAY := PYTHONPATH=$(CURDIR)/.venv/ray-$(NEWEST_RAY) $(BIN)/python -m p
 TEST_GROUPS := test-unit test-distributed test-train test-resume test-jobs test-pipelines test-tune test-serve \
   test-updates test-load test-e2e test-chaos test-nodes test-federated test-cluster test-newest-ray
 
-.PHONY: help venv demo test $(TEST_GROUPS) test-full test-gpu dashboards lint
+.PHONY: help venv demo test $(TEST_GROUPS) test-full test-gpu llama-cpp dashboards lint
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-17s %s\n", $$1, $$2}' Makefile
@@ -118,6 +120,12 @@ test-newest-ray: $(READY) .venv/ray-$(NEWEST_RAY)  ## the fast Ray tests on the 
 	@$(ON_NEWEST_RAY) tests/on_ray/jobs/test_submission.py
 	@$(ON_NEWEST_RAY) $(addprefix tests/on_ray/,test_private.py test_autoscaler.py jobs/test_enqueue.py train \
 	  serve/test_routing.py serve/test_endpoint.py)
+
+llama-cpp: .venv/llama-cpp/bin/llama-server  ## installs llama.cpp, without which the tests of its engine are skipped
+
+.venv/llama-cpp/bin/llama-server: | $(READY)
+	@command -v micromamba > /dev/null || { echo "llama-cpp: needs micromamba; or put llama-server on the PATH" >&2; exit 1; }
+	@micromamba create --quiet --yes --prefix $(CURDIR)/.venv/llama-cpp --channel conda-forge "$(LLAMA_CPP)"
 
 $(PROGRAMS)/bin/weed:
 	@command -v micromamba > /dev/null || { echo "test-cluster: needs micromamba; or, with conda:" \

@@ -167,6 +167,7 @@ def test_unsupported_adapter_is_served_merged(cli, register, monkeypatch):
         raise ArtifactError("adapter", "is no plain LoRA")
 
     register("faq")
+    monkeypatch.setenv("PATH", "")  # without llama.cpp
     monkeypatch.setattr("lmray.engines.native.read_adapter_folder", refuse)
     assert [one.merged for one in load(written(cli("new", "serve"))).adapters] == [True]
 
