@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from contextlib import closing
 
 import pytest
@@ -14,10 +15,14 @@ from lmray.engines._native.worker import NativeEngine
 from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, RemoteError
 from lmray.job.synthesize import RowFilters
 from lmray.rewards.base import RewardInput
+from lmray.tasks._judge import session
 from lmray.tasks._judge.plan import plan_judge
 from lmray.tasks._judge.prompts import JudgeItem, make_prompts, parse_verdict
 from lmray.tasks._judge.session import JudgeSession, check_failures
+from lmray.tasks.judge import Judge
+from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_tokenizer
+from tests.unit.generate.teacher import Teacher
 from tests.unit.tasks.judge_server import HANG, judge, read_sections, running_judge  # noqa: F401
 
 # ruff: noqa: F811
@@ -33,8 +38,8 @@ def make_reward(settings):
 
 def run(settings, *completions, opponent=None, cache=None):
     items = [JudgeItem(make_example(row), text, opponent) for row, text in enumerate(completions, 1)]
-    with closing(JudgeSession(make_reward(settings), storage=None, device="cpu", cache=cache)) as session:
-        return session.judge(items)
+    with closing(JudgeSession(make_reward(settings), storage=None, device="cpu", cache=cache)) as opened:
+        return opened.judge(items)
 
 
 def test_only_an_unambiguous_verdict_is_parsed():
@@ -172,3 +177,26 @@ def test_reward_gives_no_advantage_without_a_verdict_and_fails_if_that_is_common
     assert "2 of 5 completions got no verdict (2 unparsable): f:1, f:3" in caplog.text and score([]) == []
     with pytest.raises(DataError, match="17 of 20"):
         score([RewardInput(make_example(), "?", 1)] * 15)
+
+
+def test_judge_runs_on_a_token_level_engine_and_counts_its_failures(tiny_model, monkeypatch):
+    monkeypatch.setattr(session, "BACKOFF_S", (0.0,))
+    server = Teacher()
+    server.reply = lambda prompt: Response("", 429) if "busy" in prompt else "Score: 4"
+    with listening(server.app()) as url:
+        engine = {"name": "openai", "url": url, "model": "big", "tokens": "text", "max_length": 1024}
+        settings = {"name": "judge", "model": str(tiny_model), "engine": engine}
+        assert [(item.score, item.failure) for item in run(settings, "x", "busy")] == [
+            (0.75, None),
+            (None, "request failed"),
+        ]
+    assert f"big at {url}; prompts" in plan_judge(make_reward(settings), storage=None, dtype="float32").summary
+
+
+def test_images_and_a_judge_without_chat_template_are_refused(tiny_model, tmp_path):
+    turns = ({"role": "user", "content": "q", "images": ("a picture",)}, {"role": "assistant", "content": "a"})
+    with pytest.raises(DataError, match="f:1: has an image"):
+        Judge(model="any").for_examples([Example(turns, "f:1")])
+    plain = shutil.copytree(tiny_model, tmp_path / "plain", ignore=shutil.ignore_patterns("*.jinja"))
+    with pytest.raises(ConfigError, match="no chat template"):
+        make_reward({"name": "judge", "model": str(plain)}).check(storage=None)
