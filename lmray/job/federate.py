@@ -181,6 +181,10 @@ class FederateJob(Job):
             raise ValueError("sites train without a teacher or `kl_to_base`; hint: `job.method: sft`")
         if job.train.weight_averaging is not None:
             raise ValueError("sites send their last weights, not an average; hint: `job.train.weight_averaging: null`")
+        if any(task.name == "judge" for task in job.evaluate.tasks):
+            raise ValueError("sites do not show their data to a judge; hint: remove `judge` from `job.evaluate.tasks`")
+        if self.superlink is not None and any(getattr(task, "source", None) for task in job.evaluate.tasks):
+            raise ValueError("sites behind `superlink` read only their own data; hint: remove the task's `source`")
         if job.resources.workers.max > 1:
             raise ValueError("a site trains with one worker; hint: `job.resources.workers: 1`, and larger sites")
         if job.resources.selects_nodes or job.resources.memory_bytes:
