@@ -2,11 +2,13 @@
 
 What runs on it asks for every tensor where a real GPU needs it. To be imported in a process of its own: PyTorch takes
 one such device, for good. Differs from a GPU in: no streams, no pinned memory, and products in the types they are given
-in, for autocast leaves it alone.
+in, for autocast leaves it alone. `SYNCS` lists the operations at which a GPU would make the host wait.
 """
 
 from __future__ import annotations
 
+import traceback
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -19,6 +21,11 @@ MAY_MIX = ("aten::copy_", "aten::index.Tensor")
 """What takes tensors of the CPU beside those of a GPU."""
 FACTORIES = ("eye", "eye.m", "arange", "arange.start", "arange.start_step", "linspace", "randperm")
 """What PyTorch would make as an empty tensor that it then enlarges, which a wrapper cannot follow."""
+READS = ("_local_scalar_dense", "is_nonzero", "equal", "nonzero", "masked_select", "bincount", "_unique2", "unique_dim")
+"""Operators whose result, or its shape, the host must read from the device."""
+INDEXING = ("index", "index_put", "index_put_", "_index_put_impl_")
+SYNCS: list[str] = []
+"""Each host synchronization so far, as `OPERATOR at FILE:LINE`."""
 
 
 class _Module(backend_registration._DummyBackendModule):
@@ -46,6 +53,7 @@ class Pretended(torch.Tensor):
         return _run(op, args, kwargs or {})
 
     def tolist(self) -> Any:
+        _record_sync("tolist")
         return self.held.tolist()
 
     def numpy(self, **_: Any) -> Any:
@@ -56,6 +64,8 @@ def _run(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     found = [one for one in tree_leaves((args, kwargs)) if isinstance(one, torch.Tensor)]
     there = {id(one.held): one for one in found if isinstance(one, Pretended)}
     target = kwargs.get("device")
+    if _synchronizes(op, args, kwargs):
+        _record_sync(op.name())
     if target is not None:
         stays = torch.device(target).type == torch.device(DEVICE).type
         kwargs = kwargs | {"device": "cpu" if stays else target}
@@ -77,6 +87,25 @@ def _run(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         return there[id(one)] if id(one) in there else Pretended(one)
 
     return tree_map(returned, made)
+
+
+def _synchronizes(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    """Whether CUDA would: to read values, to index by a mask or from the CPU, or for a blocking copy either way."""
+    name = op._schema.name.removeprefix("aten::")
+    if name in ("_to_copy", "copy_"):
+        source, target = (args[1], args[0].device) if name == "copy_" else (args[0], kwargs.get("device"))
+        if target is None or not isinstance(source, torch.Tensor) or source.device.type == torch.device(target).type:
+            return False
+        return not (source.is_cpu and (kwargs.get("non_blocking") or args[2:] == (True,)))
+    if name in INDEXING:
+        return any(index is not None and (index.dtype == torch.bool or index.is_cpu) for index in args[1])
+    return name in READS or (op.name() == "aten::repeat_interleave.Tensor" and kwargs.get("output_size") is None)
+
+
+def _record_sync(name: str) -> None:
+    frames = [frame for frame in traceback.extract_stack() if frame.filename != __file__]
+    callers = [f"{Path(one.filename).name}:{one.lineno}" for one in frames if "torch" not in Path(one.filename).parts]
+    SYNCS.append(f"{name} at {callers[-1] if callers else 'the backward pass'}")
 
 
 def _check_together(name: str, found: list[torch.Tensor]) -> None:

@@ -25,7 +25,7 @@ from lmray.units import human_bytes, human_seconds
 
 MAX_TRANSFER_FRACTION = 0.5
 """Maximum transfer time as a fraction of the training time, above which a site gets a lower rank."""
-BITS = {"float32": 32, "bfloat16": 16, "int8": 8, "nf4": 4}
+BITS = {"float32": 32, "bfloat16": 16, "float16": 16, "int8": 8, "nf4": 4}
 """Bits per weight."""
 RANK_UTILITY_SCALE = 4.0
 """A layer's utility at rank r is log(1 + r / RANK_UTILITY_SCALE): diminishing returns."""

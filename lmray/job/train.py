@@ -67,6 +67,11 @@ class TrainArgs(Config):
     """NEFTune noise on the embeddings during training; its paper uses 5 to 15. Empty: off."""
     torch_compile: bool = False
     """Compile the decoder layers with `torch.compile`; `train.compile_seconds` reports the time."""
+    tf32: Annotated[bool, OmitDefaultFromRunKey()] = False
+    """Run float32 matmuls in TF32 on Ampere and newer GPUs: faster, with a 10-bit mantissa."""
+    profile: Annotated[bool, OmitDefaultFromRunKey()] = False
+    """Write a PyTorch profiler trace of three steps to `trace-RANK.json.gz` in the run folder. Not part of the run
+    key."""
     prefix_sharing: Annotated[Literal["auto", "on", "off"], BeforeValidator(_name_switch), OmitDefaultFromRunKey()] = (
         "auto"
     )

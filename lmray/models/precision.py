@@ -36,25 +36,38 @@ def choose_common_dtype(dtype: str, machines: Sequence[Machine], *, on_gpu: bool
 
 
 def with_measured_flops(machine: Machine, dtype: str, *, on_gpu: bool) -> Machine:
-    """The local `machine` with its measured throughput in `dtype`; `auto` is resolved for it."""
-    dtype, _ = choose_common_dtype(dtype, (machine,), on_gpu=on_gpu)
-    speed = measure_flops(dtype, "cuda" if on_gpu and machine.gpus else "cpu")
-    return replace(machine, flops_per_s={dtype: speed})
+    """The local `machine` with its measured throughput in `dtype`; for `auto`, in each that training may choose."""
+    resolved, _ = choose_common_dtype(dtype, (machine,), on_gpu=on_gpu)
+    may_scale = (dtype, resolved) == ("auto", "float32") and on_gpu and machine.gpu_float16
+    device = "cuda" if on_gpu and machine.gpus else "cpu"
+    dtypes = (resolved, "float16") if may_scale else (resolved,)
+    return replace(machine, flops_per_s={name: measure_flops(name, device) for name in dtypes})
+
+
+@contextmanager
+def allow_tf32() -> Iterator[None]:
+    """Within the block, float32 matmuls on a GPU may run in TF32."""
+    before, torch.backends.cuda.matmul.allow_tf32 = torch.backends.cuda.matmul.allow_tf32, True
+    try:
+        yield
+    finally:
+        torch.backends.cuda.matmul.allow_tf32 = before
 
 
 @contextmanager
 def mixed_precision(model: torch.nn.Module) -> Iterator[None]:
     """Runs forward passes in the dtype that the model was loaded in, whatever the dtype of its trainable weights.
 
-    A bfloat16 model's trainable weights are float32, so that small updates are not rounded away. Without this, `peft`
+    A 16-bit model's trainable weights are float32, so that small updates are not rounded away. Without this, `peft`
     upcasts every adapter input to float32, which costs most of a step's time and memory.
     """
     weight = model.get_input_embeddings().weight  # type: ignore[operator]
     casting = disable_input_dtype_casting(model) if _casts_inputs(model) else nullcontext()
-    is_low_precision = get_compute_dtype(model) != torch.float32
+    dtype = get_compute_dtype(model)
+    is_low_precision, autocast_dtype = dtype != torch.float32, dtype if dtype == torch.float16 else torch.bfloat16
     with (
         casting if is_low_precision else nullcontext(),
-        torch.autocast(weight.device.type, dtype=torch.bfloat16, enabled=is_low_precision),
+        torch.autocast(weight.device.type, dtype=autocast_dtype, enabled=is_low_precision),
     ):
         yield
 

@@ -24,7 +24,7 @@ from lmray.models.part_shapes import ExpertShape, VisionShape, count_by_part, re
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling, uses_dynamic_rope
 
-DTYPE_BYTES = {"float32": 4, "bfloat16": 2}
+DTYPE_BYTES = {"float32": 4, "bfloat16": 2, "float16": 2}
 
 
 @dataclass(frozen=True)

@@ -25,8 +25,9 @@ class ModelSpec(Config):
     `artifact:NAME[@STAGE|@VERSION]` for a registered full model or a registered adapter merged into its base model."""
     revision: str | None = None
     """Commit, tag or branch of a Hub id; must stay empty for the other sources."""
-    dtype: Literal["auto", "float32", "bfloat16"] = "auto"
-    """Dtype of the weights. `auto`: bfloat16 if the device has native bf16, else float32."""
+    dtype: Literal["auto", "float32", "bfloat16", "float16"] = "auto"
+    """Dtype of the weights. `auto`: bfloat16 if the device has native bf16, else float32; training on a T4 or V100 uses
+    float16 with loss scaling."""
     quantization: Literal["nf4", "int8"] | None = None
     """Quantization of the frozen linear layers to 4 or 8 bits (QLoRA), for training and evaluation. Trainable weights
     are not quantized; an export merges them into the original weights."""

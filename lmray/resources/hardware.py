@@ -50,6 +50,8 @@ class Machine:
     """Whether its PyTorch build supports GPUs."""
     flops_per_s: Mapping[str, float] = field(default_factory=dict)
     """Measured matmul throughput by dtype."""
+    gpu_float16: bool = False
+    """Whether all its GPUs have fast fp16: Volta and later."""
 
     @property
     def size(self) -> str:
@@ -73,16 +75,17 @@ def describe_machines(machines: Sequence[Machine]) -> tuple[str, ...]:
 def get_local_machine(limits: Sequence[str] = CGROUP_MEMORY_LIMITS) -> Machine:
     """This machine, limited to the process's CPU affinity and the container's memory."""
     count = torch.cuda.device_count()
-    sizes = [torch.cuda.get_device_properties(index).total_memory for index in range(count)]
+    gpus = [torch.cuda.get_device_properties(index) for index in range(count)]
     memory = min([psutil.virtual_memory().total, *filter(None, map(_read_limit, limits))])
     return Machine(
         platform.node(),
         len(os.sched_getaffinity(0)),
         count,
         memory,
-        min(sizes, default=None),
+        min((gpu.total_memory for gpu in gpus), default=None),
         cpu_bfloat16=_detect_cpu_bfloat16(),
         gpu_bfloat16=count > 0 and torch.cuda.is_bf16_supported(including_emulation=False),
+        gpu_float16=count > 0 and all(gpu.major >= 7 for gpu in gpus),
         libraries=list_installed(),
         torch_gpus=torch.backends.cuda.is_built(),
     )

@@ -50,11 +50,11 @@ class DeepspeedModel(DistributedCollectives):
         scaled.register_hook(lambda _: self.engine._backward_prologue())
         self.engine.backward(scaled)
 
-    def clip_grad_norm(self, max_norm: float) -> float:
+    def clip_grad_norm(self, max_norm: float) -> torch.Tensor:
         norm = min(self._norm(), self._limit)
         self._limit = min(self._limit, max_norm)
         self.optimizer.clip_grad = self._limit  # DeepSpeed clips inside its step
-        return norm
+        return torch.tensor(norm, dtype=torch.float64)
 
     def _norm(self) -> float:
         utils = self._deepspeed.runtime.utils

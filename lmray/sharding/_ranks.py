@@ -16,15 +16,17 @@ def ensure_process_group(device: str = "cpu") -> None:
 
 
 class DistributedCollectives:
-    """The collectives of a `ParallelModel`, over the default process group. They run on `device`; a tensor may come
-    from any device, and the result is returned on that one."""
+    """The collectives of a `ParallelModel`, over the default process group. Numbers are reduced on the host, by gloo.
+    Tensors are reduced on `device`; they may come from any device, and the result is returned on that one."""
 
     device: torch.device
 
     def all_reduce_sum(self, value: float) -> float:
         if dist.get_world_size() == 1:
             return value
-        return self.all_reduce_tensor(torch.tensor(value, dtype=torch.float64)).item()
+        total = torch.tensor(value, dtype=torch.float64)
+        dist.all_reduce(total)
+        return total.item()
 
     def all_reduce_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
         return self._run(dist.all_reduce, tensor)

@@ -42,8 +42,8 @@ class BaseParallelModel:
     def backward(self, loss: torch.Tensor, *, last: bool) -> None:
         loss.backward()
 
-    def clip_grad_norm(self, max_norm: float) -> float:
-        return float(torch.nn.utils.clip_grad_norm_(self.trainable_parameters, max_norm))
+    def clip_grad_norm(self, max_norm: float) -> torch.Tensor:
+        return torch.nn.utils.clip_grad_norm_(self.trainable_parameters, max_norm)
 
     def optimizer_step(self, *, on_update: Callable[[], None] | None = None) -> None:
         self.optimizer.step()

@@ -48,7 +48,7 @@ class ParallelModel(Protocol):
     """Whether training can continue after an aborted step."""
 
     def all_reduce_sum(self, value: float) -> float:
-        """`value` summed over all ranks."""
+        """`value` summed over all ranks, without waiting for a GPU."""
         ...
 
     def all_reduce_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
@@ -64,8 +64,8 @@ class ParallelModel(Protocol):
         ranks, not averaged: the policy has already divided by the global count."""
         ...
 
-    def clip_grad_norm(self, max_norm: float) -> float:
-        """Clips the gradients to `max_norm`, and returns their global norm before clipping."""
+    def clip_grad_norm(self, max_norm: float) -> torch.Tensor:
+        """Clips the gradients to `max_norm`, and returns their global norm before clipping, a scalar."""
         ...
 
     def optimizer_step(self, *, on_update: Callable[[], None] | None = None) -> None:

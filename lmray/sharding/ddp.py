@@ -58,7 +58,7 @@ class _DdpModel(DistributedCollectives, BaseParallelModel):
     def _sum_gradients(self) -> None:
         """All-reduces the gradient of each parameter that has one on any rank. The optimizer skips the others."""
         trained = self.trainable_parameters
-        has_grad = torch.tensor([weight.grad is not None for weight in trained], dtype=torch.int32, device=self.device)
+        has_grad = torch.tensor([weight.grad is not None for weight in trained], dtype=torch.int32)  # on the host
         dist.all_reduce(has_grad, dist.ReduceOp.MAX)
         with_grad = list(compress(trained, has_grad.tolist()))
         for parameter in with_grad:

@@ -79,9 +79,9 @@ class _FsdpModel(DistributedCollectives, BaseParallelModel):
     """FSDP2 keeps internal state from the aborted pass."""
     device: torch.device
 
-    def clip_grad_norm(self, max_norm: float) -> float:
+    def clip_grad_norm(self, max_norm: float) -> torch.Tensor:
         norm = torch.nn.utils.clip_grad_norm_(self.trainable_parameters, max_norm)
-        return float(norm.full_tensor() if isinstance(norm, DTensor) else norm)
+        return norm.full_tensor() if isinstance(norm, DTensor) else norm
 
     def zero_grad(self) -> None:
         self.optimizer.zero_grad(set_to_none=True)

@@ -2,6 +2,9 @@
 
 Losses are sums. Their denominator is counted over all ranks and micro-batches before the first backward pass, so the
 gradient does not depend on how a step's rows are split into micro-batches.
+
+A step waits for the device once, to read its loss and gradient norm before the update. In float16 the loss is scaled
+(Micikevicius et al., "Mixed Precision Training", arXiv 1710.03740, section 3.2).
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from typing import Any
 
 import torch
 from peft import PeftModel
+from torch.amp.grad_scaler import GradScaler
 
 from lmray.adapters.base import Adapter
 from lmray.data.batching.batch import Batch, PackedSequence, flatten_sequences
@@ -23,13 +27,14 @@ from lmray.engines.native import sample
 from lmray.heartbeat import HEARTBEAT
 from lmray.methods._load_balancing import LoadBalancing
 from lmray.methods.base import MethodCallback, Objective
+from lmray.models.kernels.causal_mask import declare_packing
 from lmray.models.kernels.fused import FusedKernels
 from lmray.models.kernels.length_buckets import make_length_bucketer
 from lmray.models.kernels.lm_loss import supervised_lazy_logits, supervised_logprobs, supervised_losses
 from lmray.models.kernels.packing_support import is_padding_free
 from lmray.models.kernels.prefix_sharing import share_prefixes
 from lmray.models.layers import find_decoder_layers
-from lmray.models.precision import mixed_precision
+from lmray.models.precision import get_compute_dtype, mixed_precision
 from lmray.models.reference import disable_adapter
 from lmray.models.rope import uses_dynamic_rope
 from lmray.ops.distillation import SoftTargets
@@ -41,6 +46,8 @@ from lmray.train.teacher import Teacher
 LossContext = Callable[[Batch], AbstractContextManager[object]]
 FUSED_MULTIPLE = 64
 """Padding multiple, in tokens, for fused kernels. Their single row is long, so length buckets would pad too much."""
+MIN_LOSS_SCALE = 1.0
+"""Gradients that overflow even unscaled have diverged."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +78,8 @@ class StepReport:
     num_tokens: int
     metrics: Mapping[str, float] = field(default_factory=dict)
     """Further metrics of the step, by name."""
+    num_computed_tokens: int = 0
+    """Tokens that ran through the model: a shared prefix counts once."""
 
 
 class Policy:
@@ -101,13 +110,18 @@ class Policy:
         self.prefix_sharing = prefix_sharing
         self.reference_cache: Callable[[Batch, Callable[[], torch.Tensor]], torch.Tensor] | None = None
         """See `lmray.train.reference_cache.ReferenceCache.get`."""
-        self.baseline = 0.0
+        self.baseline: float | torch.Tensor = 0.0
         self.abort_check: Callable[[], None] | None = None
         """Called wherever a step may be aborted, which it does by raising StepAbortedError."""
         self._layers = find_decoder_layers(parallel.model)
         self._bucket_length = make_length_bucketer(parallel.model, device)
         self.isolate_padding = uses_dynamic_rope(parallel.model.config)
         self.needs_cu_seqlens = is_padding_free(parallel.model)
+        self._device = device
+        weights_device = next(parallel.model.parameters()).device  # with offloading, not the one that computes
+        self.scaler = GradScaler(weights_device.type, enabled=get_compute_dtype(parallel.model) == torch.float16)
+        self._one = torch.ones((), device=weights_device)
+        self.scaler.scale(self._one)  # puts the scale where the gradients are
 
     @property
     def model(self) -> torch.nn.Module:
@@ -129,7 +143,13 @@ class Policy:
             fused = self.fused.activate(batch.position_ids_BT, tree) if self.fused else mixed_precision(self.model)
             for context in (fused, *(make(batch) for make in self.loss_contexts), self.abort_points()):
                 stack.enter_context(context)
+            stack.enter_context(self._declare_packing(batch))
             return (loss or self.objective.loss)(self, batch)
+
+    def _declare_packing(self, batch: Batch) -> AbstractContextManager[None]:
+        if batch.position_ids_BT.is_cpu or self.isolate_padding or not batch.lengths:
+            return nullcontext()
+        return declare_packing(batch.position_ids_BT, is_packed=any(len(row) > 1 for row in batch.lengths))
 
     def logprobs(self, batch: Batch, *, reference: bool = False) -> torch.Tensor:
         """(E,) log-probability of each example's supervised tokens; see `token_logprobs`."""
@@ -242,68 +262,77 @@ class Policy:
     ) -> StepReport:
         """Takes optimizer step number `step` on this rank's micro-batches, which are already on the device (see
         `MicroBatches`). The update is skipped if the loss or the gradient norm is not finite; otherwise `on_update` is
-        called right after it. If StepAbortedError is raised, call `abort_step`."""
+        called right after it. If scaled gradients overflowed, all ranks repeat the step at half the scale, so no rows
+        are lost. If StepAbortedError is raised, call `abort_step`."""
         micro_batches = MicroBatches(batches, num_dummy)
-        loss = self.forward_backward(micro_batches)
-        grad_norm = self.optim_step(learning_rate, step=step, is_finite=math.isfinite(loss), on_update=on_update)
-        supervised, tokens = (
-            self.parallel.all_reduce_sum(sum(getattr(batch, name) for batch in micro_batches.real_batches))
-            for name in ("num_supervised", "num_tokens")
+        while True:
+            mean_loss = self.forward_backward(micro_batches)
+            loss, grad_norm, scale = self.optim_step(learning_rate, loss=mean_loss, step=step, on_update=on_update)
+            if math.isfinite(grad_norm) or not math.isfinite(loss) or scale <= MIN_LOSS_SCALE:
+                break
+        supervised, tokens, computed = (
+            int(self.parallel.all_reduce_sum(sum(getattr(batch, name) for batch in micro_batches.real_batches)))
+            for name in ("num_supervised", "num_tokens", "num_computed_tokens")
         )
         balancing = self.load_balancing
         metrics = balancing.pop_metrics(len(batches), num_dummy, self.parallel.all_reduce_sum) if balancing else {}
-        return StepReport(loss, grad_norm, int(supervised), int(tokens), metrics)
+        metrics |= {"train.loss_scale": scale} if self.scaler.is_enabled() else {}
+        return StepReport(loss, grad_norm, supervised, tokens, metrics, computed)
 
     def abort_step(self) -> None:
         """Discards the gradients of a step that was aborted before its update."""
         self.parallel.zero_grad()
         use_averaged_weights(self.parallel.optimizer, True)
 
-    def forward_backward(self, micro_batches: MicroBatches) -> float:
-        """Accumulates the gradient of the objective's mean over all ranks' micro-batches, and returns the mean."""
+    def forward_backward(self, micro_batches: MicroBatches) -> torch.Tensor:
+        """Accumulates the gradient of the objective's mean over all ranks' micro-batches, times the loss scale, and
+        returns the mean: a scalar on the device."""
         count = self.parallel.all_reduce_sum(sum(self.objective.count(batch) for batch in micro_batches.real_batches))
         if not count:  # every advantage of this step was zero
-            return 0.0
+            return self._sum_over_ranks([])
         self.model.train()
         use_averaged_weights(self.parallel.optimizer, False)
         if self.objective.baseline is not None:
             with torch.no_grad():
                 sums = [self._loss(batch, self.objective.baseline) for batch in micro_batches.batches]
-            real_sums = sums[: len(micro_batches.real_batches)]
-            self.baseline = self.parallel.all_reduce_sum(sum(map(float, real_sums))) / count
-        total = 0.0
+            self.baseline = self._sum_over_ranks(sums[: len(micro_batches.real_batches)]) / count
+        losses = []
         for number, batch in enumerate(micro_batches.batches, 1):
             HEARTBEAT.beat(f"micro-batch {number} of {len(micro_batches.batches)}")
             if self.abort_check is not None:
                 self.abort_check()
             loss_sum = self._loss(batch) * (number <= len(micro_batches.real_batches))
-            self.parallel.backward(loss_sum / count, last=number == len(micro_batches.batches))
-            total += float(loss_sum.detach())
-        return self.parallel.all_reduce_sum(total) / count
+            self.parallel.backward(self.scaler.scale(loss_sum / count), last=number == len(micro_batches.batches))
+            losses.append(loss_sum.detach())
+        return self._sum_over_ranks(losses) / count
+
+    def _sum_over_ranks(self, scalars: Sequence[torch.Tensor]) -> torch.Tensor:
+        return self.parallel.all_reduce_tensor(sum(scalars, torch.zeros((), dtype=torch.float64, device=self._device)))
 
     def optim_step(
-        self,
-        learning_rate: float,
-        *,
-        step: int = 0,
-        is_finite: bool = True,
-        on_update: Callable[[], None] | None = None,
-    ) -> float:
-        """Clips the gradient, updates the weights, and returns the gradient norm before clipping. All ranks skip the
-        update unless the loss `is_finite` and the norm is too."""
+        self, learning_rate: float, *, loss: torch.Tensor, step: int = 0, on_update: Callable[[], None] | None = None
+    ) -> tuple[float, float, float]:
+        """Clips the gradient and updates the weights. Returns the value of `loss`, the gradient norm before clipping,
+        and the loss scale that the step had. All ranks skip the update unless loss and norm are finite."""
         HEARTBEAT.beat("optimizer step")
-        for group in self.parallel.optimizer.param_groups:
+        optimizer = self.parallel.optimizer
+        for group in optimizer.param_groups:
             group["lr"] = learning_rate * group.get("lr_scale", 1.0)
         penalty = self.adapter.regularization_loss(self.model) if self.adapter else None
         if penalty is not None:
-            penalty.backward()
-        grad_norm = self.parallel.clip_grad_norm(self.max_grad_norm)
-        if is_finite and math.isfinite(grad_norm):
+            self.scaler.scale(penalty).backward()
+        scale = self.scaler.scale(self._one)
+        if self.scaler.is_enabled() and any(weight.grad is not None for weight in self.model.parameters()):
+            self.scaler.unscale_(optimizer)
+            self.scaler.update()
+        scalars = (loss, self.parallel.clip_grad_norm(self.max_grad_norm), scale)
+        loss_value, grad_norm, scale_value = _read_together(scalars, self._device)
+        if math.isfinite(loss_value) and math.isfinite(grad_norm):
             self.parallel.optimizer_step(on_update=lambda: self._after_update(step, on_update))
         else:
-            self.parallel.optimizer.zero_grad(set_to_none=True)
-        use_averaged_weights(self.parallel.optimizer, True)  # a schedule-free optimizer's, for evaluation and saving
-        return grad_norm
+            optimizer.zero_grad(set_to_none=True)
+        use_averaged_weights(optimizer, True)  # a schedule-free optimizer's, for evaluation and saving
+        return loss_value, grad_norm, scale_value
 
     def _after_update(self, step: int, on_update: Callable[[], None] | None) -> None:
         """Notifies the caller and the adapter, and frees the optimizer state of parameters that are now frozen."""
@@ -315,3 +344,8 @@ class Policy:
         state = self.parallel.optimizer.state
         for parameter in [parameter for parameter in state if not parameter.requires_grad]:
             del state[parameter]
+
+
+def _read_together(scalars: Sequence[torch.Tensor], device: str) -> list[float]:
+    """The values of `scalars`, which are on `device` or on the CPU, with one host synchronization."""
+    return torch.stack([scalar.double().to(device, non_blocking=scalar.is_cpu) for scalar in scalars]).tolist()

@@ -2,16 +2,18 @@
 
 The run folder holds `job.yaml`, `plan.json`, `data.json`, `events.jsonl`, `progress.json`, `attempts.json`,
 checkpoints, `adapter/` or `model/`, `answers-*.jsonl`, `loss.png`, `report.html` and, written last, `result.json`.
-Images add `thumbnails/`, pruning `masks.jsonl`, an OOM `memory.json`, and a hang `stacks-RANK.txt`. A run with a
-`result.json` is finished and is not run again.
+Images add `thumbnails/`, pruning `masks.jsonl`, an OOM `memory.json`, a hang `stacks-RANK.txt`, and profiling
+`trace-RANK.json.gz`. A run with a `result.json` is finished and is not run again.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
+from statistics import median_high
 from typing import Any
 
 import torch
@@ -29,12 +31,15 @@ from lmray.job import TrainJob
 from lmray.metrics.events import EventLog
 from lmray.models.chat import RECORDED_FIELDS
 from lmray.models.loading.load import get_pad_token_id, save_tokenizer
+from lmray.models.precision import allow_tf32
 from lmray.resources.hardware import Machine, limit_onednn_cache
 from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.storage.store import open_store
 from lmray.trackers.base import TrackedRun
 from lmray.train.callbacks.base import TrainerCallback
 from lmray.train.callbacks.early_stopping import EarlyStoppingCallback
+from lmray.train.callbacks.loss_scale import LossScaleCallback
+from lmray.train.callbacks.profiler import ProfilerCallback
 from lmray.train.callbacks.pruning import PruningCallback
 from lmray.train.callbacks.tracking import TrackingCallback
 from lmray.train.callbacks.weight_averaging import WeightAveragingCallback
@@ -106,7 +111,8 @@ def train(
     while True:
         micro_batch = ctx.broadcast_from_rank0(lambda: choose_micro_batch_size(job, ctx))
         try:
-            return _attempt(job, planned, prepared, ctx, started=started, micro_batch=micro_batch, **options)
+            with allow_tf32() if job.train.tf32 else nullcontext():
+                return _attempt(job, planned, prepared, ctx, started=started, micro_batch=micro_batch, **options)
         except StepOutOfMemoryError as error:
             oom = error.to_json(micro_batch=micro_batch, rank=ctx.rank)
         handle_oom(job, planned, prepared, ctx, oom)  # outside `except`, whose traceback holds the model
@@ -174,6 +180,10 @@ def _make_trainer(
         built_in.append(ReferenceCache(collator, source, num_rows=plan.data["rows"], rows_per_step=plan.rows_per_step))
     if policy.method_callback is not None:
         built_in.append(PruningCallback(policy.method_callback, job, plan, prepared, collator=collator))
+    if policy.scaler.is_enabled():
+        built_in.append(LossScaleCallback(policy.scaler))
+    if job.train.profile:
+        built_in.append(ProfilerCallback(ctx, steps=plan.steps))
     if job.train.weight_averaging is not None:
         built_in.append(WeightAveragingCallback(job.train.weight_averaging, policy.parallel, steps=plan.steps))
     if job.train.early_stopping_patience is not None:
@@ -259,14 +269,15 @@ def _train_metrics(trainer: Trainer) -> dict[str, float]:
     """Summary metrics from the event log, which includes earlier attempts."""
     events = EventLog(trainer.ctx.folder / "events.jsonl").read()
     last = events[-1] if events else {}
-    speeds = sorted(event["train.tokens_per_s"] for event in events if "train.tokens_per_s" in event)
     metrics: dict[str, float] = {"train.steps": trainer.state.step}
     names = [name for name in last if name == "train.loss" or name.startswith("eval.")]
     metrics |= {name: last[name] for name in names if name != "eval.seconds"}
     metrics |= {name: value for event in events[:1] for name, value in event.items() if name.startswith("base.")}
     compiling = [event["train.compile_seconds"] for event in events if "train.compile_seconds" in event]
     metrics |= {"train.compile_seconds": sum(compiling)} if compiling else {}
-    metrics |= {"train.tokens_per_s": speeds[len(speeds) // 2]} if speeds else {}
+    for name in ("train.tokens_per_s", "train.mfu"):
+        if values := [event[name] for event in events if name in event]:
+            metrics[name] = median_high(values)
     gpu = [event["train.peak_gpu_memory_bytes"] for event in events if "train.peak_gpu_memory_bytes" in event]
     metrics |= {"train.peak_gpu_memory_bytes": max(gpu)} if gpu else {}
     result_step = trainer.monitor.best_step if trainer.best_folder else trainer.state.step

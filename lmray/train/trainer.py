@@ -12,13 +12,14 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 
 from lmray.evaluate.loss import held_out_batches, held_out_loss
 from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
 from lmray.metrics.names import get_metric
+from lmray.resources.peak_flops import get_peak_flops
 from lmray.schedules.base import compute_learning_rate
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.checkpoint import (
@@ -187,12 +188,15 @@ class Trainer:
             raise
 
     def _step_metrics(self, report: StepReport, lr: float, seconds: float) -> dict[str, float]:
+        per_token, per_supervised = self.plan.flops["token"], self.plan.flops["supervised_token"]
+        flops = report.num_computed_tokens * per_token + report.num_supervised * per_supervised
         return {
             "train.loss": report.loss,
             **report.metrics,
             "train.learning_rate": lr,
             "train.grad_norm": report.grad_norm,
             "train.tokens_per_s": report.num_tokens / seconds,
+            "train.mfu": flops / seconds / self._peak_flops,
             "train.tokens": report.num_tokens,
             "train.supervised_tokens": report.num_supervised,
             "train.samples": self.state.samples,
@@ -200,10 +204,17 @@ class Trainer:
             **peak_memory_bytes(self.ctx.device),
         }
 
+    @cached_property
+    def _peak_flops(self) -> float:
+        """Of all ranks' devices together. First read after a step, so that a measurement does not delay the start."""
+        return self.policy.parallel.all_reduce_sum(get_peak_flops(self.ctx.device, self.plan.dtype))
+
     def _check_divergence(self, problem: str | None, metrics: dict[str, float]) -> None:
         """Raises DivergenceError, naming the step's rows, if the monitor found a `problem`."""
         if problem is not None:
             step = self.state.step
+            if self.plan.dtype == "float16":
+                problem += " (in float16, whose range some models exceed: try `model.dtype=float32`)"
             rows, indices = self._source.get_batch((step - 1) * self.plan.rows_per_step)
             batch = [rows[index] for index in indices]
             raise_divergence(problem, self.ctx, run_name=self.job.name, step=step, rows=batch, metrics=metrics)

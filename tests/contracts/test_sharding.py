@@ -36,7 +36,7 @@ def step(placed) -> float:
     """Two micro-batches, then the optimizer; returns the gradient's norm."""
     for number, ids in enumerate(([5, 6, 7], [8, 9]), 1):
         placed.backward(placed.model(torch.tensor([ids])).logits.square().sum(), last=number == 2)
-    norm = placed.clip_grad_norm(1e-3)
+    norm = float(placed.clip_grad_norm(1e-3))
     placed.optimizer_step()
     return norm
 
@@ -54,7 +54,7 @@ def test_gradients_are_clipped_to_the_norm_and_not_below(strategy, tiny_model):
     placed = place(strategy, tiny_model)
     placed.backward(placed.model(torch.tensor([[5, 6, 7]])).logits.square().sum(), last=True)
     norm = placed.clip_grad_norm(1e-3)
-    assert norm > 1e-3 and placed.clip_grad_norm(1e9) == pytest.approx(1e-3, rel=1e-2)
+    assert norm > 1e-3 and float(placed.clip_grad_norm(1e9)) == pytest.approx(1e-3, rel=1e-2)
 
 
 def test_resume_matches_uninterrupted_training(strategy, tiny_model, tmp_path):

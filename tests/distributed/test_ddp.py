@@ -32,7 +32,7 @@ def _gradients(rank: int) -> tuple[list[list[float] | None], float]:
     for number in (1, 2):  # two micro-batches, one all-reduce
         placed.backward(placed.model(rank), last=number == 2)
     found = [None if one.grad is None else one.grad.tolist() for one in placed.model.parameters()]
-    norm = placed.clip_grad_norm(1e9)
+    norm = float(placed.clip_grad_norm(1e9))
     dist.destroy_process_group()
     return found, norm
 

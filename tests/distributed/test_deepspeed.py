@@ -88,7 +88,7 @@ def trained(one: ParallelModel, first: int, last: int, *, rank: int = 0, ranks: 
             loss = torch.nn.functional.cross_entropy(logits_TV, row_T[1:], reduction="sum") * (number <= len(mine))
             one.backward(loss / DATA[:, 1:].numel(), last=number == len(parts))
             total += loss.item()
-        norm = one.clip_grad_norm(0.3)
+        norm = float(one.clip_grad_norm(0.3))
         one.optimizer_step()
         steps.append((one.all_reduce_sum(total) / DATA[:, 1:].numel(), norm))
     return steps
@@ -252,7 +252,7 @@ def test_non_finite_gradient_shows_in_the_norm(tiny_model):
     for stage in (2, 3):
         one = placed(Deepspeed(stage=stage), tiny_model, "lora")
         one.backward(one.model(input_ids=DATA[:1]).logits.sum() * float("inf"), last=True)
-        assert not torch.isfinite(torch.tensor(one.clip_grad_norm(1.0)))
+        assert not torch.isfinite(one.clip_grad_norm(1.0))
     assert torch.distributed.get_world_size() == 1
 
 

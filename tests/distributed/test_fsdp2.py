@@ -55,7 +55,7 @@ def _steps(placed, ids: torch.Tensor, *, again: bool = False) -> list[float]:
             loss = torch.nn.functional.cross_entropy(logits[0, :-1], part[0, 1:], reduction="sum")
             placed.backward(loss / IDS.numel(), last=number == len(ids))
             total += loss.item() / IDS.numel()
-        norms.append(placed.clip_grad_norm(1.0))
+        norms.append(float(placed.clip_grad_norm(1.0)))
         placed.optimizer_step()
         losses.append(placed.all_reduce_sum(total))
     return [*losses, *norms]

@@ -32,6 +32,8 @@ MACHINE = Check("machine", "the GPU, its driver, package versions", 90)
 CHECKS = (
     Check("lora", "LoRA on a model of 316M parameters: throughput, peak memory", 150),
     Check("packing", "packed and unpacked examples give the same loss, for each installed attention", 150),
+    Check("step", "one host synchronization per step, MFU, and a profiler trace with GPU kernels", 120),
+    Check("precision", "float16 with loss scaling, and TF32, against float32: losses and throughput", 120),
     Check("endpoint", "the native engine behind the endpoint: memorized responses, throughput", 150),
     Check("qlora", "QLoRA: LoRA on 4-bit weights (nf4)", 120),
     Check("full", "full fine-tuning", 120),
@@ -112,7 +114,7 @@ def _environment(device: str, folder: Path) -> dict[str, str]:
 
 
 def _print_outcome(one: Outcome) -> None:
-    print(f"{one.outcome}  {one.check:<9}{one.seconds:>6.1f} s  {one.figure}", flush=True)
+    print(f"{one.outcome}  {one.check:<10}{one.seconds:>6.1f} s  {one.figure}", flush=True)
     for line in one.last_lines:
         print(f"      | {line}", flush=True)
 

@@ -110,7 +110,9 @@ class Place:
         path.write_text(json.dumps(tree, indent=2), encoding="utf-8")  # JSON is YAML
         return path
 
-    def train_here(self, job: Any, *, device: str | None = None, stop_at: int | None = None) -> Result:
+    def train_here(
+        self, job: Any, *, device: str | None = None, stop_at: int | None = None, callbacks: Sequence[Any] = ()
+    ) -> Result:
         """Trains in this process, without Ray; `stop_at`: request a stop after this many steps."""
         asked = iter(range(1, 10**9))
         context = LocalContext(
@@ -119,7 +121,7 @@ class Place:
             device=device or ("cuda:0" if self.on_gpu else "cpu"),
             stop=lambda: stop_at is not None and next(asked) >= stop_at,
         )
-        return train(job, context)
+        return train(job, context, callbacks=callbacks)
 
 
 def save_tokenizer(folder: Path, vocab_size: int) -> None:

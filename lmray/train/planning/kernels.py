@@ -34,9 +34,11 @@ def choose_attention(
     if device == "cpu" and requested in GPU_ATTENTION:
         found = f"`{requested}` cannot train on a CPU: {GPU_ATTENTION[requested]}"
         raise ConfigError("model.attn_implementation", found, allowed="auto, eager, sdpa")
-    if requested == FLASH and dtype != "bfloat16":
+    if requested == FLASH and dtype == "float32":
         found, hint = f"`{requested}` does not support {dtype}", "set `model.dtype: bfloat16`, or use `sdpa`"
         raise ConfigError("model.attn_implementation", found, hint=hint)
+    if requested == FLASH and dtype == "float16" and not all(machine.gpu_bfloat16 for machine in machines):
+        raise ConfigError("model.attn_implementation", f"`{requested}` needs an Ampere GPU or newer", hint="use `sdpa`")
     if requested == FLASH and (missing := _describe_missing("flash_attn", machines)):
         return requested, f"set by the job; {missing}, so `transformers` fetches its kernels from the Hub"
     return requested, "set by the job"
@@ -48,7 +50,7 @@ def _why_not_flash(job: TrainJob, support: PackingSupport, machines: Sequence[Ma
         return "sequences need neither a mask nor padding, so `flash_attention_2` gains nothing"
     if support.flash_unsupported_reason:
         return f"`flash_attention_2` is not supported: {support.flash_unsupported_reason}"
-    if dtype != "bfloat16":
+    if dtype == "float32":
         return f"`flash_attention_2` does not support {dtype}"
     if old := [machine.name for machine in machines if not machine.gpu_bfloat16]:
         return f"`flash_attention_2` does not run on the GPU of {old[0]}"

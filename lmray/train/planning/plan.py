@@ -11,7 +11,6 @@ from lmray.config import dump
 from lmray.data.batching.prefix_sharing import PrefixSharing
 from lmray.job import TrainJob
 from lmray.libraries import assume_installed
-from lmray.models.precision import choose_common_dtype
 from lmray.models.rope import RopeScaling
 from lmray.models.shape import ModelShape
 from lmray.resources.capacity import find_eligible_nodes
@@ -34,6 +33,7 @@ from lmray.train.planning.memory import (
     estimate_sequence_bytes,
 )
 from lmray.train.planning.parts import add_tower_flops, describe_parts, find_part_warnings, resume_targets
+from lmray.train.planning.precision import choose_dtype, find_precision_warnings
 from lmray.train.planning.prefix_sharing import choose_prefix_sharing
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.row_counts import describe_rows
@@ -54,8 +54,6 @@ from lmray.train.planning.steps import (
     describe_steps,
 )
 from lmray.units import human_bytes, human_count
-
-RESUMED_REASON = "as at the start of the run"
 
 
 @dataclass(frozen=True)
@@ -94,7 +92,8 @@ class TrainPlan:
     row_bytes: int
     """Memory of one more sequence in the micro-batch."""
     flops: Mapping[str, float]
-    """FLOPs of `step` (one optimizer step on all workers), `eval` (one validation pass) and `total` (the whole run)."""
+    """FLOPs of `step` (one optimizer step on all workers), `eval` (one validation pass) and `total` (the whole run);
+    for MFU, those of the forward and backward pass per `token`, and in addition per `supervised_token`."""
     warnings: tuple[str, ...]
     """Valid settings that are probably unintended."""
 
@@ -233,7 +232,7 @@ def _build_plan(
     adapter = resume_targets(job.adapter.with_tokens(prepared.model.token_ids), previous)
     job = job.model_copy(update={"adapter": adapter})
     device = "cuda" if job.resources.gpus_per_worker else "cpu"
-    dtype, dtype_reason = _choose_dtype(job, machines, previous)
+    dtype, dtype_reason = choose_dtype(job, prepared, machines, previous)
     attention, attention_reason = choose_attention(job, prepared.packing_support, machines, dtype=dtype, device=device)
     for check in (check_virtual_tokens, check_reference, check_pruning):
         check(job)
@@ -278,7 +277,7 @@ def _build_plan(
         ),
         row_bytes=estimate_sequence_bytes(shape, micro_batch, dtype, device=device),
         flops=add_tower_flops(flops, prepared, shape, rows_per_step=rows_per_step, steps=steps),
-        warnings=(*_dtype_warnings(dtype, dtype_reason), *warnings),
+        warnings=(*find_precision_warnings(job, machines, dtype=dtype, reason=dtype_reason), *warnings),
     )
     return _add_prefix_sharing(plan, job, prepared, shape)
 
@@ -309,18 +308,6 @@ def _add_prefix_sharing(plan: TrainPlan, job: TrainJob, prepared: PreparedTraini
         reasons={**plan.reasons, "prefix_sharing": f"sharing {'on' if choice.sharing else 'off'}: {choice.reason}"},
         flops={**plan.flops, "step": plan.flops["step"] - saved, "total": total},
     )
-
-
-def _choose_dtype(job: TrainJob, machines: Sequence[Machine], previous: Mapping[str, Any] | None) -> tuple[str, str]:
-    """The compute dtype and the reason. A resumed run keeps its dtype."""
-    dtype, reason = choose_common_dtype(job.model.dtype, machines, on_gpu=job.resources.gpus_per_worker > 0)
-    if previous is None or previous["dtype"] == dtype:
-        return dtype, reason
-    return previous["dtype"], f"{RESUMED_REASON}, to preserve its loss curve; a new run would use {dtype}: {reason}"
-
-
-def _dtype_warnings(dtype: str, reason: str) -> list[str]:
-    return [f"{dtype} {reason}"] if reason.startswith(RESUMED_REASON) else []
 
 
 def _compute_schedule(job: TrainJob, num_rows: int, previous: Mapping[str, Any] | None) -> tuple[int, int, int]:

@@ -10,10 +10,12 @@ from typing import Any
 
 from lmray.context import Result
 from lmray.evaluate.completions import CompletionRecord
+from lmray.evaluate.judge_report import render_judge_section
 from lmray.evaluate.page import (
     INTERVALS,
     format_delta,
     format_metric,
+    format_name,
     get_change_style,
     render_completions,
     select_table_metrics,
@@ -64,6 +66,7 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
         *_oom_section(run),
         *_headline_section(run),
         *render_base_vs_tuned(run.metrics, run.deltas),
+        *render_judge_section(folder),
         render_heading("Training curves"),
         render_image(losses.read_bytes(), "Loss over steps"),
         '<div class="grid">',
@@ -133,6 +136,8 @@ def _headline_section(run: RunRecord) -> Iterator[str]:
             figures.append((label, f"{metrics[name]:.4g}"))
     if "train.tokens_per_s" in metrics:
         figures.append(("tokens/s, median" if run.result else "tokens/s", f"{metrics['train.tokens_per_s']:,.0f}"))
+    if "train.mfu" in metrics:
+        figures.append(("MFU, median" if run.result else "MFU", f"{metrics['train.mfu']:.1%}"))
     if "train.peak_memory_bytes" in metrics:
         figures.append(("peak memory of a worker", human_bytes(metrics["train.peak_memory_bytes"])))
     yield render_cards(figures)
@@ -157,7 +162,7 @@ def _change_row(name: str, metrics: Mapping[str, float], delta: Mapping[str, flo
     low, high = (delta["low"], delta["high"]) if delta else (gain, gain)
     change = number_cell(format_delta(delta) if delta else f"{gain:+.4g}", get_change_style(name, low=low, high=high))
     texts = (number_cell(format_metric(key, metrics)) for key in (base_name, name))
-    return Cell(name[5:], title=get_metric(name).help), *texts, change
+    return Cell(format_name(name[5:]), title=get_metric(name).help), *texts, change
 
 
 def render_metrics_table(metrics: Mapping[str, float]) -> str:

@@ -1,0 +1,59 @@
+"""The peak FLOP/s of a device, the denominator of MFU: from a table for common data center GPUs, else measured."""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+from functools import cache
+
+import torch
+
+GPU_TFLOPS: dict[str, dict[str, float]] = {
+    r"\bB200\b": {"half": 2250},
+    r"\bH100 NVL\b": {"half": 835},
+    r"\bH100 PCIe\b": {"half": 756, "tf32": 378, "float32": 51.2},
+    r"\bH100\b|\bH200\b(?! NVL)": {"half": 989, "tf32": 494.7, "float32": 66.9},
+    r"\bA100\b": {"half": 312, "tf32": 156, "float32": 19.5},
+    r"\bL40S\b": {"half": 362},
+    r"\bL4\b": {"half": 121, "tf32": 60, "float32": 30.3},
+    r"\bT4\b": {"half": 65, "float32": 8.1},
+    r"\bV100-SXM": {"half": 125, "float32": 15.7},
+    r"\bV100-PCIE": {"half": 112, "float32": 14},
+    r"\bMI300X\b": {"half": 1300},
+}
+"""Dense TFLOP/s by pattern of the device name; the first match counts. `half`: bfloat16 or float16. The figures are
+those of the vendors' datasheets, as quoted by torchtitan (`get_peak_flops`) and Lightning (`_CUDA_FLOPS`)."""
+MATMUL_SIZES = (256, 512, 1024, 2048, 4096)
+MIN_MATMUL_S = 0.003
+"""A matmul that takes this long saturates the device, so no larger one is tried."""
+
+
+def get_peak_flops(device: str, dtype: str) -> float:
+    """Peak FLOP/s of matmuls in `dtype` on `device`, with this process's threads and TF32 setting."""
+    tf32 = device.startswith("cuda") and torch.backends.cuda.matmul.allow_tf32
+    listed = find_gpu_flops(torch.cuda.get_device_name(device), dtype, tf32=tf32) if device.startswith("cuda") else None
+    return listed or _measure_peak_flops(device, dtype, (torch.get_num_threads(), tf32))
+
+
+def find_gpu_flops(name: str, dtype: str, *, tf32: bool = False) -> float | None:
+    """The table's peak FLOP/s of the GPU `name`, if it has them. A MIG instance is only a part of its GPU."""
+    row = next((row for pattern, row in GPU_TFLOPS.items() if re.search(pattern, name) and "MIG" not in name), {})
+    tflops = row.get(("tf32" if tf32 else "float32") if dtype == "float32" else "half")
+    return tflops and tflops * 1e12
+
+
+@cache
+def _measure_peak_flops(device: str, dtype: str, settings: object) -> float:
+    """The fastest of a few square matmuls, once per process and `settings`. Draws no random numbers."""
+    peak = 0.0
+    for size in MATMUL_SIZES:
+        matrix, fastest_s = torch.full((size, size), 0.01, dtype=getattr(torch, dtype), device=device), math.inf
+        for _ in range(4):  # the first loads kernels
+            started = time.perf_counter()
+            float((matrix @ matrix)[0, 0])  # reading a value synchronizes the device
+            fastest_s = min(fastest_s, time.perf_counter() - started)
+        peak = max(peak, 2 * size**3 / fastest_s)
+        if fastest_s > MIN_MATMUL_S:
+            break
+    return peak
