@@ -18,6 +18,7 @@ from lmray.config import Component
 from lmray.context import RunContext
 from lmray.job import TrainArgs, TrainJob
 from lmray.methods._load_balancing import LoadBalancing
+from lmray.methods._masking import make_fused_kernels
 from lmray.methods.base import ModelFinalizer
 from lmray.models.kernels.fused import FusedKernels
 from lmray.models.kernels.liger import LigerKernels
@@ -76,7 +77,7 @@ def make_policy(
         inputs.max_over_ranks = _make_tower_sync(job, sharding, parallel, ctx)
     objective = job.method.objective()
     method_callback = job.method.make_callback(parallel, steps=plan.steps, seed=job.train.seed)
-    fused = FusedKernels(parallel.model) if plan.kernels == "fused" else None
+    fused = make_fused_kernels(parallel.model, method_callback) if plan.kernels == "fused" else None
     liger = LigerKernels(parallel.model) if plan.kernels == "liger" else None
     loss_contexts = make_loss_contexts(job.train, parallel.model, fused, liger)
     coefficient = plan.model.get("router_aux_loss_coef")
