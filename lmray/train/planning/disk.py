@@ -155,7 +155,7 @@ def _list_node_needs(
     hint = "set TMPDIR on the workers to a larger volume"
     hint += ", or `resources.async_checkpoints=false`" if job.resources.async_checkpoints else ""
     needs = [DiskNeed("scratch", scratch, _count_scratch(job, sizes, share=share, has_rank0=has_rank0), hint)]
-    if sizes["download"]:
+    if sizes["download"] and commit:  # a folder in the Hub's cache has none, and is not downloaded
         needs.append(make_download_need(count_shards(source, commit).missing_bytes))
     if _uses_bucket(job):  # uploaded shards move into the local mirror if it is on the same disk
         retained = min(sizes["num_saves"] - 1, MAX_CHECKPOINTS) if is_same_file_system(scratch, folder) else 0
