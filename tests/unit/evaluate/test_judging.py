@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import json
+import shutil
 
 import pytest
+from safetensors.torch import load_file, save_file
 from sklearn.metrics import cohen_kappa_score
 
 from lmray.cli.preflight import check_evaluate, check_synthesize
-from lmray.config import Document, decode
+from lmray.config import Document, decode, dump
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, DataError
 from lmray.evaluate import evaluator
 from lmray.evaluate.program import evaluate
 from lmray.evaluate.review import count_votes, write_sheet
-from lmray.job import EvaluateJob
+from lmray.job import EvaluateJob, FederateJob
 from lmray.programs import run_in_process
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder
+from lmray.train.planning.plan import make_plan
+from lmray.train.reporting.report import write_report
 from tests.unit.generate.teacher import Teacher, make_job, read_rows
 from tests.unit.tasks.judge_server import judge, running_judge  # noqa: F401
 
@@ -117,6 +121,20 @@ def test_training_saves_its_model_if_the_judge_fails_and_resumes(tiny_model, tin
     result = run_here(job.changed({"evaluate.tasks": [judge.settings()]}), tmp_path / "scratch")
     assert (result.metrics["base.judge_score"], result.metrics["eval.judge_score"]) == (0.375, 0.65)
     assert "eval.judge_score" in result.details["deltas"]["tuned"] and generated == ["base", "tuned"]
+    assert "Model-judged scores" in write_report(run_folder(job), result).read_text(encoding="utf-8")
+
+
+@pytest.mark.slow
+def test_judges_are_in_the_plan_and_the_run_key_of_training(tiny_model, tiny_data, tmp_path, judge):
+    local, plans = shutil.copytree(tiny_model, tmp_path / "judge"), []
+    method = {"name": "grpo", "rewards": [{"name": "judge", "model": str(local)}], "num_generations": 2}
+    job = tiny_job(tiny_model, tiny_data, tmp_path).changed({"method": method, "evaluate.tasks": [judge.settings()]})
+    for _ in range(2):
+        plans.append(make_plan(job))
+        weights = {name: tensor + 1 for name, tensor in load_file(local / "model.safetensors").items()}
+        save_file(weights, local / "model.safetensors", {"format": "pt"})
+    assert plans[0].run_key != plans[1].run_key and plans[0].memory_bytes["judge"] > 0
+    assert any(judge.url in line and "are sent there" in line for line in plans[0].summary_lines())
 
 
 def test_judge_filters_synthetic_rows_without_seeing_them_as_their_own_reference(tiny_model, tmp_path, judge):
@@ -134,3 +152,11 @@ def test_judge_filters_synthetic_rows_without_seeing_them_as_their_own_reference
     assert len(judge.requests) == 5 and "REFERENCE" not in str(judge.requests)
     assert read_rows(result)[0]["provenance"]["judges"] == [f"big at {judge.url}"]
     assert any(judge.url in line for line in check_synthesize(job, cluster=False, examples=0).lines)
+
+
+def test_federation_refuses_tasks_that_reach_beyond_a_site(judge, tiny_model, tiny_data, tmp_path):
+    train = dump(tiny_job(tiny_model, tiny_data, tmp_path))
+    for task, message in ((judge.settings(), "to a judge"), ({"name": "retention", "source": "/x"}, "own data")):
+        tree = {"name": "f", "job": train | {"evaluate": {"tasks": [task]}}, "sites": [{"name": "a"}, {"name": "b"}]}
+        with pytest.raises(ConfigError, match=message):
+            decode(FederateJob, Document("job", tree | {"aggregator": "fedavg", "superlink": {"address": "h:1"}}))
