@@ -1,7 +1,9 @@
-"""Rollout throughput, and the reward that online RL gains.
+"""Training steps with shared prefixes, rollout throughput, and the reward that online RL gains.
 
-    lmray bench align [--parts sampling,learning] [--seeds 3] [--store FOLDER]
+    lmray bench align [--parts dpo,grpo,sft,sft-distinct,sampling,learning] [--seeds 3] [--store FOLDER]
 
+`dpo`, `grpo`: steps beside TRL's trainers and beside lmray without prefix sharing. `sft`, `sft-distinct`: steps with
+and without a common system prompt.
 `sampling`: eight completions of each of eight prompts of the demo's data, by SmolLM2-135M with a LoRA adapter,
 interleaving the engine of `raft` and `grpo` with `transformers.generate`. `learning`: `configs/train/grpo.yaml` and
 `raft.yaml` with several seeds, from the demo's adapter, which must be in the store; the same command resumes.
@@ -32,9 +34,11 @@ from lmray.models.precision import resolve_dtype
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))
+from align_steps import PARTS, measure_steps  # noqa: E402
 from machine import describe  # noqa: E402
 
 CONFIGS = HERE.parents[1] / "configs" / "train"
+ALL_PARTS = (*PARTS, "sampling", "learning")
 QUESTIONS, ANSWERS, TOKENS = 8, 8, 64
 
 
@@ -90,12 +94,22 @@ def learning(seeds: int, store: str) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--parts", default="sampling,learning")
+    parser.add_argument("--parts", default=",".join(ALL_PARTS))
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--steps", type=int, default=2, help="training steps in each round")
+    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="of the parts that time steps")
+    parser.add_argument("--contender", action="append", default=[], help="run only this row of their tables")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--store", default=str(Path.home() / ".lmray" / "store"))
     args = parser.parse_args()
-    print(describe(torch.get_num_threads()), flush=True)
+    if unknown := [part for part in args.parts.split(",") if part not in ALL_PARTS]:
+        parser.error(f"--parts has `{unknown[0]}`; allowed: {', '.join(ALL_PARTS)}")
+    threads = torch.get_num_threads()
+    print(describe(threads), flush=True)
+    for part in args.parts.split(","):
+        if part in PARTS:
+            sizes = {"rounds": args.rounds, "steps": args.steps, "threads": threads}
+            print(measure_steps(part, model=args.model, only=args.contender, **sizes), flush=True)
     if "sampling" in args.parts:
         print(sampling(args.rounds), flush=True)
     if "learning" in args.parts:

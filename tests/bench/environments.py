@@ -29,6 +29,7 @@ INSTALLS = {
 PACKAGES = {
     "optipfair": ("optipfair==0.4.2",),
     "trl-liger": ("trl==1.16.0", "liger-kernel==0.8.7"),
+    "trl-align": ("trl==1.20.0",),
     "trl-vision": ("trl==1.20.0",),
 }
 """Peers that run on the libraries that are here."""
