@@ -55,7 +55,7 @@ class DistillationArgs(Config):
 
         def loss(policy: Policy, batch: Batch) -> torch.Tensor:
             teacher = policy.teacher_targets(batch)
-            return supervised_distillation_loss(policy.model, batch.inputs, batch.labels_BT, teacher, mixed)
+            return supervised_distillation_loss(policy.model, batch.inputs, batch.targets, teacher, mixed)
 
         return loss
 
@@ -73,11 +73,11 @@ def make_distillation_loss(gates: MaskGates, weight: float) -> Callable[[Policy,
         with gates.disabled():
             if training:  # the mask search sets the mode of each module itself
                 model.eval()
-            teacher = supervised_lazy_logits(model, batch.inputs, batch.labels_BT)
+            teacher = supervised_lazy_logits(model, batch.inputs, batch.targets)
             if training:
                 model.train()
         return supervised_distillation_loss(
-            model, batch.inputs, batch.labels_BT, teacher, DistillationLoss(weight=weight)
+            model, batch.inputs, batch.targets, teacher, DistillationLoss(weight=weight)
         )
 
     return loss

@@ -92,7 +92,7 @@ class Teacher:
                 isolate_padding=uses_dynamic_rope(self.model.config),
             ).to(str(self.model.device))
             with mixed_precision(self.model):
-                logits = supervised_lazy_logits(self.model, batch.inputs, batch.labels_BT)
+                logits = supervised_lazy_logits(self.model, batch.inputs, batch.targets)
             for index, values_NX in zip(indices, logits.values_NX.split(batch.completion_lengths), strict=True):
                 found[index] = LazyLogits(values_NX, logits.head, self.num_tokens)
         return [found[index] for index in range(len(examples))]

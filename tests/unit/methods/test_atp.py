@@ -344,7 +344,7 @@ def test_distillation_loss_is_the_kl_from_the_unmasked_model(tiny_model):
     ids_BT = torch.arange(24).view(2, 12)
     labels_BT = ids_BT.masked_fill(torch.arange(12) < 5, IGNORE_INDEX)
     inputs = {"input_ids": ids_BT}
-    given: Any = SimpleNamespace(inputs=inputs, labels_BT=labels_BT)
+    given: Any = SimpleNamespace(inputs=inputs, targets=labels_BT)
     open_BTV = model(**inputs).logits.double()
     gates.masks["channels"][:, ::3] = 0.0
     gates.masks["groups"][0, 0] = 0.0

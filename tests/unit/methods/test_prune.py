@@ -123,7 +123,8 @@ def test_a_step_with_a_teacher_equals_the_naive_loss_of_the_pruned_model(job, te
         student_NV, teacher_NV = (model(ids_1T).logits[0, :-1][labels_T >= 0].detach() for model in (pruned, other))
         loss = DistillationLoss(0.3, 0.7, "reverse_kl", 2.0)
         total += float(naive_loss(student_NV, teacher_NV[:, :259], labels_T[labels_T >= 0], loss, k))
-    assert policy.forward_backward(MicroBatches([batch])) == pytest.approx(total / batch.num_supervised, rel=1e-5)
+    found = float(policy.forward_backward(MicroBatches([batch])))
+    assert found == pytest.approx(total / batch.num_supervised, rel=1e-5)
 
 
 def test_the_tuned_dense_artifact_teaches_from_its_cache_and_not_in_calibration(job, tmp_path, monkeypatch):

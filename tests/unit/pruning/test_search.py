@@ -126,7 +126,7 @@ def test_loss_gradient_decides_which_units_are_retained():
     def compute_gradients(leaves):
         groups, channels = leaves
         loss = channels[:, :half].sum() - channels[:, half:].sum() + 0 * groups.sum()
-        return float(loss.detach()), list(torch.autograd.grad(loss, leaves)) if leaves else []
+        return float(loss.detach()), list(torch.autograd.grad(loss, leaves))
 
     for step in range(5, 41):
         scores = search.decide(step, gates, compute_gradients).scores["channels"]
