@@ -125,7 +125,7 @@ def plot_learning_curve(curve: Mapping[str, Any], *, title: str) -> bytes:
     better = "lower" if curve["mode"] == "min" else "higher"
     axis.set(xlabel="training examples", ylabel=f"{curve['metric']} ({better} is better)")
     axis.set_title(f"{title}: {curve['verdict']}", parse_math=False)
-    axis.legend(frameon=False)
+    figure.legend(loc="outside lower center", ncols=2, frameon=False, fontsize=9)
     return render_png(figure)
 
 

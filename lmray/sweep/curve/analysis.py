@@ -119,14 +119,13 @@ def _summarize(curve: LearningCurve) -> str:
         change = describe(fit.changes[index])
         return f"from {sizes[index]:,} to {sizes[index + 1]:,} examples, {metric} changed by {change}"
 
-    last = describe_step(len(fit.changes) - 1)
+    last, is_max = describe_step(len(fit.changes) - 1), curve.job.objectives[metric] == "max"
     if fit.forecast is not None:
         return (
             f"Doubling the data from {sizes[-1]:,} to {2 * sizes[-1]:,} examples is likely to change {metric}, now "
             f"{fit.points[-1].value:.3g}, by {describe(fit.forecast)}. The curve says nothing about more than that."
         )
     if fit.verdict == "not monotone":
-        is_max = curve.job.objectives[metric] == "max"
         worst = int(np.argmin([change.high if is_max else -change.low for change in fit.changes]))
         advice = "More seeds tell whether that is chance; if not, look at the data and the training settings."
         return f"The curve is not monotone, so there is no forecast: {describe_step(worst)}. {advice}"
@@ -136,8 +135,11 @@ def _summarize(curve: LearningCurve) -> str:
     if fit.verdict == "accelerating":
         advice = "More data is likely to help, but a curve that has not begun to level off cannot tell how much."
         return f"The gains are still growing: {last}, more per doubling than before. {advice}"
+    if all(change.low > 0 if is_max else change.high < 0 for change in fit.changes):
+        advice = "More seeds tell whether that is chance."
+        return f"Every doubling so far helped, but too unevenly to tell what the next would bring: {last}. {advice}"
     advice = "More validation examples or more seeds narrow the intervals."
-    return f"The curve is too noisy or uneven to tell what more data would bring: {last}. {advice}"
+    return f"The curve is too noisy to tell what more data would bring: {last}. {advice}"
 
 
 def _list_caveats(curve: LearningCurve) -> list[str]:

@@ -99,6 +99,6 @@ def _classify(gains_G: np.ndarray, gains_RG: np.ndarray, forecast: Interval, *, 
     if -negligible <= gains[-1].low and gains[-1].high <= negligible:
         return "flat"
     growth_G = np.array([0.0, -MAX_GROWTH, 1.0])
-    if gains[-1].low > 0 and Interval.from_samples(gains_G @ growth_G, gains_RG @ growth_G).low > 0:
+    if gains[-1].low > 0 and Interval.from_samples(float(gains_G @ growth_G), gains_RG @ growth_G).low > 0:
         return "accelerating"
     return "improving" if forecast.low > 0 else "noisy"

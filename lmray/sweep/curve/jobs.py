@@ -93,8 +93,8 @@ def check_curve(sweep: SweepJob, folder: Path) -> None:
         job = make_trial_job(sweep, largest.values, largest.id).model_copy(update={"name": sweep.name})
         load_stored_plan(job, prepare_training(job), folder / "trials" / largest.id)
         return
-    fractions, seeds = (sweep.space[key].values or () for key in (FRACTION_KEY, SEED_KEY))
-    jobs = [make_trial_job(sweep, {FRACTION_KEY: fraction, SEED_KEY: seeds[0]}, "0") for fraction in fractions]
+    fractions, seed = sweep.space[FRACTION_KEY].corners, sweep.space[SEED_KEY].corners[0]
+    jobs = [make_trial_job(sweep, {FRACTION_KEY: fraction, SEED_KEY: seed}, "0") for fraction in fractions]
     counts = [prepare_training(job).row_counts for job in jobs]
     _check_sizes(sweep, [count["trained"] for count in counts], counts[-1]["held_out"])
 

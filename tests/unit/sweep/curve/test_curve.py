@@ -165,6 +165,7 @@ def test_resamples_are_paired_and_weigh_tokens():
     [
         ([2.0, 1.6, 1.4, 1.3], 0.001, ["from 80 to 160 examples", "now 1.3, by -0.05 (95 %"]),
         ([2.0, 1.6, 1.4, 1.3], 0.5, ["too noisy", "from 40 to 80 examples"]),
+        ([2.0, 1.98, 1.3, 1.27], 0.001, ["Every doubling so far helped", "too unevenly"]),
         ([2.0, 1.6, 1.4, 1.4], 0.001, ["flat", "1 %"]),
         ([2.0, 2.3, 1.4, 1.3], 0.001, ["not monotone", "from 10 to 20 examples, eval.loss changed by +0.3"]),
         ([2.0, 1.9, 1.7, 1.0], 0.001, ["still growing", "-0.7"]),

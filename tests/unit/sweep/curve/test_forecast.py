@@ -52,7 +52,9 @@ def simulate(generator, errors, *, metric: str, count: int, num_seeds: int = 1, 
     return fit, truth[4] - truth[3]
 
 
-@pytest.mark.parametrize("law", [power_law, rectified_law, uneven_law])
+@pytest.mark.parametrize(
+    "law", [uneven_law, *(pytest.param(law, marks=pytest.mark.slow) for law in (power_law, rectified_law))]
+)
 @pytest.mark.parametrize(
     "setting",
     [
