@@ -30,7 +30,7 @@ def train_with_overflow(rank: int, job) -> None:
         train(job, ctx)
 
 
-@pytest.mark.parametrize("sharding", ["ddp", "fsdp2"])
+@pytest.mark.parametrize("sharding", ["ddp", pytest.param("fsdp2", marks=pytest.mark.slow)])
 def test_ranks_agree_on_an_overflow(tiny_model, tiny_data, tmp_path, sharding):
     def make(name: str, workers: int, **changes):
         settings = {"train__max_steps": 3, "model__dtype": "float16", **split_over_workers(workers), **changes}
