@@ -133,6 +133,7 @@ def evaluate_model(
     *,
     adapter: str | None,
     prefix: str = "eval",
+    loss: float | None = None,
     shots: Sequence[Example] = (),
     device: str = "cpu",
     threads: int = 1,
@@ -141,15 +142,15 @@ def evaluate_model(
 ) -> TargetResult:
     """Run the tasks of `args`. With `adapter=None`, evaluates the base model even if an adapter is attached.
 
-    The loss never uses few-shot examples, from which the model could copy. Outputs in `cache` are not recomputed. A
-    judge's scores are left to `lmray.evaluate.judging`.
+    `loss` is the held-out loss if already known. The loss never uses few-shot examples, from which the model could
+    copy. Outputs in `cache` are not recomputed. A judge's scores are left to `lmray.evaluate.judging`.
     """
     evaluator = ModelEvaluator(model, tokenizer, adapter, shots, device, threads, progress, cache or ResultCache())
     tasks = [task.for_examples(held_out.examples) for task in args.tasks]
     scores: list[tuple[Task, tuple[ScoredExample, ...]]] = []
     for task in tasks:
         if task.needs == "loss" and held_out.rows:
-            sums = evaluator.compute_losses(held_out.rows)
+            sums = evaluator.compute_losses(held_out.rows) if loss is None else [(loss, 1)]
         elif isinstance(task, Retention):
             sums = evaluator.compute_retention_losses(task)
         else:

@@ -106,6 +106,14 @@ def test_choices_alone_generate_nothing_and_record_the_most_likely(loaded, examp
         assert answer.answer == max(answer.log_likelihoods, key=lambda choice: answer.log_likelihoods[choice])
 
 
+def test_known_loss_is_not_recomputed(loaded, examples, args):
+    rows = pack([tokenize_example(loaded.tokenizer, example) for example in examples], max_length=512)
+    found = evaluate_model(
+        loaded.model, loaded.tokenizer, EvalData(examples, rows), args("loss"), adapter=None, loss=1.5
+    )
+    assert found.metrics == {"eval.loss": 1.5, "eval.perplexity": pytest.approx(math.exp(1.5))}
+
+
 def test_unsuitable_tasks_are_rejected_before_loading_a_model(examples, args):
     check_tasks(args("loss", "accuracy", "multiple_choice").tasks, examples)
     with pytest.raises(DataError, match="`options`: is missing"):
