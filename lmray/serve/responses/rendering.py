@@ -10,9 +10,8 @@ import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, count
-from typing import Any, Literal
+from typing import Any, Literal, Protocol
 
-from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.protocol.completion import Delta
 from lmray.serve.protocol.failures import HttpError
 from lmray.serve.protocol.tokens import chat_logprobs
@@ -23,6 +22,11 @@ _INCOMPLETE = {"length": "max_output_tokens", "content_filter": "content_filter"
 """Finish reason -> reason of an incomplete response."""
 _ECHOED = {"model", "instructions", "max_output_tokens", "temperature", "top_p", "tools", "tool_choice"}
 _ECHOED |= {"parallel_tool_calls", "text", "reasoning", "top_logprobs", "metadata"}
+
+
+class TokenCounts(Protocol):
+    num_prompt_tokens: int
+    num_completion_tokens: int
 
 
 @dataclass
@@ -58,7 +62,7 @@ class ResponseRenderer:
         self._num_tokens = self._num_reasoning_tokens = 0
         self._incomplete: str | None = None
 
-    def render(self, deltas: Sequence[Sequence[Delta]], stats: RequestStats) -> Mapping[str, Any]:
+    def render(self, deltas: Sequence[Sequence[Delta]], stats: TokenCounts) -> Mapping[str, Any]:
         *_, last = chain(*(self.push(0, delta) for delta in deltas[0]), self.close(stats))
         return last["response"]
 
@@ -80,7 +84,7 @@ class ResponseRenderer:
         for call in delta.calls:
             yield from self._add_call(call)
 
-    def close(self, stats: RequestStats) -> Iterator[Json]:
+    def close(self, stats: TokenCounts) -> Iterator[Json]:
         status = "incomplete" if self._incomplete else "completed"
         if self._open is None and not self._output:
             yield from self._flush_text()
@@ -92,7 +96,7 @@ class ResponseRenderer:
             "input_tokens_details": {"cached_tokens": 0, "cache_write_tokens": 0},
             "output_tokens": stats.num_completion_tokens,
             "output_tokens_details": {"reasoning_tokens": min(self._num_reasoning_tokens, stats.num_completion_tokens)},
-            "total_tokens": stats.num_tokens,
+            "total_tokens": stats.num_prompt_tokens + stats.num_completion_tokens,
         }
         details = self._incomplete and {"reason": self._incomplete}
         yield self._make_event(status, response=self._make_response(status, usage=usage, incomplete_details=details))
