@@ -94,8 +94,6 @@ def find_fused_conflict(job: TrainJob) -> str | None:
 
 
 def _find_layer_conflict(job: TrainJob) -> str | None:
-    if job.method.prunes:
-        return "pruning masks are inserted between the model's layers"
     return "`torch_compile` compiles the model's own layers" if job.train.torch_compile else None
 
 
@@ -122,6 +120,8 @@ def choose_kernels(
 
 def _why_not_liger(job: TrainJob, shape: ModelShape, machines: Sequence[Machine]) -> str | None:
     unsupported = shape.liger_unsupported_reason
+    if job.method.prunes:
+        return "pruning masks are inserted between the model's layers"
     why_not = _find_layer_conflict(job) or (f"for Liger's kernels, {unsupported}" if unsupported else None)
     missing = _describe_missing("liger_kernel", machines)
     return why_not or (f"{missing}: run `{INSTALL_LIGER}` there for faster steps" if missing else None)

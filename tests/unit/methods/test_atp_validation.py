@@ -38,7 +38,6 @@ REJECTED: dict[str, tuple[dict[str, Any], str, str]] = {
     "quantized": ({"model__quantization": "nf4"}, "model.quantization", "cannot be pruned"),
     "compiled": ({"train__torch_compile": True}, "train.torch_compile", "would not see the masks"),
     "averages": ({"train__optim": "schedule_free_adamw"}, "train.optim", "averages weights"),
-    "fused": ({"model__kernels": "fused"}, "model.kernels", "pruning masks"),
     "an engine": (
         {"sharding": {"name": "deepspeed", "stage": 2}},
         "sharding.name",
@@ -90,9 +89,8 @@ def test_removing_more_than_a_third_at_once_warns(job):
     assert not any("at once" in line for line in make_plan(job(method__remaining=0.67)).warnings)
 
 
-def test_pruning_uses_stock_kernels_and_the_plan_says_why(job):
-    plan = make_plan(job())
-    assert plan.kernels == "plain" and "pruning masks" in plan.reasons["kernels"]
+def test_pruning_uses_the_fused_kernels(job):
+    assert make_plan(job()).kernels == "fused"
 
 
 def adapted_to(config: Any) -> Any:
