@@ -112,18 +112,16 @@ def connect_ray(
     if ray.is_initialized():
         yield read_cluster_resources()
         return
-    local, others = not joins_existing_cluster(), set(psutil.Process().children())
+    local = not joins_existing_cluster()
     with _preserve_sigterm_handler():
         if local:
-            _start_local(num_cpus, num_gpus)
+            _start_local(num_cpus, num_gpus, prestarts=getattr(job, "kind", None) != "serve")
         else:
             _join(os.environ["RAY_ADDRESS"], runtime_env)
     try:
         with _mark_local() if local else export_job_metrics(job) if job is not None else nullcontext():
             yield read_cluster_resources()
     finally:
-        if local:  # Ray's monitors hold no state, and with SIGTERM blocked each would be awaited for a second
-            _end_ray_processes(others, suffix=".py")
         ray.shutdown()
 
 
@@ -168,14 +166,15 @@ def _preserve_sigterm_handler() -> Iterator[None]:
         signal.signal(signal.SIGTERM, previous)
 
 
-def _start_local(num_cpus: int | None, num_gpus: int | None) -> None:
-    """Raises RemoteError if Ray's startup times out twice."""
+def _start_local(num_cpus: int | None, num_gpus: int | None, *, prestarts: bool = True) -> None:
+    """`prestarts`: start an idle worker per CPU. Ray Serve's actors cannot use those, which lack its environment
+    variables. Raises RemoteError if Ray's startup times out twice."""
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     os.environ.setdefault(HIDE_GPUS_VARIABLE, "1")
     others = set(psutil.Process().children())
     for _ in range(START_ATTEMPTS):
         try:
-            with _temporary_token(), private.disable_api_server(), _block_sigterm():
+            with _temporary_token(), private.disable_api_server(), private.disable_monitors(), _block_sigterm():
                 ray.init(
                     address="local",
                     num_cpus=num_cpus,
@@ -184,6 +183,7 @@ def _start_local(num_cpus: int | None, num_gpus: int | None) -> None:
                     object_store_memory=OBJECT_STORE_BYTES,
                     log_to_driver=False,
                     logging_level=logging.ERROR,
+                    **({} if prestarts else private.NO_PRESTART_OPTIONS),
                 )
             return
         except Exception as error:
@@ -222,13 +222,13 @@ def _block_sigterm() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous)
 
 
-def _end_ray_processes(others: Collection[psutil.Process], *, suffix: str = "") -> None:
-    """Kills children, except `others`, that run a file of Ray's ending in `suffix`."""
+def _end_ray_processes(others: Collection[psutil.Process]) -> None:
+    """Kills children, except `others`, that run a file of Ray's."""
     package = Path(ray.__file__).parent
     with suppress(psutil.Error, OSError):
         for child in set(psutil.Process().children()) - set(others):
             with suppress(psutil.NoSuchProcess):
-                if any(word.endswith(suffix) and Path(word).is_relative_to(package) for word in child.cmdline()):
+                if any(Path(word).is_relative_to(package) for word in child.cmdline()):
                     child.kill()
 
 

@@ -31,6 +31,10 @@ TOKEN_REFUSED_TEXT = "Authentication failed"
 OUT_OF_MEMORY_TEXTS = ("NODE_OUT_OF_MEMORY", "node running low on memory", "node was running low on memory")
 
 HEAD_NODE_RESOURCE = "node:__internal_head__"
+NO_PRESTART_OPTIONS: dict[str, Any] = {
+    "_system_config": {"enable_worker_prestart": False, "prestart_worker_first_driver": False}
+}
+"""For `ray.init`: workers start on demand only."""
 PACKAGING_LOGGER = "ray._private.runtime_env.packaging"
 UNUSED_TRAIN_CALLBACKS = {"DatasetsCallback", "PlacementGroupCleanerCallback", "WorkingDirectorySetupCallback"}
 """The first two start an actor each, at three seconds of CPU time; the third changes the workers' working directory."""
@@ -51,6 +55,20 @@ def disable_api_server() -> Iterator[None]:
         yield
     finally:
         services.start_api_server = start
+
+
+@contextmanager
+def disable_monitors() -> Iterator[None]:
+    """Starts a head without the autoscaler's monitor and the log monitor, which forwards workers' output to drivers.
+    `ray start` has switches for both, `ray.init` has none."""
+    from ray._private.node import Node
+
+    starts = Node.start_monitor, Node.start_log_monitor
+    Node.start_monitor = Node.start_log_monitor = lambda self: None
+    try:
+        yield
+    finally:
+        Node.start_monitor, Node.start_log_monitor = starts
 
 
 def enable_token_auth() -> None:

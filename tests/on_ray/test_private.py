@@ -13,6 +13,7 @@ import ray
 import ray.train
 from ray import serve
 from ray._private import services
+from ray._private.node import Node
 from ray.job_submission import JobSubmissionClient
 
 from lmray.on_ray import private
@@ -56,6 +57,14 @@ def test_the_api_server_is_started_through_the_function_that_is_replaced():
     with private.disable_api_server():
         assert services.start_api_server("anything", port=1) == ("", None)
     assert services.start_api_server is start and "services.start_api_server(" in read_source("_private/node.py")
+
+
+def test_the_monitors_are_started_through_the_methods_that_are_replaced():
+    starts = Node.start_monitor, Node.start_log_monitor
+    with private.disable_monitors():
+        assert (Node.start_monitor(None), Node.start_log_monitor(None)) == (None, None)  # type: ignore[arg-type]
+    assert (Node.start_monitor, Node.start_log_monitor) == starts
+    assert all(f"self.{start.__name__}()" in read_source("_private/node.py") for start in starts)
 
 
 def test_user_token_is_sent(token, monkeypatch):
