@@ -2,26 +2,28 @@
 
 The task is function calling on the Berkeley Function Calling dataset: given functions and a request, output one call as
 JSON. The held-out examples call functions that no training example calls.
+
+All steps share one supervised process, forked before the heavy imports, so that these happen only once.
 """
 
 from __future__ import annotations
 
+import gc
 import time
 from pathlib import Path
+from typing import Any
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.cli.output import format_table, print_stderr
+from lmray.cli.run import run_supervised
+from lmray.config import read_document
 from lmray.config.shipped import shipped_jobs
 from lmray.context import Result
-from lmray.data.mappings.bfcl import SYSTEM
 from lmray.errors import ConfigError
-from lmray.evaluate.completions import read_completions
-from lmray.job import EvaluateJob, TrainJob, load
+from lmray.job import EvaluateJob, ServeJob, TrainJob, load
 from lmray.launcher.run import run
+from lmray.launcher.supervised import SupervisedProcess
 from lmray.metrics.display import display_progress
-from lmray.models.exporting.export import export
-from lmray.on_ray.cluster import connect_ray
-from lmray.on_ray.serve.endpoint import serve
 from lmray.serve.client import stream_chat
 from lmray.storage.store import open_store, run_folder
 from lmray.units import human_seconds
@@ -37,8 +39,12 @@ UNSEEN_EXAMPLE = (
 
 def main() -> None:
     """Runs the demo; stops at the first error."""
-    started = time.monotonic()
-    jobs = {kind: load(shipped_jobs() / kind / "demo.yaml") for kind in ("train", "evaluate", "serve")}
+    started, tree = time.monotonic(), read_document(shipped_jobs() / "train" / "demo.yaml").tree
+    run_supervised(lambda attempt: _run_steps(started), tree, as_json=False)
+
+
+def _run_steps(started: float) -> None:
+    jobs: dict[str, Any] = {kind: load(shipped_jobs() / kind / "demo.yaml") for kind in ("train", "evaluate", "serve")}
     _print_heading(1, "train: LoRA on function calls, evaluated on held-out examples before and after")
     trained = _run_job(jobs["train"])
     _print_heading(2, "compare: the base model with three-shot prompting")
@@ -48,9 +54,7 @@ def main() -> None:
     _print_heading(3, "register: promote the adapter and export the merged model")
     merged = _promote_and_export(trained)
     _print_heading(4, "serve and query: base model and adapter behind one OpenAI-compatible endpoint")
-    with connect_ray(), serve(jobs["serve"]) as service:
-        for model in (jobs["serve"].model.source, jobs["train"].output.artifact):
-            print_stderr(f"  {model}: {_query(service.url, model)}")
+    _serve_and_query(jobs["serve"], jobs["train"].output.artifact)
     print_stderr(_format_summary(trained, merged, time.monotonic() - started))
 
 
@@ -62,8 +66,12 @@ def _run_job(job: TrainJob | EvaluateJob) -> Result:
         if not run_folder(job).is_dir():
             raise
         result = run(job, restart=True)
-    if result.status == "stopped":
+    process = SupervisedProcess.current
+    if process is not None:
+        process.saves_on_stop = False  # a signal interrupts the next step at once
+    if result.status == "stopped" or (process is not None and process.stop_requested):
         raise KeyboardInterrupt
+    gc.collect()  # the job's model, before the next step loads its own
     return result
 
 
@@ -91,6 +99,8 @@ def _format_cell(name: str, value: float | None) -> str:
 
 def format_sample_completions(folder: Path) -> str:
     """Completions before and after training for three held-out prompts, preferring those the tuned model gets right."""
+    from lmray.evaluate.completions import read_completions
+
     completions = read_completions(folder)
     before, after = completions["base"], completions["tuned"]
     order = sorted(range(len(after)), key=lambda index: (-after[index].scores["json_match"], index))[:3]
@@ -107,6 +117,8 @@ def _shorten(text: str, width: int = 150) -> str:
 
 
 def _promote_and_export(trained: Result) -> Path:
+    from lmray.models.exporting.export import export
+
     artifacts = Artifacts(open_store())
     assert trained.artifact is not None
     artifact = artifacts.promote(trained.artifact, "production")
@@ -119,7 +131,18 @@ def _promote_and_export(trained: Result) -> Path:
     return merged
 
 
+def _serve_and_query(job: ServeJob, adapter: str) -> None:
+    from lmray.on_ray.cluster import connect_ray
+    from lmray.on_ray.serve.endpoint import serve
+
+    with connect_ray(job), serve(job) as service:
+        for model in (job.model.source, adapter):
+            print_stderr(f"  {model}: {_query(service.url, model)}")
+
+
 def _query(url: str, model: str) -> str:
+    from lmray.data.mappings.bfcl import SYSTEM
+
     function, request = UNSEEN_EXAMPLE
     messages = [{"role": "system", "content": SYSTEM + function}, {"role": "user", "content": request}]
     return _shorten("".join(stream_chat(url, model, messages, max_tokens=96)))
