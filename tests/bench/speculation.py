@@ -2,17 +2,22 @@
 
     LMRAY_BENCH_DATA=FOLDER lmray bench speculation --model FOLDER --drafts healed=FOLDER,cut=FOLDER
         [--data e2e] [--batches 1,8] [--rounds 3] [--questions 24] [--threads 1] [--out FILE]
+    LMRAY_BENCH_DATA=FOLDER lmray bench speculation --model HuggingFaceTB/SmolLM2-360M-Instruct --data copy
+        --batches 1 --questions 4 [--dtype float32]
 
 `--model`: a full model, such as one that `lmray bench prune --keep` fine-tuned for the task. `--drafts`: names and
 folders of draft models with the same vocabulary. `none`, `prompt_lookup` and each draft decode the same held-out
 prompts greedily; the fraction of outputs equal to those of `none` is reported, 1 in float32. They are interleaved in
 one process; throughput is in tokens per CPU second, as the median over rounds and as a ratio to `none` in each round.
+Prefill is included. `--data copy` needs no fine-tuning: its prompts ask in turn to correct the spelling of a passage
+from PubMedQA's test set and to quote from one, so that the completions mostly repeat their prompts.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
+import re
 import shlex
 import statistics
 import sys
@@ -20,6 +25,7 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -36,9 +42,12 @@ from lmray.storage.files import write_atomic
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from machine import describe
-from prune_data import DATA, QUESTIONS, evenly, read_rows, write_data
+from prune_data import DATA, QUESTIONS, Data, evenly, read_rows, write_data
 
 MAX_LENGTH = 1024
+TASKS = DATA | {"copy": Data("pubmedqa", (), (), 64)}
+MAX_PASSAGE_WORDS, WORDS_PER_TYPO = 60, 12
+WARM_UP_TOKENS = 8
 Prompts = Sequence[tuple[int, ...]]
 
 
@@ -59,12 +68,31 @@ class Run:
 
 def prompts_of(data: str, folder: Path, count: int, tokenizer: Any) -> Prompts:
     """Held-out questions, as the model reads them."""
-    with tempfile.TemporaryDirectory() as scratch:
-        target = Path(scratch) / "data"
-        write_data(data, folder / DATA[data].folder, target, limit=count)
-        rows = evenly(read_rows(target / QUESTIONS), count)
-    asked = ([{"role": "user", "content": row["prompt"]}] for row in rows)
+    source = folder / TASKS[data].folder
+    if data == "copy":
+        rows = evenly(read_rows(source / "test.jsonl"), count)
+        texts = [make_copy_prompt(row["context"], edits=index % 2 == 0) for index, row in enumerate(rows)]
+    else:
+        with tempfile.TemporaryDirectory() as scratch:
+            target = Path(scratch) / "data"
+            write_data(data, source, target, limit=count)
+            texts = [row["prompt"] for row in evenly(read_rows(target / QUESTIONS), count)]
+    asked = ([{"role": "user", "content": text}] for text in texts)
     return [tuple(tokenizer.apply_chat_template(one, add_generation_prompt=True)["input_ids"]) for one in asked]
+
+
+def make_copy_prompt(text: str, *, edits: bool) -> str:
+    """Asks to correct the first sentences of `text`, in which letters are swapped, or else to quote from them."""
+    words: list[str] = []
+    for sentence in re.split(r"(?<=\.)\s+", text):
+        if words and len(words) + len(sentence.split()) > MAX_PASSAGE_WORDS:
+            break
+        words += sentence.split()
+    if not edits:
+        return f"{' '.join(words)}\n\nQuote the two most important sentences of the text above, word for word."
+    for index in range(WORDS_PER_TYPO // 2, len(words), WORDS_PER_TYPO):
+        words[index] = re.sub(r"^([a-z]{2})([a-z])([a-z])", r"\1\3\2", words[index])
+    return f"Correct the spelling mistakes in this text. Change nothing else.\n\n{' '.join(words)}"
 
 
 def answer(core: PagedCore, prompts: Prompts, batch: int, max_new_tokens: int, salt: str) -> Run:
@@ -84,15 +112,18 @@ def answer(core: PagedCore, prompts: Prompts, batch: int, max_new_tokens: int, s
     return Run(sum(map(len, answers)), seconds, answers, core.stats().get("speculation", {}))
 
 
-def contenders(model: Any, stops: tuple[int, ...], batch: int, drafts: dict[str, str]) -> dict[str, PagedCore]:
-    """By name, each with caches of its own around the same weights."""
+def contenders(load: Callable[[], Any], tokenizer: Any, batch: int, drafts: dict[str, str]) -> dict[str, PagedCore]:
+    """By name, warmed up, each with its own copy of the model, whose weights are packed as in an endpoint."""
     ways: dict[str, Any] = {"none": None, "prompt_lookup": PromptLookup()}
     ways |= {name: Draft(model=folder) for name, folder in drafts.items()}
     found = {}
     for name, way in ways.items():
         config = Native(max_batch_size=batch, max_length=MAX_LENGTH, speculation=way)
-        core = config.make_core(model, stop_token_ids=stops)
+        model = load().requires_grad_(False)
+        core = config.make_core(model, stop_token_ids=get_stop_token_ids(model, tokenizer))
         assert isinstance(core, PagedCore)
+        core.pack()
+        answer(core, [(1, 2, 3)] * batch, batch, WARM_UP_TOKENS, "warm-up")
         found[name] = core
     return found
 
@@ -114,24 +145,23 @@ def line(name: str, batch: int, runs: Sequence[Run], plain: Sequence[Run], size:
 def main() -> None:
     args = _arguments()
     data = Path(os.environ.get("LMRAY_BENCH_DATA", ""))
-    if not (data / DATA[args.data].folder).is_dir():
-        raise SystemExit(f"set LMRAY_BENCH_DATA to the folder that holds {DATA[args.data].folder}/")
+    if not (data / TASKS[args.data].folder).is_dir():
+        raise SystemExit(f"set LMRAY_BENCH_DATA to the folder that holds {TASKS[args.data].folder}/")
     try:
         folder = find_model(args.model).folder
         args.drafts = {name: str(find_model(source).folder) for name, source in args.drafts.items()}
     except LmrayError as error:
         raise SystemExit(str(error)) from None
     dtype = resolve_dtype(args.dtype, "cpu")[0]
-    model: Any = load_model(folder, dtype).requires_grad_(False)
     tokenizer = load_tokenizer(folder)
     prompts = prompts_of(args.data, data, args.questions, tokenizer)
-    stops, new = get_stop_token_ids(model, tokenizer), DATA[args.data].max_new_tokens
+    new = TASKS[args.data].max_new_tokens
     sizes = {name: f"{load_empty_model(Path(one)).num_parameters() / 1e6:.1f} M" for name, one in args.drafts.items()}
     lines = ["| proposer | its weights | batch | tokens/s | ratio | accepted | pays | same output |", "|---" * 8 + "|"]
     described = describe(args.threads)  # sets the number of threads
     for batch in args.batches:
         lines += measured(
-            contenders(model, stops, batch, args.drafts),
+            contenders(partial(load_model, folder, dtype), tokenizer, batch, args.drafts),
             lambda core, salt, batch=batch: answer(core, prompts, batch, new, salt),
             rounds=args.rounds,
             say=lambda name, runs, plain, batch=batch: line(name, batch, runs, plain, sizes.get(name, "")),
@@ -152,14 +182,13 @@ def measured(
     rounds: int,
     say: Callable[[str, Sequence[Run], Sequence[Run]], str],
 ) -> list[str]:
-    """A line each. The order turns from round to round; one round before them is not counted."""
+    """A line each. The order turns from round to round."""
     runs: dict[str, list[Run]] = {name: [] for name in cores}
-    for number in range(rounds + 1):
+    for number in range(1, rounds + 1):
         for name in list(cores)[:: 1 if number % 2 else -1]:
             runs[name].append(run(cores[name], f"round-{number}"))
             print(f"round {number}, {name}: {runs[name][-1].speed:.1f} tokens/s", file=sys.stderr, flush=True)
-    counted = {name: its[1:] for name, its in runs.items()}
-    return [say(name, its, counted["none"]) for name, its in counted.items()]
+    return [say(name, its, runs["none"]) for name, its in runs.items()]
 
 
 def _arguments() -> argparse.Namespace:
@@ -167,7 +196,7 @@ def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="lmray bench speculation", description=__doc__, formatter_class=kind)
     parser.add_argument("--model", default="smollm2-135m")
     parser.add_argument("--drafts", type=_named, default={}, help="NAME=FOLDER, comma-separated")
-    parser.add_argument("--data", choices=DATA, default="e2e")
+    parser.add_argument("--data", choices=TASKS, default="e2e")
     parser.add_argument("--batches", type=lambda text: [int(part) for part in text.split(",")], default=[1, 8])
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--questions", type=int, default=24)

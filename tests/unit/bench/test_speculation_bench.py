@@ -18,8 +18,7 @@ PROMPTS = [(5, 9, 200, 31), (17, 4), (9, 8, 7)]
 
 def test_contenders_say_the_same_and_are_told_beside_none(tmp_path):
     folder = tiny_model_folder(tmp_path / "model")
-    model = load_model(folder, "float32").requires_grad_(False)
-    cores = speculation.contenders(model, (), 2, {"itself": str(folder)})
+    cores = speculation.contenders(lambda: load_model(folder, "float32"), None, 2, {"itself": str(folder)})
     salts = []
 
     def run(core, salt):
@@ -29,10 +28,17 @@ def test_contenders_say_the_same_and_are_told_beside_none(tmp_path):
     lines = speculation.measured(
         cores, run, rounds=2, say=lambda name, runs, plain: speculation.line(name, 2, runs, plain, "1 M")
     )
-    assert len(salts) == 3 * len(cores) and len(set(salts)) == 3, "a round before them is not counted"
+    assert len(salts) == 2 * len(cores) and len(set(salts)) == 2
     assert [line.split("|")[1].strip() for line in lines] == ["none", "prompt_lookup", "itself"]
     assert all(line.endswith("| 100% |") for line in lines)
     assert "1.00x" in lines[0] and "100% of" in lines[2], "what it proposes is what it would say"
+
+
+def test_copy_prompts_hold_whole_sentences_and_only_the_edit_has_typos():
+    first = "Words that stand around here: nothing wrong with them at all."
+    text = f"{first} {'long ' * speculation.MAX_PASSAGE_WORDS}end."
+    assert speculation.make_copy_prompt(text, edits=False).startswith(f"{first}\n\nQuote")
+    assert speculation.make_copy_prompt(text, edits=True).endswith(first.replace("wrong", "wrnog"))
 
 
 def test_answers_that_differ_are_counted():

@@ -8,13 +8,15 @@ corrections, code, extraction.
 from __future__ import annotations
 
 from collections.abc import Sequence as Sequence_
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 from weakref import WeakKeyDictionary
 
 from pydantic import Field
 
-from lmray.engines._native.scheduler import SchedulerConfig, Sequence
 from lmray.engines._native.speculation.base import Proposer, SpeculationConfig
+
+if TYPE_CHECKING:
+    from lmray.engines._native.scheduler import SchedulerConfig, Sequence
 
 _MIN_NGRAM_SIZE = 2
 """A single token matches too often."""
@@ -26,8 +28,9 @@ class PromptLookup(SpeculationConfig):
     Differs from its sources in: the last match is used, not the first; a proposal may overlap itself to extend a loop.
     """
 
-    num_tokens: Annotated[int, Field(ge=1, le=16)] = 8
-    """Maximum draft tokens per sequence and step, 1 to 16. Fewer, or none, are proposed when that is faster."""
+    num_tokens: Annotated[int, Field(ge=1, le=16)] = 15
+    """Maximum draft tokens per sequence and step, 1 to 16. Fewer, or none, are proposed when that is faster. With 15,
+    a sequence verifies 16 tokens at once, a size for which matmul kernels are tiled."""
     max_matching_ngram_size: Annotated[int, Field(ge=1, le=16)] = 3
     """Longest n-gram to match, 1 to 16 tokens. Without a match, shorter n-grams are tried, down to 2."""
 
