@@ -1,7 +1,10 @@
-"""An endpoint on Ray Serve: scale-up latency, CPU overhead outside the engine, and the cost of many adapters.
+"""An endpoint on Ray Serve: start-up, scale-up latency, CPU overhead outside the engine, and the cost of many adapters.
 
-    lmray bench endpoint [--parts lag,zero,cost,names] [--model smollm2-135m] [--intervals 0,0.1] [--rounds 3]
+    lmray bench endpoint [--parts start,lag,zero,cost,names] [--model smollm2-135m] [--intervals 0,0.1] [--rounds 3]
+        [--baseline FOLDER]
 
+start: from `lmray run` until `/ready` responds, for `--model` with one adapter on a local Ray, with the processes then
+running, their CPU time and the sum of their resident memory; medians. `--baseline`: another checkout, run in turns.
 lag: from the start of a load of 8 clients until a second replica of the tiny model responds, minus that replica's own
 start-up; preset `fast`. zero: TTFT after scaling to zero, including the replica's start-up. cost: CPU time of all
 processes but the client while 8 clients stream 128 tokens each from `--model` on one core; everything outside the
@@ -13,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import compileall
 import dataclasses
 import os
 import shlex
@@ -24,18 +28,20 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
 import httpx
 import psutil
+import yaml
 from ray import serve as ray_serve
 from safetensors.torch import load_file, save_file
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.engines.base import Request, SamplingParams
 from lmray.job import ServeJob
-from lmray.models.loading.load import load_model
+from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.models.loading.source import find_model
 from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.serve.endpoint import serve
@@ -48,6 +54,7 @@ from lmray.serve.plan import ServePlan, check_out
 from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.replica.live import LiveEngine
 from lmray.storage.store import open_store
+from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_adapter_folder, tiny_tokenizer
 from lmray.testing.waiting import wait_until
 
@@ -56,6 +63,7 @@ sys.path[:0] = [str(HERE), str(HERE.parents[1])]
 from machine import describe  # noqa: E402
 
 from tests.on_ray.endpoints import Load, ask, replica_actors  # noqa: E402
+from tests.on_ray.startup import Startup, run_endpoint  # noqa: E402
 from tests.unit.serve.stored_jobs import make_job  # noqa: E402
 
 AT_ONCE, NUM_OUT = 8, 128
@@ -71,6 +79,56 @@ PROCESSES = (
     "gcs",
 )
 """What the command lines of an endpoint's processes contain."""
+
+
+def start(root: Path, *, model: str, baseline: Path | None, rounds: int) -> None:
+    """Prints the medians of each checkout, their ratios, and the processes of this checkout's last round."""
+    checkouts = {"this checkout": HERE.parents[1]} | ({"baseline": baseline.resolve()} if baseline else {})
+    for folder in checkouts.values():
+        if not (folder / "lmray" / "__main__.py").is_file():
+            raise SystemExit(f"{folder} is not a checkout of lmray; hint: `git worktree add FOLDER COMMIT`")
+        compileall.compile_dir(folder / "lmray", quiet=2)  # as in an installed package
+    job_file, runs = _write_start_job(root, model), {name: list[Startup]() for name in checkouts}
+    for number in range(rounds):
+        for name in list(checkouts)[:: -1 if number % 2 else 1]:
+            with run_endpoint(job_file, checkouts[name]) as startup:
+                ask(startup.url, ("adapter",), max_tokens=1)
+            runs[name].append(startup)
+            print(f"round {number + 1}, {name}: {startup.seconds:.1f} s", file=sys.stderr, flush=True)
+    medians = {name: _summarize_startups(startups) for name, startups in runs.items()}
+    if baseline:
+        medians["ratio"] = {key: value / medians["baseline"][key] for key, value in medians["this checkout"].items()}
+    for name, found in medians.items():
+        _print_figures(f"start, {name}", found)
+    for process in sorted(runs["this checkout"][-1].processes, key=attrgetter("started_s")):
+        found = {"started_s": process.started_s, "cpu_s": process.cpu_s, "resident_mib": process.resident_bytes / 2**20}
+        _print_figures(f"  {process.name}" + " (torch)" * process.has_torch, found)
+
+
+def _write_start_job(root: Path, source: str) -> Path:
+    model, artifacts = find_model(source), Artifacts(open_store(str(root / "store")))
+    folder = tiny_adapter_folder(model.folder, root / "adapter", seed=1, r=8)
+    load_tokenizer(model.folder).save_pretrained(folder)
+    base = {"source": model.source, "revision": model.revision, "digest": model.digest}
+    artifacts.promote(artifacts.register("adapter", folder, base=base).ref, "production")
+    job = {"kind": "serve", "name": "start", "model": {"source": model.source}, "engine": "native"}
+    job |= {"adapters": [{"artifact": "adapter", "stage": "production"}], "http": {"port": free_port()}}
+    (root / "serve.yaml").write_text(yaml.safe_dump(job | {"storage": str(root / "store")}), encoding="utf-8")
+    return root / "serve.yaml"
+
+
+def _summarize_startups(startups: list[Startup]) -> dict[str, float]:
+    figures: dict[str, Callable[[Startup], float]] = {
+        "ready_s": attrgetter("seconds"),
+        "processes": lambda startup: len(startup.processes),
+        "cpu_s": lambda startup: sum(process.cpu_s for process in startup.processes),
+        "resident_gib": lambda startup: sum(process.resident_bytes for process in startup.processes) / 2**30,
+    }
+    return {name: statistics.median(map(figure, startups)) for name, figure in figures.items()}
+
+
+def _print_figures(label: str, found: dict[str, float]) -> None:
+    print(f"{label}: " + ", ".join(f"{name} {value:.3f}" for name, value in found.items()), flush=True)
 
 
 def lag(root: Path) -> dict[str, float]:
@@ -252,10 +310,11 @@ def _all_answer(engine: Any) -> bool:
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("--parts", default="lag,zero,cost,names")
+    parser.add_argument("--parts", default="start,lag,zero,cost,names")
     parser.add_argument("--model", default="smollm2-135m")
     parser.add_argument("--intervals", default="0,0.1", help="of `http.stream_interval_s`, for the part `cost`")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--baseline", type=Path, help="a checkout to compare with, for the part `start`")
     asked = parser.parse_args()
     intervals = asked.intervals.split(",")
     parts: dict[str, Callable[[Path], dict[str, float]]] = {
@@ -264,16 +323,21 @@ def main() -> None:
         **{f"cost at {one} s": partial(cost, model=asked.model, interval_s=float(one)) for one in intervals},
         "names": names,
     }
-    os.environ["OMP_NUM_THREADS"] = "1"
     print(f"`{shlex.join(['lmray', 'bench', 'endpoint', *sys.argv[1:]])}`\n{describe(1)}\n")
+    if "start" in asked.parts.split(","):
+        with tempfile.TemporaryDirectory(prefix="endpoint-") as folder:
+            start(Path(folder), model=asked.model, baseline=asked.baseline, rounds=asked.rounds)
+    if not (chosen := [part for part in parts if part.split()[0] in asked.parts.split(",")]):
+        return
+    os.environ["OMP_NUM_THREADS"] = "1"
     with connect_ray(num_cpus=4):
-        for part in [part for part in parts if part.split()[0] in asked.parts.split(",")]:
+        for part in chosen:
             for _ in range(asked.rounds if part != "names" else 1):
                 with tempfile.TemporaryDirectory(prefix="endpoint-") as folder:
                     root = Path(folder) / part.split()[0]
                     root.mkdir()
                     found = parts[part](root)
-                print(f"{part}: " + ", ".join(f"{name} {value:.3f}" for name, value in found.items()), flush=True)
+                _print_figures(part, found)
 
 
 if __name__ == "__main__":
