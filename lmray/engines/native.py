@@ -4,6 +4,8 @@ One worker thread owns the model and runs the steps. Llama-like models use the p
 caching, chunked prefill and all adapters in one pass. Other models, those with sliding windows, recurrent layers or
 experts among them, use the slot core: their own `forward`, one preallocated KV cache row per request, and PEFT's
 mixed-adapter batches. The `forward` statistic says which, and why. Both take images.
+
+Imports of model code are local: an endpoint's driver decodes this config, and runs without torch.
 """
 
 from __future__ import annotations
@@ -14,24 +16,14 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
-import torch
-from peft import PeftModel
 from pydantic import Field, model_validator
 
 from lmray.components import SPECULATIONS
 from lmray.config import Component
-from lmray.engines._images import ImageTokens, supports_images
-from lmray.engines._native.cache import find_window
-from lmray.engines._native.core import BatchSampler, EngineCore
-from lmray.engines._native.decoder import find_unsupported_reason
-from lmray.engines._native.grammar import GrammarBackend
-from lmray.engines._native.paged_core import BLOCK_SIZE, PagedCore
-from lmray.engines._native.scheduler import SchedulerConfig
-from lmray.engines._native.slot_core import SlotCore, check_model
+from lmray.engines._native.blocks import BLOCK_SIZE
 from lmray.engines._native.speculation.base import SpeculationConfig
-from lmray.engines._native.worker import NativeEngine
 from lmray.engines.base import (
     Capabilities,
     EngineConfig,
@@ -43,9 +35,13 @@ from lmray.engines.base import (
     check_request,
 )
 from lmray.errors import ConfigError, DataError, LmrayError
-from lmray.models.loading.adapter_folder import read_adapter_folder
 from lmray.models.spec import ModelSpec
 from lmray.models.vision.image import Image
+
+if TYPE_CHECKING:
+    from lmray.engines._native.core import EngineCore
+    from lmray.engines._native.scheduler import SchedulerConfig
+    from lmray.engines._native.worker import NativeEngine
 
 
 class Native(EngineConfig):
@@ -84,7 +80,14 @@ class Native(EngineConfig):
 
     def make_core(self, model: Any, *, stop_token_ids: tuple[int, ...], tokenizer: Any = None) -> EngineCore:
         """Create the engine's synchronous core. Raises ConfigError for a model that it cannot run."""
-        base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
+        from lmray.engines._images import supports_images
+        from lmray.engines._native.core import BatchSampler
+        from lmray.engines._native.grammar import GrammarBackend
+        from lmray.engines._native.paged_core import PagedCore
+        from lmray.engines._native.slot_core import SlotCore, check_model
+        from lmray.models.kinds import unwrap_peft
+
+        base: Any = unwrap_peft(model)
         check_model(base, self.max_length)
         vocab_size = int(base.get_input_embeddings().weight.shape[0])
         grammars = GrammarBackend.create(tokenizer, vocab_size, stop_token_ids)
@@ -106,12 +109,17 @@ class Native(EngineConfig):
 
     def _find_unpaged_reason(self, model: Any) -> str | None:
         """Why the paged core cannot run `model`; None if it can."""
+        from lmray.engines._native.cache import find_window
+        from lmray.engines._native.decoder import find_unsupported_reason
+
         reason, window = find_unsupported_reason(model), find_window(model.config)
         if reason is None and window is not None and window < self.max_length:
             return f"`max_length` {self.max_length} exceeds its sliding window of {window} tokens"
         return reason
 
     def _scheduler_config(self) -> SchedulerConfig:
+        from lmray.engines._native.scheduler import SchedulerConfig
+
         per_request = -(-self.max_length // BLOCK_SIZE)
         num_blocks = self.max_batch_size * per_request
         if self.cache_tokens is not None:
@@ -124,6 +132,9 @@ class Native(EngineConfig):
             raise ValueError("speculative decoding needs unquantized weights; hint: remove `engine.speculation`")
 
     def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
+        from lmray.engines._native.slot_core import check_model
+        from lmray.models.loading.adapter_folder import read_adapter_folder
+
         check_model(model, self.max_length)
         self._check_paged_features(self._find_unpaged_reason(model))
         self._check_compiler(model.device.type)
@@ -151,6 +162,9 @@ class Native(EngineConfig):
     def start(
         self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None
     ) -> NativeEngine:
+        from lmray.engines._native.paged_core import PagedCore
+        from lmray.engines._native.worker import NativeEngine
+
         model.requires_grad_(False)  # lets layers that share an input be fused
         core = self.make_core(model, stop_token_ids=stop_token_ids, tokenizer=tokenizer)
         if isinstance(core, PagedCore):
@@ -197,6 +211,11 @@ def sample(
     finished completions. `model` is restored afterwards. Raises DataError for a prompt that is empty or does not
     match its images.
     """
+    import torch
+
+    from lmray.engines._images import ImageTokens
+    from lmray.engines._native.paged_core import PagedCore
+
     if not inputs:
         return []
     requests = [
@@ -252,7 +271,7 @@ def _run_to_completion(
 
 
 def _warm_prefix_cache(
-    core: PagedCore, prompts: Sequence[tuple[tuple[int, ...], tuple[Image, ...]]], adapter: str | None
+    core: EngineCore, prompts: Sequence[tuple[tuple[int, ...], tuple[Image, ...]]], adapter: str | None
 ) -> None:
     """Prefill `prompts` ahead of time: requests that are prefilled in the same step cannot share blocks."""
     for index, (prompt, images) in enumerate(prompts):

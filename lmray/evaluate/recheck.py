@@ -19,7 +19,7 @@ from lmray.metrics.names import get_metric
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.storage.files import sha256_json
 from lmray.storage.store import open_store
-from lmray.tasks._judge.plan import find_judges, hash_judge
+from lmray.tasks._judge.config import JudgeConfig
 
 MAX_CLOCK_SKEW_S = 3600.0
 """Tolerated clock skew within a cluster."""
@@ -119,7 +119,10 @@ def _settings_digest(job: EvaluateJob, target: Target) -> str:
     """Digest of the evaluation settings; independent of other targets and of tolerances."""
     fields = dump_for_run_key(job)
     extra = [target.num_fewshot] * bool(target.num_fewshot) + ["model"] * (target.model is not None)
-    extra += [hash_judge(judge, job.storage) for judge in find_judges(job.evaluate.tasks)]
+    for judge in (task for task in job.evaluate.tasks if isinstance(task, JudgeConfig)):
+        from lmray.tasks._judge.plan import hash_judge  # imports torch, unlike an endpoint's driver and gateway
+
+        extra.append(hash_judge(judge, job.storage))
     return sha256_json([*(fields[name] for name in ("model", "data", "evaluate")), *extra])
 
 

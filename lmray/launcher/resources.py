@@ -11,7 +11,6 @@ from typing import Any
 
 from lmray.job import Resources
 from lmray.resources.capacity import NodeCapacity, check_worker_capacity, choose_cpus_per_worker
-from lmray.resources.hardware import get_local_machine
 from lmray.storage.store import open_store
 
 CPU_QUOTA_FILE = Path("/sys/fs/cgroup/cpu.max")
@@ -23,6 +22,8 @@ def resolve_resources(job: Any, machines: Sequence[NodeCapacity] = ()) -> Any:
     Raises CapacityError if the workers do not fit on `machines`, by default this one."""
     resources: Resources = job.resources
     if not machines:
+        from lmray.resources.hardware import get_local_machine  # imports torch, unlike an endpoint's driver
+
         local = get_local_machine()
         machines = [replace(local, cpus=min(local.cpus, _read_cpu_quota(CPU_QUOTA_FILE)))]
     if resources.cpus_per_worker is None:

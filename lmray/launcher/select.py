@@ -24,10 +24,14 @@ def load_launcher(job: Any) -> Launcher:
 
 
 def can_run_locally(job: Any) -> bool:
-    """Whether `job` can run without Ray. Classes defined in a script cannot: only Ray pickles them by value."""
+    """Whether `job` can run without Ray."""
     resources = job.resources
-    if not _is_local(job.kind, resources.workers.max, resources.answer_workers or resources.selects_nodes):
-        return False
+    needs_ray = resources.answer_workers or resources.selects_nodes
+    return _is_local(job.kind, resources.workers.max, needs_ray) and can_pickle(job)
+
+
+def can_pickle(job: Any) -> bool:
+    """Whether a child process can load `job`. Not with classes defined in a script: only Ray pickles them by value."""
     try:
         return b"__main__" not in pickle.dumps(job)
     except (pickle.PicklingError, AttributeError, TypeError):

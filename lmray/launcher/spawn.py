@@ -5,11 +5,14 @@ from __future__ import annotations
 import logging
 import os
 import pickle
+import signal
 import subprocess
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager
 from copy import copy
 from dataclasses import replace
 from multiprocessing.connection import Connection
@@ -32,6 +35,26 @@ def call_in_subprocess(function: Callable[..., Any], *arguments: Any, **environm
     """Returns or raises as `function` does in a child with the extra variables `environment`. Raises KeyboardInterrupt
     if the child was stopped without a result, RemoteError if it died."""
     return _unpack_outcome(supervise(_make_starter(environment), sys.path, (function, arguments)))
+
+
+@contextmanager
+def start_in_subprocess(function: Callable[..., Any], *arguments: Any) -> Iterator[Future[Any]]:
+    """Like `call_in_subprocess`, but the child runs during the block. If it outlasts the block, it is killed."""
+    child: Future[subprocess.Popen[bytes]] = Future()
+
+    def start(attempt: int, link: Connection, scratch: Path) -> subprocess.Popen[bytes]:
+        child.set_result(_make_starter({})(attempt, link, scratch))
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # the main thread decides who receives it
+        return child.result()
+
+    with ThreadPoolExecutor(1, thread_name_prefix="lmray-child") as pool:
+        outcome = pool.submit(lambda: _unpack_outcome(supervise(start, sys.path, (function, arguments))))
+        try:
+            wait([child, outcome], return_when=FIRST_COMPLETED)
+            yield outcome
+        finally:
+            if child.done():
+                child.result().kill()
 
 
 def call_in_named_subprocess(name: str, function: Callable[..., Any], *arguments: Any, **environment: str) -> Any:

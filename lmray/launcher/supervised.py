@@ -100,6 +100,19 @@ class SupervisedProcess:
             raise SystemExit(EXIT_RETRY) from None
 
 
+@contextmanager
+def pause_gc() -> Iterator[None]:
+    """For heavy imports: no garbage collection within the block, and none later of the objects that it leaves."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        if was_enabled:
+            gc.enable()
+
+
 class _ForwardingHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         try:

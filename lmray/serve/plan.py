@@ -73,6 +73,8 @@ class ServePlan:
     supports_images: bool = True
     """Whether the engine takes images, given a model that does."""
     allowed_image_hosts: tuple[str, ...] = ()
+    tokenizer_class: str | None = None
+    """The class that `AutoTokenizer` picked in the preflight, with which the gateway loads it without torch."""
 
     @property
     def adapter_requirements(self) -> AdapterRequirements:

@@ -1,9 +1,12 @@
-"""Preflight of an endpoint: resolves and checks its model, adapters, keys and port, without Ray."""
+"""Preflight of an endpoint: resolves and checks its model, adapters, keys and port, without Ray.
+
+Imports of model code are local: the driver imports this module, and runs without torch.
+"""
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -11,10 +14,7 @@ from typing import Any
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.artifacts.served import ServedAdapter
 from lmray.errors import CapacityError, ConfigError, LmrayError
-from lmray.evaluate.program import prepare_evaluation
 from lmray.job import ScheduledEvaluation, ServeJob
-from lmray.models.loading.load import load_empty_model, load_tokenizer
-from lmray.models.loading.quantization import check_not_prequantized, check_quantizable
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
 from lmray.serve.keys import ADMIN_FIELD, ApiKey, check_exposure, read_keys
 from lmray.serve.models.compatibility import StoredAdapters
@@ -25,16 +25,14 @@ from lmray.storage.store import Store, open_store
 def prepare_endpoint(job: ServeJob, *, is_running: bool = False) -> ServePlan:
     """Resolves and checks everything that `job` names. `is_running`: the endpoint already holds its port. Raises
     ArtifactError, ConfigError, CapacityError."""
-    keys = read_keys(job.http.api_keys_file)
-    admin_keys = _read_admin_keys(job, keys)
-    check_exposure(job.http.host, keys)
-    if not is_running:
-        check_port(job.http.host, job.http.port)
+    from lmray.models.loading.tokenizer import get_tokenizer_class_name, load_tokenizer
+
+    keys, admin_keys = check_access(job, is_running=is_running)
     _check_unsupported_fields(job)
     for text_filter in job.filters:
         text_filter.check()
     base = find_job_model(job, _get_chat_adapters(job))
-    load_tokenizer(base.folder)
+    tokenizer = load_tokenizer(base.folder)
     draft = None if job.engine.draft is None else find_model(job.engine.draft, storage=job.storage, weights=False)
     store = open_store(job.storage)
     plan = ServePlan(
@@ -62,23 +60,44 @@ def prepare_endpoint(job: ServeJob, *, is_running: bool = False) -> ServePlan:
         monitor=job.monitor,
         supports_images=job.engine.supports_images,
         allowed_image_hosts=job.http.allowed_image_hosts,
+        tokenizer_class=get_tokenizer_class_name(tokenizer),
     )
     artifacts = _find_named_adapters(job, store, plan)
     unmerged = [adapter.artifact for adapter in job.adapters if not adapter.is_pattern and not adapter.merged]
     named = {name: artifacts[name] for name in unmerged}
     adapters = StoredAdapters(store, plan.adapter_requirements)
     folders = {name: adapters.find(artifact.ref).folder for name, artifact in named.items()}
+    _check_engine(job, base, draft, folders)
+    if not is_running:
+        check_evaluations(job)
+    merged = {adapter.artifact: plan_merged_model(adapter, plan) for adapter in job.adapters if adapter.merged}
+    return replace(plan, adapters={name: artifact.id for name, artifact in named.items()}, merged=merged)
+
+
+def check_access(job: ServeJob, *, is_running: bool) -> tuple[tuple[ApiKey, ...], tuple[ApiKey, ...]]:
+    """Checks that the endpoint may listen at its address, and returns its API keys and admin keys. Raises ConfigError
+    and CapacityError."""
+    keys = read_keys(job.http.api_keys_file)
+    admin_keys = _read_admin_keys(job, keys)
+    check_exposure(job.http.host, keys)
+    if not is_running:
+        check_port(job.http.host, job.http.port)
+    return keys, admin_keys
+
+
+def _check_engine(
+    job: ServeJob, base: ResolvedModel, draft: ResolvedModel | None, adapters: Mapping[str, Path]
+) -> None:
+    from lmray.models.loading.load import load_empty_model
+    from lmray.models.loading.quantization import check_not_prequantized, check_quantizable
+
     model = load_empty_model(base.folder, rope_scaling=job.model.rope_scaling)
     if job.engine.needs_weights:
         check_not_prequantized(model.config, base.folder)
     if job.model.quantization:
         check_quantizable(model, job.model.quantization)
     engine = job.engine if draft is None else job.engine.with_draft(draft.folder)
-    engine.check(model, folders)
-    if not is_running:
-        check_evaluations(job)
-    merged = {adapter.artifact: plan_merged_model(adapter, plan) for adapter in job.adapters if adapter.merged}
-    return replace(plan, adapters={name: artifact.id for name, artifact in named.items()}, merged=merged)
+    engine.check(model, adapters)
 
 
 def _check_unsupported_fields(job: ServeJob) -> None:
@@ -116,6 +135,7 @@ def plan_merged_model(served: ServedAdapter, plan: ServePlan) -> ServePlan:
     model = find_model(find_merged_source(served, plan), storage=plan.store)
     overrides: dict[str, Any] = {"served": (), "adapters": {}, "merged": {}, "chat": model.chat}
     overrides["rope_scaling"] = None  # in the weights' config
+    overrides["tokenizer_class"] = None  # it has the adapter's tokenizer
     return replace(plan, source=model.source, revision=None, digest=model.digest, **overrides)
 
 
@@ -150,6 +170,8 @@ def check_evaluations(job: ServeJob, *, known: Sequence[ScheduledEvaluation] = (
     for index, evaluation in enumerate(job.evaluations):
         if evaluation in known:
             continue
+        from lmray.evaluate.program import prepare_evaluation
+
         try:
             prepare_evaluation(evaluation.job)
         except LmrayError as error:

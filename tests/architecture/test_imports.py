@@ -164,6 +164,11 @@ def test_imports_inside_functions_are_for_the_command_line_and_optional_extras()
     exempt += ("lmray/launcher/kinds.py", "lmray/launcher/preamble.py", "lmray/programs.py")
     exempt += ("lmray/on_ray/jobs/enqueue.py", "lmray/on_ray/tune/trainable.py", "lmray/on_ray/federate.py")
     exempt += ("lmray/federate/flower/client.py", "lmray/federate/flower/node.py")
+    # These keep torch out of an endpoint's driver and gateway.
+    exempt += ("lmray/engines/native.py", "lmray/engines/llama_cpp.py", "lmray/serve/prepare.py")
+    exempt += ("lmray/on_ray/serve/endpoint.py", "lmray/on_ray/serve/replicas.py", "lmray/launcher/resources.py")
+    exempt += ("lmray/models/loading/source.py", "lmray/models/loading/chat_folder.py")
+    exempt += ("lmray/data/tokenization/options.py", "lmray/evaluate/recheck.py")
     files = [path for path in python_files("lmray", "jobs") if not name_of(path).startswith(exempt)]
     lazy = {f"{name_of(path)}:{line}": name for path in files for line, name in lazy_imports(tree_of(path))}
     assert any(is_optional(name) for name in lazy.values())

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lmray.data.spec import DataSpec
-from lmray.models.loading.load import read_stop_token_ids, read_vocab_size
 
 
 @dataclass(frozen=True)
@@ -25,5 +24,7 @@ class TokenizeOptions:
     @classmethod
     def from_spec(cls, spec: DataSpec, model: Path, *, trust_remote_code: bool = False) -> TokenizeOptions:
         """The options of `spec` for the model in the folder `model`. Raises ArtifactError for an unreadable config."""
+        from lmray.models.loading.load import read_stop_token_ids, read_vocab_size  # torch, which a gateway lacks
+
         vocab_size = read_vocab_size(model, trust_remote_code=trust_remote_code)
         return cls(spec.max_length, spec.over_long, spec.mask_history, read_stop_token_ids(model), vocab_size)

@@ -12,6 +12,9 @@ from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 
+BLOCK_SIZE = 16
+"""Tokens per KV cache block."""
+
 
 def hash_block(parent: bytes, tokens: Iterable[int], digests: Iterable[str] = ()) -> bytes:
     """Hash of a full block: of its tokens, of `parent`, the previous block's hash, and of the `digests` of the images

@@ -1,5 +1,5 @@
 """Structured output (guided decoding): masks the tokens that would break a grammar, using `llguidance` (the extra
-`lmray[guided]`). V is the width of the model's logits."""
+`lmray[guided]`). V is the width of the model's logits. Imports no torch: the gateway checks grammars too."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from importlib.util import find_spec
 from typing import Any
 
 import numpy as np
-import torch
 from transformers import PreTrainedTokenizerFast
 
 from lmray.errors import DataError
@@ -61,14 +60,14 @@ class GrammarMatcher:
     def __init__(self, matcher: Any, vocab_size: int):
         self._matcher, self._vocab_size = matcher, vocab_size
 
-    def compute_mask(self) -> torch.Tensor:
+    def compute_mask(self) -> np.ndarray:
         """Mask [V] of the tokens that may come next; at the end of the grammar, the stop tokens. Raises DataError if
         the grammar is invalid or too large."""
         bits = np.frombuffer(self._matcher.compute_bitmask(), np.uint8)
         if self._matcher.is_error():
             first = (self._matcher.get_error().splitlines() or ["unknown"])[0]
             raise DataError("grammar", f"cannot be enforced: {first[:200]}", hint="use a simpler schema")
-        return torch.from_numpy(np.unpackbits(bits, count=self._vocab_size, bitorder="little").astype(np.bool_))
+        return np.unpackbits(bits, count=self._vocab_size, bitorder="little").astype(np.bool_)
 
     def accept_token(self, token_id: int) -> None:
         """Advance past `token_id`, which must be allowed."""

@@ -25,9 +25,6 @@ from lmray.engines.base import Capabilities, Request
 from lmray.errors import LmrayError
 from lmray.ops.low_rank import LoraSegment, make_segments
 
-BLOCK_SIZE = 16
-"""Tokens per KV cache block."""
-
 
 class PagedCore:
     """The `EngineCore` of models that `PagedDecoder` supports."""

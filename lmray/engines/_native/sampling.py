@@ -54,7 +54,7 @@ class TokenSampler:
         if sampling.temperature > 0 or not self._skips_processing:
             scores_V = logits_V.float().cpu()
             if not self._skips_processing:
-                allowed_V = self.matcher.compute_mask() if self.matcher is not None else None
+                allowed_V = torch.from_numpy(self.matcher.compute_mask()) if self.matcher is not None else None
                 scores_V = process_logits(scores_V, sampling, self._counts, prompt=self._prompt, allowed_V=allowed_V)
             is_random = sampling.temperature > 0
             token = sample_token(scores_V, sampling, self.random.random()) if is_random else int(scores_V.argmax())

@@ -1,7 +1,7 @@
 """Builds a copy of a model folder with another chat template and added special tokens; unchanged files are symlinked.
 
 Its tokenizer has the template and uses the template's end-of-turn token as EOS, its generation config stops at that
-token, and its embedding has a row for every token.
+token, and its embedding has a row for every token. Finding a folder that is already built does not import torch.
 """
 
 from __future__ import annotations
@@ -20,8 +20,7 @@ from lmray.config.places import cache_root
 from lmray.errors import ConfigError, did_you_mean
 from lmray.models.chat import CHAT_METADATA_FILE, TEXT_TOKENS, ChatSettings
 from lmray.models.loading.hub_models import list_weight_files
-from lmray.models.loading.load import load_tokenizer, read_stop_token_ids
-from lmray.models.loading.resize_embeddings import write_resized_embeddings
+from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.vision.processor import get_image_processor
 from lmray.storage.files import build_once, read_json, sha256_file, sha256_json, write_json
 
@@ -101,6 +100,8 @@ def _write(source: Path, target: Path, chat: ChatSettings, *, trust_remote_code:
     new = [token_id for token_id in ids if token_id not in set(known)]
     rows = chat.vocabulary and chat.vocabulary.vocab_size
     if new or rows:
+        from lmray.models.loading.resize_embeddings import write_resized_embeddings
+
         write_resized_embeddings(source, target, new, known=known, rows=rows, trust_remote_code=trust_remote_code)
     _write_generation_config(source, target, tokenizer.eos_token_id)
     metadata = {"tokens": tokens, "ids": ids, "split_special_tokens": chat.split_special_tokens}
@@ -156,6 +157,8 @@ def _find_end_of_turn(tokenizer: Any, chat: ChatSettings) -> str | None:
 
 def _write_generation_config(source: Path, target: Path, stop: int | None) -> None:
     """Writes a generation config that also stops at `stop`."""
+    from lmray.models.loading.load import read_stop_token_ids
+
     path = source / "generation_config.json"
     config = json.loads(path.read_text(encoding="utf-8")) if path.is_file() else {}
     ids = [token_id for token_id in dict.fromkeys((stop, *read_stop_token_ids(source))) if token_id is not None]

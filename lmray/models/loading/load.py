@@ -10,27 +10,26 @@ from safetensors import SafetensorError
 from transformers import (
     MODEL_FOR_MASKED_LM_MAPPING,
     AutoConfig,
-    AutoTokenizer,
     GenerationConfig,
     PreTrainedModel,
     PreTrainedTokenizerBase,
 )
-from transformers.utils.hub import CHAT_TEMPLATE_FILE, LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE
 
 from lmray.errors import ArtifactError, ConfigError
-from lmray.models.chat import CHAT_METADATA_FILE, PARSES_SPECIAL_TOKENS
 from lmray.models.hetero import HeteroConfig, is_hetero
 from lmray.models.kernels.packing_support import FLASH, INSTALL_FLASH
 from lmray.models.kinds import get_model_kind
 from lmray.models.loading.hub import parse_cached_repo_id
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.quantization import check_not_prequantized, disable_cpu_repacking, make_quantization_config
+from lmray.models.loading.tokenizer import has_template as has_template
+from lmray.models.loading.tokenizer import load_tokenizer as load_tokenizer
+from lmray.models.loading.tokenizer import make_load_error
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 from lmray.models.rope_by_example import enable_per_example_rope
-from lmray.models.vision.processor import ImageProcessor, get_image_processor, set_image_processor
+from lmray.models.vision.processor import get_image_processor
 from lmray.resources.hardware import is_out_of_memory
-from lmray.storage.files import read_json
 
 
 def load_model(
@@ -174,41 +173,11 @@ def _make_attention_error(name: str, error: Exception) -> ConfigError:
     return ConfigError("model.attn_implementation", found, hint=hint)
 
 
-def load_tokenizer(folder: Path, *, chat: bool = True, trust_remote_code: bool = False) -> PreTrainedTokenizerBase:
-    """Raises ArtifactError if the tokenizer is missing or, with `chat`, has no chat template."""
-    with quiet():
-        try:
-            tokenizer = AutoTokenizer.from_pretrained(
-                folder, local_files_only=True, trust_remote_code=trust_remote_code
-            )
-        except Exception as error:  # a corrupt file can raise anything
-            raise make_load_error(folder, error) from None
-    set_image_processor(tokenizer, ImageProcessor.find(folder, trust_remote_code=trust_remote_code))
-    if (folder / LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE).is_file() and not (folder / CHAT_TEMPLATE_FILE).is_file():
-        legacy = read_json(folder / LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE, hint="download the model again")
-        tokenizer.chat_template = legacy["chat_template"]  # the processor's, which alone may know images
-    metadata = folder / CHAT_METADATA_FILE
-    if metadata.is_file() and not read_json(metadata, hint=f"remove {folder}").get("split_special_tokens", True):
-        setattr(tokenizer, PARSES_SPECIAL_TOKENS, True)
-    if chat and not tokenizer.chat_template:
-        hint = "set `model.chat_template: chatml`, or another that `lmray show templates` lists, or a `.jinja` file"
-        raise ArtifactError(f"tokenizer in {folder}", "has no chat template, like most base models", hint=hint)
-    return tokenizer
-
-
 def save_tokenizer(tokenizer: PreTrainedTokenizerBase, folder: Path) -> None:
     """Saves `tokenizer` into `folder`, with its chat template and its model's processor, if there is one."""
     tokenizer.save_pretrained(folder)
     if (processor := get_image_processor(tokenizer)) is not None:
         processor.save(folder)
-
-
-def has_template(folder: Path, *, trust_remote_code: bool = False) -> bool:
-    """Whether there is a chat template. May load the tokenizer, which takes half a second or raises ArtifactError."""
-    template_file = folder / CHAT_TEMPLATE_FILE
-    if template_file.is_file() and template_file.stat().st_size:
-        return True
-    return bool(load_tokenizer(folder, chat=False, trust_remote_code=trust_remote_code).chat_template)
 
 
 def read_vocab_size(folder: Path, *, trust_remote_code: bool = False) -> int:
@@ -245,11 +214,3 @@ def get_pad_token_id(tokenizer: PreTrainedTokenizerBase) -> int:
     """The padding token id; 0 if the tokenizer has none, since padding is excluded from the loss."""
     token_id = tokenizer.pad_token_id
     return token_id if isinstance(token_id, int) else 0
-
-
-def make_load_error(folder: Path, error: Exception) -> ArtifactError:
-    if "trust_remote_code" in str(error):
-        hint = "`model.trust_remote_code: true` runs it on every worker; set it only if you trust its authors"
-        return ArtifactError(f"model folder {folder}", "needs its own Python code (remote code)", hint=hint)
-    found = f"cannot be loaded: {(str(error).strip().splitlines() or [type(error).__name__])[0][:200]}"
-    return ArtifactError(f"model folder {folder}", found, hint="download or convert it again")

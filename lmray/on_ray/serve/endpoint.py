@@ -10,6 +10,7 @@ import re
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from operator import attrgetter
 from typing import Any
@@ -28,7 +29,6 @@ from lmray.launcher.failures import describe_failure
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.on_ray import private
 from lmray.on_ray.cluster import read_cluster, read_cluster_resources
-from lmray.on_ray.evaluate import evaluate
 from lmray.on_ray.jobs.supervisor import check_fits
 from lmray.on_ray.reservation import reserve
 from lmray.on_ray.serve.deployments import (
@@ -167,28 +167,41 @@ class _Applications:
             time.sleep(POLL_S)
 
 
-def serve(job: ServeJob, *, ended: Callable[[], bool] = lambda: False) -> Service:
+def serve(
+    job: ServeJob, *, ended: Callable[[], bool] = lambda: False, plan: Future[ServePlan] | None = None
+) -> Service:
     """Starts `job` on the connected cluster and blocks until it is ready. `ended` is polled while replicas start,
-    now and during updates.
+    now and during updates. `plan`: a preflight that runs elsewhere; Ray Serve starts meanwhile.
 
-    Raises as `prepare_endpoint` before anything starts, CapacityError if `min_replicas` do not fit or Ray Serve is in
-    use, and RemoteError if the endpoint does not start.
+    Raises as `prepare_endpoint` before any replica starts, CapacityError if `min_replicas` do not fit or Ray Serve is
+    in use, and RemoteError if the endpoint does not start.
     """
     process = SupervisedProcess.current
     if process is not None and process.attempt and job.name in ray_serve.status().applications:
         _stop_ray_serve()  # its replicas outlive a crashed driver and hold the port and the nodes
-    plan = prepare_endpoint(job)
+    if plan is None:
+        plan = Future()
+        plan.set_result(prepare_endpoint(job))
     _check_free(job)
-    service = Service(EndpointState(job, plan, _await_nodes(job, ended)), ended=ended)
+    num_cpus, stop = _await_nodes(job, ended), _stop_ray_serve
     logging.getLogger("ray.serve").setLevel(logging.WARNING)
     try:
         _start_ray_serve(job)
+        service = Service(EndpointState(job, _await_plan(job, plan, ended), num_cpus), ended=ended)
+        stop = service.stop
         service._start()
         _await_ready(service.url)
     except BaseException:
-        service.stop()
+        stop()
         raise
     return service
+
+
+def _await_plan(job: ServeJob, plan: Future[ServePlan], ended: Callable[[], bool]) -> ServePlan:
+    while not ended():
+        if wait([plan], POLL_S).done:
+            return plan.result()
+    raise RemoteError(f"endpoint `{job.name}`", "was stopped before it was ready")
 
 
 def evaluate_unreserved(job: EvaluateJob, *, ended: Callable[[], bool]) -> Result:
@@ -199,6 +212,8 @@ def evaluate_unreserved(job: EvaluateJob, *, ended: Callable[[], bool]) -> Resul
         if free < requested:
             hint = "leave a GPU free of replicas, or evaluate on CPUs"
             raise CapacityError("resources.gpus_per_worker", f"{requested} requested, {free} free", hint=hint)
+    from lmray.on_ray.evaluate import evaluate  # imports torch
+
     return evaluate(job, progress=False, reserves=False, should_stop=ended)
 
 

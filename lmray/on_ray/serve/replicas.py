@@ -1,7 +1,7 @@
 """The deployments of an endpoint: engine replicas and the gateway, each in its own process.
 
 The gateway tokenizes, checks API keys and streams text; each engine replica holds a model and its adapters. Tokens pass
-between them through a streaming handle call.
+between them through a streaming handle call. Each imports its half when it starts, so that only replicas load torch.
 """
 
 from __future__ import annotations
@@ -20,30 +20,19 @@ from ray.exceptions import RayActorError, RayError, RayTaskError
 from ray.serve.exceptions import BackPressureError, DeploymentUnavailableError, RayServeException
 from ray.serve.handle import DeploymentHandle
 
-from lmray.engines._native.loading import load_model_for_engine
 from lmray.engines.base import EngineConfig, Request, SamplingParams, TokenEvent
 from lmray.errors import CapacityError, LmrayError, RemoteError
 from lmray.launcher.failures import describe_failure, find_lmray_error
+from lmray.launcher.supervised import pause_gc
 from lmray.logs import get_logger
-from lmray.models.loading.load import get_stop_token_ids, load_tokenizer
 from lmray.models.loading.source import ARTIFACT_PREFIX
-from lmray.models.precision import resolve_dtype
 from lmray.on_ray.gpus import hide_unassigned_gpus
 from lmray.on_ray.private import AppBuilder, get_replica_log_handlers
 from lmray.on_ray.serve.pending_loads import PendingLoad, add_pending_load, remove_pending_load
-from lmray.resources.cuda import select_device
-from lmray.serve.fleet.fleet import Fleet
-from lmray.serve.http.admin import add_admin
-from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.http.request_stats import ACCESS_LOG, FILTERS_LOG
-from lmray.serve.models.canaries import Canaries
-from lmray.serve.models.catalog import AdapterCatalog
-from lmray.serve.models.tokenizers import AdapterTokenizers
-from lmray.serve.monitoring.monitor import Monitoring
-from lmray.serve.plan import ServePlan, check_out, check_out_engine
+from lmray.serve.plan import ServePlan
 from lmray.serve.replica.coalesce import CoalescingBuffer
 from lmray.serve.replica.live import LiveEngine
-from lmray.storage.store import open_store
 
 ENGINE = "engine"
 """Name of the deployment of engine replicas, in each application."""
@@ -58,14 +47,10 @@ class EngineReplica:
     async def __init__(self, plan: ServePlan, config: EngineConfig, dtype: str, num_cpus: int, num_gpus: int):
         hide_unassigned_gpus()
         self._interval_s, self._version = plan.stream_interval_s, plan.source.removeprefix(ARTIFACT_PREFIX)
-        folder, device = check_out(plan), select_device(num_gpus)
-        dtype, _ = resolve_dtype(dtype, device)  # type: ignore[arg-type]
-        options: Any = {"quantization": plan.quantization, "rope_scaling": plan.rope_scaling}
-        model = load_model_for_engine(config, folder, dtype=dtype, device=device, **options)
-        tokenizer = load_tokenizer(folder)
-        stops = get_stop_token_ids(model, tokenizer)
-        config = check_out_engine(plan, config)
-        self._live = LiveEngine(config.start(model, stop_token_ids=stops, threads=num_cpus, tokenizer=tokenizer), plan)
+        with pause_gc():
+            from lmray.serve.replica.start import start_engine
+
+        self._live = LiveEngine(start_engine(plan, config, dtype=dtype, num_cpus=num_cpus, num_gpus=num_gpus), plan)
         await self._live.start()
         async for _ in self._live.stream(Request("warm-up", (0,), SamplingParams(max_tokens=1))):
             pass  # warm-up: allocates memory, and fails here rather than on a user's request
@@ -118,40 +103,15 @@ class Gateway(AppBuilder):
 
     def build_app(self) -> FastAPI:
         _route_request_logs()
-        plan = self._plan
-        store = open_store(plan.store, retry=None)
-        catalog = AdapterCatalog(store, plan.served, plan.adapter_requirements, reserved=plan.model_name)
-        catalog.refresh()
-        tokenizer = load_tokenizer(check_out(plan))
-        merged_tokenizers = {name: load_tokenizer(check_out(merged_plan)) for name, merged_plan in plan.merged.items()}
-        settings = GatewaySettings(
-            plan.model_name,
-            self._max_length,
-            keys=plan.keys,
-            limits=plan.limits,
-            filters=plan.filters,
-            page=plan.page,
-            separate_reasoning=plan.separate_reasoning,
-            supports_images=plan.supports_images,
-            allowed_image_hosts=plan.allowed_image_hosts,
-            max_concurrent_completions=self._max_concurrent,
-            tokenizers=AdapterTokenizers(tokenizer, merged_tokenizers, catalog, store),
-            aliases=lambda: catalog.aliases,
-            sends_request_id=False,  # Ray Serve sends it
-        )
-        canaries = Canaries(store, plan.endpoint)
-        replicas = RoutedReplicas(self._engines)
-        monitoring = Monitoring(replicas, plan, tokenizer, store)
+        with pause_gc():
+            from lmray.serve.http.build import build_gateway_app
+
         merged = {
             name: RoutedReplicas(ray_serve.get_deployment_handle(ENGINE, application))
             for name, application in self._merged.items()
         }
-        fleet = Fleet(
-            replicas, catalog, canaries, merged=merged, min_replicas=plan.min_replicas, observe=monitoring.observe
-        )
-        app = make_app(fleet, tokenizer, settings)
-        monitoring.add_to(app, fleet)
-        add_admin(app, fleet, plan, monitoring.drift)
+        limits = {"max_length": self._max_length, "max_concurrent": self._max_concurrent}
+        app = build_gateway_app(self._plan, RoutedReplicas(self._engines), merged, **limits)
         gc.collect()
         gc.freeze()  # a full collection of the startup objects takes a third of a second
         return app

@@ -38,7 +38,7 @@ def test_ray_failure_is_reported_without_traceback():
 
 def test_evaluation_without_a_free_gpu_is_rejected(serving, monkeypatch):
     monkeypatch.setattr(module.ray, "available_resources", lambda: {"CPU": 4.0, "GPU": 0.5})
-    monkeypatch.setattr(module, "evaluate", lambda job, **told: pytest.fail("it would wait"))
+    monkeypatch.setattr("lmray.on_ray.evaluate.evaluate", lambda job, **told: pytest.fail("it would wait"))
     (one,) = serving("nightly").changed({"monitor.evaluations.0.job.resources.gpus_per_worker": 1}).evaluations
     with pytest.raises(CapacityError, match=r"resources\.gpus_per_worker: 1 requested, 0 free"):
         module.evaluate_unreserved(one.job, ended=lambda: False)

@@ -207,7 +207,7 @@ def test_failure_while_ray_serve_starts_leaves_nothing_running(monkeypatch, erro
     for name, given in (("prepare_endpoint", None), ("_await_nodes", 1), ("_check_free", None)):
         monkeypatch.setattr(module, name, lambda *_, given=given: given)
     monkeypatch.setattr(module.ray_serve, "start", start)
-    monkeypatch.setattr(module.Service, "stop", lambda self: done.append("stop"))
+    monkeypatch.setattr(module, "_stop_ray_serve", lambda: done.append("stop"))
     own = ServeJob.model_validate({"name": "endpoint", "model": {"source": "x"}, "engine": "native"})
     with pytest.raises(raised, match=said):
         serve(own)

@@ -168,7 +168,7 @@ def test_unsupported_adapter_is_served_merged(cli, register, monkeypatch):
 
     register("faq")
     monkeypatch.setenv("PATH", "")  # without llama.cpp
-    monkeypatch.setattr("lmray.engines.native.read_adapter_folder", refuse)
+    monkeypatch.setattr("lmray.models.loading.adapter_folder.read_adapter_folder", refuse)
     assert [one.merged for one in load(written(cli("new", "serve"))).adapters] == [True]
 
 

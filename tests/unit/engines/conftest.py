@@ -9,7 +9,7 @@ import pytest
 import torch
 from peft import PeftModel
 
-from lmray.engines import native
+from lmray.engines._native import decoder
 from lmray.models.loading.load import load_empty_model, load_model
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
@@ -53,7 +53,7 @@ def vllm(model_folder):
 def way(request, monkeypatch) -> str:
     """The engine core under test: paged, or the slot core as a forced fallback."""
     if request.param == "transformers":
-        monkeypatch.setattr(native, "find_unsupported_reason", lambda model: "the test asks for it")
+        monkeypatch.setattr(decoder, "find_unsupported_reason", lambda model: "the test asks for it")
     return request.param
 
 

@@ -12,7 +12,7 @@ import transformers
 from peft import PeftModel
 from safetensors.torch import load_file, save_file
 
-from lmray.engines import native
+from lmray.engines._native import decoder
 from lmray.engines._native.core import EngineCore
 from lmray.engines._native.decoder import find_unsupported_reason
 from lmray.engines._native.sampling import TokenSampler
@@ -170,7 +170,7 @@ def test_adapters_with_different_ranks_and_targets_share_a_batch(
 
 
 def test_slot_core_prefills_up_to_the_budget_but_at_least_one_prompt(model, monkeypatch):
-    monkeypatch.setattr(native, "find_unsupported_reason", lambda model: "the test asks for it")
+    monkeypatch.setattr(decoder, "find_unsupported_reason", lambda model: "the test asks for it")
     core = make_core(model, max_prefill_tokens=10)
     for name, length in (("a", 30), ("b", 4), ("c", 4), ("d", 4)):
         core.add(Request(name, (5,) * length, SamplingParams(8)))

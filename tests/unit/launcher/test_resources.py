@@ -16,7 +16,7 @@ def test_worker_uses_the_containers_cpu_quota(tiny_model, tiny_data, tmp_path, m
     if limit is not None:
         (tmp_path / "cpu.max").write_text(limit)
     monkeypatch.setattr(resources, "CPU_QUOTA_FILE", tmp_path / "cpu.max")
-    monkeypatch.setattr(resources, "get_local_machine", lambda: Machine("here", 8, 0, 2**36))
+    monkeypatch.setattr("lmray.resources.hardware.get_local_machine", lambda: Machine("here", 8, 0, 2**36))
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store")
     assert resolve_resources(job).resources.cpus_per_worker == cores
     with pytest.raises(CapacityError, match="do not fit"):

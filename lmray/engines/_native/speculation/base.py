@@ -6,12 +6,14 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Sequence as Sequence_
 from pathlib import Path
-from typing import Annotated, Any, Protocol
+from typing import TYPE_CHECKING, Annotated, Any, Protocol
 
 from pydantic import Field
 
 from lmray.config import ComponentConfig
-from lmray.engines._native.scheduler import SchedulerConfig, Sequence
+
+if TYPE_CHECKING:
+    from lmray.engines._native.scheduler import SchedulerConfig, Sequence
 
 
 class Proposer(Protocol):

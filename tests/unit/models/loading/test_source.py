@@ -156,7 +156,7 @@ def test_gguf_file_is_converted_once_per_digest(tmp_path, monkeypatch):
         calls.append(path)
         tiny_model_folder(folder)
 
-    monkeypatch.setattr(source, "convert_gguf", convert)
+    monkeypatch.setattr("lmray.models.loading.gguf.convert_gguf", convert)
     found = find_model(str(gguf))
     assert found.folder.name.startswith("gguf-") and find_model(str(gguf)).digest == found.digest
     gguf.write_bytes(b"GGUF of another model")

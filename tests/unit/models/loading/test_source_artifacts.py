@@ -58,7 +58,7 @@ def test_adapter_is_merged_once(artifacts, tiny_model, tmp_path, monkeypatch):
     assert (logits(found.folder) - logits(tiny_model)).abs().max() > 0.1, "the adapter must show"
     assert AutoTokenizer.from_pretrained(found.folder).chat_template
     assert found.parents == (artifacts.find("calls").ref,)
-    monkeypatch.setattr("lmray.models.loading.source.write_merged", lambda *_, **__: pytest.fail("merged again"))
+    monkeypatch.setattr("lmray.models.loading.merge_to_disk.write_merged", lambda *_, **__: pytest.fail("merged again"))
     assert find_model("artifact:calls") == found
 
 
