@@ -96,9 +96,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--parts", default=",".join(ALL_PARTS))
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=2, help="training steps in each round")
+    parser.add_argument("--steps", type=int, default=1, help="training steps in each round")
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="of the parts that time steps")
-    parser.add_argument("--contender", action="append", default=[], help="run only this row of their tables")
+    parser.add_argument("--trl-dtype", choices=("auto", "float32", "bfloat16"), default="auto")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--store", default=str(Path.home() / ".lmray" / "store"))
     args = parser.parse_args()
@@ -109,7 +109,7 @@ def main() -> None:
     for part in args.parts.split(","):
         if part in PARTS:
             sizes = {"rounds": args.rounds, "steps": args.steps, "threads": threads}
-            print(measure_steps(part, model=args.model, only=args.contender, **sizes), flush=True)
+            print(measure_steps(part, model=args.model, trl_dtype=args.trl_dtype, **sizes), flush=True)
     if "sampling" in args.parts:
         print(sampling(args.rounds), flush=True)
     if "learning" in args.parts:

@@ -39,7 +39,6 @@ PARTS = {
     "sft-distinct": (8, "examples", "SFT without a common prefix"),
 }
 """Part -> rows per step, what a row is, heading."""
-UNSHARED = "lmray, sharing off"
 WORDS = ("red", "green", "blue", "one", "two", "three", "cat", "dog", "house", "tree", "water", "stone")
 """Each is one token."""
 
@@ -96,11 +95,11 @@ def split_example(example: TokenizedExample) -> tuple[list[int], list[int]]:
     return example.input_ids[: is_supervised.argmax()].tolist(), example.input_ids[is_supervised].tolist()
 
 
-def list_contenders(part: str) -> dict[str, tuple[str, dict[str, Any]]]:
-    """Name -> framework and options. TRL runs without gradient checkpointing, in each dtype that may be fastest."""
-    contenders = {"lmray": ("lmray", {}), UNSHARED: ("lmray", {"train.prefix_sharing": "off"})}
-    dtypes = dict.fromkeys((resolve_dtype("auto", "cpu")[0], "float32")) if part in ("dpo", "grpo") else ()
-    return contenders | {f"TRL, {dtype}": ("trl", {"dtype": dtype}) for dtype in dtypes}
+def list_contenders(part: str, trl_dtype: str) -> dict[str, tuple[str, dict[str, Any]]]:
+    """Name -> framework and options. TRL runs without gradient checkpointing, which is faster."""
+    contenders = {"lmray": ("lmray", {}), "lmray, sharing off": ("lmray", {"train.prefix_sharing": "off"})}
+    dtype, _ = resolve_dtype(trl_dtype, "cpu")
+    return contenders | ({f"TRL, {dtype}": ("trl", {"dtype": dtype})} if part in ("dpo", "grpo") else {})
 
 
 class Contender:
@@ -138,24 +137,21 @@ def start_contender(name: str, framework: str, settings: dict[str, Any]) -> Iter
                 process.kill()
 
 
-def measure_steps(part: str, *, model: str, rounds: int, steps: int, threads: int, only: list[str]) -> str:
-    """A table of `rounds` turns of `steps` steps each. `only`: the contenders to run; empty for all."""
+def measure_steps(part: str, *, model: str, rounds: int, steps: int, threads: int, trl_dtype: str) -> str:
+    """A table of `rounds` turns of `steps` steps each."""
     total, contenders = 1 + rounds * steps, []
     with ExitStack() as stack:
         job = make_job(part, Path(stack.enter_context(tempfile.TemporaryDirectory())), model=model, steps=total)
         prepared = prepare_training(decode(TrainJob, Document("bench", job)))
         settings = {"part": part, "job": job, "model": str(prepared.model.folder), "steps": steps, "threads": threads}
         settings["rows"] = list_rows(part, prepared, steps=total)
-        for name, (framework, options) in list_contenders(part).items():
-            if not only or name in only:
-                contenders.append(
-                    stack.enter_context(start_contender(name, framework, settings | {"options": options}))
-                )
-                contenders[-1].read()  # its warmup
+        for name, (framework, options) in list_contenders(part, trl_dtype).items():
+            contenders.append(stack.enter_context(start_contender(name, framework, settings | {"options": options})))
+            contenders[-1].read()  # its warmup
         turns = [{contender.name: contender.take_turn() for contender in contenders} for _ in range(rounds)]
     size, unit, heading = PARTS[part]
     rates = {name: [steps * size / turn[name]["seconds"] for turn in turns] for name in turns[0]}
-    lines = [f"{heading}: {size} {unit} a step, median of {rounds} turns of {steps} steps", ""]
+    lines = [f"{heading}: {size} {unit} a step, median of {rounds} turns of {steps} step(s)", ""]
     lines += [f"| | {unit}/s (range) | lmray is faster by | peak memory |", "|---|---|---|---|"]
     for name, found in rates.items():
         ratio = median(ours / theirs for ours, theirs in zip(next(iter(rates.values())), found, strict=True))
