@@ -4,11 +4,11 @@
         [--methods base,dense,taylor,...] [--rows FILE] [--out FILE] [--quick]
 
 `base`: the base model. `dense`: LoRA without pruning. `atp`: pruned during fine-tuning, with masks searched on a tenth
-of the training rows; `atp:gate=gumbel:distill=1` sets fields of the method. `magnitude`, `wanda_sp`, `taylor`: heads
-and MLP channels pruned by an importance score, then LoRA. `depth`: the layers of least block influence dropped, then
-LoRA. `optipfair`: that package's width pruning of the MLP, then LoRA. Two-stage methods calibrate on training rows
-only. All are merged and measured from a plain folder: per-example validation loss, task scores, and single-thread
-tokens per CPU second in stock `transformers`, interleaved with the dense model, each in its own process.
+of the training rows. `magnitude`, `wanda_sp`, `taylor`, `depth`: `method: prune` with that criterion.
+`atp:gate=gumbel:distill=1` sets fields of either method. `optipfair`: that package's width pruning of the MLP, then
+LoRA. Two-stage methods calibrate on training rows only. All are merged and measured from a plain folder: per-example
+validation loss, task scores, and single-thread tokens per CPU second in stock `transformers`, interleaved with the
+dense model, each in its own process. `training CPU seconds` span the whole job, from reading the data to saving.
 `relative to dense` is the mean ratio to `dense` over the task scores and the perplexity.
 
 With `--rows`, each model's measurements are saved as a JSON line, and the same command resumes after an interruption;
@@ -43,13 +43,15 @@ HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))
 from machine import describe  # noqa: E402
 from prune_data import DATA, QUESTIONS, majority, read_rows, write_data  # noqa: E402
-from prune_rows import METHODS, TWO_STAGE, Cell, Rows, cells, columns, points, table  # noqa: E402
+from prune_rows import METHODS, Cell, Rows, cells, columns, points, table  # noqa: E402
 
 QUICK = {"steps": 4, "batch_size": 4, "max_examples": 12, "pairs": 1, "calibration_rows": 4}
 """Shows that every column is filled; the numbers say nothing."""
 KEY = ("data", "model", "dtype", "steps", "batch_size", "learning_rate", "r", "max_length")
 KEY += ("max_examples", "calibration_rows", "multiple_of", "quick")
 """Options that measurements belong to; threads do not change what is learnt beyond rounding."""
+VERSION = 2
+"""Part of the key; raise it when a method's name comes to mean another job."""
 
 
 class FailedError(Exception):
@@ -64,6 +66,7 @@ class Bench:
         arguments.dtype = resolve_dtype(arguments.dtype, "cpu")[0]
         self.arguments = arguments
         self.key = {name: getattr(arguments, name) for name in KEY} | {"model_digest": model.digest[:16]}
+        self.key["version"] = VERSION
         self.model = model.folder
         self.work = arguments.work / sha256_json(self.key)[:16]
         source = data / DATA[arguments.data].folder
@@ -76,7 +79,6 @@ class Bench:
     def settings(self, cell: Cell) -> dict[str, Any]:
         """What the processes of `cell` are told."""
         name = name_of(cell)
-        cut_first = cell.method in TWO_STAGE
         return {
             **{key: value for key, value in vars(self.arguments).items() if isinstance(value, (str, int, float))},
             **vars(cell),
@@ -84,7 +86,7 @@ class Bench:
             "model": str(self.model),
             "work": str(self.work),
             "data_folder": str(self.data_folder),
-            "cut": str(self.work / "cut" / name) if cut_first else "",
+            "cut": str(self.work / "cut" / name) if cell.method == "optipfair" else "",
             "tuned": str(self.work / "tuned" / f"{name}-{cell.seed}") if cell.method != "base" else "",
         }
 

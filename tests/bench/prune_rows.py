@@ -17,7 +17,9 @@ from lmray.tasks.loss import Loss
 
 FULL = ("base", "dense")
 """Methods that remove nothing."""
-TWO_STAGE = ("magnitude", "wanda_sp", "taylor", "depth", "optipfair")
+CRITERIA = ("magnitude", "wanda_sp", "taylor", "depth")
+"""Those of `method: prune`."""
+TWO_STAGE = (*CRITERIA, "optipfair")
 METHODS = (*FULL, "atp", *TWO_STAGE)
 SPEEDS = ("prefill_1", "prefill_8", "decode_1", "decode_8")
 """Measured rates: of what, and of how many rows."""
@@ -28,7 +30,7 @@ class Cell:
     """One model: how it was made."""
 
     method: str
-    """One of METHODS; `atp` may have fields of the method behind it, like `atp:distill=1`."""
+    """One of METHODS; `atp` and CRITERIA may have fields of the method behind it, like `atp:distill=1`."""
     remaining: float
     """Share of prunable weights asked for; 1.0 for `base` and `dense`."""
     seed: int
@@ -121,7 +123,7 @@ def columns(rows: Rows, budgets: Sequence[float], scores: Sequence[str]) -> list
     names = [name.partition(".")[2] for name in scores]
     head = ["method", "asked", "prunable", "parameters", "loss", "difference to the best two-stage (95 %)", *names]
     head += ["relative to dense", "prefill 1", "prefill 8", "decode 1", "decode 8", "decode of bytes", "memory", "file"]
-    head += ["training memory", "LoRA tokens", "seeds"]
+    head += ["training CPU seconds", "training memory", "LoRA tokens", "seeds"]
     lines = [head]
     dense = rows.of("dense", 1.0, "quality")
     for budget in (1.0, *budgets):
@@ -163,8 +165,9 @@ def _sizes(found: dict[str, Any]) -> list[str]:
 
 def _training(found: dict[str, Any]) -> list[str]:
     if "train_tokens" not in found:  # `base` is not trained
-        return ["", ""]
-    return [f"{found['train_peak_bytes'] / 2**20:.0f} MiB", f"{found['train_tokens']:,}"]
+        return ["", "", ""]
+    seconds = f"{found['train_cpu_seconds']:.0f}" if "train_cpu_seconds" in found else ""  # unknown after a resume
+    return [seconds, f"{found['train_peak_bytes'] / 2**20:.0f} MiB", f"{found['train_tokens']:,}"]
 
 
 def _quality(

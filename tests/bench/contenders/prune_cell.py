@@ -1,7 +1,7 @@
 """One model of `lmray bench prune`, a step a process. Run as `python prune_cell.py STEP FILE.json`; the last line that
 it prints is JSON.
 
-`cut`: prunes the model before fine-tuning. `tune`: LoRA by an ordinary training job, merged. `measure`: evaluates the
+`cut`: optipfair prunes the model before fine-tuning. `tune`: an ordinary training job, merged. `measure`: evaluates the
 merged model.
 """
 
@@ -12,6 +12,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import time
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent))
 from environments import peer_packages  # noqa: E402
 from prune_data import DATA, HELD_OUT, QUESTIONS, TRAIN, evenly  # noqa: E402
+from prune_rows import CRITERIA  # noqa: E402
 
 from lmray.config import Document, decode  # noqa: E402
 from lmray.config.reader import parse_value  # noqa: E402
@@ -38,7 +40,6 @@ from lmray.models.layers import find_decoder_layers  # noqa: E402
 from lmray.models.loading.load import load_empty_model, load_model, load_tokenizer  # noqa: E402
 from lmray.models.loading.merge_to_disk import write_merged  # noqa: E402
 from lmray.pruning.structure import find_structure  # noqa: E402
-from lmray.pruning.two_stage import write_pruned  # noqa: E402
 from lmray.storage.files import build_once  # noqa: E402
 from lmray.storage.store import run_folder  # noqa: E402
 from lmray.train.program import train  # noqa: E402
@@ -47,26 +48,11 @@ Settings = dict[str, Any]
 
 
 def cut(settings: Settings) -> None:
-    """The smaller model in folder `cut`, calibrated on a slice of the training rows."""
+    """optipfair's smaller model in folder `cut`, calibrated on a slice of the training rows."""
     model, target = Path(settings["model"]), Path(settings["cut"])
     _, tokens = _read(settings, TRAIN, model)
-    chosen = evenly(tokens.examples, settings["calibration_rows"])
-    if settings["method"] == "optipfair":
-        build_once(
-            target, lambda folder: _optipfair(settings, model, folder, [one.input_ids.tolist() for one in chosen])
-        )
-        return
-    rows = [(as_row(one.input_ids), as_row(one.labels)) for one in chosen]
-    way, remaining, multiple_of = settings["method"], settings["remaining"], settings["multiple_of"]
-    build_once(
-        target,
-        lambda folder: write_pruned(model, folder, way, rows, remaining=remaining, multiple_of=multiple_of),
-    )
-
-
-def as_row(ids: Any) -> torch.Tensor:
-    """[1, T] int64."""
-    return torch.tensor(ids.tolist())[None]
+    rows = [one.input_ids.tolist() for one in evenly(tokens.examples, settings["calibration_rows"])]
+    build_once(target, lambda folder: _optipfair(settings, model, folder, rows))
 
 
 def _optipfair(settings: Settings, model: Path, target: Path, rows: list[list[int]]) -> None:
@@ -90,8 +76,10 @@ def tune(settings: Settings) -> Settings:
     """LoRA on what is there; the merged model in folder `tuned`."""
     job = decode(TrainJob, Document("bench", job_tree(settings)))
     folder, target = run_folder(job), Path(settings["tuned"])
+    is_resumed, started = folder.exists(), time.process_time()
     with tempfile.TemporaryDirectory() as scratch:
         result = train(job, LocalContext(folder, scratch=Path(scratch), threads=settings["threads"]))
+    cpu_seconds = time.process_time() - started
     if result.status not in ("succeeded", "already-done"):
         raise SystemExit(f"training ended as {result.status}")
     source, adapter = Path(settings["cut"] or settings["model"]), folder / "adapter"
@@ -105,6 +93,7 @@ def tune(settings: Settings) -> Settings:
         "train_loss": result.metrics["train.loss"],
         "train_peak_bytes": result.metrics["train.peak_memory_bytes"],
         "train_seconds": result.metrics["run.train_seconds"],
+        **({} if is_resumed else {"train_cpu_seconds": cpu_seconds}),
     }
 
 
@@ -140,13 +129,15 @@ def job_tree(settings: Settings) -> dict[str, Any]:
 
 
 def method_tree(settings: Settings) -> dict[str, Any]:
-    """`atp:distill=1:gate=gumbel` is ATP with these fields; all that is cut first or not at all is tuned."""
+    """`atp:distill=1:gate=gumbel` is ATP with these fields; a criterion is `method: prune`; all else is SFT."""
     name, *fields = settings["method"].split(":")
-    if name != "atp":
+    if name not in ("atp", *CRITERIA):
         return {"name": "sft"}
     given = {
         key: parse_value(value, settings["method"]) for key, _, value in (field.partition("=") for field in fields)
     }
+    if name in CRITERIA:
+        name, given = "prune", {"criterion": name, "calibration_rows": settings["calibration_rows"], **given}
     return {"name": name, "remaining": settings["remaining"], "multiple_of": settings["multiple_of"], **given}
 
 

@@ -93,7 +93,7 @@ def test_the_table_compares_with_the_best_two_stage_method_and_shows_speeds_besi
     rows = Rows(None, KEY)
     rows.once(Cell("base", 1.0, 0), "quality", lambda: found(4.0))
     for seed, loss in ((0, 1.9), (1, 2.1)):
-        tuned = {"train_tokens": 6768, "train_peak_bytes": 3 * 2**20}
+        tuned = {"train_tokens": 6768, "train_peak_bytes": 3 * 2**20, "train_cpu_seconds": 41.7}
         rows.once(Cell("dense", 1.0, seed), "quality", lambda loss=loss, tuned=tuned: found(loss) | tuned)
         rows.once(Cell("taylor", 0.6, seed), "quality", lambda loss=loss: found(loss + 1, share=0.6))
         rows.once(Cell("depth", 0.6, seed), "quality", lambda loss=loss: found(loss + 2, share=0.6))
@@ -105,7 +105,7 @@ def test_the_table_compares_with_the_best_two_stage_method_and_shows_speeds_besi
     of = {line.split(" | ")[0].strip("| "): line.split(" | ") for line in lines[2:]}
     assert list(of) == ["base", "dense", "taylor", "depth"]
     assert of["dense"][4] == "2.0000" and of["taylor"][4] == "3.0000" and of["dense"][-1].strip(" |") == "2"
-    assert of["dense"][-3:-1] == ["3 MiB", "6,768"] and of["base"][-3:-1] == ["", ""]
+    assert of["dense"][-4:-1] == ["42", "3 MiB", "6,768"] and of["base"][-4:-1] == ["", "", ""]
     assert of["taylor"][5] == "" and of["depth"][5].startswith("+1.0000 (")
     assert of["dense"][8] == "100.0%" and "30 (1.50x)" in of["taylor"] and "1 MiB" in of["taylor"]
     assert of["taylor"][13] == "90%", "1.5 times as fast with 1.67 times fewer bytes"
