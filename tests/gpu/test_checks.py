@@ -69,3 +69,11 @@ def test_all_missing_packages_are_listed(tmp_path):
     project = tmp_path / "pyproject.toml"
     project.write_text('[project]\ndependencies = ["peft>=0.1", "no-such-one>=2", "nor-this[extra]"]\n')
     assert missing(project) == ["no-such-one", "nor-this"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "said"), [("step", "MFU"), ("precision", "loss scale")])
+def test_checks_of_the_step_pass_on_a_cpu(monkeypatch, tmp_path, name, said):
+    monkeypatch.syspath_prepend(str(HERE))
+    figure, numbers = import_module(f"checks.{name}").check(import_module("place").Place(name, tmp_path, "cpu", 600.0))
+    assert said in figure and json.dumps(numbers)
