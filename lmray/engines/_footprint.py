@@ -38,6 +38,10 @@ def estimate_footprint(
     planned, reason = choose_common_dtype(job.model.dtype, machines, on_gpu=gpus > 0)
     dtype, num_gpus = planned, 1
     config = load_config(folder, trust_remote_code=trust_remote_code).get_text_config()
+    if engine is not None and (own := engine.weight_format) is not None:
+        full_bytes = read_shape(folder, dtype="float32", trust_remote_code=trust_remote_code).weights_bytes
+        cache = num_seqs * count_cache_bytes(config, num_tokens, own.cache_item_bytes)
+        return Footprint(own.name, own.reason, 1, int(full_bytes * own.bits_per_weight / 32), cache)
     if engine is not None and gpus:
         (dtype, why), num_gpus = engine.choose_gpu_dtype(planned, config), engine.count_gpus(int(gpus), config)
         reason = f"instead of {planned} ({reason}): {why}" if why else reason

@@ -154,6 +154,16 @@ class Capabilities:
     """Whether requests may have images."""
 
 
+@dataclass(frozen=True)
+class WeightFormat:
+    """The format of an engine that converts the model, whatever `model.dtype` resolves to."""
+
+    name: str
+    reason: str
+    bits_per_weight: float
+    cache_item_bytes: int
+
+
 class Engine(Protocol):
     """A running engine. All methods are called on one event loop; the work happens elsewhere."""
 
@@ -217,6 +227,11 @@ class EngineConfig(ComponentConfig):
     def supports_logprobs(self) -> bool:
         """Whether the engine, as configured, returns log-probabilities."""
         return True
+
+    @property
+    def weight_format(self) -> WeightFormat | None:
+        """None if the engine computes in the model's dtype."""
+        return None
 
     @property
     def draft(self) -> str | None:

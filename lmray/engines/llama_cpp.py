@@ -15,7 +15,7 @@ from typing import Annotated, Any, ClassVar, Literal
 from pydantic import Field, field_validator
 
 from lmray.config import HoldsPath
-from lmray.engines.base import Engine, EngineConfig
+from lmray.engines.base import Engine, EngineConfig, WeightFormat
 from lmray.models.spec import ModelSpec
 
 _RESERVED_ARGUMENTS = (
@@ -24,6 +24,8 @@ _RESERVED_ARGUMENTS = (
     "--n-predict", "--lora", "--lora-scaled", "-cram", "--cache-ram", "--cache-reuse",
 )  # fmt: skip
 """Arguments that the engine sets itself, or that would replace them."""
+_BITS = {"q8_0": 8.5, "q4_k_m": 6.5, "f16": 16, "bf16": 16, "f32": 32}
+"""Per weight. `q4_k_m` mixes types, and takes larger ones for widths that are no multiple of 256."""
 _TYPE_BY_DTYPE = {"float32": "f32", "float16": "f16", "bfloat16": "bf16"}
 
 
@@ -58,6 +60,11 @@ class LlamaCpp(EngineConfig):
     @property
     def supports_images(self) -> bool:
         return False
+
+    @property
+    def weight_format(self) -> WeightFormat:
+        reason = f"llama.cpp runs a {'quantized ' if self.gguf_type.startswith('q') else ''}copy (`engine.gguf_type`)"
+        return WeightFormat(self.gguf_type, reason, _BITS[self.gguf_type], 4 if self.gguf_type == "f32" else 2)
 
     def check_spec(self, model: ModelSpec) -> None:
         if model.quantization:

@@ -15,11 +15,14 @@ import torch
 from peft import LoraConfig, get_peft_model
 from transformers import GPT2Config, GPT2LMHeadModel
 
+from lmray.cli.preflight import find_machines
+from lmray.engines._footprint import estimate_footprint
 from lmray.engines._llama_cpp import model_file
 from lmray.engines._llama_cpp.completions import make_mask_grammar
 from lmray.engines._llama_cpp.slots import SlotScheduler
 from lmray.engines.llama_cpp import LlamaCpp
 from lmray.errors import ArtifactError, CapacityError, ConfigError
+from lmray.job import ServeJob
 from lmray.models.spec import ModelSpec
 from lmray.testing.tiny import tiny_model_folder
 
@@ -106,6 +109,18 @@ def test_model_is_converted_once_per_weights_config_and_type(model_folder, tmp_p
     (copy / "config.json").write_text(json.dumps(json.loads((copy / "config.json").read_text()) | {"rms_norm_eps": 1}))
     others = ((model_folder, "f32"), (copy, "q8_0"), (tiny_model_folder(tmp_path / "other", seed=1), "q8_0"))
     assert len({file, *(model_file.build_model_file(*other) for other in others)}) == 4
+
+
+def test_footprint_is_that_of_the_gguf_file(model_folder, empty):
+    job = ServeJob.model_validate(
+        {"name": "x", "model": {"source": str(model_folder)}, "engine": {"name": "llama_cpp"}}
+    )
+    footprint = estimate_footprint(
+        job, model_folder, find_machines(on_gpu=False, cluster=False), num_seqs=3, num_tokens=5
+    )
+    assert footprint.dtype == "q8_0" and "quantized" in footprint.reason
+    assert footprint.weights_bytes == empty.num_parameters() * 34 // 32  # a block of 32 weights has 34 bytes
+    assert footprint.cache_bytes == 3 * 5 * 2 * (2 * 16) * 2  # layers, keys and values, float16
 
 
 def test_mask_becomes_a_character_class():
