@@ -1,7 +1,10 @@
 """Serving against the peers: generated tokens/s of SmolLM2-135M, with 0, 1, 4 or 16 adapters in a batch.
 
-    lmray bench serve [--batches 1,8,16,32] [--adapters 0,1,4,16,64] [--rounds 3] [--contenders lmray,generate]
-        [--dtype bfloat16]
+    lmray bench serve [--parts batch,http] [--batches 1,8,16,32] [--adapters 0,1,4,16,64] [--rounds 3]
+        [--contenders lmray,generate] [--dtype bfloat16] [--clients 1,8]
+
+The part `http` measures whole endpoints against a bare `llama-server`, which must be on `PATH`; it is described in
+`contenders/serve_http.py`. The part `batch`, the default, measures engines within a process:
 
 Every request has a prompt of 128 random ids and generates 64 tokens. Adapters have rank 16 on all linear layers and
 random weights, and are assigned round-robin.
@@ -40,6 +43,7 @@ from lmray.storage.files import write_atomic
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))
+from contenders import serve_http  # noqa: E402
 from machine import describe  # noqa: E402
 
 CONTENDERS: dict[str, Callable[[int, int], bool]] = {
@@ -126,8 +130,7 @@ def table(found: dict[tuple[str, int, int], list[Measured]]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def main() -> None:
-    arguments = _arguments()
+def measure_batches(arguments: argparse.Namespace) -> str:
     folder = find_model("smollm2-135m", None).folder
     chosen = cases(arguments.batches, arguments.adapters, arguments.contenders)
     turns, found = Turns(arguments.rows), {case: [] for case in chosen}
@@ -140,10 +143,25 @@ def main() -> None:
             found[name, batch, distinct].append(one)
             shown = f"{name}, batch {batch}, {distinct} adapters: {one.tokens_per_s:.0f} tokens/s"
             print(f"round {turn + 1}  {shown}", file=sys.stderr, flush=True)
-    command = shlex.join(["lmray", "bench", "serve", *sys.argv[1:]])
     head = f"{arguments.dtype}, {NUM_IN} tokens in, {arguments.num_out} out, {arguments.rounds} rounds"
-    head += f"; {describe(arguments.threads)}"
-    text = f"\n## Serving, {time.strftime('%Y-%m-%d')}\n\n`{command}`\n\n{head}\n\n" + table(found)
+    return f"{head}; {describe(arguments.threads)}\n\n{table(found)}"
+
+
+def measure_http(arguments: argparse.Namespace) -> str:
+    sizes = arguments.clients, arguments.num_out, arguments.threads
+    results = serve_http.measure(serve_http.Settings(*sizes, arguments.dtype, arguments.rounds))
+    head = f"Over HTTP, one adapter, Q8_0 (`native`: {arguments.dtype}), {arguments.num_out} tokens out"
+    return f"{head}, {arguments.rounds} rounds; {describe(arguments.threads)}\n\n{results}"
+
+
+PARTS = {"batch": measure_batches, "http": measure_http}
+
+
+def main() -> None:
+    arguments = _arguments()
+    results = "\n".join(PARTS[part](arguments) for part in arguments.parts)
+    command = shlex.join(["lmray", "bench", "serve", *sys.argv[1:]])
+    text = f"\n## Serving, {time.strftime('%Y-%m-%d')}\n\n`{command}`\n\n{results}"
     print(text)
     if arguments.out:
         before = arguments.out.read_text(encoding="utf-8") if arguments.out.is_file() else "# Results\n"
@@ -155,6 +173,8 @@ def _arguments() -> argparse.Namespace:
         return [int(one) for one in text.split(",")]
 
     parser = argparse.ArgumentParser(prog="lmray bench serve", description=__doc__)
+    parser.add_argument("--parts", type=lambda text: text.split(","), default=["batch"], help="batch, http or both")
+    parser.add_argument("--clients", type=numbers, default=[1, 8], help="of the part http, comma-separated")
     parser.add_argument("--batches", type=numbers, default=[1, 8, 16, 32], help="concurrent requests, comma-separated")
     parser.add_argument(
         "--adapters", type=numbers, default=[0, 1, 4, 16, 64], help="distinct adapters, comma-separated"
@@ -170,6 +190,10 @@ def _arguments() -> argparse.Namespace:
     arguments = parser.parse_args()
     if unknown := set(arguments.contenders) - set(CONTENDERS):
         parser.error(f"unknown contenders {sorted(unknown)}; allowed: {', '.join(CONTENDERS)}")
+    if unknown := set(arguments.parts) - set(PARTS):
+        parser.error(f"unknown parts {sorted(unknown)}; allowed: {', '.join(PARTS)}")
+    if "http" in arguments.parts and arguments.rows:
+        parser.error("--rows resumes only the part batch")
     arguments.dtype, _ = resolve_dtype(arguments.dtype, "cpu")
     return arguments
 
