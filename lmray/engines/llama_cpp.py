@@ -30,7 +30,7 @@ _TYPE_BY_DTYPE = {"float32": "f32", "float16": "f16", "bfloat16": "bf16"}
 
 
 class LlamaCpp(EngineConfig):
-    """Starts llama.cpp's `llama-server` on a quantized copy of the model: the fast engine for CPUs."""
+    """Starts llama.cpp's `llama-server` on a quantized copy of the model, for CPUs."""
 
     needs_weights: ClassVar[bool] = False
     excluded_from_run_key: ClassVar[frozenset[str]] = EngineConfig.excluded_from_run_key.union(

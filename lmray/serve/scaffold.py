@@ -33,7 +33,7 @@ ENGINES = {
     "native": "engine: {name: native, max_length: $max_length}  # prompt plus completion, in tokens\n",
     "llama_cpp": """\
 engine:
-  name: llama_cpp  # llama.cpp, which is faster on CPUs than `native`
+  name: llama_cpp  # llama.cpp, for CPUs; `native` is the built-in engine
   gguf_type: q8_0  # quantizes the model to 8 bits, which changes some completions; f32 does not
   max_length: $max_length  # prompt plus completion, in tokens
 """,

@@ -20,7 +20,7 @@ from lmray.engines.base import Capabilities, check_length
 from lmray.errors import ArtifactError, ConfigError
 from lmray.models.architectures import get_architecture, list_model_types
 from lmray.models.exporting.gguf_adapter import convert_adapter
-from lmray.models.exporting.gguf_writer import K_QUANT_TYPES, check_rope, get_context_length
+from lmray.models.exporting.gguf_writer import K_QUANT_TYPES, check_rope, find_shape_problem, get_context_length
 from lmray.models.exporting.llama_cpp import QUANTIZE, SERVER, find_program
 
 _NATIVE_HINT = "use `engine: {name: native}`"
@@ -59,6 +59,8 @@ def _check_convertible(model: Any) -> None:
     if getattr(config, "quantization_config", None):
         hint = "use the model's unquantized weights"
         raise ConfigError("engine.name", "`llama_cpp` cannot convert a pre-quantized model to GGUF", hint=hint)
+    if problem := find_shape_problem(config):
+        raise ConfigError("engine.name", problem, hint=_NATIVE_HINT)
     try:
         check_rope(config, Path(model.name_or_path))
     except ArtifactError as error:

@@ -9,6 +9,7 @@ Shapes: B prompts, T sampled tokens, V the vocabulary.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -56,17 +57,16 @@ def measure_fidelity(folder: Path, file: Path, *, progress: ProgressCallback = i
     """Compares the GGUF `file` with the model in `folder`, from which it was written."""
     fits = 4 * load_empty_model(folder).num_parameters() < 0.8 * psutil.virtual_memory().available
     dtype = "float32" if fits else read_weights_dtype(folder)
-    progress(_STAGE, 0, len(PROMPTS) + 1)
     with quiet():
         model: Any = load_model(folder, dtype)
-        samples = _sample(model, load_tokenizer(folder, chat=False))
+        samples = _sample(model, load_tokenizer(folder, chat=False), progress)
     load_dequantized(model, file)
     quantized = []
-    for done, (ids, original_TV) in enumerate(samples, 1):
+    for done, (ids, original_TV) in enumerate(samples):
         HEARTBEAT.beat(_STAGE)
-        progress(_STAGE, done, len(PROMPTS) + 1)
+        progress(_STAGE, done, len(samples))
         quantized.append(model(torch.tensor([ids[:-1]]), logits_to_keep=len(original_TV)).logits[0])
-    progress(_STAGE, len(PROMPTS) + 1, len(PROMPTS) + 1)
+    progress(_STAGE, len(samples), len(samples))
     original_TV = torch.cat([logits_TV for _, logits_TV in samples])
     return Fidelity(*compare_logits(original_TV, torch.cat(quantized)), len(original_TV), dtype)
 
@@ -90,7 +90,7 @@ def load_dequantized(model: Any, file: Path) -> None:
         parameter.data = values.reshape(parameter.shape)[rows.argsort()]
 
 
-def _sample(model: Any, tokenizer: Any) -> list[tuple[list[int], torch.Tensor]]:
+def _sample(model: Any, tokenizer: Any, progress: ProgressCallback) -> list[tuple[list[int], torch.Tensor]]:
     """For each prompt, its tokens with those of a completion, and the logits [T, V] of the completion's tokens."""
     limit = model.config.max_position_embeddings // 2
     prompts = [_encode(tokenizer, prompt)[-limit:] for prompt in PROMPTS]
@@ -101,7 +101,13 @@ def _sample(model: Any, tokenizer: Any) -> list[tuple[list[int], torch.Tensor]]:
         do_sample=True, top_k=0, eos_token_id=list(stops) or None, pad_token_id=0
     )
     options = {"max_new_tokens": min(NUM_NEW_TOKENS, limit), "output_logits": True, "return_dict_in_generate": True}
-    with torch.random.fork_rng(devices=[]), model.register_forward_hook(lambda *_: HEARTBEAT.beat(_STAGE)):
+    steps = count(1)
+
+    def report(*_: Any) -> None:
+        HEARTBEAT.beat(_STAGE)
+        progress("sampling from the original", next(steps), options["max_new_tokens"])
+
+    with torch.random.fork_rng(devices=[]), model.register_forward_hook(report):
         torch.manual_seed(0)
         output = model.generate(ids, attention_mask=mask, **options)
     logits_BTV, samples = torch.stack(output.logits, dim=1), []

@@ -25,6 +25,7 @@ from gguf.quants import quant_shape_to_byte_shape, quantize
 
 from lmray.errors import ArtifactError
 from lmray.heartbeat import HEARTBEAT
+from lmray.logs import get_logger
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.architectures import get_architecture, list_model_types
 from lmray.models.exporting.gguf_vocabulary import add_vocabulary
@@ -36,6 +37,7 @@ from lmray.models.quiet import quiet
 ROPE_TYPES = ("default", "linear", "llama3", "yarn")
 """Values of `rope_type` that GGUF can express."""
 _HF_HINT = "`--format hf` exports it"
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -100,6 +102,8 @@ def write_weights(
         model: Any = load_model(folder, read_weights_dtype(folder))
     writer = GGUFWriter(target, str(get_architecture(model_type).gguf))
     types = TENSOR_TYPES[TYPE_BY_DTYPE[model.dtype] if type == "auto" else type]
+    if problem := find_shape_problem(model.config):
+        logger.warning(problem)
     _add_hyperparameters(writer, model.config, folder)
     writer.add_file_type(types.file)
     writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
@@ -157,6 +161,14 @@ def check_rope(config: Any, folder: Path) -> None:
         with_custom = f" with `{custom[0]}`" if custom else ""
         found = f"has RoPE scaling `{kind}`{with_custom}, which cannot be written as GGUF"
         raise ArtifactError(f"model folder {folder}", found, allowed=", ".join(allowed), hint=_HF_HINT)
+
+
+def find_shape_problem(config: Any) -> str | None:
+    """Why llama.cpp would not load the GGUF file of a model of `config`, as after pruning; None if it would."""
+    width = config.num_attention_heads * (getattr(config, "head_dim", None) or 0)
+    if config.model_type != "qwen2" or width in (0, config.hidden_size):
+        return None
+    return f"llama.cpp loads a `qwen2` only if its heads add up to its hidden size {config.hidden_size}, not {width}"
 
 
 def get_context_length(config: Any) -> int:

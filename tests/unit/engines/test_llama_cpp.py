@@ -262,7 +262,8 @@ def test_server_exits_when_its_parent_is_killed(model_folder):
 @pytest.mark.parametrize("model_type", ["mistral", "qwen2", "qwen3"])
 def test_other_architectures_equal_native(model_type, model_folder, prompts, tmp_path):
     sizes = {"hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 4, "num_key_value_heads": 2}
-    config = AutoConfig.for_model(model_type, **sizes, head_dim=16, num_hidden_layers=2, vocab_size=264)
+    head_dim = 8 if model_type == "qwen2" else 16  # the others also with heads that are wider than the model
+    config = AutoConfig.for_model(model_type, **sizes, head_dim=head_dim, num_hidden_layers=2, vocab_size=264)
     torch.manual_seed(0)
     model, folder = AutoModelForCausalLM.from_config(config), shutil.copytree(model_folder, tmp_path / "model")
     for parameter in model.parameters():

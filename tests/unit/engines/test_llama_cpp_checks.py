@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 import torch
 from peft import LoraConfig, get_peft_model
-from transformers import GPT2Config, GPT2LMHeadModel
+from transformers import GPT2Config, GPT2LMHeadModel, Qwen2Config, Qwen2ForCausalLM
 
 from lmray.cli.preflight import find_machines
 from lmray.engines._footprint import estimate_footprint
@@ -45,6 +45,14 @@ def test_architecture_without_gguf_is_refused(config):
     with torch.device("meta"):
         model = GPT2LMHeadModel(GPT2Config(n_layer=1))
     with pytest.raises(ConfigError, match=r"(?s)`gpt2`.*allowed: llama, mistral.*native"):
+        config.check(model, {})
+
+
+def test_qwen2_with_pruned_heads_is_refused(config):
+    sizes = {"hidden_size": 32, "num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 8}
+    with torch.device("meta"):
+        model = Qwen2ForCausalLM(Qwen2Config(**sizes, num_hidden_layers=1))
+    with pytest.raises(ConfigError, match=r"(?s)hidden size 32, not 16.*native"):
         config.check(model, {})
 
 
