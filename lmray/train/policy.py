@@ -264,12 +264,13 @@ class Policy:
         `MicroBatches`). The update is skipped if the loss or the gradient norm is not finite; otherwise `on_update` is
         called right after it. If scaled gradients overflowed, all ranks repeat the step at half the scale, so no rows
         are lost. If StepAbortedError is raised, call `abort_step`."""
-        micro_batches = MicroBatches(batches, num_dummy)
+        micro_batches, last_scale = MicroBatches(batches, num_dummy), math.inf
         while True:
             mean_loss = self.forward_backward(micro_batches)
             loss, grad_norm, scale = self.optim_step(learning_rate, loss=mean_loss, step=step, on_update=on_update)
-            if math.isfinite(grad_norm) or not math.isfinite(loss) or scale <= MIN_LOSS_SCALE:
+            if math.isfinite(grad_norm) or not math.isfinite(loss) or not MIN_LOSS_SCALE < scale < last_scale:
                 break
+            last_scale = scale  # it stays if the gradients are finite and only their norm is not
         supervised, tokens, computed = (
             int(self.parallel.all_reduce_sum(sum(getattr(batch, name) for batch in micro_batches.real_batches)))
             for name in ("num_supervised", "num_tokens", "num_computed_tokens")

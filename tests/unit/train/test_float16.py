@@ -89,6 +89,13 @@ def test_gradients_that_overflow_at_any_scale_are_a_divergence(make, tmp_path, m
     assert json.loads((run_folder(job) / "diverged.json").read_text())["metrics"]["train.loss_scale"] == "1.0"
 
 
+def test_an_infinite_norm_of_finite_gradients_is_not_repeated_forever(make, tmp_path, monkeypatch):
+    start_at(monkeypatch, 4.0)
+    monkeypatch.setattr(torch.nn.utils, "clip_grad_norm_", lambda *_: torch.tensor(math.inf))
+    with pytest.raises(DivergenceError, match="gradient norm is inf"):
+        run_here(make("norm", **HALF), tmp_path)
+
+
 def test_auto_is_float16_on_a_t4_but_not_for_a_stored_run(make, monkeypatch):
     job, pascal = make(**ON_GPU), replace(T4, gpu_float16=False)
     plans = [make_plan(job, machines=machines) for machines in ((T4,), (A100, T4), (A100,), (pascal,))]
