@@ -73,7 +73,7 @@ class Completion:
         while True:
             body = self._make_body(ids, sampling) | {"logit_bias": make_logit_bias(sampling, counts)}
             if matcher is not None:  # a mask can take a second
-                body["grammar"] = await asyncio.to_thread(lambda: make_mask_grammar(matcher.compute_mask().numpy()))
+                body["grammar"] = await asyncio.to_thread(lambda: make_mask_grammar(matcher.compute_mask()))
             token_id, logprob = await self._sample_one(body, sampling.logprobs)
             yield token_id, logprob
             ids.append(token_id)
