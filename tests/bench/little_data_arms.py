@@ -1,6 +1,6 @@
 """The data and the arms of `lmray bench little-data`. Every arm is a list of ordinary jobs.
 
-The settings here are fixed; none was chosen on the held-out rows.
+Every setting that was tried is an arm, so none is chosen on the held-out rows.
 """
 
 from __future__ import annotations
@@ -133,15 +133,22 @@ def _make_faq(jobs: Jobs, steps: int) -> Part:
     reword = jobs.synthesize(
         "paraphrases", "faq", "faq-test", model={"source": TEACHER}, recipe="paraphrase", sampling=sampling
     )
-    arms = (
-        Arm("LoRA", (jobs.train("faq", ["faq"], steps),)),
-        Arm("paraphrase", (reword, jobs.train("faq-paraphrase", ["faq", "paraphrases/train"], steps)), ("LoRA",)),
-    )
+    arms: tuple[Arm, ...] = ()
+    for suffix, rate in (("", 5e-4), ("-1e-3", 1e-3)):
+        plain = jobs.train(f"faq{suffix}", ["faq"], steps, train={"learning_rate": rate})
+        mixed = jobs.train(
+            f"faq-paraphrase{suffix}", ["faq", "paraphrases/train"], steps, train={"learning_rate": rate}
+        )
+        arms += Arm(f"LoRA, {rate:g}", (plain,)), Arm(f"paraphrase, {rate:g}", (reword, mixed), (f"LoRA, {rate:g}",))
     return Part("BANKING77, two questions per intent", "faq-test", ("exact_match",), ("exact_match",), arms, 16)
 
 
 def _make_e2e(title: str, *arms: Arm, has_costs: bool = False) -> Part:
     return Part(title, "e2e-test", ("loss", "rouge"), ("loss", "rougeL"), arms, has_costs=has_costs)
+
+
+def _make_teacher(jobs: Jobs, steps: int) -> Tree:
+    return jobs.train("teacher", ["e2e-100"], steps, model={"source": TEACHER})
 
 
 def _make_unlabeled(jobs: Jobs, plain: Arm, steps: int) -> Part:
@@ -158,6 +165,10 @@ def _make_unlabeled(jobs: Jobs, plain: Arm, steps: int) -> Part:
     )
     mixture = [jobs.locate("e2e-100") | {"weight": 4.0}, jobs.locate("labels/train")]
     student = jobs.train("self-trained", [], steps, data={"train": mixture})
+    larger = label | {"name": "teacher-labels", "model": {"source": TEACHER}, "adapter": "teacher"}
+    larger |= {"recipe": recipe | {"max_prompts": 300}, "output": {"folder": str(jobs.data / "teacher-labels")}}
+    mixture = [jobs.locate("e2e-100") | {"weight": 2.0}, jobs.locate("teacher-labels/train")]  # one epoch in all
+    taught = (_make_teacher(jobs, steps), larger, jobs.train("taught", [], steps, data={"train": mixture}))
     pretrain = jobs.train("pretrained", ["e2e-texts"], steps // 3, method={"name": "pretrain"})
     tune = jobs.train("pretrained-100", ["e2e-100"], steps - steps // 3, model={"source": "artifact:pretrained"})
     both = ("LoRA", "LoRA, 200 rows")
@@ -165,13 +176,14 @@ def _make_unlabeled(jobs: Jobs, plain: Arm, steps: int) -> Part:
         "E2E, 100 labeled and 1,000 unlabeled rows",
         plain,
         Arm(both[1], (jobs.train("lora-200", ["e2e-200"], steps),), both[:1]),
-        Arm("label", (*plain.jobs, label, student), both),
+        Arm("label by itself", (*plain.jobs, label, student), both),
+        Arm("label by the 360M teacher", taught, both),
         Arm("pretrain first", (pretrain, tune), both),
     )
 
 
 def _make_distill(jobs: Jobs, plain: Arm, steps: int) -> Part:
-    teacher = jobs.train("teacher", ["e2e-100"], steps, model={"source": TEACHER})
+    teacher = _make_teacher(jobs, steps)
     method = {"name": "distill", "teacher": {"source": "artifact:teacher"}, "top_k": 64}
     return _make_e2e(
         "E2E, 100 rows, 360M into 135M",
