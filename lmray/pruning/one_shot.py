@@ -19,7 +19,7 @@ Criterion = Literal["wanda_sp", "taylor", "magnitude", "depth"]
 
 
 class OneShot(MaskScheduler):
-    """Drops the layers of least block influence that `budget` has no room for, then the units of least importance. It
+    """Drops the layers of least block influence down to `budget.layers`, then the units of least importance. It
     has no state to resume: every checkpoint is written after its decision."""
 
     def __init__(self, budget: PruningBudget, criterion: Criterion, ranks: SearchCollectives, *, calibration_rows: int):
@@ -41,7 +41,7 @@ class OneShot(MaskScheduler):
         return MaskDecision(scores, budget.project(scores, importance=lambda score: score), is_final=True)
 
     def _compute_scores(self, gates: MaskGates) -> Masks:
-        if self.criterion == "depth":  # the budget has room for all units of the retained layers
+        if self.criterion == "depth":  # all units of the retained layers fit the budget
             return make_full_masks(self.budget.sizes)
         if self.criterion == "magnitude":
             return magnitude(gates.model, gates.structure)
