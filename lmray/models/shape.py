@@ -174,15 +174,22 @@ def read_shape(
         trained_shapes=tuple(tuple(parameter.shape) for parameter in trained),
         trained_head=0 if head is None else sum(p.numel() for p in head.parameters() if p.requires_grad),
         trained_norms=_count_trained_norms(model),
-        fused_unsupported_reason="the weights are quantized" if quantization else find_unsupported_reason(model),
-        liger_unsupported_reason=liger.find_unsupported_reason(model),
-        prefix_unsupported_reason=prefix_sharing.find_unsupported_reason(model),
+        **_find_unsupported_reasons(model, quantization),
         dynamic_rope_length=text_config.max_position_embeddings if uses_dynamic_rope(config) else None,
         full_load_reason=full_load_reason,
         experts=experts,
         vision=read_vision_shape(model, counts),
         **_group_adapted(model, embeddings),
     )
+
+
+def _find_unsupported_reasons(model: Any, quantization: str | None) -> dict[str, Any]:
+    """The fields of `ModelShape` that say which kernels it cannot use."""
+    return {
+        "fused_unsupported_reason": "the weights are quantized" if quantization else find_unsupported_reason(model),
+        "liger_unsupported_reason": liger.find_unsupported_reason(model),
+        "prefix_unsupported_reason": prefix_sharing.find_unsupported_reason(model),
+    }
 
 
 def _group_adapted(model: Any, embeddings: Container[int]) -> dict[str, Any]:

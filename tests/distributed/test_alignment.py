@@ -76,3 +76,17 @@ def test_setups_that_cannot_sample_are_rejected(job):
         make_plan(job("one", "grpo", 2, sharding="fsdp2"))
     with pytest.raises(ConfigError, match="not supported with `prompt_tuning`"):
         make_plan(job("two", "raft", 1, adapter="prompt_tuning"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sharding", ["ddp", "fsdp2"])
+def test_shared_prefixes_and_cached_references_on_two_ranks(job, tmp_path, sharding):
+    """Step 5 has a new pair for one rank only, and step 6 none."""
+    settings = {"train__gradient_checkpointing": True, "data__eval__split": 0.05, "data__eval__by": None}
+    alone = job("alone", "dpo", 1, train__prefix_sharing="off", **settings)
+    shared = job("shared", "dpo", 2, train__prefix_sharing="on", sharding=sharding, **settings)
+    assert make_plan(shared).data["rows"] % 4 == 1
+    run_here(alone, tmp_path / "scratch")
+    train_ranks(shared)
+    for name in ("train.loss", "train.grad_norm", "eval.preference_loss"):
+        assert curve(shared, name) == pytest.approx(curve(alone, name), abs=1e-5, rel=1e-5), name
