@@ -147,10 +147,8 @@ def read_shape(
             counts, dense_width = count_by_part(model), _get_dense_width(model)
             embeddings = {id(embedding.weight): embedding.weight.numel() for embedding in _list_embeddings(model)}
             saved = count_saved_bytes(model, quantization, embeddings) if quantization else 0
-            if attach is not None:
-                model = attach(model)
-            head = find_linear_head(model)
-    text_config = config.get_text_config()
+            model = model if attach is None else attach(model)
+    text_config, head = config.get_text_config(), find_linear_head(model)
     heads, query_width, key_value_width = _get_attention_sizes(text_config)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     base, experts = sum(counts.values()), read_expert_shape(model)

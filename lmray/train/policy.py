@@ -267,7 +267,7 @@ class Policy:
         micro_batches, last_scale = MicroBatches(batches, num_dummy), math.inf
         while True:
             mean_loss = self.forward_backward(micro_batches)
-            loss, grad_norm, scale = self.optim_step(learning_rate, loss=mean_loss, step=step, on_update=on_update)
+            loss, grad_norm, scale = self._update_weights(learning_rate, mean_loss, step, on_update)
             if math.isfinite(grad_norm) or not math.isfinite(loss) or not MIN_LOSS_SCALE < scale < last_scale:
                 break
             last_scale = scale  # it stays if the gradients are finite and only their norm is not
@@ -310,11 +310,15 @@ class Policy:
     def _sum_over_ranks(self, scalars: Sequence[torch.Tensor]) -> torch.Tensor:
         return self.parallel.all_reduce_tensor(sum(scalars, torch.zeros((), dtype=torch.float64, device=self._device)))
 
-    def optim_step(
-        self, learning_rate: float, *, loss: torch.Tensor, step: int = 0, on_update: Callable[[], None] | None = None
+    def optim_step(self, learning_rate: float, *, step: int = 0) -> float:
+        """Clips the gradient and, if its norm is finite, updates the weights. Returns the norm before clipping."""
+        return self._update_weights(learning_rate, torch.zeros(()), step, None)[1]
+
+    def _update_weights(
+        self, learning_rate: float, loss: torch.Tensor, step: int, on_update: Callable[[], None] | None
     ) -> tuple[float, float, float]:
-        """Clips the gradient and updates the weights. Returns the value of `loss`, the gradient norm before clipping,
-        and the loss scale that the step had. All ranks skip the update unless loss and norm are finite."""
+        """Returns the value of `loss`, the gradient norm before clipping, and the loss scale that the step had. All
+        ranks skip the update unless loss and norm are finite."""
         HEARTBEAT.beat("optimizer step")
         optimizer = self.parallel.optimizer
         for group in optimizer.param_groups:
