@@ -31,7 +31,7 @@ MIN_MATMUL_S = 0.003
 
 def get_peak_flops(device: str, dtype: str) -> float:
     """Peak FLOP/s of matmuls in `dtype` on `device`, with this process's threads and TF32 setting."""
-    tf32 = device.startswith("cuda") and torch.backends.cuda.matmul.allow_tf32
+    tf32 = device.startswith("cuda") and bool(torch.backends.cuda.matmul.allow_tf32)
     listed = find_gpu_flops(torch.cuda.get_device_name(device), dtype, tf32=tf32) if device.startswith("cuda") else None
     return listed or _measure_peak_flops(device, dtype, (torch.get_num_threads(), tf32))
 

@@ -88,6 +88,7 @@ def check_same_step(model: Any, sharing: PrefixSharing, *, fused: FusedKernels |
     (loss, gradient), (shared_loss, shared_gradient) = results
     assert shared_loss == pytest.approx(loss, abs=1e-5)
     assert (shared_gradient - gradient).abs().max() <= 1e-5 * gradient.abs().max()
+    assert policy.optim_step(0.0) == pytest.approx(float(gradient.norm()), rel=1e-4)
 
 
 @pytest.mark.parametrize(
