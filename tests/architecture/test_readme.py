@@ -28,7 +28,7 @@ PAGES = [path for path in files() if path.suffix == ".md"]
 BENCHES = ROOT / "tests" / "bench"
 FOLDERS = ("cluster", "lmray", "jobs", "configs", "docs", "tests", "dashboards")
 TARGETS = {"help", "venv", "demo", "test", "test-full", "test-gpu", "test-newest-ray", "lint", "bench", "dashboards"}
-TARGETS |= {f"test-{group}" for group in GROUPS}
+TARGETS |= {f"test-{group}" for group in GROUPS} | {"llama-cpp"}
 SHELL = ("", "sh", "bash", "shell", "console")
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 OPERATORS = ("&&", "||", "|", ";", "&", "(", ")", ">", ">>", "<", "2>", "then", "do")
@@ -86,8 +86,8 @@ def check_bench(words: list[str]) -> None:
     name, options = words[0], [word.partition("=")[0] for word in words[1:] if word.startswith("--")]
     if name == "NAME":
         return
-    assert (BENCHES / f"{name}.py").is_file(), f"no benchmark {name}"
-    text = (BENCHES / f"{name}.py").read_text(encoding="utf-8")
+    assert (BENCHES / f"{name.replace('-', '_')}.py").is_file(), f"no benchmark {name}"
+    text = (BENCHES / f"{name.replace('-', '_')}.py").read_text(encoding="utf-8")
     assert all(f'"{option}"' in text for option in options if option != "--help"), f"{name} lacks one of {options}"
 
 

@@ -158,7 +158,8 @@ def test_engine_equals_generate_past_the_window(trained):
 
 
 def test_packing_gives_the_same_losses(trained):
-    packed = trained.make_job("packed", data__packing=True, data__max_length=512, model__kernels="plain")
+    unshared = {"model__kernels": "plain", "train__prefix_sharing": "off"}  # a prefix tree has its own mask
+    packed = trained.make_job("packed", data__packing=True, data__max_length=512, **unshared)
     if reason := REFUSED.get((trained.family, "packing")):
         with pytest.raises(ConfigError, match=reason):
             run_here(packed, trained.folder / "scratch")

@@ -1,5 +1,5 @@
 """No cross-example attention: for each installed attention, a packed step has the loss and gradient of an unpacked
-one."""
+one. With `sdpa`, so has one with shared prefixes."""
 
 from __future__ import annotations
 
@@ -47,16 +47,17 @@ def difference(place: Place, attention: str) -> float:
         ("say " + WORDS[index % 8] * (1 + index * 7 % 5), WORDS[index * 3 % 8] * (2 + index % 4)) for index in range(24)
     ]
     data, one = place.data("packing", rows), {}
-    for packing in (False, True):
-        name = f"packing-{attention.replace('_', '-')}-{'packed' if packing else 'alone'}"
+    for way in ("alone", "packed", *(["shared"] if attention == "sdpa" else [])):
+        name, packing = f"packing-{attention.replace('_', '-')}-{way}", way != "alone"
         told = [
             f"model.attn_implementation={attention}",
             f"model.dtype={dtype_of(attention, place)}",
             "train.max_steps=1",
+            f"train.prefix_sharing={'on' if way == 'shared' else 'off'}",
         ]
         told += ["data.max_length=200", f"data.packing={str(packing).lower()}", "train.max_grad_norm=1e9"]
         count = make_plan(place.job(name, data, *told)).data["rows"]  # several sequences, all in one micro-batch
         result = place.train_here(place.job(name, data, *told, f"train.per_device_train_batch_size={count}"))
         assert 1 < plan_of(result)["data"]["rows"] < len(rows) or not packing, "the rows are not packed"
-        one[packing] = (*curve(result), *curve(result, "train.grad_norm"))
-    return max(abs(packed / alone - 1) for packed, alone in zip(one[True], one[False], strict=True))
+        one[way] = (*curve(result), *curve(result, "train.grad_norm"))
+    return max(abs(value / alone - 1) for way in one for value, alone in zip(one[way], one["alone"], strict=True))

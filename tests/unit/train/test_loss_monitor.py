@@ -99,22 +99,28 @@ def test_options_that_need_evaluation_say_so(job, name):
 
 @pytest.fixture
 def held_out(monkeypatch):
-    """Replaces the held-out losses with the given values, in order."""
+    """Replaces the held-out losses with the given values, in order. Returns the list that collects the real ones."""
 
     def put(losses):
-        real, given = held_out_loss, iter(losses)
-        monkeypatch.setattr(loops, "held_out_loss", lambda *a, **k: real(*a, **k) * 0 + next(given))
+        real, given = [], iter(losses)
+
+        def replace(*args, **kwargs):
+            real.append(held_out_loss(*args, **kwargs))
+            return next(given)
+
+        monkeypatch.setattr(loops, "held_out_loss", replace)
+        return real
 
     return put
 
 
 def test_early_stopping_returns_the_best_model(job, tmp_path, held_out):
     changes = {"train__max_steps": 12, "train__eval_steps": 2, "train__early_stopping_patience": 2}
-    held_out([5.0, 4.0, 4.5, 4.2, 9.0, 9.0])
+    real = held_out([5.0, 4.0, 4.5, 4.2, 9.0, 9.0])
     one = job(**changes, train__load_best_model_at_end=True, evaluate={"tasks": ["loss"], "base": False})
     result = run_here(one, tmp_path / "scratch")
     assert [event["step"] for event in read_events(run_folder(one) / "events.jsonl")][-1] == 8
-    assert result.metrics["eval.loss"] == 4.0
+    assert result.metrics["eval.loss"] == pytest.approx(real[1], rel=1e-6) != real[-1]
     assert (result.metrics["train.best_step"], result.metrics["train.steps"]) == (4, 8)
     assert [path.name for path in run_folder(one).glob("best-*")] == ["best-00000004"]
     short = job(name="short", train__max_steps=12, train__save_steps=4)
@@ -126,10 +132,11 @@ def test_early_stopping_returns_the_best_model(job, tmp_path, held_out):
 
 
 def test_without_patience_or_best_the_result_is_the_last_model(job, tmp_path, held_out):
-    held_out([5.0, 4.0, 9.0])
+    real = held_out([5.0, 4.0, 9.0])
     one = job(train__eval_steps=2, evaluate={"tasks": ["loss"], "base": False})
     result = run_here(one, tmp_path / "scratch")
-    assert result.metrics["eval.loss"] == 9.0 and result.metrics["train.best_step"] == 4
+    assert result.metrics["eval.loss"] == pytest.approx(real[2], rel=1e-6) != real[1]
+    assert result.metrics["train.best_step"] == 4
     assert not list(run_folder(one).glob("best-*"))
 
 

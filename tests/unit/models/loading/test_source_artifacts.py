@@ -133,4 +133,4 @@ def test_full_model_is_exported_unchanged_or_cast(artifacts, tmp_path):
     torch.testing.assert_close(half(IDS).logits.float(), logits(tmp_path / "whole"), atol=0.5, rtol=0.1)
     with pytest.raises(ArtifactError, match="is a full model") as caught:
         export(artifacts, whole, tmp_path / "peft", "peft")
-    assert caught.value.allowed == "--format hf" and not (tmp_path / "peft").exists()
+    assert caught.value.allowed == "--format hf or gguf" and not (tmp_path / "peft").exists()
