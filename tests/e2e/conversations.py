@@ -67,7 +67,7 @@ def with_openai_agents(url: str, stream: bool) -> Outcome:
         cities.append(city)
         return RESULT
 
-    settings = agents.ModelSettings(tool_choice="required", extra_body=SETTINGS, **ONE)
+    settings = agents.ModelSettings(tool_choice="required", extra_body=SETTINGS | {"seed": 2}, **ONE)
     agent = agents.Agent("brief", tools=[agents.function_tool(weather)], model="tiny", model_settings=settings)
 
     async def run() -> str:
