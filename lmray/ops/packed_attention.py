@@ -152,6 +152,23 @@ def _apply_rope(x_NHD: torch.Tensor, cos_N1C: torch.Tensor, sin_N1C: torch.Tenso
     return out
 
 
+def _compute_gradients(
+    inputs: Sequence[torch.Tensor], lse_BHT: torch.Tensor, mask_B1TT: torch.Tensor | None, heads: HeadLayout
+) -> tuple[torch.Tensor, ...]:
+    """Gradients of q, k and v from `inputs`: dout, q, k, v, out. The few queries under a mask make poor matmuls, so the
+    heads that share a KV head act as further query positions, which saves a third of the time."""
+    if mask_B1TT is None:
+        return _attend_backward(*inputs, lse_BHT, 0.0, True, scale=heads.scale)
+    dout, q, k, v, out = inputs
+    shape = len(q), heads.num_kv_heads, -1
+    dout, folded, out = (tensor.reshape(*shape, q.shape[-1]) for tensor in (dout, q, out))
+    mask = mask_B1TT.repeat(1, 1, heads.num_heads // heads.num_kv_heads, 1)
+    dq, dk, dv = _attend_backward(
+        dout, folded, k, v, out, lse_BHT.reshape(shape), 0.0, False, attn_mask=mask, scale=heads.scale
+    )
+    return dq.reshape(q.shape), dk, dv
+
+
 class _PackedAttention(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, qkv_NE: torch.Tensor, angles_ND: Any, blocks: tuple[LengthGroup, ...], heads: HeadLayout):
@@ -185,8 +202,7 @@ class _PackedAttention(torch.autograd.Function):
             inputs.insert(0, block.queries.pad(dout_NHD))
             if block.queries.length <= MAX_FLOAT32_BACKWARD_TOKENS:
                 inputs = [tensor.float() for tensor in inputs]
-            mask = block.mask_B1TT
-            dq, dk, dv = _attend_backward(*inputs, lse, 0.0, mask is None, attn_mask=mask, scale=heads.scale)
+            dq, dk, dv = _compute_gradients(inputs, lse, block.mask_B1TT, heads)
             dq_NHD.index_copy_(0, block.queries.tokens_M, block.queries.unpad(dq).to(dq_NHD.dtype))
             dk_NKD.index_add_(0, block.keys.tokens_M, block.keys.unpad(dk).float())
             dv_NKD.index_add_(0, block.keys.tokens_M, block.keys.unpad(dv).float())
