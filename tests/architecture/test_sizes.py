@@ -24,6 +24,7 @@ FIELD_EXCEPTIONS = {
     "Atp": "2026-12-26 twelve released fields, and the `teacher` section",
     "Lora": "2026-11-22 flat, as PEFT's LoraConfig is, whose names these are",
     "ModelSpec": "2026-12-25 flat, as the arguments of from_pretrained are, whose names most of these are",
+    "ServeJob": "2026-12-26 twelve released fields, and the `models` and `fine_tuning` sections",
     "TrainArgs": "2026-11-21 flat, so that what people know from Hugging Face's TrainingArguments holds",
     "TrainJob": "2026-11-21 one section a concern, and the trackers are none of the other sections'",
 }
