@@ -19,6 +19,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from lmray.artifacts.gc_guard import write_guarded
 from lmray.artifacts.stages import STAGES, StageLog, check_stage, encode_document, make_corrupt_error
+from lmray.audit.log import record
 from lmray.config import Name
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, did_you_mean
@@ -90,17 +91,17 @@ class Artifact:
 
     def to_record(self) -> dict[str, Any]:
         """The version's record, as JSON types."""
-        record = asdict(self)
+        fields = asdict(self)
         if not self.origin:  # a trained artifact is traced by its parents and its run
-            del record["origin"]
-        return record
+            del fields["origin"]
+        return fields
 
 
 class Artifacts:
-    """The model registry of a store."""
+    """The model registry of a store. Changes are recorded in its audit log as done by `actor`, by default the user."""
 
-    def __init__(self, store: Store):
-        self.store = store
+    def __init__(self, store: Store, *, actor: str | None = None):
+        self.store, self.actor = store, actor
 
     def register(
         self,
@@ -136,7 +137,8 @@ class Artifacts:
             for path, entry in files.items():
                 if not self._is_intact(entry["sha256"]):
                     self.store.put(_object_key(entry["sha256"]), folder / path)
-            self.store.compare_and_swap(record_key(name, version), None, encode_document(artifact.to_record()))
+            if self.store.compare_and_swap(record_key(name, version), None, encode_document(artifact.to_record())):
+                record(self.store, "artifact.register", artifact.ref, actor=self.actor, kind=kind)
 
         write_guarded(self.store, write)
         return self.find(ArtifactRef(name, version))
@@ -195,7 +197,7 @@ class Artifacts:
         """Points `stage` at the version `ref` names and logs it. Raises ArtifactError for an unknown stage."""
         check_stage(stage)
         artifact = self.find(ref)
-        stages = StageLog(self.store, artifact.name)
+        stages = StageLog(self.store, artifact.name, self.actor)
         stages.change("promote", stage, lambda log: artifact.id)
         if self.store.stamp(record_key(artifact.name, artifact.id)) is None:
             stages.withdraw(stage, artifact.id)
@@ -205,7 +207,7 @@ class Artifacts:
 
     def rollback(self, name: str, stage: str) -> Artifact:
         """Points `stage` at its previous version. Raises ArtifactError if there is none, or it was removed."""
-        stages = StageLog(self.store, name)
+        stages = StageLog(self.store, name, self.actor)
 
         def previous(log: list[dict[str, Any]]) -> str:
             version = stages.previous_version(log, stage)
@@ -222,7 +224,7 @@ class Artifacts:
         check_stage(stage)
         version = self.stages(name).get(stage)
         if version is not None:
-            StageLog(self.store, name).change("withdraw", stage, lambda log: None)
+            StageLog(self.store, name, self.actor).change("withdraw", stage, lambda log: None)
         return version
 
     def stage_history(self, name: str) -> list[dict[str, Any]]:

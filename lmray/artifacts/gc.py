@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from lmray.artifacts.artifact import OBJECTS, Artifact, ArtifactRef, Artifacts, record_key
 from lmray.artifacts.gc_guard import removal_lock
 from lmray.artifacts.stages import encode_document
+from lmray.audit.log import record
 from lmray.errors import ArtifactError
 from lmray.storage.files import ABANDONED_AFTER_S
 from lmray.storage.store import MAX_CONCURRENT_READS, Store, read_all
@@ -71,7 +72,13 @@ def remove(registry: Artifacts, removal: Removal) -> Removal:
         current = plan_removal(registry, refs)
         renew()
         store.remove(*(record_key(artifact.name, artifact.id) for artifact in current.versions))
-        _restore_promoted(registry, current.versions)
+        promoted = _restore_promoted(registry, current.versions)
+        for artifact in current.versions:
+            if artifact not in promoted:
+                record(store, "artifact.remove", artifact.ref, actor=registry.actor)
+                renew()
+        if promoted:
+            raise ArtifactError(f"artifact `{promoted[0].ref}`", "was promoted during the removal and is retained")
         for name in {artifact.name for artifact in current.versions}:
             if not store.list(f"artifacts/{name}/versions"):
                 store.remove(f"artifacts/{name}/")
@@ -163,12 +170,12 @@ def _is_old(store: Store, key: str) -> bool:
     return stamp is not None and time.time() - int(stamp[0]) / 1e9 > ABANDONED_AFTER_S
 
 
-def _restore_promoted(registry: Artifacts, removed: Sequence[Artifact]) -> None:
-    """Restores the record of a version that was promoted while being removed, then raises ArtifactError."""
+def _restore_promoted(registry: Artifacts, removed: Sequence[Artifact]) -> list[Artifact]:
+    """Restores the records of the versions that were promoted while being removed, and returns these versions."""
     names = {artifact.name for artifact in removed}
     staged = {(name, version) for name in names for version in registry.stages(name).values()}
-    if promoted := [artifact for artifact in removed if (artifact.name, artifact.id) in staged]:
-        for artifact in promoted:
-            key = record_key(artifact.name, artifact.id)
-            registry.store.compare_and_swap(key, None, encode_document(artifact.to_record()))
-        raise ArtifactError(f"artifact `{promoted[0].ref}`", "was promoted during the removal and is retained")
+    promoted = [artifact for artifact in removed if (artifact.name, artifact.id) in staged]
+    for artifact in promoted:
+        key = record_key(artifact.name, artifact.id)
+        registry.store.compare_and_swap(key, None, encode_document(artifact.to_record()))
+    return promoted

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import getpass
 import json
 import time
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
+from lmray.audit.log import get_default_actor, record
 from lmray.errors import ArtifactError, did_you_mean
 from lmray.storage.store import Store
 
@@ -25,9 +25,10 @@ def check_stage(stage: str) -> None:
 
 
 class StageLog:
-    """The stage history of one artifact."""
+    """The stage history of one artifact. Changes are also recorded in the audit log, under the name `actor`."""
 
-    def __init__(self, store: Store, name: str):
+    def __init__(self, store: Store, name: str, actor: str | None = None):
+        self._actor = actor
         self._store, self._name, self._key = store, name, f"artifacts/{name}/stages.json"
 
     def entries(self) -> StageEntries:
@@ -41,12 +42,17 @@ class StageLog:
     def change(self, action: str, stage: str, choose: Callable[[StageEntries], Version]) -> Version:
         """Points `stage` at the version that `choose` derives from the log, and returns it. Appends by compare-and-swap
         and retries on a conflict; writes nothing if the stage already holds that version."""
+        actor = self._actor or get_default_actor()
         while True:
             log, document = self._read()
             current, version = _current_versions(log).get(stage), choose(log)
+            if version == current:
+                return version
             entry = {"action": action, "stage": stage, "version": version, "previous": current}
-            entry |= {"time": round(time.time(), 3), "by": getpass.getuser()}
-            if version == current or self._store.compare_and_swap(self._key, document, encode_document([*log, entry])):
+            entry |= {"time": round(time.time(), 3), "by": actor.removeprefix("user:")}
+            if self._store.compare_and_swap(self._key, document, encode_document([*log, entry])):
+                new, old = (held and f"{self._name}@{held[:12]}" for held in (version, current))
+                record(self._store, f"artifact.{action}", str(new or old), actor=actor, stage=stage, previous=old)
                 return version
 
     def withdraw(self, stage: str, version: str) -> None:

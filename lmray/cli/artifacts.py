@@ -192,6 +192,8 @@ def export(
     as_json: AsJson = False,
 ) -> None:
     """Export an artifact to a folder or to the Hugging Face Hub."""
+    from lmray.audit.log import record
+
     if (target is None) == (push is None):
         problem = "no destination is given" if push is None else "both a folder and --push are given"
         raise ConfigError("lmray artifacts export", problem, allowed="FOLDER, or --push hf:OWNER/NAME")
@@ -207,6 +209,7 @@ def export(
         print_stderr(f"publishing {version.ref} as {push}")
         with clean_stdout(True), display_progress() as progress:
             url = publish(registry, version, push, format, private=private, **options, progress=progress)
+        record(registry.store, "artifact.export", version.ref, repository=push, private=private)
         emit({"artifact": version.ref, "repository": push, "url": url}, url, as_json=as_json)
         return
     from lmray.metrics.display import display_progress
@@ -216,6 +219,7 @@ def export(
     print_stderr(f"writing {version.ref} as {format or 'hf'} to {target}")
     with display_progress() as progress:
         fidelity = write(registry, version, target, format or "hf", **options, progress=progress)
+    record(registry.store, "artifact.export", version.ref, folder=str(target.absolute()), format=format or "hf")
     value: dict[str, Any] = {"artifact": version.ref, "folder": str(target), "format": format or "hf"}
     if fidelity is not None:
         print_stderr(f"{gguf_type} against the original: {fidelity}")

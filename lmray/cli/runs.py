@@ -59,6 +59,7 @@ def remove(
     as_json: AsJson = False,
 ) -> None:
     """Remove runs and their checkpoints, but not their artifacts. Shows the space it frees and asks first."""
+    from lmray.audit.log import record
     from lmray.runs.listing import find_run, remove_run
     from lmray.storage.store import open_store
 
@@ -76,6 +77,7 @@ def remove(
     confirm_removal(f"Remove {', '.join(names)}? It frees {human_bytes(total)}.", yes=yes)
     for name in names:
         remove_run(opened, name)
+        record(opened, "run.remove", name)
     emit({"removed": names, "bytes": total}, f"removed {', '.join(names)}, freed {human_bytes(total)}", as_json=as_json)
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.artifacts.artifact import Artifacts
+from lmray.audit.log import record as record_in_audit_log
 from lmray.config import Config
 from lmray.context import Result
 from lmray.errors import ConfigError
@@ -77,7 +78,21 @@ def _get_base(result: Result) -> dict[str, float]:
 def _with_verdicts(step: ReadyStep, record: StepRecord) -> StepRecord:
     gates, artifact = step.pipeline.steps[step.name].gate, artifact_of(step.tree, step.name)
     assert isinstance(step.config, Job) or not gates
-    return replace(record, verdicts=evaluate_gates(gates, record.metrics, step.config, artifact)) if gates else record  # type: ignore[arg-type]
+    if not gates:
+        return record
+    checked = replace(record, verdicts=evaluate_gates(gates, record.metrics, step.config, artifact))  # type: ignore[arg-type]
+    _record_gates(step, checked)
+    return checked
+
+
+def _record_gates(step: ReadyStep, checked: StepRecord) -> None:
+    """Records the verdicts in the audit log, under the version that the step made or evaluated."""
+    last = step.config.targets[-1] if isinstance(step.config, EvaluateJob) else None
+    evaluated = last and (last.adapter or (last.model or "").removeprefix("artifact:"))
+    target = checked.gives.get("artifact") or evaluated or step.pipeline.name
+    action, verdicts = "gate.fail" if checked.failed_gate else "gate.pass", [one.describe() for one in checked.verdicts]
+    store = open_store(step.pipeline.storage)
+    record_in_audit_log(store, action, target, pipeline=step.pipeline.name, step=step.name, gates=verdicts)
 
 
 def _run_job(job: Job, run: JobRunner) -> Result:
@@ -111,7 +126,9 @@ def _run_export(step: ReadyStep, config: Export, started: StepRecord, call: Call
 def write_artifact(storage: str | None, artifact: str, folder: Path, format: str) -> None:
     """Exports an artifact of the store at `storage` to `folder`."""
     registry = Artifacts(open_store(storage))
-    export(registry, registry.find(artifact), folder, format)
+    version = registry.find(artifact)
+    export(registry, version, folder, format)
+    record_in_audit_log(registry.store, "artifact.export", version.ref, folder=str(folder), format=format)
 
 
 def describe_outcome(record: StepRecord, *, is_cached: bool) -> str:

@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
+from lmray.audit.log import AuditLog
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.runs.archive import RESTART_HINT
-from lmray.storage.store import run_folder
+from lmray.storage.store import open_store, run_folder
 from tests.unit.pipeline.conftest import EVALUATE, PROMOTE, TRAIN
 
 GATE = ["eval.exact_match >= production.eval.exact_match"]
@@ -194,3 +195,15 @@ def test_corrupt_step_record_is_reported(fake, make):
     path.write_text("[]", encoding="utf-8")
     with pytest.raises(ArtifactError, match="not a step record"):
         fake(job)
+
+
+def test_gates_and_promotions_are_in_the_audit_log_once(fake, make):
+    fake(make(STEPS))
+    fake(make(STEPS))
+    fake.score = 0.1
+    job = make(with_rate(0.1))
+    fake(job)
+    entries = list(AuditLog(open_store(job.storage)).read())
+    actions = ["artifact.register", "gate.pass", "artifact.promote", "artifact.register", "gate.fail"]
+    assert [entry.action for entry in entries] == actions
+    assert entries[-1].target == entries[-2].target and "0.1 against" in entries[-1].details["gates"][0]
