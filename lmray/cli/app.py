@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from lmray import __version__
-from lmray.cli import artifacts, chat, check, curve, doctor, evaluate, jobs, new, report, run, runs, submit
+from lmray.cli import artifacts, audit, chat, check, curve, doctor, evaluate, jobs, new, report, run, runs, submit
 from lmray.errors import ConfigError, did_you_mean
 
 BENCHES = Path(__file__).resolve().parents[2] / "tests" / "bench"
@@ -51,6 +51,7 @@ app.command("schema")(check.schema)
 app.command("evaluate")(evaluate.evaluate)
 app.command("curve")(curve.curve)
 app.add_typer(artifacts.app, name="artifacts")
+app.add_typer(audit.app, name="audit")
 app.command("chat")(chat.chat)
 app.command("doctor")(doctor.doctor)
 
