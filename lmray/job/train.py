@@ -58,6 +58,8 @@ class TrainArgs(Config):
     """The learning rate schedule after the warmup; see `lmray show schedules`."""
     warmup_ratio: Fraction = 0.05
     """Fraction of all steps over which the learning rate rises from zero."""
+    warmup_steps: Annotated[Annotated[int, Field(ge=0)] | None, OmitDefaultFromRunKey()] = None
+    """Length of the warmup in optimizer steps; overrides `warmup_ratio`."""
     weight_decay: Annotated[float, Field(ge=0.0)] = 0.0
     max_grad_norm: Annotated[float, Field(gt=0.0)] = 1.0
     """Gradient clipping: the maximum global L2 norm."""
@@ -100,6 +102,10 @@ class TrainArgs(Config):
     """Weight of the load-balancing loss of a mixture of experts. Default: the model's own if its router is trained,
     else 0."""
     seed: Seed = 0
+
+    def get_warmup_ratio(self, steps: int) -> float:
+        """The warmup as a fraction of a run of `steps`."""
+        return self.warmup_ratio if self.warmup_steps is None else self.warmup_steps / steps
 
     @model_validator(mode="after")
     def _check_eval_steps(self):

@@ -135,8 +135,9 @@ class Trainer:
     def _train_step(self) -> None:
         """Takes one optimizer step, and leaves its metrics in `state.pending_metrics`."""
         step, started, args = self.state.step + 1, time.perf_counter(), self.job.train
+        warmup_ratio = args.get_warmup_ratio(self.plan.steps)
         lr = compute_learning_rate(
-            args.lr_scheduler_type, step, steps=self.plan.steps, peak=args.learning_rate, warmup_ratio=args.warmup_ratio
+            args.lr_scheduler_type, step, steps=self.plan.steps, peak=args.learning_rate, warmup_ratio=warmup_ratio
         )
         HEARTBEAT.beat("loading batches", step=step)
         if self._loaded is None:
