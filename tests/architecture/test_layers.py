@@ -33,7 +33,7 @@ def test_the_layers_are_in_the_order_of_the_design():
     order = "units errors components config ops models data methods job evaluate train sweep on_ray cli __main__"
     found = [heights[name] for name in order.split()]
     assert found == sorted(found)
-    assert heights["train"] == heights["serve"] == heights["generate"]
+    assert heights["train"] == heights["serve"] < heights["generate"]
     assert heights["testing"] == heights["on_ray"]
 
 
