@@ -9,12 +9,15 @@ from __future__ import annotations
 import logging
 import os
 import secrets
+import shlex
 import signal
 import socket
+import sys
+import tempfile
 import threading
 from _thread import interrupt_main
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -26,6 +29,7 @@ from ray.exceptions import AuthenticationError
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import Resources
 from lmray.launcher.resources import check_workers_fit
+from lmray.logs import get_logger
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
 from lmray.on_ray.environment import make_package_environment, read_user_token, restore_variables
@@ -46,6 +50,7 @@ TOKEN_HINT = "if it requires a token, set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN
 _TOKEN = secrets.token_hex(32)
 _IS_LOCAL = threading.Event()
 """Set while this process is connected to a Ray that it started."""
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -96,6 +101,14 @@ class ClusterResources:
         raise CapacityError("resources.label_selector", found, allowed=allowed, hint=hint)
 
 
+@dataclass(frozen=True)
+class JobApi:
+    """The Jobs API of a cluster, as seen from this node."""
+
+    url: str
+    token: str | None = field(repr=False)
+
+
 def joins_existing_cluster() -> bool:
     """Whether `connect_ray` joins an existing cluster, whose machines may differ from this one."""
     return ray.is_initialized() or os.environ.get("RAY_ADDRESS", "") not in ("", "local")
@@ -103,23 +116,33 @@ def joins_existing_cluster() -> bool:
 
 @contextmanager
 def connect_ray(
-    job: Any = None, *, num_cpus: int | None = None, num_gpus: int | None = None, runtime_env: dict | None = None
+    job: Any = None,
+    *,
+    num_cpus: int | None = None,
+    num_gpus: int | None = None,
+    runtime_env: dict | None = None,
+    job_api: bool = False,
 ) -> Iterator[ClusterResources]:
     """Connects to Ray within the block, or reuses an existing connection. On a cluster, exports metrics for `job`.
 
     `num_cpus`, `num_gpus`: logical resources of a local Ray. `runtime_env`: for a joined cluster; by default it uploads
-    this package. Raises RemoteError for an unreachable cluster, ConfigError for an unsupported address."""
+    this package. `job_api`: a local Ray gets a Jobs API, as it does for an endpoint with `fine_tuning`. Raises
+    RemoteError for an unreachable cluster, ConfigError for an unsupported address."""
     if ray.is_initialized():
         yield read_cluster_resources()
         return
     local = not joins_existing_cluster()
+    job_api = local and (job_api or getattr(job, "fine_tuning", None) is not None)
     with _preserve_sigterm_handler():
         if local:
-            _start_local(num_cpus, num_gpus, prestarts=getattr(job, "kind", None) != "serve")
+            _start_local(num_cpus, num_gpus, prestarts=getattr(job, "kind", None) != "serve", job_api=job_api)
         else:
             _join(os.environ["RAY_ADDRESS"], runtime_env)
     try:
-        with _mark_local() if local else export_job_metrics(job) if job is not None else nullcontext():
+        with (
+            _mark_local() if local else export_job_metrics(job) if job is not None else nullcontext(),
+            _announce_job_api() if job_api else nullcontext(),
+        ):
             yield read_cluster_resources()
     finally:
         ray.shutdown()
@@ -135,6 +158,28 @@ def _mark_local() -> Iterator[None]:
             yield
         finally:
             _IS_LOCAL.clear()
+
+
+def get_job_api() -> JobApi | None:
+    """None if the connected cluster has no Jobs API."""
+    address = private.read_dashboard_address(private.connect_gcs(ray.get_runtime_context().gcs_address))
+    if address is None:
+        return None
+    return JobApi(f"http://{address}", make_join_variables().get("RAY_AUTH_TOKEN") or read_user_token())
+
+
+@contextmanager
+def _announce_job_api() -> Iterator[None]:
+    """Logs how to reach a local Ray's Jobs API. Within the block, a generated token is in a file for this user only."""
+    api, variable = get_job_api(), ""
+    if api is None:
+        raise RemoteError("local Ray", "its Jobs API did not start", hint="set RAY_ADDRESS to use a running Ray")
+    with tempfile.NamedTemporaryFile("w", encoding="ascii", prefix="lmray-token-") as file:
+        if api.token == _TOKEN:
+            print(_TOKEN, file=file, flush=True)
+            variable = f"RAY_AUTH_TOKEN_PATH={shlex.quote(file.name)} "
+        logger.info("`%slmray jobs list --address %s` lists the jobs of this Ray", variable, api.url)
+        yield
 
 
 def read_cluster_resources() -> ClusterResources:
@@ -166,7 +211,7 @@ def _preserve_sigterm_handler() -> Iterator[None]:
         signal.signal(signal.SIGTERM, previous)
 
 
-def _start_local(num_cpus: int | None, num_gpus: int | None, *, prestarts: bool = True) -> None:
+def _start_local(num_cpus: int | None, num_gpus: int | None, *, prestarts: bool = True, job_api: bool = False) -> None:
     """`prestarts`: start an idle worker per CPU. Ray Serve's actors cannot use those, which lack its environment
     variables. Raises RemoteError if Ray's startup times out twice."""
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
@@ -174,12 +219,13 @@ def _start_local(num_cpus: int | None, num_gpus: int | None, *, prestarts: bool 
     others = set(psutil.Process().children())
     for _ in range(START_ATTEMPTS):
         try:
-            with _temporary_token(), private.disable_api_server(), private.disable_monitors(), _block_sigterm():
+            with _temporary_token(), _select_processes(job_api=job_api), _block_sigterm():
                 ray.init(
                     address="local",
                     num_cpus=num_cpus,
                     num_gpus=num_gpus,
-                    include_dashboard=False,
+                    include_dashboard=job_api,
+                    dashboard_port=0,
                     object_store_memory=OBJECT_STORE_BYTES,
                     log_to_driver=False,
                     logging_level=logging.ERROR,
@@ -193,6 +239,21 @@ def _start_local(num_cpus: int | None, num_gpus: int | None, *, prestarts: bool 
             _end_ray_processes(others)
     hint = "is the machine busy? set RAY_ADDRESS to use a running Ray"
     raise RemoteError("local Ray", f"did not start within {RAY_STARTUP_TIMEOUT_S} s, twice", hint=hint)
+
+
+@contextmanager
+def _select_processes(*, job_api: bool) -> Iterator[None]:
+    """A local Ray starts only the processes that it needs. The job queue needs the monitor's report that no nodes can
+    be added, and submitted jobs need this interpreter as `python`."""
+    with ExitStack() as stack:
+        if job_api:
+            stack.enter_context(private.limit_to_job_api())
+            stack.enter_context(restore_variables("PATH"))
+            os.environ["PATH"] = os.pathsep.join((str(Path(sys.executable).parent), *os.get_exec_path()))
+        else:
+            stack.enter_context(private.disable_api_server())
+            stack.enter_context(private.disable_monitors())
+        yield
 
 
 @contextmanager

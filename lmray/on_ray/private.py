@@ -35,6 +35,8 @@ NO_PRESTART_OPTIONS: dict[str, Any] = {
     "_system_config": {"enable_worker_prestart": False, "prestart_worker_first_driver": False}
 }
 """For `ray.init`: workers start on demand only."""
+JOB_API_MODULES = ("JobHead", "NodeHead", "StateHead", "ServeHead")
+"""The dashboard's modules that serve jobs, find the job agent, list nodes and logs, and report Ray Serve's status."""
 PACKAGING_LOGGER = "ray._private.runtime_env.packaging"
 UNUSED_TRAIN_CALLBACKS = {"DatasetsCallback", "PlacementGroupCleanerCallback", "WorkingDirectorySetupCallback"}
 """The first two start an actor each, at three seconds of CPU time; the third changes the workers' working directory."""
@@ -55,6 +57,29 @@ def disable_api_server() -> Iterator[None]:
         yield
     finally:
         services.start_api_server = start
+
+
+@contextmanager
+def limit_to_job_api() -> Iterator[None]:
+    """Starts a dashboard with `JOB_API_MODULES` only, so without usage statistics and half a dozen processes, and a job
+    agent on a free port, where Ray's fixed one would collide with another Ray on this machine."""
+    from ray._private import ray_constants, services
+
+    start_process, start_raylet = services.start_ray_process, services.start_raylet
+
+    def start(command: list[str], process_type: str, **options: Any) -> Any:
+        if process_type == ray_constants.PROCESS_TYPE_DASHBOARD:
+            command = [*command, f"--modules-to-load={','.join(JOB_API_MODULES)}"]
+        return start_process(command, process_type, **options)
+
+    services.start_ray_process = start
+    services.start_raylet = lambda *arguments, **options: start_raylet(
+        *arguments, **options | {"dashboard_agent_listen_port": 0}
+    )
+    try:
+        yield
+    finally:
+        services.start_ray_process, services.start_raylet = start_process, start_raylet
 
 
 @contextmanager
