@@ -13,24 +13,26 @@ from lmray.data.chat.template import add_template_shims
 from lmray.data.images.reader import has_image_processor
 from lmray.data.prompts import PromptDataset, read_prompts
 from lmray.engines._native.grammar import find_grammar_error, json_grammar
-from lmray.engines.base import SamplingParams
+from lmray.engines.base import EngineConfig, SamplingParams
 from lmray.errors import ArtifactError, ConfigError
+from lmray.generate.requests import RequestFile
 from lmray.generate.teacher import TeacherPrompts, describe_synthesis
 from lmray.job import BatchJob, GenerateJob, SynthesizeJob
 from lmray.models.kinds import get_image_inputs
 from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
 from lmray.models.loading.load import load_empty_model, load_tokenizer
 from lmray.models.loading.quantization import check_not_prequantized, check_quantizable
-from lmray.models.loading.source import ResolvedModel, find_job_model
+from lmray.models.loading.source import ResolvedModel, find_job_model, find_model
 from lmray.models.vision.processor import require_image_processor
 from lmray.runs.archive import RESTART_HINT
 from lmray.runs.resume_check import check_same_plan, is_same_plan
 from lmray.storage.files import check_writable, read_json, sha256_json
-from lmray.storage.store import run_folder
+from lmray.storage.store import open_store, run_folder
 
 PLAN = "plan.json"
 OWNER = "run.json"
 """Written to the output folder before any shard; names the run that owns it."""
+Prompts = PromptDataset | TeacherPrompts | RequestFile
 
 
 @dataclass(frozen=True)
@@ -39,7 +41,7 @@ class PreparedGeneration:
 
     model: ResolvedModel
     tokenizer: Any
-    prompts: PromptDataset | TeacherPrompts
+    prompts: Prompts
     adapters: Mapping[str, ResolvedAdapter]
     """Keyed by the reference used in the job or its rows."""
 
@@ -100,10 +102,7 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     if plan is not None:
         job = job.model_copy(update={"model": job.model.model_copy(update={"source": plan.model["source"]})})
     model = find_job_model(job, [job.adapter] if job.adapter else ())
-    if isinstance(job, SynthesizeJob):
-        prompts = TeacherPrompts(job)
-    else:
-        prompts = read_prompts(job.data, takes_images=has_image_processor(model.folder))
+    prompts = _read_input(job, model)
     tokenizer = load_tokenizer(model.folder, chat=prompts.has_chats, trust_remote_code=job.model.trust_remote_code)
     add_template_shims(tokenizer, prompts.features)
     pinned = {text: adapter["name"] for text, adapter in plan.adapters.items()} if plan else {}
@@ -114,12 +113,29 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
         check_not_prequantized(meta_model.config, model.folder)
     if job.model.quantization:
         check_quantizable(meta_model, job.model.quantization)
-    job.engine.check(meta_model, {adapter.name: adapter.folder for adapter in adapters.values()})
+    resolve_engine(job).check(meta_model, {adapter.name: adapter.folder for adapter in adapters.values()})
     if prompts.first_image is not None:
         _check_takes_images(job, meta_model, tokenizer, prompts.first_image)
     make_sampling_params(job, 0, 0)
     _check_schema(job, tokenizer)
     return PreparedGeneration(model, tokenizer, prompts, adapters)
+
+
+def resolve_engine(job: BatchJob) -> EngineConfig:
+    """The job's engine, with its draft model, if any, as a local folder."""
+    draft = job.engine.draft
+    return job.engine if draft is None else job.engine.with_draft(find_model(draft, storage=job.storage).folder)
+
+
+def _read_input(job: BatchJob, model: ResolvedModel) -> Prompts:
+    if isinstance(job, SynthesizeJob):
+        return TeacherPrompts(job)
+    if job.requests is not None:
+        for text_filter in job.requests.filters:
+            text_filter.check()
+        return RequestFile(job.requests, open_store(job.storage))
+    assert job.data is not None
+    return read_prompts(job.data, takes_images=has_image_processor(model.folder))
 
 
 def make_plan(job: BatchJob, prepared: PreparedGeneration) -> GeneratePlan:
@@ -142,7 +158,7 @@ def _identity_fields(job: BatchJob) -> dict[str, Any]:
     """The fields that affect completions, which excludes batch sizes, placement and locations."""
     tree = dump_for_run_key(job)
     fields = {"adapter": tree["adapter"]}
-    parts = ("model", "data", "sampling")
+    parts = ("model", "requests") if "requests" in tree else ("model", "data", "sampling")
     if isinstance(job, SynthesizeJob):  # the real data counts through the prompts' digest
         recipe = {name: value for name, value in tree["recipe"].items() if name not in job.recipe.excluded_from_run_key}
         parts, tree["recipe"] = ("model", "recipe", "sampling"), recipe | {"needs_logprobs": job.recipe.needs_logprobs}
@@ -221,9 +237,9 @@ def make_sampling_params(job: BatchJob, row: int, index: int) -> SamplingParams:
 
 
 def _resolve_adapters(
-    job: BatchJob, base: ResolvedModel, prompts: PromptDataset | TeacherPrompts, pinned: Mapping[str, str]
+    job: BatchJob, base: ResolvedModel, prompts: Prompts, pinned: Mapping[str, str]
 ) -> dict[str, ResolvedAdapter]:
-    column = job.data.adapter if isinstance(job, GenerateJob) else None
+    column = job.data.adapter if isinstance(job, GenerateJob) and job.data else None
     named = {text: f"{where}: column `{column}`" for text, where in prompts.adapters.items()}
     named |= {job.adapter: "adapter"} if job.adapter else {}
     adapters: dict[str, ResolvedAdapter] = {}

@@ -72,12 +72,16 @@ class ShardStore:
         return {index: record for index in range(len(self)) if (record := self._read_record(index)) is not None}
 
     def read_rows(self) -> Iterator[OutputRow]:
-        """The output rows of all shards, from their JSON lines. Raises CheckpointError if one is not finished."""
+        """The output rows of all shards. Raises like `read_shard`."""
         for index in range(len(self)):
-            path = self.output_folder / f"part-{index:06d}.jsonl"
-            if self._read_record(index) is None:
-                raise CheckpointError(str(path), "is missing or was changed", hint="run the same command again")
-            yield from map(json.loads, path.read_bytes().splitlines())
+            yield from self.read_shard(index)
+
+    def read_shard(self, index: int) -> Iterator[OutputRow]:
+        """The output rows of a shard, from its JSON lines. Raises CheckpointError if it is not finished."""
+        path = self.output_folder / f"part-{index:06d}.jsonl"
+        if self._read_record(index) is None:
+            raise CheckpointError(str(path), "is missing or was changed", hint="run the same command again")
+        return map(json.loads, path.read_bytes().splitlines())
 
     def clean_up(self) -> None:
         """Reset attempt counts and remove leftovers of killed writers. The caller must be the only active run."""

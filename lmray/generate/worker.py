@@ -27,17 +27,17 @@ from lmray.generate.plan import (
     make_sampling_params,
     output_folder,
     prepare_generation,
+    resolve_engine,
 )
+from lmray.generate.requests import RequestFile
+from lmray.generate.responder import BACKOFF_S, Responder, is_row_error
 from lmray.generate.shards import OutputRow, ShardRecord, ShardStore
-from lmray.job import BatchJob
+from lmray.job import BatchJob, GenerateJob
 from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.precision import resolve_dtype
 from lmray.resources.hardware import limit_onednn_cache
 from lmray.storage.store import run_folder
-
-BACKOFF_S = (1.0, 5.0, 15.0, 45.0)
-"""Backoff before each retry against an overloaded server."""
 
 
 class GenerateWorker:
@@ -62,6 +62,10 @@ class GenerateWorker:
         self._loop = asyncio.Runner()
         self._engine = _start_engine(job, self._prepared, device=device, threads=threads)
         self._loop.run(self._add_adapters())
+        self._responder: Responder | None = None
+        if isinstance(job, GenerateJob) and isinstance(requests := self._prepared.prompts, RequestFile):
+            adapter = self._prepared.adapters.get(job.adapter or "")
+            self._responder = Responder(job, requests, self._engine, self._prepared.tokenizer, adapter)
 
     def generate_shard(self, index: int) -> ShardRecord:
         """Generate and write shard `index`. A row that fails gets an error instead of choices. Raises LmrayError if the
@@ -69,8 +73,7 @@ class GenerateWorker:
         self._shards.record_attempt(index, max_failures=self._job.resources.max_failures)
         self._flush()
         began = time.time()
-        rows = {row: self._prepared.prompts[row] for row in self._shards.rows(index)}
-        outputs = self._loop.run(self._run_rows(rows, str(index)))
+        outputs = self._loop.run(self._run_shard(index))
         record = self._shards.write(index, outputs, began=began, ended=time.time())
         self._flush()
         return record
@@ -82,6 +85,13 @@ class GenerateWorker:
     async def _add_adapters(self) -> None:
         for name, folder in {adapter.name: adapter.folder for adapter in self._prepared.adapters.values()}.items():
             await self._engine.add_adapter(name, folder)
+
+    async def _run_shard(self, index: int) -> list[OutputRow]:
+        rows, prompts = self._shards.rows(index), self._prepared.prompts
+        if not isinstance(prompts, RequestFile):
+            return await self._run_rows({row: prompts[row] for row in rows}, str(index))
+        assert self._responder is not None
+        return await self._responder.respond(rows)
 
     async def _run_rows(self, rows: Mapping[int, PromptRow], salt: str) -> list[OutputRow]:
         """Tokenizes all prompts first, so that the engine receives them together. The prefix cache is salted per shard,
@@ -105,8 +115,7 @@ class GenerateWorker:
             ]
             results = await gather_or_cancel(self._complete_with_retry(request) for request in requests)
         except LmrayError as error:
-            is_row_error = isinstance(error, DataError) or type(error) is LmrayError
-            if not is_row_error or self._engine.stats()["failure"] is not None:
+            if not is_row_error(error, self._engine):
                 raise
             return output | {"usage": usage, "error": _one_line(error)}
         choices = [{"index": index, **choice} for index, (choice, _) in enumerate(results)]
@@ -149,9 +158,9 @@ def _start_engine(job: BatchJob, prepared: PreparedGeneration, *, device: str, t
     if job.engine.needs_weights:
         enable_feature_cache(model, prepared.model.digest, dtype, job.model.quantization)
     stops = get_stop_token_ids(model, prepared.tokenizer)
-    needs_tokenizer = not job.engine.needs_weights or job.sampling.json_schema is not None  # locally: for grammars
-    tokenizer = prepared.tokenizer if needs_tokenizer else None
-    return job.engine.start(model, stop_token_ids=stops, threads=threads, tokenizer=tokenizer)
+    has_grammars = job.sampling.json_schema is not None or isinstance(prepared.prompts, RequestFile)
+    tokenizer = prepared.tokenizer if has_grammars or not job.engine.needs_weights else None
+    return resolve_engine(job).start(model, stop_token_ids=stops, threads=threads, tokenizer=tokenizer)
 
 
 def _tokenize_prompt(tokenizer: PreTrainedTokenizerBase, prompt: Prompt) -> tuple[int, ...] | DataError:

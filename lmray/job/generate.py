@@ -6,14 +6,33 @@ from typing import Annotated, Literal
 
 from pydantic import model_validator
 
-from lmray.components import ENGINES
-from lmray.config import Component, HoldsPath
+from lmray.components import ENGINES, FILTERS
+from lmray.config import Component, Config, HoldsPath, OmitDefaultFromRunKey
+from lmray.config.endpoint import HttpLimits
 from lmray.config.generation import OutputFiles, SamplingArgs
+from lmray.data.filters.base import TextFilter
 from lmray.data.spec import PromptSpec
 from lmray.engines.base import EngineConfig
 from lmray.job.base import Job
 from lmray.models.spec import ModelSpec
 from lmray.resources.spec import WHOLE_GPUS, Resources
+
+BatchEndpoint = Literal["/v1/chat/completions", "/v1/completions", "/v1/responses"]
+
+
+class BatchRequests(Config):
+    """Requests in OpenAI's batch format. Each has its own sampling parameters, and gets an endpoint's response."""
+
+    source: Annotated[str, HoldsPath()]
+    """A JSON lines file with `custom_id`, `method`, `url` and `body`; or such an object below the job's `storage`."""
+    endpoint: BatchEndpoint = "/v1/chat/completions"
+    """The `url` of all requests."""
+    filters: tuple[Annotated[TextFilter, Component(FILTERS)], ...] = ()
+    """Content filters for prompts and completions, as at an endpoint."""
+    separate_reasoning: bool = False
+    """Return a model's reasoning as `reasoning_content`, apart from `content`."""
+    limits: HttpLimits = HttpLimits()
+    """Size limits of each request. The timeouts do not apply."""
 
 
 class GenerateJob(Job):
@@ -21,15 +40,27 @@ class GenerateJob(Job):
     model: ModelSpec
     adapter: Annotated[str | None, HoldsPath(or_name=True)] = None
     """An artifact (`NAME`, `NAME@STAGE`, `NAME@VERSION`) or an adapter folder. Empty: no adapter."""
-    data: PromptSpec
+    data: PromptSpec | None = None
+    """The prompts. Required, unless the job has `requests`."""
+    requests: Annotated[BatchRequests | None, OmitDefaultFromRunKey()] = None
+    """OpenAI requests, in place of `data` and `sampling`."""
     engine: Annotated[EngineConfig, Component(ENGINES)]
     sampling: SamplingArgs = SamplingArgs()
     output: OutputFiles = OutputFiles()
     resources: Annotated[Resources, WHOLE_GPUS] = Resources()
 
     @model_validator(mode="after")
-    def _check_length(self):
-        check_engine(self.engine, self.model, self.sampling)
+    def _check_input(self):
+        if (self.data is None) == (self.requests is None):
+            raise ValueError("needs either `data` or `requests`; hint: `data: {sources: [{source: FILE}]}`")
+        if self.requests is None:
+            check_engine(self.engine, self.model, self.sampling)
+            return self
+        self.engine.check_spec(self.model)
+        if self.sampling != SamplingArgs():
+            raise ValueError("`sampling` has no effect on `requests`; hint: set its fields in each request's `body`")
+        if self.output.format != "jsonl":
+            raise ValueError("the responses to `requests` are JSON lines; hint: remove `output.format`")
         return self
 
 

@@ -1,0 +1,126 @@
+"""Responds to the lines of a batch file.
+
+They go through the gateway's own app, called in this process without a socket, so that a request means the same in a
+batch as at an endpoint: tools, structured output, images, filters and errors.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from dataclasses import replace
+from typing import Any
+
+import httpx
+
+from lmray.engines._gather import gather_or_cancel
+from lmray.engines.base import Engine, Request, TokenEvent
+from lmray.errors import CapacityError, DataError, LmrayError
+from lmray.generate.requests import RequestFile
+from lmray.generate.shards import OutputRow
+from lmray.job import GenerateJob
+from lmray.models.loading.adapters import ResolvedAdapter
+from lmray.serve.batches.lines import RequestLine, make_output_line
+from lmray.serve.http.gateway import GatewaySettings, make_app
+from lmray.serve.models.tokenizers import TEMPLATE
+from lmray.serve.protocol.fields import IGNORED_HEADER
+
+BACKOFF_S = (1.0, 5.0, 15.0, 45.0)
+"""Backoff before each retry against an overloaded server."""
+NO_TIMEOUT_S = 1e9
+
+
+def is_row_error(error: LmrayError, engine: Engine) -> bool:
+    """Whether `error` concerns only its request. Any other ends the run, which can then be resumed."""
+    return (isinstance(error, DataError) or type(error) is LmrayError) and engine.stats()["failure"] is None
+
+
+class Responder:
+    """Generates the output lines for the requests of `job`, with `adapter` if there is one."""
+
+    def __init__(
+        self, job: GenerateJob, requests: RequestFile, engine: Engine, tokenizer: Any, adapter: ResolvedAdapter | None
+    ):
+        assert job.requests is not None
+        self._requests, self._endpoint = requests, job.requests.endpoint
+        self._backend = _EngineBackend(engine, adapter and adapter.name)
+        self._max_concurrent = 2 * job.engine.max_batch_size  # a second batch is tokenized meanwhile
+        if adapter is not None and (adapter.folder / TEMPLATE).is_file():
+            tokenizer = copy.copy(tokenizer)
+            tokenizer.chat_template = (adapter.folder / TEMPLATE).read_text(encoding="utf-8")
+        settings = GatewaySettings(
+            requests.model,
+            job.engine.max_length,
+            limits=job.requests.limits.model_copy(update={"answer_timeout_s": NO_TIMEOUT_S}),
+            filters=job.requests.filters,
+            page=False,
+            separate_reasoning=job.requests.separate_reasoning,
+            supports_images=job.engine.supports_images,
+        )
+        self._transport = httpx.ASGITransport(make_app(self._backend, tokenizer, settings))
+
+    async def respond(self, rows: Sequence[int]) -> list[OutputRow]:
+        """The output lines of `rows`, each also with its `usage`. Raises the engine's error if it fails."""
+        slots = asyncio.Semaphore(self._max_concurrent)
+
+        async def respond_in_turn(row: int) -> OutputRow:
+            async with slots:
+                return await self._respond(self._requests[row])
+
+        return await gather_or_cancel(map(respond_in_turn, rows))
+
+    async def _respond(self, line: RequestLine) -> OutputRow:
+        if line.body is None:
+            return make_output_line(line) | {"usage": _read_usage({})}
+        request = httpx.Request("POST", f"http://batch{self._endpoint}", json=line.body)
+        reply = await self._transport.handle_async_request(request)
+        await reply.aread()
+        if self._backend.failure is not None:
+            raise self._backend.failure
+        body = reply.json()
+        response = {"status_code": reply.status_code, "request_id": reply.headers["x-request-id"], "body": body}
+        response |= {"ignored_fields": reply.headers[IGNORED_HEADER]} if IGNORED_HEADER in reply.headers else {}
+        if not reply.is_success:
+            line = line.refuse(body["error"]["code"] or body["error"]["type"], body["error"]["message"])
+        return make_output_line(line, response) | {"usage": _read_usage(body.get("usage") or {})}
+
+
+def _read_usage(usage: dict[str, Any]) -> dict[str, int]:
+    """The token counts of a response, which the Responses API names differently."""
+    names = {"prompt_tokens": "input_tokens", "completion_tokens": "output_tokens"}
+    return {name: usage.get(name, usage.get(other, 0)) for name, other in names.items()}
+
+
+class _EngineBackend:
+    """An engine as the gateway's `Backend`, with one model."""
+
+    def __init__(self, engine: Engine, adapter: str | None):
+        self._engine, self._adapter = engine, adapter
+        self.failure: LmrayError | None = None
+        """An error that ends the run. The gateway turns it into a response, which must not become an output line."""
+
+    async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
+        pauses_s, has_started = iter(BACKOFF_S), False
+        while True:
+            try:
+                async with aclosing(self._engine.submit(replace(request, adapter=self._adapter))) as events:
+                    async for event in events:
+                        has_started = True
+                        yield event
+                return
+            except LmrayError as error:
+                if has_started or not isinstance(error, CapacityError) or (pause_s := next(pauses_s, None)) is None:
+                    self.failure = self.failure if is_row_error(error, self._engine) else error
+                    raise
+            await asyncio.sleep(pause_s)
+
+    async def adapters(self) -> tuple[str, ...]:
+        return ()
+
+    async def ready(self) -> None:
+        pass
+
+    async def stats(self) -> list[dict[str, Any]]:
+        return [self._engine.stats()]
