@@ -44,6 +44,9 @@ class Moments:
     def add(self, value: float) -> Moments:
         return Moments(self.count + 1, self.total + value, self.squares + value * value)
 
+    def __add__(self, other: Moments) -> Moments:
+        return Moments(self.count + other.count, self.total + other.total, self.squares + other.squares)
+
     @property
     def mean(self) -> float:
         return self.total / self.count
@@ -64,6 +67,10 @@ class VersionStats:
     """Requests that no replica completed with this version but the current one did; not in `requests` or `errors`."""
     log_first_token_s: Moments = field(default_factory=Moments)
     scores: Moments = field(default_factory=Moments)
+
+    def __add__(self, other: VersionStats) -> VersionStats:
+        counts = self.requests + other.requests, self.errors + other.errors, self.lost + other.lost
+        return VersionStats(*counts, self.log_first_token_s + other.log_first_token_s, self.scores + other.scores)
 
     def with_success(self, first_token_s: float) -> VersionStats:
         moments = self.log_first_token_s.add(math.log(max(first_token_s, 1e-6)))

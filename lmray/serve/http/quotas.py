@@ -1,76 +1,72 @@
 """Rate limits per API key: requests per minute, concurrent requests, tokens per minute and per day.
 
-Usage is held in the gateway's memory, so a restart resets it.
+A key's usage is one document in the store, so it holds across gateways and restarts; `lmray.scheduling.rate_limits` has
+the bound. A request waits for the store only if it is its key's first on this gateway, or would exceed the slack.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
-from collections import deque
-from collections.abc import Callable, Iterator
+import time
+from collections import Counter
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 
+from lmray.scheduling.rate_limits import (
+    Lease,
+    SlidingWindow,
+    compute_lease_target,
+    compute_slack,
+    drop_expired,
+    grant_lease,
+)
 from lmray.serve.keys import ApiKey
 from lmray.serve.protocol.failures import HttpError, RequestError, error_body
+from lmray.serve.shared import SharedDocument
+from lmray.storage.store import Store
 
 MINUTE_S, DAY_S = 60.0, 86_400.0
-_SLOTS = 60
-
-
-class SlidingWindow:
-    """A sliding-window sum over the last `span_s` seconds, in 60 slots."""
-
-    def __init__(self, limit: int, span_s: float):
-        self.limit, self._span_s = limit, span_s
-        self._slot_s = span_s / _SLOTS
-        self._slots: deque[tuple[int, int]] = deque()
-
-    def add(self, now_s: float, amount: int) -> None:
-        slot = int(now_s // self._slot_s)
-        if self._slots and self._slots[-1][0] == slot:
-            amount += self._slots.pop()[1]
-        self._slots.append((slot, amount))
-
-    def wait_s(self, now_s: float, amount: int = 1) -> float:
-        """Seconds until `amount`, which must not exceed the limit, fits; 0 if it fits now."""
-        while self._slots and self._expires_s(self._slots[0][0]) <= now_s:
-            self._slots.popleft()
-        total = sum(amount for _, amount in self._slots)
-        for slot, used in self._slots:
-            if total + amount <= self.limit:
-                break
-            total -= used
-            if total + amount <= self.limit:
-                return self._expires_s(slot) - now_s
-        return 0.0
-
-    def _expires_s(self, slot: int) -> float:
-        return (slot + 1) * self._slot_s + self._span_s
+REQUEST_SPANS_S = {"requests_per_minute": MINUTE_S}
+TOKEN_SPANS_S = {"tokens_per_minute": MINUTE_S, "tokens_per_day": DAY_S}
+LEASE_WAIT_S, LEASE_POLL_S = 2.0, 0.1
+"""Time that a request waits for another gateway to return concurrency; a holder syncs every second."""
+LEASE_IDLE_S = 10.0
+"""Time for which a gateway keeps a lease that it does not need."""
 
 
 class RateLimiter:
-    """The rate limiter of one key."""
+    """The rate limiter of one key, for one gateway."""
 
     def __init__(self, key: ApiKey):
-        self._running = 0
+        self.num_running = 0
         self._requests: dict[str, SlidingWindow] = {}
         self._tokens: dict[str, SlidingWindow] = {}
         self.set_limits(key)
 
+    @property
+    def windows(self) -> dict[str, SlidingWindow]:
+        return self._requests | self._tokens
+
     def set_limits(self, key: ApiKey) -> None:
         """Applies the limits of `key`. Usage so far counts against a changed limit; a new limit starts at zero."""
-        self._max_concurrent = key.max_concurrent_requests
-        self._requests = _update_windows(self._requests, key, requests_per_minute=MINUTE_S)
-        self._tokens = _update_windows(self._tokens, key, tokens_per_minute=MINUTE_S, tokens_per_day=DAY_S)
+        self.max_concurrent = key.max_concurrent_requests
+        self._requests = _update_windows(self._requests, key, REQUEST_SPANS_S)
+        self._tokens = _update_windows(self._tokens, key, TOKEN_SPANS_S)
+
+    def has_capacity(self) -> bool:
+        """Whether one more request may run."""
+        return self.max_concurrent is None or self.num_running < self.max_concurrent
 
     def admit(self, now_s: float) -> None:
         """Admits a request. Raises HttpError (429) if a limit is reached."""
-        if self._max_concurrent is not None and self._running >= self._max_concurrent:
-            raise _rate_limit_error("max_concurrent_requests", self._max_concurrent, 1.0)
-        for name, window in {**self._requests, **self._tokens}.items():
+        for name, window in self.windows.items():
             if (wait_s := window.wait_s(now_s)) > 0:
                 raise _rate_limit_error(name, window.limit, wait_s)
-        self._running += 1
+        if self.max_concurrent is not None and not self.has_capacity():
+            raise _rate_limit_error("max_concurrent_requests", self.max_concurrent, 1.0)
+        self.num_running += 1
         for window in self._requests.values():
             window.add(now_s, 1)
 
@@ -87,16 +83,162 @@ class RateLimiter:
 
     def release(self, now_s: float, num_tokens: int) -> None:
         """Ends a request and charges its `num_tokens` completion tokens."""
-        self._running -= 1
+        self.num_running -= 1
         for window in self._tokens.values():
             window.add(now_s, num_tokens)
 
+    async def prepare_admit(self) -> None:
+        """Waits until `admit` may decide; one gateway by itself always may."""
+
+    async def prepare_charge(self) -> None:
+        """Waits until `charge_prompt` may decide."""
+
+    def publish(self) -> None:
+        """Called after each decision and release."""
+
+
+@dataclass
+class KeyUsage:
+    """The stored usage of one key."""
+
+    windows: dict[str, dict[int, int]] = field(default_factory=dict)
+    """Limit's name -> slot -> amount."""
+    leases: dict[str, Lease] = field(default_factory=dict)
+    """By gateway."""
+
+    def add(self, amounts: Mapping[str, Counter[int]], now_s: float) -> None:
+        for name, span_s in (REQUEST_SPANS_S | TOKEN_SPANS_S).items():
+            if added := +amounts.get(name, Counter()):
+                self.windows[name] = drop_expired(Counter(self.windows.get(name)) + added, span_s, now_s)
+
+
+class SharedRateLimiter(RateLimiter, SharedDocument[KeyUsage]):
+    """The rate limiter of one key, for one of several gateways."""
+
+    def __init__(self, key: ApiKey, store: Store, endpoint: str, clock: Callable[[], float]):
+        RateLimiter.__init__(self, key)
+        SharedDocument.__init__(self, store, f"endpoints/{endpoint}/rate-limits/key-{key.name}.json", KeyUsage)
+        self._clock = clock
+        self._num_held = self._num_waiting = 0
+        self._needed_s = -math.inf
+        """When this gateway last needed a lease."""
+
+    @property
+    def _slack(self) -> int:
+        """Concurrent requests that need no lease."""
+        return compute_slack(self.max_concurrent or 0)
+
+    @property
+    def _pool(self) -> int:
+        return (self.max_concurrent or 0) - self._slack
+
+    @property
+    def _num_needed(self) -> int:
+        return min(max(self.num_running + self._num_waiting - self._slack, 0), self._pool)
+
+    def has_capacity(self) -> bool:
+        is_leased = self.max_concurrent is None or self.num_running < self._slack + self._num_held
+        return super().has_capacity() and (is_leased or self.is_offline)
+
+    async def prepare_admit(self) -> None:
+        loop = asyncio.get_running_loop()
+        deadline_s, is_late = loop.time() + LEASE_WAIT_S, False
+        while await self._catch_up(REQUEST_SPANS_S | TOKEN_SPANS_S) and not self.has_capacity():
+            if is_late or self.num_running + self._num_waiting >= (self.max_concurrent or 0):
+                return
+            self._num_waiting += 1
+            self._needed_s = self._clock()
+            try:
+                await self.sync()
+                if not self.has_capacity():
+                    await asyncio.sleep(LEASE_POLL_S)
+            finally:
+                self._num_waiting -= 1
+            is_late = loop.time() >= deadline_s
+
+    async def prepare_charge(self) -> None:
+        await self._catch_up(TOKEN_SPANS_S)
+
+    async def _catch_up(self, names: Container[str]) -> bool:
+        """Syncs until the windows of the limits `names` have slack left. Returns False as soon as one is full."""
+        while True:
+            windows = [window for name, window in self.windows.items() if name in names]
+            if any(window.wait_s(self._clock()) for window in windows):
+                return False
+            if self.is_offline or all(window.has_synced and window.slack_used < 1 for window in windows):
+                return True
+            await self.wait_for_sync()
+
+    def publish(self) -> None:
+        windows, lease = self.windows.values(), self.state.leases.get(self._writer)
+        if self._num_needed:
+            self._needed_s = self._clock()
+        is_shrinking = (
+            lease is not None and len(self.state.leases) > 1 and lease.needed - self._num_needed >= self._slack
+        )
+        if windows or lease is not None or self._num_needed:
+            self.schedule_sync(now=is_shrinking or any(window.slack_used >= 0.5 for window in windows))
+
+    async def close(self) -> None:
+        self._needed_s = -math.inf
+        await super().close()
+
+    async def _exchange(self) -> None:
+        now_s, windows = self._clock(), self.windows
+        written = {name: window.unsynced.copy() for name, window in windows.items()}
+        pool, needed, target = self._pool, self._num_needed, self._compute_target(now_s)
+        self._num_held = min(self._num_held, target)  # others may take the rest as soon as it is written
+
+        def merge(usage: KeyUsage) -> None:
+            usage.add(written, now_s)
+            usage.leases = others = self._select_others(usage, now_s)
+            if needed or target:
+                usage.leases = others | {self._writer: grant_lease(pool, needed, target, others, now_s)}
+
+        await self._update(merge)
+        for name, window in windows.items():
+            window.rebase(self.state.windows.get(name, {}), written[name])
+        lease = self.state.leases.get(self._writer)
+        self._num_held = lease.held if lease is not None else 0
+        if lease is not None:  # to renew it, and to see whether another gateway needs a part
+            self.schedule_sync(now=lease.held - self._compute_target(now_s) >= self._slack)
+
+    def _compute_target(self, now_s: float) -> int:
+        if not self._num_needed and now_s - self._needed_s > LEASE_IDLE_S:
+            return 0
+        return compute_lease_target(self._pool, self._num_needed, self._select_others(self.state, now_s))
+
+    def _select_others(self, usage: KeyUsage, now_s: float) -> dict[str, Lease]:
+        """The other gateways' leases that have not expired."""
+        leases = usage.leases.items()
+        return {gateway: lease for gateway, lease in leases if gateway != self._writer and lease.expires_s > now_s}
+
 
 class RateLimiters:
-    """The rate limiters of all keys, by name, so that usage survives a reload of the keys file and key rotation."""
+    """The rate limiters of all keys, by name, so that usage survives a reload of the keys file and key rotation.
 
-    def __init__(self, keys: tuple[ApiKey, ...], clock: Callable[[], float]):
-        self._limiters, self._clock = {key.name: RateLimiter(key) for key in keys}, clock
+    With a `store`, they are shared by the gateways of `endpoint`. Nothing may then be awaited between `prepare_admit`
+    and `admit`, or between `prepare_charge` and the charge.
+    """
+
+    def __init__(
+        self,
+        keys: tuple[ApiKey, ...],
+        clock: Callable[[], float] = time.time,
+        *,
+        store: Store | None = None,
+        endpoint: str = "",
+    ):
+        self._clock, self._store, self._endpoint = clock, store, endpoint
+        self._limiters = {key.name: self._make_limiter(key) for key in keys}
+
+    async def prepare_admit(self, key: ApiKey | None) -> None:
+        if key is not None:
+            await self._get_limiter(key).prepare_admit()
+
+    async def prepare_charge(self, key: ApiKey | None) -> None:
+        if key is not None:
+            await self._limiters[key.name].prepare_charge()
 
     @contextmanager
     def admit(self, key: ApiKey | None, num_completion_tokens: Callable[[], int]) -> Iterator[Callable[[int], None]]:
@@ -105,18 +247,38 @@ class RateLimiters:
         if key is None:
             yield lambda num_tokens: None
             return
-        if key.name not in self._limiters:
-            self._limiters[key.name] = RateLimiter(key)
-        limiter = self._limiters[key.name]
-        limiter.set_limits(key)
-        limiter.admit(self._clock())
+        limiter = self._get_limiter(key)
+
+        def charge_prompt(num_tokens: int) -> None:
+            limiter.charge_prompt(self._clock(), num_tokens)
+            limiter.publish()
+
         try:
-            yield lambda num_tokens: limiter.charge_prompt(self._clock(), num_tokens)
+            limiter.admit(self._clock())
+        finally:
+            limiter.publish()  # also after a 429, so that a gateway sees usage that an operator removed
+        try:
+            yield charge_prompt
         finally:
             limiter.release(self._clock(), num_completion_tokens())
+            limiter.publish()
+
+    def _get_limiter(self, key: ApiKey) -> RateLimiter:
+        if key.name not in self._limiters:
+            self._limiters[key.name] = self._make_limiter(key)
+        limiter = self._limiters[key.name]
+        limiter.set_limits(key)
+        return limiter
+
+    def _make_limiter(self, key: ApiKey) -> RateLimiter:
+        if self._store is None:
+            return RateLimiter(key)
+        return SharedRateLimiter(key, self._store, self._endpoint, self._clock)
 
 
-def _update_windows(windows: dict[str, SlidingWindow], key: ApiKey, **spans_s: float) -> dict[str, SlidingWindow]:
+def _update_windows(
+    windows: dict[str, SlidingWindow], key: ApiKey, spans_s: Mapping[str, float]
+) -> dict[str, SlidingWindow]:
     """A window for each limit among `spans_s` that `key` has, reusing those in `windows`."""
     updated = {}
     for name, span_s in spans_s.items():

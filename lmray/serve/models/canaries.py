@@ -1,59 +1,33 @@
-"""Canary deployments of adapters: traffic split, statistics and rollback.
-
-Rollbacks are recorded in the store, so that a restarted endpoint does not try the same canary again.
-"""
+"""Canary deployments of adapters: traffic split, statistics and rollback, shared by all gateways of an endpoint."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import json
-import math
-import time
-from collections import OrderedDict
-from dataclasses import dataclass, field
-from typing import Any, Literal
+from collections.abc import Iterable
+from typing import Any
 
 from lmray.artifacts.artifact import Artifact
 from lmray.artifacts.served import Canary
-from lmray.errors import ArtifactError, DataError
-from lmray.logs import get_logger
-from lmray.scheduling.canary import RollbackRule, VersionStats, find_rollback_reason, routes_to_canary
-from lmray.serve.models.catalog import CatalogEntry
+from lmray.errors import DataError
+from lmray.scheduling.canary import RollbackRule, VersionStats, routes_to_canary
+from lmray.serve.models.catalog import AdapterCatalog, CatalogEntry
+from lmray.serve.models.comparison import CRASH_WINDOW_S as CRASH_WINDOW_S
+from lmray.serve.models.comparison import MAX_SCORABLE_RESPONSES as MAX_SCORABLE_RESPONSES
+from lmray.serve.models.comparison import CanaryComparison
+from lmray.serve.models.rollbacks import Rollbacks
+from lmray.serve.shared import SYNC_INTERVAL_S
 from lmray.storage.store import Store
 
-Arm = Literal["current", "canary"]
-MAX_SCORABLE_RESPONSES = 10_000
-"""Number of recent responses that can still be scored."""
-CRASH_WINDOW_S = 10.0
-"""Replica crashes count once per version in this interval: one crash fails all of the replica's requests."""
-logger = get_logger(__name__)
-
-
-@dataclass
-class CanaryComparison:
-    """The current version and the canary of one adapter, since their first request."""
-
-    current: str
-    canary: str
-    rule: RollbackRule
-    stats: dict[Arm, VersionStats] = field(
-        default_factory=lambda: {"current": VersionStats(), "canary": VersionStats()}
-    )
-    rollback_reason: str | None = None
-    counted_s: dict[str, float] = field(default_factory=dict)
-    """Version -> time of the last counted replica crash."""
+RESPONSE_POLLS_S = (0.0, SYNC_INTERVAL_S / 2, SYNC_INTERVAL_S / 2, SYNC_INTERVAL_S)
+"""Pauses before each look for a response that another gateway may not have synced yet."""
 
 
 class Canaries:
     """All comparisons of one endpoint."""
 
     def __init__(self, store: Store, endpoint: str):
-        self._store, self._key = store, f"endpoints/{endpoint}/canaries.json"
-        self._rollbacks: dict[str, str] = self._read()
+        self._store, self._rollbacks = store, Rollbacks(store, endpoint)
         self._comparisons: dict[str, CanaryComparison] = {}
-        self._responses: OrderedDict[str, tuple[str, str]] = OrderedDict()
-        self._writing: set[asyncio.Future[None]] = set()
 
     def choose(self, name: str, entry: CatalogEntry, keys: dict[str, str]) -> tuple[Artifact, CanaryComparison | None]:
         """Picks the version of `name` for a request, and its comparison. `keys`: routing key per `sticky` mode."""
@@ -69,33 +43,48 @@ class Canaries:
     def record_first_token(
         self, comparison: CanaryComparison, version: str, *, request_id: str, first_token_s: float
     ) -> None:
-        self._responses[to_response_id(request_id)] = (comparison.current, version)
-        if len(self._responses) > MAX_SCORABLE_RESPONSES:
-            self._responses.popitem(last=False)
-        self._count(comparison, version, lambda stats: stats.with_success(first_token_s))
+        comparison.add_response(to_response_id(request_id), version)
+        comparison.count(version, lambda stats: stats.with_success(first_token_s))
 
     def record_failure(self, comparison: CanaryComparison, version: str, *, has_started: bool) -> None:
         """Counts a request that failed, before its first token or (`has_started`) after it."""
-        self._count(comparison, version, lambda stats: stats.with_failure(has_started=has_started))
+        comparison.count(version, lambda stats: stats.with_failure(has_started=has_started))
 
     def record_lost(self, comparison: CanaryComparison, *, now_s: float) -> None:
         """Counts a canary request that no replica completed, after the current version did."""
-        if self._is_new_crash(comparison, comparison.canary, now_s):
-            self._count(comparison, comparison.canary, lambda stats: stats.with_lost())
+        comparison.count_crash(comparison.canary, VersionStats().with_lost(), now_s=now_s)
 
     def record_crash(self, comparison: CanaryComparison, version: str, *, now_s: float) -> None:
         """Counts a replica crash after the first token as a failure."""
-        if self._is_new_crash(comparison, version, now_s):
-            self.record_failure(comparison, version, has_started=True)
+        comparison.count_crash(version, VersionStats().with_failure(has_started=True), now_s=now_s)
 
     def record_score(self, response_id: str, score: float) -> None:
         """Records a score of a response; higher is better. Raises DataError if it is too old or not in a comparison."""
-        current, version = self._responses.get(to_response_id(response_id), ("", ""))
-        comparison = next((each for each in self._comparisons.values() if each.current == current), None)
-        if comparison is None or version not in (comparison.current, comparison.canary):
+        if (found := self._find_response(response_id)) is None:
             problem = "is too old, or not from an adapter with a canary"
             raise DataError(f"response `{response_id}`", problem, allowed="the `id` of a recent response")
-        self._count(comparison, version, lambda stats: stats.with_score(score))
+        comparison, version = found
+        comparison.count(version, lambda stats: stats.with_score(score))
+
+    async def submit_score(self, response_id: str, score: float, catalogs: Iterable[AdapterCatalog]) -> None:
+        """As `record_score`, for a response of any gateway."""
+        catalogs = list(catalogs)
+        for pause_s in RESPONSE_POLLS_S:
+            if self._find_response(response_id) is not None or (pause_s and not self._comparisons):
+                break
+            await asyncio.sleep(pause_s)
+            await self.refresh(catalogs)
+        self.record_score(response_id, score)
+
+    async def refresh(self, catalogs: Iterable[AdapterCatalog] = ()) -> None:
+        """Syncs all comparisons, including those of `catalogs` for which this gateway has had no request."""
+        for catalog in catalogs:
+            await catalog.poll()
+            for name in catalog.names:
+                entry = catalog.get_entry(name)
+                if entry and entry.current and entry.canary and entry.settings:
+                    self._get_comparison(name, entry.current.ref, entry.canary.ref, entry.settings)
+        await asyncio.gather(*(comparison.sync() for comparison in self._comparisons.values()))
 
     def report(self) -> list[dict[str, Any]]:
         """All comparisons; JSON types."""
@@ -109,6 +98,13 @@ class Canaries:
             for name, each in sorted(self._comparisons.items())
         ]
 
+    def _find_response(self, response_id: str) -> tuple[CanaryComparison, str] | None:
+        """The comparison of a recent response, and the version that gave it."""
+        for comparison in self._comparisons.values():
+            if (version := comparison.find_version(to_response_id(response_id))) is not None:
+                return comparison, version
+        return None
+
     def _get_comparison(self, name: str, current: str, canary: str, settings: Canary) -> CanaryComparison:
         comparison = self._comparisons.get(name)
         if comparison is None or (comparison.current, comparison.canary) != (current, canary):
@@ -118,43 +114,9 @@ class Canaries:
                 settings.max_latency_increase,
                 settings.max_score_drop,
             )
-            comparison = CanaryComparison(current, canary, rule, rollback_reason=self._rollbacks.get(canary))
+            comparison = CanaryComparison(self._store, self._rollbacks, current=current, canary=canary, rule=rule)
             self._comparisons[name] = comparison
         return comparison
-
-    def _is_new_crash(self, comparison: CanaryComparison, version: str, now_s: float) -> bool:
-        if now_s - comparison.counted_s.get(version, -math.inf) < CRASH_WINDOW_S:
-            return False
-        comparison.counted_s[version] = now_s
-        return True
-
-    def _count(self, comparison: CanaryComparison, version: str, change: Any) -> None:
-        stats = comparison.stats
-        arm: Arm = "canary" if version == comparison.canary else "current"
-        stats[arm] = change(stats[arm])
-        if comparison.rollback_reason is not None:
-            return
-        if (reason := find_rollback_reason(comparison.rule, stats["current"], stats["canary"])) is not None:
-            comparison.rollback_reason = self._rollbacks[comparison.canary] = reason
-            logger.warning("canary `%s` was rolled back: %s", comparison.canary, reason)
-            writing = asyncio.ensure_future(asyncio.to_thread(self._write, comparison.canary, reason))
-            self._writing.add(writing)
-            writing.add_done_callback(self._writing.discard)
-
-    def _read(self) -> dict[str, str]:
-        with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError):
-            records = json.loads(self._store.get(self._key) or b"{}")
-            return {version: record["why"] for version, record in records.items()}
-        where = f"{self._store.location}/{self._key}"
-        raise ArtifactError(where, "is corrupt: not a valid canary record", hint="remove the file")
-
-    def _write(self, version: str, reason: str) -> None:
-        while True:
-            document = self._store.get(self._key)
-            records = {**json.loads(document or b"{}"), version: {"why": reason, "time": round(time.time(), 3)}}
-            content = (json.dumps(records, indent=2, ensure_ascii=False) + "\n").encode()
-            if self._store.compare_and_swap(self._key, document, content):
-                return
 
 
 def to_response_id(request_id: str) -> str:

@@ -8,13 +8,15 @@ leaves the top loses its series, and `OTHER` does not inherit them, so counters 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from lmray.errors import LmrayError
 from lmray.metrics.names import SERVE_METRICS
 
 T = TypeVar("T", Counter, Gauge, Histogram)
@@ -61,12 +63,32 @@ class MostUsed(Generic[Name]):
         return True
 
 
+class _ByGateway(Collector):
+    """Several gateways' metrics, with the label `gateway`. A sum would fall when one stops, which reads as a reset."""
+
+    def __init__(self, families: Mapping[str, list[Metric]]):
+        self._families = families
+
+    def collect(self) -> Iterator[Metric]:
+        merged: dict[str, Metric] = {}
+        for gateway, families in sorted(self._families.items()):
+            for family in families:
+                target = merged.setdefault(family.name, Metric(family.name, family.documentation, family.type))
+                target.samples += [one._replace(labels={**one.labels, "gateway": gateway}) for one in family.samples]
+        return iter(merged.values())
+
+
 class GatewayMetrics:
     """The metrics of one gateway."""
 
     def __init__(self) -> None:
         disable_created_metrics()  # they would double the number of series
         self._registry = CollectorRegistry()
+        """Request metrics, which each gateway counts by itself."""
+        self._shared_registry = CollectorRegistry()
+        """Metrics that are the same on all gateways."""
+        self.read_gateways: Callable[[], Awaitable[Mapping[str, list[Metric]]]] | None = None
+        """Gives `collect_requests` of every gateway, by its id. None: this is the only gateway."""
         model_labels, key_labels = ("model",), ("model", "key")
         self.requests = self._make(Counter, "lmray_serve_requests_total", ("path", *key_labels, "status"))
         self.running = self._make(Gauge, "lmray_serve_running_requests", model_labels)
@@ -99,14 +121,26 @@ class GatewayMetrics:
 
     def add(self, collector: Collector, refresh: RefreshHook | None = None) -> None:
         """Registers `collector`. `refresh` runs before each scrape and must be fast."""
-        self._registry.register(collector)
+        self._shared_registry.register(collector)
         if refresh is not None:
             self._refreshes.append(refresh)
 
     async def render(self) -> bytes:
         """Renders the Prometheus text format, on a thread because thousands of series take a while."""
-        await asyncio.gather(*(refresh() for refresh in self._refreshes))
-        return await asyncio.to_thread(generate_latest, self._registry)
+        requests, *_ = await asyncio.gather(self._read_requests(), *(refresh() for refresh in self._refreshes))
+        return await asyncio.to_thread(lambda: generate_latest(requests) + generate_latest(self._shared_registry))
+
+    def collect_requests(self) -> list[Metric]:
+        """The request metrics of this gateway."""
+        return list(self._registry.collect())
+
+    async def _read_requests(self) -> Collector:
+        """A scrape reaches any one gateway, which therefore reports for all."""
+        if self.read_gateways is None:
+            return self._registry
+        with suppress(LmrayError):  # a gap in the series is better than this gateway's counts posing as the sum
+            return _ByGateway(await self.read_gateways())
+        return _ByGateway({})
 
     def _make(self, metric_class: type[T], name: str, labels: Sequence[str], **options: Any) -> T:
         help_text = SERVE_METRICS[name].help

@@ -48,9 +48,10 @@ class ScoringQueue:
         self._start_if_idle()
 
     async def join(self) -> None:
-        """Waits for the current scoring run to end."""
+        """Waits for the current scoring run to end, and for its scores to be compared."""
         if self._task is not None:
             await asyncio.wait({self._task})
+        await self._drift.flush()
 
     def _start_if_idle(self) -> None:
         if self._pending and not self._num_waiting and (self._task is None or self._task.done()):

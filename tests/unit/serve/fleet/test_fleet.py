@@ -17,6 +17,7 @@ from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import AdapterCatalog
+from lmray.serve.shared import flush_documents
 from tests.unit.serve.stores import FIT, SmallStore
 
 
@@ -57,9 +58,10 @@ def ask(
 ) -> list[int | None]:
     async def main():
         request = Request(name, (1,), SamplingParams(max_tokens=4), adapter)
-        tokens = [event.token_id async for event in fleet.stream(request, RequestGroup(stage, key))]
-        await asyncio.gather(*fleet.canaries._writing)
-        return tokens
+        try:
+            return [event.token_id async for event in fleet.stream(request, RequestGroup(stage, key))]
+        finally:
+            await flush_documents()
 
     return asyncio.run(main())
 
@@ -354,7 +356,7 @@ def test_a_promotion_ends_the_comparison(small, versions):
 def test_scores_are_matched_by_response_id(small, versions):
     fleet = make(small, FakeReplicas(), Canary(share=1.0))
     ask(fleet, "helper", name="chatcmpl-1-0")
-    fleet.canaries.record_score("chatcmpl-1", 0.5)
+    asyncio.run(fleet.canaries.submit_score("chatcmpl-1", 0.5, []))
     assert fleet.canaries.report()[0]["canary"]["score"] == 0.5
     with pytest.raises(DataError, match=r"`chatcmpl-2`: .*canary"):
         fleet.canaries.record_score("chatcmpl-2", 0.5)

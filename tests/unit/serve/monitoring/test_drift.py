@@ -12,11 +12,12 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
 from lmray.config.monitor import Monitor
-from lmray.errors import DataError
+from lmray.errors import DataError, RemoteError
 from lmray.scheduling.drift import compare
 from lmray.serve.monitoring import drift as module
 from lmray.serve.monitoring.drift import DriftDetector
 from lmray.storage.file_store import FileStore
+from tests.unit.serve.flaky import FlakyStore
 from tests.unit.serve.http.test_middleware import metrics as samples_of
 
 WINDOW = 30
@@ -39,6 +40,7 @@ def feed(drift: DriftDetector, version: str, count: int, *, shift: float = 0.0, 
         for _ in range(count):
             scores = {"length": source.gauss(50, 5) + shift, "refusal": 0.0, "log_perplexity": source.gauss(2, 0.3)}
             await drift.add(version, scores)
+        await drift.flush()
 
     asyncio.run(main())
 
@@ -99,7 +101,8 @@ def test_slow_comparison_does_not_block_the_event_loop(store, monkeypatch):
     monkeypatch.setattr(module, "compare", held)
 
     async def main():
-        comparing = asyncio.ensure_future(drift.add(ONE, {"length": 50.0}))
+        await drift.add(ONE, {"length": 50.0})
+        comparing = asyncio.ensure_future(drift.flush())
         await asyncio.to_thread(entered.wait)
         assert not comparing.done()
         opened.set()
@@ -109,11 +112,60 @@ def test_slow_comparison_does_not_block_the_event_loop(store, monkeypatch):
     assert outcome(drift) == "ok"
 
 
-def test_baseline_survives_a_restart(store):
-    feed(drift_of(store), ONE, WINDOW)
+def test_baseline_and_window_survive_a_restart(store):
+    feed(drift_of(store), ONE, WINDOW - 1)
+    feed(drift_of(store), ONE, 1)
+    feed(drift_of(store), ONE, WINDOW - 1, shift=50.0)
     again = drift_of(store)
-    feed(again, ONE, WINDOW, shift=50.0)
+    feed(again, ONE, 1, shift=50.0)
     assert outcome(again) == "alert"
+
+
+def test_gateways_fill_one_window_and_raise_one_alert(store, caplog):
+    first, second, idle = (drift_of(store) for _ in range(3))
+    feed(first, ONE, WINDOW)
+
+    async def main():
+        for number in range(WINDOW):
+            await (first, second)[number % 2].add(ONE, {"length": 100.0 + number})
+        await asyncio.gather(first.flush(), second.flush())
+        await asyncio.gather(first.refresh(), second.refresh(), idle.poll())
+
+    asyncio.run(main())
+    assert first.report() == second.report() == idle.report()
+    assert (outcome(idle), idle.report()[0]["answers"]) == ("alert", 2 * WINDOW)
+    assert len(events(store)) == 1 == caplog.text.count("drift detected")
+    asyncio.run(drift_of(store).reset(ONE))
+    asyncio.run(first.refresh())
+    assert outcome(first) == "learning"
+
+
+def test_baseline_of_an_earlier_release_is_used(store):
+    baseline = {"count": WINDOW, "values": {"length": [float(number) for number in range(WINDOW)]}}
+    store.put(f"endpoints/endpoint/drift/{ONE}.json", json.dumps(baseline).encode())
+    drift = drift_of(store)
+    feed(drift, ONE, WINDOW)
+    assert outcome(drift) == "alert"
+
+
+def test_version_without_recent_samples_is_not_reported(store, monkeypatch):
+    drift = drift_of(store)
+    feed(drift, ONE, 1)
+    monkeypatch.setattr(module, "RETIRED_S", -1.0)
+    assert drift.report() == []
+
+
+def test_scores_and_a_reset_wait_for_an_unavailable_store(tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "MAX_UNSYNCED", 3)
+    drift = drift_of(store := FlakyStore(tmp_path))
+    feed(drift, ONE, 1)
+    store.is_down = True
+    feed(drift, ONE, 5)
+    with pytest.raises(RemoteError, match="reset once it is back"):
+        asyncio.run(drift.reset(ONE))
+    store.is_down = False
+    feed(drift, ONE, 0)
+    assert (drift.report()[0]["answers"], drift.report()[0]["baseline"], drift.missed) == (4, 0, 2)
 
 
 def test_baseline_is_per_version_or_per_adapter(store):
@@ -154,7 +206,7 @@ def test_corrupt_baseline_is_logged_and_rebuilt(store, caplog, corrupt):
     store.put(f"endpoints/endpoint/drift/{ONE}.json", corrupt)
     drift = drift_of(store)
     feed(drift, ONE, WINDOW)
-    assert "not a valid baseline" in caplog.text
+    assert f"{ONE}.json is corrupt" in caplog.text
     assert json.loads(store.get(f"endpoints/endpoint/drift/{ONE}.json") or b"")["count"] == WINDOW
 
 
@@ -166,6 +218,7 @@ def test_missing_metric_is_compared_over_the_other_completions(store):
             late = place >= WINDOW
             whole = {"length": 90.0 if late else 10.0 + place % 3} if place % 2 else {}
             await drift.add(ONE, {**whole, "refusal": 0.0})
+        await drift.flush()
 
     asyncio.run(main())
     [told] = drift.report()

@@ -132,7 +132,7 @@ def test_promotion_that_drifts_alerts_in_metrics_log_and_events(place, tokenizer
 def text_in(root: Path) -> bool:
     """Whether monitoring stored any text besides names of metrics, versions and outcomes."""
     found = [path for path in (root / "endpoints").rglob("*.json") if SECRET in path.read_text(encoding="utf-8")]
-    for path in (root / "endpoints" / "endpoint" / "drift").iterdir():
+    for path in (root / "endpoints" / "endpoint" / "drift").glob("*.json"):
         values = json.loads(path.read_text())["values"]
         found += [path] if not all(isinstance(one, float) for values in values.values() for one in values) else []
     return bool(found) or (root / "endpoints" / "endpoint" / "samples").exists()

@@ -1,0 +1,92 @@
+"""Rate limits that several gateways enforce together. Standard library only.
+
+Each gateway may use a limit's *slack*, a tenth of it, without the others' knowledge. The gateway that synced last has
+then seen all usage but the others' slack, so G gateways overshoot a limit by at most G - 1 times its slack.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+NUM_SLOTS = 60
+SLACK_DIVISOR = 10
+LEASE_STEP_S, LEASE_STEPS = 5.0, 3
+"""A lease is renewed every step, and lasts 10 to 15 s."""
+
+
+def compute_slack(limit: int) -> int:
+    return math.ceil(limit / SLACK_DIVISOR)
+
+
+def drop_expired(slots: Mapping[int, int], span_s: float, now_s: float) -> dict[int, int]:
+    """The slots of a window of `span_s` that still count."""
+    first = int(now_s // (span_s / NUM_SLOTS)) - NUM_SLOTS
+    return {slot: amount for slot, amount in slots.items() if slot >= first}
+
+
+class SlidingWindow:
+    """A sliding-window sum over the last `span_s` seconds, in 60 slots: all gateways' usage as of the last sync, plus
+    this gateway's since."""
+
+    def __init__(self, limit: int, span_s: float):
+        self.limit, self._span_s = limit, span_s
+        self._slot_s = span_s / NUM_SLOTS
+        self._slots: Counter[int] = Counter()
+        self.unsynced: Counter[int] = Counter()
+        """Usage by slot that other gateways cannot see yet."""
+        self.has_synced = False
+
+    @property
+    def slack_used(self) -> float:
+        """Unsynced usage as a fraction of the slack."""
+        return self.unsynced.total() / compute_slack(self.limit)
+
+    def add(self, now_s: float, amount: int) -> None:
+        slot = int(now_s // self._slot_s)
+        if slot not in self._slots:
+            self._expire(now_s)
+        self._slots[slot] += amount
+        self.unsynced[slot] += amount
+
+    def rebase(self, stored: Mapping[int, int], written: Counter[int]) -> None:
+        """Adopts the `stored` usage, which includes the part `written` of the unsynced usage."""
+        self.unsynced -= written
+        self._slots, self.has_synced = Counter(stored) + self.unsynced, True
+
+    def wait_s(self, now_s: float, amount: int = 1) -> float:
+        """Seconds until `amount`, which must not exceed the limit, fits; 0 if it fits now."""
+        excess = self._slots.total() + amount - self.limit
+        for slot in sorted(self._slots) if excess > 0 else ():
+            excess -= self._slots[slot]
+            if excess <= 0:
+                return max(0.0, (slot + 1) * self._slot_s + self._span_s - now_s)
+        return 0.0
+
+    def _expire(self, now_s: float) -> None:
+        self._slots = Counter(drop_expired(self._slots, self._span_s, now_s))
+        self.unsynced = Counter(drop_expired(self.unsynced, self._span_s, now_s))
+
+
+@dataclass(frozen=True)
+class Lease:
+    """One gateway's part of a concurrency limit, beyond its slack. All leases together hold at most the *pool*: the
+    limit minus one slack."""
+
+    needed: int
+    """Requests that run or wait."""
+    held: int
+    expires_s: float
+
+
+def compute_lease_target(pool: int, needed: int, others: Mapping[str, Lease]) -> int:
+    """What a gateway tries to hold: its need, and an equal part of what nobody needs."""
+    spare = pool - needed - sum(lease.needed for lease in others.values())
+    return min(pool, needed + max(spare, 0) // (1 + len(others)))
+
+
+def grant_lease(pool: int, needed: int, target: int, others: Mapping[str, Lease], now_s: float) -> Lease:
+    free = max(pool - sum(lease.held for lease in others.values()), 0)
+    return Lease(needed, min(target, free), (now_s // LEASE_STEP_S + LEASE_STEPS) * LEASE_STEP_S)

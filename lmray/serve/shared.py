@@ -1,0 +1,165 @@
+"""State that the gateways of an endpoint share: JSON documents in the store, changed by compare-and-swap.
+
+A gateway works on its copy of a document, and a background task merges its changes into the stored one. An idle
+document costs nothing. While the store is unavailable, the gateway goes on with its copy and merges later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import time
+import uuid
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import cache
+from typing import Generic, TypeVar
+
+from pydantic import TypeAdapter
+
+from lmray.logs import get_logger
+from lmray.storage.retry import StoreUnavailableError
+from lmray.storage.store import Store
+
+State = TypeVar("State")
+T = TypeVar("T")
+SYNC_INTERVAL_S = 1.0
+"""Delay from a change to its sync; the changes of that time are written together."""
+SYNC_TIMEOUT_S = 2.0
+"""Duration of a sync after which the store counts as unavailable, until a sync succeeds."""
+RETRY_INTERVAL_S = 5.0
+MAX_CONFLICTS, MAX_JITTER_S = 20, 0.02
+_EXECUTOR = ThreadPoolExecutor(16, thread_name_prefix="lmray-shared")
+"""Not the event loop's threads, all of which a store that hangs would take."""
+_SYNCING: dict[asyncio.Task[None], SharedDocument] = {}
+_get_adapter = cache(TypeAdapter)
+logger = get_logger(__name__)
+
+
+class SharedDocument(ABC, Generic[State]):
+    """One gateway's copy of the document at `key`, a dataclass whose fields have defaults. Use it on one event loop."""
+
+    def __init__(self, store: Store, key: str, state_type: type[State]):
+        self._store, self._key, self._state_type = store, key, state_type
+        self._writer = uuid.uuid4().hex[:12]
+        self.state = state_type()
+        """The stored document as of the last sync."""
+        self.is_offline = False
+        """Whether the last sync failed or is overdue."""
+        self._is_due = False
+        self._num_started = self._num_finished = 0
+        self._task: asyncio.Task[None] | None = None
+        self._hurry, self._progress = asyncio.Event(), asyncio.Event()
+
+    @abstractmethod
+    async def _exchange(self) -> None:
+        """One sync: merges this gateway's changes with `_update`. If it raises, they must remain for the next."""
+
+    def schedule_sync(self, *, now: bool = False) -> None:
+        """Syncs in the background: after `SYNC_INTERVAL_S`, or `now`."""
+        self._is_due = True
+        if self._task is None or self._task.done():
+            self._hurry, self._progress = asyncio.Event(), asyncio.Event()
+            self._task = asyncio.get_running_loop().create_task(self._run())
+            _SYNCING[self._task] = self
+            self._task.add_done_callback(_SYNCING.pop)
+        if now and not self.is_offline:
+            self._hurry.set()
+
+    async def wait_for_sync(self) -> None:
+        """Waits for the running sync, or else for a new one, until it ends or is overdue."""
+        if self._num_started == self._num_finished:
+            self.schedule_sync()
+            self._hurry.set()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SYNC_TIMEOUT_S):
+                await self._progress.wait()
+
+    async def sync(self) -> None:
+        """Writes the changes so far and reads those of other gateways, unless `is_offline` afterwards."""
+        if self._num_started > self._num_finished:
+            await self.wait_for_sync()
+        await self.wait_for_sync()
+
+    async def close(self) -> None:
+        """The last sync of a gateway that stops."""
+        await self.sync()
+
+    async def _run(self) -> None:
+        while self._is_due:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(RETRY_INTERVAL_S if self.is_offline else SYNC_INTERVAL_S):
+                    await self._hurry.wait()
+            self._hurry.clear()
+            self._is_due = False
+            await self._sync_once()
+            await asyncio.sleep(0)  # the next sync includes what the waiters of this one do
+
+    async def _sync_once(self) -> None:
+        self._num_started += 1
+        overdue = asyncio.get_running_loop().call_later(SYNC_TIMEOUT_S, self._go_offline, "no response")
+        try:
+            await self._exchange()
+        except Exception as error:  # no failure of the store may fail a request
+            self._is_due = True
+            self._go_offline(str(error))
+        else:
+            if self.is_offline:
+                logger.warning("%s/%s is shared with the other gateways again", self._store.location, self._key)
+            self.is_offline = False
+            self._wake_waiters()
+        finally:
+            self._num_finished += 1
+            overdue.cancel()
+
+    def _go_offline(self, reason: str) -> None:
+        if not self.is_offline:
+            message = "%s/%s cannot be updated, so this gateway counts by itself meanwhile: %s"
+            logger.warning(message, self._store.location, self._key, reason)
+        self.is_offline = True
+        self._wake_waiters()
+
+    def _wake_waiters(self) -> None:
+        self._progress.set()
+        self._progress = asyncio.Event()
+
+    async def _update(self, change: Callable[[State], T]) -> T:
+        """Applies `change` to the stored document, which becomes `state`. It runs on a thread, once more after each
+        conflict, and must alter nothing but its argument. An unchanged document is not written."""
+        self.state, result = await run_in_store_thread(lambda: self._compare_and_swap(change))
+        return result
+
+    def _compare_and_swap(self, change: Callable[[State], T]) -> tuple[State, T]:
+        adapter = _get_adapter(self._state_type)
+        for _ in range(MAX_CONFLICTS):
+            document = self._store.get(self._key)
+            state = self._decode(document)
+            before = adapter.dump_python(state)
+            result = change(state)
+            if (after := adapter.dump_python(state)) == before:
+                return state, result
+            content = json.dumps({**after, "writer": self._writer}, separators=(",", ":")) + "\n"
+            if self._store.compare_and_swap(self._key, document, content.encode()):
+                return state, result
+            time.sleep(random.uniform(0.0, MAX_JITTER_S))
+        raise StoreUnavailableError(f"{MAX_CONFLICTS} writes in a row conflicted with those of other gateways")
+
+    def _decode(self, document: bytes | None) -> State:
+        try:
+            return _get_adapter(self._state_type).validate_python(json.loads(document or b"{}"))
+        except ValueError:
+            logger.warning("%s/%s is corrupt; rebuilding it", self._store.location, self._key)
+            return self._state_type()
+
+
+async def run_in_store_thread(operation: Callable[[], T]) -> T:
+    return await asyncio.get_running_loop().run_in_executor(_EXECUTOR, operation)
+
+
+async def flush_documents() -> None:
+    """Writes the changes of all documents on this event loop; for a gateway that stops."""
+    loop = asyncio.get_running_loop()
+    await asyncio.gather(*(document.close() for task, document in list(_SYNCING.items()) if task.get_loop() is loop))
