@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+import re
+from typing import TYPE_CHECKING, Annotated, Literal, cast
 
 from pydantic import Field, field_validator, model_validator
 
 from lmray.artifacts.served import AdapterCache, ServedAdapter
 from lmray.components import ENGINES, FILTERS
-from lmray.config import Component, Config
+from lmray.config import Component, Config, OmitDefaultFromRunKey
 from lmray.config.endpoint import Autoscaling, Http
 from lmray.config.monitor import Monitor
 from lmray.data.filters.base import TextFilter
@@ -55,12 +56,36 @@ class EndpointMonitor(Monitor):
         return value
 
 
-class ServeJob(Job):
-    kind: Literal["serve"] = "serve"
+class ServedModel(Config):
+    """One of an endpoint's base models, with its own replicas. A section that it omits is the job's."""
+
+    name: str
+    """The model's name in requests."""
     model: ModelSpec
     adapters: tuple[ServedAdapter, ...] = ()
+    adapter_cache: AdapterCache | None = None
+    engine: Annotated[EngineConfig, Component(ENGINES)] | None = None
+    autoscaling: Autoscaling | None = None
+    resources: Annotated[Resources, WHOLE_GPUS] | None = None
+
+    @field_validator("name")
+    @classmethod
+    def _check_name(cls, value: str):
+        if not re.fullmatch(r"\w[\w./-]{0,127}", value):
+            raise ValueError(f"`{value}` is not a model name; hint: use up to 128 letters, digits, `.`, `_`, `-`, `/`")
+        return value
+
+
+class ServeJob(Job):
+    kind: Literal["serve"] = "serve"
+    model: ModelSpec | None = None
+    """The base model of an endpoint that has one."""
+    models: Annotated[tuple[ServedModel, ...], OmitDefaultFromRunKey()] = ()
+    """Several base models behind one address, in place of `model` and `adapters`."""
+    adapters: tuple[ServedAdapter, ...] = ()
     adapter_cache: AdapterCache = AdapterCache()
-    engine: Annotated[EngineConfig, Component(ENGINES)]
+    engine: Annotated[EngineConfig, Component(ENGINES)] | None = None
+    """Required, unless every entry of `models` has its own."""
     http: Http = Http()
     filters: tuple[Annotated[TextFilter, Component(FILTERS)], ...] = ()
     """Content filters for prompts and completions, applied in order; see `lmray show filters`."""
@@ -74,9 +99,60 @@ class ServeJob(Job):
         """The scheduled evaluations as they run: in the endpoint's store, on one core by default."""
         return tuple(one.at(self.storage) for one in self.monitor.evaluations)
 
+    def split(self) -> dict[str, SingleModelJob]:
+        """One job per base model, by its name in `models`. A job with `model` is its own only one, under `""`."""
+        if not self.models:
+            return {"": cast(SingleModelJob, self)}
+        return {entry.name: self._select(entry) for entry in self.models}
+
+    def _select(self, entry: ServedModel) -> SingleModelJob:
+        sections = {field: value for field, value in entry if field != "name" and value is not None}
+        return cast(SingleModelJob, self.model_copy(update={**sections, "models": ()}))
+
+    @field_validator("models")
+    @classmethod
+    def _check_names(cls, models: tuple[ServedModel, ...]):
+        """A request names a model or an adapter, so they share one namespace."""
+        names = [(entry.name, f"models.{index}") for index, entry in enumerate(models)]
+        for index, entry in enumerate(models):
+            adapters = enumerate(entry.adapters)
+            names += [(one.artifact, f"models.{index}.adapters.{n}") for n, one in adapters if not one.is_pattern]
+        places: dict[str, str] = {}
+        for name, place in names:
+            if (first := places.setdefault(name, place)) != place:
+                hint = "list an adapter under one model" if ".adapters." in first else f"change `{first}.name`"
+                raise ValueError(f"`{name}` is the name of both `{first}` and `{place}`; hint: {hint}")
+        return models
+
     @model_validator(mode="after")
-    def _check_engine(self):
-        self.engine.check_spec(self.model)
-        if any(one.merged for one in self.adapters) and not self.engine.loads_job_model:
-            raise ValueError(f"engine `{self.engine.name}` uses a remote server's model; hint: remove `merged`")
+    def _check_models(self):
+        if self.model is None and not self.models:
+            raise ValueError("`model` is missing; hint: add `model:`, or `models:` for several")
+        if self.models and (field := "model" if self.model else "adapters" if self.adapters else ""):
+            raise ValueError(f"has both `models` and `{field}`; hint: move `{field}` into an entry of `models`")
+        for name, job in self.split().items():
+            _check_engine(job, f"model `{name}`: " if name else "")
         return self
+
+
+if TYPE_CHECKING:
+
+    class SingleModelJob(ServeJob):
+        """A `ServeJob` that is known to have one base model."""
+
+        model: ModelSpec  # type: ignore[assignment]
+        engine: EngineConfig  # type: ignore[assignment]
+
+else:
+    SingleModelJob = ServeJob
+
+
+def _check_engine(job: SingleModelJob, prefix: str) -> None:
+    if job.engine is None:
+        raise ValueError(f"{prefix}`engine` is missing; hint: add `engine: native`")
+    try:
+        job.engine.check_spec(job.model)
+    except ValueError as error:
+        raise ValueError(f"{prefix}{error}") from None
+    if any(one.merged for one in job.adapters) and not job.engine.loads_job_model:
+        raise ValueError(f"{prefix}engine `{job.engine.name}` uses a remote server's model; hint: remove `merged`")

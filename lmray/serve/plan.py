@@ -33,10 +33,10 @@ class PlannedDraft:
 
 @dataclass(frozen=True)
 class ServePlan:
-    """The models, adapters and settings of an endpoint."""
+    """One base model with its adapters, and the settings of its endpoint."""
 
     model_name: str
-    """The base model's name in requests: its source, folder name or artifact name."""
+    """The base model's name in requests: its name in `models`, else its source, folder name or artifact name."""
     source: str
     """An artifact is pinned to its version, so that a replica started after a promotion serves the same model."""
     revision: str | None

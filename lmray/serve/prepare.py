@@ -1,4 +1,4 @@
-"""Preflight of an endpoint: resolves and checks its model, adapters, keys and port, without Ray.
+"""Preflight of an endpoint: resolves and checks its models, adapters, keys and port, without Ray.
 
 Imports of model code are local: the driver imports this module, and runs without torch.
 """
@@ -6,7 +6,8 @@ Imports of model code are local: the driver imports this module, and runs withou
 from __future__ import annotations
 
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.artifacts.served import ServedAdapter
 from lmray.errors import CapacityError, ConfigError, LmrayError
 from lmray.job import ScheduledEvaluation, ServeJob
+from lmray.job.serve import SingleModelJob
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
 from lmray.serve.keys import ADMIN_FIELD, ApiKey, check_exposure, read_keys
 from lmray.serve.models.compatibility import StoredAdapters
@@ -22,56 +24,110 @@ from lmray.serve.plan import PlannedDraft, ServePlan
 from lmray.storage.store import Store, open_store
 
 
-def prepare_endpoint(job: ServeJob, *, is_running: bool = False) -> ServePlan:
-    """Resolves and checks everything that `job` names. `is_running`: the endpoint already holds its port. Raises
-    ArtifactError, ConfigError, CapacityError."""
-    from lmray.models.loading.tokenizer import get_tokenizer_class_name, load_tokenizer
+def prepare_models(
+    job: ServeJob, *, is_running: bool = False, previous: tuple[ServeJob, Mapping[str, ServePlan]] | None = None
+) -> dict[str, ServePlan]:
+    """Resolves and checks everything that `job` names, and returns a plan for each job of `job.split()`.
 
+    `is_running`: the endpoint already holds its port. `previous`: its job and plans, at an update; unchanged entries of
+    `models` are not resolved again, so that their sources can neither change them nor block the update of another.
+    Raises ArtifactError, ConfigError, CapacityError.
+    """
+    settings, plans = _prepare_gateway(job, is_running=is_running), {}
+    running_jobs, running_plans = (previous[0].split(), previous[1]) if previous else ({}, {})
+    for index, (name, one) in enumerate(job.split().items()):
+        if name and name in running_plans and _is_same_model(one, running_jobs[name]):
+            plans[name] = _with_settings(running_plans[name], settings | {"min_replicas": one.autoscaling.min_replicas})
+            continue
+        with locate_errors(f"models.{index} (`{name}`)" if name else ""):
+            plans[name] = _prepare_model(one, name, settings)
+    if not is_running:
+        check_evaluations(job)
+    return plans
+
+
+def prepare_endpoint(job: ServeJob, *, is_running: bool = False) -> ServePlan:
+    """`prepare_models` for a job with one base model."""
+    if len(job.models) > 1:
+        raise ConfigError("models", f"has {len(job.models)} entries", allowed="one", hint="call `prepare_models`")
+    [plan] = prepare_models(job, is_running=is_running).values()
+    return plan
+
+
+@contextmanager
+def locate_errors(place: str) -> Iterator[None]:
+    """Puts `place`, a section of the job, before the location of an LmrayError of the block."""
+    try:
+        yield
+    except LmrayError as error:
+        if not place:
+            raise
+        raise type(error)(f"{place}: {error.where}", error.found, allowed=error.allowed, hint=error.hint) from None
+
+
+def _prepare_gateway(job: ServeJob, *, is_running: bool) -> dict[str, Any]:
+    """The fields of a plan that are the same for all base models."""
     keys, admin_keys = check_access(job, is_running=is_running)
-    _check_unsupported_fields(job)
     for text_filter in job.filters:
         text_filter.check()
+    return {
+        "endpoint": job.name,
+        "keys": keys,
+        "admin_keys": admin_keys,
+        "stream_interval_s": job.http.stream_interval_s,
+        "limits": job.http.limits,
+        "filters": job.filters,
+        "page": job.http.page,
+        "separate_reasoning": job.http.separate_reasoning,
+        "monitor": job.monitor,
+        "allowed_image_hosts": job.http.allowed_image_hosts,
+    }
+
+
+def _is_same_model(job: SingleModelJob, other: SingleModelJob) -> bool:
+    sections = ("model", "adapters", "adapter_cache", "engine", "resources", "storage")
+    return all(getattr(job, section) == getattr(other, section) for section in sections)
+
+
+def _with_settings(plan: ServePlan, settings: Mapping[str, Any]) -> ServePlan:
+    return replace(plan, **settings, merged={name: replace(one, **settings) for name, one in plan.merged.items()})
+
+
+def _prepare_model(job: SingleModelJob, name: str, settings: Mapping[str, Any]) -> ServePlan:
+    """The plan of one base model. Without a `name`, it is named after its source."""
+    from lmray.models.loading.tokenizer import get_tokenizer_class_name, load_tokenizer
+
+    _check_unsupported_fields(job)
     base = find_job_model(job, _get_chat_adapters(job))
     tokenizer = load_tokenizer(base.folder)
     draft = None if job.engine.draft is None else find_model(job.engine.draft, storage=job.storage, weights=False)
     store = open_store(job.storage)
     plan = ServePlan(
-        model_name=_get_model_name(job, base),
+        model_name=name or _get_model_name(job, base),
         source=_pin_source(base),
         revision=base.revision,
         digest=base.digest,
         store=store.location,
-        endpoint=job.name,
         served=job.adapters,
         cache=job.adapter_cache,
         adapters={},
-        keys=keys,
-        admin_keys=admin_keys,
         rope_scaling=job.model.rope_scaling,
         chat=base.chat,
-        stream_interval_s=job.http.stream_interval_s,
         min_replicas=job.autoscaling.min_replicas,
         quantization=job.model.quantization,
-        limits=job.http.limits,
-        filters=job.filters,
         draft=None if draft is None else PlannedDraft(_pin_source(draft), draft.digest),
-        page=job.http.page,
-        separate_reasoning=job.http.separate_reasoning,
-        monitor=job.monitor,
         supports_images=job.engine.supports_images,
-        allowed_image_hosts=job.http.allowed_image_hosts,
         tokenizer_class=get_tokenizer_class_name(tokenizer),
+        **settings,
     )
     artifacts = _find_named_adapters(job, store, plan)
     unmerged = [adapter.artifact for adapter in job.adapters if not adapter.is_pattern and not adapter.merged]
-    named = {name: artifacts[name] for name in unmerged}
+    named = {adapter: artifacts[adapter] for adapter in unmerged}
     adapters = StoredAdapters(store, plan.adapter_requirements)
-    folders = {name: adapters.find(artifact.ref).folder for name, artifact in named.items()}
+    folders = {adapter: adapters.find(artifact.ref).folder for adapter, artifact in named.items()}
     _check_engine(job, base, draft, folders)
-    if not is_running:
-        check_evaluations(job)
     merged = {adapter.artifact: plan_merged_model(adapter, plan) for adapter in job.adapters if adapter.merged}
-    return replace(plan, adapters={name: artifact.id for name, artifact in named.items()}, merged=merged)
+    return replace(plan, adapters={adapter: artifact.id for adapter, artifact in named.items()}, merged=merged)
 
 
 def check_access(job: ServeJob, *, is_running: bool) -> tuple[tuple[ApiKey, ...], tuple[ApiKey, ...]]:
@@ -86,7 +142,7 @@ def check_access(job: ServeJob, *, is_running: bool) -> tuple[tuple[ApiKey, ...]
 
 
 def _check_engine(
-    job: ServeJob, base: ResolvedModel, draft: ResolvedModel | None, adapters: Mapping[str, Path]
+    job: SingleModelJob, base: ResolvedModel, draft: ResolvedModel | None, adapters: Mapping[str, Path]
 ) -> None:
     from lmray.models.loading.load import load_empty_model
     from lmray.models.loading.quantization import check_not_prequantized, check_quantizable
@@ -100,7 +156,7 @@ def _check_engine(
     engine.check(model, adapters)
 
 
-def _check_unsupported_fields(job: ServeJob) -> None:
+def _check_unsupported_fields(job: SingleModelJob) -> None:
     if job.resources.workers.max != 1:
         hint = "set `autoscaling.min_replicas` and `max_replicas`"
         raise ConfigError("resources.workers", f"{job.resources.workers} has no effect on an endpoint", hint=hint)
@@ -109,13 +165,13 @@ def _check_unsupported_fields(job: ServeJob) -> None:
         raise ConfigError("model.trust_remote_code", "an endpoint does not run remote code", hint=hint)
 
 
-def _get_model_name(job: ServeJob, model: ResolvedModel) -> str:
+def _get_model_name(job: SingleModelJob, model: ResolvedModel) -> str:
     if Path(job.model.source).expanduser().exists():
         return (model.origin or model.folder).name
     return job.model.source.removeprefix(ARTIFACT_PREFIX).partition("@")[0]
 
 
-def _get_chat_adapters(job: ServeJob) -> list[str]:
+def _get_chat_adapters(job: SingleModelJob) -> list[str]:
     """The adapters that set the base model's chat settings. Merged ones have their own, and count only if alone."""
     named = [adapter for adapter in job.adapters if not adapter.is_pattern]
     chosen = [adapter for adapter in named if not adapter.merged] or named
@@ -172,14 +228,11 @@ def check_evaluations(job: ServeJob, *, known: Sequence[ScheduledEvaluation] = (
             continue
         from lmray.evaluate.program import prepare_evaluation
 
-        try:
+        with locate_errors(f"monitor.evaluations.{index}.job"):
             prepare_evaluation(evaluation.job)
-        except LmrayError as error:
-            where = f"monitor.evaluations.{index}.job: {error.where}"
-            raise type(error)(where, error.found, allowed=error.allowed, hint=error.hint) from None
 
 
-def _find_named_adapters(job: ServeJob, store: Store, plan: ServePlan) -> dict[str, Artifact]:
+def _find_named_adapters(job: SingleModelJob, store: Store, plan: ServePlan) -> dict[str, Artifact]:
     """The current versions of the adapters that the job names; patterns are resolved at request time."""
     artifacts: dict[str, Artifact] = {}
     unmerged = [adapter for adapter in job.adapters if not adapter.merged]
