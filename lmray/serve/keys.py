@@ -1,9 +1,10 @@
 """API keys: read from a file, held only as hashes, compared in constant time.
 
-A text file has one unrestricted key per line. A YAML file has hashes with permissions and rate limits:
+A text file has one key per line, without limits and without training. A YAML file has hashes with permissions:
 
     keys:
       - {name: team-a, sha256: 9f86d0..., models: [function-calls], requests_per_minute: 60, tokens_per_day: 100000}
+      - {name: ana, sha256: 60303a..., team: support, training: {max_active_jobs: 2}}
 """
 
 from __future__ import annotations
@@ -12,15 +13,26 @@ import hashlib
 import hmac
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
-from pydantic import Field, model_validator
+from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from lmray.config import Config, decode, read_document
 from lmray.errors import ConfigError
 
 API_FIELD, ADMIN_FIELD = "http.api_keys_file", "http.admin_keys_file"
 Limit = Annotated[int, Field(ge=1)] | None
+LOCAL_TEAM = "local"
+"""The team of all requests to an endpoint without keys."""
+
+
+class TrainingQuota(Config):
+    """Limits on what a key's team may have when the key creates more."""
+
+    max_active_jobs: Limit = None
+    """Limit on the team's unfinished fine-tuning jobs and batches. Empty: none."""
+    max_stored_bytes: Limit = None
+    """Limit on the size of the team's files. Empty: none."""
 
 
 class ApiKey(Config):
@@ -37,10 +49,29 @@ class ApiKey(Config):
     tokens_per_day: Limit = None
     metrics: bool = False
     """Whether the key may read `/metrics`, which covers all keys."""
+    team: Annotated[str, Field(pattern=r"^[\w.-]{0,64}$", validate_default=True)] = ""
+    """The owner of the files, jobs and fine-tuned models that the key creates and sees. Default: the key's name."""
+    training: TrainingQuota | None = None
+    """Permission to upload files and to create fine-tuning jobs and batches: `true`, or quotas. Empty: none."""
+
+    @field_validator("team")
+    @classmethod
+    def _default_to_name(cls, value: str, info: ValidationInfo) -> str:
+        return value or info.data.get("name", "")
+
+    @field_validator("training", mode="before")
+    @classmethod
+    def _expand_flag(cls, value: Any) -> Any:
+        return ({} if value else None) if isinstance(value, bool) else value
 
     def can_access(self, name: str) -> bool:
         """Whether the key may use the model or adapter `name`, in any version (`NAME@VERSION`)."""
         return not self.models or name.partition("@")[0] in self.models
+
+
+def get_team(key: ApiKey | None) -> str:
+    """The team of a request with `key`; None stands for an endpoint without keys."""
+    return LOCAL_TEAM if key is None else key.team
 
 
 class KeyFile(Config):

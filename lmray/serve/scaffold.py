@@ -12,11 +12,13 @@ from lmray.config import Document
 from lmray.config.reader import parse_value
 from lmray.config.writer import Scaffold, fill_template
 from lmray.errors import ArtifactError, CapacityError, LmrayError
-from lmray.job import ServeJob, decode_job
+from lmray.job import decode_job
+from lmray.job.serve import SingleModelJob
 from lmray.models.chat import ChatSettings
 from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.source import ARTIFACT_PREFIX, find_job_model
 from lmray.models.rope import get_max_positions
+from lmray.serve.models.fine_tuned import is_team_artifact
 from lmray.serve.prepare import check_port
 from lmray.storage.store import open_store
 
@@ -88,7 +90,8 @@ def _choose_engine(values: Mapping[str, Any], model: Any) -> str:
 
 def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> dict[ArtifactRef, Artifact]:
     """Resolves `names`; one without a stage means production if that stage is set."""
-    refs = [ArtifactRef.parse(name) for name in names or registry.names()]
+    names = names or [name for name in registry.names() if not is_team_artifact(name)]  # the job would share them
+    refs = [ArtifactRef.parse(name) for name in names]
     if not refs:
         hint = "train one first: lmray new train DATA > job.yaml; lmray run job.yaml"
         raise ArtifactError(f"store {registry.store.location}", "has no artifacts yet", hint=hint)
@@ -108,7 +111,7 @@ def _identify(ref: ArtifactRef, artifact: Artifact) -> dict[str, Any]:
 
 
 def _adapter_entry(
-    registry: Artifacts, ref: ArtifactRef, artifact: Artifact, job: ServeJob, model: Any
+    registry: Artifacts, ref: ArtifactRef, artifact: Artifact, job: SingleModelJob, model: Any
 ) -> dict[str, Any]:
     """Merged if the engine cannot serve `artifact` as an adapter, or if it was trained with other chat settings."""
     served = {"artifact": ref.name} | ({"stage": ref.at} if ref.at else {})
@@ -142,5 +145,5 @@ def _render(values: Mapping[str, Any], adapters: Sequence[dict[str, Any]], engin
     return fill_template("".join([HEAD, *listed, ENGINES[engine], TAIL]), **named, **values)
 
 
-def _decode(values: Mapping[str, Any], engine: str = "native") -> ServeJob:
+def _decode(values: Mapping[str, Any], engine: str = "native") -> SingleModelJob:
     return decode_job(Document("the generated job", parse_value(_render(values, [], engine), "the generated job")))

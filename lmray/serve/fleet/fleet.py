@@ -36,7 +36,7 @@ class Replicas(Protocol):
 
 
 class Fleet:
-    """All replicas of an endpoint, addressed by adapter name."""
+    """All replicas of one base model, addressed by adapter name."""
 
     def __init__(
         self,
@@ -52,12 +52,12 @@ class Fleet:
         """`merged`: merged models, whose own replicas serve no adapters."""
         self.replicas, self.catalog, self.canaries = replicas, catalog, canaries
         self._merged = dict(merged or {})
-        self._observe: Observer = observe or (lambda request, is_merged: nullcontext(lambda event: None))
+        self.observe: Observer = observe or (lambda request, is_merged: nullcontext(lambda event: None))
         self._min_replicas, self._clock = min_replicas, clock
         self._stats_cache = SingleFlightCache(self._fetch_stats, clock=clock)
 
     async def ready(self) -> None:
-        """Raises RemoteError while no replica runs, unless the endpoint scales to zero: a request then starts one."""
+        """Raises RemoteError while no replica runs, unless the model scales to zero: a request then starts one."""
         for name, stats in (await self._stats_cache.get()).items():
             if not stats and self._min_replicas > 0:
                 raise RemoteError(name or "endpoint", "no replica is running", hint="wait for one to start")
@@ -87,7 +87,7 @@ class Fleet:
         while True:
             attempt = attempts.request
             try:
-                with self._observe(attempt, is_merged) as on_event:
+                with self.observe(attempt, is_merged) as on_event:
                     async with aclosing(replicas.stream(attempt)) as events:
                         async for event in events:
                             on_event(event)

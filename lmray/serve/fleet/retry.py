@@ -126,8 +126,8 @@ class Attempts:
     def _choose_versions(self) -> tuple[list[str | None], CanaryComparison | None]:
         """Adapter handles to try in order, and the canary comparison that the request counts toward."""
         name = self._request.adapter
-        if name is None:
-            return [None], None
+        if name is None or "@" in name:  # the base model, or one version of a team's fine-tuned model
+            return [name], None
         entry = self._catalog.get_entry(name)
         if entry is None or entry.current is None:
             raise ArtifactError(f"adapter `{name}`", "is not served", hint=did_you_mean(name, self._catalog.names))

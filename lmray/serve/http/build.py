@@ -1,42 +1,86 @@
-"""Assembles an endpoint's gateway from its plan. Runs in the gateway."""
+"""Assembles an endpoint's gateway from the plans of its base models. Runs in the gateway."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
 
 from fastapi import FastAPI
+from transformers import PreTrainedTokenizerBase
 
-from lmray.errors import ArtifactError
+from lmray.errors import ArtifactError, RemoteError
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.vision.processor import get_image_processor
 from lmray.serve.fleet.fleet import Fleet, Replicas
-from lmray.serve.http.admin import add_admin
-from lmray.serve.http.gateway import GatewaySettings, make_app
+from lmray.serve.http.admin import add_admin_routes
+from lmray.serve.http.audit import add_audit
+from lmray.serve.http.gateway import make_routed_app
+from lmray.serve.http.routed_model import ModelTokenizers, RoutedModel
+from lmray.serve.http.routing import ModelRouter
+from lmray.serve.http.settings import GatewaySettings
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import AdapterCatalog
+from lmray.serve.models.fine_tuned_catalog import FineTunedCatalog
 from lmray.serve.models.tokenizers import AdapterTokenizers
 from lmray.serve.monitoring.monitor import Monitoring
 from lmray.serve.plan import ServePlan, check_out
-from lmray.storage.store import open_store
+from lmray.storage.store import Store, open_store
+
+
+@dataclass(frozen=True)
+class ModelReplicas:
+    """One base model of an endpoint, with its replicas and those of its merged models."""
+
+    plan: ServePlan
+    replicas: Replicas
+    merged: Mapping[str, Replicas]
+    max_length: int
+    max_concurrent: int
+    """Concurrent completions per request."""
+
+
+def build_endpoint_app(models: Sequence[ModelReplicas]) -> FastAPI:
+    """The app with its API, monitoring and admin routes, in front of `models`. No replica is called."""
+    plans = [model.plan for model in models]
+    plan, store = plans[0], open_store(plans[0].store, retry=None)
+    canaries, monitoring = Canaries(store, plan.endpoint), Monitoring(models[0].replicas, plan, None, store)
+    fine_tuned = FineTunedCatalog(store, {one.model_name: one.adapter_requirements for one in plans})
+    fleets = [_make_fleet(model, store, canaries) for model in models]
+    load = partial(_load_tokenizers, store=store, fine_tuned=fine_tuned, monitoring=monitoring)
+    routed = [
+        RoutedModel(fleet, _make_settings(model, fleet.catalog), partial(load, model.plan, fleet))
+        for model, fleet in zip(models, fleets, strict=True)
+    ]
+    _load_all(routed)
+    router = ModelRouter(routed, fine_tuned)
+    app = make_routed_app(router)
+    monitoring.add_to(app, router)
+    add_admin_routes(app, list(zip(fleets, plans, strict=True)), monitoring.drift)
+    add_audit(app, store, plan.endpoint)  # last: its middleware must be the outermost
+    return app
 
 
 def build_gateway_app(
     plan: ServePlan, replicas: Replicas, merged: Mapping[str, Replicas], *, max_length: int, max_concurrent: int
 ) -> FastAPI:
-    """The app with its API, monitoring and admin routes, in front of the base model's `replicas` and those of the
-    `merged` models. `max_concurrent`: concurrent completions per request."""
-    store = open_store(plan.store, retry=None)
+    """`build_endpoint_app` for one base model."""
+    return build_endpoint_app([ModelReplicas(plan, replicas, merged, max_length, max_concurrent)])
+
+
+def _make_fleet(model: ModelReplicas, store: Store, canaries: Canaries) -> Fleet:
+    plan = model.plan
     catalog = AdapterCatalog(store, plan.served, plan.adapter_requirements, reserved=plan.model_name)
     catalog.refresh()
-    tokenizer = load_tokenizer(check_out(plan), class_name=plan.tokenizer_class)
-    if plan.supports_images and (processor := get_image_processor(tokenizer)) is not None:
-        with suppress(ArtifactError):  # reported to requests with images
-            _ = processor.placeholder  # loads it, and torch, before the first request
-    merged_tokenizers = {name: load_tokenizer(check_out(merged_plan)) for name, merged_plan in plan.merged.items()}
-    settings = GatewaySettings(
+    return Fleet(model.replicas, catalog, canaries, merged=model.merged, min_replicas=plan.min_replicas)
+
+
+def _make_settings(model: ModelReplicas, catalog: AdapterCatalog) -> GatewaySettings:
+    plan = model.plan
+    return GatewaySettings(
         plan.model_name,
-        max_length,
+        model.max_length,
         keys=plan.keys,
         limits=plan.limits,
         filters=plan.filters,
@@ -44,17 +88,37 @@ def build_gateway_app(
         separate_reasoning=plan.separate_reasoning,
         supports_images=plan.supports_images,
         allowed_image_hosts=plan.allowed_image_hosts,
-        max_concurrent_completions=max_concurrent,
-        tokenizers=AdapterTokenizers(tokenizer, merged_tokenizers, catalog, store),
+        max_concurrent_completions=model.max_concurrent,
         aliases=lambda: catalog.aliases,
         sends_request_id=False,  # Ray Serve sends it
     )
-    canaries = Canaries(store, plan.endpoint)
-    monitoring = Monitoring(replicas, plan, tokenizer, store)
-    fleet = Fleet(
-        replicas, catalog, canaries, merged=merged, min_replicas=plan.min_replicas, observe=monitoring.observe
-    )
-    app = make_app(fleet, tokenizer, settings)
-    monitoring.add_to(app, fleet)
-    add_admin(app, fleet, plan, monitoring.drift)
-    return app
+
+
+def _load_all(models: Sequence[RoutedModel]) -> None:
+    """Raises the first model's error only if none loads; otherwise a failed model is retried on its requests."""
+    errors = []
+    for model in models:
+        try:
+            model.load_or_log()
+        except RemoteError as error:
+            errors.append(error.__cause__ or error)
+    if len(errors) == len(models):
+        raise errors[0]
+
+
+def _load_tokenizers(
+    plan: ServePlan, fleet: Fleet, *, store: Store, fine_tuned: FineTunedCatalog, monitoring: Monitoring
+) -> ModelTokenizers:
+    """Also starts the drift detection of `fleet`, which needs the tokenizer."""
+    tokenizer = _load_base_tokenizer(plan)
+    merged = {name: load_tokenizer(check_out(merged_plan)) for name, merged_plan in plan.merged.items()}
+    fleet.observe = monitoring.watch(fleet.replicas, plan, tokenizer) or fleet.observe
+    return ModelTokenizers(tokenizer, AdapterTokenizers(tokenizer, merged, fleet.catalog, store, fine_tuned=fine_tuned))
+
+
+def _load_base_tokenizer(plan: ServePlan) -> PreTrainedTokenizerBase:
+    tokenizer = load_tokenizer(check_out(plan), class_name=plan.tokenizer_class)
+    if plan.supports_images and (processor := get_image_processor(tokenizer)) is not None:
+        with suppress(ArtifactError):  # reported to requests with images
+            _ = processor.placeholder  # loads it, and torch, before the first request
+    return tokenizer

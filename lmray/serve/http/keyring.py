@@ -9,6 +9,7 @@ import socket
 import threading
 import time
 import weakref
+from collections.abc import Callable
 
 from lmray.errors import ConfigError
 from lmray.logs import get_logger
@@ -27,6 +28,8 @@ class Keyring:
 
     def __init__(self, keys: tuple[ApiKey, ...]):
         self._keys = keys
+        self.on_reload: Callable[[str, tuple[ApiKey, ...], tuple[ApiKey, ...]], None] = lambda field, old, new: None
+        """Called on the polling thread after a change, with the job's field that names the file."""
         self._source = keys if isinstance(keys, FileKeys) else None
         self._names = {key.sha256: key.name for key in keys}
         self._num_named = len(keys)
@@ -50,8 +53,9 @@ class Keyring:
             return
         keys = self._last_read if has_names(self._source.path) else tuple(map(self._rename, self._last_read))
         if set(keys) != set(self._keys):
-            self._keys = keys
+            old, self._keys = self._keys, keys
             logger.warning("%s: reloaded %s, which has %d key(s)", self._source.field, self._source.path, len(keys))
+            self.on_reload(self._source.field, old, keys)
 
     def _read(self, source: FileKeys) -> tuple[ApiKey, ...] | None:
         """None if the file is unusable, which is logged once per cause."""
@@ -77,7 +81,7 @@ class Keyring:
         if key.sha256 not in self._names:
             self._num_named += 1
             self._names[key.sha256] = f"key-{self._num_named}"
-        return key.model_copy(update={"name": self._names[key.sha256]})
+        return key.model_copy(update=dict.fromkeys(("name", "team"), self._names[key.sha256]))
 
 
 def _watch(reference: weakref.ref[Keyring]) -> None:

@@ -18,6 +18,7 @@ from lmray.config import is_name
 from lmray.errors import ArtifactError
 from lmray.logs import get_logger
 from lmray.serve.models.compatibility import AdapterRequirements
+from lmray.serve.models.fine_tuned import is_team_artifact
 from lmray.storage.store import KeyListing, Store
 
 POLL_INTERVAL_S = 1.0
@@ -44,11 +45,13 @@ class CatalogEntry:
     """Versions that replicas rejected since the entry was read."""
     until_s: float = math.inf
     """Time at which the entry is read again even if its stamp is unchanged."""
+    is_superseded: bool = False
+    """Whether its stage has moved on to a version that this base model cannot serve."""
 
 
 class AdapterCatalog:
-    """The compatible adapters of `store` that match `served`. Merged adapters match no pattern and appear only in
-    `aliases`. `refresh` may run on another thread than the other methods."""
+    """The compatible adapters of `store` that match `served`. Merged adapters appear only in `aliases`. They match
+    no pattern, nor do teams' fine-tuned models. `refresh` may run on another thread than the other methods."""
 
     def __init__(
         self,
@@ -85,7 +88,7 @@ class AdapterCatalog:
 
     async def read_current(self, name: str) -> Artifact | None:
         """The current version of `name`, read from the store now instead of from the index."""
-        served, before = self._match(name), self._entries.get(name)
+        served, before = self.match(name), self._entries.get(name)
         if served is None or before is None:
             return None
         entry = await asyncio.to_thread(self._load_entry, name, served)
@@ -113,7 +116,7 @@ class AdapterCatalog:
     def _find_earlier(self, name: str, rejected: frozenset[str]) -> Artifact | None:
         """The latest compatible version of `name`, by stage history or by age, that is not in `rejected`."""
         try:
-            served = self._match(name)
+            served = self.match(name)
             versions = {version.id: version for version in reversed(self._artifacts.versions(name))}
             if served is not None and served.stage in STAGES:
                 history = self._artifacts.stage_history(name)
@@ -140,13 +143,13 @@ class AdapterCatalog:
         names = store.folders("artifacts") if self._only is None else sorted(set(self._only()))
         entries: dict[str, CatalogEntry] = {}
         for name in names:
-            served = self._match(name)
+            served = self.match(name)
             if served is not None and not served.merged and name != self._reserved:
                 entries[name] = self._load_entry(name, served, store)
         self._entries = entries
         self.names = tuple(name for name, entry in entries.items() if entry.current is not None)
         all_names = (*self.names, *self._merged)
-        stages = [(name, served.stage) for name in all_names if (served := self._match(name)) is not None]
+        stages = [(name, served.stage) for name in all_names if (served := self.match(name)) is not None]
         stages += [(name, entry.settings.stage) for name, entry in entries.items() if entry.settings is not None]
         self.aliases = {f"{name}@{stage}": (name, stage) for name, stage in stages if stage in STAGES}
 
@@ -178,10 +181,12 @@ class AdapterCatalog:
             stamp = object()  # equals no other
             return cached or CatalogEntry(stamp, None, f"artifact `{name}`: cannot be read: {error}")
 
-    def _match(self, name: str) -> ServedAdapter | None:
+    def match(self, name: str) -> ServedAdapter | None:
+        """The job's entry that selects the artifact `name`, whether or not that exists."""
         if not is_name(name):  # a folder created by hand
             return None
-        return next((adapter for adapter in self._served if fnmatchcase(name, adapter.artifact)), None)
+        served = next((adapter for adapter in self._served if fnmatchcase(name, adapter.artifact)), None)
+        return None if served is not None and served.is_pattern and is_team_artifact(name) else served
 
     def _stamp(self, name: str, served: ServedAdapter, store: KeyListing) -> object:
         stages = store.stamp(f"artifacts/{name}/stages.json")
@@ -193,7 +198,7 @@ class AdapterCatalog:
         if error is not None and cached is not None and cached.current is not None:
             current = cached.current
             logger.warning("`%s` is still served: %s", current.ref, error)
-        entry = CatalogEntry(stamp, current, error)
+        entry = CatalogEntry(stamp, current, error, is_superseded=error is not None)
         if served.canary is None or current is None:
             return entry
         canary, error = self._find_version(name, served.canary.stage)

@@ -73,7 +73,10 @@ class StoredAdapters:
 
     def find(self, handle: str) -> LocalAdapter:
         """Checks the adapter out to a local folder, verifying every digest. Raises ArtifactError."""
-        artifact = self._artifacts.find(ArtifactRef.parse(handle))
+        ref = ArtifactRef.parse(handle)
+        if not self._store.list(f"artifacts/{ref.name}/versions"):  # the registry's error would name all artifacts
+            raise ArtifactError(f"artifact `{ref}`", "unknown name in the model registry")
+        artifact = self._artifacts.find(ref)
         self._requirements.check(artifact)
         folder = self._checkout(artifact)
         return LocalAdapter(folder, sum(path.stat().st_size for path in folder.rglob("*") if path.is_file()))

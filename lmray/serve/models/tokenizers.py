@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.models.vision.processor import get_image_processor, set_image_processor
 from lmray.serve.models.catalog import AdapterCatalog
+from lmray.serve.models.fine_tuned_catalog import FineTunedCatalog
 from lmray.storage.store import Store
 
 if TYPE_CHECKING:
@@ -31,7 +32,11 @@ class AdapterTokenizers(Mapping[str, "PreTrainedTokenizerBase"]):
         merged: Mapping[str, PreTrainedTokenizerBase],
         catalog: AdapterCatalog,
         store: Store,
+        *,
+        fine_tuned: FineTunedCatalog | None = None,
     ):
+        """A model of `fine_tuned` goes by `NAME@VERSION`, and is left out of iteration."""
+        self._fine_tuned = fine_tuned
         self._base, self._merged, self._catalog, self._artifacts = base, merged, catalog, Artifacts(store)
         self._by_digest: dict[str, PreTrainedTokenizerBase] = {}
         for tokenizer in merged.values():
@@ -41,7 +46,7 @@ class AdapterTokenizers(Mapping[str, "PreTrainedTokenizerBase"]):
         if name in self._merged:
             return self._merged[name]
         entry = self._catalog.get_entry(name)
-        artifact = entry.current if entry is not None else None
+        artifact = entry.current if entry is not None else self._fine_tuned and self._fine_tuned.get_version(name)
         if artifact is None or TEMPLATE not in artifact.files:
             raise KeyError(name)
         digest = artifact.files[TEMPLATE]["sha256"]

@@ -6,6 +6,7 @@ from fastapi import FastAPI
 from transformers import PreTrainedTokenizerBase
 
 from lmray.serve.fleet.fleet import Fleet, Observer, Replicas
+from lmray.serve.http.routing import ModelRouter
 from lmray.serve.monitoring.drift import DriftDetector
 from lmray.serve.monitoring.evaluated import EvaluationMetrics
 from lmray.serve.monitoring.metrics import GatewayMetrics
@@ -19,26 +20,32 @@ from lmray.storage.store import Store
 class Monitoring:
     """The monitoring of one endpoint, in its gateway."""
 
-    def __init__(self, replicas: Replicas, plan: ServePlan, tokenizer: PreTrainedTokenizerBase, store: Store):
-        """`replicas` serve the base model."""
+    def __init__(self, replicas: Replicas, plan: ServePlan, tokenizer: PreTrainedTokenizerBase | None, store: Store):
+        """Watches the base model of `replicas` and `plan` if its `tokenizer` is given."""
         settings = plan.monitor
         self._evaluations = EvaluationMetrics([evaluation.at(plan.store) for evaluation in settings.evaluations])
         self.drift: DriftDetector | None = None
         self.scoring: ScoringQueue | None = None
         self.observe: Observer | None = None
         """The fleet's observer. Like `drift` and `scoring`, None if sampling is off."""
+        self._sample_store: SampleStore | None = None
         if settings.sample_fraction:
-            sample_store = None
             if settings.retention:
-                sample_store = SampleStore(store, plan.endpoint, settings.retention, plan.filters)
+                self._sample_store = SampleStore(store, plan.endpoint, settings.retention, plan.filters)
             self.drift = DriftDetector(store, plan.endpoint, settings)
-            scorer = CompletionScorer(replicas, tokenizer, settings)
-            self.scoring = ScoringQueue(self.drift, scorer, sample_store=sample_store)
-            base_version = f"{plan.model_name}@{plan.digest[:12]}"
-            sampler = CompletionSampler(self.scoring, base_version=base_version, fraction=settings.sample_fraction)
-            self.observe = sampler.observe
+        if tokenizer is not None:
+            self.observe = self.watch(replicas, plan, tokenizer)
 
-    def add_to(self, app: FastAPI, fleet: Fleet) -> None:
+    def watch(self, replicas: Replicas, plan: ServePlan, tokenizer: PreTrainedTokenizerBase) -> Observer | None:
+        """The observer for the fleet of one base model, whose own `replicas` score its completions."""
+        if self.drift is None:
+            return None
+        scorer = CompletionScorer(replicas, tokenizer, plan.monitor)
+        self.scoring = ScoringQueue(self.drift, scorer, sample_store=self._sample_store)
+        base_version = f"{plan.model_name}@{plan.digest[:12]}"
+        return CompletionSampler(self.scoring, base_version=base_version, fraction=plan.monitor.sample_fraction).observe
+
+    def add_to(self, app: FastAPI, fleet: Fleet | ModelRouter) -> None:
         """Registers the collectors with an app from `make_app`."""
         metrics: GatewayMetrics = app.state.metrics
         replica_metrics = ReplicaMetrics(fleet.stats)

@@ -17,8 +17,8 @@ from typing import Any
 from fastapi import FastAPI, Request
 from fastapi.responses import HTMLResponse, JSONResponse, Response
 
+from lmray.serve.http.routing import ModelRouter
 from lmray.serve.monitoring.metrics import GatewayMetrics
-from lmray.serve.protocol.completion import Backend
 
 FILE = Path(__file__).with_name("index.html")
 
@@ -29,7 +29,7 @@ def read_page() -> str:
     return FILE.read_text(encoding="utf-8").replace("<style></style>", f"<style>\n{style}</style>")
 
 
-def add_page(app: FastAPI, backend: Backend, metrics: GatewayMetrics, check: Callable[[Request], object]) -> None:
+def add_page(app: FastAPI, backend: ModelRouter, metrics: GatewayMetrics, check: Callable[[Request], object]) -> None:
     """Adds `/` and `/load` to `app`. `check` raises for a request that may not see the load. The page itself reveals
     nothing about the endpoint and needs no key."""
     html = read_page()

@@ -117,6 +117,7 @@ def test_adapters_are_listed_with_their_errors(visit, small):
     small.keep("other-base", base={"source": "other", "digest": "e" * 64}, stage="production")
     (response,) = visit(("GET", "/adapters"))
     good_one, bad = response.json()["adapters"]
+    assert good_one.pop("model") == "tiny"
     assert good_one == {"name": "good", "version": good.ref, "pinned": False, "refused": None, "merged": False}
     assert bad["version"] is None and "was trained on `other`" in bad["refused"]
     assert held(response) == [[], []]

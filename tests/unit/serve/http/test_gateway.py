@@ -346,7 +346,7 @@ def test_internal_error_reveals_no_details(chat):
         async def adapters(self):
             raise ZeroDivisionError("a detail of ours")
 
-    response = chat(Broken())
+    response = chat(Broken(), model="helper")
     assert response.status_code == 500
     assert response.json()["error"]["message"] == "internal error"
 

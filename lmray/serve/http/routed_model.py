@@ -1,0 +1,82 @@
+"""One base model in a gateway: its backend, limits and tokenizers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Mapping
+from dataclasses import dataclass
+
+from transformers import PreTrainedTokenizerBase
+
+from lmray.engines.base import Request, TokenEvent
+from lmray.errors import RemoteError
+from lmray.logs import get_logger
+from lmray.models.vision.processor import ImageProcessor, get_image_processor
+from lmray.serve.fleet.fleet import Fleet
+from lmray.serve.fleet.retry import RequestGroup
+from lmray.serve.fleet.single_flight import SingleFlightCache
+from lmray.serve.http.settings import GatewaySettings
+from lmray.serve.protocol.completion import Backend
+
+logger = get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class ModelTokenizers:
+    """The tokenizers of a base model, and of the adapters that have their own chat template."""
+
+    base: PreTrainedTokenizerBase
+    by_adapter: Mapping[str, PreTrainedTokenizerBase]
+
+    def select(self, name: str) -> PreTrainedTokenizerBase:
+        """The tokenizer for an adapter or the base model. May read the store."""
+        return self.by_adapter.get(name, self.base)
+
+
+class RoutedModel:
+    """A base model that requests are routed to. While its tokenizers cannot be loaded, it alone is unavailable."""
+
+    def __init__(self, backend: Backend, settings: GatewaySettings, load_tokenizers: Callable[[], ModelTokenizers]):
+        self.backend, self.settings, self.name = backend, settings, settings.model
+        self.catalog = backend.catalog if isinstance(backend, Fleet) else None
+        self.image_processor: ImageProcessor | None = None
+        self._load_tokenizers = load_tokenizers
+        self._tokenizers: ModelTokenizers | None = None
+        self._reload = SingleFlightCache(lambda: asyncio.to_thread(self.load_or_log))
+        self._last_error = ""
+
+    @property
+    def takes_images(self) -> bool:
+        return self.image_processor is not None and self.settings.limits.max_images > 0
+
+    def load(self) -> ModelTokenizers:
+        """Loads the tokenizers, and raises their errors."""
+        tokenizers = self._load_tokenizers()
+        tokenizers.base("")  # the first call may change its settings, which is not thread-safe
+        self.image_processor = get_image_processor(tokenizers.base) if self.settings.supports_images else None
+        self._tokenizers = tokenizers
+        return tokenizers
+
+    def load_or_log(self) -> ModelTokenizers:
+        """`load`, which logs a failure once per cause, and raises a RemoteError that clients may see."""
+        try:
+            return self.load()
+        except Exception as error:  # a corrupt tokenizer can raise anything
+            if str(error) != self._last_error:
+                self._last_error = str(error)
+                logger.error("model `%s` is unavailable: %s", self.name, error)
+            raise RemoteError(self.name, "the model's tokenizer cannot be loaded; see the gateway's log") from error
+
+    async def get_tokenizers(self) -> ModelTokenizers:
+        """Retries a failed load, at most once a second. Raises RemoteError."""
+        return self._tokenizers or await self._reload.get()
+
+    async def ready(self) -> None:
+        """Raises LmrayError unless a request would be served."""
+        await self.get_tokenizers()
+        await self.backend.ready()
+
+    def stream(self, request: Request, group: RequestGroup) -> AsyncGenerator[TokenEvent, None]:
+        """Only a fleet routes and retries; any other backend is a single engine."""
+        backend = self.backend
+        return backend.stream(request, group) if isinstance(backend, Fleet) else backend.stream(request)

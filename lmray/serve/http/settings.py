@@ -1,0 +1,40 @@
+"""Settings of a gateway."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+from transformers import PreTrainedTokenizerBase
+
+from lmray.config.endpoint import HttpLimits
+from lmray.data.filters.base import TextFilter
+from lmray.serve.keys import ApiKey
+
+
+@dataclass(frozen=True)
+class GatewaySettings:
+    """Settings of a gateway and one base model. With several, keys, limits and filters are equal in all."""
+
+    model: str
+    """The base model's name in requests."""
+    max_length: int
+    """The engine's maximum sequence length, prompt plus completion, in tokens."""
+    keys: tuple[ApiKey, ...] = ()
+    """Accepted API keys. Empty: no key is required. Keys from `read_keys` are reloaded from their file."""
+    limits: HttpLimits = field(default_factory=HttpLimits)
+    filters: tuple[TextFilter, ...] = ()
+    aliases: Callable[[], Mapping[str, tuple[str, str]]] = dict
+    """Accepted but unlisted adapter names: `NAME@STAGE` -> name and stage."""
+    sends_request_id: bool = True
+    """Whether responses carry `x-request-id`; off if a proxy in front adds it."""
+    tokenizers: Mapping[str, PreTrainedTokenizerBase] = field(default_factory=dict)
+    """Tokenizers of adapters with their own chat template, by name."""
+    page: bool = True
+    """Whether to serve the chat page at `/` and its `/load` route."""
+    max_concurrent_completions: int = 32
+    """Concurrent completions per request."""
+    separate_reasoning: bool = False
+    supports_images: bool = True
+    """Whether the engine takes images, given a model that does."""
+    allowed_image_hosts: tuple[str, ...] = ()

@@ -1,0 +1,92 @@
+"""Names and ownership of the models that teams fine-tune through the API.
+
+The jobs of one base model, team and suffix register versions of one artifact. Its name is a digest of the three, so a
+request's model name leads to it without a lookup, and logs and metrics show no suffix. An ownership record under
+`fine-tuned/` leads back, for listings.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import asdict, dataclass
+from functools import cached_property
+
+from lmray.artifacts.stages import STAGES, encode_document, make_corrupt_error, read_store_json
+from lmray.errors import ArtifactError, DataError
+from lmray.logs import get_logger
+from lmray.storage.files import sha256_json
+from lmray.storage.store import Store
+
+PREFIX = "ft:"
+VERSION_DIGITS = 12
+_SUFFIX = r"[\w.-]{0,64}"
+_NAME = re.compile(rf"{PREFIX}(.+):([\w.-]+):({_SUFFIX}):([0-9a-f]{{{VERSION_DIGITS}}}|{'|'.join(STAGES)})")
+_ARTIFACT = re.compile(r"ft-[0-9a-f]{24}")
+logger = get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class FineTunedModel:
+    """A team's fine-tuned model, in all its versions. Raises DataError for an invalid suffix."""
+
+    base: str
+    """The base model's name in requests."""
+    team: str
+    suffix: str = ""
+
+    def __post_init__(self) -> None:
+        if not re.fullmatch(_SUFFIX, self.suffix):
+            raise DataError("suffix", f"is {self.suffix[:80]!r}", allowed="up to 64 letters, digits, `.`, `_` and `-`")
+
+    @classmethod
+    def parse(cls, name: str) -> tuple[FineTunedModel, str] | None:
+        """The model and the version or stage that `name` holds; None if it is not a fine-tuned model's name."""
+        match = _NAME.fullmatch(name)
+        return None if match is None else (cls(match[1], match[2], match[3]), match[4])
+
+    @cached_property
+    def artifact(self) -> str:
+        """Its name in the model registry."""
+        return f"ft-{sha256_json([self.base, self.team, self.suffix])[:24]}"
+
+    def format_name(self, at: str) -> str:
+        """Its name in requests, `ft:BASE:TEAM:SUFFIX:AT`; `at` is a version's id or a stage."""
+        return f"{PREFIX}{self.base}:{self.team}:{self.suffix}:{at if at in STAGES else at[:VERSION_DIGITS]}"
+
+    def save(self, store: Store) -> None:
+        """Writes the ownership record, unless it exists."""
+        store.compare_and_swap(_get_record_key(self), None, encode_document(asdict(self)))
+
+
+def is_team_artifact(name: str) -> bool:
+    """Whether the artifact `name` is a team's fine-tuned model."""
+    return _ARTIFACT.fullmatch(name) is not None
+
+
+def list_fine_tuned(store: Store, team: str) -> list[FineTunedModel]:
+    """The models of `team`, by base and suffix, with or without versions. Corrupt records are logged and skipped."""
+    models = []
+    for key in store.list(_get_team_folder(team)):
+        try:
+            models.append(_read_record(store, key))
+        except ArtifactError as error:
+            logger.warning("%s", error)
+    return sorted(models, key=lambda model: (model.base, model.suffix))
+
+
+def _read_record(store: Store, key: str) -> FineTunedModel:
+    try:
+        model = FineTunedModel(**read_store_json(store, key))
+    except (TypeError, DataError):
+        model = None
+    if model is None or _get_record_key(model) != key:
+        raise make_corrupt_error(store, key, "not the ownership record that it is named after")
+    return model
+
+
+def _get_team_folder(team: str) -> str:
+    return f"fine-tuned/{sha256_json(team)[:24]}"  # a team's name may be `..`
+
+
+def _get_record_key(model: FineTunedModel) -> str:
+    return f"{_get_team_folder(model.team)}/{model.artifact}.json"
