@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from typing import Literal
 
 
 @dataclass(frozen=True)
@@ -193,19 +194,24 @@ METRIC_PATTERNS = {
 """Patterns for open-ended names, `eval.lm_eval.BENCHMARK.METRIC`; the first match applies."""
 
 
+UNKNOWN_METRIC = Metric("", "Reported by a plug-in.")
+_PLUGIN_METRICS: dict[str, Metric] = {}
+
+
+def register_metric(name: str, *, better: Literal["min", "max", ""], unit: str = "", help: str = "") -> None:
+    """Describes a plug-in's metric, like `eval.brevity`; `*` in `name` matches any text. Built-in entries stay."""
+    _PLUGIN_METRICS[name] = Metric(unit, help or UNKNOWN_METRIC.help, better)
+
+
 def get_metric(name: str) -> Metric:
-    """The entry of `name`; `base.X` resolves to `eval.X`. Raises KeyError for an unknown name."""
+    """The entry of `name`; `base.X` resolves to `eval.X`. `UNKNOWN_METRIC` for an unknown name, so that a run can be
+    reported without its plug-ins."""
     key = "eval." + name.removeprefix("base.") if name.startswith("base.") else name
     if key in METRICS:
         return METRICS[key]
-    matches = (entry for pattern, entry in METRIC_PATTERNS.items() if fnmatchcase(key, pattern))
-    if (entry := next(matches, None)) is None:
-        raise KeyError(name)
-    return entry
+    patterns = (*METRIC_PATTERNS.items(), *_PLUGIN_METRICS.items())
+    return next((entry for pattern, entry in patterns if fnmatchcase(key, pattern)), UNKNOWN_METRIC)
 
 
 def is_metric(name: str) -> bool:
-    try:
-        return bool(get_metric(name))
-    except KeyError:
-        return False
+    return get_metric(name) is not UNKNOWN_METRIC

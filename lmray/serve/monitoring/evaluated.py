@@ -68,7 +68,4 @@ class EvaluationMetrics(Collector):
 
 def _has_direction(metric_name: str) -> bool:
     """False also for a metric name from an earlier lmray version."""
-    try:
-        return bool(get_metric(metric_name).better)
-    except KeyError:
-        return False
+    return bool(get_metric(metric_name).better)

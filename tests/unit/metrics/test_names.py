@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.metrics.names import METRICS, get_metric
+from lmray.metrics.names import METRICS, get_metric, is_metric
 
 
 def test_base_metric_resolves_to_eval_metric():
@@ -29,6 +29,5 @@ def test_benchmark_metrics_match_patterns():
 @pytest.mark.parametrize(
     "name", ["eval.lm_eval", "eval.lm_eval.acc", "train.lm_eval.a.b", "train.los", "base.nothing", "loss", ""]
 )
-def test_unknown_name_raises_key_error(name):
-    with pytest.raises(KeyError):
-        get_metric(name)
+def test_unknown_name_is_no_metric_and_has_no_direction(name):
+    assert not is_metric(name) and not get_metric(name).better
