@@ -2,7 +2,7 @@
 file name.
 
 `lmray/adapters/lora.py` holds `class Lora` and is written `adapter: {name: lora}`. Listing reads file names only; an
-implementation is imported when a job names it.
+implementation is imported when a job names it. Those from outside lmray are loaded by `lmray.config.plugins`.
 """
 
 from __future__ import annotations
@@ -22,13 +22,21 @@ class ComponentType:
 
     package: str
     label: str
+    group: str = ""
+    """The entry point group of its plug-ins; empty if it takes none."""
+    base: str = ""
+    """Dotted name of their base class."""
 
     def names(self) -> tuple[str, ...]:
-        """Names of all implementations, sorted; imports none of them."""
-        return _names(self.package)
+        """Names of the built-in implementations, sorted; imports none of them."""
+        return _names(self.package) if self.package else ()
+
+    def is_base_of(self, cls: object) -> bool:
+        """Whether `cls` derives from `base`, which is not imported for that."""
+        return isinstance(cls, type) and any(f"{one.__module__}.{one.__name__}" == self.base for one in cls.__mro__)
 
     def load(self, name: str) -> type:
-        """The class of the implementation `name`. Raises ConfigError, which lists the known ones."""
+        """The class of the built-in implementation `name`. Raises ConfigError, which lists the known ones."""
         if name not in self.names():
             allowed = ", ".join(self.names())
             raise ConfigError(
@@ -51,20 +59,20 @@ def class_name(member: str) -> str:
     return "".join(part.capitalize() for part in member.split("_"))
 
 
-METHODS = ComponentType("lmray.methods", "method")
+METHODS = ComponentType("lmray.methods", "method", "lmray.methods", "lmray.methods.base.Method")
 ADAPTERS = ComponentType("lmray.adapters", "adapter")
 SHARDINGS = ComponentType("lmray.sharding", "sharding strategy")
-AGGREGATORS = ComponentType("lmray.aggregators", "aggregator")
-REWARDS = ComponentType("lmray.rewards", "reward")
-RECIPES = ComponentType("lmray.recipes", "recipe")
-TASKS = ComponentType("lmray.tasks", "evaluation task")
-TRACKERS = ComponentType("lmray.trackers", "tracker")
+AGGREGATORS = ComponentType("lmray.aggregators", "aggregator", "lmray.aggregators", "lmray.aggregators.base.Aggregator")
+REWARDS = ComponentType("lmray.rewards", "reward", "lmray.rewards", "lmray.rewards.base.Reward")
+RECIPES = ComponentType("lmray.recipes", "recipe", "lmray.recipes", "lmray.recipes.base.Recipe")
+TASKS = ComponentType("lmray.tasks", "evaluation task", "lmray.tasks", "lmray.tasks.base.Task")
+TRACKERS = ComponentType("lmray.trackers", "tracker", "lmray.trackers", "lmray.trackers.base.Tracker")
 ENGINES = ComponentType("lmray.engines", "engine")
 SPECULATIONS = ComponentType("lmray.engines._native.speculation", "speculative decoding method")
 OPTIMIZERS = ComponentType("lmray.optim", "optimizer")
 SCHEDULES = ComponentType("lmray.schedules", "learning-rate schedule")
-MAPPINGS = ComponentType("lmray.data.mappings", "data mapping")
-FILTERS = ComponentType("lmray.data.filters", "content filter")
+MAPPINGS = ComponentType("lmray.data.mappings", "data mapping", "lmray.mappings", "lmray.data.base.Mapping")
+FILTERS = ComponentType("lmray.data.filters", "content filter", "lmray.filters", "lmray.data.filters.base.TextFilter")
 TEMPLATES = ComponentType("lmray.models.templates", "chat template")
 COMPONENT_TYPES = {
     "methods": METHODS,
@@ -83,3 +91,6 @@ COMPONENT_TYPES = {
     "filters": FILTERS,
     "templates": TEMPLATES,
 }
+CALLBACKS = ComponentType("", "callback", "lmray.callbacks", "lmray.train.callbacks.base.Callback")
+"""Plug-ins only: a job selects the built-in callbacks by its settings."""
+PLUGIN_TYPES = {key: kind for key, kind in COMPONENT_TYPES.items() if kind.group} | {"callbacks": CALLBACKS}

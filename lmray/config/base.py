@@ -22,6 +22,16 @@ from pydantic_core import PydanticCustomError, PydanticKnownError, core_schema
 
 from lmray.components import ComponentType
 from lmray.config.field_docs import read_field_docs
+from lmray.config.plugins import (
+    DIGEST_KEY,
+    REFERENCE,
+    find_component,
+    get_plugin,
+    list_names,
+    load_component,
+    load_components,
+    restore_plugin,
+)
 from lmray.config.tree import YAML_NAMES
 from lmray.errors import ConfigError
 
@@ -88,15 +98,22 @@ def _has_bool(value: Any) -> bool:
 
 
 class ComponentConfig(Config):
-    """Base of component implementations: the config is the object. Its `name` is its file name."""
+    """Base of component implementations: the config is the object. A built-in one is named after its file."""
 
     @property
     def name(self) -> str:
-        return type(self).__module__.rpartition(".")[2]
+        plugin = get_plugin(type(self))
+        return plugin.name if plugin else type(self).__module__.rpartition(".")[2]
 
     @model_serializer(mode="wrap")
     def _with_name(self, handler) -> dict[str, Any]:
-        return {"name": self.name, **handler(self)}
+        plugin = get_plugin(type(self))
+        return {"name": self.name, **handler(self), **({DIGEST_KEY: plugin.digest} if plugin else {})}
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """A plug-in is pickled with where to find its source, and with the digest that it must have there."""
+        plugin = get_plugin(type(self))
+        return (restore_plugin, (plugin,), self.__getstate__()) if plugin else super().__reduce_ex__(protocol)
 
 
 class ClassSelector:
@@ -125,29 +142,35 @@ class Component(ClassSelector):
         )
 
     def __get_pydantic_json_schema__(self, schema, handler) -> dict[str, Any]:
-        options = []
-        for name in self.component_type.names():
-            cls = self.component_type.load(name)
+        options, classes = [], load_components(self.component_type)
+        for name, cls in classes.items():
             body = handler.resolve_ref_schema(handler(cls.__pydantic_core_schema__))
             annotate_schema(body, cls)
             properties = {"name": {"const": name}, **body.get("properties", {})}
+            properties |= {DIGEST_KEY: {"type": "string"}} if get_plugin(cls) else {}
             required = [*body.get("required", []), *([] if name == self.default else ["name"])]
             options.append({**body, "properties": properties, "required": required})
-        return {"oneOf": [*options, {"enum": list(self.component_type.names())}]}
+        if self.component_type.group:
+            reference = {"type": "string", "pattern": REFERENCE, "description": "A plug-in, as `MODULE:CLASS`."}
+            options += [{"type": "object", "properties": {"name": reference}, "required": ["name"]}, reference]
+        return {"oneOf": [*options, *([{"enum": list(classes)}] if classes else [])]}
 
     def select_class(self, value: Any) -> type[ComponentConfig] | None:
         name = (
             value if isinstance(value, str) else value.get("name", self.default) if isinstance(value, Mapping) else None
         )
-        return self.component_type.load(name) if name in self.component_type.names() else None
+        return find_component(self.component_type, name)
 
     def decode(self, value: Any, base: type = ComponentConfig) -> ComponentConfig:
         """The implementation that `value` describes. One built in Python is accepted if it is a `base`."""
-        if isinstance(value, ComponentConfig) and isinstance(value, base):
+        kind = self.component_type
+        if isinstance(value, ComponentConfig) and (
+            kind.is_base_of(type(value)) if kind.base else isinstance(value, base)
+        ):
             return value
         if isinstance(value, str):
             value = {"name": value}
-        context = {"word": self.component_type.label, "allowed": ", ".join(self.component_type.names())}
+        context = {"word": kind.label, "allowed": ", ".join(list_names(kind))}
         if not isinstance(value, Mapping):
             raise PydanticCustomError("member", "expected a {word}: a name, or a mapping with `name`", context)
         fields = dict(value)
@@ -155,11 +178,10 @@ class Component(ClassSelector):
         if name is None:
             raise PydanticCustomError("member", "the {word}'s `name` is missing", context)
         try:
-            cls = self.component_type.load(str(name))
+            cls = load_component(kind, str(name), digest=None if name in kind.names() else fields.pop(DIGEST_KEY, None))
         except ConfigError as error:
-            raise PydanticCustomError(
-                "member", "{found}", {**context, "found": error.found, "hint": error.hint}
-            ) from None
+            context = {"allowed": error.allowed, "hint": error.hint, "found": error.found}
+            raise PydanticCustomError("member", "{found}", context) from None
         return cls.model_validate(fields)
 
 

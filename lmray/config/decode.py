@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from pydantic import BaseModel, ValidationError
 
 from lmray.config.base import ClassSelector, ComponentConfig, Config
+from lmray.config.plugins import allow_loaded_plugins
 from lmray.config.reader import parse_value
 from lmray.config.tree import YAML_NAMES, Document, Path_, get_value, set_value
 from lmray.errors import ConfigError, Problem, did_you_mean
@@ -25,14 +26,14 @@ BOUNDS = {
 
 
 def decode(cls: type[T], document: Document) -> T:
-    """`document` as a `cls`. Raises ConfigError with every problem: line, dotted path, found, allowed, hint."""
-    try:
-        return cls.model_validate(document.tree)
-    except ValidationError as error:
-        problems = [
-            _to_problem(cls, document, one) for one in error.errors(include_url=False) if not _is_secondary(one)
-        ]
-        raise ConfigError.of(problems) from None
+    """`document` as a `cls`. Raises ConfigError with every problem: line, dotted path, found, allowed, hint.
+    Imports no plug-in, except within `allow_plugins`."""
+    with allow_loaded_plugins():
+        try:
+            return cls.model_validate(document.tree)
+        except ValidationError as error:
+            errors = [one for one in error.errors(include_url=False) if not _is_secondary(one)]
+            raise ConfigError.of([_to_problem(cls, document, one) for one in errors]) from None
 
 
 def dump(config: Config) -> dict[str, Any]:

@@ -6,11 +6,12 @@ import glob
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from pathlib import Path
 
 from lmray.config.annotations import HoldsPath, find_annotated
 from lmray.config.base import Config
+from lmray.config.places import JOB_FILE_FOLDER
+from lmray.config.plugins import allow_plugins
 from lmray.config.reader import Document
 
 SOURCE_PREFIXES = ("pypi:", "hf:", "python:", "sklearn:", "artifact:", "${")
@@ -21,23 +22,22 @@ JOB_FOLDER = "the folder of the job file"
 """The fallback location, for messages."""
 
 
-_JOB_FOLDER = ContextVar("folder of the file that is decoded", default=Path())
-
-
 @contextmanager
 def decoding_file_in(folder: Path) -> Iterator[None]:
-    """Within the block, `resolve_path` also looks in `folder`."""
-    before = _JOB_FOLDER.set(folder)
+    """For the user's own files only: within the block, plug-ins are imported. They, and the files of `resolve_path`,
+    are also looked up in `folder`."""
+    before = JOB_FILE_FOLDER.set(folder)
     try:
-        yield
+        with allow_plugins():
+            yield
     finally:
-        _JOB_FOLDER.reset(before)
+        JOB_FILE_FOLDER.reset(before)
 
 
 def resolve_path(text: str) -> Path:
     """Resolves `text`, for fields whose file is read while they are decoded."""
     path = Path(text).expanduser()
-    return path if path.exists() or not (beside := _JOB_FOLDER.get() / path).exists() else beside
+    return path if path.exists() or not (beside := JOB_FILE_FOLDER.get() / path).exists() else beside
 
 
 def entry_file(source: str) -> str | None:

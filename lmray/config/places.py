@@ -1,9 +1,17 @@
-"""Default locations of the store and the cache on this machine."""
+"""Default locations of the store and the cache on this machine, and the folders that hold a job's own files."""
 
 from __future__ import annotations
 
 import os
+from contextvars import ContextVar
 from pathlib import Path
+
+JOB_FILE_FOLDER = ContextVar("folder of the file that is decoded", default=Path())
+
+
+def list_job_folders() -> tuple[Path, ...]:
+    """The working directory, then the folder of the job file that is being decoded."""
+    return tuple(dict.fromkeys(folder.resolve() for folder in (Path(), JOB_FILE_FOLDER.get())))
 
 
 def store_place() -> str:

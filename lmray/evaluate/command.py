@@ -10,6 +10,7 @@ from typing import Any
 
 from lmray.artifacts.artifact import KINDS, Artifacts
 from lmray.config import Document, decode, dump, set_value
+from lmray.config.plugins import allow_plugins
 from lmray.config.reader import parse_value
 from lmray.errors import ArtifactError, ConfigError
 from lmray.job import EvaluateJob
@@ -72,7 +73,8 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
     }
     if not tree["evaluate"]["tasks"]:
         raise ConfigError("--tasks", "names no task", hint="`lmray show tasks` lists them")
-    return decode(EvaluateJob, Document("command line", tree))
+    with allow_plugins():
+        return decode(EvaluateJob, Document("command line", tree))
 
 
 def _make_labels(targets: Sequence[str]) -> list[str]:

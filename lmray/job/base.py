@@ -8,6 +8,7 @@ from pydantic import Field, field_validator, model_validator
 
 from lmray.components import TASKS
 from lmray.config import Component, Config, Document, HoldsPath, Name, decode, dump, set_value
+from lmray.config.plugins import Plugin, allow_plugins, find_plugins, get_plugin
 from lmray.tasks.base import Task
 
 
@@ -28,6 +29,12 @@ class EvaluateArgs(Config):
         names = [task.name for task in value]
         if duplicates := sorted({name for name in names if names.count(name) > 1}):
             raise ValueError(f"lists `{duplicates[0]}` more than once; its metrics would collide")
+        metrics = [metric for task in value for metric in task.metrics]
+        for task in (task for task in value if get_plugin(type(task))):
+            if shared := [metric for metric in task.metrics if metrics.count(metric) > 1]:
+                raise ValueError(
+                    f"`{task.name}` and another task report `{shared[0]}`; hint: rename the plug-in's score"
+                )
         return value
 
     @model_validator(mode="after")
@@ -58,8 +65,14 @@ class Job(Config):
     """Folder or bucket URL for runs and artifacts. Empty: `$LMRAY_STORE`, else `~/.lmray/store`."""
 
     def changed(self, values: dict[str, Any]) -> Any:
-        """A copy of this job with dotted keys set to other values, validated again. Raises ConfigError."""
+        """A copy of this job with dotted keys set to other values, validated again. Raises ConfigError. Imports the
+        plug-ins that `values` name, unless an outer `allow_plugins` forbids them."""
         document = Document(f"job `{self.name}`", dump(self))
         for key, value in values.items():
             document = set_value(document, key.split("."), value, f"job `{self.name}`")
-        return decode(type(self), document)
+        with allow_plugins():
+            return decode(type(self), document)
+
+    def list_plugins(self) -> list[Plugin]:
+        """The plug-ins that this job uses."""
+        return find_plugins(dump(self))

@@ -42,11 +42,7 @@ class EvaluateJob(Job):
     @classmethod
     def _check_directions(cls, value: dict[str, float]):
         for name in value:
-            try:
-                better = get_metric(name).better
-            except KeyError:
-                better = ""
-            if not better:
+            if not get_metric(name).better:
                 raise ValueError(f"`{name}` is not a metric that is better when higher or lower, like `eval.loss`")
         return value
 

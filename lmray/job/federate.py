@@ -181,6 +181,8 @@ class FederateJob(Job):
             raise ValueError("sites train without a teacher or `kl_to_base`; hint: `job.method: sft`")
         if job.train.weight_averaging is not None:
             raise ValueError("sites send their last weights, not an average; hint: `job.train.weight_averaging: null`")
+        if job.callbacks:
+            raise ValueError("sites run no callbacks, which could end a round early; hint: `job.callbacks: []`")
         if any(task.name == "judge" for task in job.evaluate.tasks):
             raise ValueError("sites do not show their data to a judge; hint: remove `judge` from `job.evaluate.tasks`")
         if self.superlink is not None and any(getattr(task, "source", None) for task in job.evaluate.tasks):

@@ -13,6 +13,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from lmray.components import TASKS
+from lmray.config.plugins import find_component
 from lmray.errors import did_you_mean
 from lmray.job.gate import Gate
 from lmray.metrics.names import is_metric
@@ -153,7 +154,7 @@ def list_metrics(job: Tree) -> tuple[str, ...]:
         found += ("eval.loss",)
     args = args if isinstance(args, Mapping) else {}
     tasks = [one.get("name") if isinstance(one, Mapping) else one for one in args.get("tasks") or ()]
-    names = [name for task in tasks if task in TASKS.names() for name in TASKS.load(str(task)).metrics or (task,)]
+    names = [name for task in tasks if (cls := find_component(TASKS, task)) for name in cls.metrics or (task,)]
     found += tuple(f"eval.{name}" for name in names)
     has_base = args.get("base", True) if kind in ("train", "federate") else _has_base_target(job)
     return found + tuple(f"base.{name}" for name in names if has_base)

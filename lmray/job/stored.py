@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import yaml
 
 from lmray.config import Document, decode, dump_for_run_key
+from lmray.config.plugins import DIGEST_KEY, find_plugins
 from lmray.errors import ConfigError
 from lmray.job.base import Job
 from lmray.runs.archive import RESTART_HINT
@@ -17,13 +18,36 @@ AnyJob = TypeVar("AnyJob", bound=Job)
 
 
 def load_stored_job(kind: type[AnyJob], path: Path) -> AnyJob | None:
-    """The job in the file `path`, if it exists. Raises ConfigError if it is corrupt."""
+    """The job in the file `path`, if it exists. Imports no plug-in. Raises ConfigError if it is corrupt, or if it
+    has a plug-in that this process has not loaded, or with other source."""
     if not path.is_file():
         return None
     try:
-        return decode(kind, Document(str(path), yaml.safe_load(path.read_text(encoding="utf-8"))))
-    except (yaml.YAMLError, ConfigError):
-        raise ConfigError(str(path), "is corrupt: not a valid job", hint=RESTART_HINT) from None
+        tree = _without_missing_trackers(yaml.safe_load(path.read_text(encoding="utf-8")))
+        if (name := next(_find_missing_plugins(tree), None)) is None:
+            return decode(kind, Document(str(path), tree))
+        found = f"was started with the plug-in `{name}`, whose source has changed or which the job no longer has"
+    except yaml.YAMLError:
+        found = "is corrupt: not a valid job"
+    except ConfigError as error:  # a search space names plug-ins without their digest
+        found = error.found if "plug-in" in error.found else "is corrupt: not a valid job"
+    raise ConfigError(str(path), found, hint=RESTART_HINT)
+
+
+def _find_missing_plugins(tree: Any) -> Iterator[str]:
+    digest = tree.get(DIGEST_KEY) if isinstance(tree, dict) else None
+    if digest is not None and all(plugin.digest != digest for plugin in find_plugins(tree.get("name"))):
+        yield str(tree.get("name"))
+    for part in tree.values() if isinstance(tree, dict) else tree if isinstance(tree, list) else ():
+        yield from _find_missing_plugins(part)
+
+
+def _without_missing_trackers(tree: Any) -> Any:
+    """Trackers do not affect the result, so a run resumes without them, or with their new source."""
+    job = tree.get("job") if isinstance(tree, dict) else None
+    if not isinstance(job, dict) or not isinstance(trackers := job.get("report_to"), list):
+        return tree
+    return tree | {"job": job | {"report_to": [one for one in trackers if not any(_find_missing_plugins(one))]}}
 
 
 def check_same(what: str, stored: Job | None, job: Job, *, ignore: Collection[str]) -> None:

@@ -7,8 +7,8 @@ from typing import Annotated, Any, Literal, cast
 from pydantic import BeforeValidator, Field, field_validator, model_validator
 
 from lmray.adapters.base import Adapter
-from lmray.components import ADAPTERS, METHODS, OPTIMIZERS, SCHEDULES, SHARDINGS, TRACKERS
-from lmray.config import Component, Config, OmitDefaultFromRunKey
+from lmray.components import ADAPTERS, CALLBACKS, METHODS, OPTIMIZERS, SCHEDULES, SHARDINGS, TRACKERS
+from lmray.config import Component, ComponentConfig, Config, OmitDefaultFromRunKey
 from lmray.config.search import Seed
 from lmray.data.spec import DataSpec
 from lmray.job.base import EvaluateArgs, Job, Output
@@ -128,6 +128,8 @@ class TrainJob(Job):
     output: Output | None = None
     report_to: tuple[Annotated[Tracker, Component(TRACKERS)], ...] = ()
     """Experiment trackers, in addition to the run's own report; see `lmray show trackers`."""
+    callbacks: Annotated[tuple[Annotated[ComponentConfig, Component(CALLBACKS)], ...], OmitDefaultFromRunKey()] = ()
+    """Plug-ins that run around the training steps, in this order; see `lmray show callbacks`."""
 
     @property
     def kept(self) -> Literal["adapter", "model"]:

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
+
+from pydantic import model_validator
 
 from lmray.config import ComponentConfig
+from lmray.config.plugins import get_plugin
 from lmray.data.base import Example
+from lmray.metrics.names import is_metric, register_metric
 
 if TYPE_CHECKING:
     import torch
@@ -34,13 +38,27 @@ class Task(ComponentConfig):
     the model itself, for `run`."""
 
     metrics: ClassVar[tuple[str, ...]] = ()
-    """Patterns of its metric names, without `eval.`; which ones appear depends on the data. Empty: the task's name."""
+    """Patterns of its metric names, without `eval.`; which ones appear depends on the data. Empty: the task's name,
+    but a plug-in must list them. For a plug-in's, higher is better, unless `register_metric` says otherwise."""
 
     needs_idle_machine: ClassVar[bool] = False
     """Whether its metrics depend on machine load, so that a sweep evaluates it after its trials."""
 
     is_deferred: ClassVar[bool] = False
     """Whether its completions are scored after those of all targets are generated, instead of by `score`."""
+
+    @classmethod
+    def __pydantic_init_subclass__(cls, **options: Any) -> None:
+        super().__pydantic_init_subclass__(**options)
+        for name in () if cls.__module__.startswith("lmray.") or isinstance(cls.metrics, str) else cls.metrics:
+            if not is_metric(f"eval.{name}"):
+                register_metric(f"eval.{name}", better="max", help=(cls.__doc__ or "").strip().partition("\n")[0])
+
+    @model_validator(mode="after")
+    def _check_metrics(self):
+        if (not self.metrics or isinstance(self.metrics, str)) and get_plugin(type(self)):
+            raise ValueError(f'`{self.name}` does not list its scores; hint: add `metrics = ("NAME",)` to the class')
+        return self
 
     @property
     def needs_base(self) -> bool:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from lmray.config import Document, decode
+from lmray.config.plugins import allow_plugins
 from lmray.config.tree import set_value
 from lmray.context import LocalContext, Result
 from lmray.job import GenerateJob, TrainJob
@@ -73,7 +74,8 @@ def _decode_with_changes(kind: type[J], tree: dict[str, Any], changes: dict[str,
     document = Document("tiny job", tree)
     for key, value in changes.items():
         document = set_value(document, key.split("__"), value, f"change {key}")
-    return decode(kind, document)
+    with allow_plugins():
+        return decode(kind, document)
 
 
 def run_here(job: TrainJob, scratch: Path, *, stop_at: int | None = None) -> Result:

@@ -14,7 +14,7 @@ from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from statistics import median_high
-from typing import Any
+from typing import Any, cast
 
 import torch
 import yaml
@@ -36,7 +36,7 @@ from lmray.resources.hardware import Machine, limit_onednn_cache
 from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.storage.store import open_store
 from lmray.trackers.base import TrackedRun
-from lmray.train.callbacks.base import TrainerCallback
+from lmray.train.callbacks.base import Callback, TrainerCallback
 from lmray.train.callbacks.early_stopping import EarlyStoppingCallback
 from lmray.train.callbacks.loss_scale import LossScaleCallback
 from lmray.train.callbacks.profiler import ProfilerCallback
@@ -89,7 +89,7 @@ def train(
 
     `plan`: if None, rank 0 plans the job for `machines`, or for its own machine. `prepared`: model and data, if this
     process has read them already. `until`: an optimizer step after which to stop. `part`: trains one federated
-    round only. `callbacks` run after the built-in ones.
+    round only. `callbacks` run after the built-in ones and the job's.
 
     Raises planning errors, ConfigError if the run folder holds another run, and OutOfMemoryError on a rank that ran out
     of memory, unless it is the only rank and `resources.on_oom` lets it retry.
@@ -191,7 +191,10 @@ def _make_trainer(
     if ctx.rank == 0:
         run = TrackedRun(job.name, ctx.folder, open_store(job.storage).root, plan.fields, _to_yaml(job))
         built_in.append(TrackingCallback(job.report_to, run))
-    callbacks = [*built_in, *callbacks]
+    plugins = [cast(Callback, callback.model_copy(deep=True)) for callback in job.callbacks]
+    for plugin in plugins:
+        plugin.setup(policy.model, ctx)
+    callbacks = [*built_in, *plugins, *callbacks]
     return Trainer(job, plan, prepared, collator=collator, source=source, callbacks=callbacks, until=until)
 
 

@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
 
+from lmray.errors import ConfigError
 from lmray.evaluate.loss import held_out_batches, held_out_loss
 from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
@@ -63,6 +64,9 @@ class Trainer:
         self.callbacks, self.control, self.until = list(callbacks), TrainerControl(), until
         self.micro_batch = collator.micro_batch
         self.metric_for_best = policy.objective.metric_for_best
+        if not get_metric(self.metric_for_best).better:
+            hint = f'call `lmray.plugins.register_metric("{self.metric_for_best}", better="min")` in its module'
+            raise ConfigError("method", f"selects by `{self.metric_for_best}`, whose direction is unknown", hint=hint)
         self.metric_sign = -1.0 if get_metric(self.metric_for_best).better == "max" else 1.0
         """Factor on `metric_for_best` that makes lower values better."""
         self.state = self._saved_state = self._resume()

@@ -47,9 +47,9 @@ def describe_type(schema: dict[str, Any], defs: dict[str, Any], sections: dict[s
     parts = []
     for option in list_options(schema, defs):
         if "oneOf" in option:
-            names = tuple(option["oneOf"][-1]["enum"])
-            key = next(key for key, component_type in COMPONENT_TYPES.items() if component_type.names() == names)
-            parts.append(f"one of [{key}](#{key})")
+            names = set(option["oneOf"][-1].get("enum", ()))
+            key = next((key for key, kind in COMPONENT_TYPES.items() if set(kind.names()) <= names), None)
+            parts.append(f"one of [{key}](#{key})" if key else "[plug-in](extending.md)")
         elif "properties" in option and "kind" in option["properties"]:
             kind = option["properties"]["kind"]["const"]
             parts.append(f"[{kind} job](#kind-{kind})")

@@ -10,11 +10,13 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
 from lmray.components import MAPPINGS
+from lmray.config import Component
+from lmray.config.plugins import allow_loaded_plugins
 from lmray.data.base import DataRow, Example
 from lmray.data.base import Mapping as RowMapping
 from lmray.data.caching.digests import DIGEST_BYTES, ContentSpool, hash_conversation, hash_tokenizer_input
@@ -180,4 +182,5 @@ class ExampleStoreWriter:
 
 
 def _load_mapping(fields: Mapping[str, Any]) -> RowMapping:
-    return MAPPINGS.load(fields["name"])(**{key: value for key, value in fields.items() if key != "name"})
+    with allow_loaded_plugins():
+        return cast(RowMapping, Component(MAPPINGS).decode(fields))

@@ -12,13 +12,11 @@ from collections.abc import Mapping
 from importlib import import_module
 from typing import Any
 
-from lmray.config import Document, decode
 from lmray.errors import LmrayError
 from lmray.federate.flower.library import import_flower
 from lmray.federate.flower.masks import make_secure_reply, read_secure_request, secure_aggregation_mod
 from lmray.federate.flower.policy import POLICY_VARIABLE, read_policy
 from lmray.federate.flower.wire import from_record, to_record
-from lmray.job import FederateJob
 
 app = import_module("flwr.clientapp").ClientApp()
 
@@ -38,7 +36,7 @@ def _here(head: Mapping[str, Any]) -> Any:
     policy = read_policy(os.environ[POLICY_VARIABLE])
     gc.disable()  # every message imports torch again: keep the collector off its objects, now and at exit
     try:
-        job = decode(FederateJob, Document("the federation", head["job"]))
+        job = policy.decode_job(head["job"])
         policy.check(job, head.get("asked"))
         from lmray.federate.flower.site import SiteHandler  # noqa: PLC0415
 

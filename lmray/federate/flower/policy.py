@@ -10,8 +10,9 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
-from lmray.config import Config, HoldsPath, decode, read_document
-from lmray.config.paths import resolve_beside_job
+from lmray.config import Config, Document, HoldsPath, decode, read_document
+from lmray.config.paths import decoding_file_in, resolve_beside_job
+from lmray.config.plugins import allow_plugins
 from lmray.errors import ConfigError
 from lmray.federate.messages import PLANNED_KEYS
 from lmray.job import FederateJob, Site, Superlink, TrainJob
@@ -37,6 +38,8 @@ class SiteLimits(Config):
     """Accept only federations with `protect.secure_aggregation`, so that updates leave the site only masked."""
     hours: tuple[Hour, Hour] | None = None
     """Working hours, as start and end in the site's local time: `[20, 6]` is overnight. Default: always."""
+    plugins: tuple[str, ...] = ()
+    """Plug-ins that a federation may name, written as in its job. The site imports no other for it."""
 
 
 class SitePolicy(Job):
@@ -49,6 +52,11 @@ class SitePolicy(Job):
     private_key: Annotated[str | None, HoldsPath()] = None
     """Private key file that authenticates the site. Without one, anyone who reaches the server can impersonate it."""
     agrees: SiteLimits
+
+    def decode_job(self, tree: dict[str, Any]) -> FederateJob:
+        """The job in a message of the server. Raises ConfigError, also for a plug-in that `agrees.plugins` lacks."""
+        with allow_plugins(self.agrees.plugins):
+            return decode(FederateJob, Document(f"the federation, at site `{self.site.name}`", tree))
 
     def check(self, job: FederateJob, request: Mapping[str, Any] | None = None, *, now: datetime | None = None) -> None:
         """Raises ConfigError if the policy rejects the request. `request`: the fields of a `TrainRequest` or an
@@ -84,7 +92,8 @@ def read_policy(path: str | Path) -> SitePolicy:
     """Reads a policy. Paths are relative to the working directory, or else to the file. Raises ConfigError."""
     document = read_document(path)
     document.tree.setdefault("name", (document.tree.get("site") or {}).get("name", "site"))
-    policy = decode(SitePolicy, document)
+    with decoding_file_in(Path(path).parent):
+        policy = decode(SitePolicy, document)
     moved = resolve_beside_job(policy, document)
     policy = policy.changed(moved) if moved else policy
     if not policy.site.data:

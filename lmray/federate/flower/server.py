@@ -15,6 +15,7 @@ from importlib import import_module
 from typing import Any
 
 from lmray.config import Document, decode, dump
+from lmray.config.plugins import allow_plugins
 from lmray.errors import ConfigError, RemoteError
 from lmray.federate.aggregation import make_aggregation_mode
 from lmray.federate.flower.library import import_flower
@@ -180,7 +181,8 @@ def setting_of(job: FederateJob, known: Iterable[Mapping[str, Any]]) -> Federati
 
 @app.main()
 def main(grid: Any, context: Any) -> None:
-    job = decode(FederateJob, Document("the federation", json.loads(context.run_config[JOB])))
+    with allow_plugins():  # the job is from whoever started this app, and so could run any code here
+        job = decode(FederateJob, Document("the federation", json.loads(context.run_config[JOB])))
     storage = open_run_storage(job)
     storage.pull()
     nodes = Nodes(grid, job)

@@ -1,13 +1,17 @@
-"""`TrainerCallback`, the base class for code that runs at fixed points of training."""
+"""`TrainerCallback`, the base of code that runs at fixed points of training, and `Callback`, its plug-in form."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from lmray.context import Result
+from lmray.config import ComponentConfig
+from lmray.context import Result, RunContext
+
+if TYPE_CHECKING:
+    import torch
 
 
 @dataclass(frozen=True)
@@ -112,3 +116,11 @@ class TrainerCallback:
     def on_run_end(self, result: Result | None) -> None:
         """Always called last, with None after an error. Only rank 0's `result` has the final metrics. Ranks get here at
         different times, so do not use collectives."""
+
+
+class Callback(ComponentConfig, TrainerCallback):
+    """A `TrainerCallback` that a job lists under `callbacks`. Its fields are settings, and frozen. Its state goes into
+    attributes that begin with `_`, and into `state_dict`; every rank and attempt starts from a fresh copy."""
+
+    def setup(self, model: torch.nn.Module, ctx: RunContext) -> None:
+        """Called first, before a checkpoint is loaded, with this rank's model and the run's context."""

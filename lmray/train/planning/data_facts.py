@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from lmray.config import dump
+from lmray.config.plugins import get_plugin
 from lmray.data.bad_rows import SkippedRows
 from lmray.data.chat.template import drops_speaker_names
 from lmray.data.replay import ReplaySample, describe_replay
@@ -168,7 +169,8 @@ def find_unused_columns(job: TrainJob, findings: dict[str, Any]) -> dict[str, li
     rewards = job.method.rollout_config.rewards if job.method.rollout_config else ()
     if any(reward.name == "python" for reward in rewards):  # it receives all columns
         return {}
-    read = {value for task in job.evaluate.tasks for value in dump(task).values() if isinstance(value, str)}
+    readers = (*job.evaluate.tasks, *(reward for reward in rewards if get_plugin(type(reward))))
+    read = {value for reader in readers for value in dump(reader).values() if isinstance(value, str)}
     columns = findings["unused_columns"]
     unused = {source: [name for name in names if name not in read] for source, names in columns.items()}
     return {source: names for source, names in unused.items() if names}

@@ -1,0 +1,75 @@
+"""The code that a job takes to a cluster: this package and the job's plug-ins."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Sequence
+from functools import partial
+from importlib.machinery import EXTENSION_SUFFIXES
+from pathlib import Path, PurePath
+from typing import Any
+
+from lmray.config.places import cache_root
+from lmray.config.plugin_source import find_source, list_files
+from lmray.config.plugins import Plugin, check_source
+from lmray.job import Job
+from lmray.logs import get_logger
+from lmray.on_ray.environment import make_package_environment
+from lmray.storage.files import build_once, sha256_file, sha256_json
+
+logger = get_logger(__name__)
+
+
+def make_job_environment(job: Job | None, *, working_dir: Path | None = None) -> dict[str, Any]:
+    """The runtime environment that uploads this package and the plug-ins of `job`. Those from the user's working
+    directory are copied into `working_dir`, if there is one. Raises ConfigError for one that has been edited."""
+    environment, plugins = make_package_environment(), job.list_plugins() if isinstance(job, Job) else []
+    files = {plugin: found for plugin in plugins if (found := _list_uploaded_files(plugin))}
+    if not files:
+        return environment
+    sources = {place: file for found in files.values() for place, file in found.items()}
+    metadata = _make_metadata([*files])
+    key = sha256_json([{str(place): sha256_file(file) for place, file in sources.items()}, metadata])
+    staged = build_once(cache_root() / "plugins" / key, partial(_stage, sources, metadata))
+    local = {place.parts[0] for plugin, found in files.items() if plugin.is_local for place in found}
+    for path in sorted(staged.iterdir()):
+        if working_dir is not None and path.is_file():  # the Jobs API takes only folders as `py_modules`
+            shutil.copyfile(path, working_dir / path.name)
+        elif working_dir is not None and path.name in local:
+            shutil.copytree(path, working_dir / path.name)
+        else:
+            environment["py_modules"].append(str(path))
+    return environment
+
+
+def _list_uploaded_files(plugin: Plugin) -> dict[PurePath, Path]:
+    """The Python files of `plugin`, and an installed package's data; nothing if it has compiled code."""
+    check_source(plugin)
+    specs = [spec for module in plugin.modules if (spec := find_source(module))]
+    pattern = "*.py" if plugin.is_local else "*"
+    if any(list_files(spec, f"*{EXTENSION_SUFFIXES[-1]}") for spec in specs if spec.submodule_search_locations):
+        logger.info(f"note: the plug-in `{plugin.name}` has compiled code and is not uploaded; every node needs it")
+        return {}
+    return {place: file for spec in specs for place, file in list_files(spec, pattern).items()}
+
+
+def _make_metadata(plugins: Sequence[Plugin]) -> dict[str, str]:
+    """By path, the files by which Python finds the entry points of `plugins`."""
+    texts: dict[str, str] = {}
+    for plugin in sorted(plugins, key=lambda plugin: (plugin.group, plugin.name)):
+        if plugin.distribution is not None:
+            name, version = plugin.distribution
+            folder = f"{name.replace('-', '_')}-{version}.dist-info"
+            texts[f"{folder}/METADATA"] = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
+            entries = texts.get(f"{folder}/entry_points.txt", "")
+            texts[f"{folder}/entry_points.txt"] = f"{entries}[{plugin.group}]\n{plugin.name} = {plugin.reference}\n"
+    return texts
+
+
+def _stage(sources: dict[PurePath, Path], metadata: dict[str, str], folder: Path) -> None:
+    for place in (*sources, *metadata):
+        (folder / place).parent.mkdir(parents=True, exist_ok=True)
+    for place, file in sources.items():
+        shutil.copyfile(file, folder / place)
+    for place, text in metadata.items():
+        (folder / place).write_text(text, encoding="utf-8")
