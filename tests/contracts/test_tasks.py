@@ -5,62 +5,38 @@ from __future__ import annotations
 import pytest
 
 from lmray.components import TASKS
-from lmray.data.base import Example
-from lmray.metrics.names import METRICS
 from lmray.tasks.base import ScoredExample
+from lmray.testing.contracts import EXAMPLE, check_task
 
-EXAMPLE = Example(
-    ({"role": "user", "content": "q"}, {"role": "assistant", "content": '{"a": 1}'}),
-    "file:1",
-    {"choices": ['{"a": 1}', "nonsense"]},
-)
-NONSENSE = "\ufffd nonsense"
+NONSENSE = "\ufffd no"
 
 
 def task_names(needs: str) -> list[str]:
     return [name for name in TASKS.names() if (task := TASKS.load(name)).needs == needs and not task.is_deferred]
 
 
-@pytest.fixture(params=task_names("answers"))
-def task(request):
-    return TASKS.load(request.param)().for_examples([EXAMPLE])
+@pytest.mark.parametrize("name", [*task_names("answers"), *task_names("choices")])
+def test_scores_are_listed_metrics_and_rank_the_reference_first(name):
+    check_task(TASKS.load(name)())
 
 
-@pytest.fixture(params=task_names("choices"))
-def choosing(request):
-    return TASKS.load(request.param)().for_examples([EXAMPLE])
-
-
-def scored(task, answer: str) -> ScoredExample:
-    return ScoredExample(EXAMPLE.completion, answer, task.score(EXAMPLE, answer), task.statistics(EXAMPLE, answer))
-
-
-def test_reference_scores_one_and_nonsense_does_not(task):
+@pytest.mark.parametrize("name", task_names("answers"))
+def test_reference_scores_one_and_nonsense_zero(name):
+    task, scored = TASKS.load(name)().for_examples([EXAMPLE]), []
     for answer, value in ((EXAMPLE.completion, 1.0), (NONSENSE, 0.0), ("", 0.0)):
-        assert set(task.score(EXAMPLE, answer).values()) == {value}
-        assert set(task.aggregate([scored(task, answer)] * 3).values()) == {value}
+        scores = task.score(EXAMPLE, answer)
+        scored.append(ScoredExample(EXAMPLE.completion, answer, scores, task.statistics(EXAMPLE, answer)))
+        assert set(scores.values()) == {value} and task.aggregate(scored[-1:] * 3) == scores
+    assert all(0.0 < one < 1.0 for one in task.aggregate(scored[:2]).values())
 
 
-def test_half_correct_completions_score_in_between(task):
-    value = task.aggregate([scored(task, EXAMPLE.completion), scored(task, NONSENSE)])
-    assert all(0.0 < one < 1.0 for one in value.values())
-
-
-def test_score_names_match_registered_metrics(task):
-    names = task.score(EXAMPLE, "").keys()
-    assert names and {f"eval.{name}" for name in names} <= METRICS.keys()
-    assert task.aggregate([scored(task, "")]).keys() == names
-    assert names <= set(task.metrics or [task.name])
-
-
-def test_most_likely_choice_is_scored(choosing):
-    assert choosing.choices(EXAMPLE) == (EXAMPLE.completion, "nonsense")
+@pytest.mark.parametrize("name", task_names("choices"))
+def test_most_likely_choice_is_scored(name):
+    task = TASKS.load(name)().for_examples([EXAMPLE])
+    assert task.choices(EXAMPLE) == (EXAMPLE.completion, "nonsense")
     for values, right in (([-1.0, -9.0], 1.0), ([-9.0, -1.0], 0.0)):
-        scores = choosing.score_choices(EXAMPLE, values)
-        assert set(scores.values()) == {right}
-        assert {f"eval.{name}" for name in scores} <= METRICS.keys()
-        assert choosing.aggregate([ScoredExample(EXAMPLE.completion, "", scores)]) == scores
-        assert scores.keys() <= set(choosing.metrics or [choosing.name])
+        scores = task.score_choices(EXAMPLE, values)
+        assert set(scores.values()) == {right} and task.aggregate([ScoredExample("", "", scores)]) == scores
 
 
 @pytest.mark.parametrize("name", TASKS.names())

@@ -12,12 +12,13 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from wandb.proto import wandb_internal_pb2
 
 from lmray.components import TRACKERS
+from lmray.config import Component
 from lmray.context import LocalContext
 from lmray.metrics.events import read_events
 from lmray.storage.store import run_folder
+from lmray.testing.contracts import check_tracker
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.waiting import wait_until
-from lmray.trackers.base import TrackedRun
 from lmray.train import trainer
 
 CONFIGS = {"tensorboard": "tensorboard", "mlflow": "mlflow", "wandb": {"name": "wandb", "mode": "offline"}}
@@ -149,19 +150,5 @@ def test_each_step_is_logged_once_after_a_kill_between_checkpoints(job, tmp_path
 
 @pytest.mark.parametrize("name", TRACKERS.names())
 def test_session_resumes_at_its_last_step(name, tmp_path, store):
-    tracker = make_tracker(name)
     store.mkdir(exist_ok=True)
-    run = TrackedRun("session", tmp_path, store, {"adapter.r": 4}, "kind: train")
-    first = tracker.open(run, session_id=None, after=0)
-    first.log(1, 1.0, {"train.loss": 2.0})
-    first.flush()
-    first.finish("stopped")
-    second = tracker.open(run, session_id=first.id, after=1)
-    assert second.id == first.id and second.last_step in (0, 1)
-    second.finish("succeeded")
-
-
-def make_tracker(name):
-    config = CONFIGS[name]
-    fields = {key: value for key, value in config.items() if key != "name"} if isinstance(config, dict) else {}
-    return TRACKERS.load(name)(**fields)
+    check_tracker(Component(TRACKERS).decode(CONFIGS[name]), tmp_path, store=store)

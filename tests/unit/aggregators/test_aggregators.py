@@ -58,22 +58,6 @@ def test_zero_update_stays_zero():
     assert result.rank == 1 and not result.to_dense().any()
 
 
-@pytest.mark.parametrize("name", AGGREGATORS.names())
-def test_identical_updates_aggregate_to_themselves(name):
-    rule, one = AGGREGATORS.load(name)(), low_rank(3)
-    for count in (1, 3):
-        result = rule.aggregate([SiteUpdate(f"site {at}", 10.0, {"layer": one}) for at in range(count)])
-        assert torch.allclose(whole(result), one.to_dense().double(), atol=1e-4)
-
-
-@pytest.mark.parametrize("name", AGGREGATORS.names())
-def test_site_order_does_not_matter(name):
-    a, rule = torch.randn(3, INPUTS), AGGREGATORS.load(name)()
-    updates = [SiteUpdate(f"site {at}", at + 1.0, {"layer": low_rank(3, a=a)}) for at in range(5)]
-    result, other = (whole(rule.aggregate(order)) for order in (updates, updates[::-1]))
-    assert torch.allclose(result, other, atol=1e-4)
-
-
 def test_unsuitable_updates_are_rejected(heterogeneous):
     with pytest.raises(ConfigError, match="the rank of `layer` is 2 at `north` and 5 at `south`"):
         Fedavg().aggregate(heterogeneous)

@@ -17,6 +17,7 @@ from lmray.recipes.document_qa import DocumentQa
 from lmray.recipes.label import Label
 from lmray.recipes.paraphrase import Paraphrase
 from lmray.recipes.self_instruct import SelfInstruct
+from lmray.testing.contracts import check_recipe
 from lmray.testing.jobs import write_jsonl
 
 
@@ -36,12 +37,10 @@ def test_a_recipe_uses_the_users_prompt_and_accounts_for_failed_samples(name, tm
     inputs = {"documents": tmp_path / "a.md", "unlabeled": write_jsonl(tmp_path / "a.jsonl", [{"prompt": text}])}
     fields = {key: [{"source": str(path)}] for key, path in inputs.items() if key in cls.model_fields}
     recipe = cls(**fields, prompt=f'Mine {{"a": 1}} {{{cls.placeholders[0]}}}', system="Be brief.")
-    first, again = (recipe.make_requests(RecipeInput([chat(text, "yes")])) for _ in range(2))
-    system, user = first[0].prompt.messages
-    assert first == again and first[0].parents and system == {"role": "system", "content": "Be brief."}
+    check_recipe(recipe, examples=[chat(text, "yes")])
+    system, user = recipe.make_requests(RecipeInput([chat(text, "yes")]))[0].prompt.messages
+    assert system == {"role": "system", "content": "Be brief."}
     assert user["content"].startswith('Mine {"a": 1} ') and text in user["content"]
-    (candidate,) = recipe.make_candidates(first[0], [TeacherSample("so", "truncated")])
-    assert (candidate.reason, candidate.detail) == ("truncated", "so")
 
 
 def test_paraphrase_changes_the_last_user_turn_only_and_skips_what_it_must_not_see():
