@@ -7,6 +7,7 @@ import os
 import re
 import shlex
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from fnmatch import fnmatch
 from pathlib import Path
@@ -23,6 +24,7 @@ from lmray.job import KINDS
 from lmray.train.planning.identity import PLACEMENT_FIELDS
 from tests.architecture.source import ROOT, files, name_of
 from tests.groups import GROUPS
+from tests.plugins.fixtures import forget_plugins, write_page_modules
 
 PAGES = [path for path in files() if path.suffix == ".md"]
 BENCHES = ROOT / "tests" / "bench"
@@ -182,10 +184,13 @@ def test_every_heading_that_a_page_links_to_exists():
     assert not (found := broken(rule)), found
 
 
-def test_job_files_on_a_page_decode(tmp_path):
+def test_job_files_on_a_page_decode(tmp_path, request, monkeypatch):
     """A whole one as it stands, a part of one laid over the demo of a kind that has all of its keys."""
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    request.addfinalizer(lambda: forget_plugins(tmp_path))
 
     def rule(page: Path, text: str) -> Iterator[str]:
+        write_page_modules(text, tmp_path)
         for block in blocks(text, "yaml"):
             tree = yaml.safe_load(block)
             keys = set(tree) if isinstance(tree, dict) else {""}

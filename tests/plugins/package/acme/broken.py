@@ -1,0 +1,3 @@
+"""Fails to import."""
+
+raise RuntimeError("needs a {license}")
