@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
+from pathlib import Path
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Union, get_args, get_origin
 
@@ -11,15 +13,16 @@ import typer
 
 from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, format_table, format_yaml
 from lmray.cli.run import ConfigArgument
-from lmray.components import COMPONENT_TYPES
+from lmray.components import COMPONENT_TYPES, PLUGIN_TYPES
 
 if TYPE_CHECKING:
     from lmray.train.planning.data_facts import PreviewSpan
 
+TYPES = COMPONENT_TYPES | PLUGIN_TYPES
 SHOW_HELP = f"""Show a job with all its defaults, or list the available components.
 
 `lmray show models` shows the default model. A component type lists its implementations and their fields:
-{", ".join(COMPONENT_TYPES)}."""
+{", ".join(TYPES)}. `MODULE:CLASS` shows the fields of a plug-in."""
 
 
 def check(
@@ -74,15 +77,18 @@ def show(
         _show_models(as_json)
         return
     from lmray.config import dump
+    from lmray.config.plugins import REFERENCE, load_components, load_reference
     from lmray.config.tree import to_yaml_names
     from lmray.job import load
 
-    if what in COMPONENT_TYPES:
-        classes = {name: COMPONENT_TYPES[what].load(name) for name in COMPONENT_TYPES[what].names()}
+    if what in TYPES or (re.fullmatch(REFERENCE, what) and not Path(what).exists()):
+        with clean_stdout(True):
+            classes = load_components(TYPES[what]) if what in TYPES else {what: load_reference(what)}
         described = {name: _describe(cls, with_old_names=as_json) for name, cls in classes.items()}
-        emit({"family": what, "members": described}, _format_components(described), as_json=as_json)
+        emit({"family": what, "members": described}, _format_components(described) or "none installed", as_json=as_json)
         return
-    job = load(what, *(overrides or ()))
+    with clean_stdout(True):  # a plug-in may print when it is imported
+        job = load(what, *(overrides or ()))
     tree = dump(job)
     emit(tree, _format_graph(job) + format_yaml(to_yaml_names(tree)), as_json=as_json)
 
@@ -120,7 +126,8 @@ def schema(
 
     if kind not in KINDS:
         raise ConfigError(f"kind `{kind}`", "unknown", allowed=", ".join(KINDS), hint=did_you_mean(kind, KINDS))
-    body = KINDS[kind].model_json_schema()
+    with clean_stdout(True):
+        body = KINDS[kind].model_json_schema()
     parts = body.get("$defs", {})
     for part in (body, parts.get("TrainJob")):
         if part is not None:
