@@ -112,6 +112,7 @@ class _Admin:
 
     async def canaries(self) -> Response:
         """Statistics of each canary and its current version, and the reason for any rollback."""
+        await self._canaries.refresh([fleet.catalog for fleet in self._fleets])
         return JSONResponse({"canaries": self._canaries.report()})
 
     async def score(self, http: Request) -> Response:
@@ -120,11 +121,13 @@ class _Admin:
             body = ResponseScore.model_validate_json(await http.body())
         except ValidationError as error:
             return _error(400, str(error.errors(include_url=False)[0]["msg"]), code="invalid_score")
-        self._canaries.record_score(body.id, body.score)
+        await self._canaries.submit_score(body.id, body.score, [fleet.catalog for fleet in self._fleets])
         return JSONResponse({"canaries": self._canaries.report()})
 
     async def drift(self) -> Response:
         """The drift status of each version; `versions` is null if sampling is off."""
+        if self._drift is not None:
+            await self._drift.refresh()
         return JSONResponse({"versions": self._drift and self._drift.report()})
 
     async def reset_drift(self, version: str) -> Response:
