@@ -55,7 +55,8 @@ class FineTunedCatalog:
             return None
         entry = self._entries.get(model)
         if entry is None or at not in entry.served or entry.read_s <= self._expired_s:
-            if not await self._refresh(model):
+            is_known = entry is not None and at in entry.served
+            if not await self._refresh(model) and not is_known:
                 raise RemoteError("endpoint", "the model registry cannot be read", hint="retry shortly")
         elif self._clock() - entry.read_s >= POLL_INTERVAL_S:
             await self._poll(model)

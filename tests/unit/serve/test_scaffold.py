@@ -7,6 +7,7 @@ import yaml
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.models.loading.source import find_model
+from lmray.serve.models.fine_tuned import FineTunedModel
 from lmray.serve.scaffold import scaffold_serve_job
 from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder
@@ -26,6 +27,7 @@ def test_llama_cpp_is_proposed_where_it_runs_and_there_is_no_gpu(
 ):
     base = {"source": str(tiny_model), "digest": find_model(str(tiny_model)).digest, **extra}
     Artifacts(open_store()).register("faq", tiny_adapter_folder(tiny_model, tmp_path / "faq", seed=1), base=base)
+    Artifacts(open_store()).register(FineTunedModel("tiny", "team").artifact, tmp_path / "faq", base=base)  # not shared
     (tmp_path / "llama-server").touch(0o755 if is_installed else 0o644)
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr("torch.cuda.device_count", lambda: num_gpus)
