@@ -246,33 +246,26 @@ def _plan_judges(job: EvaluateJob, available: int | None, *, cluster: bool) -> l
 
 
 def check_serve(job: ServeJob, *, cluster: bool, examples: int) -> CheckReport:
-    """Adapters, API keys, port, and the memory for weights and KV cache."""
+    """API keys and port, and for each base model its adapters and the memory for weights and KV cache."""
     from lmray.models.loading.source import find_model
-    from lmray.serve.prepare import prepare_endpoint
+    from lmray.serve.prepare import locate_model_errors, prepare_models
+    from lmray.serve.summary import describe_endpoint, describe_model, describe_total
 
-    plan = prepare_endpoint(job)
-    folder = find_model(plan.source, plan.revision, storage=plan.store, weights=False).folder
-    shape = {"rows": job.engine.max_batch_size, "tokens": job.engine.max_length}
-    replicas = max(1, job.autoscaling.min_replicas) * (1 + len(plan.merged))  # one set per merged model
-    memory, lines = _estimate_generation(job, folder, cluster=cluster, replicas=replicas, **shape)
-    named = [f"{name} ({version[:12]})" for name, version in plan.adapters.items()]
-    patterns = [entry for entry in plan.served if entry.is_pattern]
-    on_demand = [f"{entry.artifact} at {entry.stage or 'newest'}, loaded on demand" for entry in patterns]
-    merged = [f"{name} (merged, {model.digest[:12]})" for name, model in plan.merged.items()]
-    adapters = ", ".join(named + merged + on_demand) or "none"
-    head = [
-        f"serve      {plan.model_name}, digest {plan.digest[:12]}",
-        f"adapters   {adapters}",
-        f"http       {job.http.host}:{job.http.port} is free, {len(plan.keys)} key(s)",
-        f"replicas   {job.autoscaling.min_replicas} to {job.autoscaling.max_replicas}"
-        + (f" for each of {1 + len(plan.merged)} models" if plan.merged else ""),
-    ]
-    if job.evaluations:
-        schedules = (f"{entry.job.name} every {entry.every_hours:g} h" for entry in job.evaluations)
-        head.append(f"evaluates  {', '.join(schedules)}")
-    value: dict[str, Any] = {"evaluations": [entry.job.name for entry in job.evaluations]}
-    value |= {"model": plan.model_name, "digest": plan.digest, "adapters": plan.adapters, "keys": len(plan.keys)}
-    return CheckReport(value | memory, head + lines)
+    plans, checks = prepare_models(job), {}
+    value, lines = describe_endpoint(job, next(iter(plans.values())))
+    for name, one in job.split().items():
+        plan, shape = plans[name], {"rows": one.engine.max_batch_size, "tokens": one.engine.max_length}
+        folder = find_model(plan.source, plan.revision, storage=plan.store, weights=False).folder
+        replicas = max(1, one.autoscaling.min_replicas) * (1 + len(plan.merged))  # one set per merged model
+        with locate_model_errors(job, name):
+            memory, memory_lines = _estimate_generation(one, folder, cluster=cluster, replicas=replicas, **shape)
+        facts, head = describe_model(one, plan)
+        if not job.models:
+            return CheckReport(value | facts | memory, head + lines + memory_lines)
+        checks[name] = facts | memory
+        lines += ["", *head, *memory_lines]
+    total, total_lines = describe_total(job, checks)
+    return CheckReport(value | {"models": checks} | total, [*lines, "", *total_lines])
 
 
 def check_generate(job: BatchJob, *, cluster: bool, examples: int) -> CheckReport:

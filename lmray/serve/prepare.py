@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -35,11 +35,11 @@ def prepare_models(
     """
     settings, plans = _prepare_gateway(job, is_running=is_running), {}
     running_jobs, running_plans = (previous[0].split(), previous[1]) if previous else ({}, {})
-    for index, (name, one) in enumerate(job.split().items()):
+    for name, one in job.split().items():
         if name and name in running_plans and _is_same_model(one, running_jobs[name]):
             plans[name] = _with_settings(running_plans[name], settings | {"min_replicas": one.autoscaling.min_replicas})
             continue
-        with locate_errors(f"models.{index} (`{name}`)" if name else ""):
+        with locate_model_errors(job, name):
             plans[name] = _prepare_model(one, name, settings)
     if not is_running:
         check_evaluations(job)
@@ -54,14 +54,19 @@ def prepare_endpoint(job: ServeJob, *, is_running: bool = False) -> ServePlan:
     return plan
 
 
+def locate_model_errors(job: ServeJob, name: str) -> AbstractContextManager[None]:
+    """Names the entry `name` of `job.models` in an LmrayError of the block."""
+    if not job.models:
+        return nullcontext()
+    return _locate_errors(f"models.{list(job.split()).index(name)} (`{name}`)")
+
+
 @contextmanager
-def locate_errors(place: str) -> Iterator[None]:
+def _locate_errors(place: str) -> Iterator[None]:
     """Puts `place`, a section of the job, before the location of an LmrayError of the block."""
     try:
         yield
     except LmrayError as error:
-        if not place:
-            raise
         raise type(error)(f"{place}: {error.where}", error.found, allowed=error.allowed, hint=error.hint) from None
 
 
@@ -228,7 +233,7 @@ def check_evaluations(job: ServeJob, *, known: Sequence[ScheduledEvaluation] = (
             continue
         from lmray.evaluate.program import prepare_evaluation
 
-        with locate_errors(f"monitor.evaluations.{index}.job"):
+        with _locate_errors(f"monitor.evaluations.{index}.job"):
             prepare_evaluation(evaluation.job)
 
 

@@ -1,0 +1,59 @@
+"""What `lmray check` says about an endpoint: each base model, and their sum."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from lmray.job.serve import ServeJob, SingleModelJob
+from lmray.serve.plan import ServePlan
+from lmray.units import human_bytes
+
+
+def describe_model(job: SingleModelJob, plan: ServePlan) -> tuple[dict[str, Any], list[str]]:
+    """The JSON value and the lines of one base model."""
+    named = [f"{name} ({version[:12]})" for name, version in plan.adapters.items()]
+    patterns = [entry for entry in plan.served if entry.is_pattern]
+    on_demand = [f"{entry.artifact} at {entry.stage or 'newest'}, loaded on demand" for entry in patterns]
+    merged = [f"{name} (merged, {model.digest[:12]})" for name, model in plan.merged.items()]
+    source = "" if job.model.source == plan.model_name else f" from {job.model.source}"
+    lines = [
+        f"serve      {plan.model_name}, digest {plan.digest[:12]}{source}",
+        f"adapters   {', '.join(named + merged + on_demand) or 'none'}",
+        f"replicas   {job.autoscaling.min_replicas} to {job.autoscaling.max_replicas}"
+        + (f" for each of {1 + len(plan.merged)} models" if plan.merged else ""),
+    ]
+    return {"model": plan.model_name, "digest": plan.digest, "adapters": plan.adapters}, lines
+
+
+def describe_endpoint(job: ServeJob, plan: ServePlan) -> tuple[dict[str, Any], list[str]]:
+    """The JSON value and the lines of what the base models share; `plan` is any of theirs."""
+    lines = [f"http       {job.http.host}:{job.http.port} is free, {len(plan.keys)} key(s)"]
+    if job.evaluations:
+        schedules = (f"{entry.job.name} every {entry.every_hours:g} h" for entry in job.evaluations)
+        lines.append(f"evaluates  {', '.join(schedules)}")
+    return {"evaluations": [entry.job.name for entry in job.evaluations], "keys": len(plan.keys)}, lines
+
+
+def describe_total(job: ServeJob, checks: Mapping[str, Mapping[str, Any]]) -> tuple[dict[str, Any], list[str]]:
+    """What the base models need while all are running, from their checks. It is only a warning if that exceeds the
+    machines: models at zero need nothing, and an autoscaler may add nodes."""
+    needs, machines = {"memory_bytes": 0, "gpus": 0}, {}
+    for name, one in job.split().items():
+        check = checks[name]
+        machines |= {machine["name"]: machine for machine in check["machines"]}
+        if one.resources.gpus_per_worker:
+            needs["gpus"] += check["workers"] * int(one.resources.gpus_per_worker)
+        else:
+            needs["memory_bytes"] += check["workers"] * check["memory_bytes"]["total"]
+    offered = {kind: sum(machine[kind] for machine in machines.values()) for kind in needs}
+    formats = {"memory_bytes": human_bytes, "gpus": "{} GPU(s)".format}
+    warnings = [
+        f"all models together need {show(needs[kind])} of {show(offered[kind])}: some may wait for capacity"
+        for kind, show in formats.items()
+        if needs[kind] > offered[kind]
+    ]
+    total = " and ".join(show(needs[kind]) for kind, show in formats.items() if needs[kind])
+    num_replicas = sum(check["workers"] for check in checks.values())
+    lines = [f"total      {total} for {num_replicas} replica(s), while all {len(checks)} model(s) are running"]
+    return {"total": needs, "warnings": warnings}, lines + [f"warning    {line}" for line in warnings]
