@@ -49,6 +49,7 @@ from lmray.serve.protocol.images import ImageReader, ImageSource
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest, GenerationRequest, parse_request
 from lmray.serve.responses.rendering import ResponseRenderer
 from lmray.serve.responses.translation import ChatTranslation, ResponsesFormat
+from lmray.serve.shared import flush_documents
 
 T = TypeVar("T")
 F = TypeVar("F", bound=ApiFormat)
@@ -73,11 +74,11 @@ def make_app(backend: Backend, tokenizer: PreTrainedTokenizerBase, settings: Gat
     return make_routed_app(ModelRouter([model]))
 
 
-def make_routed_app(router: ModelRouter) -> FastAPI:
+def make_routed_app(router: ModelRouter, rate_limiters: RateLimiters | None = None) -> FastAPI:
     """Builds the app with the `/v1` routes, `/health`, `/ready`, `/metrics` and `/openapi.json`. Other routes find
-    `auth`, `router`, `metrics` and the `openapi` document in `app.state`."""
+    `auth`, `router`, `metrics` and the `openapi` document in `app.state`. Default rate limiters: this app's own."""
     app, settings = FastAPI(docs_url=None, redoc_url=None, openapi_url=None), router.models[0].settings
-    gateway = _Gateway(router, settings)
+    gateway = _Gateway(router, settings, rate_limiters or RateLimiters(settings.keys))
     app.state.auth, app.state.keyring = gateway.auth, gateway.auth.keyring
     app.state.router, app.state.metrics = router, gateway.metrics
     app.state.openapi = openapi_document(version=__version__, has_keys=bool(settings.keys))
@@ -90,6 +91,7 @@ def make_routed_app(router: ModelRouter) -> FastAPI:
     app.add_api_route("/v1/chat/completions", gateway.chat, methods=["POST"])
     app.add_api_route("/v1/completions", gateway.complete, methods=["POST"])
     app.add_api_route("/v1/responses", gateway.respond, methods=["POST"])
+    app.router.on_shutdown.append(flush_documents)
     if settings.page:
         add_page(app, router, gateway.metrics, gateway.auth.require_metrics)
     add_error_handling(app, metrics=gateway.metrics, sends_request_id=settings.sends_request_id)
@@ -106,12 +108,12 @@ async def _openapi(http: Request) -> Response:
 
 
 class _Gateway:
-    def __init__(self, router: ModelRouter, settings: GatewaySettings):
+    def __init__(self, router: ModelRouter, settings: GatewaySettings, rate_limiters: RateLimiters):
         self._router, self._settings = router, settings
         self._created = int(time.time())
         self._images = ImageReader(settings.limits, settings.allowed_image_hosts)
         self.auth = Authenticator(settings.keys)
-        self._rate_limiters = RateLimiters(settings.keys, time.monotonic)
+        self._rate_limiters = rate_limiters
         self._executor = ThreadPoolExecutor(NUM_TOKENIZER_THREADS, thread_name_prefix="lmray-tokenize")
         for text_filter in settings.filters:
             text_filter.open_stream().push("a.b@example.com", last=True)  # warm-up
@@ -175,6 +177,7 @@ class _Gateway:
         """Handles a completion request. Request rate limits apply before the body is read, token rate limits after a
         worker thread has tokenized the prompts."""
         key, stats, limits = self.auth.authenticate(http), http.state.stats, self._settings.limits
+        await self._rate_limiters.prepare_admit(key)
         charge_prompt = stats.exit_stack.enter_context(
             self._rate_limiters.admit(key, lambda: stats.num_completion_tokens)
         )
@@ -183,6 +186,7 @@ class _Gateway:
         stats.model = route.label
         api, requests = await self._tokenize(http, parsed, route)
         num_prompt_tokens = sum(len(request.prompt_ids) for request, _ in requests) // api.request.n
+        await self._rate_limiters.prepare_charge(key)
         charge_prompt(num_prompt_tokens)
         stats.record_submission(num_prompt_tokens)
         filters, group = select_completion_filters(self._settings.filters), RequestGroup(route.stage, stats.key)
