@@ -120,6 +120,7 @@ SERVE_METRICS = {
     "lmray_serve_queue_time_seconds": Metric("s", "Time that a request waits before prefill starts.", "min"),
     "lmray_serve_inter_token_latency_seconds": Metric("s", "Time between consecutive tokens of a completion.", "min"),
     "lmray_serve_replicas": Metric("replicas", "Engine replicas that reported metrics."),
+    "lmray_serve_model_replicas": Metric("replicas", "Engine replicas of a base model that reported metrics."),
     "lmray_serve_engine_failed": Metric("", "1 if a replica's engine has failed.", "min"),
     "lmray_serve_engine_running_requests": Metric("requests", "Requests in a replica's batch."),
     "lmray_serve_engine_waiting_requests": Metric("requests", "Requests queued for a replica's batch."),
