@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, Awaitable, Collection, Sequence
-from contextlib import aclosing
-from itertools import islice
-from typing import TypeVar
+from collections import deque
+from collections.abc import AsyncGenerator, Awaitable, Collection, Iterator, Sequence
+from typing import Generic, TypeVar
 
 from fastapi import Request
 
 from lmray.serve.protocol.failures import HttpError, error_body
 
 T = TypeVar("T")
+MAX_READ_AHEAD = 64
+"""Items that wait for the client before the streams pause."""
 _CLOSING: set[asyncio.Future[None]] = set()
 """Strong references to cleanup tasks; the event loop holds only weak ones."""
 
@@ -22,57 +23,127 @@ class ClientDisconnectedError(Exception):
     """The client closed the connection."""
 
 
-async def merge_streams(
+class MergedStreams(Generic[T]):
+    """The items of `streams` as they arrive, each with its stream's index. All streams are closed at the end.
+
+    Raises ClientDisconnectedError once the client disconnects, and HttpError (504) `timeout_s` after the first read.
+    Tasks read the streams into a buffer, so that items that arrive together cost one turn of the event loop.
+    """
+
+    def __init__(self, http: Request, streams: Sequence[AsyncGenerator[T, None]], num_readers: int, timeout_s: float):
+        self._http, self._streams, self._timeout_s = http, streams, timeout_s
+        self._num_readers = num_readers
+        self._buffer: deque[tuple[int, T] | asyncio.Task[None]] = deque()
+        """Items, and after its last item each reader that has ended."""
+        self._has_items, self._has_room = asyncio.Event(), asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
+        self._timer: asyncio.TimerHandle | None = None
+        self._error: Exception | None = None
+        self._is_closed = False
+
+    def __aiter__(self) -> MergedStreams[T]:
+        return self
+
+    async def __anext__(self) -> tuple[int, T]:
+        try:
+            while self._num_readers and not self._is_closed:
+                if not self._tasks:
+                    self._start()
+                if self._error is not None:  # even if an item is ready: items may arrive without a pause
+                    raise self._error
+                if not self._buffer:
+                    self._has_items.clear()
+                    self._has_room.set()
+                    await self._has_items.wait()
+                elif isinstance(item := self._buffer.popleft(), tuple):
+                    return item
+                else:
+                    self._num_readers -= 1
+                    item.result()
+            raise StopAsyncIteration
+        except BaseException:
+            await self.aclose()
+            raise
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the next item, or the end, has arrived."""
+        return bool(self._buffer) and (isinstance(self._buffer[0], tuple) or self._num_readers == 1)
+
+    async def aclose(self) -> None:
+        """Closes in a task of its own: after a disconnect, the server cancels the caller at every `await`."""
+        if self._is_closed:
+            return
+        self._is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        closing = asyncio.ensure_future(_close(self._tasks, self._streams))
+        self._tasks, self._streams, self._error = [], (), None  # reference cycles would keep the request in memory
+        self._buffer.clear()
+        _CLOSING.add(closing)
+        closing.add_done_callback(_CLOSING.discard)
+        await asyncio.shield(closing)
+
+    def _start(self) -> None:
+        loop, queued = asyncio.get_running_loop(), enumerate(self._streams)
+        readers = [loop.create_task(self._read(queued)) for _ in range(self._num_readers)]
+        for reader in readers:
+            reader.add_done_callback(self._put)
+        self._tasks = [loop.create_task(self._watch_client()), *readers]
+        if self._timeout_s != math.inf:
+            self._timer = loop.call_later(self._timeout_s, self._time_out)
+
+    async def _read(self, queued: Iterator[tuple[int, AsyncGenerator[T, None]]]) -> None:
+        for index, stream in queued:
+            async for item in stream:
+                self._put((index, item))
+                if len(self._buffer) >= MAX_READ_AHEAD:
+                    self._has_room.clear()
+                    await self._has_room.wait()
+
+    def _put(self, item: tuple[int, T] | asyncio.Task[None]) -> None:
+        self._buffer.append(item)
+        self._has_items.set()
+
+    async def _watch_client(self) -> None:
+        try:
+            await _wait_for_disconnect(self._http)
+        finally:
+            self._fail(ClientDisconnectedError())
+
+    def _time_out(self) -> None:
+        message = f"the response was not complete after {self._timeout_s:g} s"
+        self._fail(HttpError(504, error_body(message, kind="server_error", code="timeout")))
+
+    def _fail(self, error: Exception) -> None:
+        if not self._is_closed:
+            self._error = self._error or error
+            self._has_items.set()
+
+
+def merge_streams(
     http: Request,
     streams: Sequence[AsyncGenerator[T, None]],
     *,
     max_concurrent: int | None = None,
     timeout_s: float = math.inf,
-) -> AsyncGenerator[tuple[int, T], None]:
-    """Yields the items of `streams` as they arrive, each with its stream's index, and closes all streams at the end.
-
-    Raises ClientDisconnectedError once the client disconnects, and HttpError (504) `timeout_s` after the first read.
-    """
-    loop = asyncio.get_running_loop()
-    deadline_s = loop.time() + timeout_s
-    disconnect = asyncio.ensure_future(_wait_for_disconnect(http))
-    queued = iter(range(len(streams)))
-    reads = {asyncio.ensure_future(_next(streams[index])): index for index in islice(queued, max_concurrent)}
-    done: list[asyncio.Task[T]] = []
-    try:
-        while reads:
-            if not done:
-                left_s = None if timeout_s == math.inf else max(0.0, deadline_s - loop.time())
-                await asyncio.wait({disconnect, *reads}, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
-                done = sorted((read for read in reads if read.done()), key=reads.__getitem__)
-            if disconnect.done():  # even if an item is ready: items may arrive without a pause
-                raise ClientDisconnectedError
-            if not done or loop.time() > deadline_s:
-                message = f"the response was not complete after {timeout_s:g} s"
-                raise HttpError(504, error_body(message, kind="server_error", code="timeout"))
-            read = done.pop(0)
-            index = reads.pop(read)
-            if isinstance(read.exception(), StopAsyncIteration):
-                index = next(queued, None)
-            else:
-                yield index, read.result()
-            if index is not None:
-                reads[asyncio.ensure_future(_next(streams[index]))] = index
-    finally:  # in its own task: after a disconnect, the server cancels this one at every `await`
-        closing = asyncio.ensure_future(_close([disconnect, *reads], streams))
-        _CLOSING.add(closing)
-        closing.add_done_callback(_CLOSING.discard)
-        await asyncio.shield(closing)
+) -> MergedStreams[T]:
+    """Merges `streams`, of which the first `max_concurrent` that have not ended are read at a time."""
+    return MergedStreams(http, streams, min(len(streams), max_concurrent or len(streams)), timeout_s)
 
 
 async def await_unless_disconnected(http: Request, work: Awaitable[T]) -> T:
     """Awaits `work`. Raises ClientDisconnectedError once the client disconnects."""
-
-    async def as_stream() -> AsyncGenerator[T, None]:
-        yield await work
-
-    async with aclosing(merge_streams(http, [as_stream()])) as results:
-        return (await anext(results))[1]
+    disconnect, result = asyncio.ensure_future(_wait_for_disconnect(http)), asyncio.ensure_future(work)
+    try:
+        await asyncio.wait((disconnect, result), return_when=asyncio.FIRST_COMPLETED)
+        if disconnect.done():
+            raise ClientDisconnectedError
+        return result.result()
+    finally:
+        for future in (disconnect, result):
+            if not future.cancel() and not future.cancelled():
+                future.exception()  # or asyncio logs it
 
 
 async def _close(tasks: Collection[asyncio.Future], streams: Sequence[AsyncGenerator]) -> None:
@@ -87,7 +158,3 @@ async def _wait_for_disconnect(http: Request) -> None:
     """The body must have been read already."""
     while (await http.receive())["type"] != "http.disconnect":
         pass
-
-
-async def _next(stream: AsyncGenerator[T, None]) -> T:
-    return await anext(stream)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any, Protocol
 
-from lmray.serve.http.disconnect import ClientDisconnectedError
+from lmray.serve.http.disconnect import ClientDisconnectedError, MergedStreams
 from lmray.serve.http.middleware import CLIENT_CLOSED
 from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.protocol.completion import Delta
@@ -17,12 +17,13 @@ from lmray.serve.protocol.failures import HttpError, to_http_error
 from lmray.serve.protocol.formats import ApiFormat
 from lmray.serve.protocol.json_text import iter_json_parts
 
-IndexedDeltas = AsyncGenerator[tuple[int, Delta], None]
+IndexedDeltas = MergedStreams[Delta]
 """Deltas of all completions of one request, each with its completion's index."""
 Event = Mapping[str, Any] | str
 """The data of a server-sent event. An object's `type`, if it has one, is the event's name."""
 _LINE_END_ESCAPES = {ord(end): f"\\u{ord(end):04x}" for end in "\u0085\u2028\u2029"}
 """Escapes for characters that `str.splitlines` treats as line ends but server-sent events do not."""
+_to_json = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":")).encode
 
 
 class Renderer(Protocol):
@@ -52,6 +53,7 @@ class ChoicesRenderer:
         self._frame = {**self._head, "object": api.chunk_object} | (
             {"usage": None} if api.request.include_usage else {}
         )
+        self._prefix = _to_json(self._frame).removesuffix("}") + ',"choices":['
 
     def render(self, deltas: Sequence[Sequence[Delta]], stats: RequestStats) -> Mapping[str, Any]:
         choices = [self._api.make_choice(index, own) for index, own in enumerate(deltas)]
@@ -59,10 +61,10 @@ class ChoicesRenderer:
 
     def open(self, num_choices: int) -> Iterator[Event]:
         choices = (choice for index in range(num_choices) for choice in self._api.make_opening_chunks(index))
-        return ({**self._frame, "choices": [choice]} for choice in choices)
+        return map(self._encode_chunk, choices)
 
     def push(self, index: int, delta: Delta) -> Iterator[Event]:
-        return ({**self._frame, "choices": [choice]} for choice in self._api.make_chunks(index, delta))
+        return map(self._encode_chunk, self._api.make_chunks(index, delta))
 
     def close(self, stats: RequestStats) -> Iterator[Event]:
         if self._api.request.include_usage:
@@ -71,6 +73,9 @@ class ChoicesRenderer:
 
     def fail(self, failure: HttpError) -> Iterator[Event]:
         yield failure.body
+
+    def _encode_chunk(self, choice: Mapping[str, Any]) -> str:
+        return f"{self._prefix}{_to_json(choice)}]}}"
 
 
 async def render_body(
@@ -91,15 +96,17 @@ async def render_body(
 async def stream_events(
     renderer: Renderer, num_choices: int, deltas: IndexedDeltas, stats: RequestStats, *, first: tuple[int, Delta]
 ) -> AsyncIterator[str]:
-    """Server-sent events of all completions. An error is sent as an event, because the status is already sent."""
-    for event in renderer.open(num_choices):
-        yield _encode_event(event)
+    """Server-sent events of all completions. Those that are ready together are one string, because each string is a
+    message to the proxy. An error is sent as an event, because the status is already sent."""
+    ready = [*map(_encode_event, renderer.open(num_choices))]
     try:
         async with aclosing(deltas):
             item: tuple[int, Delta] | None = first
             while item is not None:
-                for event in renderer.push(*item):
-                    yield _encode_event(event)
+                ready += map(_encode_event, renderer.push(*item))
+                if ready and not deltas.is_ready:
+                    yield "".join(ready)
+                    ready.clear()
                 item = await anext(deltas, None)
         last = renderer.close(stats)
     except ClientDisconnectedError:
@@ -108,8 +115,7 @@ async def stream_events(
     except Exception as error:
         failure = to_http_error(error)
         stats.status, last = failure.status, renderer.fail(failure)
-    for event in last:
-        yield _encode_event(event)
+    yield "".join([*ready, *map(_encode_event, last)])
 
 
 def _make_usage(stats: RequestStats) -> dict[str, int]:
@@ -122,6 +128,8 @@ def _make_usage(stats: RequestStats) -> dict[str, int]:
 
 def _encode_event(event: Event) -> str:
     if isinstance(event, str):
-        return f"data: {event}\n\n"
-    text = json.dumps(event, ensure_ascii=False, separators=(",", ":")).translate(_LINE_END_ESCAPES)
-    return f"event: {event['type']}\ndata: {text}\n\n" if "type" in event else f"data: {text}\n\n"
+        text = f"data: {event}\n\n"
+    else:
+        name = f"event: {event['type']}\n" if "type" in event else ""
+        text = f"{name}data: {_to_json(event)}\n\n"
+    return text if text.isascii() else text.translate(_LINE_END_ESCAPES)

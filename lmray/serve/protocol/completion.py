@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from transformers import PreTrainedTokenizerBase
+from transformers import PreTrainedTokenizerBase, TokenizersBackend
 
 from lmray.data.chat.control_tokens import get_control_tokens
 from lmray.data.detokenize import CompletionText, Detokenizer
@@ -161,10 +161,16 @@ class CompletionBuilder:
 def _find_hidden_ids(tokenizer: PreTrainedTokenizerBase, markers: Collection[str]) -> frozenset[int]:
     """The control tokens, other than the `markers` that a parser needs."""
     hidden = get_control_tokens(tokenizer).hidden_ids
+    if not markers:
+        return hidden
     kept = {token_id for token_id, token in tokenizer.added_tokens_decoder.items() if token.content in markers}
     return hidden - kept if kept else hidden
 
 
 def _make_decoder(tokenizer: PreTrainedTokenizerBase, hidden: Collection[int] = ()) -> Callable[[list[int]], str]:
+    own: Any = type(tokenizer)
+    if (own.decode, own._decode) == (TokenizersBackend.decode, TokenizersBackend._decode):
+        decode = tokenizer.backend_tokenizer.decode  # what these two call, after converting their arguments
+        return lambda ids: decode([token_id for token_id in ids if token_id not in hidden], skip_special_tokens=False)
     options = {"skip_special_tokens": False, "clean_up_tokenization_spaces": False}
     return lambda ids: str(tokenizer.decode([token_id for token_id in ids if token_id not in hidden], **options))
