@@ -17,6 +17,7 @@ from lmray.serve.fleet.fleet import Fleet, Replicas
 from lmray.serve.http.admin import add_admin_routes
 from lmray.serve.http.audit import add_audit
 from lmray.serve.http.gateway import make_routed_app
+from lmray.serve.http.quotas import RateLimiters
 from lmray.serve.http.routed_model import ModelTokenizers, RoutedModel
 from lmray.serve.http.routing import ModelRouter
 from lmray.serve.http.settings import GatewaySettings
@@ -55,7 +56,7 @@ def build_endpoint_app(models: Sequence[ModelReplicas]) -> FastAPI:
     ]
     _load_all(routed)
     router = ModelRouter(routed, fine_tuned)
-    app = make_routed_app(router)
+    app = make_routed_app(router, RateLimiters(plan.keys, store=store, endpoint=plan.endpoint))
     monitoring.add_to(app, router)
     add_admin_routes(app, list(zip(fleets, plans, strict=True)), monitoring.drift)
     add_audit(app, store, plan.endpoint)  # last: its middleware must be the outermost
