@@ -48,8 +48,8 @@ class Monitoring:
     def add_to(self, app: FastAPI, fleet: Fleet | ModelRouter) -> None:
         """Registers the collectors with an app from `make_app`."""
         metrics: GatewayMetrics = app.state.metrics
-        replica_metrics = ReplicaMetrics(fleet.stats)
+        replica_metrics = ReplicaMetrics(fleet.stats, models=[model.name for model in app.state.router.models])
         metrics.add(replica_metrics, replica_metrics.refresh)
         metrics.add(self._evaluations, self._evaluations.refresh)
         if self.drift is not None:
-            metrics.add(self.drift)
+            metrics.add(self.drift, self.drift.poll)

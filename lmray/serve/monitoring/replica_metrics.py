@@ -5,6 +5,7 @@ Each has its own series: a sum would drop when a replica stops, which Prometheus
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -51,9 +52,10 @@ STAT_READERS: dict[str, Callable[[Stats], float | None]] = {
 class ReplicaMetrics(Collector):
     """Exports the latest stats of all replicas."""
 
-    def __init__(self, fetch: Callable[[], Awaitable[Sequence[Stats]]]):
-        """`fetch` returns the stats of every replica, must be fast, and may raise LmrayError."""
-        self._fetch = fetch
+    def __init__(self, fetch: Callable[[], Awaitable[Sequence[Stats]]], *, models: Sequence[str] = ()):
+        """`fetch` returns the stats of every replica, must be fast, and may raise LmrayError. `models`: the names
+        of the base models."""
+        self._fetch, self._models = fetch, models
         self._stats: Sequence[Stats] = []
 
     async def refresh(self) -> None:
@@ -66,6 +68,8 @@ class ReplicaMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         yield build_family("lmray_serve_replicas", (), [((), len(self._stats))])
+        counts = Counter(stats.get("model") for stats in self._stats)
+        yield build_family("lmray_serve_model_replicas", ["model"], [((name,), counts[name]) for name in self._models])
         for name, read in STAT_READERS.items():
             values = [((str(stats.get("replica", index)),), read(stats)) for index, stats in enumerate(self._stats)]
             yield build_family(name, ["replica"], [(labels, value) for labels, value in values if value is not None])
