@@ -15,6 +15,8 @@ SETTINGS = {
     "model": None,  # needs a model
     "python": {"function": "tests.unit.rewards.functions:number_of_words"},
     "regex": {"pattern": "red"},
+    "string_check": {"reference": "red"},
+    "text_similarity": {"reference": "red"},
 }
 
 
