@@ -6,7 +6,7 @@ import math
 import re
 import unicodedata
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count, islice
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ import numpy as np
 from lmray.config import Document
 from lmray.config.reader import parse_value
 from lmray.config.writer import Scaffold, fill_template, to_inline_yaml
+from lmray.data.base import Example
 from lmray.data.chat.template import add_template_shims
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.group_ids import hash_prompt
@@ -138,19 +139,25 @@ def draft_data(sources: Sequence[str], model: str) -> DataDraft:
     ]
     section, resolved = _resolve_model(examples, model, found, on_gpu=on_gpu)
     values: dict[str, Any] = {"model": section, "gpus": int(on_gpu), "sources": list(map(format_source, specs))}
-    values |= {
-        "method": "sft" if examples.has_chats else "pretrain",
-        "max_length": measure_max_length(examples, resolved),
-    }
-    values["packing"] = len(examples.train) >= MIN_PACKED_EXAMPLES
-    num_generated = examples.findings.get("generated", 0)
-    values["split"] = choose_eval_split(len(examples.train) - num_generated)
-    real = (example for example in examples.train if read_parents(example.columns) is None)
-    values["by_prompt"] = len({hash_prompt(example, None) for example in islice(real, SAMPLE_SIZE)}) > 1
+    values |= {"method": "sft" if examples.has_chats else "pretrain", **choose_data_settings(examples, resolved)}
     values["held_out"] = [format_source(source) for source in specs if _has_splits(source)]
-    if num_generated and not render_eval(values):
+    if examples.findings.get("generated") and not render_eval(values):
         notes.append("warning    no validation set: the rows are model-generated; name a file of real rows too")
     return DataDraft(specs, examples, values, tuple(notes))
+
+
+def choose_data_settings(
+    examples: DatasetSplits, model: ResolvedModel, *, measured: Sequence[Example] | None = None
+) -> dict[str, Any]:
+    """`max_length`, `packing`, and the validation set's `split` and `by_prompt`. `measured`: the conversations whose
+    lengths count, if not the training examples."""
+    real = (example for example in examples.train if read_parents(example.columns) is None)
+    return {
+        "max_length": measure_max_length(examples if measured is None else replace(examples, train=measured), model),
+        "packing": len(examples.train) >= MIN_PACKED_EXAMPLES,
+        "split": choose_eval_split(len(examples.train) - examples.findings.get("generated", 0)),
+        "by_prompt": len({hash_prompt(example, None) for example in islice(real, SAMPLE_SIZE)}) > 1,
+    }
 
 
 def derive_name(source: str) -> str:
