@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, Literal
 
 PREFIX, SHARED = "lmray.", "shared"
 WAIT_PREFIX, DEQUEUED_MESSAGE, PLACED_MESSAGE = "waits for ", "its turn has come", "its resources are available"
@@ -18,6 +18,10 @@ WAIT_PREFIX, DEQUEUED_MESSAGE, PLACED_MESSAGE = "waits for ", "its turn has come
 _COUNTS = ("workers", "most", "cpus", "gpus", "parts")
 MAX_ADDED_NODES = 256
 """Cap on an autoscaler's nodes of one type; KubeRay's own limit may be two billion."""
+Placement = Literal["auto", "shared", "reserved"]
+"""Whether a job that an endpoint submits shares the machine with its replicas; see `shares_machine`."""
+SHARED_VARIABLE = "LMRAY_SHARED_MACHINE"
+"""Set in such a job: it waits for other jobs but not for endpoints, and its driver is its worker."""
 
 
 @dataclass(frozen=True)
@@ -187,6 +191,15 @@ def find_wait_reason(
     if not waiting and (free.take(request) or cluster.has_unknown_node_types):
         return None
     return WaitReason(_describe_shortage(request, free), waiting)
+
+
+def shares_machine(placement: Placement, request: ResourceRequest, cluster: Cluster) -> bool:
+    """Whether a job runs beside the replicas without a reservation. By default it does where they may hold all that it
+    could reserve, for good: on a single machine, unless that has GPUs to share out."""
+    nodes = cluster.list_possible_nodes()
+    if placement != "auto" or len(nodes) != 1:
+        return placement == "shared"
+    return request.most == 1 and request.count_workers(nodes[0]) > 0 and (not request.gpus or nodes[0].gpus <= 1)
 
 
 def explain_misfit(request: ResourceRequest, cluster: Cluster) -> str | None:

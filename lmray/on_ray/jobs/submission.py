@@ -21,21 +21,23 @@ import yaml
 from ray.job_submission import JobDetails, JobSubmissionClient, JobType
 
 import lmray
+from lmray.audit.log import ACTOR_VARIABLE, get_default_actor
 from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, did_you_mean
 from lmray.job import Job
-from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
 from lmray.on_ray.jobs.admission import check_cluster
 from lmray.on_ray.jobs.client import connect, convert_api_errors, start_job
 from lmray.on_ray.jobs.supervisor import DEFAULT_RETRIES, RETRIES_KEY
+from lmray.on_ray.uploads import make_job_environment
 from lmray.scheduling.queue import make_request
 from lmray.storage.files import sha256_json
 
 ENTRYPOINT = "exec python -m lmray run job.yaml --json"
 STOP_WAIT_S = 120
 """Time for a stopped job to save and exit before it is killed; Ray's default is 3."""
+JOB_VARIABLES = {"RAY_JOB_STOP_WAIT_TIME_S": str(STOP_WAIT_S), "PYTHONUTF8": "1"}
 POLL_S = 1.0
 ENDED = ("succeeded", "failed", "stopped")
 MAX_MISSED_POLLS = 10
@@ -115,7 +117,7 @@ def submit(
     """Queues `job` on the cluster at `address`, or returns its active run. `restart` (formerly `anew`): archive an
     earlier run of this name and start from scratch. `retries`: restarts of a driver that dies, as when killed.
 
-    Uploads the resolved job and this package, never data or environment variables. Raises RemoteError for an
+    Uploads the resolved job, its plug-ins and lmray, never data or environment variables. Raises RemoteError for an
     unreachable or outdated cluster, CapacityError if the job can never fit, ConfigError for a missing relative path."""
     job = make_paths_absolute(job, folder=Path.cwd())
     client = connect(address)
@@ -130,8 +132,12 @@ def submit(
     with tempfile.TemporaryDirectory() as folder:
         text = yaml.safe_dump(dump(job), allow_unicode=True, sort_keys=False)
         (Path(folder) / "job.yaml").write_text(text, encoding="utf-8")
-        variables = {"RAY_JOB_STOP_WAIT_TIME_S": str(STOP_WAIT_S), "PYTHONUTF8": "1"}
-        environment = {"working_dir": folder, **make_package_environment(), "env_vars": variables}
+        variables = JOB_VARIABLES | {ACTOR_VARIABLE: get_default_actor()}
+        environment = {
+            "working_dir": folder,
+            **make_job_environment(job, working_dir=Path(folder)),
+            "env_vars": variables,
+        }
         try:
             with convert_api_errors(client.get_address()):
                 start_job(client, entrypoint=command, submission_id=run_id, runtime_env=environment, metadata=metadata)

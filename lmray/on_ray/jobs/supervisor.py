@@ -27,12 +27,14 @@ from lmray.on_ray.jobs.enqueue import QueueEntry, join_queue
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.scheduling.queue import (
     DEQUEUED_MESSAGE,
+    SHARED_VARIABLE,
     WAIT_PREFIX,
     Cluster,
     ResourceRequest,
     describe_capacity,
     explain_misfit,
     find_wait_reason,
+    parse_request,
 )
 from lmray.units import human_seconds
 
@@ -83,6 +85,8 @@ def supervise_driver(
         logger.warning(f"starting without waiting in the queue: {error}")
     else:
         await_turn(QueuePosition(entry.request, lambda: _poll(current.id, entry)))
+    if SHARED_VARIABLE in os.environ:
+        _leave_cluster(parse_request(current.metadata) or ResourceRequest())
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # as in a shell's background job
         signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGUSR1, _forward_signal)
@@ -90,6 +94,13 @@ def supervise_driver(
         signal.signal(signal.SIGUSR1, signal.SIG_DFL)
         child.send(Started(current.id, "", current.retries, saves_on_stop=False, is_signaled_directly=True))
         yield child.attempt
+
+
+def _leave_cluster(request: ResourceRequest) -> None:
+    """Makes the driver run its job on this machine, as if there were no cluster."""
+    os.environ.pop("RAY_ADDRESS", None)
+    if not request.gpus:
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
 
 
 class QueuePosition:
@@ -161,7 +172,11 @@ def _poll(id: str, entry: QueueEntry) -> tuple[Sequence[ResourceRequest | None],
             return json.load(response)
 
     cluster = Cluster(parse_nodes(fetch(NODES_PATH)), entry.autoscaler.node_types, entry.autoscaler.is_autoscaled)
-    return list_requests_ahead(id, fetch(JOBS_PATH), now_ms=time.time() * 1000), cluster
+    jobs = fetch(JOBS_PATH)
+    if SHARED_VARIABLE in os.environ:  # such jobs take turns on one machine
+        jobs = [job for job in jobs if (job["metadata"] or {}).get("lmray.kind") != "serve"]
+        cluster = Cluster(tuple(sorted(cluster.nodes, key=lambda node: (node.gpus, node.cpus))[-1:]))
+    return list_requests_ahead(id, jobs, now_ms=time.time() * 1000), cluster
 
 
 _DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
