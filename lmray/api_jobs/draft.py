@@ -1,0 +1,157 @@
+"""Makes the training job of a request. A value comes from the request, else from the template, else it is chosen from
+the data as by `lmray new train`."""
+
+from __future__ import annotations
+
+import json
+import math
+import tempfile
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from lmray.api_jobs.sources import make_source
+from lmray.cli.preflight import check_train
+from lmray.config.tree import get_value, merge
+from lmray.data.batching.preference_pairs import ChosenRejected
+from lmray.data.images.reader import has_image_processor
+from lmray.data.prompt_completion import apply_plain_template
+from lmray.job import TrainJob, load
+from lmray.job.hyperparameters import BATCH_SIZE, Hyperparameters, choose_hyperparameters
+from lmray.models.loading.load import load_config
+from lmray.models.loading.source import find_job_model
+from lmray.models.rope import get_max_positions
+from lmray.serve.fine_tuning.record import FineTuningRecord
+from lmray.train.planning.prepare import read_job_examples
+from lmray.train.scaffold import choose_data_settings, choose_schedule
+
+Tree = dict[str, Any]
+MAX_EVAL_PROMPTS = 64
+"""Default number of validation prompts of `reinforcement`, each of which costs sampled completions."""
+EVALUATION_FIELDS = ("eval_steps", "early_stopping_patience", "load_best_model_at_end")
+
+
+@dataclass(frozen=True)
+class JobDraft:
+    """A training job for a request."""
+
+    tree: Tree
+    job: TrainJob
+    hyperparameters: Tree
+    """The request's, with a number for each `auto`."""
+    notes: list[str]
+    """What was chosen and why."""
+    warnings: list[str]
+
+
+def draft_job(record: FineTuningRecord, sources: Mapping[str, str], *, storage: str, cluster: bool) -> JobDraft:
+    """`sources`: the locations of the request's files. Raises what `lmray check` raises."""
+    requested = {name: value for name, value in record.request.requested.items() if value not in ("auto", "default")}
+    tree = _add_data_settings(_make_first_tree(record, sources, storage), requested)
+    first = _load(merge({"train": {"per_device_train_batch_size": 1}}, tree))
+    report = check_train(first, cluster=cluster, examples=0, trial=True).value
+    tree, batch_size = _add_batch(tree, first, requested.get("batch_size"), report["preflight"]["max_micro_batch"])
+    chosen = choose_hyperparameters(report["data"]["rows"], report["data"]["eval_examples"], batch_size=batch_size)
+    tree, notes = _add_schedule(tree, chosen, requested)
+    job, warnings = _load(tree), list[str]()
+    resolved = {"n_epochs": math.ceil(job.train.num_train_epochs), "batch_size": batch_size}
+    resolved["learning_rate_multiplier"] = requested.get("learning_rate_multiplier", 1)
+    if record.request.method.type == "dpo":
+        resolved["beta"] = getattr(job.method, "beta")  # noqa: B009  a field of Dpo only
+    if record.request.method.type == "reinforcement":
+        resolved["compute_multiplier"] = requested.get("compute_multiplier", 1)
+        resolved["eval_interval"] = job.train.eval_steps or "auto"
+        resolved["eval_samples"] = min(job.evaluate.max_examples or math.inf, report["data"]["eval_examples"]) or "auto"
+    if batch_size != requested.get("batch_size", batch_size):
+        warnings.append(f"batch_size is {batch_size}, so that the workers get equal shares")
+    if job.method.name == "pretrain":
+        warnings.append("the rows are plain text, not prompts with completions: the model learns to continue it")
+    return JobDraft(tree, job, resolved, notes, warnings)
+
+
+def _load(tree: Tree) -> TrainJob:
+    """As `lmray run` will. All component names in `tree` are the template's or this module's."""
+    with tempfile.TemporaryDirectory() as folder:
+        (path := Path(folder) / "job.yaml").write_text(json.dumps(tree, ensure_ascii=False), encoding="utf-8")
+        return load(path)
+
+
+def _make_first_tree(record: FineTuningRecord, sources: Mapping[str, str], storage: str) -> Tree:
+    """The template with the names, the files and the method's settings."""
+    request, requested = record.request, record.request.requested
+    data: Tree = {"train": [make_source(sources["training_file"], request)], "eval": {"split": 0.5}}
+    if "validation_file" in sources:
+        data["eval"] = {"sources": [make_source(sources["validation_file"], request)]}
+    data |= {"bad_rows": request.lmray.bad_rows} if request.lmray.bad_rows else {}
+    method: Tree = {"beta": requested["beta"]} if requested.get("beta", "auto") != "auto" else {}
+    if (settings := request.method.reinforcement) is not None:
+        grader = {"name": settings.grader.type, **settings.grader.model_dump(exclude={"name", "type"})}
+        method["rewards"] = [grader, *record.template["method"].get("rewards", ())]
+    names = {"kind": "train", "name": record.run_name, "storage": storage}
+    changes = {"data": data, "method": method, "train": {"seed": record.seed}}
+    return names | merge(record.template, changes) | {"output": {"artifact": record.model_ref.artifact}}
+
+
+def _add_data_settings(tree: Tree, requested: Tree) -> Tree:
+    """Adds the validation split, the sequence length, packing, and the evaluation."""
+    job = _load(tree)
+    model, rollouts, has_split = find_job_model(job), job.method.rollout_config, "split" in tree["data"]["eval"]
+    whole = job.model_copy(update={"data": job.data.model_copy(update={"eval": None})}) if has_split else job
+    examples = read_job_examples(whole, takes_images=has_image_processor(model.folder))
+    sides = ChosenRejected(examples.train) if job.method.data_kind == "pairs" else None
+    settings = choose_data_settings(examples, apply_plain_template(model, examples), measured=sides)
+    data, defaults = dict(tree["data"]), {"data": {"max_length": settings["max_length"]}}
+    if has_split:
+        data["eval"] = settings["split"] and {"split": settings["split"], "by_prompt": settings["by_prompt"]}
+    if "batch_size" in requested:  # it counts examples
+        data["packing"] = False
+    if job.method.name == "sft":
+        defaults["data"]["packing"] = settings["packing"]
+        tree = tree if examples.has_chats else tree | {"method": {"name": "pretrain"}}
+    if rollouts is None:
+        return merge(defaults | {"evaluate": {"tasks": ["loss"] if data["eval"] else []}}, tree | {"data": data})
+    length = settings["max_length"] + rollouts.max_tokens
+    defaults["data"]["max_length"] = min(length, get_max_positions(load_config(model.folder)) or length)
+    count = max(2, round(rollouts.num_generations * requested.get("compute_multiplier", 1)))
+    changes: Tree = {"method": {"num_generations": count}}
+    changes |= {"evaluate": {"max_examples": requested["eval_samples"]}} if "eval_samples" in requested else {}
+    return merge(merge(defaults | {"evaluate": {"max_examples": MAX_EVAL_PROMPTS}}, tree | {"data": data}), changes)
+
+
+def _add_batch(tree: Tree, job: TrainJob, batch_size: int | None, max_micro_batch: int | None) -> tuple[Tree, int]:
+    """Adds the micro-batch size and the gradient accumulation; also returns the examples per step. A step of
+    `reinforcement` trains on all completions of its prompts."""
+    workers, rollouts, own = job.resources.workers.max, job.method.rollout_config, tree["train"]
+    limit = own.get("per_device_train_batch_size")
+    if batch_size is None and rollouts is not None:
+        batch_size = rollouts.num_prompts if "num_questions" in job.method.model_fields_set else BATCH_SIZE
+    elif batch_size is None:
+        is_set = limit is not None or "gradient_accumulation_steps" in own
+        batch_size = workers * (limit or 1) * job.train.gradient_accumulation_steps if is_set else BATCH_SIZE
+    share = math.ceil(batch_size / workers)
+    sequences = share * (rollouts.num_trained if rollouts else 1)
+    limit = limit or choose_schedule(1, max_micro_batch, on_gpu=job.resources.gpus_per_worker > 0)["rows"]
+    micro_batch = max(size for size in range(1, limit + 1) if sequences % size == 0)
+    train = {"per_device_train_batch_size": micro_batch, "gradient_accumulation_steps": sequences // micro_batch}
+    method = {"num_prompts": share * workers} if rollouts else {}
+    return merge(tree, {"train": train, "method": method}), share * workers
+
+
+def _add_schedule(tree: Tree, chosen: Hyperparameters, requested: Tree) -> tuple[Tree, list[str]]:
+    """Adds the learning rate, the epochs and early stopping; also returns the reasons for what was chosen."""
+    own = dict(tree["train"])
+    if "n_epochs" in requested:
+        own |= {"num_train_epochs": requested["n_epochs"], "max_steps": None}
+    if "eval_interval" in requested:
+        own["eval_steps"] = requested["eval_interval"]
+    if own.get("max_steps") or "num_train_epochs" in own:  # a given length is trained in full
+        chosen = replace(chosen, early_stopping_patience=None, load_best_model_at_end=False)
+    names = ("learning_rate", "num_train_epochs", *(EVALUATION_FIELDS if get_value(tree, ("data", "eval")) else ()))
+    auto = {name: value for name in names if name not in own and (value := getattr(chosen, name))}
+    if own.get("max_steps"):
+        auto.pop("num_train_epochs", None)
+    train = auto | own
+    train["learning_rate"] *= requested.get("learning_rate_multiplier", 1)
+    notes = [f"auto: {name} {value}: {chosen.reasons[name]}" for name, value in auto.items() if name in names[:-1]]
+    return tree | {"train": train}, notes

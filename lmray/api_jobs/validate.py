@@ -1,0 +1,89 @@
+"""Validation of a fine-tuning job: `lmray check` on the training job that its request describes.
+
+As a program, `validate STORE ENDPOINT`, it reads a record from stdin and prints the result.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from collections.abc import Iterator
+from importlib import import_module
+from itertools import islice
+from typing import Any
+
+from lmray.api_jobs.inputs import JobInputs
+from lmray.cli.output import clean_stdout, configure_streams
+from lmray.cli.preflight import check_train
+from lmray.errors import LmrayError, RemoteError
+from lmray.serve.fine_tuning.record import FineTuningRecord, JobError, Validation
+from lmray.storage.store import open_store
+
+NUM_EXAMPLES, NUM_HELD_OUT, MAX_HELD_OUT_CHARS = 3, 50, 20_000
+MAX_MESSAGE_CHARS = 8000
+WARNING_LABELS = ("warning", "unused")
+"""Labels of the check's lines that a client must not overlook."""
+HIDDEN_LABELS = ("machines", "disk")
+
+
+def validate(record: FineTuningRecord, location: str, endpoint: str, cluster: bool) -> Validation:
+    """Loads torch. `cluster`: plans for the cluster's nodes. Raises only if the cluster or the store fails."""
+    inputs = JobInputs(record, open_store(location), endpoint, cluster=cluster)
+    try:
+        draft = import_module("lmray.api_jobs.draft").draft_job(
+            record, inputs.sources, storage=location, cluster=cluster
+        )
+        report = check_train(draft.job, cluster=cluster, examples=NUM_EXAMPLES)
+    except RemoteError:
+        raise
+    except LmrayError as error:
+        param, message = inputs.find_param(str(error)), inputs.redact(str(error))[:MAX_MESSAGE_CHARS]
+        return Validation(error=JobError(code=f"invalid_{param or 'job'}", message=message, param=param))
+    lines, warnings = list(draft.notes), list(draft.warnings)
+    for label, text in _split_lines(report.lines):
+        if label not in HIDDEN_LABELS:
+            line = inputs.redact(text if label == "warning" else f"{label}: {text}")[:MAX_MESSAGE_CHARS]
+            (warnings if label in WARNING_LABELS else lines).append(line)
+    return Validation(
+        job=draft.tree,
+        report=_redact_tree(json.loads(json.dumps(report.value, default=str)), inputs),
+        lines=lines,
+        warnings=warnings,
+        hyperparameters=draft.hyperparameters,
+        held_out=list(islice(_read_held_out(draft.job, inputs), NUM_HELD_OUT)),
+    )
+
+
+def _split_lines(lines: list[str]) -> Iterator[tuple[str, str]]:
+    """The label and the text of each of the check's lines, with its indented continuation."""
+    for line in re.sub(r"\n +", "; ", "\n".join(lines)).splitlines():
+        yield line[:11].strip(), line[11:]
+
+
+def _redact_tree(value: Any, inputs: JobInputs) -> Any:
+    if isinstance(value, dict):
+        return {inputs.redact(key): _redact_tree(item, inputs) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_redact_tree(item, inputs) for item in value]
+    return inputs.redact(value) if isinstance(value, str) else value
+
+
+def _read_held_out(job: Any, inputs: JobInputs) -> Iterator[dict[str, Any]]:
+    """The validation rows that can be sent as a chat request."""
+    for example in import_module("lmray.train.planning.prepare").prepare_training(job).examples.eval:
+        if example.messages and not example.images and example.num_chars <= MAX_HELD_OUT_CHARS:
+            prompt = {"messages": list(example.prompt), "tools": example.tools}
+            yield {"where": inputs.redact(example.where), **prompt, "expected": example.completion}
+
+
+def main() -> None:
+    configure_streams()
+    location, endpoint = sys.argv[1:]
+    with clean_stdout(True):
+        validation = validate(FineTuningRecord.model_validate_json(sys.stdin.read()), location, endpoint, cluster=False)
+    print(validation.model_dump_json())
+
+
+if __name__ == "__main__":
+    main()

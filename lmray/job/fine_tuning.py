@@ -1,0 +1,37 @@
+"""The `fine_tuning` section of a serving job, which switches on OpenAI's files and fine-tuning API."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import Field, JsonValue, model_validator
+
+from lmray.config import Config
+from lmray.scheduling.queue import Placement
+
+MethodType = Literal["supervised", "dpo", "reinforcement"]
+"""OpenAI's names of the methods."""
+
+
+class FineTuning(Config):
+    """Fine-tuning as a service. `fine_tuning: {}` allows LoRA on every served model."""
+
+    base_models: tuple[str, ...] = ()
+    """The served models that may be fine-tuned, by their names in requests. Empty: all."""
+    job: dict[str, JsonValue] = Field(default_factory=dict)
+    """Template of the training jobs: any fields of one, or `extends: FILE`. A request supplies `name`, `storage`,
+    `output`, `data.train` and `data.eval`, and the served model its weights and chat format. What neither sets is
+    chosen as by `lmray new train`."""
+    by_method: dict[MethodType, dict[str, JsonValue]] = Field(default_factory=dict)
+    """Changes to the template for one method, like `{reinforcement: {method: {max_completion_length: 64}}}`."""
+    max_file_bytes: Annotated[int, Field(ge=1)] = 512 * 2**20
+    """Maximum size of an uploaded file."""
+    placement: Placement = "auto"
+    """`reserved`: a job waits for cores and GPUs that no replica holds. `shared`: it trains on the head node beside the
+    replicas, and reserves nothing. `auto`: `shared` for a single worker on a single machine with at most one GPU."""
+
+    @model_validator(mode="after")
+    def _check_kind(self):
+        if self.job.get("kind", "train") != "train":
+            raise ValueError(f"`job` is of kind `{self.job['kind']}`; hint: the template is a training job")
+        return self

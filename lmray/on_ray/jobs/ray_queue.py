@@ -1,0 +1,62 @@
+"""The `JobQueue` of a gateway: the Ray Jobs API of the cluster that it runs on."""
+
+from __future__ import annotations
+
+import shlex
+from functools import cached_property
+
+import ray
+from ray.job_submission import JobSubmissionClient
+
+import lmray
+from lmray.audit.log import ACTOR_VARIABLE
+from lmray.errors import RemoteError
+from lmray.on_ray import private
+from lmray.on_ray.cluster import read_cluster
+from lmray.on_ray.environment import make_package_environment
+from lmray.on_ray.jobs.client import RESPONSE_TIMEOUT_S, connect, convert_api_errors
+from lmray.on_ray.jobs.submission import JOB_VARIABLES
+from lmray.scheduling.queue import SHARED_VARIABLE, shares_machine
+from lmray.serve.teams.queue import Submission, SubmissionState
+
+STATES: dict[str, SubmissionState] = {"STOPPED": "stopped", "SUCCEEDED": "ended", "FAILED": "ended"}
+
+
+class RayQueue:
+    """Connects on first use."""
+
+    def submit(self, submission: Submission) -> None:
+        tags = {"lmray.kind": submission.kind, "lmray.name": submission.name, "lmray.version": lmray.__version__}
+        variables = JOB_VARIABLES | ({ACTOR_VARIABLE: submission.actor} if submission.actor else {})
+        if shares_machine(submission.placement, submission.request, read_cluster()):
+            variables[SHARED_VARIABLE] = "1"
+        try:
+            with convert_api_errors(self._client.get_address()):
+                self._client.submit_job(
+                    entrypoint=f"exec python {shlex.join(submission.arguments)}",
+                    submission_id=submission.id,
+                    runtime_env={**make_package_environment(), "env_vars": variables},
+                    metadata=tags | submission.request.to_metadata(),
+                )
+        except RemoteError:
+            if self.get_state(submission.id) == "unknown":
+                raise  # else another gateway was faster
+
+    def get_state(self, id: str) -> SubmissionState:
+        with convert_api_errors(self._client.get_address()):
+            response = private.request_dashboard(self._client, f"/api/jobs/{id}", timeout_s=RESPONSE_TIMEOUT_S)
+            if response.status_code == 404:
+                return "unknown"
+            response.raise_for_status()
+            return STATES.get(response.json()["status"], "active")
+
+    def stop(self, id: str) -> None:
+        with convert_api_errors(self._client.get_address()):
+            self._client.stop_job(id)
+
+    @cached_property
+    def _client(self) -> JobSubmissionClient:
+        address = private.read_dashboard_address(private.connect_gcs(ray.get_runtime_context().gcs_address))
+        if address is None:
+            raise RemoteError("the cluster", "has no Jobs API", hint="start its head with the dashboard")
+        return connect(f"http://{address}")

@@ -1,0 +1,132 @@
+"""What a client can do with fine-tuning jobs, apart from HTTP."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+from asyncio.subprocess import PIPE
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from lmray.errors import RemoteError, did_you_mean
+from lmray.serve.fine_tuning.plan import FineTuningPlan
+from lmray.serve.fine_tuning.record import FineTuningRecord, Validation
+from lmray.serve.fine_tuning.request import parse_fine_tuning_request
+from lmray.serve.protocol.failures import HttpError, RequestError, error_body
+from lmray.serve.teams.dispatcher import Repeat
+from lmray.serve.teams.service import Teams
+from lmray.storage.files import sha256_json
+
+CHECK_PROGRAM = "lmray.api_jobs.validate"
+CHECK_TIMEOUT_S = 600.0
+
+
+class FineTuningJobs:
+    """The fine-tuning jobs of an endpoint. All methods but `check` block, and raise RequestError and HttpError."""
+
+    def __init__(self, teams: Teams, plan: FineTuningPlan):
+        self._teams, self._plan, self._dispatcher = teams, plan, teams.add_dispatcher(FineTuningRecord)
+        self.records = self._dispatcher.records
+        self._check_lock = asyncio.Lock()
+
+    @property
+    def base_models(self) -> list[str]:
+        return list(self._plan.bases)
+
+    def make_record(self, team: str, body: Any, *, may_use: Callable[[str], bool] = bool) -> FineTuningRecord:
+        """The record of a new job, not stored yet. `may_use`: whether the key has access to a base model."""
+        request, allowed = parse_fine_tuning_request(body), list(filter(may_use, self._plan.bases))
+        if request.model not in allowed:
+            found, hint = f"`{request.model}` cannot be fine-tuned here", did_you_mean(request.model, allowed)
+            raise RequestError("model", found, allowed=", ".join(allowed) or "no model, with this key", hint=hint)
+        for param in ("training_file", "validation_file"):
+            id = getattr(request, param)
+            if id is not None and (purpose := self._teams.files.get(team, id, param).purpose) != "fine-tune":
+                raise RequestError(param, f"`{id}` has the purpose `{purpose}`", allowed="fine-tune")
+        if request.validation_file == request.training_file:
+            raise RequestError("validation_file", "is the training file", hint="omit it, and some rows are held out")
+        base = self._plan.bases[request.model]
+        return FineTuningRecord(
+            id=FineTuningRecord.make_id(),
+            team=team,
+            fingerprint=sha256_json(request.model_dump(mode="json")),
+            request=request,
+            template=dict(base.templates[request.method.type]),
+            placement=self._plan.placement,
+            max_adapter_bytes=base.max_adapter_bytes,
+        )
+
+    def create(self, record: FineTuningRecord, *, max_active: int | None, repeat: Repeat) -> FineTuningRecord:
+        """Stores and submits the job of `make_record`, or returns the one that the same request made before."""
+        record = record.log(f"Created fine-tuning job: {record.id}")
+        record = record.log(f"Validating training file: {record.request.training_file}")
+        admitted = self._dispatcher.admit(record, max_active=max_active, repeat=repeat)
+        self._teams.wake()
+        return admitted
+
+    def cancel(self, team: str, id: str) -> FineTuningRecord:
+        def change(record: FineTuningRecord) -> FineTuningRecord:
+            if record.status == "cancelled":
+                return record
+            return _require_unfinished(record).finish("cancelled", "The job was cancelled", stopping=True)
+
+        return self._update(team, id, change)
+
+    def pause(self, team: str, id: str) -> FineTuningRecord:
+        """The job saves a checkpoint and leaves the queue."""
+
+        def change(record: FineTuningRecord) -> FineTuningRecord:
+            if _require_unfinished(record).paused:
+                return record
+            return record.pause("The job was paused").replace(stopping=True)
+
+        return self._update(team, id, change)
+
+    def resume(self, team: str, id: str) -> FineTuningRecord:
+        """The job joins the end of the queue, and resumes from its last checkpoint."""
+
+        def change(record: FineTuningRecord) -> FineTuningRecord:
+            is_paused = _require_unfinished(record).paused
+            return record.replace(paused=False).log("The job was resumed") if is_paused else record
+
+        return self._update(team, id, change)
+
+    def read_validation(self, team: str, id: str) -> Validation | None:
+        """None until the job has been validated."""
+        stored = self._teams.store.get(self.records.get(team, id).get_validation_key(self._teams.endpoint))
+        return None if stored is None else Validation.model_validate_json(stored)
+
+    async def check(self, team: str, body: Any, *, may_use: Callable[[str], bool] = bool) -> Validation:
+        """Validates a request as its job would, without making one: in a child process, one at a time, and for this
+        machine. Raises like `make_record`, and RemoteError if the child fails."""
+        record = await self._teams.call(self.make_record, team, body, may_use=may_use)
+        command = (sys.executable, "-m", CHECK_PROGRAM, self._teams.store.location, self._teams.endpoint)
+        variables = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+        async with self._check_lock:
+            child = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, env=variables)
+            try:
+                output, _ = await asyncio.wait_for(
+                    child.communicate(record.model_dump_json().encode()), CHECK_TIMEOUT_S
+                )
+            except TimeoutError:
+                raise RemoteError("check", f"the check took longer than {CHECK_TIMEOUT_S:g} s") from None
+            finally:
+                with suppress(ProcessLookupError):
+                    child.send_signal(signal.SIGKILL)
+        if child.returncode:
+            raise RemoteError("check", f"the check ended with status {child.returncode}; it may lack memory")
+        return Validation.model_validate_json(output.splitlines()[-1])
+
+    def _update(self, team: str, id: str, change: Callable[[FineTuningRecord], FineTuningRecord]) -> FineTuningRecord:
+        record = self.records.update(team, id, change)
+        self._teams.wake()
+        return record
+
+
+def _require_unfinished(record: FineTuningRecord) -> FineTuningRecord:
+    if record.is_finished:
+        raise HttpError(400, error_body(f"`{record.id}` has already ended: {record.status}", code="job_finished"))
+    return record

@@ -1,0 +1,1 @@
+"""The routes for what teams own: files, fine-tuning jobs and batches."""
