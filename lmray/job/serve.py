@@ -16,6 +16,7 @@ from lmray.data.filters.base import TextFilter
 from lmray.engines.base import EngineConfig
 from lmray.job.base import Job
 from lmray.job.evaluate import EvaluateJob
+from lmray.job.fine_tuning import FineTuning
 from lmray.models.spec import ModelSpec
 from lmray.resources.spec import WHOLE_GPUS, Resources
 
@@ -93,6 +94,8 @@ class ServeJob(Job):
     resources: Annotated[Resources, WHOLE_GPUS] = Resources()
     monitor: EndpointMonitor = EndpointMonitor()
     """Drift detection and scheduled evaluations."""
+    fine_tuning: Annotated[FineTuning | None, OmitDefaultFromRunKey()] = None
+    """Offers OpenAI's files, fine-tuning and batch API. Empty: off."""
 
     @property
     def evaluations(self) -> tuple[ScheduledEvaluation, ...]:

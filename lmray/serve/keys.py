@@ -30,7 +30,7 @@ class TrainingQuota(Config):
     """Limits on what a key's team may have when the key creates more."""
 
     max_active_jobs: Limit = None
-    """Limit on the team's unfinished fine-tuning jobs and batches. Empty: none."""
+    """Limit on the team's unfinished fine-tuning jobs, and separately on its batches. Empty: none."""
     max_stored_bytes: Limit = None
     """Limit on the size of the team's files. Empty: none."""
 

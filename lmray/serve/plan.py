@@ -19,6 +19,7 @@ from lmray.job import EndpointMonitor
 from lmray.models.chat import DEFAULT_CHAT, ChatSettings
 from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.rope import RopeScaling
+from lmray.serve.fine_tuning.plan import FineTuningPlan
 from lmray.serve.keys import ApiKey
 from lmray.serve.models.compatibility import AdapterRequirements
 
@@ -75,6 +76,7 @@ class ServePlan:
     allowed_image_hosts: tuple[str, ...] = ()
     tokenizer_class: str | None = None
     """The class that `AutoTokenizer` picked in the preflight, with which the gateway loads it without torch."""
+    fine_tuning: FineTuningPlan | None = None
 
     @property
     def adapter_requirements(self) -> AdapterRequirements:
@@ -85,7 +87,7 @@ class ServePlan:
     def for_engines(self) -> ServePlan:
         """The plan for engine replicas: without gateway-only settings such as the keys."""
         reset: dict[str, Any] = {"keys": (), "admin_keys": (), "filters": (), "merged": {}, "page": True}
-        reset |= {"separate_reasoning": False, "allowed_image_hosts": ()}
+        reset |= {"separate_reasoning": False, "allowed_image_hosts": (), "fine_tuning": None}
         return replace(self, **reset, limits=HttpLimits(), monitor=EndpointMonitor(), min_replicas=1)
 
     @property

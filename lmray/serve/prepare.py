@@ -18,6 +18,7 @@ from lmray.errors import CapacityError, ConfigError, LmrayError
 from lmray.job import ScheduledEvaluation, ServeJob
 from lmray.job.serve import SingleModelJob
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
+from lmray.serve.fine_tuning.plan import ServedBase, plan_fine_tuning
 from lmray.serve.keys import ADMIN_FIELD, ApiKey, check_exposure, read_keys
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ServePlan
@@ -43,7 +44,10 @@ def prepare_models(
             plans[name] = _prepare_model(one, name, settings)
     if not is_running:
         check_evaluations(job)
-    return plans
+    pairs = zip(job.split().values(), plans.values(), strict=True)
+    served = [ServedBase(plan.model_name, one, plan.revision, plan.adapter_requirements) for one, plan in pairs]
+    fine_tuning = job.fine_tuning and plan_fine_tuning(job.fine_tuning, served)
+    return {name: replace(plan, fine_tuning=fine_tuning) for name, plan in plans.items()}
 
 
 def prepare_endpoint(job: ServeJob, *, is_running: bool = False) -> ServePlan:

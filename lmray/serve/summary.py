@@ -32,6 +32,8 @@ def describe_endpoint(job: ServeJob, plan: ServePlan) -> tuple[dict[str, Any], l
     if job.evaluations:
         schedules = (f"{entry.job.name} every {entry.every_hours:g} h" for entry in job.evaluations)
         lines.append(f"evaluates  {', '.join(schedules)}")
+    if (tuning := plan.fine_tuning) is not None:
+        lines.append(f"fine-tunes {', '.join(tuning.bases)}, from files of up to {human_bytes(tuning.max_file_bytes)}")
     return {"evaluations": [entry.job.name for entry in job.evaluations], "keys": len(plan.keys)}, lines
 
 

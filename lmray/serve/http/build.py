@@ -21,12 +21,14 @@ from lmray.serve.http.quotas import RateLimiters
 from lmray.serve.http.routed_model import ModelTokenizers, RoutedModel
 from lmray.serve.http.routing import ModelRouter
 from lmray.serve.http.settings import GatewaySettings
+from lmray.serve.http.teams.build import add_fine_tuning
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.models.fine_tuned_catalog import FineTunedCatalog
 from lmray.serve.models.tokenizers import AdapterTokenizers
 from lmray.serve.monitoring.monitor import Monitoring
 from lmray.serve.plan import ServePlan, check_out
+from lmray.serve.teams.queue import JobQueue
 from lmray.storage.store import Store, open_store
 
 
@@ -42,8 +44,9 @@ class ModelReplicas:
     """Concurrent completions per request."""
 
 
-def build_endpoint_app(models: Sequence[ModelReplicas]) -> FastAPI:
-    """The app with its API, monitoring and admin routes, in front of `models`. No replica is called."""
+def build_endpoint_app(models: Sequence[ModelReplicas], *, queue: JobQueue | None = None) -> FastAPI:
+    """The app with its API, monitoring and admin routes, in front of `models`. No replica is called. `queue`
+    runs the jobs of an endpoint with `fine_tuning`."""
     plans = [model.plan for model in models]
     plan, store = plans[0], open_store(plans[0].store, retry=None)
     canaries, monitoring = Canaries(store, plan.endpoint), Monitoring(models[0].replicas, plan, None, store)
@@ -59,6 +62,7 @@ def build_endpoint_app(models: Sequence[ModelReplicas]) -> FastAPI:
     app = make_routed_app(router, RateLimiters(plan.keys, store=store, endpoint=plan.endpoint))
     monitoring.add_to(app, router)
     add_admin_routes(app, list(zip(fleets, plans, strict=True)), monitoring.drift)
+    add_fine_tuning(app, plan, store, queue)
     add_audit(app, store, plan.endpoint)  # last: its middleware must be the outermost
     return app
 
