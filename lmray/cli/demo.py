@@ -136,7 +136,7 @@ def _serve_and_query(job: ServeJob, adapter: str) -> None:
     from lmray.on_ray.serve.endpoint import serve
 
     with connect_ray(job), serve(job) as service:
-        for model in (job.model.source, adapter):
+        for model in (job.split()[""].model.source, adapter):
             print_stderr(f"  {model}: {_query(service.url, model)}")
 
 

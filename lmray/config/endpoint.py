@@ -12,6 +12,9 @@ from lmray.config.base import Config
 
 Seconds = Annotated[float, Field(gt=0)]
 _HOST = re.compile(r"([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?", re.ASCII)
+_ROUTE_PREFIX = re.compile(r"/|(/[A-Za-z0-9][\w.-]*)+", re.ASCII)
+ROUTE_SEGMENTS = ("admin", "console", "health", "load", "metrics", "openapi.json", "ready", "v1")
+"""The first segments of an endpoint's own routes."""
 
 
 class HttpLimits(Config):
@@ -38,9 +41,42 @@ class HttpLimits(Config):
     """Timeout for downloading one image from `http.allowed_image_hosts`."""
 
 
+def _check_replica_bounds(min_replicas: int, max_replicas: int) -> None:
+    if min_replicas > max_replicas:
+        raise ValueError(f"min_replicas {min_replicas} is above max_replicas {max_replicas}")
+
+
+class Gateways(Config):
+    """The processes that check keys, tokenize and stream. They scale at the pace of the job's `autoscaling.preset`."""
+
+    min_replicas: Annotated[int, Field(ge=1)] = 1
+    max_replicas: Annotated[int, Field(ge=1)] = 1
+    target_ongoing_requests: Annotated[int, Field(ge=1)] = 32
+    """Concurrent requests per gateway above which another is started."""
+    cpus_per_replica: Annotated[int, Field(ge=0)] = 0
+    """Cores that a gateway reserves; it uses about one. With this or `label_selector`, gateways may run on any node,
+    which then needs the keys files too."""
+    label_selector: dict[str, str] = Field(default_factory=dict)
+    """Labels that a gateway's node must have, as in `resources.label_selector`."""
+
+    @property
+    def selects_nodes(self) -> bool:
+        """Whether the job places its gateways itself."""
+        return bool(self.cpus_per_replica or self.label_selector)
+
+    @model_validator(mode="after")
+    def _check_order(self):
+        _check_replica_bounds(self.min_replicas, self.max_replicas)
+        return self
+
+
 class Http(Config):
     host: str = "127.0.0.1"
     port: Annotated[int, Field(ge=1, le=65535)] = 8000
+    """All endpoints of a cluster share one `host` and `port`."""
+    route_prefix: Annotated[str, OmitDefaultFromRunKey()] = "/"
+    """The path below which the endpoint's routes are, such as `/team-a`. Each endpoint of a cluster has its own."""
+    gateways: Annotated[Gateways, OmitDefaultFromRunKey()] = Gateways()
     api_keys_file: Annotated[str | None, HoldsPath()] = None
     """File with one API key per line, or YAML with key hashes, permissions and rate limits. Empty: no authentication,
     so keep `host` on loopback."""
@@ -57,6 +93,17 @@ class Http(Config):
     allowed_image_hosts: Annotated[tuple[str, ...], OmitDefaultFromRunKey()] = ()
     """Hosts from which the endpoint downloads `image_url`s, each exactly `HOST` or `HOST:PORT`; redirects are not
     followed. Empty: only `data:` URLs."""
+
+    @field_validator("route_prefix")
+    @classmethod
+    def _check_route_prefix(cls, prefix: str):
+        if not _ROUTE_PREFIX.fullmatch(prefix):
+            hint = "begin with `/`, end without one, and use ASCII letters, digits, `.`, `_` and `-`, as in `/team-a`"
+            raise ValueError(f"`{prefix}` is not a route prefix; hint: {hint}")
+        if reserved := [segment for segment in prefix.split("/") if segment in ROUTE_SEGMENTS]:
+            hint = f"avoid {', '.join(ROUTE_SEGMENTS)}"
+            raise ValueError(f"`{prefix}` could hide another endpoint's route `/{reserved[0]}`; hint: {hint}")
+        return prefix
 
     @field_validator("allowed_image_hosts")
     @classmethod
@@ -77,6 +124,5 @@ class Autoscaling(Config):
 
     @model_validator(mode="after")
     def _check_order(self):
-        if self.min_replicas > self.max_replicas:
-            raise ValueError(f"min_replicas {self.min_replicas} is above max_replicas {self.max_replicas}")
+        _check_replica_bounds(self.min_replicas, self.max_replicas)
         return self

@@ -19,19 +19,20 @@ from ray.serve import Application
 from lmray.errors import ConfigError
 from lmray.job import ServeJob, load
 from lmray.on_ray.cluster import read_cluster
+from lmray.on_ray.serve.capacity import share_cores
 from lmray.on_ray.serve.deployments import build_endpoint_application
-from lmray.scheduling.queue import count_cores, make_request
-from lmray.serve.prepare import prepare_endpoint
+from lmray.serve.fleet.rolling_update import EndpointState
+from lmray.serve.prepare import prepare_models
 
 ALL_INTERFACES = "0.0.0.0"
 
 
 def endpoint(args: dict[str, Any]) -> Application:
-    """Builds the application. Raises ConfigError for features that need `lmray run`, and as `prepare_endpoint`."""
+    """Builds the application. Raises ConfigError for features that need `lmray run`, and as `prepare_models`."""
     job = _load_job(args)
-    plan = prepare_endpoint(job, is_running=True)
+    plans = prepare_models(job, is_running=True)
     # The nodes may not exist yet; the autoscaler's node types then give their core counts.
-    return build_endpoint_application(job, plan, count_cores(make_request(job), read_cluster().list_possible_nodes()))
+    return build_endpoint_application(EndpointState(job, plans, share_cores(job, read_cluster().list_possible_nodes())))
 
 
 def _load_job(args: dict[str, Any]) -> ServeJob:
@@ -42,11 +43,14 @@ def _load_job(args: dict[str, Any]) -> ServeJob:
     if not isinstance(job, ServeJob):
         raise ConfigError(path, f"is a job of kind `{job.kind}`", allowed="serve")
     for field, used in (
-        ("adapters", any(adapter.merged for adapter in job.adapters)),
+        ("adapters", any(adapter.merged for one in job.split().values() for adapter in one.adapters)),
         ("monitor.evaluations", job.evaluations),
     ):
         if used:
             problem = "needs the driver process of `lmray run`"
             raise ConfigError(field, problem, hint="remove it, or serve with `lmray submit`")
+    if job.http.route_prefix != "/":
+        hint = "remove it, and set the application's `route_prefix`"
+        raise ConfigError("http.route_prefix", "has no effect in a Serve config", hint=hint)
     # Assume an open address, so that API keys are required.
     return job if "http.host" in overrides else job.changed({"http.host": ALL_INTERFACES})

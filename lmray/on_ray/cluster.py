@@ -25,6 +25,7 @@ from typing import Any
 import psutil
 import ray
 from ray.exceptions import AuthenticationError
+from ray.job_config import JobConfig
 
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import Resources
@@ -32,10 +33,11 @@ from lmray.launcher.resources import check_workers_fit
 from lmray.logs import get_logger
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
-from lmray.on_ray.environment import make_package_environment, read_user_token, restore_variables
+from lmray.on_ray.environment import read_user_token, restore_variables
 from lmray.on_ray.gpus import HIDE_GPUS_VARIABLE
 from lmray.on_ray.metrics import export_job_metrics
 from lmray.on_ray.placement import list_live_nodes
+from lmray.on_ray.uploads import make_job_environment
 from lmray.resources.capacity import count_fitting_workers
 from lmray.scheduling.queue import Cluster, to_request
 
@@ -126,8 +128,8 @@ def connect_ray(
     """Connects to Ray within the block, or reuses an existing connection. On a cluster, exports metrics for `job`.
 
     `num_cpus`, `num_gpus`: logical resources of a local Ray. `runtime_env`: for a joined cluster; by default it uploads
-    this package. `job_api`: a local Ray gets a Jobs API, as it does for an endpoint with `fine_tuning`. Raises
-    RemoteError for an unreachable cluster, ConfigError for an unsupported address."""
+    this package and the plug-ins of `job`. `job_api`: a local Ray gets a Jobs API, as it does for an endpoint with
+    `fine_tuning`. Raises RemoteError for an unreachable cluster, ConfigError for an unsupported address."""
     if ray.is_initialized():
         yield read_cluster_resources()
         return
@@ -135,9 +137,9 @@ def connect_ray(
     job_api = local and (job_api or getattr(job, "fine_tuning", None) is not None)
     with _preserve_sigterm_handler():
         if local:
-            _start_local(num_cpus, num_gpus, prestarts=getattr(job, "kind", None) != "serve", job_api=job_api)
+            _start_local(num_cpus, num_gpus, job, job_api=job_api)
         else:
-            _join(os.environ["RAY_ADDRESS"], runtime_env)
+            _join(os.environ["RAY_ADDRESS"], runtime_env, job)
     try:
         with (
             _mark_local() if local else export_job_metrics(job) if job is not None else nullcontext(),
@@ -211,9 +213,16 @@ def _preserve_sigterm_handler() -> Iterator[None]:
         signal.signal(signal.SIGTERM, previous)
 
 
-def _start_local(num_cpus: int | None, num_gpus: int | None, *, prestarts: bool = True, job_api: bool = False) -> None:
-    """`prestarts`: start an idle worker per CPU. Ray Serve's actors cannot use those, which lack its environment
-    variables. Raises RemoteError if Ray's startup times out twice."""
+def _make_job_config(job: Any) -> JobConfig:
+    """Labels an endpoint's driver like a submission, so that `lmray endpoints` finds it through the Jobs API."""
+    is_endpoint = getattr(job, "kind", None) == "serve"
+    return JobConfig(metadata={"lmray.kind": job.kind, "lmray.name": job.name} if is_endpoint else None)
+
+
+def _start_local(num_cpus: int | None, num_gpus: int | None, job: Any = None, *, job_api: bool = False) -> None:
+    """Raises RemoteError if Ray's startup times out twice."""
+    # Ray Serve's actors cannot use the idle workers that Ray starts, which lack its environment variables.
+    prestarts = getattr(job, "kind", None) != "serve"
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     os.environ.setdefault(HIDE_GPUS_VARIABLE, "1")
     others = set(psutil.Process().children())
@@ -226,6 +235,7 @@ def _start_local(num_cpus: int | None, num_gpus: int | None, *, prestarts: bool 
                     num_gpus=num_gpus,
                     include_dashboard=job_api,
                     dashboard_port=0,
+                    job_config=_make_job_config(job),
                     object_store_memory=OBJECT_STORE_BYTES,
                     log_to_driver=False,
                     logging_level=logging.ERROR,
@@ -310,7 +320,7 @@ def make_join_variables() -> dict[str, str]:
     return variables | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": read_user_token() or _TOKEN}
 
 
-def _join(address: str, runtime_env: dict[str, Any] | None = None) -> None:
+def _join(address: str, runtime_env: dict[str, Any] | None = None, job: Any = None) -> None:
     where = f"RAY_ADDRESS `{address}`"
     if "://" in address:
         hint = "`lmray submit CONFIG --address http://HOST:8265` runs a job there; unset RAY_ADDRESS to run it here"
@@ -319,11 +329,12 @@ def _join(address: str, runtime_env: dict[str, Any] | None = None) -> None:
         _probe(address, where)
     # Workers must run the driver's code; a submitted job has already uploaded it.
     is_submitted = private.JOB_CONFIG_VARIABLE in os.environ
-    environment = runtime_env if runtime_env is not None or is_submitted else make_package_environment()
+    environment = runtime_env if runtime_env is not None or is_submitted else make_job_environment(job)
     logging.getLogger(private.PACKAGING_LOGGER).setLevel(logging.ERROR)
     private.enable_token_auth()
     try:
-        ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR, runtime_env=environment)
+        options: dict[str, Any] = {"runtime_env": environment, "job_config": _make_job_config(job)}
+        ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR, **options)
     except AuthenticationError:
         raise RemoteError(where, "the cluster refused the token, or requires one", hint=TOKEN_HINT) from None
     except (ConnectionError, RuntimeError) as error:

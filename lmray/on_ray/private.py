@@ -136,6 +136,45 @@ def pop_messages(namespace: bytes, prefix: str) -> list[str]:
     return texts
 
 
+def read_value(namespace: bytes, key: str) -> bytes | None:
+    from ray.experimental.internal_kv import _internal_kv_get
+
+    return _internal_kv_get(key.encode(), namespace=namespace)
+
+
+def write_value(namespace: bytes, key: str, value: bytes, *, overwrite: bool = True) -> bool:
+    """Returns whether the key is new, which it is for only one of concurrent writers."""
+    from ray.experimental.internal_kv import _internal_kv_put
+
+    return not _internal_kv_put(key.encode(), value, overwrite, namespace=namespace)
+
+
+def list_keys(namespace: bytes, prefix: str) -> list[str]:
+    from ray.experimental.internal_kv import _internal_kv_list
+
+    return sorted(key.decode() for key in _internal_kv_list(prefix.encode(), namespace=namespace))
+
+
+def get_actor_id(actor: Any) -> str:
+    return actor._actor_id.hex()
+
+
+def delete_values(namespace: bytes, prefix: str) -> None:
+    """Removes all keys that start with `prefix`, atomically."""
+    from ray.experimental.internal_kv import _internal_kv_del
+
+    _internal_kv_del(prefix.encode(), del_by_prefix=True, namespace=namespace)
+
+
+def is_driver_alive(job_id: str) -> bool:
+    """Ray's state API would need the dashboard."""
+    from ray.experimental.internal_kv import internal_kv_get_gcs_client
+
+    gcs: Any = internal_kv_get_gcs_client()
+    skips = {"skip_submission_job_info_field": True, "skip_is_running_tasks_field": True}
+    return any(not job.is_dead for job in gcs.get_all_job_info(job_or_submission_id=job_id, **skips).values())
+
+
 # The GCS, the Jobs API and the autoscaler
 
 
@@ -242,6 +281,18 @@ def get_serve_controller() -> Any:
     from ray.serve._private.constants import SERVE_CONTROLLER_NAME, SERVE_NAMESPACE
 
     return ray.get_actor(SERVE_CONTROLLER_NAME, SERVE_NAMESPACE)
+
+
+def read_serve_details() -> dict[str, Any]:
+    """The response of the dashboard's `/api/serve/applications/`; empty if Ray Serve is not running. `serve.status` has
+    neither the address nor the routes."""
+    import ray
+
+    try:
+        controller = get_serve_controller()
+    except ValueError:
+        return {}
+    return ray.get(controller.get_serve_instance_details.remote())
 
 
 def stop_serve_controller(*, timeout_s: float) -> None:

@@ -15,6 +15,7 @@ import httpx
 import openai
 import psutil
 import ray
+from ray import serve as ray_serve
 
 from lmray.job import ServeJob
 from lmray.testing.waiting import wait_until
@@ -22,10 +23,21 @@ from lmray.testing.waiting import wait_until
 MESSAGES: Any = [{"role": "user", "content": "hi"}]
 
 
-def replica_actors(job: ServeJob) -> list[str]:
-    """Actor names of the engine replicas, including starting and stopping ones."""
-    names = ray.util.list_named_actors(all_namespaces=True)
-    return [one["name"] for one in names if f"{job.name}#engine" in one["name"]]
+def replica_actors(job: ServeJob, model: str = "") -> list[str]:
+    """Actor names of the engine replicas of the base `model`, or of all, including starting and stopping ones."""
+    names = [one["name"] for one in ray.util.list_named_actors(all_namespaces=True)]
+    return [name for name in names if f"::{job.name}:{model and model + ':'}" in name and "#engine#" in name]
+
+
+def gateway_actors(job: ServeJob) -> list[str]:
+    names = [one["name"] for one in ray.util.list_named_actors(all_namespaces=True)]
+    return [name for name in names if f"::{job.name}#gateway#" in name]
+
+
+def get_engine_handle(job: ServeJob) -> Any:
+    """A handle of the replicas of a job's only model."""
+    [application] = [name for name in ray_serve.status().applications if name.startswith(f"{job.name}:")]
+    return ray_serve.get_deployment_handle("engine", application)
 
 
 def kill_replica(job: ServeJob) -> None:
@@ -52,7 +64,7 @@ def resident_by_process(job: ServeJob, deployment: str = "engine") -> dict[int, 
     for process in psutil.process_iter():
         with suppress(psutil.Error):
             title = "".join(process.cmdline()[:1])  # empty for a process that just exited
-            if f"ServeReplica:{job.name}:{deployment}" in title:
+            if f"ServeReplica:{job.name}:" in title and f":{deployment}" in title:
                 found[process.pid] = process.memory_info().rss
     return found
 
@@ -92,12 +104,13 @@ class Load:
         max_tokens: int = 32,
         messages: Any = MESSAGES,
         rest_s: float = 0.0,
+        stream: bool = True,
     ):
         """`rest_s`: pause between a client's requests, which leaves CPU for starting replicas on a small machine."""
         self.outcomes: list[Outcome] = []
         self._rest_s = rest_s
         self._url = url
-        self._told = {"messages": messages, "temperature": 0, "max_tokens": max_tokens, "stream": True}
+        self._told = {"messages": messages, "temperature": 0, "max_tokens": max_tokens, "stream": stream}
         self._coming = itertools.cycle(names)
         self._ends = threading.Event()
         self._pool = ThreadPoolExecutor(at_once)
@@ -130,7 +143,9 @@ class Load:
     def _ask(self, client: openai.OpenAI, model: str) -> Outcome:
         started_s, first_s, text, error = time.monotonic(), 0.0, "", ""
         try:
-            for chunk in client.chat.completions.create(model=model, **self._told):
+            response = client.chat.completions.create(model=model, **self._told)
+            text = "" if self._told["stream"] else response.choices[0].message.content
+            for chunk in response if self._told["stream"] else ():
                 first_s = first_s or time.monotonic()
                 text += chunk.choices[0].delta.content or ""
         except (openai.OpenAIError, httpx.HTTPError) as failure:

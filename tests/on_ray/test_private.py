@@ -137,8 +137,23 @@ def test_the_others_are_tested_where_they_are_used():
         "request_dashboard": "jobs/test_submission.py",
         "delete_application": "serve/test_updates.py",
         "get_serve_controller": "serve/test_failures.py",
+        "get_actor_id": "serve/test_failures.py",
+        "read_serve_details": "serve/test_endpoint.py",
+        "limit_to_job_api": "test_local_job_api.py",
     }
     own = Path(__file__).read_text(encoding="utf-8")
     names = [name for name, one in vars(private).items() if getattr(one, "__module__", None) == private.__name__]
     untested = [name for name in names if f"private.{name}(" not in own and name not in {*elsewhere, "AppBuilder"}]
     assert untested == [] and all((Path(__file__).parent / name).is_file() for name in elsewhere.values())
+
+
+def test_values_are_created_once_and_deleted_by_prefix(ray_cluster):
+    assert [private.write_value(b"own", "a/1", value, overwrite=False) for value in (b"x", b"y")] == [True, False]
+    assert not private.write_value(b"own", "a/1", b"z") and private.write_value(b"own", "b", b"")
+    assert private.list_keys(b"own", "a/") == ["a/1"] and private.read_value(b"own", "a/1") == b"z"
+    private.delete_values(b"own", "a/")
+    assert private.read_value(b"own", "a/1") is None and private.list_keys(b"own", "") == ["b"]
+
+
+def test_this_driver_is_alive_and_an_unknown_one_is_not(ray_cluster):
+    assert private.is_driver_alive(ray.get_runtime_context().get_job_id()) and not private.is_driver_alive("ff000000")

@@ -15,7 +15,6 @@ from lmray.context import Result
 from lmray.errors import ConfigError, DataError, RemoteError
 from lmray.launcher.kinds import JOB_KINDS
 from lmray.launcher.run import run, treat_sigterm_as_interrupt
-from lmray.on_ray.serve import preflight
 
 
 @pytest.fixture
@@ -75,9 +74,8 @@ def test_endpoint_runs_until_a_signal_and_shuts_down(ray_cluster, monkeypatch, c
 
     def serve(job, ended, plan):
         threading.Thread(target=os.kill, args=(os.getpid(), number)).start()
-        return SimpleNamespace(url="http://127.0.0.1:8000", stop=lambda: stopped.append(job.name))
+        return SimpleNamespace(url="http://127.0.0.1:8000", stop=lambda actor: stopped.append(job.name))
 
-    monkeypatch.setattr(preflight, "prepare_endpoint", lambda job, is_running: None)
     monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
     result = run(SimpleNamespace(kind="serve", name="x"))
     assert stopped == ["x"] and result.status == "stopped" and result.details == {"url": "http://127.0.0.1:8000"}
@@ -100,10 +98,12 @@ def test_endpoint_reloads_on_sigusr1_and_survives_an_invalid_job(ray_cluster, mo
 
     def serve(job, ended, plan):
         os.kill(os.getpid(), signal.SIGUSR1)
-        changed = {"update": lambda job: updated.append(job.name), "stop": lambda: stopped.append(job.name)}
+        changed = {
+            "update": lambda job, actor: updated.append(job.name),
+            "stop": lambda actor: stopped.append(job.name),
+        }
         return SimpleNamespace(name=job.name, url="http://127.0.0.1:8000", **changed)
 
-    monkeypatch.setattr(preflight, "prepare_endpoint", lambda job, is_running: None)
     monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
     assert run(SimpleNamespace(kind="serve", name="old"), again=again).status == "stopped"
     assert (updated, stopped) == (["new"], ["old"])
@@ -120,7 +120,6 @@ def test_signal_stops_an_endpoint_during_startup(ray_cluster, monkeypatch):
         assert ended(), "while the main thread is busy"
         raise RemoteError("endpoint", "was stopped")
 
-    monkeypatch.setattr(preflight, "prepare_endpoint", lambda job, is_running: None)
     monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
     assert run(SimpleNamespace(kind="serve", name="x")).status == "stopped"
 
@@ -129,7 +128,6 @@ def test_endpoint_that_does_not_start_fails(ray_cluster, monkeypatch):
     def serve(job, ended, plan):
         raise RemoteError("endpoint", "did not start")
 
-    monkeypatch.setattr(preflight, "prepare_endpoint", lambda job, is_running: None)
     monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
     with pytest.raises(RemoteError, match="did not start"):
         run(SimpleNamespace(kind="serve", name="x"))

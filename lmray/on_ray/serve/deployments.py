@@ -1,23 +1,27 @@
-"""An endpoint's Ray Serve applications: one for the gateway and the base model, and one per merged model, so that new
-weights replace only that model's replicas. Runs in the driver."""
+"""An endpoint's Ray Serve applications: one for the gateways, and one per base model and per merged model, so that a
+change replaces only that model's replicas. Runs in the driver."""
 
 from __future__ import annotations
 
 import hashlib
+import re
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
 from ray import serve as ray_serve
 from ray.serve.config import AutoscalingConfig, AutoscalingPolicy, RequestRouterConfig
 
-from lmray.job import ServeJob
-from lmray.on_ray.cluster import read_cluster
+from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.on_ray.placement import MARKER_SHARE, to_options
 from lmray.on_ray.private import HEAD_NODE_RESOURCE, set_deployment_version
-from lmray.on_ray.serve.replicas import ENGINE, EngineReplica, Gateway
+from lmray.on_ray.serve.capacity import has_spare_capacity, to_gateway_needs, to_replica_needs
+from lmray.on_ray.serve.replicas import EngineReplica, Gateway, GatewayModel
 from lmray.on_ray.serve.routing import AdapterRouter
+from lmray.on_ray.serve_state import ENGINE, GATEWAY, MODELS_KEY
 from lmray.scheduling.autoscaling import TokenPolicy, build_autoscaling_arguments, compute_shutdown_timeout_s
-from lmray.scheduling.queue import ResourceRequest, make_request
+from lmray.scheduling.queue import ResourceRequest
+from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup
 from lmray.serve.plan import ServePlan
 
 QUEUED_PER_SLOT = 4
@@ -29,58 +33,118 @@ HEALTH_CHECK_PERIOD_S = 2.0
 """Health check period, after which Ray Serve replaces a dead replica (its default: 10 s). Requests notice at once."""
 SURGE_PERCENT = 20
 """Extra replicas during a rolling update, in percent and at least one, if the cluster has capacity."""
+MAX_NAME_LENGTH = 48
+"""Characters of a model's name in the name of its application, which is part of its log files' names."""
 
 
-def get_merged_application_name(endpoint: str, name: str) -> str:
-    return f"{endpoint}.{name}"
+def get_application_name(group: ReplicaGroup) -> str:
+    """`ENDPOINT:MODEL:DIGEST`, where the digest changes with the base model's weights. No job's name has a colon."""
+    base = group.base
+    digest = hashlib.sha256(f"{base.model_name} {base.digest}".encode()).hexdigest()[:8]
+    name = f"{base.endpoint}:{_to_label(base.model_name)}:{digest}"
+    return name if group.name == base.model_name else get_merged_application_name(name, group.name)
 
 
-def build_endpoint_application(
-    job: ServeJob, plan: ServePlan, num_cpus: int, *, num_lost: int = 0
+def get_merged_application_name(base: str, name: str) -> str:
+    return f"{base}.{name}"
+
+
+def build_endpoint_application(serving: EndpointState) -> ray_serve.Application:
+    """A whole endpoint without merged models as one application, for a Serve config."""
+    groups = serving.list_groups()
+    names = [ENGINE] if len(groups) == 1 else [f"{ENGINE}-{_to_label(group.name)}" for group in groups]
+    engines = {one.name: build_engine_application(one, name=name) for one, name in zip(groups, names, strict=True)}
+    return _bind_gateways(serving, engines, {one.name: (None, name) for one, name in zip(groups, names, strict=True)})
+
+
+def build_gateway_application(serving: EndpointState, *, runtime_env: Mapping[str, Any]) -> ray_serve.Application:
+    """The gateways, in front of the applications of the models."""
+    applications = {group.name: get_application_name(group) for group in serving.list_groups()}
+    places = {name: (application, ENGINE) for name, application in applications.items()}
+    return _bind_gateways(serving, applications, places, runtime_env)
+
+
+def _bind_gateways(
+    serving: EndpointState,
+    engines: Mapping[str, Any],
+    places: Mapping[str, Any],
+    runtime_env: Mapping[str, Any] | None = None,
 ) -> ray_serve.Application:
-    """The gateway, bound to the base model's replicas. See `compute_engine_version` for `num_lost`."""
-    slots = job.engine.max_batch_size * job.autoscaling.max_replicas * (1 + len(plan.merged))
-    max_ongoing = slots * (2 + QUEUED_PER_SLOT) + SPARE_SLOTS
-    # On a worker node it would keep that node from being scaled down, and may not see the keys files that it reloads.
-    needs_head = not job.autoscaling.min_replicas or plan.keys or plan.admin_keys
-    on_head = {"resources": {HEAD_NODE_RESOURCE: MARKER_SHARE}} if needs_head else {}
+    """`engines`, `places`: by model, the value for `GatewayModel.engines` and for `MODELS_KEY`."""
+    job, models = serving.job, []
+    for key, one in job.split().items():
+        plan = serving.plans[key]
+        own = {name: engines[name] for name in (plan.model_name, *plan.merged)}
+        # More concurrent completions of one request would take the queue slots of other clients.
+        models.append(GatewayModel(plan, own, one.engine.max_length, one.engine.max_batch_size))
+    slots = sum(
+        one.engine.max_batch_size * one.autoscaling.max_replicas * count_models(one) for one in job.split().values()
+    )
     gateway = ray_serve.deployment(
         ray_serve.ingress()(Gateway),
-        name="gateway",
-        max_ongoing_requests=max_ongoing,  # backpressure comes from the replicas, as a 429 that clients understand
-        ray_actor_options={"num_cpus": 0, **on_head},  # a reserved core would cost a small machine a replica
-        max_surge_percent=SURGE_PERCENT,
+        name=GATEWAY,
+        # Backpressure comes from the replicas, as a 429 that clients understand.
+        max_ongoing_requests=slots * (2 + QUEUED_PER_SLOT) + SPARE_SLOTS,
+        ray_actor_options=_with_runtime_env(_place_gateways(job), runtime_env),
+        max_surge_percent=compute_surge_percent(to_gateway_needs(job)),
+        user_config={MODELS_KEY: dict(places)},
+        **_scale_gateways(job),
         **_lifecycle_options(job),
     )
-    merged = {name: get_merged_application_name(job.name, name) for name in plan.merged}
-    engines = build_engine_application(job, plan, num_cpus, num_lost=num_lost)
-    max_concurrent = job.engine.max_batch_size  # more would take the queue slots of other clients
-    return gateway.bind(plan, job.engine.max_length, engines, merged, max_concurrent)
+    return set_deployment_version(gateway, compute_gateway_version(serving)).bind(models, job.http.gateways)
+
+
+def _place_gateways(job: ServeJob) -> dict[str, Any]:
+    """By default a gateway reserves no core, which would cost a small machine a replica."""
+    gateways = job.http.gateways
+    if gateways.selects_nodes:
+        return to_options(to_gateway_needs(job)) | {"num_cpus": gateways.cpus_per_replica}
+    # On a worker node it would keep that node from being scaled down, and may not see the keys files that it reloads.
+    scales_to_zero = any(not one.autoscaling.min_replicas for one in job.split().values())
+    needs_head = scales_to_zero or job.http.api_keys_file or job.http.admin_keys_file
+    return {"num_cpus": 0} | ({"resources": {HEAD_NODE_RESOURCE: MARKER_SHARE}} if needs_head else {})
+
+
+def _scale_gateways(job: ServeJob) -> dict[str, Any]:
+    """A fixed number of gateways needs no load reports."""
+    gateways = job.http.gateways
+    if gateways.min_replicas == gateways.max_replicas:
+        return {"num_replicas": gateways.min_replicas}
+    bounds = {"min_replicas": gateways.min_replicas, "max_replicas": gateways.max_replicas}
+    arguments = build_autoscaling_arguments(job.autoscaling.preset, **bounds)
+    arguments["initial_replicas"] = None  # an update keeps the current number
+    return {"autoscaling_config": {**arguments, "target_ongoing_requests": gateways.target_ongoing_requests}}
+
+
+def compute_gateway_version(serving: EndpointState) -> str:
+    return f"{serving.revision}-{serving.num_lost[None]}"
 
 
 def build_engine_application(
-    job: ServeJob, plan: ServePlan, num_cpus: int, *, num_lost: int = 0
+    group: ReplicaGroup, *, num_lost: int = 0, name: str = ENGINE, runtime_env: Mapping[str, Any] | None = None
 ) -> ray_serve.Application:
-    """The replicas of one model with the adapters of `plan`. Running replicas of the same version stay."""
+    """The replicas of one model with its adapters. Running replicas of the same version stay."""
+    job, needs = group.job, to_replica_needs(group.job, group.num_cpus)
     batch_size, num_gpus = job.engine.max_batch_size, job.resources.gpus_per_worker
     router: dict[str, Any] = {"request_router_class": AdapterRouter}
     router["request_router_kwargs"] = {"light": max(batch_size // 2, 1), "batch_size": batch_size}
     engines = ray_serve.deployment(
         EngineReplica,
-        name=ENGINE,
+        name=name,
         max_ongoing_requests=2 * batch_size + SPARE_SLOTS,  # a second batch may wait there for adapters to load
         max_queued_requests=batch_size * QUEUED_PER_SLOT,
-        autoscaling_config=_autoscaling_config(job),
+        autoscaling_config=_autoscaling_config(job, starts_idle=group.starts_idle),
         request_router_config=RequestRouterConfig(**router),
-        ray_actor_options=to_options(to_replica_needs(job, num_cpus)),
-        max_surge_percent=compute_surge_percent(job, num_cpus),
+        ray_actor_options=_with_runtime_env(to_options(needs), runtime_env),
+        max_surge_percent=compute_surge_percent(needs),
         **_lifecycle_options(job),
     )
-    engines = set_deployment_version(engines, compute_engine_version(job, plan, num_cpus, num_lost=num_lost))
-    return engines.bind(plan.for_engines, job.engine, job.model.dtype, num_cpus, num_gpus)
+    version = compute_engine_version(job, group.plan, group.num_cpus, num_lost=num_lost)
+    arguments = (group.plan.for_engines, job.engine, job.model.dtype, group.num_cpus, num_gpus)
+    return set_deployment_version(engines, version).bind(*arguments)
 
 
-def compute_engine_version(job: ServeJob, plan: ServePlan, num_cpus: int, *, num_lost: int = 0) -> str:
+def compute_engine_version(job: SingleModelJob, plan: ServePlan, num_cpus: int, *, num_lost: int = 0) -> str:
     """A deployment version that changes only if engine replicas must be replaced: not with gateway settings, nor with
     promotions, which replicas follow themselves. `num_lost` changes it after a failed start, because Ray Serve does not
     retry a version."""
@@ -101,28 +165,31 @@ def _lifecycle_options(job: ServeJob) -> dict[str, Any]:
     }
 
 
-def compute_surge_percent(job: ServeJob, num_cpus: int) -> int:
-    """Surge of a rolling update. 0 if `max_replicas` + 1 do not fit, counting nodes that an autoscaler may add: the
-    update would wait forever."""
-    cluster = read_cluster()
-    capacity = sum(map(to_replica_needs(job, num_cpus).count_workers, cluster.list_possible_nodes()))
-    fits = cluster.has_unknown_node_types or capacity > job.autoscaling.max_replicas * count_models(job)
-    return SURGE_PERCENT if fits else 0
-
-
-def to_replica_needs(job: ServeJob, num_cpus: int) -> ResourceRequest:
-    """Resources of `min_replicas` replicas with `num_cpus` each."""
-    return replace(make_request(job), cpus=num_cpus)
+def compute_surge_percent(needs: ResourceRequest) -> int:
+    """Surge of a rolling update. 0 if one more replica does not fit now: the update would wait forever."""
+    return SURGE_PERCENT if not needs.cpus or has_spare_capacity(replace(needs, workers=1)) else 0
 
 
 def count_models(job: ServeJob) -> int:
-    """Counts the models with their own replicas: the base model and the merged ones."""
+    """Counts the models with their own replicas, in a job with one base model: that, and the merged ones."""
     return 1 + sum(adapter.merged for adapter in job.adapters)
 
 
-def _autoscaling_config(job: ServeJob) -> AutoscalingConfig:
+def _autoscaling_config(job: SingleModelJob, *, starts_idle: bool) -> AutoscalingConfig:
     scaling = job.autoscaling
     settings = {"preset": scaling.preset, "max_batch_size": job.engine.max_batch_size}
     policy = AutoscalingPolicy(policy_function=TokenPolicy, policy_kwargs=settings)
     bounds = {"min_replicas": scaling.min_replicas, "max_replicas": scaling.max_replicas}
-    return AutoscalingConfig(policy=policy, **build_autoscaling_arguments(scaling.preset, **bounds))
+    arguments = build_autoscaling_arguments(scaling.preset, **bounds)
+    if starts_idle:
+        arguments["initial_replicas"] = 0
+    return AutoscalingConfig(policy=policy, **arguments)
+
+
+def _with_runtime_env(options: dict[str, Any], runtime_env: Mapping[str, Any] | None) -> dict[str, Any]:
+    return options | ({"runtime_env": dict(runtime_env)} if runtime_env else {})
+
+
+def _to_label(model: str) -> str:
+    """Ray Serve allows no `#` in names, and puts them into file names."""
+    return re.sub(r"[^\w.-]", "-", model, flags=re.ASCII)[-MAX_NAME_LENGTH:]

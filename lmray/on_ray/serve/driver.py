@@ -1,75 +1,130 @@
-"""The driver of a serve job: serves until SIGINT or SIGTERM, and reloads the job on SIGUSR1."""
+"""The driver of a serve job: serves until SIGINT, SIGTERM or `lmray endpoints stop`, and updates the endpoint on
+SIGUSR1 and `lmray endpoints update`."""
 
 from __future__ import annotations
 
+import json
+import os
 import signal
+import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import nullcontext, suppress
+from functools import partial
 from importlib import import_module
+from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
+import ray
+
 from lmray.context import Result
 from lmray.errors import ConfigError, LmrayError, RemoteError
-from lmray.job import Job, ServeJob
+from lmray.job import Job, ServeJob, load
 from lmray.launcher.run import handle_signals
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.logs import get_logger
+from lmray.metrics.polling import polling
+from lmray.on_ray import private
 from lmray.on_ray.cluster import connect_ray, joins_existing_cluster
-from lmray.on_ray.serve.preflight import start_preflight
-from lmray.serve.plan import ServePlan
+from lmray.on_ray.serve.mailbox import DriverCommand, receive_commands
+from lmray.on_ray.serve.preflight import Plans, start_preflight
+from lmray.scheduling.queue import make_request
 
+COMMAND_POLL_S = 1.0
 logger = get_logger(__name__)
 
 
+class _Orders:
+    """The signals and commands that the driver has received. Safe to change in a signal handler."""
+
+    def __init__(self, endpoint: str):
+        self._endpoint, self.queue = endpoint, SimpleQueue[int | DriverCommand]()
+        self.stoppers: list[str | None] = []
+        """The actors that have asked it to stop; None for a signal."""
+
+    def on_signal(self, number: int, frame: Any) -> None:
+        if number != signal.SIGUSR1:
+            self.stoppers.append(None)
+        self.queue.put(number)
+
+    def poll(self) -> None:
+        with suppress(Exception):  # the head is unavailable; the next poll may succeed
+            for command in receive_commands(self._endpoint):
+                if command.action == "stop":
+                    self.stoppers.append(command.actor)
+                self.queue.put(command)
+
+
 def serve(job: ServeJob, *, again: Callable[[], Job]) -> Result:
-    """Serves until SIGINT or SIGTERM, then stops the endpoint. SIGUSR1 updates it to the result of `again`."""
+    """Serves until it is told to stop, then stops the endpoint. SIGUSR1 updates it to the result of `again`."""
     started, process = time.monotonic(), SupervisedProcess.current
-    with start_preflight(job, is_running=SupervisedProcess.is_restarted()) as plan:  # Ray Serve may still hold the port
-        if joins_existing_cluster():
-            plan.result()  # only a valid job may start something on a cluster that others use
+    # On an existing cluster the endpoint may be running already, and then needs no preflight.
+    with nullcontext() if joins_existing_cluster() else start_preflight(job, is_running=False) as plan:
         if process is not None:
             process.finish_imports()
         with connect_ray(job):
-            details = _serve_until_signal(job, plan, again)
+            details = _serve_until_stopped(job, plan, again)
     return Result("stopped", run="", seconds=time.monotonic() - started, details=details)
 
 
-def _serve_until_signal(job: ServeJob, plan: Future[ServePlan], again: Callable[[], Job]) -> dict[str, Any]:
+def _serve_until_stopped(job: ServeJob, plan: Future[Plans] | None, again: Callable[[], Job]) -> dict[str, Any]:
     """The details of the result; none if the endpoint was stopped before it was ready."""
-    signals, stops = SimpleQueue[int](), list[int]()  # safe to change in a handler
-
-    def on_signal(number: int, frame: Any) -> None:
-        if number != signal.SIGUSR1:
-            stops.append(number)
-        signals.put(number)
-
-    with handle_signals(dict.fromkeys((signal.SIGINT, signal.SIGTERM, signal.SIGUSR1), on_signal)):
+    orders = _Orders(job.name)
+    with (
+        handle_signals(dict.fromkeys((signal.SIGINT, signal.SIGTERM, signal.SIGUSR1), orders.on_signal)),
+        polling(orders.poll, interval_s=COMMAND_POLL_S, name="lmray-commands", wait_s=COMMAND_POLL_S),
+    ):
         try:
-            service = import_module("lmray.on_ray.serve.endpoint").serve(job, ended=lambda: bool(stops), plan=plan)
+            endpoint = import_module("lmray.on_ray.serve.endpoint")
+            service = endpoint.serve(job, ended=lambda: bool(orders.stoppers), plan=plan)
         except RemoteError:
-            if not stops:
+            if not orders.stoppers:
                 raise
             return {}
         try:
             logger.info("%s: serving at %s; Ctrl-C stops it", job.name, service.url)
-            while not stops and signals.get() == signal.SIGUSR1:
-                _update(service, again)
+            while (order := orders.queue.get()) and not orders.stoppers:
+                if not isinstance(order, DriverCommand):
+                    _update(service, again, None)
+                elif order.action == "update":
+                    order.reply(_update(service, partial(_parse_job, order.job), order.actor))
+                else:
+                    order.reply()
         finally:
-            service.stop()
+            service.stop(actor=next(iter(orders.stoppers), None))
     return {"url": service.url}
 
 
-def _update(service: Any, again: Callable[[], Job]) -> None:
+def _update(service: Any, read_job: Callable[[], Job], actor: str | None) -> LmrayError | None:
+    """Returns the reason if the previous job keeps running."""
     try:
-        job = again()
+        job = read_job()
         if job.kind != "serve":
             raise ConfigError("kind", f"is `{job.kind}` now", allowed="serve")
-        service.update(job)
+        service.update(job, actor=actor)
     except LmrayError as error:
         logger.error("%s: not updated; the previous job keeps running\n%s", service.name, error)
-    except Exception:  # a bug in lmray must not stop serving either
+        return error
+    except Exception as error:  # a bug in lmray must not stop serving either
         logger.exception("%s: not updated; the previous job keeps running", service.name)
-    else:
-        logger.info("%s: updated", service.name)
+        found = f"was not updated: {type(error).__name__}: {error}"
+        return RemoteError(f"endpoint `{service.name}`", found, hint="its driver's log has the traceback")
+    _publish_request(job)
+    logger.info("%s: updated", service.name)
+    return None
+
+
+def _parse_job(text: str) -> Job:
+    with tempfile.TemporaryDirectory() as folder:
+        (path := Path(folder) / "job.yaml").write_text(text, encoding="utf-8")
+        return load(path)
+
+
+def _publish_request(job: Job) -> None:
+    """Tells the job queue what a submitted endpoint needs from now on."""
+    with suppress(Exception):  # whatever Ray raises: queued jobs then wait for the resources in their drivers
+        if config := os.environ.get(private.JOB_CONFIG_VARIABLE):
+            gcs, metadata = private.connect_gcs(ray.get_runtime_context().gcs_address), make_request(job).to_metadata()
+            private.update_job_metadata(gcs, json.loads(config)["metadata"]["job_submission_id"], metadata)

@@ -15,19 +15,22 @@ from lmray.launcher.select import can_pickle
 from lmray.launcher.spawn import start_in_subprocess
 from lmray.launcher.supervised import pause_gc
 from lmray.serve.plan import ServePlan
-from lmray.serve.prepare import check_access, check_evaluations, prepare_endpoint
+from lmray.serve.prepare import check_access, check_evaluations, prepare_models
+
+Plans = dict[str, ServePlan]
 
 
 @contextmanager
-def start_preflight(job: ServeJob, *, is_running: bool) -> Iterator[Future[ServePlan]]:
-    """The future result of `prepare_endpoint`. Address and keys are checked before the block, and so is everything else
-    if this process has torch already. An error of the preflight takes precedence over one of the block."""
+def start_preflight(job: ServeJob, *, is_running: bool) -> Iterator[Future[Plans]]:
+    """The future result of `prepare_models`. Address and keys are checked before the block, and so is everything else
+    if this process has torch already. An error of the preflight takes precedence over one of the block. `is_running`:
+    Ray Serve holds the port."""
+    check_access(job, is_running=is_running)
     if "torch" in sys.modules or not can_pickle(job):
-        plan: Future[ServePlan] = Future()
-        plan.set_result(prepare_endpoint(job, is_running=is_running))
+        plan: Future[Plans] = Future()
+        plan.set_result(_prepare(job))
         yield plan
         return
-    check_access(job, is_running=is_running)
     with start_in_subprocess(_prepare_in_child, job) as plan:
         try:
             yield plan
@@ -37,9 +40,13 @@ def start_preflight(job: ServeJob, *, is_running: bool) -> Iterator[Future[Serve
             raise
 
 
-def _prepare_in_child(job: ServeJob) -> ServePlan:
+def _prepare_in_child(job: ServeJob) -> Plans:
     with pause_gc():
         import_module("lmray.models.loading.load")
-    plan = prepare_endpoint(job, is_running=True)  # by now, Ray Serve may hold the port
+    return _prepare(job)
+
+
+def _prepare(job: ServeJob) -> Plans:
+    plans = prepare_models(job, is_running=True)  # by now, Ray Serve may hold the port
     check_evaluations(job)
-    return plan
+    return plans

@@ -9,9 +9,10 @@ from __future__ import annotations
 import gc
 import logging
 import os
-from collections.abc import AsyncGenerator
+import socket
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from fastapi import FastAPI
@@ -20,8 +21,9 @@ from ray.exceptions import RayActorError, RayError, RayTaskError
 from ray.serve.exceptions import BackPressureError, DeploymentUnavailableError, RayServeException
 from ray.serve.handle import DeploymentHandle
 
+from lmray.config.endpoint import Gateways
 from lmray.engines.base import EngineConfig, Request, SamplingParams, TokenEvent
-from lmray.errors import CapacityError, LmrayError, RemoteError
+from lmray.errors import CapacityError, ConfigError, LmrayError, RemoteError
 from lmray.launcher.failures import describe_failure, find_lmray_error
 from lmray.launcher.supervised import pause_gc
 from lmray.logs import get_logger
@@ -29,15 +31,17 @@ from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.on_ray.gpus import hide_unassigned_gpus
 from lmray.on_ray.private import AppBuilder, get_replica_log_handlers
 from lmray.on_ray.serve.pending_loads import PendingLoad, add_pending_load, remove_pending_load
+from lmray.on_ray.serve_state import ENGINE, GATEWAY
 from lmray.serve.http.request_stats import ACCESS_LOG, FILTERS_LOG
+from lmray.serve.keys import FileKeys
 from lmray.serve.plan import ServePlan
 from lmray.serve.replica.coalesce import CoalescingBuffer
 from lmray.serve.replica.live import LiveEngine
 
-ENGINE = "engine"
-"""Name of the deployment of engine replicas, in each application."""
 BROADCAST_TIMEOUT_S = 60.0
 """Timeout of a call to all replicas."""
+SCRAPE_TIMEOUT_S = 5.0
+"""Timeout for the other gateways' metrics; Prometheus waits 10 s for a scrape."""
 logger = get_logger("ray.serve")
 
 
@@ -91,38 +95,74 @@ class EngineReplica:
             os._exit(1)
 
 
-class Gateway(AppBuilder):
-    """The ingress. Its app is built in the replica, on the node that has the tokenizer's folder."""
+@dataclass(frozen=True)
+class GatewayModel:
+    """A base model as its gateways get it."""
 
-    def __init__(
-        self, plan: ServePlan, max_length: int, engines: DeploymentHandle, merged: dict[str, str], max_concurrent: int
-    ):
-        """`merged`: model name in requests -> its application. `max_concurrent`: concurrent completions per request."""
-        self._plan, self._max_length, self._engines, self._merged = plan, max_length, engines, merged
-        self._max_concurrent = max_concurrent
+    plan: ServePlan
+    engines: Mapping[str, Any]
+    """The name of the base model or of one of its merged models -> its application, or a handle of its replicas."""
+    max_length: int
+    max_concurrent: int
+    """Concurrent completions per request."""
+
+
+class Gateway(AppBuilder):
+    """The ingress. Its app is built in the replica, on the node that has the tokenizers' folders."""
+
+    def __init__(self, models: Sequence[GatewayModel], settings: Gateways):
+        self._models, self._settings = models, settings
 
     def build_app(self) -> FastAPI:
+        if self._settings.selects_nodes:
+            _check_keys_files(self._models[0].plan)
         _route_request_logs()
         with pause_gc():
-            from lmray.serve.http.build import build_gateway_app
+            from lmray.serve.http.build import ModelReplicas, build_endpoint_app
 
-        merged = {
-            name: RoutedReplicas(ray_serve.get_deployment_handle(ENGINE, application))
-            for name, application in self._merged.items()
-        }
-        limits = {"max_length": self._max_length, "max_concurrent": self._max_concurrent}
-        app = build_gateway_app(self._plan, RoutedReplicas(self._engines), merged, **limits)
+        models = []
+        for model in self._models:
+            merged = {name: _connect_engines(engines) for name, engines in model.engines.items()}
+            base = merged.pop(model.plan.model_name)
+            models.append(ModelReplicas(model.plan, base, merged, model.max_length, model.max_concurrent))
+        app = build_endpoint_app(models)
+        self._metrics = app.state.metrics
+        if self._settings.max_replicas > 1:
+            self._metrics.read_gateways = self._read_gateways
         gc.collect()
         gc.freeze()  # a full collection of the startup objects takes a third of a second
         return app
+
+    def reconfigure(self, user_config: Mapping[str, Any]) -> None:
+        """Ray Serve requires this of a deployment with a `user_config`, which is there for `lmray endpoints`."""
+
+    async def collect_metrics(self) -> tuple[str, Any]:
+        return ray_serve.get_replica_context().replica_id.unique_id, self._metrics.collect_requests()
+
+    async def _read_gateways(self) -> dict[str, Any]:
+        """The request metrics of all gateways, by replica."""
+        gateways = RoutedReplicas(ray_serve.get_deployment_handle(GATEWAY), timeout_s=SCRAPE_TIMEOUT_S)
+        return dict([*await gateways.call_all("collect_metrics"), await self.collect_metrics()])
+
+
+def _connect_engines(engines: DeploymentHandle | str) -> RoutedReplicas:
+    return RoutedReplicas(ray_serve.get_deployment_handle(ENGINE, engines) if isinstance(engines, str) else engines)
+
+
+def _check_keys_files(plan: ServePlan) -> None:
+    """Without the files a gateway would go on accepting keys that were revoked."""
+    for keys in (plan.keys, plan.admin_keys):
+        if isinstance(keys, FileKeys) and not os.access(keys.path, os.R_OK):
+            hint = "put it at this path on every node that `http.gateways` selects"
+            raise ConfigError(keys.field, f"{keys.path} cannot be read on {socket.gethostname()}", hint=hint)
 
 
 class RoutedReplicas:
     """Streaming calls to whichever replica Ray Serve picks."""
 
-    def __init__(self, engines: DeploymentHandle):
+    def __init__(self, engines: DeploymentHandle, *, timeout_s: float = BROADCAST_TIMEOUT_S):
         self._streaming = engines.options(stream=True)
-        self._engines = engines
+        self._engines, self._timeout_s = engines, timeout_s
 
     async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
         response: Any = self._streaming.stream.remote(request)
@@ -147,7 +187,7 @@ class RoutedReplicas:
     async def call_all(self, method: str, *arguments: Any) -> list[Any]:
         try:
             response = self._engines.broadcast(method, *arguments)
-            outcomes = await response.results_async(timeout_s=BROADCAST_TIMEOUT_S, return_exceptions=True)
+            outcomes = await response.results_async(timeout_s=self._timeout_s, return_exceptions=True)
         except DeploymentUnavailableError:
             return []  # scaled to zero
         except (RayError, RayServeException, TimeoutError) as error:

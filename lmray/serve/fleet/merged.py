@@ -13,6 +13,7 @@ from lmray.errors import RemoteError
 from lmray.logs import get_logger
 from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
 from lmray.serve.models.catalog import POLL_INTERVAL_S
+from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import find_merged_source, plan_merged_model
 
 RETRY_S, MAX_RETRY_S = 60.0, 3600.0
@@ -46,30 +47,33 @@ class MergedModelUpdater:
 
     def start(self) -> None:
         """Does nothing if already started or if there is no merged model."""
-        if self._rollout.serving.plan.merged and not self._thread.is_alive() and not self._stopping.is_set():
+        has_merged = any(plan.merged for plan in self._rollout.serving.plans.values())
+        if has_merged and not self._thread.is_alive() and not self._stopping.is_set():
             self._thread.start()
 
     def poll(self) -> None:
         """Deploys the versions that the stages hold now."""
         serving = self._rollout.serving
-        for served in [adapter for adapter in serving.job.adapters if adapter.merged and not self._rollout.ended()]:
-            self._update(served, serving)
+        for key, job in serving.job.split().items():
+            for served in job.adapters:
+                if served.merged and not self._rollout.ended():
+                    self._update(served, serving, serving.plans[key])
 
     def _follow(self) -> None:
         while not self._stopping.wait(POLL_INTERVAL_S):
             self.poll()
 
-    def _update(self, served: ServedAdapter, serving: EndpointState) -> None:
+    def _update(self, served: ServedAdapter, serving: EndpointState, base: ServePlan) -> None:
         """On failure, logs the error and keeps the served version. A failed merge is retried with backoff; other
         failures only after the stage has moved."""
         name, source, message = served.artifact, "", self._errors.get(served.artifact, "")
         try:
-            source = find_merged_source(served, serving.plan)
-            if source == serving.plan.merged[name].source and self._rollout.is_running(name):
+            source = find_merged_source(served, base)
+            if source == base.merged[name].source and self._rollout.is_running(name):
                 self.failed.pop(name, None)
                 message = ""
             elif self._is_due(name, source):
-                self._rollout.replace(serving, name, plan_merged_model(served, serving.plan))
+                self._rollout.replace(serving, name, plan_merged_model(served, base))
                 message = ""
         except Exception as error:  # this thread must survive any error
             message = str(error) or type(error).__name__

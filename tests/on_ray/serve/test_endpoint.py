@@ -14,7 +14,6 @@ import openai
 import pytest
 import torch
 from peft import PeftModel
-from ray import serve as ray_serve
 from ray.serve._private.logging_utils import get_serve_logs_dir
 
 from lmray.artifacts.artifact import Artifacts
@@ -31,7 +30,7 @@ from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.listening import free_port, is_reset
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from lmray.testing.waiting import wait_until
-from tests.on_ray.endpoints import kill_replica
+from tests.on_ray.endpoints import get_engine_handle, kill_replica
 
 MESSAGES = [{"role": "user", "content": "日本語で答えてください 🙂"}]
 MAX_TOKENS, MAX_LENGTH = 24, 8192
@@ -153,7 +152,7 @@ def test_errors_keep_the_openai_format_through_ray_serve(service, client):
 
 def test_full_batch_does_not_block_stats_and_disconnect_cancels_the_request(service, client, job):
     told = {"model": "tiny", "messages": MESSAGES, "temperature": 0, "logit_bias": {STOP: -100}}
-    engine = ray_serve.get_deployment_handle("engine", job.name)
+    engine = get_engine_handle(job)
     before = engine.stats.remote().result()["generated_tokens"]
     rows = job.engine.max_batch_size
     streams = [client.chat.completions.create(**told, stream=True) for _ in range(rows)]
@@ -202,13 +201,13 @@ def test_requests_waiting_for_an_adapter_do_not_block_the_batch(service, client,
 
 def leases(job: ServeJob) -> dict[str, int]:
     """Lease counts of the adapters that the replica holds or is loading."""
-    [told] = ray_serve.get_deployment_handle("engine", job.name).broadcast("stats").results(timeout_s=60)
+    [told] = get_engine_handle(job).broadcast("stats").results(timeout_s=60)
     return {one["handle"].partition("@")[0]: one["leases"] for one in told["cache"]["held"]}
 
 
 @pytest.mark.slow  # the middleware is tested without Ray
 def test_slow_client_is_disconnected_and_its_request_canceled(service, job):
-    engine = ray_serve.get_deployment_handle("engine", job.name)
+    engine = get_engine_handle(job)
     before = engine.stats.remote().result()["generated_tokens"]
     told = {"model": "tiny", "messages": MESSAGES, "logit_bias": {STOP: -100}, "stream": True}
     with socket.socket() as reader:
@@ -266,8 +265,12 @@ def test_dead_replica_is_replaced_and_the_next_request_succeeds(client, job, tex
     assert client.chat.completions.create(**told).choices[0].message.content == texts["helper"]
 
 
-def test_second_endpoint_is_rejected_while_one_runs(service, job):
-    with pytest.raises(CapacityError, match="cannot listen there"):
-        serve(job)
-    with pytest.raises(CapacityError, match="Ray Serve already runs `endpoint`"):
-        serve(job.changed({"http.port": free_port()}))
+def test_taken_name_route_and_address_are_rejected_and_the_endpoint_goes_on(service, client, job):
+    for changes, found in (
+        ({}, "endpoint `endpoint`: is already running"),
+        ({"name": "second"}, "`/` is taken: the endpoint `endpoint`"),
+        ({"name": "second", "http.port": free_port()}, f"Ray Serve listens at 127.0.0.1:{job.http.port}"),
+    ):
+        with pytest.raises(CapacityError, match=found):
+            serve(job.changed(changes))
+    assert client.chat.completions.create(model="tiny", messages=MESSAGES, max_tokens=1).choices

@@ -17,11 +17,10 @@ from safetensors.torch import load_file, save_file
 from lmray.errors import CapacityError, DataError, RemoteError
 from lmray.job import ServeJob
 from lmray.on_ray.private import get_serve_controller
-from lmray.on_ray.serve import deployments
+from lmray.on_ray.serve import applications, deployments
 from lmray.on_ray.serve import endpoint as module
 from lmray.on_ray.serve.endpoint import serve
 from lmray.on_ray.serve.replicas import RoutedReplicas, as_lmray_error
-from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_model_folder
 
@@ -70,7 +69,7 @@ def test_ray_serve_that_fails_to_start_is_reported_and_stopped(job, monkeypatch)
 def test_foreign_idle_ray_serve_is_left_alone(job):
     ray_serve.start(http_options={"port": free_port()})
     try:
-        with pytest.raises(CapacityError, match="Ray Serve is already running"):
+        with pytest.raises(CapacityError, match="Ray Serve listens at"):
             serve(job)
         assert get_serve_controller()
     finally:
@@ -82,22 +81,20 @@ def test_unplaceable_replicas_are_rejected(job):
         serve(job.changed({"resources.cpus_per_worker": 64}))
 
 
-def test_readiness_check_times_out(monkeypatch):
+def test_readiness_check_times_out(monkeypatch, closed_port):
     monkeypatch.setattr(module, "READY_TIMEOUT_S", 0.01)
     with pytest.raises(RemoteError, match="not ready after 0 s"):
-        module._await_ready("http://127.0.0.1:1")
+        module._await_ready(f"http://127.0.0.1:{closed_port}")
 
 
 def test_startup_error_is_extracted_from_the_traceback():
     error = "Traceback, many lines\nlmray.errors.ArtifactError: folder x: cannot be read\n  hint: download it again\n"
     told: Any = {"gateway": SimpleNamespace(message=""), "engine": SimpleNamespace(message=f"failed:\n{error}")}
-    said = module._get_failure_reason(SimpleNamespace(deployments=told, message="DEPLOY_FAILED"))
+    said = applications._get_failure_reason(SimpleNamespace(deployments=told, message="DEPLOY_FAILED"))
     assert said == "folder x: cannot be read\n  hint: download it again"
     told["engine"].message = "no node has the room"
-    assert (
-        module._get_failure_reason(SimpleNamespace(deployments=told, message="DEPLOY_FAILED")) == "no node has the room"
-    )
-    assert module._get_failure_reason(SimpleNamespace(deployments={}, message="DEPLOY_FAILED")) == "DEPLOY_FAILED"
+    assert applications._get_failure_reason(SimpleNamespace(deployments=told, message="")) == "no node has the room"
+    assert applications._get_failure_reason(SimpleNamespace(deployments={}, message="DEPLOY_FAILED")) == "DEPLOY_FAILED"
 
 
 def test_replica_errors_become_lmray_errors():
@@ -113,44 +110,6 @@ def test_replica_bug_is_not_retried():
     bug = RayTaskError("stream", "a traceback\nZeroDivisionError: by zero", ZeroDivisionError("by zero"))
     error = as_lmray_error(bug.as_instanceof_cause())
     assert not isinstance(error, RemoteError) and "a replica failed: ZeroDivisionError: by zero" in str(error)
-
-
-@pytest.mark.parametrize(("host", "asked"), [("127.0.0.1", "127.0.0.1"), ("0.0.0.0", "127.0.0.1"), ("::", "[::1]")])
-def test_endpoint_on_all_interfaces_is_reached_at_loopback(host, asked):
-    assert module._to_connect_host(host) == asked
-
-
-@pytest.mark.parametrize(
-    ("cluster", "percent"),
-    [
-        (Cluster((NodeSpec(2),)), 0),
-        (Cluster((NodeSpec(3),)), 20),
-        (Cluster((NodeSpec(0), NodeSpec(1)), ((NodeSpec(1), 2),), is_autoscaled=True), 0),
-        (Cluster((NodeSpec(0), NodeSpec(1)), ((NodeSpec(1), 3),), is_autoscaled=True), 20),
-        (Cluster((NodeSpec(0), NodeSpec(1)), is_autoscaled=True), 20),
-    ],
-)
-def test_rolling_update_surges_only_with_spare_capacity(monkeypatch, tmp_path, cluster, percent):
-    monkeypatch.setattr(deployments, "read_cluster", lambda: cluster)
-    job = ServeJob.model_validate(
-        {
-            "name": "endpoint",
-            "model": {"source": "tiny"},
-            "adapters": [{"artifact": "helper", "merged": True}],
-            "engine": {"name": "native"},
-            "storage": str(tmp_path),
-        }
-    )
-    assert deployments.compute_surge_percent(job, 1) == percent, "the base and the merged model take a core each"
-
-
-def test_a_replica_shares_the_cores_of_the_nodes_that_can_run_it(monkeypatch):
-    nodes = (NodeSpec(0), NodeSpec(2), NodeSpec(8, 1, accelerator_type="L4"), NodeSpec(96, 8, accelerator_type="H100"))
-    monkeypatch.setattr(module, "read_cluster", lambda: Cluster(nodes))
-    job = ServeJob.model_validate({"name": "endpoint", "model": {"source": "x"}, "engine": "native"})
-    job = job.changed({"resources.gpus_per_worker": 1, "autoscaling.max_replicas": 4})
-    assert module._cpus_per_replica(job) == 8
-    assert module._cpus_per_replica(job.changed({"resources.accelerator_type": "H100"})) == 12
 
 
 class BroadcastHandle:
@@ -187,31 +146,6 @@ def test_broadcast_raises_a_replicas_error():
         broadcast(1, RayTaskError("manage", "a traceback", error).as_instanceof_cause())
     with pytest.raises(RemoteError, match="no replica responded: TimeoutError"):
         broadcast(TimeoutError())
-
-
-@pytest.mark.parametrize(
-    ("error", "raised", "said"),
-    [
-        (RuntimeError("no proxy"), RemoteError, "endpoint `endpoint`: Ray Serve did not start: no proxy"),
-        (KeyboardInterrupt(), KeyboardInterrupt, None),
-    ],
-)
-def test_failure_while_ray_serve_starts_leaves_nothing_running(monkeypatch, error, raised, said):
-    """Ray Serve is mocked."""
-    done: list[str] = []
-
-    def start(**options: Any) -> None:
-        done.append("start")
-        raise error
-
-    for name, given in (("prepare_endpoint", None), ("_await_nodes", 1), ("_check_free", None)):
-        monkeypatch.setattr(module, name, lambda *_, given=given: given)
-    monkeypatch.setattr(module.ray_serve, "start", start)
-    monkeypatch.setattr(module, "_stop_ray_serve", lambda: done.append("stop"))
-    own = ServeJob.model_validate({"name": "endpoint", "model": {"source": "x"}, "engine": "native"})
-    with pytest.raises(raised, match=said):
-        serve(own)
-    assert done == ["start", "stop"]
 
 
 def test_graceful_shutdown_outlasts_the_response_timeout():

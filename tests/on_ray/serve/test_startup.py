@@ -13,8 +13,8 @@ import yaml
 
 import lmray
 from lmray.config import dump
-from lmray.errors import ArtifactError, CapacityError, ConfigError, RemoteError
-from lmray.on_ray.serve import driver, endpoint, preflight
+from lmray.errors import ArtifactError, CapacityError, ConfigError
+from lmray.on_ray.serve import preflight
 from lmray.serve.prepare import prepare_endpoint
 from tests.architecture.source import python
 from tests.homes import make_home
@@ -82,26 +82,6 @@ def test_error_of_the_preflight_takes_precedence(job, child, fails):
         raise CapacityError("replicas", "do not fit")
 
 
-def test_invalid_job_does_not_connect_to_an_existing_cluster(job, child, monkeypatch):
-    child.set_exception(ArtifactError("model", "is gone"))
-    monkeypatch.setattr(driver, "joins_existing_cluster", lambda: True)
-    monkeypatch.setattr(driver, "connect_ray", lambda job: pytest.fail("connected"))
-    with pytest.raises(ArtifactError, match="is gone"):
-        driver.serve(job, again=lambda: job)
-
-
-@pytest.mark.parametrize("is_stopped", [False, True])
-def test_ray_serve_stops_if_the_preflight_fails_or_is_interrupted(job, monkeypatch, is_stopped):
-    done, plan = [], Future()
-    if not is_stopped:
-        plan.set_exception(ArtifactError("model", "is gone"))
-    for name in ("_check_free", "_await_nodes", "_start_ray_serve", "_stop_ray_serve"):
-        monkeypatch.setattr(endpoint, name, lambda *_, name=name: done.append(name))
-    with pytest.raises(RemoteError if is_stopped else ArtifactError):
-        endpoint.serve(job, ended=lambda: is_stopped, plan=plan)
-    assert done[-2:] == ["_start_ray_serve", "_stop_ray_serve"]
-
-
 @pytest.mark.slow  # test_driver_and_gateway_import_no_torch is its quick twin
 def test_only_the_replica_of_a_local_endpoint_has_torch(job, tmp_path, monkeypatch):
     for name, value in {"HOME": make_home(tmp_path / "home"), **BESIDE_OTHER_TESTS}.items():
@@ -109,5 +89,6 @@ def test_only_the_replica_of_a_local_endpoint_has_torch(job, tmp_path, monkeypat
     (tmp_path / "serve.yaml").write_text(yaml.safe_dump(dump(job)), encoding="utf-8")
     with run_endpoint(tmp_path / "serve.yaml", Path(lmray.__file__).parents[1]) as startup:
         assert set(ask(startup.url, ("tiny", "adapter-0"))) == {"tiny", "adapter-0"}
-    assert [process.name for process in startup.processes if process.has_torch] == [f"ServeReplica:{job.name}:engine"]
+    [name] = [process.name for process in startup.processes if process.has_torch]
+    assert name.startswith(f"ServeReplica:{job.name}:tiny:") and name.endswith(":engine")
     assert [process.name for process in startup.processes if "monitor" in process.name or "IDLE" in process.name] == []

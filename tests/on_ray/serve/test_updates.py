@@ -1,80 +1,30 @@
-"""Updates of an endpoint's Ray Serve applications: waiting, timeouts and cancellation."""
+"""An endpoint's life on a fake cluster: updates, timeouts, neighbors, and adoption by another driver."""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
-from types import SimpleNamespace
+from concurrent.futures import Future
 from typing import Any
 
 import pytest
-from ray.serve import RunTarget
 from ray.serve.exceptions import RayServeException
 from ray.serve.schema import ApplicationStatus
 
-from lmray.errors import ConfigError, RemoteError
+import lmray
+from lmray.audit.log import AuditLog
+from lmray.errors import ArtifactError, CapacityError, ConfigError, RemoteError
 from lmray.job import ServeJob
-from lmray.on_ray.serve import endpoint as module
+from lmray.launcher.supervised import SupervisedProcess
+from lmray.on_ray.serve import applications, endpoint
 from lmray.on_ray.serve.endpoint import Service
-from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.serve.fleet import merged
-from lmray.serve.fleet.rolling_update import EndpointState
-from tests.unit.serve.deployments import merged_version, merging_job, serving_of
+from lmray.storage.store import open_store
+from tests.on_ray.serve.fake_cluster import FakeApplication
+from tests.unit.serve.deployments import merged_version, merging_job, with_models
 
 FAILS, PENDING = ApplicationStatus.DEPLOY_FAILED, ApplicationStatus.DEPLOYING
-
-
-class FakeServe:
-    """A fake Ray Serve in which an application starts unless `fates` says otherwise."""
-
-    RunTarget = RunTarget
-
-    def __init__(self):
-        self.applications: dict[str, Any] = {}
-        self.done: list[str] = []
-        self.fates: dict[str, ApplicationStatus | Exception] = {}
-        self.deploying = threading.Event()
-
-    def run_many(self, targets: list[RunTarget], *, wait_for_applications_running: bool) -> None:
-        assert not wait_for_applications_running, "would wait for ever"
-        (target,) = targets
-        what: Any = target.target
-        self.done.append(what)
-        fate = self.fates.get(what, ApplicationStatus.RUNNING)
-        if isinstance(fate, Exception):
-            raise fate
-        engine = SimpleNamespace(message=f"no capacity for {what}" if fate == PENDING else "")
-        found = SimpleNamespace(status=fate, message=f"{what} is broken", deployments={"engine": engine})
-        self.applications[target.name] = found
-        self.deploying.set()
-
-    def status(self) -> Any:
-        return SimpleNamespace(applications=dict(self.applications))
-
-    def delete(self, name: str, *, _blocking: bool) -> None:
-        assert not _blocking
-        self.done.append(f"delete {name}")
-        self.applications.pop(name, None)
-
-
-@pytest.fixture
-def ray_serve(monkeypatch) -> FakeServe:
-    """Deployments are recorded as `gateway@max_length:num_cpus` and `source:num_cpus`."""
-    fake = FakeServe()
-    monkeypatch.setattr(module, "ray_serve", fake)
-    monkeypatch.setattr(module, "POLL_S", 0.001)
-    monkeypatch.setattr(merged, "POLL_INTERVAL_S", 0.001)
-    monkeypatch.setattr(merged, "find_merged_source", lambda served, plan: f"{served.artifact}@1")
-    monkeypatch.setattr(module, "_stop_ray_serve", lambda: None)
-    monkeypatch.setattr(module, "read_cluster", lambda: Cluster((NodeSpec(8),)))
-    monkeypatch.setattr("ray.serve.delete", fake.delete)
-    monkeypatch.setattr(module, "prepare_endpoint", lambda job, **options: serving_of(job).plan)
-    gateway = lambda job, plan, num_cpus, **told: f"gateway@{job.engine.max_length}:{num_cpus}"  # noqa: E731
-    monkeypatch.setattr(module, "build_endpoint_application", gateway)
-    monkeypatch.setattr(
-        module, "build_engine_application", lambda job, plan, num_cpus, **told: f"{plan.source}:{num_cpus}"
-    )
-    return fake
+OTHER_GATEWAY = {"http.limits.max_messages": 32}
+NEIGHBOR = {"name": "second", "http.route_prefix": "/second", "adapters": [], "model.source": "small"}
 
 
 @pytest.fixture
@@ -83,74 +33,224 @@ def job(tmp_path) -> ServeJob:
 
 
 @pytest.fixture
-def start(ray_serve) -> Any:
-    """Starts a service over the fake, and stops it after the test."""
+def start(cluster) -> Any:
+    """Starts a service on the fake, and ends its threads after the test."""
     started: list[Service] = []
 
-    def start(job: ServeJob, *, ended: Callable[[], bool] = lambda: False) -> Service:
-        service = Service(EndpointState(job, serving_of(job).plan, module._cpus_per_replica(job)), ended=ended)
-        started.append(service)
-        service._start()
-        ray_serve.done.clear()
-        return service
+    def start(job: ServeJob, *, clears: bool = True, **options: Any) -> Service:
+        started.append(endpoint.serve(job, **options))
+        cluster.done[:] = [] if clears else cluster.done
+        return started[-1]
 
     yield start
     for service in started:
-        service.stop()
+        service._stopping.set()
 
 
-def test_failed_update_reports_its_cause_and_rolls_back(ray_serve, start, job):
+def test_failed_update_reports_its_cause_and_rolls_back(cluster, start, job):
     service = start(job)
-    ray_serve.fates["gateway@32:4"] = FAILS
-    with pytest.raises(RemoteError, match=r"endpoint `endpoint`: did not start: gateway@32:4 is broken"):
-        service.update(job.changed({"engine.max_length": 32}))
-    assert ray_serve.done == ["fn@1:4", "gateway@32:4", "fn@1:4", "gateway@64:4"]
-    ray_serve.fates["gateway@64:4"] = RayServeException("the controller is gone")
+    cluster.fates["gateway@32"] = FAILS
+    with pytest.raises(RemoteError, match=r"endpoint `endpoint`: did not start: gateway@32 is broken"):
+        service.update(job.changed(OTHER_GATEWAY))
+    assert cluster.done == ["gateway@32", "gateway@64"]
+    cluster.fates["gateway@64"] = RayServeException("the controller is gone")
     with pytest.raises(RemoteError, match="rollback failed too: did not start: the controller is gone"):
-        service.update(job.changed({"engine.max_length": 32}))
+        service.update(job.changed(OTHER_GATEWAY))
 
 
-def test_update_to_another_base_model_is_rejected_before_any_change(ray_serve, start, job):
+def test_models_are_added_replaced_and_removed_without_touching_the_others(cluster, start, job):
+    job = job.changed({"resources.cpus_per_worker": 1})
+    service = start(with_models(job, a="a1", b="b1"))
+    for sources, expected in (
+        ({"a": "a1", "b": "b1", "c": "c1"}, ["c1:1", "gateway@64"]),
+        ({"a": "a1", "b": "b2", "c": "c1"}, ["b2:1", "gateway@64", "delete b1:1"]),
+        ({"c": "c1", "a": "a1"}, ["gateway@64", "delete b2:1"]),
+    ):
+        cluster.done.clear()
+        service.update(with_models(job, **sources))
+        assert cluster.done == expected
+
+
+@pytest.mark.parametrize("change", [{"http.route_prefix": "/a"}, {"http.port": 1}, {"name": "other"}])
+def test_update_of_the_address_is_rejected_before_any_change(cluster, start, job, change):
     service = start(job)
-    with pytest.raises(ConfigError, match=r"model.source: .*tiny.*`small`, with other weights"):
-        service.update(job.changed({"model.source": "small"}))
-    assert ray_serve.done == []
+    with pytest.raises(ConfigError, match=f"{next(iter(change))}: cannot change"):
+        service.update(job.changed(change))
+    assert cluster.done == []
 
 
-def test_replicas_keep_their_cpus_when_a_merged_model_is_removed(ray_serve, start, job):
+def test_replicas_keep_their_cpus_when_a_merged_model_is_removed(cluster, start, job):
     service = start(job)
     service.update(job.changed({"adapters": []}))
-    assert ray_serve.done == ["delete endpoint.fn", "gateway@64:4"], "all eight would not fit beside the old ones"
+    assert cluster.done == ["gateway@64", "delete fn@1:4"], "all eight would not fit beside the old ones"
     service.update(job.changed({"adapters": [], "resources.cpus_per_worker": 8}))
-    assert ray_serve.done[-1] == "gateway@64:8"
+    assert cluster.done[-2:] == ["tiny:8", "gateway@64"]
 
 
-def test_update_without_capacity_times_out(monkeypatch, ray_serve, start, job):
-    monkeypatch.setattr(module, "START_TIMEOUT_S", 0.01)
-    monkeypatch.setattr(module, "compute_shutdown_timeout_s", lambda answer_timeout_s: 0.0)
+def test_update_without_capacity_times_out(monkeypatch, cluster, start, job):
+    monkeypatch.setattr(applications, "START_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(applications, "compute_shutdown_timeout_s", lambda answer_timeout_s: 0.0)
     service = start(job)
-    ray_serve.fates["gateway@32:4"] = PENDING
-    with pytest.raises(RemoteError, match=r"did not start within 0 s: no capacity for gateway@32:4\n  hint: .*lower"):
-        service.update(job.changed({"engine.max_length": 32}))
-    assert ray_serve.done[-1] == "gateway@64:4"
+    cluster.fates["gateway@32"] = PENDING
+    with pytest.raises(RemoteError, match=r"did not start within 0 s: no capacity for gateway@32\n  hint: .*lower"):
+        service.update(job.changed(OTHER_GATEWAY))
+    assert cluster.done[-1] == "gateway@64"
 
 
-def test_update_without_capacity_ends_when_the_endpoint_stops(ray_serve, start, job):
-    service = start(job, ended=lambda: "gateway@32:4" in ray_serve.done)
-    ray_serve.fates["gateway@32:4"] = PENDING
+def test_update_without_capacity_ends_when_the_endpoint_stops(cluster, start, job):
+    service = start(job, ended=lambda: "gateway@32" in cluster.done)
+    cluster.fates["gateway@32"] = PENDING
     with pytest.raises(RemoteError, match="endpoint `endpoint`: was stopped"):
-        service.update(job.changed({"engine.max_length": 32}))
-    assert ray_serve.done[-1] == "gateway@32:4", "nothing is started that is to end"
+        service.update(job.changed(OTHER_GATEWAY))
+    assert cluster.done[-1] == "gateway@32", "nothing is started that is to end"
 
 
-def test_stop_does_not_wait_for_a_promotion_without_capacity(monkeypatch, ray_serve, start, job):
+def test_stop_does_not_wait_for_a_promotion_without_capacity(monkeypatch, cluster, start, job):
     service = start(job)
-    ray_serve.fates["fn@2:4"] = PENDING
-    ray_serve.deploying.clear()
+    cluster.fates["fn@2:4"] = PENDING
+    cluster.deploying.clear()
     monkeypatch.setattr(merged, "plan_merged_model", lambda served, plan: merged_version("fn@2"))
     monkeypatch.setattr(merged, "find_merged_source", lambda served, plan: "fn@2")
-    assert ray_serve.deploying.wait(60)
+    assert cluster.deploying.wait(60)
     stopping = threading.Thread(target=service.stop, daemon=True)
     stopping.start()
     stopping.join(timeout=60)
-    assert not stopping.is_alive() and not ray_serve.applications
+    assert not stopping.is_alive() and not cluster.applications
+
+
+def test_start_update_rollback_and_stop_are_audited(cluster, start, job):
+    service = start(job)
+    service.update(job, actor="user:ann")
+    cluster.fates["gateway@32"] = FAILS
+    with pytest.raises(RemoteError):
+        service.update(job.changed(OTHER_GATEWAY))
+    service.stop(actor="user:bob")
+    entries = [
+        (entry.action.removeprefix("endpoint."), entry.actor) for entry in AuditLog(open_store(job.storage)).read()
+    ]
+    assert entries[1:] == [("update", "user:ann"), ("rollback", "endpoint:endpoint"), ("stop", "user:bob")]
+    assert entries[0][0] == "start"
+
+
+def test_the_last_endpoint_stops_ray_serve(cluster, start, job, caplog):
+    first = start(job)
+    cluster.switch_driver(kills=False)
+    second = start(job.changed(NEIGHBOR | {"http.limits.send_timeout_s": 5}))
+    assert second.url == "http://127.0.0.1:8000/second" and "`http.limits.send_timeout_s` stays 60" in caplog.text
+    first.stop()
+    assert sorted(one.what for one in cluster.applications.values()) == ["gateway@64", "small:8"] and cluster.http
+    second.stop()
+    assert cluster.done[-1] == "shutdown" and set(cluster.values) == {"serve-instance"}
+
+
+@pytest.mark.parametrize("started_by", ["lmray", "others"])
+def test_what_others_run_in_ray_serve_is_left_alone(cluster, start, job, caplog, started_by):
+    if started_by == "others":
+        cluster.start(http_options={"host": "127.0.0.1", "port": 8000})
+    service = start(job)
+    if started_by == "lmray":
+        cluster.applications["endpoint.theirs"] = FakeApplication("theirs", route_prefix="/theirs")
+    service.stop()
+    assert cluster.http and list(cluster.applications) == ["endpoint.theirs"] * (started_by == "lmray")
+    assert ("Ray Serve was started by others" in caplog.text) == (started_by == "others")
+
+
+@pytest.mark.parametrize(
+    ("change", "found"),
+    [({}, "is already running"), ({"name": "second"}, "`/` is taken"), (NEIGHBOR | {"http.port": 1}, "listens at")],
+)
+def test_refused_endpoint_changes_nothing(cluster, start, job, change, found):
+    start(job)
+    cluster.switch_driver(kills=False)
+    before = dict(cluster.values)
+    with pytest.raises(CapacityError, match=found):
+        start(job.changed(change))
+    assert cluster.done == [] and cluster.values == before
+
+
+def test_neighbor_that_does_not_start_removes_only_its_own(cluster, start, job):
+    start(job)
+    before, cluster.fates["small:8"] = dict(cluster.applications), FAILS
+    with pytest.raises(RemoteError, match="endpoint `second`: model `base`: did not start: small:8 is broken"):
+        start(job.changed(NEIGHBOR))
+    assert cluster.applications == before and cluster.http
+
+
+@pytest.mark.parametrize("cause", ["preflight", "stop", "proxy", "interrupt"])
+def test_failed_start_leaves_nothing_running(cluster, start, job, cause):
+    plan, error = Future(), ArtifactError("model", "is gone")
+    plan.set_exception(error)
+    cluster.fates["start"] = {"proxy": RuntimeError("no proxy"), "interrupt": KeyboardInterrupt()}.get(cause)
+    raised, found = {
+        "preflight": (ArtifactError, "is gone"),
+        "stop": (RemoteError, "was stopped"),
+        "proxy": (RemoteError, "endpoint `endpoint`: Ray Serve did not start: no proxy"),
+        "interrupt": (KeyboardInterrupt, None),
+    }[cause]
+    with pytest.raises(raised, match=found):
+        start(job, ended=lambda: cause == "stop", plan=plan if cause in ("preflight", "stop") else None)
+    assert (cluster.done[0], cluster.done[-1]) == ("start", "shutdown") and set(cluster.values) == {"serve-instance"}
+
+
+def test_invalid_job_starts_nothing_on_an_existing_cluster(cluster, start, job, monkeypatch):
+    def refuse(job, **options):
+        raise ArtifactError("model", "is gone")
+
+    monkeypatch.setattr("lmray.on_ray.serve.preflight.prepare_models", refuse)
+    with pytest.raises(ArtifactError, match="is gone"):
+        start(job)
+    assert cluster.done == [] and cluster.values == {}
+
+
+@pytest.mark.parametrize(("is_restarted", "expected"), [(True, []), (False, ["gateway@64"])])
+def test_restarted_driver_keeps_updates_and_a_new_one_applies_its_job(
+    cluster, start, job, monkeypatch, is_restarted, expected
+):
+    start(job).update(job.changed(OTHER_GATEWAY))
+    cluster.switch_driver(kills=True)
+    monkeypatch.setattr(SupervisedProcess, "is_restarted", lambda: is_restarted)
+    service = start(job, clears=False)
+    assert cluster.done == expected
+    service.stop()
+    assert not cluster.applications and cluster.done[-1] == "shutdown"
+
+
+def test_adoption_replaces_replicas_only_for_other_code(cluster, start, job, tmp_path, monkeypatch):
+    def submit(number: int, code: str) -> list[str]:
+        cluster.switch_driver(kills=True)
+        cluster.runtime_env = {
+            "working_dir": f"{number}",
+            "py_modules": [code],
+            "env_vars": {"LMRAY_ACTOR": f"{number}"},
+        }
+        start(job, clears=False)
+        return cluster.done
+
+    (tmp_path / "submitted").mkdir()
+    (tmp_path / "submitted" / "job.yaml").touch()
+    monkeypatch.chdir(tmp_path / "submitted")
+    submit(1, "old")
+    assert submit(2, "old") == []
+    assert submit(3, "new") == ["fn@1:4", "tiny:4", "gateway@64"]
+
+
+@pytest.mark.parametrize("version", [lmray.__version__, "99"])
+def test_new_driver_whose_job_does_not_start_leaves_the_endpoint_to_the_next(cluster, start, job, monkeypatch, version):
+    start(job)
+    cluster.switch_driver(kills=True)
+    monkeypatch.setattr(lmray, "__version__", version)
+    cluster.fates["gateway@32"] = FAILS
+    with pytest.raises(RemoteError, match="gateway@32 is broken"):
+        start(job.changed(OTHER_GATEWAY))
+    assert len(cluster.applications) == 3
+    start(job)
+    assert cluster.applications["endpoint"] == FakeApplication("gateway@64", route_prefix="/")
+
+
+def test_endpoint_whose_applications_are_gone_is_started_again(cluster, start, job):
+    start(job)
+    cluster.switch_driver(kills=True)
+    cluster.applications.clear()
+    cluster.shutdown()
+    start(job, clears=False)
+    assert cluster.done == ["shutdown", "start", "fn@1:4", "tiny:4", "gateway@64"]

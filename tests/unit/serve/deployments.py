@@ -7,31 +7,65 @@ from typing import Any
 
 from lmray.errors import RemoteError
 from lmray.job import ServeJob
-from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
+from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup, RollingUpdater
 
 
 class FakeDeployments:
-    """Records deployments as `gateway@max_length` or a merged model's source. They start unless listed in `fails`."""
+    """Records changed deployments as `gateway@port` or a model's source. They start unless listed in `fails`."""
 
     def __init__(self) -> None:
         self.done: list[str] = []
         self.fails: set[str] = set()
+        self.running: dict[str, str] = {}
+        self.saved: EndpointState | None = None
+        self.is_full = False
+        self.records_waits = False
 
-    def put(self, serving: EndpointState, merged: str | None, plan: Any, *, num_lost: int) -> None:
-        what = f"gateway@{serving.job.engine.max_length}" if merged is None else plan.source
-        self.done.append(what + f", lost {num_lost}" * bool(num_lost))
+    def put(self, serving: EndpointState, group: ReplicaGroup | None) -> bool:
+        num_lost = serving.num_lost[group and group.name]
+        what = describe(serving, group) + f", lost {num_lost}" * bool(num_lost)
+        if self.running.get(name_of(group)) == what:
+            return False
+        self.running[name_of(group)] = what
+        self.done.append(what)
+        return True
+
+    def await_running(self, serving: EndpointState, group: ReplicaGroup | None) -> None:
+        what = describe(serving, group)
+        self.done += [f"await {what}"] * self.records_waits
         if what in self.fails:
-            raise RemoteError(f"endpoint `{merged or serving.job.name}`", f"did not start: {what} is broken")
+            raise RemoteError(f"endpoint `{serving.job.name}`", f"did not start: {what} is broken")
 
-    def remove(self, merged: str) -> None:
-        self.done.append(f"remove {merged}")
+    def has_capacity(self, group: ReplicaGroup) -> bool:
+        return not self.is_full
+
+    def list_obsolete(self, serving: EndpointState) -> list[str]:
+        return sorted(self.running.keys() - set(map(name_of, [*serving.list_groups(), None])))
+
+    def remove(self, application: str) -> None:
+        del self.running[application]
+        self.done.append(f"remove {application}")
+
+    def save(self, serving: EndpointState) -> None:
+        self.saved = serving
+
+
+def name_of(group: ReplicaGroup | None) -> str:
+    return "gateway" if group is None else f"{group.name} on {group.base.source}"
+
+
+def describe(serving: EndpointState, group: ReplicaGroup | None) -> str:
+    return f"gateway@{serving.job.http.limits.max_messages}" if group is None else group.plan.source
 
 
 def serving_of(job: ServeJob) -> EndpointState:
     """The state that serves `job`, with its merged models at version 1."""
-    merged = {one.artifact: merged_version(f"{one.artifact}@1") for one in job.adapters if one.merged}
-    plan: Any = SimpleNamespace(digest=f"weights of {job.model.source}", merged=merged)
-    return EndpointState(job, plan, 4)
+    plans: dict[str, Any] = {}
+    for key, one in job.split().items():
+        merged = {served.artifact: merged_version(f"{served.artifact}@1") for served in one.adapters if served.merged}
+        facts = {"source": one.model.source, "digest": f"weights of {one.model.source}", "merged": merged}
+        plans[key] = SimpleNamespace(model_name=key or "base", endpoint=job.name, store=job.storage, **facts)
+    return EndpointState(job, plans, dict.fromkeys(plans, 4))
 
 
 def merged_version(source: str) -> Any:
@@ -46,10 +80,17 @@ def merging_job(storage: str) -> ServeJob:
             "model": {"source": "tiny"},
             "adapters": [{"artifact": "fn", "merged": True}],
             "engine": {"name": "native", "max_length": 64},
+            "http": {"limits": {"max_messages": 64}},
             "autoscaling": {"max_replicas": 1},
             "storage": storage,
         }
     )
+
+
+def with_models(job: ServeJob, **sources: str) -> ServeJob:
+    """`job` with these base models, by name, in place of its own."""
+    models = [{"name": name, "model": {"source": source}} for name, source in sources.items()]
+    return job.changed({"model": None, "adapters": [], "models": models})
 
 
 def started(job: ServeJob, deployments: FakeDeployments, *, ended: bool = False) -> RollingUpdater:

@@ -1,4 +1,4 @@
-"""Rolling updates: order of deployments and rollback."""
+"""Rolling updates: order of deployments, rollback and adoption."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ import pytest
 from lmray.errors import RemoteError
 from lmray.job import ServeJob
 from lmray.serve.fleet.rolling_update import RollingUpdater
-from tests.unit.serve.deployments import FakeDeployments, merged_version, merging_job, serving_of, started
+from tests.unit.serve.deployments import FakeDeployments, merged_version, merging_job, serving_of, started, with_models
+
+OTHER_GATEWAY = {"http.limits.max_messages": 32}
 
 
 @pytest.fixture
@@ -20,15 +22,41 @@ def deployments() -> FakeDeployments:
     return FakeDeployments()
 
 
-def test_merged_models_start_before_the_gateway(deployments, job):
-    RollingUpdater(deployments, serving_of(job), ended=lambda: False).start()
-    assert deployments.done == ["fn@1", "gateway@64"]
+def test_all_groups_start_at_once(deployments, job):
+    deployments.records_waits, serving = True, serving_of(job)
+    RollingUpdater(deployments, serving, ended=lambda: False).start()
+    assert deployments.done == ["fn@1", "tiny", "gateway@64", "await fn@1", "await tiny", "await gateway@64"]
+    assert deployments.saved is serving
 
 
-def test_start_failure_reports_its_cause(deployments, job):
+def test_start_failure_reports_its_cause_and_saves_nothing_to_adopt(deployments, job):
     deployments.fails = {"gateway@64"}
     with pytest.raises(RemoteError, match=r"endpoint `endpoint`: did not start: gateway@64 is broken"):
         RollingUpdater(deployments, serving_of(job), ended=lambda: False).start()
+    assert deployments.saved is None
+
+
+@pytest.mark.parametrize(
+    ("is_full", "order"),
+    [
+        (False, ["b2", "await b2", "gateway@32", "await gateway@32", "remove b on b1"]),
+        (True, ["b2", "gateway@32", "await gateway@32", "remove b on b1", "await b2"]),
+    ],
+)
+def test_other_weights_start_before_the_old_ones_stop_if_they_fit(deployments, job, is_full, order):
+    rollout = started(with_models(job, a="a1", b="b1"), deployments)
+    deployments.is_full, deployments.records_waits = is_full, True
+    deployments.fails = {"a1"}  # broken since, which blocks nothing
+    rollout.update(serving_of(with_models(job, a="a1", b="b2").changed(OTHER_GATEWAY)))
+    assert deployments.done == order
+
+
+def test_weights_that_do_not_start_touch_nothing_that_serves(deployments, job):
+    rollout = started(with_models(job, a="a1", b="b1"), deployments)
+    deployments.fails = {"b2"}
+    with pytest.raises(RemoteError, match=r"b2 is broken$"):
+        rollout.update(serving_of(with_models(job, a="a1", b="b2").changed(OTHER_GATEWAY)))
+    assert deployments.done == ["b2", "remove b on b2"]
 
 
 def test_failed_update_rolls_everything_back(deployments, job):
@@ -36,40 +64,51 @@ def test_failed_update_rolls_everything_back(deployments, job):
     running = rollout.serving
     rollout.replace(running, "fn", merged_version("fn@2"))
     deployments.done.clear()
-    deployments.fails = {"gateway@32"}
-    other = job.changed({"engine.max_length": 32, "adapters": [{"artifact": "other", "merged": True}]})
-    with pytest.raises(RemoteError, match=r"gateway@32 is broken$"):
+    deployments.fails, deployments.is_full = {"other@1"}, True
+    other = job.changed({**OTHER_GATEWAY, "adapters": [{"artifact": "other", "merged": True}]})
+    with pytest.raises(RemoteError, match=r"other@1 is broken$"):
         rollout.update(serving_of(other))
-    went = ["remove fn", "other@1", "gateway@32"]
-    back = ["remove other", "fn@2", "gateway@64"]
-    assert deployments.done == went + back, "what was left out goes first, and what was promoted comes back"
-    assert rollout.serving is running
+    went = ["other@1", "gateway@32", "remove fn on tiny"]
+    back = ["fn@2", "gateway@64", "remove other on tiny"]
+    assert deployments.done == went + back, "what was promoted comes back"
+    assert rollout.serving is running is deployments.saved
 
 
 def test_failed_rollback_is_reported_and_counted(deployments, job):
     rollout = started(job, deployments)
     deployments.fails = {"gateway@32", "gateway@64"}
-    new = serving_of(job.changed({"engine.max_length": 32}))
+    new = serving_of(job.changed(OTHER_GATEWAY))
     with pytest.raises(RemoteError, match=r"gateway@32 is broken\n.*rollback failed too: .*gateway@64 is"):
         rollout.update(new)
     deployments.fails = set()
     rollout.update(new)
-    assert deployments.done[-2:] == ["fn@1", "gateway@32, lost 1"], "Ray Serve does not try the same a second time"
+    assert deployments.done[-1] == "gateway@32, lost 1", "Ray Serve does not try the same a second time"
 
 
 def test_no_rollback_while_the_endpoint_stops(deployments, job):
     rollout = started(job, deployments, ended=True)
     deployments.fails = {"gateway@32"}
     with pytest.raises(RemoteError, match=r"gateway@32 is broken$"):
-        rollout.update(serving_of(job.changed({"engine.max_length": 32})))
+        rollout.update(serving_of(job.changed(OTHER_GATEWAY)))
     rollout.replace(rollout.serving, "fn", merged_version("fn@2"))
-    assert deployments.done == ["fn@1", "gateway@32"]
+    assert deployments.done == ["gateway@32"]
 
 
 def test_merged_model_is_not_replaced_after_the_endpoint_changed(deployments, job):
     rollout = started(job, deployments)
     before = rollout.serving
-    rollout.update(serving_of(job.changed({"engine.max_length": 32})))
+    rollout.update(serving_of(job.changed(OTHER_GATEWAY)))
     deployments.done.clear()
     rollout.replace(before, "fn", merged_version("fn@2"))
     assert deployments.done == []
+
+
+def test_adoption_only_rolls_back_an_interrupted_update(deployments, job):
+    serving = started(with_models(job, a="a1"), deployments).serving
+    RollingUpdater(deployments, serving, ended=lambda: False).adopt()
+    assert deployments.done == []
+    interrupted = serving_of(with_models(job, a="a2").changed(OTHER_GATEWAY))
+    for group in (*interrupted.list_groups(), None):
+        deployments.put(interrupted, group)
+    RollingUpdater(deployments, serving, ended=lambda: False).adopt()
+    assert deployments.done == ["a2", "gateway@32", "gateway@64", "remove a on a2"]

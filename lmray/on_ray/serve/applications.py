@@ -1,0 +1,159 @@
+"""Deploys, awaits and removes an endpoint's Ray Serve applications, and records them. Runs in the driver."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import ray
+from ray import serve as ray_serve
+from ray.serve.schema import ApplicationStatus, ApplicationStatusOverview
+
+from lmray.audit.log import ACTOR_VARIABLE
+from lmray.errors import RemoteError
+from lmray.on_ray import private
+from lmray.on_ray.serve.capacity import has_spare_capacity, to_replica_needs
+from lmray.on_ray.serve.deployments import (
+    build_engine_application,
+    build_gateway_application,
+    compute_engine_version,
+    compute_gateway_version,
+    get_application_name,
+)
+from lmray.on_ray.serve.instance import POLL_S, QUIET, START_ERRORS, STOP_TIMEOUT_S
+from lmray.on_ray.serve.records import EndpointRecord
+from lmray.scheduling.autoscaling import compute_shutdown_timeout_s
+from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup
+from lmray.storage.files import sha256_json
+
+START_TIMEOUT_S = 600.0
+"""Time for a replica to be placed and load its model, on top of draining the replica that it replaces."""
+_EXCEPTION_LINES = re.compile(r"^[A-Za-z_][\w.]*: (.*(?:\n  \w+: .*)*)", re.MULTILINE)
+"""The exception line of a traceback, with the `allowed:` and `hint:` lines below it."""
+
+
+class ServeApplications:
+    """`Deployments` implemented as Ray Serve applications. An application that is as it should be is not deployed
+    again, because Ray Serve would reset its number of replicas."""
+
+    def __init__(self, record: EndpointRecord, ended: Callable[[], bool]):
+        self._record, self._should_stop = record, ended
+        self._runtime_env = _get_replica_environment()
+
+    def put(self, serving: EndpointState, group: ReplicaGroup | None) -> bool:
+        name, digest, record = self._get_name(group), self._compute_digest(serving, group), self._record
+        running = ray_serve.status().applications.get(name)
+        if record.applications.get(name) == digest and running and running.status != ApplicationStatus.DELETING:
+            return False
+        record.applications[name], record.store = "", next(iter(serving.plans.values())).store
+        record.drain_s = max(record.drain_s, compute_shutdown_timeout_s(serving.job.http.limits.answer_timeout_s))
+        record.write()
+        try:
+            if group is None:
+                application = build_gateway_application(serving, runtime_env=self._runtime_env)
+            else:
+                num_lost = serving.num_lost[group.name]
+                application = build_engine_application(group, num_lost=num_lost, runtime_env=self._runtime_env)
+            prefix = serving.job.http.route_prefix if group is None else None
+            target = ray_serve.RunTarget(application, name=name, route_prefix=prefix, logging_config=QUIET)
+            ray_serve.run_many(
+                [target], wait_for_ingress_deployment_creation=False, wait_for_applications_running=False
+            )
+        except (*START_ERRORS, ValueError) as error:
+            raise RemoteError(self._locate(group), f"did not start: {str(error).strip().splitlines()[-1]}") from None
+        record.applications[name] = digest
+        record.write()
+        return True
+
+    def await_running(self, serving: EndpointState, group: ReplicaGroup | None) -> None:
+        """Also raises RemoteError if the replicas cannot be placed in time, or the endpoint stops first."""
+        per_replica_s = START_TIMEOUT_S + compute_shutdown_timeout_s(serving.job.http.limits.answer_timeout_s)
+        limit_s = (serving.job.http.gateways if group is None else group.job.autoscaling).max_replicas * per_replica_s
+        where, deadline = self._locate(group), time.monotonic() + limit_s
+        while (overview := self._read_status(group)).status != ApplicationStatus.RUNNING:
+            if overview.status == ApplicationStatus.DEPLOY_FAILED:
+                raise RemoteError(where, f"did not start: {_get_failure_reason(overview)}")
+            if self._should_stop():
+                raise RemoteError(where, "was stopped before it was ready")
+            if time.monotonic() > deadline:
+                hint = "the cluster may lack capacity for its replicas: lower `resources`, or restart the endpoint"
+                problem = f"did not start within {limit_s:.0f} s: {_get_failure_reason(overview)}"
+                raise RemoteError(where, problem, hint=hint)
+            time.sleep(POLL_S)
+
+    def has_capacity(self, group: ReplicaGroup) -> bool:
+        count = max(1, group.job.autoscaling.min_replicas)
+        return has_spare_capacity(replace(to_replica_needs(group.job, group.num_cpus), workers=count))
+
+    def list_obsolete(self, serving: EndpointState) -> list[str]:
+        return sorted(self._record.applications.keys() - set(map(self._get_name, [*serving.list_groups(), None])))
+
+    def remove(self, application: str) -> None:
+        private.delete_application(application)
+        del self._record.applications[application]
+        self._record.write()
+
+    def save(self, serving: EndpointState) -> None:
+        self._record.write_state(serving)
+
+    def _get_name(self, group: ReplicaGroup | None) -> str:
+        return self._record.name if group is None else get_application_name(group)
+
+    def _locate(self, group: ReplicaGroup | None) -> str:
+        return f"endpoint `{self._record.name}`" + ("" if group is None else f": model `{group.name}`")
+
+    def _compute_digest(self, serving: EndpointState, group: ReplicaGroup | None) -> str:
+        if group is None:
+            return sha256_json([compute_gateway_version(serving), self._runtime_env])
+        job = group.job
+        version = compute_engine_version(job, group.plan, group.num_cpus, num_lost=serving.num_lost[group.name])
+        return sha256_json([version, repr(job.autoscaling), job.http.limits.answer_timeout_s, self._runtime_env])
+
+    def _read_status(self, group: ReplicaGroup | None) -> ApplicationStatusOverview:
+        try:
+            return ray_serve.status().applications[self._get_name(group)]
+        except KeyError:
+            raise RemoteError(self._locate(group), "did not start: its application was deleted") from None
+        except START_ERRORS as error:
+            raise RemoteError(self._locate(group), f"did not start: {error}") from None
+
+
+def remove_endpoint(record: EndpointRecord) -> None:
+    """Drains and deletes the applications of `record`, then the record itself."""
+
+    def list_own() -> list[str]:
+        """With those that an update has removed and that still drain."""
+        names = ray_serve.status().applications
+        return [name for name in names if name in record.applications or name.startswith(f"{record.name}:")]
+
+    for name in list_own():
+        private.delete_application(name)
+    deadline = time.monotonic() + record.drain_s + STOP_TIMEOUT_S
+    while list_own() and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+    record.delete()
+
+
+def _get_replica_environment() -> dict[str, Any]:
+    """The driver's runtime environment without what only describes its submission: replicas are replaced whenever it
+    changes, and should not be merely because another job has taken the endpoint over."""
+    environment = dict(ray.get_runtime_context().runtime_env)
+    if environment.get("working_dir") and os.listdir() == ["job.yaml"]:
+        environment["working_dir"] = None  # or Ray Serve adds it again
+    if variables := environment.get("env_vars"):
+        environment["env_vars"] = {name: value for name, value in variables.items() if name != ACTOR_VARIABLE}
+    return environment
+
+
+def _get_failure_reason(application: ApplicationStatusOverview) -> str:
+    """The error that a replica of `application` raised at startup, or else Ray Serve's status message.
+
+    Ray Serve reports only the text of a traceback, whose last entry is the exception.
+    """
+    messages = [deployment.message for deployment in application.deployments.values() if deployment.message]
+    raised = [entry for text in messages for entry in _EXCEPTION_LINES.findall(text)]
+    return (raised or messages or [application.message])[-1]

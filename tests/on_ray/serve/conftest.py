@@ -1,0 +1,1 @@
+from tests.on_ray.serve.fake_cluster import cluster  # noqa: F401  a fixture
