@@ -32,7 +32,7 @@ def run(
 ) -> None:
     """Run a job to completion: on the cluster at RAY_ADDRESS, else on this machine.
 
-    An endpoint reloads its job file on SIGUSR1, without dropping a request."""
+    An endpoint reloads its job file on SIGUSR1, without dropping a request; see also `lmray endpoints`."""
     overrides = overrides or []
 
     def read_job() -> Any:

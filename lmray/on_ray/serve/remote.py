@@ -1,0 +1,148 @@
+"""Lists, updates and stops a cluster's endpoints from outside, through its dashboard and the Jobs API."""
+
+from __future__ import annotations
+
+import json
+import secrets
+import shlex
+import tempfile
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import yaml
+from ray.job_submission import JobSubmissionClient
+
+from lmray.audit.log import ACTOR_VARIABLE, get_default_actor
+from lmray.config import dump
+from lmray.errors import ConfigError, RemoteError, did_you_mean
+from lmray.job import ServeJob
+from lmray.logs import get_logger
+from lmray.on_ray import serve_state
+from lmray.on_ray.cluster_state import JOBS_PATH
+from lmray.on_ray.environment import make_package_environment
+from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
+from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
+from lmray.on_ray.jobs.submission import ENDED, POLL_S, Run, submit
+from lmray.on_ray.serve import control
+from lmray.on_ray.serve.mailbox import raise_outcome
+from lmray.on_ray.serve_state import SERVE_PATH, EndpointStatus
+from lmray.scheduling.queue import ResourceRequest
+
+EXIT_TIMEOUT_S = 30.0
+logger = get_logger(__name__)
+
+
+def list_endpoints(address: str | None = None) -> list[EndpointStatus]:
+    """The endpoints of the cluster at `address`, by name. Raises RemoteError."""
+    return _list_endpoints(connect(address))
+
+
+def find_endpoint(name: str, address: str | None = None) -> EndpointStatus:
+    """Raises ConfigError, listing the cluster's endpoints, if it has none of that name."""
+    return _find_endpoint(connect(address), name)
+
+
+def update_endpoint(job: ServeJob, address: str | None = None) -> EndpointStatus:
+    """Blocks until the endpoint of the job's name serves `job`. One without a driver gets a new one. Raises as
+    `find_endpoint`, and as `Service.update`: the previous job then keeps running."""
+    job, client = make_paths_absolute(job, folder=Path.cwd()), connect(address)
+    endpoint = _find_managed_endpoint(client, job.name)
+    if endpoint.driver is None:
+        driver = submit(job, address=address)
+        logger.info("%s: has no driver; run %s adopts it", job.name, driver.id)
+        _run_control_job(client, "ping", job.name, driver=driver)
+    else:
+        logger.info("%s: updating; `lmray jobs logs %s --follow` shows its driver's log", job.name, endpoint.driver)
+        _run_control_job(client, "update", job.name, job=job)
+    return _find_endpoint(client, job.name)
+
+
+def stop_endpoint(name: str, address: str | None = None) -> None:
+    """Blocks until the endpoint has drained and its jobs have ended. Raises as `find_endpoint`."""
+    client = connect(address)
+    _find_managed_endpoint(client, name)
+    logger.info("%s: stopping; running requests finish first", name)
+    submissions = [job for job in _query(client, JOBS_PATH) if job["submission_id"]]
+    runs = [Run(id, client) for id in serve_state.list_drivers(submissions).get(name, ())]
+    _run_control_job(client, "stop", name)
+    for run in runs:  # one that waits in the queue, or restarts its driver, would start the endpoint again
+        run.stop()
+        run.wait()
+
+
+def _query(client: JobSubmissionClient, path: str) -> Any:
+    if (response := query_dashboard(client, path)) is None:
+        hint = "try again; the cluster needs Ray Serve, which `pip install 'ray[serve]'` installs"
+        raise RemoteError(client.get_address(), f"its dashboard does not answer {path}", hint=hint)
+    return response
+
+
+def _list_endpoints(client: JobSubmissionClient) -> list[EndpointStatus]:
+    host = urlsplit(client.get_address()).hostname or ""
+    return serve_state.list_endpoints(_query(client, SERVE_PATH), _query(client, JOBS_PATH), host=host)
+
+
+def _find_endpoint(client: JobSubmissionClient, name: str) -> EndpointStatus:
+    endpoints = {endpoint.name: endpoint for endpoint in _list_endpoints(client)}
+    if name not in endpoints:
+        found, allowed = f"is not running on {client.get_address()}", ", ".join(endpoints) or "none is running"
+        hint = did_you_mean(name, endpoints) or "`lmray submit CONFIG` starts an endpoint"
+        raise ConfigError(f"endpoint `{name}`", found, allowed=allowed, hint=hint)
+    return endpoints[name]
+
+
+def _find_managed_endpoint(client: JobSubmissionClient, name: str) -> EndpointStatus:
+    endpoint = _find_endpoint(client, name)
+    if endpoint.has_serve_config:
+        hint = "change the RayService, or the file given to `serve deploy`"
+        raise ConfigError(f"endpoint `{name}`", "is deployed by a Serve config", hint=hint)
+    return endpoint
+
+
+def _run_control_job(
+    client: JobSubmissionClient, action: str, name: str, *, job: ServeJob | None = None, driver: Run | None = None
+) -> None:
+    """Raises the error of the command, or that of the new `driver`. The job is deleted once it has reported."""
+    run = _submit_control_job(client, action, name, job)
+    while run.status() not in ENDED:
+        if driver is not None and driver.status() in ENDED:
+            run.stop()
+            run.wait()
+        time.sleep(POLL_S / 2)
+    lines = [line for line in run.logs().splitlines() if line.startswith('{"error": ')]
+    outcome = json.loads(lines[-1]) if lines else None
+    if outcome is not None or run.status() == "stopped":
+        with suppress(RemoteError), convert_api_errors(run.id):
+            client.delete_job(run.id)
+    if driver is not None and outcome != {"error": None} and _ends_soon(driver):
+        driver.result()  # raises if it has failed
+    if outcome is None:
+        hint = f"`lmray jobs logs {run.id}` shows its output"
+        raise RemoteError(f"endpoint `{name}`", f"the job that should {action} it has failed", hint=hint)
+    raise_outcome(outcome)
+
+
+def _ends_soon(run: Run) -> bool:
+    """A job ends a moment after its driver has given the endpoint up."""
+    deadline = time.monotonic() + EXIT_TIMEOUT_S
+    while run.status() not in ENDED and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+    return run.status() in ENDED
+
+
+def _submit_control_job(client: JobSubmissionClient, action: str, name: str, job: ServeJob | None) -> Run:
+    """It requests no resources, and does not wait in the queue."""
+    run_id, command = f"endpoints-{action}-{secrets.token_hex(5)}", ["python", "-m", control.__name__, action, name]
+    metadata = {"lmray.kind": f"endpoints {action}", "lmray.name": name, **ResourceRequest().to_metadata()}
+    environment = {**make_package_environment(), "env_vars": {ACTOR_VARIABLE: get_default_actor(), "PYTHONUTF8": "1"}}
+    with tempfile.TemporaryDirectory() as folder, convert_api_errors(client.get_address()):
+        if job is not None:
+            text = yaml.safe_dump(dump(job), allow_unicode=True, sort_keys=False)
+            (Path(folder) / control.JOB_FILE).write_text(text, encoding="utf-8")
+            environment["working_dir"] = folder
+        options = {"submission_id": run_id, "runtime_env": environment, "metadata": metadata}
+        start_job(client, entrypoint=f"exec {shlex.join(command)}", **options)
+    return Run(run_id, client)
