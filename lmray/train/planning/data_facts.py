@@ -20,6 +20,7 @@ from lmray.data.tokenization.image_spans import ImageSpan, find_image_spans
 from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
 from lmray.data.unused_columns import LIKELY_INPUT
 from lmray.job import TrainJob
+from lmray.rewards._grader import Grader
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.units import human_count
 
@@ -171,6 +172,7 @@ def find_unused_columns(job: TrainJob, findings: dict[str, Any]) -> dict[str, li
         return {}
     readers = (*job.evaluate.tasks, *(reward for reward in rewards if get_plugin(type(reward))))
     read = {value for reader in readers for value in dump(reader).values() if isinstance(value, str)}
+    read |= {column for reward in rewards if isinstance(reward, Grader) for column in reward.columns}
     columns = findings["unused_columns"]
     unused = {source: [name for name in names if name not in read] for source, names in columns.items()}
     return {source: names for source, names in unused.items() if names}
