@@ -10,7 +10,22 @@ from typing import Annotated
 import typer
 
 from lmray import __version__
-from lmray.cli import artifacts, audit, chat, check, curve, doctor, evaluate, jobs, new, report, run, runs, submit
+from lmray.cli import (
+    artifacts,
+    audit,
+    chat,
+    check,
+    curve,
+    doctor,
+    endpoints,
+    evaluate,
+    jobs,
+    new,
+    report,
+    run,
+    runs,
+    submit,
+)
 from lmray.errors import ConfigError, did_you_mean
 
 BENCHES = Path(__file__).resolve().parents[2] / "tests" / "bench"
@@ -43,6 +58,7 @@ app.add_typer(new.app, name="new")
 app.command("run")(run.run)
 app.command("submit")(submit.submit)
 app.add_typer(jobs.app, name="jobs")
+app.add_typer(endpoints.app, name="endpoints")
 app.add_typer(runs.app, name="runs")
 app.command("report")(report.report)
 app.command("check")(check.check)
