@@ -25,6 +25,7 @@ from lmray.launcher.failures import describe_failure
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.logs import get_logger
 from lmray.on_ray import private
+from lmray.on_ray.cluster import get_job_api
 from lmray.on_ray.serve.applications import START_TIMEOUT_S as START_TIMEOUT_S
 from lmray.on_ray.serve.applications import ServeApplications, remove_endpoint
 from lmray.on_ray.serve.capacity import await_nodes, size_replicas
@@ -89,6 +90,8 @@ class Service:
         running = self._rollout.serving
         for field in FIXED_FIELDS:
             _check_unchanged(field, *map(attrgetter(field), (running.job, job)))
+        if job.fine_tuning and not running.job.fine_tuning and get_job_api() is None:
+            raise ConfigError("fine_tuning", "needs a Jobs API, which this Ray lacks", hint="restart the endpoint")
         plans = prepare_models(job, is_running=True, previous=(running.job, running.plans))
         check_evaluations(job, known=running.job.evaluations)
         new = EndpointState(job, plans, *size_replicas(job, running.num_cpus))

@@ -9,6 +9,7 @@ from starlette.middleware import Middleware
 from lmray.config.endpoint import HttpLimits
 from lmray.on_ray.private import PROXY_CALLBACK_VARIABLE
 from lmray.on_ray.serve.failover import FailoverMiddleware
+from lmray.serve.http.flow_control import FlowControlMiddleware
 from lmray.serve.http.slow_clients import SendTimeoutMiddleware
 
 SEND_TIMEOUT_VARIABLE = "LMRAY_SEND_TIMEOUT_S"
@@ -23,6 +24,7 @@ def build_proxy_environment(limits: HttpLimits) -> dict[str, str]:
 def build_middlewares() -> list[Middleware]:
     """Called by Ray Serve in each proxy. Later ones wrap earlier ones, and the send timeout needs uvicorn's `send`."""
     return [
+        Middleware(FlowControlMiddleware),
         Middleware(FailoverMiddleware),
         Middleware(SendTimeoutMiddleware, send_timeout_s=float(os.environ[SEND_TIMEOUT_VARIABLE])),
     ]

@@ -125,7 +125,7 @@ class Gateway(AppBuilder):
             merged = {name: _connect_engines(engines) for name, engines in model.engines.items()}
             base = merged.pop(model.plan.model_name)
             models.append(ModelReplicas(model.plan, base, merged, model.max_length, model.max_concurrent))
-        app = build_endpoint_app(models)
+        app = build_endpoint_app(models, queue=_make_job_queue() if models[0].plan.fine_tuning else None)
         self._metrics = app.state.metrics
         if self._settings.max_replicas > 1:
             self._metrics.read_gateways = self._read_gateways
@@ -143,6 +143,12 @@ class Gateway(AppBuilder):
         """The request metrics of all gateways, by replica."""
         gateways = RoutedReplicas(ray_serve.get_deployment_handle(GATEWAY), timeout_s=SCRAPE_TIMEOUT_S)
         return dict([*await gateways.call_all("collect_metrics"), await self.collect_metrics()])
+
+
+def _make_job_queue() -> Any:
+    from lmray.on_ray.jobs.ray_queue import RayQueue  # imports Ray's job client
+
+    return RayQueue()
 
 
 def _connect_engines(engines: DeploymentHandle | str) -> RoutedReplicas:

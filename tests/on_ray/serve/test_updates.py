@@ -79,6 +79,12 @@ def test_update_of_the_address_is_rejected_before_any_change(cluster, start, job
     assert cluster.done == []
 
 
+def test_fine_tuning_is_not_switched_on_without_a_jobs_api(cluster, start, job, monkeypatch):
+    monkeypatch.setattr(endpoint, "get_job_api", lambda: None)
+    with pytest.raises(ConfigError, match="fine_tuning: needs a Jobs API"):
+        start(job).update(job.changed({"fine_tuning": {}}))
+
+
 def test_replicas_keep_their_cpus_when_a_merged_model_is_removed(cluster, start, job):
     service = start(job)
     service.update(job.changed({"adapters": []}))
