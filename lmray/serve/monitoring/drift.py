@@ -222,7 +222,6 @@ class DriftDetector(Collector):
             for measure, difference in state.differences.items()
         ]
         yield build_family("lmray_serve_drift_distance", (*labels, "measure"), distances)
-        yield build_family("lmray_serve_drift_missed_total", (), [((), self.missed)])
 
     def _list_versions(self) -> dict[str, Baseline]:
         return {
@@ -255,6 +254,16 @@ class DriftDetector(Collector):
     def _key(self, version: str) -> str:
         compared = version if self._settings.baseline == "version" else version.partition("@")[0]
         return f"{self._folder}/drift/{compared}.json"
+
+
+class MissedSamples(Collector):
+    """The one drift metric that each gateway counts by itself."""
+
+    def __init__(self, drift: DriftDetector):
+        self._drift = drift
+
+    def collect(self) -> Iterator[Metric]:
+        yield build_family("lmray_serve_drift_missed_total", (), [((), self._drift.missed)])
 
 
 def _is_recent(state: VersionDrift) -> bool:

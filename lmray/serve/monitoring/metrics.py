@@ -119,9 +119,9 @@ class GatewayMetrics:
     def _model_label(self, model: str) -> str:
         return model if not model or model in self._models else OTHER
 
-    def add(self, collector: Collector, refresh: RefreshHook | None = None) -> None:
+    def add(self, collector: Collector, refresh: RefreshHook | None = None, *, per_gateway: bool = False) -> None:
         """Registers `collector`. `refresh` runs before each scrape and must be fast."""
-        self._shared_registry.register(collector)
+        (self._registry if per_gateway else self._shared_registry).register(collector)
         if refresh is not None:
             self._refreshes.append(refresh)
 
