@@ -104,6 +104,8 @@ def make_request(job: Any) -> ResourceRequest:
         largest = max(job.sites, key=lambda site: (site.gpus, site.cpus))
         count = max(1, math.ceil(sum(site.cpus for site in job.sites) / largest.cpus))
         return ResourceRequest(count, count, max(1, int(largest.cpus)), largest.gpus)
+    if job.kind == "serve" and job.models:
+        return _make_models_request(list(job.split().values()))
     resources = getattr(job, "resources", None)
     if resources is None:
         return ResourceRequest()
@@ -113,6 +115,20 @@ def make_request(job: Any) -> ResourceRequest:
     models = 1 + sum(adapter.merged for adapter in job.adapters)
     fewest = max(1, job.autoscaling.min_replicas) * models
     return replace(request, workers=fewest, most=fewest, parts=job.autoscaling.max_replicas * models)
+
+
+def _make_models_request(jobs: Sequence[Any]) -> ResourceRequest:
+    """A request has one size of worker, so this is a lower bound: the largest replicas that always run. The endpoint's
+    driver checks and awaits the rest."""
+    always = [make_request(job) for job in jobs if job.autoscaling.min_replicas]
+    largest = max(always or map(make_request, jobs), key=_size_of)
+    alike = [
+        one
+        for one in always
+        if replace(one, workers=largest.workers, most=largest.most, parts=largest.parts) == largest
+    ]
+    count = sum(one.workers for one in alike) or largest.workers
+    return replace(largest, workers=count, most=count, parts=sum(make_request(job).parts for job in jobs))
 
 
 def to_request(resources: Any) -> ResourceRequest:

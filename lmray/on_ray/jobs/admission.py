@@ -9,10 +9,12 @@ from typing import Any
 from ray.job_submission import JobSubmissionClient
 
 from lmray.errors import RemoteError
+from lmray.job import ServeJob
 from lmray.logs import get_logger
-from lmray.on_ray.cluster_state import NODES_PATH, is_autoscaled, parse_nodes
+from lmray.on_ray.cluster_state import JOBS_PATH, NODES_PATH, is_autoscaled, parse_nodes
 from lmray.on_ray.jobs.client import query_dashboard
 from lmray.on_ray.jobs.supervisor import check_fits
+from lmray.on_ray.serve_state import SERVE_PATH, check_address, list_drivers, make_running_error
 from lmray.scheduling.queue import Cluster, ResourceRequest
 
 logger = get_logger(__name__)
@@ -31,6 +33,14 @@ def check_cluster(client: JobSubmissionClient, needs: ResourceRequest) -> None:
     report = ((status.get("data") or {}).get("clusterStatus") or {}).get("autoscalerReport")
     if nodes is not None and not is_autoscaled(report):  # else the job's supervisor knows more
         check_fits(needs, Cluster(parse_nodes(nodes)))
+
+
+def check_endpoint(client: JobSubmissionClient, job: ServeJob) -> None:
+    """Raises as `check_address`, and CapacityError if another job serves under this name; skips unreported facts. The
+    driver checks again, but may first wait in the queue for what the other endpoint holds."""
+    if job.name in list_drivers(query_dashboard(client, JOBS_PATH) or ()):
+        raise make_running_error(job.name)
+    check_address(job, query_dashboard(client, SERVE_PATH) or {})
 
 
 def check_versions(where: str, versions: Mapping[str, Any]) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from lmray.errors import ConfigError, RemoteError
@@ -26,6 +26,8 @@ class QueueEntry:
     headers: Mapping[str, str] = field(default_factory=dict, repr=False)
     """HTTP headers with the cluster's token, if it requires one."""
     autoscaler: Cluster = field(default_factory=lambda: Cluster(()))
+    holds_resources: bool = False
+    """The job is an endpoint that runs already, so its new driver does not wait."""
 
 
 def join_queue(id: str, metadata: Mapping[str, str], config: str, overrides: tuple[str, ...]) -> QueueEntry:
@@ -34,7 +36,14 @@ def join_queue(id: str, metadata: Mapping[str, str], config: str, overrides: tup
     if (address := private.read_dashboard_address(gcs)) is None:
         raise RemoteError("the cluster", "has no Jobs API address")
     request = parse_request(metadata) or publish_request(gcs, id, config, overrides)
-    return QueueEntry(request, f"http://{address}", private.get_auth_headers(), read_autoscaler(gcs))
+    entry = QueueEntry(request, f"http://{address}", private.get_auth_headers(), read_autoscaler(gcs))
+    if metadata.get("lmray.kind") != "serve":
+        return entry
+    from lmray.on_ray.driver_log import NAMESPACE
+    from lmray.on_ray.serve_state import RECORD_KEY
+
+    is_deployed = gcs.internal_kv_exists(RECORD_KEY.format(metadata["lmray.name"]).encode(), NAMESPACE)
+    return replace(entry, holds_resources=is_deployed)
 
 
 def publish_request(gcs: Any, id: str, config: str, overrides: tuple[str, ...]) -> ResourceRequest:

@@ -25,9 +25,9 @@ from lmray.audit.log import ACTOR_VARIABLE, get_default_actor
 from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, did_you_mean
-from lmray.job import Job
+from lmray.job import Job, ServeJob
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
-from lmray.on_ray.jobs.admission import check_cluster
+from lmray.on_ray.jobs.admission import check_cluster, check_endpoint
 from lmray.on_ray.jobs.client import connect, convert_api_errors, start_job
 from lmray.on_ray.jobs.supervisor import DEFAULT_RETRIES, RETRIES_KEY
 from lmray.on_ray.uploads import make_job_environment
@@ -128,6 +128,8 @@ def submit(
         return Run(str(earlier[last].submission_id), client)
     run_id = f"{stem}-{last + 1}" if last else stem
     check_cluster(client, make_request(job))
+    if isinstance(job, ServeJob):
+        check_endpoint(client, job)
     command, metadata = ENTRYPOINT + " --restart" * (restart or anew), _make_metadata(job, retries)
     with tempfile.TemporaryDirectory() as folder:
         text = yaml.safe_dump(dump(job), allow_unicode=True, sort_keys=False)

@@ -84,7 +84,8 @@ def supervise_driver(
     except Exception as error:  # whatever Ray raises, maybe in another version, is no reason not to run
         logger.warning(f"starting without waiting in the queue: {error}")
     else:
-        await_turn(QueuePosition(entry.request, lambda: _poll(current.id, entry)))
+        if not entry.holds_resources:
+            await_turn(QueuePosition(entry.request, lambda: _poll(current.id, entry)))
     if SHARED_VARIABLE in os.environ:
         _leave_cluster(parse_request(current.metadata) or ResourceRequest())
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # as in a shell's background job
