@@ -30,7 +30,8 @@ class BitsandbytesOptimizer(OptimizerConfig):
     def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
         from bitsandbytes import optim  # type: ignore[import-not-found]
 
-        return getattr(optim, self.library_class)(split_weight_decay(groups, weight_decay), lr=learning_rate)
+        make = getattr(optim, self.library_class)
+        return make(split_weight_decay(groups, weight_decay), lr=learning_rate, **self.optimizer_kwargs)
 
 
 def count_8bit_state_bytes(shapes: Shapes) -> int:

@@ -6,11 +6,12 @@ Differs from the paper in: nothing.
 
 from __future__ import annotations
 
+from lmray.optim._adamw import AdamwConfig
 from lmray.optim._bitsandbytes import BitsandbytesOptimizer, count_8bit_state_bytes
 from lmray.optim.base import Shapes
 
 
-class Adamw8bit(BitsandbytesOptimizer):
+class Adamw8bit(AdamwConfig, BitsandbytesOptimizer):
     """8-bit AdamW: a quarter of the optimizer state."""
 
     library_class = "AdamW8bit"

@@ -8,16 +8,17 @@ from __future__ import annotations
 
 from torch.optim import AdamW, Optimizer
 
-from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, count_elements, split_weight_decay
+from lmray.optim._adamw import AdamwConfig
+from lmray.optim.base import ParamGroups, Shapes, count_elements, split_weight_decay
 
 
-class AdamwTorch(OptimizerConfig):
+class AdamwTorch(AdamwConfig):
     """PyTorch's fused AdamW."""
 
     elementwise = True
 
     def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
-        return AdamW(split_weight_decay(groups, weight_decay), lr=learning_rate, fused=True)
+        return AdamW(split_weight_decay(groups, weight_decay), lr=learning_rate, fused=True, **self.optimizer_kwargs)
 
     def state_bytes(self, shapes: Shapes) -> int:
         return 8 * count_elements(shapes)

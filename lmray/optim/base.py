@@ -36,6 +36,11 @@ class OptimizerConfig(ComponentConfig):
     is_schedule_free: ClassVar[bool] = False
     """Whether it needs no schedule, and an average of the iterates is evaluated and saved."""
 
+    @property
+    def optimizer_kwargs(self) -> dict[str, Any]:
+        """Further arguments of the optimizer's constructor."""
+        return {}
+
     def check(self, shapes: Shapes, *, device: str) -> None:
         """Raises ConfigError if it cannot train parameters of `shapes` on `device` (`cpu`, `cuda`)."""
         if self.needs_gpu and device == "cpu":

@@ -6,11 +6,12 @@ Differs from the paper in: state loaded from a checkpoint stays on the GPU.
 
 from __future__ import annotations
 
+from lmray.optim._adamw import AdamwConfig
 from lmray.optim._bitsandbytes import PAGED_GPU_REASON, BitsandbytesOptimizer
 from lmray.optim.base import Shapes, count_elements
 
 
-class PagedAdamw32bit(BitsandbytesOptimizer):
+class PagedAdamw32bit(AdamwConfig, BitsandbytesOptimizer):
     """Paged AdamW."""
 
     needs_gpu = PAGED_GPU_REASON

@@ -6,11 +6,12 @@ Differs from the paper in: state loaded from a checkpoint stays on the GPU.
 
 from __future__ import annotations
 
+from lmray.optim._adamw import AdamwConfig
 from lmray.optim._bitsandbytes import PAGED_GPU_REASON, BitsandbytesOptimizer, count_8bit_state_bytes
 from lmray.optim.base import Shapes
 
 
-class PagedAdamw8bit(BitsandbytesOptimizer):
+class PagedAdamw8bit(AdamwConfig, BitsandbytesOptimizer):
     """Paged 8-bit AdamW: a quarter of the optimizer state."""
 
     needs_gpu = PAGED_GPU_REASON

@@ -73,7 +73,8 @@ def _optimizer(optim: Mapping[str, Any]) -> dict[str, Any]:
     """The job's optimizer in DeepSpeed's terms. Only these two can be sharded."""
     if optim["name"] == "sgd":
         return {"type": "SGD", "params.momentum": optim["momentum"]}
-    return {"type": "AdamW", "params.betas": [0.9, 0.999], "params.eps": 1e-8}
+    betas = [optim.get("beta1", 0.9), optim.get("beta2", 0.999)]
+    return {"type": "AdamW", "params.betas": betas, "params.eps": optim.get("eps", 1e-8)}
 
 
 def check_config(config: Mapping[str, Any], job_values: Mapping[str, tuple[Any, str]], where: str) -> None:
