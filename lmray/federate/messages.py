@@ -12,7 +12,7 @@ from typing import Any
 PLANNED_KEYS = frozenset(
     {"model.dtype", "model.quantization", "adapter.r", "adapter.rank_pattern", "adapter.target_modules"}
     | {"train.per_device_train_batch_size", "train.gradient_accumulation_steps", "train.gradient_checkpointing"}
-    | {"train.max_steps", "train.learning_rate", "train.warmup_ratio", "train.seed"}
+    | {"train.max_steps", "train.learning_rate", "train.warmup_ratio", "train.warmup_steps", "train.seed"}
 )
 """The job keys that a plan may set. A site of another organization rejects all others."""
 

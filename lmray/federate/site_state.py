@@ -35,10 +35,11 @@ def _get_schedule_overrides(job: FederateJob, plan: SitePlan, number: int) -> di
     peak = args.learning_rate * plan.rate
     if number == 1:
         return {"train.max_steps": job.rounds * plan.steps, "train.learning_rate": peak}
-    schedule = {"steps": job.steps, "peak": peak, "warmup_ratio": args.warmup_ratio}
+    schedule = {"steps": job.steps, "peak": peak, "warmup_ratio": args.get_warmup_ratio(job.steps)}
     rate = compute_learning_rate(args.lr_scheduler_type, done + 1, **schedule)
     overrides = {"train.max_steps": (job.rounds - number + 1) * plan.steps, "train.learning_rate": rate}
-    return overrides | {"train.warmup_ratio": 0.0, "train.seed": args.seed + number - 1}
+    no_warmup = {"train.warmup_ratio": 0.0} if args.warmup_steps is None else {"train.warmup_steps": 0}
+    return overrides | no_warmup | {"train.seed": args.seed + number - 1}
 
 
 def _get_adapter_overrides(changes: Mapping[str, Any]) -> dict[str, Any]:
