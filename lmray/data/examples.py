@@ -205,7 +205,7 @@ class _DatasetReader:
 
     def _read_source(self, opened: OpenedSource, source: DataSource, writer: ExampleStoreWriter) -> SourceStats:
         num_bad_before = self.bad_rows.count
-        rows = islice(opened.rows, self.max_rows)
+        rows = islice(islice(opened.rows, self.max_rows), source.max_rows)
         head = list(islice(rows, HEAD_ROWS))
         if not head:
             self.bad_rows.check(num_good=0)

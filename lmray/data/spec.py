@@ -51,6 +51,10 @@ class DataSource(Config):
     """Sheet of an `.xlsx` file. Default: the first visible one."""
     image_folder: Annotated[str | None, HoldsPath(), OmitDefaultFromRunKey()] = None
     """Folder that relative image paths start from. Default: the folder of the data file."""
+    image_files: Annotated[bool, OmitDefaultFromRunKey()] = True
+    """Rows may name images by path. False, for data from others: only images embedded in a row are read."""
+    max_rows: Annotated[Annotated[int, Field(ge=1)] | None, OmitDefaultFromRunKey()] = None
+    """Reads only this many rows, counted from the first, before the validation set is split off. Default: all."""
 
 
 class EvalData(Config):
@@ -109,6 +113,9 @@ class DataSpec(Config):
     """Handling of an example longer than `max_length`: drop it, truncate its end, or fail. The plan counts them."""
     mask_history: bool = False
     """Computes the loss on the last assistant turn only. False: on every assistant turn."""
+    mask_after_eos: Annotated[bool, OmitDefaultFromRunKey()] = True
+    """Masks the whitespace that a chat template writes after a completion's end-of-turn token, such as ChatML's line
+    break. False: it is supervised, as in TRL and LLaMA-Factory."""
     packing: bool = False
     """Sequence packing: several examples share a sequence, without cross-example attention."""
     bad_rows: Annotated[BadRows, OmitDefaultFromRunKey()] = "error"

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import ChatMapping, DataRow, Example, Prompt
 from lmray.data.cells import read_cell, read_optional_cell
 from lmray.data.chat.turns import Turn, get_text, get_tools, prepend_system, read_history
@@ -12,7 +15,9 @@ class Alpaca(ChatMapping):
 
     instruction: str = "instruction"
     input: str | None = "input"
-    """Optional column that is appended to the instruction on a new line."""
+    """Optional column that is appended to the instruction, after `separator`."""
+    separator: Annotated[str, OmitDefaultFromRunKey()] = "\n"
+    """Text between the instruction and the input. Default: a line break."""
     output: str = "output"
     system: str | None = "system"
     """Optional column with a system message."""
@@ -32,5 +37,5 @@ class Alpaca(ChatMapping):
     def read_prompt(self, row: DataRow) -> tuple[Turn, ...]:
         """The system, history and instruction turns. Raises DataError with the column."""
         parts = (read_cell(row, self.instruction), read_optional_cell(row, self.input))
-        user_turn = {"role": "user", "content": "\n".join(part for part in parts if part)}
+        user_turn = {"role": "user", "content": self.separator.join(part for part in parts if part)}
         return prepend_system((*read_history(row, self.history), user_turn), get_text(row, self.system))

@@ -20,6 +20,7 @@ class TokenizeOptions:
     """Tokens that end a completion, besides the tokenizer's EOS."""
     vocab_size: int | None = None
     """Size of the model's embedding, if known."""
+    mask_after_eos: bool = True
 
     @classmethod
     def from_spec(cls, spec: DataSpec, model: Path, *, trust_remote_code: bool = False) -> TokenizeOptions:
@@ -27,4 +28,5 @@ class TokenizeOptions:
         from lmray.models.loading.load import read_stop_token_ids, read_vocab_size  # torch, which a gateway lacks
 
         vocab_size = read_vocab_size(model, trust_remote_code=trust_remote_code)
-        return cls(spec.max_length, spec.over_long, spec.mask_history, read_stop_token_ids(model), vocab_size)
+        stop_token_ids = read_stop_token_ids(model)
+        return cls(spec.max_length, spec.over_long, spec.mask_history, stop_token_ids, vocab_size, spec.mask_after_eos)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import compress
+from itertools import compress, takewhile
 from typing import TYPE_CHECKING, Any
 
 from lmray.data.base import Example
@@ -63,6 +63,8 @@ class TokenConventions:
     anchor: str
     """Context for a span in the middle of a text, which keeps a prefix-space tokenizer from inserting a space there.
     Empty for other tokenizers."""
+    mask_after_eos: bool = True
+    """False: the whitespace after an end-of-turn token belongs to the completion."""
 
     @classmethod
     def probe(cls, tokenizer: PreTrainedTokenizerBase, stop_token_ids: Sequence[int] = ()) -> TokenConventions:
@@ -105,6 +107,8 @@ def _split_conversation(
             yield tuple(spans)
             spans, consumed, last, first = [], "", "", 0
         completion, eos = _cut_after_eos(conventions.stops, turn)
+        if not conventions.mask_after_eos:
+            completion += "".join(takewhile(str.isspace, turn.completed[len(turn.prompt + completion) :]))
         before, message = example.messages[first : turn.index], example.messages[turn.index]
         is_prompt_supervised = supervise_all and not any(map(is_masked, before))
         spans.append(TextSpan(turn.prompt[len(consumed) :], is_prompt_supervised, context=last))

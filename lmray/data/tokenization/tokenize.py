@@ -154,6 +154,7 @@ def tokenize_shards(
     """Yields one shard per chunk, encoding a chunk while the next is rendered. Raises DataError for an example that
     cannot be tokenized exactly or that violates the options."""
     conventions = TokenConventions.probe(tokenizer, options.stop_token_ids)
+    conventions = replace(conventions, mask_after_eos=options.mask_after_eos)
     render_chunk = partial(_render_chunk, mask_history=options.mask_history, max_length=options.max_length)
     chunks = _iter_chunks(examples, PlaceholderCheck(tokenizer))
     texts = (render_chunk(tokenizer, first, chunk, conventions) for first, chunk in chunks)

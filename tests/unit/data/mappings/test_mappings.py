@@ -277,11 +277,19 @@ def test_lmflow_types():
     assert (result.messages, result.tools) == (CONVERSATION, TOOLS)
 
 
-@pytest.mark.parametrize("kind", [*LMFLOW_TYPES[3:], "text2txt", None])
+@pytest.mark.parametrize("kind", [*LMFLOW_TYPES[4:], "text2txt", None])
 def test_unsupported_lmflow_types_are_rejected(kind):
     with pytest.raises(DataError, match=f"is {kind!r}") as caught:
         example(Lmflow(), {"type": kind, "text": "a"})
-    assert caught.value.allowed == "text_only, text2text, conversation"
+    assert caught.value.allowed == "text_only, text2text, conversation, paired_conversation"
+
+
+def test_lmflow_pairs():
+    sides = {"chosen": {"messages": [ASKED, GOOD]}, "rejected": {"messages": [ASKED, GOOD | {"content": "5"}]}}
+    pair = example(Lmflow(), {"type": "paired_conversation", **sides})
+    assert pair.messages == (ASKED, GOOD) and pair.rejected == tuple(sides["rejected"]["messages"])
+    with pytest.raises(DataError, match="column `rejected`"):
+        example(Lmflow(), {"type": "paired_conversation", **sides, "rejected": "5"})
 
 
 def test_plain_text_has_no_prompt_or_completion():
