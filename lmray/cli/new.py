@@ -20,7 +20,9 @@ DEFAULT_VISION_MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
 MODEL_HELP = f"Base model: a Hub id, or a folder. Default: {DEFAULT_MODEL}; for images, {DEFAULT_VISION_MODEL}."
 DEFAULT_TEACHER = "HuggingFaceTB/SmolLM2-360M-Instruct"
 TEACHER_HELP = f"The model that writes new rows. Default: {DEFAULT_TEACHER}; with --model, that model."
-app = typer.Typer(no_args_is_help=True, help="Generate a job file for your own data or artifacts.")
+app = typer.Typer(
+    no_args_is_help=True, help="Generate a job file for your own data or artifacts, or from another tool's config."
+)
 NameOption = Annotated[
     str | None, typer.Option("--name", help="Name of the run and its artifact. Default: derived from the data.")
 ]
@@ -90,6 +92,41 @@ def serve(
 
         scaffold = scaffold_serve_job(artifacts or (), name=name)
     _print_scaffold(scaffold, "serve.yaml")
+
+
+@app.command("from")
+def from_config(
+    file: Annotated[
+        str,
+        typer.Argument(
+            metavar="FILE",
+            help="A config or shell script; `-` for stdin; or a command line in quotes. It is never run.",
+        ),
+    ],
+    name: Annotated[
+        str | None, typer.Option("--name", help="Name of the run and its artifact. Default: that of the file.")
+    ] = None,
+    *,
+    workers: Annotated[
+        int | None,
+        typer.Option(min=1, help="Number of GPUs that the config is run on. Default: what it says, else 1."),
+    ] = None,
+    method: Annotated[
+        str | None, typer.Option(help="The TRL command that the config is for: sft, dpo, kto, reward or grpo.")
+    ] = None,
+    force: Annotated[
+        bool, typer.Option("--force", help="Write the job even with unsupported keys, which become comments.")
+    ] = False,
+) -> None:
+    """Convert a config of LLaMA-Factory, axolotl or TRL, or an LMFlow script, into a training job.
+
+    Example: lmray new from llama3_lora_sft.yaml > job.yaml
+    """
+    with clean_stdout(True):
+        from lmray.convert.program import convert_file
+
+        scaffold = convert_file(file, name=name, workers=workers, method=method, force=force)
+    _print_scaffold(scaffold, "job.yaml")
 
 
 def _print_scaffold(scaffold: Scaffold, default_file: str) -> None:

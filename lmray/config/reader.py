@@ -12,6 +12,7 @@ from typing import Any
 import yaml
 from yaml.reader import ReaderError
 
+from lmray.config.other_tools import check_not_other_tool
 from lmray.config.shipped import find_job
 from lmray.config.tree import Document, Path_, get_value, merge, set_value
 from lmray.errors import ConfigError
@@ -30,6 +31,7 @@ class _Loader(yaml.SafeLoader):
         super().__init__(text)
         self._spaced = _SEPARATING.sub(lambda found: found[0].replace("\t", " "), text) + "\0"
         self.num_nodes = 0
+        self.allows_duplicates = False
 
     def peek(self, index: int = 0) -> str:
         """The scanner sees a space for a tab that does not indent; values are still taken from the text itself."""
@@ -66,7 +68,14 @@ def parse_value(text: str, origin: str) -> Any:
 
 
 def _read(path: Path, children: tuple[Path, ...]) -> Document:
-    document = Document(str(path), {})
+    text = read_config_text(path)
+    if not children:
+        check_not_other_tool(text, path)
+    return _resolve_extends(parse_document(text, str(path)), path, (*children, path.resolve()))
+
+
+def read_config_text(path: Path) -> str:
+    """The text of a job file or another config. Raises ConfigError if it is unreadable or too large."""
     try:
         with open(path, encoding="utf-8") as file:
             text = file.read(MAX_BYTES + 1)
@@ -76,30 +85,37 @@ def _read(path: Path, children: tuple[Path, ...]) -> Document:
         raise ConfigError(str(path), f"cannot be read: {error.strerror}", hint="give the path of a job file") from None
     if len(text) > MAX_BYTES:
         raise ConfigError(str(path), "is too large for a job file", allowed="1 MiB", hint="is it the data file?")
-    loader = _make_loader(text, path)
+    return text
+
+
+def parse_document(text: str, path: str, *, allow_duplicates: bool = False) -> Document:
+    """The YAML mapping `text` of the file `path`. With `allow_duplicates`, the last of equal keys wins, as in PyYAML.
+    Raises ConfigError."""
+    document, loader = Document(path, {}), _make_loader(text, path)
+    loader.allows_duplicates = allow_duplicates
     try:
         node = loader.get_single_node()
         document.tree = _to_tree(node, (), document, loader) if node is not None else {}
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        where = f"{path}:{mark.line + 1}" if mark else str(path)
+        where = f"{path}:{mark.line + 1}" if mark else path
         problem = str(error.problem)
         found = f"{error.context}, {problem}" if problem.startswith("but ") else problem
         refers = mark is not None and any("${" in line for line in text.splitlines()[mark.line : mark.line + 1])
         hint = 'write a reference in quotes, like "${steps.train.artifact}"' if refers else CHECK
         raise ConfigError(where, f"malformed YAML: {found}", hint=hint) from None
     except (yaml.YAMLError, ValueError) as error:
-        raise ConfigError(str(path), f"malformed YAML: {error}") from None
+        raise ConfigError(path, f"malformed YAML: {error}") from None
     except RecursionError:
         raise _make_depth_error(f"{path}:{loader.line + 1}") from None
     finally:
         loader.dispose()
     if not isinstance(document.tree, dict):
-        raise ConfigError(str(path), "a job file is a mapping of keys to values", hint="start it with `kind: train`")
-    return _resolve_extends(document, path, (*children, path.resolve()))
+        raise ConfigError(path, "a job file is a mapping of keys to values", hint="start it with `kind: train`")
+    return document
 
 
-def _make_loader(text: str, path: Path) -> _Loader:
+def _make_loader(text: str, path: str) -> _Loader:
     try:
         return _Loader(text)
     except ReaderError as error:
@@ -133,7 +149,7 @@ def _to_tree(node: yaml.Node, path: Path_, document: Document, loader: _Loader, 
         if key == "<<" and key_node.style is None:
             merged += value_node.value if isinstance(value_node, yaml.SequenceNode) else [value_node]
             continue
-        if key in tree:
+        if key in tree and not loader.allows_duplicates:
             raise ConfigError(
                 here, f"`{key}` is given twice", hint=f"it is already set at {document.lines[(*path, key)]}"
             )
@@ -158,7 +174,7 @@ def _construct_scalar(node: yaml.Node, loader: _Loader, where: str) -> Any:
 def _resolve_extends(document: Document, path: Path, children: tuple[Path, ...]) -> Document:
     """Resolves `extends:` at the top level, in a nested `job:` and in pipeline steps, where a file name means the same.
     A child's value replaces its parent's, and mappings merge. Then applies each step's `changes:`."""
-    for prefix in ((), ("job",)):
+    for prefix in ((), ("job",), ("fine_tuning", "job")):
         _merge_parent(document, prefix, path, children)
     steps = document.tree.get("steps")
     for name, step in steps.items() if isinstance(steps, dict) else ():

@@ -30,6 +30,10 @@ PACKAGES = {
     "optipfair": ("optipfair==0.4.2",),
     "trl-liger": ("trl==1.16.0", "liger-kernel==0.8.7"),
     "trl-align": ("trl==1.20.0",),
+    "llamafactory-convert": (
+        *("llamafactory==0.9.5", "transformers==4.57.6", "datasets==4.0.0", "accelerate==1.11.0", "peft==0.18.1"),
+        *("trl==0.24.0", "huggingface_hub<1", "tokenizers==0.22.1", "omegaconf", "antlr4-python3-runtime==4.9.3"),
+    ),
     "trl-vision": ("trl==1.20.0",),
 }
 """Peers that run on the libraries that are here."""

@@ -1,0 +1,358 @@
+"""axolotl's configs, with the defaults of its version 0.18."""
+
+from __future__ import annotations
+
+import re
+from importlib.util import find_spec
+from typing import Any
+
+from lmray.convert import training_args as args
+from lmray.convert.conversion import Conversion, Tables
+from lmray.convert.sources import locate_datasets
+from lmray.convert.trl import translate_dpo_loss
+from lmray.data.chat.turns import REASONING_KEYS
+from lmray.models.templates.alpaca import INPUT_SEPARATOR
+
+TABLES = Tables(
+    defaults={
+        "per_device_train_batch_size": 1,
+        "num_train_epochs": 1,
+        "lr_scheduler_type": "cosine",
+        "warmup_ratio": 0.03,
+        "sequence_len": 512,
+        "excess_length_strategy": "drop",
+        "bf16": "auto",
+    },
+    aliases={
+        "model_name_or_path": "base_model",
+        "model_revision": "revision_of_model",
+        "per_device_train_batch_size": "micro_batch_size",
+        "num_train_epochs": "num_epochs",
+        "lr_scheduler_type": "lr_scheduler",
+        "optim": "optimizer",
+        "use_rslora": "peft_use_rslora",
+        "use_dora": "peft_use_dora",
+    },
+    no_effect={
+        "wandb_* *swanlab* comet_* use_comet mlflow_* use_wandb use_mlflow use_tensorboard *otel_metrics* include_tkps "
+        "profiler_steps* loss_watchdog_* eval_table_size generate_samples generation_*": "logging",
+        "saves_per_epoch save_first_step auto_resume_from_checkpoints dynamic_checkpoint": "lmray saves and resumes",
+        "evals_per_epoch eval_batch_size eval_sample_packing eval_sequence_len eval_max_new_tokens *causal_lm_eval "
+        "eval_causal_lm_metrics": "a validation set is evaluated at the end, and every `train.eval_steps`",
+        "strict dataset_prepared_path skip_prepare_dataset dataset_processes push_dataset_to_hub hf_use_auth_token "
+        "shuffle_before_merging_datasets streaming* *.ds_type *.trust_remote_code model_type tokenizer_type "
+        "processor_type tokenizer_use_fast is_*_derived_model device_map ddp use_ray gc_steps torchdistx_path "
+        "experimental_skip_move_to_device qlora_sharded_model_loading base_model_ignore_patterns lora_fan_in_fan_out "
+        "special_tokens.pad_token special_tokens.unk_token accelerator_config.gradient_accumulation_kwargs "
+        "sample_packing_*_size": "lmray loads, caches and distributes in its own way",
+        "*_attention flash_attn_* flex_attn_* flash_optimum fused_attn_kernel gemma4_hybrid_attn_impl liger_* "
+        "lora_*_kernel cut_cross_entropy chunked_cross_entropy* tiled_mlp* use_kernels use_scattermoe use_sonicmoe "
+        "use_*_kernels experts_implementation pad_to_sequence_len batch_flattening layer_offloading "
+        "precompute_ref_log_probs": "speed and memory only; lmray chooses its kernels",
+        "context_parallel_size sequence_parallel_degree tensor_parallel_size": "workers are data parallel only",
+        "eot_tokens": "lmray finds the template's end-of-turn token, and supervises it",
+        "eta_min adam_eps full_finetune torch_dtype": "axolotl does not read it",
+        "eaft_* relora_* jagged_* lisa_* ebft diffusion llmcompressor vllm model_quantization_config_kwargs "
+        "loraplus_lr_embedding chat_template sample_packing freeze_mm_modules load_in_?bit "
+        "cosine_min_lr_ratio": "a setting of something that is off or unsupported",
+    },
+    unsupported={
+        "lora_model_dir": args.CONTINUE_ADAPTER,
+        "qat quantization use_onebitllms gptq* model_quantization_config dsv4_fp4* nvfp4_* "
+        "bnb_config_kwargs.*": "`model.quantization: nf4` on the unquantized model",
+        "peft": "`adapter.init_lora_weights: loftq` with `model.quantization: nf4`",
+        "relora": "`adapter: lisa`, or LoRA of a higher rank",
+        "use_eaft process_reward_model trainer_cls": "`method: sft`, or a method of your own as a plug-in",
+        "trl": "`method: grpo` with a `python` reward, whose settings have TRL's names",
+        "model_config overrides_of_model_config": "`train.router_aux_loss_coef` or `model.rope_scaling`",
+        "reinit_weights s2_attention llama4_linearized_experts cls_model_config "
+        "base_model_config": "the model as it is published",
+        "tokenizer_config tokenizer_legacy tokenizer_use_mistral_common": "the `transformers` tokenizer of the model",
+        "*.field_thinking *.template_thinking_key *.split_thinking": "reasoning in `reasoning_content` of each turn",
+        "*.drop_system_message default_system_message": "a `.jinja` file as `model.chat_template`",
+        "*.train_on_eos=turn *.train_on_eot=turn "
+        "*.message_field_training*": "`weight: 0` on turns, or `data.mask_history`",
+        "dataset_exact_deduplication min_sample_len *.shards* *.skip": "data that is filtered beforehand",
+        "curriculum_sampling sample_packing_sequentially shuffle_merged_datasets=true": "lmray's shuffled batches",
+        "batch_size": "`gradient_accumulation_steps`",
+        "cosine_constant_lr_ratio lr_quadratic_warmup": "`train.lr_scheduler_type: warmup_stable_decay`",
+        "embedding_lr* lr_groups": "one `train.learning_rate`",
+        "expert_parallel_*": "`sharding: fsdp2`",
+        "image_size image_resize_algorithm": "`model.vision.processor_kwargs`",
+        "dpo_use_weighting dpo_loss_weights": "`method.loss`",
+    },
+)
+METHODS = {"dpo": "dpo", "ipo": "dpo", "kto": "kto"}
+PLUGINS = ("cut_cross_entropy", "liger", "kernels", "swanlab", "lm_eval")
+"""Integrations that do not change what is learned."""
+PAIR_PROMPTS = {"intel": "question", "icr": "input", "prompt_pairs": "prompt", "ultra": "prompt"}
+"""The prompt's column in the preference types `chatml.NAME` and `llama3.NAME`."""
+FAMILIES = {
+    "qwen_25": r"qwen2\.5",
+    "qwen2_vl": r"qwen2(\.5)?-vl",
+    "qwen3": "qwen3-",
+    "qwen3_5": r"qwen3\.5",
+    "llama4": "llama-4",
+    "llama3_2_vision": r"llama-3\.2.*vision",
+    "falcon_h1": "falcon-h1",
+    "phi_3": "phi-3-",
+    "phi_35": r"phi-3\.5",
+    "phi_4": "phi-4",
+    **{f"gemma{version}": f"gemma-{version}-" for version in ("3", "3n", "4")},
+}
+"""axolotl's copy of a chat template -> the names of the models that it is from."""
+
+
+def translate(c: Conversion) -> None:
+    args.translate_model(c)
+    _translate_method(c)
+    _translate_data(c)
+    _translate_tokens(c)
+    _translate_adapter(c)
+    is_half = c.is_on("fp16") or c.is_on("float16")
+    if c.get("bf16") == "auto" and not c.is_on("float32"):
+        c.put("model.dtype", "auto", "bf16", "fp16", "float16")
+        args.translate_pure_bfloat16(c, "bf16")
+    else:
+        weights = "bfloat16" if c.is_on("bf16") or c.is_on("bfloat16") else "float16" if is_half else "float32"
+        args.translate_precision(c, weights, "bfloat16", "float16", "float32")
+    _translate_training(c)
+    if any(
+        name.split(".")[:3] not in [["axolotl", "integrations", known] for known in PLUGINS]
+        for name in c.get_names("plugins")
+    ):
+        c.refuse("plugins", "a method or a callback of your own, as a plug-in")
+    c.ignore("plugins", "kernels and logging")
+    for key in ("context_parallel_size", "sequence_parallel_degree", "tensor_parallel_size"):
+        if c.get_number(key) > 1:
+            c.note(f"`{key}` is not applied: each worker computes whole sequences, which takes more memory")
+
+
+def _translate_method(c: Conversion) -> None:
+    instead = "`method: orpo`, `simpo` or `grpo`, whose losses and data formats are not axolotl's"
+    method = "reward" if c.is_on("reward_model") else c.choose("rl", METHODS, instead) or "sft"
+    c.put("method.name", "pretrain" if c.is_on("pretraining_dataset") else method, "rl", "reward_model")
+    if method in ("dpo", "kto", "reward"):
+        c.defaults["disable_dropout"] = True
+    if method == "reward":
+        c.copy({"center_rewards_coefficient": "method.center_rewards_coefficient"})
+        c.choose("num_labels", {"1": None}, "one score")
+        c.ignore("num_labels", "a reward model has one score")
+    elif method != "sft":
+        c.copy({"rl_beta": "method.beta"})
+    if method == "dpo":
+        c.defaults["dpo_loss_type"] = "ipo" if c.get("rl") == "ipo" else "sigmoid"
+        translate_dpo_loss(c, "dpo_loss_type", "dpo_label_smoothing")
+    elif method == "kto":
+        c.copy({f"kto_{name}": f"method.{name}" for name in ("desirable_weight", "undesirable_weight")})
+        c.note(args.KTO_DIFFERENCE)
+
+
+def _translate_training(c: Conversion) -> None:
+    c.defaults["eval_strategy"] = "steps" if c.has("eval_steps") else None
+    c.defaults["load_best_model_at_end"] = c.is_on("early_stopping_patience")
+    if c.has("warmup_steps") and not c.is_on("warmup_steps"):
+        c.defaults["warmup_ratio"] = 0.0
+    elif not (c.has("warmup_steps") or c.has("warmup_ratio")):
+        c.note("the warmup is 3% of the steps; axolotl limits its default to 100 steps")
+    c.require("learning_rate")
+    c.open("accelerator_config")
+    args.translate_training(c)
+    if c.get("lr_scheduler_type") == "cosine" and c.is_on("cosine_min_lr_ratio"):
+        c.put("train.lr_scheduler_type.name", "cosine_with_min_lr", "cosine_min_lr_ratio")
+        c.copy({"cosine_min_lr_ratio": "train.lr_scheduler_type.min_lr_rate"})
+    trackers: dict[str, dict[str, Any]] = {"tensorboard": {}} if c.is_on("use_tensorboard") else {}
+    if c.is_on("wandb_project"):
+        trackers["wandb"] = {name: c.get(f"wandb_{name}") for name in ("project", "entity") if c.has(f"wandb_{name}")}
+    if trackers:
+        keys = ("use_tensorboard", "wandb_project", "wandb_entity")
+        c.put("report_to", [{"name": name, **settings} for name, settings in trackers.items()], *keys)
+
+
+def _translate_data(c: Conversion) -> None:
+    is_pretraining, templates = c.is_on("pretraining_dataset"), dict[str, str | None]()
+    train = "pretraining_dataset" if is_pretraining else "datasets"
+    if not isinstance(c.require(train), list):
+        c.config.values[train] = [{"path": c.get(train)}]
+    for key, field in ((train, "data.train"), ("test_datasets", "data.eval.sources")):
+        sources, keys = list[dict[str, Any]](), ["train_on_inputs"]
+        for item in c.open(key):
+            c.open(item)
+            location = [f"{item}.{name}" for name in ("path", "name", "split", "data_files")]
+            mapping, used = _translate_type(c, item, templates)
+            options = {"mapping": mapping} if mapping else {}
+            options |= {"assistant_only_loss": False} if c.is_on("train_on_inputs") else {}
+            sources += [{"source": source, **options} for source in locate_datasets(c, *location)]
+            keys += [*location, *(f"{item}.{name}" for name in ("revision", "type", *used))]
+        if sources:
+            c.put(field, sources, *keys)
+    if len(set(templates.values())) > 1:
+        c.refuse(list(templates)[-1], "one chat template for all sources")
+    if template := next(iter(templates.values()), None):
+        c.put("model.chat_template", template, *templates)
+    c.copy({"sequence_len": "data.max_length", "chat_template_kwargs": "model.chat_template_kwargs"})
+    args.translate_split(c, "val_set_size")
+    if is_pretraining:
+        is_apart = c.is_on("sample_packing") and c.get("pretrain_multipack_attn") is not False
+        c.put("method.cross_document_attention", not is_apart, "sample_packing", "pretrain_multipack_attn")
+        c.note("documents are cut at the end of each row; axolotl fills rows with whole documents or windows of them")
+        c.note("the whole dataset is downloaded, not streamed: name a part of a large one, such as a glob of its files")
+        return
+    over_long = c.choose("excess_length_strategy", {"drop": "drop", "truncate": "truncate", "raise": "error"})
+    c.put("data.over_long", over_long or "drop", "excess_length_strategy")
+    if c.fields["method.name"] == "reward":
+        c.put("data.over_long", "truncate")
+    elif c.fields["method.name"] == "sft":
+        c.copy_flags({"sample_packing": "data.packing"})
+
+
+def _translate_type(c: Conversion, item: str, templates: dict[str, str | None]) -> tuple[Any, list[str]]:
+    """The mapping of the dataset `item`, and the names of the keys that it used. Adds its chat template, by key."""
+    key, method = f"{item}.type", c.fields["method.name"]
+    kind = c.get(key, "pretrain" if method == "pretrain" else None)
+    family, _, variant = str(kind).partition(".")
+    if kind in ("completion", "pretrain") and method in ("sft", "pretrain"):
+        column = c.get(f"{item}.text_column") or c.get(f"{item}.field", "text")
+        return {"name": "text", "column": column}, ["text_column", "field"]
+    if kind == "alpaca" and method == "sft":
+        templates[key] = "alpaca"
+        return {"name": "alpaca", "separator": INPUT_SEPARATOR, "system": None, "history": None, "tools": None}, []
+    if (
+        family in ("chatml", "llama3")
+        and variant in PAIR_PROMPTS
+        and (method == "dpo" or (method, variant) == ("kto", "ultra"))
+    ):
+        templates[key] = family
+        return {"name": "preference", "prompt": PAIR_PROMPTS[variant], "system": "system"}, []
+    if (method, kind) not in (
+        ("sft", "chat_template"),
+        ("dpo", "chat_template.default"),
+        ("reward", "bradley_terry.chat_template"),
+    ):
+        c.refuse(key, "a `mapping` of the columns, and a `.jinja` file as `model.chat_template`")
+        return None, []
+    _translate_template(c, item, templates)
+    if method == "reward":
+        return {"name": "preference", "prompt": "input", "system": "system"}, []
+    return _translate_turns(c, item, is_pair=method == "dpo")
+
+
+def _translate_turns(c: Conversion, item: str, *, is_pair: bool) -> tuple[Any, list[str]]:
+    used = ["field_messages", "message_property_mappings", "message_field_role", "message_field_content", "roles"]
+    column, names = c.get(f"{item}.field_messages", "messages"), c.get(f"{item}.message_property_mappings", {})
+    names, roles = names if isinstance(names, dict) else {"": ""}, c.get(f"{item}.roles", {})
+    tags = tuple(c.get(f"{item}.message_field_{name}") or names.get(name, name) for name in ("role", "content"))
+    if names.keys() - {"role", "content"} or (is_pair and tags not in (("role", "content"), ("from", "value"))):
+        c.refuse(f"{item}.message_property_mappings", "turns with `role` and `content`, or `from` and `value`")
+    standard = {"user": ("user", "human"), "assistant": ("assistant", "gpt"), "system": ("system",), "tool": ("tool",)}
+    if not isinstance(roles, dict) or any(
+        name not in standard.get(role, ()) for role in roles for name in roles[role] or ()
+    ):
+        c.refuse(f"{item}.roles", "`user_tag` and `assistant_tag` of the mapping `sharegpt`")
+    if is_pair:
+        sides = {side: c.get(f"{item}.field_{side}", side) for side in ("chosen", "rejected")}
+        return {"name": "preference", "prompt": column, **sides}, [*used, "field_chosen", "field_rejected"]
+    if c.get_names(f"{item}.roles_to_train") not in ([], ["assistant"], ["gpt"]):
+        c.refuse(f"{item}.roles_to_train", "`assistant_only_loss: false` beside the source")
+    tools = {"tools": c.get(f"{item}.field_tools")} if c.has(f"{item}.field_tools") else {}
+    mapping = {"name": "messages", "column": column}
+    if tags != ("role", "content"):
+        mapping = {"name": "sharegpt", "conversations": column, "role_tag": tags[0], "content_tag": tags[1]}
+    if c.get(f"{item}.field_thinking") in REASONING_KEYS:
+        c.ignore(
+            f"{item}.field_thinking {item}.template_thinking_key", "lmray finds a turn's reasoning, and renders it"
+        )
+    return mapping | tools, [*used, "roles_to_train", "field_tools"]
+
+
+def _translate_template(c: Conversion, item: str, templates: dict[str, str | None]) -> None:
+    keys = (f"{item}.chat_template_jinja", f"{item}.chat_template", "chat_template_jinja", "chat_template")
+    key = next(filter(c.has, keys), f"{item}.type")
+    name = str(c.get(key)) if key in keys else "tokenizer_default"
+    c.ignore(" ".join(other for other in keys[:2] if other != key), "overridden by another key")
+    if key.endswith("_jinja"):
+        templates[key] = (None if "{" in name else c.config.find_path(name)) or name
+    elif name == "tokenizer_default":
+        templates[key] = None
+        c.ignore(" ".join(keys), "the model's own template is lmray's default")
+    elif name in ("chatml", "llama3", "gemma"):
+        templates[key] = name
+    elif path := _find_template_file(c, name):
+        templates[key] = path
+    elif name in FAMILIES and re.search(FAMILIES[name], str(c.get("base_model")).lower()):
+        templates[key] = None
+        c.ignore(key, "the model's own template is lmray's default")
+        c.note(f"the chat template is the model's own; axolotl's copy, `{name}.jinja`, was not found, and may differ")
+    else:
+        c.refuse(key, f"axolotl's `utils/chat_templates/templates/{name}.jinja` as `model.chat_template`")
+
+
+def _find_template_file(c: Conversion, name: str) -> str | None:
+    """axolotl's template in its repository or its installed package, which is not imported."""
+    installed = spec.submodule_search_locations or () if (spec := find_spec("axolotl")) else ()
+    paths = (f"{folder}/utils/chat_templates/templates/{name}.jinja" for folder in ("src/axolotl", *installed))
+    return next(filter(None, map(c.config.find_path, paths)), None)
+
+
+def _translate_tokens(c: Conversion) -> None:
+    c.open("special_tokens")
+    if isinstance(c.get("tokens"), dict):
+        c.refuse("tokens", "a list as `model.add_tokens`")
+    elif tokens := c.get_names("tokens") + c.get_names("special_tokens.additional_special_tokens"):
+        c.put("model.add_tokens", tokens, "tokens", "special_tokens.additional_special_tokens")
+    if (c.fields.get("model.chat_template"), c.get("special_tokens.eos_token")) == ("chatml", "<|im_end|>"):
+        c.put("model.chat_template", "chatml", "special_tokens.eos_token")  # which adds the token if it is missing
+    else:
+        c.copy({"special_tokens.eos_token": "model.vocabulary.eos_token"})
+    if c.has("special_tokens.bos_token"):
+        c.note(f"BOS is the tokenizer's own, which must be {c.get('special_tokens.bos_token')!r} for the same tokens")
+    if c.is_on("resize_token_embeddings_to_32x"):
+        c.note("the embeddings are not padded to a multiple of 32 rows")
+    c.ignore("special_tokens.bos_token resize_token_embeddings_to_32x", "the tokenizer and its embeddings stay")
+
+
+def _translate_adapter(c: Conversion) -> None:
+    targets, is_lora = (
+        c.get("lora_target_modules", []),
+        c.choose("adapter", {"lora": True, "qlora": True}, "`adapter: lora`"),
+    )
+    if is_lora:
+        args.translate_lora(c, "adapter")
+        c.copy({f"peft_{name}": f"adapter.{name}" for name in ("layers_to_transform", "init_lora_weights")})
+        c.copy({f"lora_{name}": f"adapter.{name}" for name in ("rank_pattern", "alpha_pattern")})
+        if not c.is_on("lora_target_linear"):
+            args.translate_targets(c, targets, "lora_target_modules", "lora_target_linear")
+        elif all(re.fullmatch(r"[\w.]*(proj|dense|fc)\w*", name) for name in c.get_names("lora_target_modules")):
+            args.translate_all_linear(c, "lora_target_linear", "lora_target_modules")
+        else:
+            args.translate_all_linear(c, "lora_target_linear")
+            c.refuse("lora_target_modules", "`adapter.target_modules` with all names, or `adapter.modules_to_save`")
+    else:
+        args.translate_full(c, "adapter")
+    if c.is_on("lisa_n_layers") and not is_lora:
+        c.put("adapter.name", "lisa", "lisa_n_layers")
+        c.copy({"lisa_n_layers": "adapter.lisa_activated_layers", "lisa_step_interval": "adapter.lisa_interval_steps"})
+        c.note(args.LISA_DIFFERENCE)
+    elif c.is_on("unfrozen_parameters") and not is_lora:
+        _translate_unfrozen(c)
+    elif c.has("processor_type") and not (c.is_on("freeze_mm_modules") or "language_model" in str(targets)):
+        args.translate_unfrozen_tower(c, not is_lora or c.is_on("lora_target_linear"), "processor_type")
+    bits = 4 if c.is_on("load_in_4bit") else 8 if c.is_on("load_in_8bit") else 0
+    c.open("bnb_config_kwargs")
+    double, kind = "bnb_config_kwargs.bnb_4bit_use_double_quant", "bnb_config_kwargs.bnb_4bit_quant_type"
+    keys = ("load_in_4bit", "load_in_8bit", double)
+    args.translate_quantization(c, bits if is_lora else 0, *keys, kind=kind, is_double=c.get(double) is not False)
+    if c.is_on("quantize_moe_experts"):
+        c.note("routed experts are not quantized, so the model takes far more memory")
+    c.ignore("quantize_moe_experts", "`model.quantization` leaves routed experts as they are")
+
+
+def _translate_unfrozen(c: Conversion) -> None:
+    """Patterns that are a name or its beginning."""
+    matches = [re.fullmatch(r"\^?([\w.]+?)(\.\*|\$)?", pattern) for pattern in c.get_names("unfrozen_parameters")]
+    if not all(matches):
+        c.refuse("unfrozen_parameters", "`adapter: {name: partial, train_layers: [...]}`, with wildcards")
+        return
+    c.put("adapter.name", "partial", "unfrozen_parameters")
+    names = [match[1] + ("" if match[2] == "$" else "*") for match in matches if match]
+    c.put("adapter.train_layers", names, "unfrozen_parameters")

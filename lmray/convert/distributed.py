@@ -1,0 +1,181 @@
+"""Workers and sharding, from launcher options, accelerate and DeepSpeed configs, and FSDP settings."""
+
+from __future__ import annotations
+
+import math
+import re
+from pathlib import Path
+from typing import Any
+
+from lmray.config.reader import parse_document, read_config_text
+from lmray.convert.conversion import Conversion, Tables
+from lmray.convert.training_args import NO_CLIPPING
+from lmray.job import TrainJob
+
+TABLES = Tables(
+    no_effect={
+        "launcher.*_port launcher.*_ip launcher.*_addr launcher.*_rank launcher.rdzv_* launcher.same_network "
+        "launcher.compute_environment launcher.debug launcher.downcast_bf16 launcher.main_training_function "
+        "launcher.tpu_* launcher.gpu_ids launcher.num_machines launcher.enable_cpu_affinity launcher.standalone "
+        "launcher.multi_gpu launcher.distributed_type launcher.hostfile launcher.CUDA_VISIBLE_DEVICES "
+        "launcher.config_file accelerate_config main_process_port num_machines": "Ray starts and connects the workers",
+        "fsdp_* launcher.fsdp_config.* launcher.deepspeed_config.zero3_* "
+        "launcher.deepspeed_config.deepspeed_multinode_launcher": "lmray wraps, loads and saves shards in its own way",
+    },
+    unsupported={
+        "launcher.deepspeed_config.gradient_*": "`train.gradient_accumulation_steps` and `train.max_grad_norm`",
+        "parallelism_config launcher.parallelism_config": "`sharding: fsdp2` on the data-parallel workers",
+    },
+)
+TRL_LAUNCHERS: dict[str, dict[str, Any]] = {
+    "single_gpu": {"num_processes": 1},
+    "multi_gpu": {},
+    **{f"fsdp{version}": {"fsdp_config": {"fsdp_version": version}} for version in (1, 2)},
+    **{f"zero{stage}": {"deepspeed_config": {"zero_stage": stage}} for stage in (1, 2, 3)},
+}
+"""The accelerate configs that come with TRL; all but the first start 8 processes."""
+WORKER_KEYS = (
+    ("num_processes",),
+    ("launcher.num_processes",),
+    ("ray_num_workers",),
+    ("dp_shard_size", "dp_replicate_size"),
+    ("launcher.nproc_per_node", "launcher.nnodes"),
+    ("launcher.NPROC_PER_NODE", "launcher.NNODES"),
+    ("launcher.num_gpus", "launcher.num_nodes"),
+)
+"""Keys whose product is the number of data-parallel processes, if the first is set."""
+
+
+def read_launcher(c: Conversion) -> None:
+    """Adds the keys of the accelerate config that the command names, as `launcher.*`."""
+    key = "accelerate_config" if c.has("accelerate_config") else "launcher.config_file"
+    if not c.has(key):
+        return
+    if (path := c.config.find_path(str(c.get(key)))) is not None and Path(path).is_file():
+        c.config.add_yaml(read_config_text(Path(path)), path, prefix="launcher.")
+    elif (settings := TRL_LAUNCHERS.get(str(c.get(key)))) is not None:
+        named = {f"launcher.{name}": value for name, value in ({"num_processes": 8} | settings).items()}
+        c.config.values |= named
+    else:
+        c.refuse(key, "none, as this file was not found; convert in the folder in which the tool is started")
+
+
+def translate_workers(c: Conversion, workers: int | None) -> None:
+    """`workers`: the user's count, which overrides the config's."""
+    counted = [keys for keys in WORKER_KEYS if c.has(keys[0]) and str(c.get(keys[0])).isdecimal()]
+    listed = next(filter(c.has, ("launcher.include", "launcher.CUDA_VISIBLE_DEVICES", "env.CUDA_VISIBLE_DEVICES")), "")
+    devices = re.findall(r"(?:^|[:,])(\d+)(?=$|[,@])", str(c.get(listed, "")))
+    if workers is not None:
+        c.put("resources.workers", workers, comment="--workers")
+    elif counted:
+        c.put("resources.workers", math.prod(c.get_number(key, 1) for key in counted[0]), *counted[0])
+    elif devices:
+        c.put("resources.workers", len(devices), listed)
+    else:
+        c.put("resources.workers", 1, comment="the config does not say")
+        c.note(f"the job has 1 worker; if {c.config.tool} ran on N GPUs, `--workers N` keeps the effective batch size")
+    c.ignore(" ".join(key for keys in WORKER_KEYS for key in keys) + " launcher.include", "another count is used")
+    on_cpu = [key for key in ("use_cpu", "no_cuda", "launcher.use_cpu", "launcher.cpu") if c.has(key)]
+    gpus = int(not any(map(c.is_on, on_cpu)))
+    c.put("resources.gpus_per_worker", gpus, *on_cpu, comment="0 trains on the CPU" if gpus else "")
+
+
+def translate_sharding(c: Conversion) -> None:
+    fsdp = [*c.open("fsdp_config"), *c.open("launcher.fsdp_config")]
+    zero, prefix = c.open("launcher.deepspeed_config"), "launcher.deepspeed_config."
+    for key, field in (("gradient_accumulation_steps",) * 2, ("gradient_clipping", "max_grad_norm")):
+        if c.get(prefix + key) in ("auto", c.fields.get(f"train.{field}", 1)):
+            c.ignore(prefix + key, "the same as the job's")
+    file = next(filter(c.is_on, ("deepspeed", f"{prefix}deepspeed_config_file")), None)
+    if file is not None:
+        _translate_deepspeed_file(c, file)
+    elif zero:
+        offload = {name: c.get(f"{prefix}offload_{name}_device") for name in ("optimizer", "param")}
+        keys = (f"{prefix}zero_stage", f"{prefix}offload_optimizer_device", f"{prefix}offload_param_device")
+        _translate_zero(c, c.get_number(keys[0], 2), offload, *keys)
+    elif fsdp or c.is_on("fsdp"):
+        _translate_fsdp(c, fsdp)
+    else:
+        c.put("sharding.name", "auto", comment="chosen to fit")
+    c.ignore("deepspeed fsdp", "off, or overridden by another key")
+
+
+def _translate_fsdp(c: Conversion, keys: list[str]) -> None:
+    def find(*names: str) -> list[str]:
+        return [key for key in keys if key.rpartition(".")[2].removeprefix("fsdp_") in names]
+
+    strategy = ["fsdp", *find("sharding_strategy", "reshard_after_forward")]
+    words = " ".join(str(c.get(key)).lower() for key in strategy)
+    if "no_shard" in words:
+        c.put("sharding.name", "ddp", *strategy)
+        return
+    c.put("sharding.name", "fsdp2", *strategy, *find("version"), "fsdp_version")
+    if re.search("shard_grad_op|zero2|false", words):
+        c.put("sharding.reshard_after_forward", False, *strategy)
+    if "offload" in words or any(map(c.is_on, find("offload_params"))):
+        c.put("sharding.cpu_offload", True, "fsdp", *find("offload_params"))
+    if any(map(c.is_on, find("activation_checkpointing"))):
+        c.put("train.gradient_checkpointing", True, *find("activation_checkpointing"))
+
+
+def _translate_zero(c: Conversion, stage: Any, offload: dict[str, Any], *keys: str) -> None:
+    c.put("sharding.name", "deepspeed" if stage else "ddp", *keys)
+    if stage:
+        c.put("sharding.stage", stage, keys[0])
+        for name, device in offload.items():
+            if device not in (None, "none") and (name == "optimizer" or stage == 3):
+                c.put(f"sharding.offload_{name}", device, keys[0])
+
+
+def _translate_deepspeed_file(c: Conversion, key: str) -> None:
+    c.put("sharding.name", "auto", comment="chosen to fit")
+    settings, path = c.get(key), None
+    if not isinstance(settings, dict):
+        if (path := c.config.find_path(str(settings))) is None:
+            c.refuse(key, "`sharding: {name: deepspeed, stage: N}`, as this file was not found")
+            return
+        settings = parse_document(read_config_text(Path(path)), path, allow_duplicates=True).tree
+    zero = _get_section(settings, "zero_optimization")
+    offloads = {name: _get_section(zero, f"offload_{name}") for name in ("optimizer", "param")}
+    _translate_zero(c, zero.get("stage", 0), {name: offload.get("device") for name, offload in offloads.items()}, key)
+    for offload in offloads.values():
+        if offload.get("device") == "nvme":
+            c.put("sharding.nvme_path", offload.get("nvme_path"), key)
+    if path is not None and zero.get("stage"):
+        c.put("sharding.config", path, key)
+    if (clipping := settings.get("gradient_clipping", 0)) != "auto":
+        c.put("train.max_grad_norm", clipping or NO_CLIPPING, key, comment="DeepSpeed's `gradient_clipping`")
+    optimizer = _get_section(settings, "optimizer")
+    is_auto = optimizer.get("type") == "AdamW" and all(
+        value == "auto" for value in _get_section(optimizer, "params").values()
+    )
+    if "scheduler" in settings or "tensor_parallel" in settings or (optimizer and not is_auto):
+        instead = "a file without `optimizer`, `scheduler` and `tensor_parallel`, and the fields of `train`"
+        c.refuse(key, instead)
+    elif optimizer:
+        c.put("train.optim.name", "adamw_torch", key)
+
+
+def _get_section(settings: dict[str, Any], name: str) -> dict[str, Any]:
+    return section if isinstance(section := settings.get(name), dict) else {}
+
+
+def reconcile_sharding(c: Conversion, job: TrainJob) -> None:
+    """Changes the sharding, or the optimizer's precision, where lmray cannot combine the two that the config names."""
+    sharded, optim = job.sharding.sharded_state, job.train.optim
+    is_adamw = optim.name in ("adamw_8bit", "paged_adamw_8bit", "paged_adamw_32bit")
+    conflicts = {
+        "quantized weights": job.model.quantization and "weights" in sharded,
+        f"`{job.adapter.name}`": job.adapter.needs_unsharded_weights and "optimizer" in sharded,
+        f"`{optim.name}`": not (optim.elementwise or is_adamw) and "optimizer" in sharded,
+    }
+    if conflict := next((name for name, applies in conflicts.items() if applies), None):
+        fields = [field for field in c.fields if field.startswith("sharding.")]
+        for field in fields:
+            del c.fields[field]
+        keys = [key for field in fields for key in c.origins.pop(field)]
+        c.put("sharding.name", "ddp", *keys)
+        c.note(f"each worker holds the full model, as `{job.sharding.name}` does not shard {conflict}")
+    elif is_adamw and "optimizer" in sharded:
+        c.put("train.optim.name", "adamw_torch")
+        c.note(f"AdamW's state has 32 bits and is not paged, as `{job.sharding.name}` does not shard `{optim.name}`")
