@@ -146,15 +146,15 @@ def list_metrics(job: Tree) -> tuple[str, ...]:
     """Patterns of the metrics that a job reports."""
     kind, args = str(job.get("kind", "")), job.get("evaluate")
     found = DEFAULT_METRICS.get(kind, ())
-    if kind == "sweep":
-        return tuple(job.get("objectives") or ())
-    if kind == "federate":
-        args = (job.get("job") or {}).get("evaluate")
+    if kind in ("federate", "sweep") and isinstance(job.get("job"), Mapping):
+        args = job["job"].get("evaluate")
     if kind == "train" and isinstance(data := job.get("data"), Mapping) and data.get("eval"):
         found += ("eval.loss",)
     args = args if isinstance(args, Mapping) else {}
     tasks = [one.get("name") if isinstance(one, Mapping) else one for one in args.get("tasks") or ()]
     names = [name for task in tasks if (cls := find_component(TASKS, task)) for name in cls.metrics or (task,)]
+    if kind == "sweep":  # only now, since loading a plug-in's task registers its metrics
+        return tuple(job.get("objectives") or ())
     found += tuple(f"eval.{name}" for name in names)
     has_base = args.get("base", True) if kind in ("train", "federate") else _has_base_target(job)
     return found + tuple(f"base.{name}" for name in names if has_base)

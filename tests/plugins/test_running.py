@@ -16,7 +16,7 @@ from lmray.components import PLUGIN_TYPES
 from lmray.config import Component, dump
 from lmray.data.examples import read_examples
 from lmray.errors import ConfigError
-from lmray.job import FederateJob, SweepJob
+from lmray.job import FederateJob, PipelineJob, SweepJob
 from lmray.metrics.names import get_metric
 from lmray.storage.store import run_folder
 from lmray.testing import contracts
@@ -137,6 +137,14 @@ def test_sweeps_and_federations_take_plugins(load, site):
     tree = {"name": "f", "job": dump(job), "sites": [{"name": "north"}], "aggregator": "mean"}
     with pytest.raises(ConfigError, match="sites run no callbacks"):
         FederateJob.model_validate(tree).changed({"job.callbacks": ["counter"]})
+
+
+def test_a_gate_takes_a_plugins_metric(load, site):
+    train = dump(load()) | {"storage": None, "evaluate": {"tasks": ["same_length"]}}
+    sweep = {"kind": "sweep", "job": train, "space": {"adapter.r": {"choice": [2, 4]}}}
+    for job in (train, sweep | {"objectives": {"eval.same_length": "max"}}):
+        forget_plugins(site)
+        PipelineJob.model_validate({"name": "p", "steps": {"one": {"job": job, "gate": ["eval.same_length >= 0"]}}})
 
 
 def test_a_methods_own_metric_needs_a_direction(load, workdir, tmp_path):
