@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import lmray.scheduling.queue
-from lmray.job import load
+from lmray.job import ServeJob, load
 from lmray.resources.capacity import choose_cpus_per_worker
 from lmray.scheduling.queue import (
     Cluster,
@@ -220,3 +220,15 @@ def test_jobs_queue_for_the_hardware_they_name():
 def test_running_node_matches_a_type_that_declares_less():
     kinds = ((NodeSpec(8, 1, labels={"zone": "a"}), 2), (NodeSpec(8, 1, accelerator_type="H100"), 1))
     assert Cluster((L4, H100), kinds, is_autoscaled=True).list_possible_nodes() == (L4, H100, kinds[0][0])
+
+
+def test_endpoint_with_several_models_requests_the_largest_replicas_that_always_run():
+    def request(*sections: dict) -> tuple:
+        models = [{"name": f"m{index}", "model": {"source": "x"}, **own} for index, own in enumerate(sections)]
+        found = make_request(ServeJob.model_validate({"name": "endpoint", "engine": "native", "models": models}))
+        return found.workers, found.gpus, found.parts
+
+    gpu, idle = {"resources": {"gpus_per_worker": 1}}, {"autoscaling": {"min_replicas": 0}}
+    assert request({}, {"autoscaling": {"min_replicas": 2, "max_replicas": 3}}) == (3, 0, 4)
+    assert request({}, gpu, gpu, gpu | idle) == (2, 1, 4)
+    assert request(idle, gpu | idle, gpu | idle) == (1, 1, 3)
