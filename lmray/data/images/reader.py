@@ -25,7 +25,7 @@ from lmray.data.images.columns import (
     is_description,
     list_references,
 )
-from lmray.data.images.files import ImageFiles
+from lmray.data.images.files import ImageFiles, is_data_url, unwrap_reference
 from lmray.data.mappings.messages import Messages
 from lmray.data.mappings.sharegpt import Sharegpt
 from lmray.data.readers.sources import OpenedSource
@@ -67,6 +67,7 @@ class ImageReader:
         self.used_columns = dict[str, None]()
         self._column = mapping.image if isinstance(mapping, ChatMapping) else False
         self._folder = Path(source.image_folder).expanduser().absolute() if source.image_folder else None
+        self._reads_files = isinstance(source, PromptSource) or source.image_files
         self._roots = [opened.folder.absolute()] if opened.folder else []
         self._mapped = [value for name, value in mapping if name != "image"]
         named = [column for row in head for column in find_named_columns(row) if column not in self._mapped]
@@ -143,6 +144,8 @@ class ImageReader:
             raise DataError(where, f"has {num_parts} image mark(s) but no image", hint=hint)
         if not list_images(messages):
             return messages
+        if not self._reads_files and not all(map(_is_embedded, list_images(messages))):
+            raise DataError(where, "names an image by a path or URL", allowed="`data:image/png;base64,...` in the row")
         folders, load = [self._folder] if self._folder else [*self._roots, *get_data_folders(row)], self.files.load
         return tuple(
             turn | {"images": tuple(load(image, folders, where) for image in turn["images"])}
@@ -150,6 +153,11 @@ class ImageReader:
             else turn
             for turn in messages
         )
+
+
+def _is_embedded(reference: Any) -> bool:
+    source = unwrap_reference(reference)
+    return isinstance(source, bytes) or (isinstance(source, str) and is_data_url(source))
 
 
 def _find_style(mapping: Mapping, row: DataRow) -> str | None:
