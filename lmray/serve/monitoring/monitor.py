@@ -7,7 +7,7 @@ from transformers import PreTrainedTokenizerBase
 
 from lmray.serve.fleet.fleet import Fleet, Observer, Replicas
 from lmray.serve.http.routing import ModelRouter
-from lmray.serve.monitoring.drift import DriftDetector
+from lmray.serve.monitoring.drift import DriftDetector, MissedSamples
 from lmray.serve.monitoring.evaluated import EvaluationMetrics
 from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.monitoring.replica_metrics import ReplicaMetrics
@@ -53,3 +53,4 @@ class Monitoring:
         metrics.add(self._evaluations, self._evaluations.refresh)
         if self.drift is not None:
             metrics.add(self.drift, self.drift.poll)
+            metrics.add(MissedSamples(self.drift), per_gateway=True)
