@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Any, Protocol
+
 from fastapi import FastAPI
 from transformers import PreTrainedTokenizerBase
 
-from lmray.serve.fleet.fleet import Fleet, Observer, Replicas
-from lmray.serve.http.routing import ModelRouter
+from lmray.serve.fleet.fleet import Observer, Replicas
 from lmray.serve.monitoring.drift import DriftDetector, MissedSamples
 from lmray.serve.monitoring.evaluated import EvaluationMetrics
 from lmray.serve.monitoring.metrics import GatewayMetrics
@@ -15,6 +16,12 @@ from lmray.serve.monitoring.sampled import CompletionSampler, ScoringQueue
 from lmray.serve.monitoring.samples import CompletionScorer, SampleStore
 from lmray.serve.plan import ServePlan
 from lmray.storage.store import Store
+
+
+class StatsSource(Protocol):
+    """A fleet, or the router over several."""
+
+    async def stats(self) -> list[dict[str, Any]]: ...
 
 
 class Monitoring:
@@ -45,7 +52,7 @@ class Monitoring:
         base_version = f"{plan.model_name}@{plan.digest[:12]}"
         return CompletionSampler(self.scoring, base_version=base_version, fraction=plan.monitor.sample_fraction).observe
 
-    def add_to(self, app: FastAPI, fleet: Fleet | ModelRouter) -> None:
+    def add_to(self, app: FastAPI, fleet: StatsSource) -> None:
         """Registers the collectors with an app from `make_app`."""
         metrics: GatewayMetrics = app.state.metrics
         replica_metrics = ReplicaMetrics(fleet.stats, models=[model.name for model in app.state.router.models])
