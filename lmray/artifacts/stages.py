@@ -51,7 +51,7 @@ class StageLog:
             entry = {"action": action, "stage": stage, "version": version, "previous": current}
             entry |= {"time": round(time.time(), 3), "by": actor.removeprefix("user:")}
             if self._store.compare_and_swap(self._key, document, encode_document([*log, entry])):
-                new, old = (held and f"{self._name}@{held[:12]}" for held in (version, current))
+                new, old = (f"{self._name}@{str(held)[:12]}" if held else None for held in (version, current))
                 record(self._store, f"artifact.{action}", str(new or old), actor=actor, stage=stage, previous=old)
                 return version
 

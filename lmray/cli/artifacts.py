@@ -192,8 +192,6 @@ def export(
     as_json: AsJson = False,
 ) -> None:
     """Export an artifact to a folder or to the Hugging Face Hub."""
-    from lmray.audit.log import record
-
     if (target is None) == (push is None):
         problem = "no destination is given" if push is None else "both a folder and --push are given"
         raise ConfigError("lmray artifacts export", problem, allowed="FOLDER, or --push hf:OWNER/NAME")
@@ -203,15 +201,10 @@ def export(
     version = registry.find(artifact)
     options: dict[str, Any] = {"dtype": dtype, "gguf_type": gguf_type, "compare": compare}
     if push is not None:
-        from lmray.metrics.display import display_progress
-        from lmray.models.exporting.publish import publish
-
-        print_stderr(f"publishing {version.ref} as {push}")
-        with clean_stdout(True), display_progress() as progress:
-            url = publish(registry, version, push, format, private=private, **options, progress=progress)
-        record(registry.store, "artifact.export", version.ref, repository=push, private=private)
+        url = _publish(registry, version, push, format, private=private, **options)
         emit({"artifact": version.ref, "repository": push, "url": url}, url, as_json=as_json)
         return
+    from lmray.audit.log import record
     from lmray.metrics.display import display_progress
     from lmray.models.exporting.export import export as write
 
@@ -225,6 +218,19 @@ def export(
         print_stderr(f"{gguf_type} against the original: {fidelity}")
         value["quantization"] = asdict(fidelity)
     emit(value, str(target), as_json=as_json)
+
+
+def _publish(registry: Artifacts, version: Artifact, repository: str, format: str | None, **options: Any) -> str:
+    """Pushes `version` to the Hub, and returns its URL."""
+    from lmray.audit.log import record
+    from lmray.metrics.display import display_progress
+    from lmray.models.exporting.publish import publish
+
+    print_stderr(f"publishing {version.ref} as {repository}")
+    with clean_stdout(True), display_progress() as progress:
+        url = publish(registry, version, repository, format, **options, progress=progress)
+    record(registry.store, "artifact.export", version.ref, repository=repository, private=options["private"])
+    return url
 
 
 def _summarize(artifact: Artifact, stages: dict[str, str]) -> dict[str, Any]:

@@ -12,11 +12,13 @@ from fastapi.testclient import TestClient
 
 from lmray.audit.log import AuditLog
 from lmray.audit.usage import USAGE_ACTION, Usage, read_usage
-from lmray.serve.http.audit import add_audit
+from lmray.serve.http.audit import ADMIN_ACTIONS, add_audit
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.keys import read_keys
 from lmray.storage.store import open_store
 from tests.unit.serve.fakes import LETTER_A, FakeBackend
+from tests.unit.serve.fine_tuning.endpoints import make_job, serve_here
+from tests.unit.serve.fine_tuning.queues import FakeQueue
 
 PROMPT = "a confidential prompt"
 
@@ -68,3 +70,27 @@ def test_requests_are_answered_while_the_store_hangs(app, store, monkeypatch):
         assert ask(client, "a").status_code == 200 and store.list("audit") == []
         is_released.set()
     assert [usage.requests for usage in read_usage(store).values()] == [2]
+
+
+def test_admin_actions_and_reloaded_keys_bear_names_only(tiny_model, tmp_path):
+    job = make_job(tiny_model, tmp_path)
+    write_keys(tmp_path / "keys.json", a={}, b={}, c={})
+    write_keys(admin_file := tmp_path / "admin.json", ops={})
+    job = job.model_copy(update={"http": job.http.model_copy(update={"admin_keys_file": str(admin_file)})})
+    with serve_here(job, FakeQueue()) as endpoint:
+        calls = [("calls/unpin", "secret-ops"), ("calls/unpin", "secret-a"), ("unknown/pin", "secret-ops")]
+        statuses = [endpoint.call("POST", f"/admin/adapters/{path}", key).status_code for path, key in calls]
+        write_keys(tmp_path / "keys.json", b={"requests_per_minute": 1}, c={}, d={})
+        write_keys(admin_file, root={})
+        for keyring in (endpoint.app.state.keyring, endpoint.app.state.admin_keyring):
+            keyring.poll()
+            keyring.poll()
+    entries = [(entry.actor, entry.action, entry.target) for entry in AuditLog(open_store(job.storage)).read()]
+    changing = {route.path for route in endpoint.app.routes if "POST" in getattr(route, "methods", ())}
+    assert {path for path in changing if path.startswith("/admin")} == {*ADMIN_ACTIONS, "/admin/canaries/scores"}
+    assert statuses == [200, 401, 404]
+    assert entries == [("key:ops", "adapter.unpin", "calls"), *[("endpoint:studio", "keys.reload", "studio")] * 2]
+    assert [entry.details for entry in AuditLog(open_store(job.storage)).read()][1:] == [
+        {"file": "http.api_keys_file", "added": ["d"], "removed": ["a"], "changed": ["b"]},
+        {"file": "http.admin_keys_file", "added": ["root"], "removed": ["ops"], "changed": []},
+    ]
