@@ -1,0 +1,126 @@
+"""The request that creates a batch, and its stored state. Gateways write a cancellation, its process all else."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Annotated, Any, ClassVar, Literal, Self
+
+from pydantic import BaseModel, Field
+
+from lmray.job.generate import BatchEndpoint
+from lmray.resources.spec import Resources
+from lmray.scheduling.queue import Placement, to_request
+from lmray.serve.teams.dispatcher import QueuedRecord
+from lmray.serve.teams.queue import Submission
+from lmray.serve.teams.request import Metadata, RequestSection
+
+PROGRAM = "lmray.api_jobs.batch"
+BatchStatus = Literal["validating", "in_progress", "finalizing", "completed", "failed", "cancelling", "cancelled"]
+TIMED_STATUSES = ("in_progress", "finalizing", "completed", "failed", "cancelling", "cancelled", "expired")
+
+
+class OutputExpiry(RequestSection):
+    anchor: Literal["created_at"]
+    seconds: Annotated[int, Field(ge=3600, le=30 * 86_400)]
+
+
+class BatchRequest(RequestSection):
+    """The body of `POST /v1/batches`. No field names a path or a URL."""
+
+    input_file_id: Annotated[str, Field(max_length=256)]
+    endpoint: BatchEndpoint
+    completion_window: Literal["24h"]
+    """Not enforced: a batch waits in the queue for as long as it takes."""
+    metadata: Metadata | None = None
+    output_expires_after: OutputExpiry | None = None
+
+
+class BatchError(BaseModel):
+    """The reason that a whole batch failed."""
+
+    code: str
+    message: str
+    param: str | None = None
+    line: int | None = None
+
+
+class RequestCounts(BaseModel):
+    total: int = 0
+    completed: int = 0
+    failed: int = 0
+
+
+class BatchRecord(QueuedRecord):
+    """A batch. Its id is also the name of its run."""
+
+    folder: ClassVar[str] = "batches"
+    prefix: ClassVar[str] = "batch_"
+    label: ClassVar[str] = "batch"
+
+    request: BatchRequest
+    model: str
+    """The name in its requests."""
+    usage_model: str
+    """The name under which usage is counted."""
+    job: dict[str, Any]
+    """The batch inference job, with pinned versions, but without its name, store and input file."""
+    placement: Placement = "auto"
+    status: BatchStatus = "validating"
+    times: dict[str, int] = Field(default_factory=dict)
+    """Status -> when it was reached."""
+    counts: RequestCounts = RequestCounts()
+    input_tokens: int = 0
+    output_tokens: int = 0
+    error: BatchError | None = None
+    output_file_id: str | None = None
+    error_file_id: str | None = None
+
+    @property
+    def is_finished(self) -> bool:
+        return self.status in ("completed", "failed", "cancelled")
+
+    @property
+    def file_ids(self) -> Sequence[str]:
+        return [self.request.input_file_id]
+
+    @property
+    def may_generate(self) -> bool:
+        """Whether requests are still to be run. Afterwards, only the output files are left to write."""
+        return self.status in ("validating", "in_progress")
+
+    def advance(self, status: BatchStatus, **changes: Any) -> Self:
+        return self.replace(status=status, times={status: int(time.time())} | self.times, **changes)
+
+    def fail(self, message: str) -> Self:
+        return self.advance("failed", error=BatchError(code="server_error", message=message))
+
+    def record_external_stop(self) -> Self:
+        return self.advance("cancelling") if self.may_generate else self
+
+    def to_submission(self, store_location: str, endpoint: str) -> Submission:
+        arguments = self.make_arguments(PROGRAM, store_location, endpoint)
+        request = to_request(Resources(**self.job["resources"]))
+        return Submission(self.submission_id, arguments, "generate", self.id, request, self.actor, self.placement)
+
+    def to_object(self) -> dict[str, Any]:
+        """OpenAI's `batch` object."""
+        usage = {
+            "input_tokens": self.input_tokens,
+            "output_tokens": self.output_tokens,
+            "total_tokens": self.input_tokens + self.output_tokens,
+            "input_tokens_details": {"cached_tokens": 0},
+            "output_tokens_details": {"reasoning_tokens": 0},
+        }
+        return {
+            "object": "batch",
+            **self.model_dump(include={"id", "created_at", "model", "status", "output_file_id", "error_file_id"}),
+            **self.request.model_dump(exclude={"output_expires_after"}),
+            **{f"{status}_at": self.times.get(status) for status in TIMED_STATUSES},
+            "expires_at": None,
+            "errors": {"object": "list", "data": [self.error.model_dump()]}
+            if self.error and self.is_finished
+            else None,
+            "request_counts": self.counts.model_dump(),
+            "usage": usage,
+        }

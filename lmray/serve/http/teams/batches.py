@@ -1,0 +1,157 @@
+"""The routes under `/v1/batches`, and their part of the OpenAPI document."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Literal
+
+from fastapi import FastAPI, Request
+from pydantic import BaseModel
+
+from lmray.errors import DataError
+from lmray.serve.batches.job import make_batch_job
+from lmray.serve.batches.lines import find_model_name
+from lmray.serve.batches.record import BatchError, BatchRecord, BatchRequest, BatchStatus, RequestCounts
+from lmray.serve.http.audit import audit, get_actor
+from lmray.serve.http.body import parse_body, read_body
+from lmray.serve.http.teams.openapi import add_paths, add_schemas, describe, describe_list, refer
+from lmray.serve.plan import ServePlan
+from lmray.serve.protocol.failures import HttpError, RequestError, error_body
+from lmray.serve.teams.dispatcher import Repeat
+from lmray.serve.teams.files import check_stored_bytes
+from lmray.serve.teams.paging import PageQuery, make_page
+from lmray.serve.teams.service import Teams
+from lmray.storage.files import sha256_json
+
+PATH = "/v1/batches"
+MAX_LISTED = 100
+
+
+def add_batch_routes(app: FastAPI, plans: Sequence[ServePlan]) -> None:
+    """Adds the routes if the endpoint has `fine_tuning`, whose files and queue they use. `plans`: its base models."""
+    if plans[0].fine_tuning is None:
+        return
+    routes = _BatchRoutes(app.state.teams, plans)
+    app.add_api_route(PATH, routes.create, methods=["POST"])
+    app.add_api_route(PATH, routes.list, methods=["GET"])
+    app.add_api_route(PATH + "/{id}", routes.retrieve, methods=["GET"])
+    app.add_api_route(PATH + "/{id}/cancel", routes.cancel, methods=["POST"])
+    _add_to_document(app.state.openapi)
+
+
+class _BatchRoutes:
+    def __init__(self, teams: Teams, plans: Sequence[ServePlan]):
+        self._teams, self._plans, self._limits = teams, {plan.model_name: plan for plan in plans}, plans[0].limits
+        self._dispatcher = teams.add_dispatcher(BatchRecord)
+        self._records = self._dispatcher.records
+
+    async def create(self, http: Request) -> dict[str, Any]:
+        """The model is resolved here, with the request's key, and never by the job."""
+        (team, quota), call = self._teams.authorize(http), self._teams.call
+        content = await read_body(http, self._limits)
+        request = await call(lambda: BatchRequest.parse(parse_body(content)))
+        model = await call(self._read_model, team, request, quota.max_stored_bytes)
+        route = await http.app.state.router.resolve(model, http.app.state.auth.authenticate(http))
+        plan = self._plans[route.model.name]
+        assert plan.fine_tuning is not None
+        record = BatchRecord(
+            id=BatchRecord.make_id(),
+            team=team,
+            actor=get_actor(http),
+            fingerprint=sha256_json(request.model_dump(mode="json")),
+            request=request,
+            model=model,
+            usage_model=route.label,
+            job=await call(make_batch_job, route, plan, request.endpoint),
+            placement=plan.fine_tuning.placement,
+        )
+        repeat = Repeat.from_headers(http.headers)
+        created = await call(self._dispatcher.admit, record, max_active=quota.max_active_jobs, repeat=repeat)
+        if created.id == record.id:
+            audit(http, "batch.create", record.id, team=team, model=model)
+        self._teams.wake()
+        return created.to_object()
+
+    async def list(self, http: Request) -> dict[str, Any]:
+        team, _ = self._teams.authorize(http)
+        query = PageQuery.parse(http.query_params, max_limit=MAX_LISTED)
+        objects = (record.to_object() for record in self._records.iterate(team, query))
+        return await self._teams.call(make_page, objects, query)
+
+    async def retrieve(self, http: Request, id: str) -> dict[str, Any]:
+        team, _ = self._teams.authorize(http)
+        return (await self._teams.call(self._records.get, team, id)).to_object()
+
+    async def cancel(self, http: Request, id: str) -> dict[str, Any]:
+        """Stops the current attempt. The next one writes the responses so far."""
+        team, _ = self._teams.authorize(http)
+        was_running = False
+
+        def change(record: BatchRecord) -> BatchRecord:
+            nonlocal was_running
+            if was_running := record.may_generate:
+                return record.advance("cancelling", stopping=True)
+            if record.status not in ("cancelling", "cancelled"):
+                raise HttpError(400, error_body(f"`{id}` has already ended: {record.status}", code="batch_finished"))
+            return record
+
+        record = await self._teams.call(self._records.update, team, id, change)
+        if was_running:
+            audit(http, "batch.cancel", id, team=team)
+        self._teams.wake()
+        return record.to_object()
+
+    def _read_model(self, team: str, request: BatchRequest, max_stored_bytes: int | None) -> str:
+        """The model that the input file names. Raises RequestError and HttpError."""
+        files, param = self._teams.files, "input_file_id"
+        file = files.get(team, request.input_file_id, param)
+        if file.purpose != "batch":
+            raise RequestError(param, f"`{file.id}` has the purpose `{file.purpose}`", allowed="batch")
+        if max_stored_bytes is not None:  # earlier output, which is never refused, may have exceeded it
+            check_stored_bytes(files.count_bytes(team), max_stored_bytes)
+        try:
+            return find_model_name(files.localize(file), request.endpoint, self._limits, where=param)
+        except DataError as error:
+            raise RequestError(param, error.found, allowed=error.allowed) from None
+
+
+class BatchErrors(BaseModel):
+    object: Literal["list"]
+    data: list[BatchError]
+
+
+class BatchObject(BaseModel):
+    id: str
+    object: Literal["batch"]
+    created_at: int
+    endpoint: str
+    input_file_id: str
+    completion_window: str
+    metadata: dict[str, str] | None
+    model: str
+    status: BatchStatus
+    in_progress_at: int | None
+    finalizing_at: int | None
+    completed_at: int | None
+    failed_at: int | None
+    cancelling_at: int | None
+    cancelled_at: int | None
+    expires_at: None
+    expired_at: None
+    request_counts: RequestCounts
+    usage: dict[str, Any]
+    errors: BatchErrors | None
+    output_file_id: str | None
+    error_file_id: str | None
+
+
+def _add_to_document(document: dict[str, Any]) -> None:
+    add_schemas(document, BatchRequest, BatchObject)
+    create = describe("Create a batch.", BatchObject, 400, 404, 408, 413, 429)
+    create["requestBody"] = {"required": True, "content": {"application/json": {"schema": refer(BatchRequest)}}}
+    paths = {
+        PATH: {"post": create, "get": describe_list("List the team's batches.", BatchObject, MAX_LISTED)},
+        PATH + "/{id}": {"get": describe("One batch.", BatchObject, 404)},
+        PATH + "/{id}/cancel": {"post": describe("Cancel a batch.", BatchObject, 400, 404)},
+    }
+    add_paths(document, paths)
