@@ -21,6 +21,7 @@ MERGED = [{"artifact": "function-calls", "merged": True}]
         ({"job": DEMO, "engine.max_bach_size": 3}, "max_batch_size"),
         ({"job": DEMO.replace("serve", "train")}, "of kind `train`"),
         ({"job": DEMO, "adapters": MERGED}, "`lmray run`"),
+        ({"job": DEMO, "http.route_prefix": "/a"}, "no effect in a Serve config"),
         ({"job": DEMO}, "no API key"),
     ],
 )

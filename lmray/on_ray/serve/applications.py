@@ -37,8 +37,7 @@ _EXCEPTION_LINES = re.compile(r"^[A-Za-z_][\w.]*: (.*(?:\n  \w+: .*)*)", re.MULT
 
 
 class ServeApplications:
-    """`Deployments` implemented as Ray Serve applications. An application that is as it should be is not deployed
-    again, because Ray Serve would reset its number of replicas."""
+    """`Deployments` implemented as Ray Serve applications. One that is as it should be is not deployed again."""
 
     def __init__(self, record: EndpointRecord, ended: Callable[[], bool]):
         self._record, self._should_stop = record, ended
@@ -47,7 +46,8 @@ class ServeApplications:
     def put(self, serving: EndpointState, group: ReplicaGroup | None) -> bool:
         name, digest, record = self._get_name(group), self._compute_digest(serving, group), self._record
         running = ray_serve.status().applications.get(name)
-        if record.applications.get(name) == digest and running and running.status != ApplicationStatus.DELETING:
+        is_running = running is not None and running.status != ApplicationStatus.DELETING
+        if is_running and record.applications.get(name) == digest:
             return False
         record.applications[name], record.store = "", next(iter(serving.plans.values())).store
         record.drain_s = max(record.drain_s, compute_shutdown_timeout_s(serving.job.http.limits.answer_timeout_s))
@@ -56,8 +56,8 @@ class ServeApplications:
             if group is None:
                 application = build_gateway_application(serving, runtime_env=self._runtime_env)
             else:
-                num_lost = serving.num_lost[group.name]
-                application = build_engine_application(group, num_lost=num_lost, runtime_env=self._runtime_env)
+                options: dict[str, Any] = {"num_lost": serving.num_lost[group.name], "is_running": is_running}
+                application = build_engine_application(group, runtime_env=self._runtime_env, **options)
             prefix = serving.job.http.route_prefix if group is None else None
             target = ray_serve.RunTarget(application, name=name, route_prefix=prefix, logging_config=QUIET)
             ray_serve.run_many(

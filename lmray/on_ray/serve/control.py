@@ -39,6 +39,7 @@ def main(action: Any, name: str) -> None:
     except LmrayError as failure:
         error = failure
     print(json.dumps(encode_outcome(error)), flush=True)
+    sys.exit(0 if error is None else error.exit_code)
 
 
 def call(command: DriverCommand) -> None:

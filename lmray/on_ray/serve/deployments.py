@@ -121,9 +121,15 @@ def compute_gateway_version(serving: EndpointState) -> str:
 
 
 def build_engine_application(
-    group: ReplicaGroup, *, num_lost: int = 0, name: str = ENGINE, runtime_env: Mapping[str, Any] | None = None
+    group: ReplicaGroup,
+    *,
+    num_lost: int = 0,
+    name: str = ENGINE,
+    runtime_env: Mapping[str, Any] | None = None,
+    is_running: bool = False,
 ) -> ray_serve.Application:
-    """The replicas of one model with its adapters. Running replicas of the same version stay."""
+    """The replicas of one model with its adapters. Running replicas of the same version stay. `is_running`: this is
+    an update, which keeps their number."""
     job, needs = group.job, to_replica_needs(group.job, group.num_cpus)
     batch_size, num_gpus = job.engine.max_batch_size, job.resources.gpus_per_worker
     router: dict[str, Any] = {"request_router_class": AdapterRouter}
@@ -133,7 +139,7 @@ def build_engine_application(
         name=name,
         max_ongoing_requests=2 * batch_size + SPARE_SLOTS,  # a second batch may wait there for adapters to load
         max_queued_requests=batch_size * QUEUED_PER_SLOT,
-        autoscaling_config=_autoscaling_config(job, starts_idle=group.starts_idle),
+        autoscaling_config=_autoscaling_config(group, is_running=is_running),
         request_router_config=RequestRouterConfig(**router),
         ray_actor_options=_with_runtime_env(to_options(needs), runtime_env),
         max_surge_percent=compute_surge_percent(needs),
@@ -175,14 +181,14 @@ def count_models(job: ServeJob) -> int:
     return 1 + sum(adapter.merged for adapter in job.adapters)
 
 
-def _autoscaling_config(job: SingleModelJob, *, starts_idle: bool) -> AutoscalingConfig:
-    scaling = job.autoscaling
+def _autoscaling_config(group: ReplicaGroup, *, is_running: bool) -> AutoscalingConfig:
+    job, scaling = group.job, group.job.autoscaling
     settings = {"preset": scaling.preset, "max_batch_size": job.engine.max_batch_size}
     policy = AutoscalingPolicy(policy_function=TokenPolicy, policy_kwargs=settings)
     bounds = {"min_replicas": scaling.min_replicas, "max_replicas": scaling.max_replicas}
     arguments = build_autoscaling_arguments(scaling.preset, **bounds)
-    if starts_idle:
-        arguments["initial_replicas"] = 0
+    if is_running or group.starts_idle:
+        arguments["initial_replicas"] = None if is_running else 0
     return AutoscalingConfig(policy=policy, **arguments)
 
 

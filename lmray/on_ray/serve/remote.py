@@ -7,7 +7,6 @@ import secrets
 import shlex
 import tempfile
 import time
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -105,7 +104,7 @@ def _find_managed_endpoint(client: JobSubmissionClient, name: str) -> EndpointSt
 def _run_control_job(
     client: JobSubmissionClient, action: str, name: str, *, job: ServeJob | None = None, driver: Run | None = None
 ) -> None:
-    """Raises the error of the command, or that of the new `driver`. The job is deleted once it has reported."""
+    """Raises the error of the command, or that of the new `driver`."""
     run = _submit_control_job(client, action, name, job)
     while run.status() not in ENDED:
         if driver is not None and driver.status() in ENDED:
@@ -114,9 +113,6 @@ def _run_control_job(
         time.sleep(POLL_S / 2)
     lines = [line for line in run.logs().splitlines() if line.startswith('{"error": ')]
     outcome = json.loads(lines[-1]) if lines else None
-    if outcome is not None or run.status() == "stopped":
-        with suppress(RemoteError), convert_api_errors(run.id):
-            client.delete_job(run.id)
     if driver is not None and outcome != {"error": None} and _ends_soon(driver):
         driver.result()  # raises if it has failed
     if outcome is None:

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 
 import httpx
 import pytest
-from ray import serve as ray_serve
 
 from lmray.job import ServeJob
 from lmray.on_ray.serve.endpoint import serve
 from lmray.testing.waiting import wait_until
+from tests.on_ray.endpoints import get_engine_handle
 from tests.unit.serve.stored_jobs import make_job
 
 PROMPTS = ("one, two,", "日本", "a", "The sun")
@@ -112,5 +112,5 @@ def test_all_completions_arrive_and_nothing_is_left_running(client, texts, job):
 
 
 def idle(job: ServeJob) -> bool:
-    [told] = ray_serve.get_deployment_handle("engine", job.name).broadcast("stats").results(timeout_s=60)
+    [told] = get_engine_handle(job).broadcast("stats").results(timeout_s=60)
     return told["running"] == told["waiting"] == 0

@@ -16,13 +16,17 @@ import ray
 import torch
 import yaml
 from peft import PeftModel
+from ray import serve as ray_serve
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.job import ServeJob
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.models.loading.source import find_model
+from lmray.on_ray.application import endpoint
+from lmray.on_ray.private import read_serve_details
 from lmray.on_ray.serve.endpoint import serve
+from lmray.on_ray.serve_state import list_endpoints
 from lmray.scheduling.autoscaling import PRESETS
 from lmray.storage.store import open_store
 from lmray.testing.listening import free_port
@@ -108,6 +112,42 @@ def test_two_bases_lose_no_request_to_an_update_scale_to_zero_or_a_killed_gatewa
     assert [
         one for one in streamed.outcomes + whole.outcomes if not one.error and one.text != expected[one.model]
     ] == []
+
+
+def test_models_take_turns_on_a_full_cluster_and_requests_wait_for_other_weights(tmp_path):
+    (first, _), (second, old) = make_base(tmp_path, "first", seed=1), make_base(tmp_path, "second", seed=2)
+    retrained, new = make_base(tmp_path, "second", seed=3, stage="staging")
+    fields = {"name": "turns", "models": [first, second], "engine": {"name": "native", "max_length": 128}}
+    fields |= {"autoscaling": {"min_replicas": 0, "preset": "fast"}, "resources": {"cpus_per_worker": 3}}
+    job = ServeJob.model_validate(fields | {"http": {"port": free_port()}, "storage": f"{tmp_path}/store"})
+    with serve(job) as service:
+        assert not replica_actors(job, "second"), "it does not fit beside the first"
+        with Load(service.url, ["second"], **OPTIONS) as load:
+            load.wait_for(4)
+            service.update(job.changed({"models": [first, retrained]}))
+            wait_until(lambda: load.outcomes[-1].text != old["second"], "the new weights' answer")
+    assert [one for one in load.outcomes if one.error] == []
+    assert {one.text for one in load.outcomes} == {old["second"], new["second"]}
+
+
+def test_serve_config_runs_several_bases_in_one_application(tmp_path):
+    (one, texts), (other, others) = make_base(tmp_path, "one", seed=1), make_base(tmp_path, "other", seed=2)
+    fields = {"kind": "serve", "name": "declared", "models": [one, other], "engine": "native"}
+    fields |= {"resources": {"cpus_per_worker": 1}, "storage": f"{tmp_path}/store"}
+    (tmp_path / "job.yaml").write_text(yaml.safe_dump(fields), encoding="utf-8")
+    arguments = {
+        "job": str(tmp_path / "job.yaml"),
+        "http.host": "127.0.0.1",
+        "engine": {"name": "native", "max_length": 128},
+    }
+    ray_serve.start(http_options={"port": (port := free_port())})
+    try:
+        ray_serve.run(endpoint(arguments), name="declared")
+        assert ask(f"http://127.0.0.1:{port}", [*texts, *others], max_tokens=MAX_TOKENS) == texts | others
+        [listed] = list_endpoints(read_serve_details(), [], host="")
+        assert {name: model.replicas for name, model in listed.models.items()} == {"one": 1, "other": 1}
+    finally:
+        ray_serve.shutdown()
 
 
 def test_gateways_scale_out_and_share_limits_that_survive_a_restart(tmp_path):
