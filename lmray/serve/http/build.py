@@ -21,6 +21,7 @@ from lmray.serve.http.quotas import RateLimiters
 from lmray.serve.http.routed_model import ModelTokenizers, RoutedModel
 from lmray.serve.http.routing import ModelRouter
 from lmray.serve.http.settings import GatewaySettings
+from lmray.serve.http.teams.batches import add_batch_routes
 from lmray.serve.http.teams.build import add_fine_tuning
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import AdapterCatalog
@@ -63,6 +64,7 @@ def build_endpoint_app(models: Sequence[ModelReplicas], *, queue: JobQueue | Non
     monitoring.add_to(app, router)
     add_admin_routes(app, list(zip(fleets, plans, strict=True)), monitoring.drift)
     add_fine_tuning(app, plan, store, queue)
+    add_batch_routes(app, plans)
     add_audit(app, store, plan.endpoint)  # last: its middleware must be the outermost
     return app
 
