@@ -23,8 +23,8 @@ from lmray.errors import LmrayError
 from lmray.generate.shards import OutputRow, ShardStore
 from lmray.runs.listing import remove_run
 from lmray.runs.storage import make_run_storage
-from lmray.serve.batches.lines import RequestLine, make_output_line, read_lines
-from lmray.serve.batches.record import BatchError, BatchRecord, RequestCounts
+from lmray.serve.http.batches.lines import RequestLine, make_output_line, read_lines
+from lmray.serve.http.batches.record import BatchError, BatchRecord, RequestCounts
 from lmray.serve.teams.files import FileRecord
 from lmray.storage.store import open_store, read_all
 

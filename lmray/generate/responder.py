@@ -22,7 +22,7 @@ from lmray.generate.requests import RequestFile
 from lmray.generate.shards import OutputRow
 from lmray.job import GenerateJob
 from lmray.models.loading.adapters import ResolvedAdapter
-from lmray.serve.batches.lines import RequestLine, make_output_line
+from lmray.serve.http.batches.lines import RequestLine, make_output_line
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.models.tokenizers import TEMPLATE
 from lmray.serve.protocol.fields import IGNORED_HEADER

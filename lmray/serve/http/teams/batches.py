@@ -9,10 +9,10 @@ from fastapi import FastAPI, Request
 from pydantic import BaseModel
 
 from lmray.errors import DataError
-from lmray.serve.batches.job import make_batch_job
-from lmray.serve.batches.lines import find_model_name
-from lmray.serve.batches.record import BatchError, BatchRecord, BatchRequest, BatchStatus, RequestCounts
 from lmray.serve.http.audit import audit, get_actor
+from lmray.serve.http.batches.job import make_batch_job
+from lmray.serve.http.batches.lines import find_model_name
+from lmray.serve.http.batches.record import BatchError, BatchRecord, BatchRequest, BatchStatus, RequestCounts
 from lmray.serve.http.body import parse_body, read_body
 from lmray.serve.http.teams.openapi import add_paths, add_schemas, describe, describe_list, refer
 from lmray.serve.plan import ServePlan

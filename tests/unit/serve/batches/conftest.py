@@ -16,7 +16,7 @@ from lmray.generate.plan import make_plan, prepare_generation
 from lmray.generate.program import generate, generate_in_process
 from lmray.job import decode_job
 from lmray.runs.storage import open_run_storage
-from lmray.serve.batches.record import PROGRAM, BatchRecord
+from lmray.serve.http.batches.record import PROGRAM, BatchRecord
 from lmray.storage.retry import Retry
 from tests.unit.serve.fine_tuning.endpoints import Endpoint, to_jsonl
 from tests.unit.serve.fine_tuning.queues import InlineQueue

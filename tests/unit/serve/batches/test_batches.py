@@ -19,7 +19,7 @@ from lmray.config import Document, dump
 from lmray.errors import RemoteError
 from lmray.job import decode_job
 from lmray.models.loading.source import find_model
-from lmray.serve.batches.job import make_batch_job
+from lmray.serve.http.batches.job import make_batch_job
 from lmray.serve.http.routing import Route
 from lmray.serve.models.fine_tuned import FineTunedModel
 from lmray.serve.prepare import prepare_models

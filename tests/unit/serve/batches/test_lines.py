@@ -8,7 +8,7 @@ import pytest
 
 from lmray.config.endpoint import HttpLimits
 from lmray.errors import DataError
-from lmray.serve.batches.lines import HEAD_LINES, find_model_name, read_lines
+from lmray.serve.http.batches.lines import HEAD_LINES, find_model_name, read_lines
 
 CHAT = "/v1/chat/completions"
 LIMITS = HttpLimits(max_body_bytes=1000, max_image_bytes=1000)
