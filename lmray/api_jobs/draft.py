@@ -13,6 +13,7 @@ from typing import Any
 
 from lmray.api_jobs.sources import make_source
 from lmray.cli.preflight import check_train
+from lmray.config import dump
 from lmray.config.tree import get_value, merge
 from lmray.data.batching.preference_pairs import ChosenRejected
 from lmray.data.images.reader import has_image_processor
@@ -55,10 +56,11 @@ def draft_job(record: FineTuningRecord, sources: Mapping[str, str], *, storage: 
     chosen = choose_hyperparameters(report["data"]["rows"], report["data"]["eval_examples"], batch_size=batch_size)
     tree, notes = _add_schedule(tree, chosen, requested)
     job, warnings = _load(tree), list[str]()
-    resolved = {"n_epochs": math.ceil(job.train.num_train_epochs), "batch_size": batch_size}
+    epochs = (job.train.max_steps or 0) * batch_size / report["data"]["rows"] or job.train.num_train_epochs
+    resolved: Tree = {"n_epochs": math.ceil(epochs), "batch_size": batch_size}
     resolved["learning_rate_multiplier"] = requested.get("learning_rate_multiplier", 1)
     if record.request.method.type == "dpo":
-        resolved["beta"] = getattr(job.method, "beta")  # noqa: B009  a field of Dpo only
+        resolved["beta"] = dump(job.method)["beta"]
     if record.request.method.type == "reinforcement":
         resolved["compute_multiplier"] = requested.get("compute_multiplier", 1)
         resolved["eval_interval"] = job.train.eval_steps or "auto"
@@ -124,15 +126,17 @@ def _add_batch(tree: Tree, job: TrainJob, batch_size: int | None, max_micro_batc
     `reinforcement` trains on all completions of its prompts."""
     workers, rollouts, own = job.resources.workers.max, job.method.rollout_config, tree["train"]
     limit = own.get("per_device_train_batch_size")
-    if batch_size is None and rollouts is not None:
-        batch_size = rollouts.num_prompts if "num_questions" in job.method.model_fields_set else BATCH_SIZE
-    elif batch_size is None:
+    if batch_size is not None:
+        size = batch_size
+    elif rollouts is not None:
+        size = rollouts.num_prompts if "num_questions" in job.method.model_fields_set else BATCH_SIZE
+    else:
         is_set = limit is not None or "gradient_accumulation_steps" in own
-        batch_size = workers * (limit or 1) * job.train.gradient_accumulation_steps if is_set else BATCH_SIZE
-    share = math.ceil(batch_size / workers)
+        size = workers * (limit or 1) * job.train.gradient_accumulation_steps if is_set else BATCH_SIZE
+    share = math.ceil(size / workers)
     sequences = share * (rollouts.num_trained if rollouts else 1)
     limit = limit or choose_schedule(1, max_micro_batch, on_gpu=job.resources.gpus_per_worker > 0)["rows"]
-    micro_batch = max(size for size in range(1, limit + 1) if sequences % size == 0)
+    micro_batch = max(count for count in range(1, limit + 1) if sequences % count == 0)
     train = {"per_device_train_batch_size": micro_batch, "gradient_accumulation_steps": sequences // micro_batch}
     method = {"num_prompts": share * workers} if rollouts else {}
     return merge(tree, {"train": train, "method": method}), share * workers

@@ -138,7 +138,7 @@ def _save_metrics(attempt: JobAttempt, steps: list[Any]) -> FileRecord:
         writer.writeheader()
         writer.writerows(rows)
         file.flush()
-        names = {"id": FileRecord.derive_id(record.id, "results"), "filename": "step_metrics.csv"}
+        names: Any = {"id": FileRecord.derive_id(record.id, "results"), "filename": "step_metrics.csv"}
         return attempt.files.add(record.team, Path(file.name), purpose="fine-tune-results", **names)
 
 

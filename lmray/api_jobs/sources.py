@@ -24,10 +24,7 @@ from lmray.serve.fine_tuning.request import DataColumns, FineTuningRequest
 def make_source(location: str, request: FineTuningRequest) -> dict[str, Any]:
     """An entry of `data.train`, whose rows may embed images but not name files. Raises DataError."""
     options, columns = request.lmray, request.lmray.columns or DataColumns()
-    reading: dict[str, Any] = {
-        "encoding": options.encoding,
-        "sheet": options.sheet if location.endswith(".xlsx") else None,
-    }
+    reading: dict[str, Any] = {"encoding": options.encoding, "sheet": options.sheet}
     mapping = _map_columns(columns) or _guess(location, reading, has_completions=request.method.type != "reinforcement")
     if isinstance(mapping, ChatMapping):  # by default, whether a cell counts as an image depends on which files exist
         mapping = mapping.model_copy(update={"image": columns.image or False})
@@ -39,7 +36,7 @@ def _map_columns(columns: DataColumns) -> Mapping | None:
     if columns.messages:
         return Messages(column=columns.messages)
     if columns.chosen and columns.rejected:
-        names = {"chosen": columns.chosen, "rejected": columns.rejected}
+        names: Any = {"chosen": columns.chosen, "rejected": columns.rejected}
         return Preference(prompt=prompt, input=columns.context, system=system, **names)
     if columns.context:
         return Alpaca(instruction=prompt, input=columns.context, output=completion, system=system)

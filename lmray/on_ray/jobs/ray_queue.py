@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import shlex
+from dataclasses import replace
 from functools import cached_property
+from typing import Any
 
 import ray
 from ray.job_submission import JobSubmissionClient
@@ -12,10 +14,11 @@ import lmray
 from lmray.audit.log import ACTOR_VARIABLE
 from lmray.errors import RemoteError
 from lmray.on_ray import private
-from lmray.on_ray.cluster import read_cluster
+from lmray.on_ray.autoscaler import read_autoscaler
 from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.client import RESPONSE_TIMEOUT_S, connect, convert_api_errors
 from lmray.on_ray.jobs.submission import JOB_VARIABLES
+from lmray.on_ray.placement import list_live_nodes
 from lmray.scheduling.queue import SHARED_VARIABLE, shares_machine
 from lmray.serve.teams.queue import Submission, SubmissionState
 
@@ -28,7 +31,8 @@ class RayQueue:
     def submit(self, submission: Submission) -> None:
         tags = {"lmray.kind": submission.kind, "lmray.name": submission.name, "lmray.version": lmray.__version__}
         variables = JOB_VARIABLES | ({ACTOR_VARIABLE: submission.actor} if submission.actor else {})
-        if shares_machine(submission.placement, submission.request, read_cluster()):
+        cluster = replace(read_autoscaler(self._gcs), nodes=tuple(machine for _, machine in list_live_nodes()))
+        if shares_machine(submission.placement, submission.request, cluster):
             variables[SHARED_VARIABLE] = "1"
         try:
             with convert_api_errors(self._client.get_address()):
@@ -55,8 +59,11 @@ class RayQueue:
             self._client.stop_job(id)
 
     @cached_property
+    def _gcs(self) -> Any:
+        return private.connect_gcs(ray.get_runtime_context().gcs_address)
+
+    @cached_property
     def _client(self) -> JobSubmissionClient:
-        address = private.read_dashboard_address(private.connect_gcs(ray.get_runtime_context().gcs_address))
-        if address is None:
+        if (address := private.read_dashboard_address(self._gcs)) is None:
             raise RemoteError("the cluster", "has no Jobs API", hint="start its head with the dashboard")
         return connect(f"http://{address}")

@@ -81,7 +81,7 @@ def _plan_base(section: FineTuning, base: ServedBase) -> BaseTemplates:
     if not base.job.engine.max_adapters:
         found = f"the engine of `{base.name}` takes no adapters, so it could not serve a fine-tuned model"
         raise ConfigError("fine_tuning", found, hint="set `engine.max_adapters: 16`, or list others in `base_models`")
-    templates = {method: _make_template(section, method, base) for method in METHODS}
+    templates: dict[MethodType, Any] = {method: _make_template(section, method, base) for method in METHODS}
     for method, template in templates.items():
         _check_template(template, method, base)
     return BaseTemplates(templates, base.requirements.max_adapter_bytes)

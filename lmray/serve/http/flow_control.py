@@ -18,7 +18,8 @@ WINDOW_BYTES, ACK_BYTES = 8 * 2**20, 2**20
 ACK = "lmray.ack"
 """Type of an acknowledgment, and the key of the scope by which the proxy announces that it takes part."""
 _PATHS = {"POST": re.compile(r".*/v1/files"), "GET": re.compile(r".*/v1/files/[^/]+/content")}
-Receive, Send = Callable[[], Awaitable[Any]], Callable[[Any], Awaitable[None]]
+Receive = Callable[[], Awaitable[Any]]
+Send = Callable[[Any], Awaitable[None]]
 
 
 class _Window:

@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+from io import StringIO
 from multiprocessing import Pipe
 from types import SimpleNamespace
 
@@ -15,10 +16,11 @@ import pytest
 import lmray.cli.run
 from lmray.errors import CapacityError
 from lmray.launcher.supervisor import ChildOutcome, Started, _monitor
-from lmray.on_ray.cluster_state import is_autoscaled, list_requests_ahead, parse_nodes
+from lmray.on_ray.cluster_state import JOBS_PATH, NODES_PATH, is_autoscaled, list_requests_ahead, parse_nodes
+from lmray.on_ray.jobs import supervisor
 from lmray.on_ray.jobs.supervisor import MAX_PAUSE_S, NODE_TIMEOUT_S, QueuePosition, await_turn, get_current_submission
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
-from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
+from lmray.scheduling.queue import SHARED_VARIABLE, Cluster, NodeSpec, ResourceRequest, shares_machine
 
 ONE, TWO = ResourceRequest(1, 1, 1), ResourceRequest(1, 1, 2)
 CLUSTER = Cluster((NodeSpec(2),))
@@ -99,6 +101,32 @@ def test_jobs_ahead_are_earlier_and_unfinished():
     ]
     assert list_requests_ahead("own", records, now_ms=100) == [ONE, TWO]
     assert list_requests_ahead("a", records, now_ms=100) == []
+
+
+def test_job_that_shares_a_machine_waits_for_jobs_but_not_for_endpoints(monkeypatch):
+    endpoint = record("endpoint", needs=ResourceRequest(1, 1, 2))
+    endpoint["metadata"]["lmray.kind"] = "serve"
+    nodes = [{"state": "ALIVE", "resources_total": {"CPU": cpus}} for cpus in (2, 0)]
+    responses = {
+        JOBS_PATH: [endpoint, record("a", 1), record("b", 2)],
+        NODES_PATH: {"data": {"result": {"result": nodes}}},
+    }
+    monkeypatch.setattr(
+        supervisor._DIRECT, "open", lambda request, **_: StringIO(json.dumps(responses[request.selector]))
+    )
+    entry = supervisor.QueueEntry(ONE, "http://there", autoscaler=Cluster((), is_autoscaled=True))
+    assert len(supervisor._poll("b", entry)[0]) == 2
+    monkeypatch.setenv(SHARED_VARIABLE, "1")
+    assert supervisor._poll("b", entry) == ([ONE], Cluster((NodeSpec(2),)))
+
+
+def test_only_a_single_machine_without_gpus_to_share_out_is_shared_by_default():
+    laptop, on_gpu = Cluster((NodeSpec(2, 1),)), ResourceRequest(1, 1, None, 1)
+    assert shares_machine("auto", ONE, laptop) and shares_machine("auto", on_gpu, laptop)
+    assert not shares_machine("reserved", ONE, laptop) and not shares_machine("auto", ResourceRequest(2, 2, 1), laptop)
+    growing = Cluster(laptop.nodes, ((NodeSpec(8), 2),), is_autoscaled=True)
+    for cluster in (Cluster((NodeSpec(8, 4),)), Cluster(laptop.nodes * 2), Cluster((NodeSpec(2),)), growing):
+        assert not shares_machine("auto", on_gpu, cluster) and shares_machine("shared", on_gpu, cluster)
 
 
 def test_plain_submission_has_time_to_publish_its_request():

@@ -114,6 +114,7 @@ def test_cancelled_job_stops_and_leaves_no_model(endpoint, monkeypatch):
     assert Artifacts(endpoint.app.state.teams.store).versions(job.lmray["artifact"]) == []
 
 
+@pytest.mark.slow
 def test_attempt_killed_after_training_does_not_train_again(endpoint, monkeypatch):
     id = start(endpoint, suffix="once", hyperparameters={"n_epochs": 1})
     with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
@@ -124,6 +125,7 @@ def test_attempt_killed_after_training_does_not_train_again(endpoint, monkeypatc
     assert len(Artifacts(endpoint.app.state.teams.store).versions(job.lmray["artifact"])) == 1
 
 
+@pytest.mark.slow
 def test_dpo_trains_on_openais_rows(endpoint):
     worse = [{"role": "assistant", "content": "no idea, and at some length " * 3}]
     rows = [
@@ -142,6 +144,7 @@ def test_dpo_trains_on_openais_rows(endpoint):
     assert curve(endpoint, job.id, "valid_preference_accuracy")[-1] == 1.0
 
 
+@pytest.mark.slow
 def test_reinforcement_raises_the_graders_score(endpoint):
     rows = [{"messages": row["messages"][:1], "wanted": {"text": "aeio"}} for row in chat_rows(10)]
     grader = {"type": "text_similarity", "name": "os:system", "evaluation_metric": "fuzzy_match"}
@@ -165,6 +168,7 @@ def test_bad_file_fails_the_job_with_its_rows(endpoint):
     assert (last.level, last.message) == ("error", job.error.message)
 
 
+@pytest.mark.slow
 def test_diverged_job_fails_with_the_reason(tiny_model, tmp_path):
     job = make_job(tiny_model, tmp_path, job={"train": {"learning_rate": 1e30, "warmup_ratio": 0}})
     with serve_here(job, InlineQueue()) as endpoint:
@@ -173,6 +177,7 @@ def test_diverged_job_fails_with_the_reason(tiny_model, tmp_path):
     assert "step" in failed.error.message and str(tmp_path) not in failed.error.message
 
 
+@pytest.mark.slow
 def test_adapter_that_could_not_be_served_fails_the_job(tiny_model, tmp_path):
     job = make_job(tiny_model, tmp_path, job={"train": {"max_steps": 1}}).changed(
         {"adapter_cache.max_adapter_bytes": 9}

@@ -38,7 +38,7 @@ def get_job(validation: Validation):
     return decode_job(Document("the validated job", validation.job))
 
 
-@pytest.mark.parametrize("count", [12, 60])
+@pytest.mark.parametrize("count", [pytest.param(12, marks=pytest.mark.slow), 60])
 def test_auto_is_what_lmray_new_chooses(endpoint, tiny_model, tmp_path, count):
     (data := tmp_path / "train.jsonl").write_bytes(to_jsonl(chat_rows(count)))
     (path := tmp_path / "job.yaml").write_text(scaffold_train_job([str(data)], model=str(tiny_model), name="n").text)
@@ -51,6 +51,7 @@ def test_auto_is_what_lmray_new_chooses(endpoint, tiny_model, tmp_path, count):
     assert validation.hyperparameters == {"n_epochs": epochs, "batch_size": 8, "learning_rate_multiplier": 1}
 
 
+@pytest.mark.slow
 def test_request_overrides_the_template_which_overrides_auto(tiny_model, tmp_path):
     train = {"learning_rate": 0.01, "max_steps": 7, "per_device_train_batch_size": 4, "seed": 5}
     template = {
@@ -107,6 +108,7 @@ def test_findings_name_the_file_at_fault(endpoint):
     assert error.message.startswith("valid.jsonl:17")
     assert "bad rows skipped: 1: train.jsonl:17" in str(check(endpoint, broken, lmray={"bad_rows": "skip"}).warnings)
     assert '"columns"' in check(endpoint, b'{"a": 1}\n').error.message
+    assert "no sheet `FAQ`" in check(endpoint, good, lmray={"sheet": "FAQ"}).error.message
     assert "no rows" in check(endpoint, b"\n").error.message
     assert '"type": "supervised"' in check(endpoint, good, method={"type": "dpo"}).error.message
     assert "plain text" in str(check(endpoint, to_jsonl([{"text": f"some text {n}"} for n in range(9)])).warnings)
@@ -124,6 +126,7 @@ def test_graders_columns_are_checked_and_count_as_used(endpoint):
     assert "train.jsonl:4: has no `item.answer`" in check(endpoint, to_jsonl(rows), **options).error.message
 
 
+@pytest.mark.slow
 def test_rows_may_embed_images_but_not_name_them(tmp_path):
     (secret := tmp_path / "secret.png").write_bytes(make_image_bytes(0))
     embedded = "data:image/png;base64," + base64.b64encode(secret.read_bytes()).decode()

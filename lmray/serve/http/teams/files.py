@@ -53,7 +53,7 @@ class _FileRoutes:
         check_stored_bytes(stored_bytes + min_bytes, max_stored)
         path, num_counted = await call(self._files.make_spool_path, team), 0
         try:
-            with await call(open, path, "wb") as file:
+            with await call(lambda: path.open("wb")) as file:
                 upload = UploadParser(boundary, file)
                 async for chunk in self._read_chunks(http):
                     await call(upload.write, chunk)

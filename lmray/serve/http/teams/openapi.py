@@ -8,7 +8,7 @@ from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
 from lmray.serve.fine_tuning.record import JobError, JobStatus, Level
-from lmray.serve.fine_tuning.request import FineTuningRequest, SupervisedHyperparameters, TuningMethod
+from lmray.serve.fine_tuning.request import FineTuningRequest
 from lmray.serve.http.teams import files, fine_tuning, upload_form
 from lmray.serve.teams.paging import CURSOR_PATTERN
 
@@ -52,8 +52,8 @@ class JobObject(_ApiObject):
     status: JobStatus
     training_file: str
     validation_file: str | None
-    method: TuningMethod
-    hyperparameters: SupervisedHyperparameters
+    method: dict[str, Any]
+    hyperparameters: dict[str, float | Literal["auto"]]
     seed: int
     metadata: dict[str, str] | None
     error: JobError | None

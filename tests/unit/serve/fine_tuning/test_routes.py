@@ -5,16 +5,15 @@ from __future__ import annotations
 import openai
 import pytest
 from fastapi.routing import APIRoute
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, given, settings
+from hypothesis.strategies import just
 
 from lmray.errors import ConfigError
 from lmray.serve.prepare import prepare_models
 from tests.unit.serve.fine_tuning.endpoints import JOBS, make_job, serve_here
 from tests.unit.serve.fine_tuning.queues import FakeQueue
 
-schemathesis = pytest.importorskip("schemathesis")
 GRADER = {"type": "string_check", "name": "g", "input": "{{sample.output_text}}", "reference": "x", "operation": "eq"}
-TEAM_ROUTES = r"^/v1/(files|fine_tuning)"
 
 
 @pytest.fixture(scope="module")
@@ -29,7 +28,7 @@ def graded(**changes) -> dict:
 
 def list_routes(endpoint) -> list[tuple[str, str]]:
     routes = [route for route in endpoint.app.routes if isinstance(route, APIRoute)]
-    return [(method, one.path) for one in routes for method in one.methods if one.path.startswith(("/v1/fi",))]
+    return [(method, one.path) for one in routes for method in one.methods if one.path.startswith("/v1/fi")]
 
 
 def test_no_field_takes_code_a_path_or_a_component(endpoint):
@@ -163,26 +162,27 @@ def test_every_route_is_in_the_document(endpoint):
     assert all(method.lower() in paths[path] for method, path in list_routes(endpoint))
 
 
-@pytest.fixture(scope="module")
-def described(endpoint):
-    return schemathesis.openapi.from_url(f"{endpoint.url}/openapi.json")
-
-
-@pytest.fixture(scope="module")
-def known(endpoint) -> dict:
-    return endpoint.create("ben").json()
-
-
 @pytest.mark.slow
-@schemathesis.pytest.from_fixture("described").include(path_regex=TEAM_ROUTES).parametrize()
-@settings(max_examples=30, suppress_health_check=list(HealthCheck), database=None)
-def test_schemathesis_finds_no_server_error(case, known):
+@pytest.mark.parametrize("mode", ["positive", "negative"])
+def test_schemathesis_finds_no_server_error(endpoint, mode):
     """Each case runs as generated, and again with ids and a model that exist."""
+    schemathesis = pytest.importorskip("schemathesis")
+    schema = schemathesis.openapi.from_url(f"{endpoint.url}/openapi.json").include(path_regex="^/v1/fi")
     names = ("not_a_server_error", "status_code_conformance", "response_schema_conformance")
     checks = [check for check in schemathesis.checks.CHECKS.get_all() if check.__name__ in names]
-    case.call_and_validate(headers={"Authorization": "Bearer ben"}, checks=checks)
-    if "id" in (case.path_parameters or {}):
-        case.path_parameters["id"] = known["training_file" if "files" in case.path else "id"]
-    if case.path == JOBS and isinstance(case.body, dict):
-        case.body = case.body | {"model": "tiny", "training_file": known["training_file"], "validation_file": None}
-    case.call_and_validate(headers={"Authorization": "Bearer ben"}, checks=checks)
+    operations, statuses = [result.ok() for result in schema.get_all_operations()], set()
+
+    def run(case, known):
+        statuses.add(case.call_and_validate(headers={"Authorization": "Bearer ben"}, checks=checks).status_code)
+        if "id" in (case.path_parameters or {}):
+            case.path_parameters["id"] = known["training_file" if "files" in case.path else "id"]
+        if case.path == JOBS and isinstance(case.body, dict):
+            case.body = case.body | {"model": "tiny", "training_file": known["training_file"], "validation_file": None}
+        statuses.add(case.call_and_validate(headers={"Authorization": "Bearer ben"}, checks=checks).status_code)
+
+    for operation in operations:
+        cases = operation.as_strategy(generation_mode=schemathesis.GenerationMode(mode))
+        count = 10 if "{id}" in operation.path else 60
+        few = settings(max_examples=count, suppress_health_check=list(HealthCheck), database=None)
+        few(given(case=cases, known=just(endpoint.create("ben").json()))(run))()
+    assert len(operations) == len(list_routes(endpoint)) and {200, 400, 404} <= statuses
