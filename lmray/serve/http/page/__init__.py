@@ -21,6 +21,17 @@ from lmray.serve.http.routing import ModelRouter
 from lmray.serve.monitoring.metrics import GatewayMetrics
 
 FILE = Path(__file__).with_name("index.html")
+STRICT_POLICY = {
+    "default-src": "'none'",
+    "img-src": "data:",
+    "connect-src": "'self'",
+    "base-uri": "'none'",
+    "form-action": "'none'",
+    "frame-ancestors": "'none'",
+    "require-trusted-types-for": "'script'",
+    "trusted-types": "'none'",
+}
+"""The content security policy of the endpoint's pages, apart from each one's scripts and styles."""
 
 
 def read_page() -> str:
@@ -36,7 +47,8 @@ def add_page(app: FastAPI, backend: ModelRouter, metrics: GatewayMetrics, check:
     headers = build_security_headers(html)
 
     async def page() -> Response:
-        return HTMLResponse(html, headers=headers)
+        has_console = getattr(app.state, "has_console", False)
+        return HTMLResponse(html.replace('"console/" hidden', '"console/"') if has_console else html, headers=headers)
 
     async def load_now(http: Request) -> Response:
         check(http)
@@ -51,18 +63,11 @@ def add_page(app: FastAPI, backend: ModelRouter, metrics: GatewayMetrics, check:
 
 def build_security_headers(html: str) -> Mapping[str, str]:
     [script], [style] = (re.findall(rf"<{name}>(.*?)</{name}>", html, re.DOTALL) for name in ("script", "style"))
-    rules = {
-        "default-src": "'none'",
-        "script-src": _hash(script),
-        "style-src": _hash(style),
-        "img-src": "data:",
-        "connect-src": "'self'",
-        "base-uri": "'none'",
-        "form-action": "'none'",
-        "frame-ancestors": "'none'",
-        "require-trusted-types-for": "'script'",
-        "trusted-types": "'none'",
-    }
+    return make_security_headers(STRICT_POLICY | {"script-src": hash_inline(script), "style-src": hash_inline(style)})
+
+
+def make_security_headers(rules: Mapping[str, str]) -> dict[str, str]:
+    """The headers of a page whose content security policy has `rules`."""
     return {
         "Content-Security-Policy": "; ".join(f"{name} {allowed}" for name, allowed in rules.items()),
         "Cache-Control": "no-cache",
@@ -71,7 +76,8 @@ def build_security_headers(html: str) -> Mapping[str, str]:
     }
 
 
-def _hash(text: str) -> str:
+def hash_inline(text: str) -> str:
+    """The source expression that allows the inline script or style `text`."""
     return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"
 
 
