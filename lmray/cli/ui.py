@@ -1,0 +1,116 @@
+"""`lmray ui`: the web console on this machine, without a job file."""
+
+from __future__ import annotations
+
+import os
+import threading
+import webbrowser
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from lmray.cli.artifacts import StoreOption
+from lmray.cli.new import DEFAULT_MODEL
+from lmray.cli.output import Overrides, print_stderr
+from lmray.cli.run import run_to_completion
+from lmray.errors import CapacityError
+
+if TYPE_CHECKING:
+    from lmray.job import ServeJob
+
+NAME = "console"
+"""The endpoint's name, under which the store keeps its files and jobs from one start to the next."""
+HOST, PORTS = "127.0.0.1", range(8000, 8100)
+POLL_S = 0.5
+MODEL_HELP = f"A base model to offer: a Hub id, or a folder. May be repeated. Default: {DEFAULT_MODEL}."
+
+
+def ui(
+    overrides: Overrides = None,
+    models: Annotated[list[str] | None, typer.Option("--model", help=MODEL_HELP)] = None,
+    port: Annotated[int | None, typer.Option(help=f"Default: the first free one from {PORTS[0]}.")] = None,
+    browser: Annotated[bool, typer.Option(help="Open the console in a browser, if there is a display.")] = True,
+    store: StoreOption = None,
+) -> None:
+    """Open the web console: fine-tune on a spreadsheet, compare, promote and serve, all on this machine.
+
+    It runs a serving job with `fine_tuning`, which a.b=c changes. Ctrl-C stops it; the next start resumes its jobs."""
+    job = make_console_job(models or [DEFAULT_MODEL], port=port, store=store, overrides=overrides or ())
+    os.environ["RAY_ADDRESS"] = "local"  # on a cluster, loopback would be another machine's
+    print_stderr("starting the console; the first start downloads the base model")
+    stopped = threading.Event()
+    threading.Thread(target=announce_when_ready, args=(get_url(job), stopped, browser), daemon=True).start()
+    try:
+        run_to_completion(job)
+    finally:
+        stopped.set()
+    print_stderr("stopped; `lmray ui` brings back your files, jobs and models")
+
+
+def make_console_job(
+    models: Sequence[str], *, port: int | None, store: str | None, overrides: Sequence[str] = ()
+) -> ServeJob:
+    """The serving job for `models`, each on a GPU if there is one for each. Raises ConfigError."""
+    from lmray.config import Document, with_overrides
+    from lmray.job import decode_job
+
+    entries = [{"name": _derive_name(source), "model": {"source": source}} for source in dict.fromkeys(models)]
+    tree: dict[str, Any] = {
+        "kind": "serve",
+        "name": NAME,
+        **({"models": entries} if len(entries) > 1 else {"model": entries[0]["model"]}),
+        "engine": {"name": "native", "max_batch_size": 8},
+        "http": {"host": HOST, "port": _find_free_port() if port is None else port, "separate_reasoning": True},
+        "resources": {"gpus_per_worker": int(_count_gpus() >= len(entries))},
+        "fine_tuning": {},
+        "storage": store,
+    }
+    return decode_job(with_overrides(Document("lmray ui", tree), overrides))
+
+
+def get_url(job: ServeJob) -> str:
+    host = {"0.0.0.0": HOST, "::": "::1"}.get(job.http.host, job.http.host)
+    return f"http://{f'[{host}]' if ':' in host else host}:{job.http.port}{job.http.route_prefix.rstrip('/')}"
+
+
+def announce_when_ready(url: str, stopped: threading.Event, opens_browser: bool) -> None:
+    """Prints the console's address once the endpoint at `url` is ready, unless it is `stopped` before."""
+    import httpx
+
+    with httpx.Client(trust_env=False) as client:
+        while not stopped.wait(POLL_S):
+            with suppress(httpx.HTTPError):
+                if client.get(f"{url}/ready").is_success:
+                    print_stderr(f"\nthe console is at {url}/console/\n")
+                    # Without a display, `webbrowser` would start a text browser in this terminal.
+                    if opens_browser and (os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")):
+                        webbrowser.open(f"{url}/console/")
+                    return
+
+
+def _derive_name(source: str) -> str:
+    """The name that an endpoint with only this model gives it, so that its fine-tuned models keep theirs."""
+    path = Path(source).expanduser()
+    return path.resolve().name if path.exists() else source.removeprefix("artifact:").partition("@")[0]
+
+
+def _count_gpus() -> int:
+    """Without torch, which the endpoint's driver does not import."""
+    from lmray.launcher.select import DEVICES
+
+    present, visible = len(list(DEVICES.glob("nvidia[0-9]*"))), os.environ.get("CUDA_VISIBLE_DEVICES")
+    return present if visible is None else min(present, sum(part not in ("", "-1") for part in visible.split(",")))
+
+
+def _find_free_port() -> int:
+    """The first of `PORTS` if none is free, which the endpoint then reports."""
+    from lmray.serve.prepare import check_port
+
+    for port in PORTS:
+        with suppress(CapacityError):
+            check_port(HOST, port)
+            return port
+    return PORTS[0]

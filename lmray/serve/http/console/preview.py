@@ -1,0 +1,107 @@
+"""Prints a file's columns, first rows and likely column roles as JSON. Reads `[PATH, NAME, SHEET]` from stdin.
+
+Runs in a child process of the gateway, because an uploaded file may take any amount of time and memory to parse.
+"""
+
+from __future__ import annotations
+
+import json
+import resource
+import sys
+import warnings
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from importlib import import_module
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from lmray.data.base import DataRow, Mapping
+from lmray.data.detect import HEAD_ROWS, find_format
+from lmray.data.guess import guess_mapping
+from lmray.data.mappings.alpaca import Alpaca
+from lmray.data.mappings.columns import Columns
+from lmray.data.mappings.text import Text
+from lmray.data.readers.files import read_rows
+from lmray.errors import DataError
+
+NUM_ROWS, MAX_COLUMNS, MAX_CELL_CHARS = 8, 200, 400
+MAX_COUNTED_ROWS = 20_000
+MAX_MEMORY_BYTES = 4 * 2**30
+
+
+def preview_file(path: Path, name: str, sheet: str | None = None) -> dict[str, Any]:
+    """`columns`, `rows` of text, `num_rows` (a lower bound unless `is_counted`), `sheets`, the detected `format`, and
+    the `guess` of each role's column; or `error` and `sheets`. `name` stands for the file in messages."""
+    errors: list[DataError] = []
+    sheets: list[str] = []
+    try:
+        rows = read_rows(path, name, sheet=sheet, bad_row=lambda error: None if errors else errors.append(error))
+        head = list(islice(rows, HEAD_ROWS))
+        sheets = _list_sheets(path)  # after the reader has checked the workbook's size
+        num_rows = len(head) + sum(1 for _ in islice(rows, MAX_COUNTED_ROWS + 1 - len(head)))
+        if not head:
+            hint = "it needs a row of column names, and below it one example in each row"
+            raise errors[0] if errors else DataError(name, "has no rows", hint=hint)
+    except DataError as error:
+        return {"error": str(error), "sheets": sheets}
+    columns = list(dict.fromkeys(column for row in head for column in row.value))
+    detected = _detect(head)
+    guess = _list_roles(detected or guess_mapping(head), head)
+    columns = [column for index, column in enumerate(columns) if index < MAX_COLUMNS or column in guess.values()]
+    return {
+        "columns": columns,
+        "rows": [[_format_cell(row.value.get(column)) for column in columns] for row in head[:NUM_ROWS]],
+        "num_rows": min(num_rows, MAX_COUNTED_ROWS),
+        "is_counted": num_rows <= MAX_COUNTED_ROWS,
+        "sheets": sheets,
+        "format": detected and detected.name,
+        "guess": guess,
+    }
+
+
+def _detect(head: Sequence[DataRow]) -> Mapping | None:
+    """The known format of the rows. Plain text does not count: it has no answer to learn."""
+    with suppress(DataError):
+        mapping = find_format(head).mapping
+        return None if isinstance(mapping, Text) else mapping
+    return None
+
+
+def _list_roles(mapping: Mapping | None, head: Sequence[DataRow]) -> dict[str, str]:
+    """Role -> column, as in a job's `lmray.columns`. Empty for conversations and pairs."""
+    roles: dict[str, str | None] = {}
+    if isinstance(mapping, Columns):
+        roles = {"prompt": mapping.prompt, "completion": mapping.completion, "system": mapping.system}
+    elif isinstance(mapping, Alpaca):
+        roles = {"prompt": mapping.instruction, "completion": mapping.output}
+        roles |= {"context": mapping.input, "system": mapping.system}
+    return {role: column for role, column in roles.items() if column and any(column in row.value for row in head)}
+
+
+def _list_sheets(path: Path) -> list[str]:
+    """The visible sheets of a workbook."""
+    if path.suffix != ".xlsx":
+        return []
+    with warnings.catch_warnings(action="ignore"):
+        book = import_module("openpyxl").load_workbook(path, read_only=True)
+    with closing(book):
+        return [sheet.title for sheet in book.worksheets if sheet.sheet_state == "visible"]
+
+
+def _format_cell(value: Any) -> str:
+    if not isinstance(value, str):
+        value = "" if value is None else json.dumps(value, ensure_ascii=False, default=lambda _: "…")
+    return value if len(value) <= MAX_CELL_CHARS else f"{value[:MAX_CELL_CHARS]}…"
+
+
+def main() -> None:
+    path, name, sheet = json.load(sys.stdin)
+    _, hard = resource.getrlimit(resource.RLIMIT_DATA)
+    if hard == resource.RLIM_INFINITY or hard > MAX_MEMORY_BYTES:
+        resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, hard))
+    print(json.dumps(preview_file(Path(path), name, sheet)))
+
+
+if __name__ == "__main__":
+    main()

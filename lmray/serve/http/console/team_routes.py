@@ -1,0 +1,146 @@
+"""The console's routes for a team's files, jobs and models. Another team's are 404, as if they did not exist."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path, PurePath
+from typing import Any
+
+from fastapi import Request
+
+from lmray.config import is_name
+from lmray.config.endpoint import HttpLimits
+from lmray.serve.fine_tuning.jobs import FineTuningJobs
+from lmray.serve.fine_tuning.plan import FineTuningPlan
+from lmray.serve.http.audit import get_actor
+from lmray.serve.http.body import parse_body, read_body
+from lmray.serve.http.console.findings import format_job_file, redact_report, summarize_validation
+from lmray.serve.http.console.store_routes import read_report
+from lmray.serve.http.console.versions import change_production, describe_models
+from lmray.serve.http.disconnect import await_unless_disconnected
+from lmray.serve.keys import ApiKey, get_team
+from lmray.serve.protocol.failures import RequestError
+from lmray.serve.teams.service import Teams
+
+PREVIEW_PROGRAM = "lmray.serve.http.console.preview"
+PREVIEW_TIMEOUT_S = 60.0
+MAX_PREVIEWS = 2
+"""Child processes that read files at the same time."""
+MAX_SHEET_CHARS = 256
+
+
+class TeamRoutes:
+    def __init__(self, teams: Teams, jobs: FineTuningJobs, plan: FineTuningPlan, limits: HttpLimits):
+        self._teams, self._jobs, self._plan, self._limits = teams, jobs, plan, limits
+        self._previews = asyncio.Semaphore(MAX_PREVIEWS)
+
+    async def get_session(self, http: Request) -> dict[str, Any]:
+        """What the request's key may do."""
+        auth = http.app.state.auth
+        if auth.has_keys and (admin := auth.find_admin(http)) is not None:
+            return {"key": admin.name, "team": None, "can_train": False, "can_browse": True}
+        key: ApiKey | None = auth.authenticate(http)
+        return {
+            "key": key and key.name,
+            "team": get_team(key),
+            "can_train": key is None or key.training is not None,
+            "can_browse": key is None,
+            "base_models": [name for name in self._plan.bases if key is None or key.can_access(name)],
+            "max_file_bytes": self._plan.max_file_bytes,
+        }
+
+    async def preview_file(self, http: Request, id: str) -> dict[str, Any]:
+        team, _ = self._teams.authorize(http)
+        file = await self._teams.call(self._teams.files.get, team, id)
+        sheet = http.query_params.get("sheet")
+        if sheet is not None and len(sheet) > MAX_SHEET_CHARS:
+            raise RequestError("sheet", f"has {len(sheet)} characters", allowed=f"up to {MAX_SHEET_CHARS}")
+        path = await self._teams.call(self._teams.files.localize, file)
+        async with self._previews:
+            return await asyncio.to_thread(_preview_in_child, path, file.filename, sheet)
+
+    async def run_preflight(self, http: Request) -> dict[str, Any]:
+        """Checks the body of a request to create a job. A client that leaves ends the check."""
+        key = http.app.state.auth.require_training(http)
+        body = parse_body(await read_body(http, self._limits))
+        check = self._jobs.check(get_team(key), body, may_use=key.can_access if key else bool)
+        return summarize_validation(await await_unless_disconnected(http, check))
+
+    async def get_held_out(self, http: Request, id: str) -> dict[str, Any]:
+        """The first validation rows; none before the job is validated."""
+        validation = await self._teams.call(self._jobs.read_validation, self._teams.authorize(http)[0], id)
+        if validation is None or not validation.held_out:
+            return {"rows": [], "num_rows": 0}
+        return {"rows": validation.held_out, "num_rows": validation.report["data"]["eval_examples"]}
+
+    async def get_yaml(self, http: Request, id: str) -> dict[str, Any]:
+        """Null before the job is validated."""
+        team, _ = self._teams.authorize(http)
+        return {"yaml": await self._teams.call(self._format_yaml, team, id, has_keys=http.app.state.auth.has_keys)}
+
+    async def get_report(self, http: Request, id: str) -> dict[str, Any]:
+        """As a JSON string, so that no browser renders it with the console's origin."""
+        return {"html": await self._teams.call(self._read_report, self._teams.authorize(http)[0], id)}
+
+    async def list_models(self, http: Request) -> dict[str, Any]:
+        return {"data": await self._teams.call(describe_models, self._jobs.records, self._teams.authorize(http)[0])}
+
+    async def promote(self, http: Request) -> dict[str, Any]:
+        """`{"model": NAME}`, the name of a version, which its model's production name answers with from now on."""
+        return await self._change(http, is_rollback=False)
+
+    async def roll_back(self, http: Request) -> dict[str, Any]:
+        """`{"model": NAME}`, a production name, which gets its previous version."""
+        return await self._change(http, is_rollback=True)
+
+    def _read_report(self, team: str, id: str) -> str | None:
+        """The run's report with the names that the team knows in place of the server's paths."""
+        store, files, record = self._teams.store, self._teams.files, self._jobs.records.get(team, id)
+        if (html := read_report(store, record.run_name)) is None:
+            return None
+        used = [file for file in files.iterate(team) if file.id in record.file_ids]
+        roots = (store.location, str(store.root))
+        names = {f"{root}/{files.get_key(file)}": file.filename for root in roots for file in used}
+        names |= {record.template["model"]["source"]: record.request.model, **dict.fromkeys(roots, "STORE")}
+        return redact_report(html, names)
+
+    def _format_yaml(self, team: str, id: str, *, has_keys: bool) -> str | None:
+        record, validation = self._jobs.records.get(team, id), self._jobs.read_validation(team, id)
+        if validation is None or not validation.job:
+            return None
+        names = {file.id: PurePath(file.filename).name for file in self._teams.files.iterate(team)}
+        return format_job_file(
+            validation.job,
+            name=record.request.suffix if is_name(record.request.suffix) else "fine-tuned",
+            filenames=[names.get(file, "DELETED-FILE") for file in record.file_ids],
+            base=record.request.model if has_keys else None,
+        )
+
+    async def _change(self, http: Request, *, is_rollback: bool) -> dict[str, Any]:
+        key = http.app.state.auth.require_training(http)
+        body = parse_body(await read_body(http, self._limits))
+        if not isinstance(body, dict) or body.keys() != {"model"} or not isinstance(body["model"], str):
+            raise RequestError("model", "is missing, or is not the only field", allowed='{"model": "ft:..."}')
+        options = {"key": key, "actor": get_actor(http), "is_rollback": is_rollback}
+        model = await self._teams.call(change_production, self._jobs.records, body["model"], **options)
+        http.app.state.router.expire_fine_tuned()
+        return model
+
+
+def _preview_in_child(path: Path, name: str, sheet: str | None) -> dict[str, Any]:
+    """The result of `lmray.serve.http.console.preview`, or an `error` if it exceeds its time or its memory."""
+    arguments = json.dumps([str(path), name, sheet]).encode()
+    options: dict[str, Any] = {"env": os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}, "capture_output": True}
+    try:
+        command = [sys.executable, "-m", PREVIEW_PROGRAM]
+        child = subprocess.run(command, input=arguments, timeout=PREVIEW_TIMEOUT_S, check=False, **options)
+        return json.loads(child.stdout)
+    except subprocess.TimeoutExpired:
+        problem = f"its first rows were not read within {PREVIEW_TIMEOUT_S:g} s"
+    except ValueError:
+        problem = "its reader failed, or needs too much memory"
+    return {"error": f"{name}: {problem}\n  hint: save it as CSV UTF-8 or JSONL", "sheets": []}

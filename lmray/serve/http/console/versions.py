@@ -1,0 +1,83 @@
+"""The versions of a team's models, and which of them is in production. All I/O blocks."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from lmray.artifacts.artifact import ArtifactRef, Artifacts
+from lmray.serve.fine_tuning.record import FineTuningRecord
+from lmray.serve.keys import ApiKey, get_team
+from lmray.serve.models.fine_tuned import FineTunedModel, list_fine_tuned
+from lmray.serve.protocol.failures import HttpError, RequestError, error_body
+from lmray.serve.teams.records import Records
+
+STAGE = "production"
+JobRecords = Records[FineTuningRecord]
+
+
+def select_finite(metrics: Mapping[str, Any]) -> dict[str, float]:
+    """The metrics that JSON can hold: a diverged run has NaN."""
+    return {name: value for name, value in metrics.items() if isinstance(value, int | float) and math.isfinite(value)}
+
+
+def describe_models(jobs: JobRecords, team: str) -> list[dict[str, Any]]:
+    """The models of `team` that have a version."""
+    job_ids = _find_jobs(jobs, team)
+    models = (_describe_model(Artifacts(jobs.store), model, job_ids) for model in list_fine_tuned(jobs.store, team))
+    return [model for model in models if model["versions"]]
+
+
+def change_production(
+    jobs: JobRecords, name: str, *, key: ApiKey | None, actor: str, is_rollback: bool
+) -> dict[str, Any]:
+    """Promotes the version `name`, or rolls the production name `name` back, and describes the model. Raises HttpError:
+    404 unless the key's team has it, 409 if there is nothing to roll back to."""
+    team, registry = get_team(key), Artifacts(jobs.store, actor=actor)
+    model, at = FineTunedModel.parse(name) or (None, "")
+    is_own = model is not None and model.team == team and (key is None or key.can_access(model.base))
+    before = _describe_model(registry, model, {}) if model is not None and is_own else {"versions": []}
+    versions = [version["name"] for version in before["versions"]]
+    if model is None or not versions or (at != STAGE and name not in versions):
+        raise HttpError(404, error_body(f"unknown model `{name}`", code="model_not_found", param="model"))
+    if is_rollback != (at == STAGE):
+        raise RequestError("model", f"is `{name}`", allowed=before["name"] if is_rollback else ", ".join(versions))
+    if not is_rollback:
+        registry.promote(ArtifactRef(model.artifact, at), STAGE)
+    elif before["previous"] is None:
+        message = f"`{name}` has no previous version to roll back to"
+        raise HttpError(409, error_body(message, code="not_done", param="model"))
+    else:
+        registry.rollback(model.artifact, STAGE)
+    return _describe_model(registry, model, _find_jobs(jobs, team))
+
+
+def _find_jobs(jobs: JobRecords, team: str) -> dict[str, str]:
+    """Version id -> the first job that registered it."""
+    return {record.version: record.id for record in jobs.iterate(team) if record.version}
+
+
+def _describe_model(registry: Artifacts, model: FineTunedModel, job_ids: Mapping[str, str]) -> dict[str, Any]:
+    """`production` and `previous`, the target of a rollback, are names of versions or None. Versions: oldest first."""
+    versions = registry.versions(model.artifact)
+    names = {version.id: model.format_name(version.id) for version in versions}
+    changes = [{}, *(change for change in registry.stage_history(model.artifact) if change["stage"] == STAGE)]
+    return {
+        "id": model.artifact,
+        "name": model.format_name(STAGE),
+        "base": model.base,
+        "suffix": model.suffix,
+        "production": names.get(changes[-1].get("version", "")),
+        "previous": names.get(changes[-1].get("previous", "")),
+        "versions": [
+            {
+                "name": names[version.id],
+                "number": number,
+                "created": version.created,
+                "metrics": select_finite(version.metrics),
+                "job": job_ids.get(version.id),
+            }
+            for number, version in enumerate(versions, start=1)
+        ],
+    }

@@ -1,0 +1,68 @@
+"""`lmray ui`: the job that it runs, and the address that it prints."""
+
+from __future__ import annotations
+
+import socket
+import threading
+
+import pytest
+from fastapi import FastAPI
+
+from lmray.cli import main, ui
+from lmray.cli.new import DEFAULT_MODEL
+from lmray.launcher import select
+from lmray.testing.listening import free_port, listening
+
+
+def test_it_runs_a_fine_tuning_endpoint_on_this_machine(monkeypatch, tmp_path):
+    ran = []
+    monkeypatch.setenv("RAY_ADDRESS", "ray://cluster:10001")
+    monkeypatch.setattr(ui, "announce_when_ready", lambda *_: None)
+    monkeypatch.setattr(ui, "run_to_completion", lambda job: ran.append((job, ui.os.environ["RAY_ADDRESS"])))
+    with pytest.raises(SystemExit, match="0"):
+        main(["ui", "--port", "8123", "--store", str(tmp_path), "engine.max_length=99"])
+    [(job, address)] = ran
+    assert (address, ui.get_url(job), job.storage) == ("local", "http://127.0.0.1:8123", str(tmp_path))
+    assert (job.model.source, job.engine.max_length) == (DEFAULT_MODEL, 99) and job.fine_tuning is not None
+
+
+def test_without_keys_it_refuses_other_machines(capsys, monkeypatch):
+    monkeypatch.setenv("RAY_ADDRESS", "")
+    monkeypatch.setattr(ui, "announce_when_ready", lambda *_: None)
+    with pytest.raises(SystemExit, match="2"):
+        main(["ui", "--port", str(free_port()), "http.host=0.0.0.0"])
+    assert "http.api_keys_file" in capsys.readouterr().err
+
+
+def test_several_models_keep_the_names_that_each_has_alone(tiny_model):
+    job = ui.make_console_job([str(tiny_model), "owner/name", "owner/name"], port=8000, store=None)
+    assert [entry.name for entry in job.models] == [tiny_model.name, "owner/name"]
+
+
+@pytest.mark.parametrize(("visible", "models", "gpus"), [("0,1", "ab", 1), ("0", "ab", 0), ("", "a", 0), ("0", "a", 1)])
+def test_models_use_gpus_if_there_is_one_for_each(monkeypatch, tmp_path, visible, models, gpus):
+    for name in ("nvidia0", "nvidia1"):
+        (tmp_path / name).touch()
+    monkeypatch.setattr(select, "DEVICES", tmp_path)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    job = ui.make_console_job([f"owner/{name}" for name in models], port=8000, store=None)
+    assert job.resources.gpus_per_worker == gpus
+
+
+def test_a_port_in_use_is_skipped(monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        monkeypatch.setattr(ui, "PORTS", (taken.getsockname()[1], port := free_port()))
+        assert ui.make_console_job(["owner/name"], port=None, store=None).http.port == port
+
+
+@pytest.mark.parametrize(("display", "opens_browser", "num_opened"), [(":0", True, 1), ("", True, 0), (":0", False, 0)])
+def test_the_address_is_announced_once_ready(monkeypatch, capsys, display, opens_browser, num_opened):
+    app, opened = FastAPI(), []
+    app.add_api_route("/ready", lambda: {})
+    monkeypatch.setattr(ui, "POLL_S", 0.0)
+    monkeypatch.setattr(ui.webbrowser, "open", opened.append)
+    monkeypatch.setenv("DISPLAY", display)
+    monkeypatch.delenv("WAYLAND_DISPLAY", raising=False)
+    with listening(app) as url:
+        ui.announce_when_ready(url, threading.Event(), opens_browser)
+    assert f"{url}/console/" in capsys.readouterr().err and opened == [f"{url}/console/"] * num_opened
