@@ -25,6 +25,7 @@ from lmray.cli import (
     run,
     runs,
     submit,
+    ui,
 )
 from lmray.errors import ConfigError, did_you_mean
 
@@ -69,6 +70,7 @@ app.command("curve")(curve.curve)
 app.add_typer(artifacts.app, name="artifacts")
 app.add_typer(audit.app, name="audit")
 app.command("chat")(chat.chat)
+app.command("ui")(ui.ui)
 app.command("doctor")(doctor.doctor)
 
 
