@@ -52,6 +52,7 @@ class Conversion:
         self.unsupported = dict[str, str]()
         """Key -> the nearest alternative."""
         self.differences = list[str]()
+        self._looked_up = set[str]()
 
     def _resolve(self, key: str) -> str:
         return self.tables.aliases.get(key, key)
@@ -60,6 +61,7 @@ class Conversion:
         return self.config.lines.get(self._resolve(key), self.config.source)
 
     def has(self, key: str) -> bool:
+        self._looked_up.add(self._resolve(key))
         return self.config.values.get(self._resolve(key)) is not None
 
     def get(self, key: str, default: Any = None) -> Any:
@@ -163,7 +165,7 @@ class Conversion:
                         self.refuse(key, instead)
         for patterns, reason in self.tables.no_effect.items():
             self.ignore(patterns, reason)
-        rows = (*self.tables.no_effect, *self.tables.unsupported, *self.defaults, *self.tables.aliases.values())
+        rows = (*self.tables.no_effect, *self.tables.unsupported, *self._looked_up)
         known = {item.partition("=")[0] for row in rows for item in row.split() if "*" not in item}
         for key in self._list_remaining():
             suggestion = did_you_mean(key, known - {key})

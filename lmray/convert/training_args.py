@@ -150,7 +150,8 @@ def translate_model(c: Conversion) -> None:
     if c.get("model_revision", "main") != "main":
         c.put("model.revision", str(c.get("model_revision")), "model_revision")
     c.ignore("model_revision", "off, or at its default")
-    c.copy_flags({"trust_remote_code": "model.trust_remote_code"})
+    if c.has("trust_remote_code"):
+        c.put("model.trust_remote_code", c.is_on("trust_remote_code"), "trust_remote_code")
     if c.get("attn_implementation") in ("eager", "disabled"):
         c.put("model.attn_implementation", "eager", "attn_implementation")
     c.put("model.split_special_tokens", False, comment="special tokens in the data stay special")

@@ -46,10 +46,10 @@ def test_the_job_goes_to_stdout_and_names_every_key_but_no_secret(cli, write):
 
 
 def test_unsupported_keys_fail_together_and_become_comments_with_force(cli, write):
-    file = write(AXOLOTL + 'relora: true\nlearning_rat: "1\\nkind: serve"\nown_api_key: hunter2\n')
+    file = write(AXOLOTL + 'relora: true\nlora_droput: "1\\nkind: serve"\nown_api_key: hunter2\n')
     result = cli("new", "from", file)
     assert (result.code, result.out) == (2, "")
-    assert all(part in result.err for part in ("config.yml:13", "adapter: lisa", "`learning_rate`?", "--force"))
+    assert all(part in result.err for part in ("config.yml:13", "adapter: lisa", "`lora_dropout`?", "--force"))
     forced = cli("new", "from", file, "--force")
     assert load(write(forced.out, "job.yaml")).kind == "train" and "#   relora: true" in forced.out
     assert "hunter2" not in result.err + forced.out + forced.err

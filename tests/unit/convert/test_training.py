@@ -1,5 +1,6 @@
 """Converted jobs train on the tokens, and with the settings, that the other tool would."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,7 @@ import torch
 from lmray.components import OPTIMIZERS
 from lmray.config import dump_for_run_key
 from lmray.convert import llama_factory, lmflow
+from lmray.testing.families import make_image_bytes, tiny_family_folder
 from lmray.testing.jobs import curve, run_here, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.planning.prepare import prepare_training
@@ -46,6 +48,17 @@ def test_every_template_renders_each_message_once_and_continues_its_generation_p
         text = tokenizer.apply_chat_template(turns, **options)
         assert text.startswith(tokenizer.apply_chat_template(turns[:-1], add_generation_prompt=True, **options)), chat
         assert [text.count(turn["content"]) for turn in turns] == [1] * 5, chat
+
+
+def test_llama_factory_images_are_scaled_and_written_in_its_template(convert, tmp_path):
+    model = tiny_family_folder(tmp_path / "model", "qwen3_vl")
+    Path("data/a.png").write_bytes(make_image_bytes(0, (256, 256)))
+    turns = [{"from": "human", "value": "<image>what?"}, {"from": "gpt", "value": "noise"}]
+    Path("data/photos.json").write_text(json.dumps([{"conversations": turns, "images": ["a.png"]}]))
+    config = f"model_name_or_path: {model}\ndo_train: true\ndataset: photos\ntemplate: qwen3_vl_nothink\n"
+    small, large = (decode(convert(f"{config}cutoff_len: 256\nimage_max_pixels: {n * n}")[0], 0) for n in (32, 64))
+    assert small[0].startswith("<|im_start|>user\n<|vision_start|><|image_pad|>") and small[1] == "noise<|im_end|>\n"
+    assert 4 * small[0].count("<|image_pad|>") == large[0].count("<|image_pad|>")
 
 
 def test_axolotl_alpaca_prompts(convert, tiny_model):
