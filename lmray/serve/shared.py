@@ -1,7 +1,7 @@
 """State that the gateways of an endpoint share: JSON documents in the store, changed by compare-and-swap.
 
 A gateway works on its copy of a document, and a background task merges its changes into the stored one. An idle
-document costs nothing. While the store is unavailable, the gateway goes on with its copy and merges later.
+document costs nothing. While the store is unavailable, the gateway uses its copy and merges later.
 """
 
 from __future__ import annotations

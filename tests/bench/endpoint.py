@@ -1,10 +1,14 @@
 """An endpoint on Ray Serve: start-up, scale-up latency, CPU overhead outside the engine, and the cost of many adapters.
 
-    lmray bench endpoint [--parts start,lag,zero,cost,names] [--model smollm2-135m] [--intervals 0,0.1] [--rounds 3]
-        [--baseline FOLDER]
+    lmray bench endpoint [--parts start,stream,lag,zero,cost,names,memory,store] [--model smollm2-135m]
+        [--intervals 0,0.1] [--rounds 3] [--baseline FOLDER] [--storage URL]
 
 start: from `lmray run` until `/ready` responds, for `--model` with one adapter on a local Ray, with the processes then
 running, their CPU time and the sum of their resident memory; medians. `--baseline`: another checkout, run in turns.
+stream: with an engine that only paces tokens and `--model`'s tokenizer, the chunks that gateway and proxy stream per
+second of their CPU time, how late the chunks are, and the CPU time of a request; for this checkout, `--baseline` and a
+bare Ray Serve deployment. memory: of an in-process gateway over 100,000 requests. store: one sync of a key's rate
+limits, in a folder or in `--storage`.
 lag: from the start of a load of 8 clients until a second replica of the tiny model responds, minus that replica's own
 start-up; preset `fast`. zero: TTFT after scaling to zero, including the replica's start-up. cost: CPU time of all
 processes but the client while 8 clients stream 128 tokens each from `--model` on one core; everything outside the
@@ -62,7 +66,9 @@ HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE), str(HERE.parents[1])]
 from machine import describe  # noqa: E402
 
-from tests.on_ray.endpoints import Load, ask, replica_actors  # noqa: E402
+from tests.bench.gateway.in_process import measure_memory, measure_store  # noqa: E402
+from tests.bench.gateway.stream import compare_streaming  # noqa: E402
+from tests.on_ray.endpoints import Load, ask, get_engine_handle, replica_actors  # noqa: E402
 from tests.on_ray.startup import Startup, run_endpoint  # noqa: E402
 from tests.unit.serve.stored_jobs import make_job  # noqa: E402
 
@@ -70,24 +76,21 @@ AT_ONCE, NUM_OUT = 8, 128
 LONG = [{"role": "user", "content": "Write a long story about a fisherman and the sea."}]
 """Asks for an answer that does not end before NUM_OUT tokens."""
 NUM_ADAPTERS = 1000
-PROCESSES = (
-    "ServeReplica:{name}:engine",
-    "ServeReplica:{name}:gateway",
-    "ProxyActor",
-    "ServeController",
-    "raylet",
-    "gcs",
-)
+PROCESSES = (":engine", ":gateway", "ProxyActor", "ServeController", "raylet", "gcs")
 """What the command lines of an endpoint's processes contain."""
 
 
-def start(root: Path, *, model: str, baseline: Path | None, rounds: int) -> None:
-    """Prints the medians of each checkout, their ratios, and the processes of this checkout's last round."""
+def _prepare_checkouts(baseline: Path | None) -> dict[str, Path]:
     checkouts = {"this checkout": HERE.parents[1]} | ({"baseline": baseline.resolve()} if baseline else {})
     for folder in checkouts.values():
         if not (folder / "lmray" / "__main__.py").is_file():
             raise SystemExit(f"{folder} is not a checkout of lmray; hint: `git worktree add FOLDER COMMIT`")
         compileall.compile_dir(folder / "lmray", quiet=2)  # as in an installed package
+    return checkouts
+
+
+def start(root: Path, *, model: str, checkouts: dict[str, Path], rounds: int) -> None:
+    """Prints the medians of each checkout, their ratios, and the processes of this checkout's last round."""
     job_file, runs = _write_start_job(root, model), {name: list[Startup]() for name in checkouts}
     for number in range(rounds):
         for name in list(checkouts)[:: -1 if number % 2 else 1]:
@@ -96,7 +99,7 @@ def start(root: Path, *, model: str, baseline: Path | None, rounds: int) -> None
             runs[name].append(startup)
             print(f"round {number + 1}, {name}: {startup.seconds:.1f} s", file=sys.stderr, flush=True)
     medians = {name: _summarize_startups(startups) for name, startups in runs.items()}
-    if baseline:
+    if "baseline" in checkouts:
         medians["ratio"] = {key: value / medians["baseline"][key] for key, value in medians["this checkout"].items()}
     for name, found in medians.items():
         _print_figures(f"start, {name}", found)
@@ -142,7 +145,7 @@ def lag(root: Path) -> dict[str, float]:
             made = time.monotonic()
             wait_until(lambda: _running(job) > 1, "its start")
             ready = time.monotonic()
-            engine = ray_serve.get_deployment_handle("engine", job.name)
+            engine = get_engine_handle(job)
             wait_until(lambda: _all_answer(engine), "its first answer")
             answered = time.monotonic()
     start = ready - made
@@ -177,23 +180,23 @@ def cost(root: Path, *, model: str, interval_s: float) -> dict[str, float]:
         job = job.changed({"model": {"source": model, "dtype": "bfloat16"}})
     with serve(job) as service:
         name = httpx.get(f"{service.url}/v1/models", timeout=60).json()["data"][0]["id"]
-        engine = ray_serve.get_deployment_handle("engine", job.name)
+        engine = get_engine_handle(job)
 
         def tokens() -> int:
             return engine.stats.remote().result()["generated_tokens"]
 
         with Load(service.url, (name,), at_once=AT_ONCE, max_tokens=NUM_OUT, messages=LONG) as load:
             load.wait_for(AT_ONCE)
-            spent, num, began = _cpu_seconds(job), tokens(), time.monotonic()
+            spent, num, began = _cpu_seconds(), tokens(), time.monotonic()
             load.wait_for(3 * AT_ONCE)
-            spent, num = _cpu_seconds(job) - spent, tokens() - num
+            spent, num = _cpu_seconds() - spent, tokens() - num
             seconds = time.monotonic() - began
         errors = [one.error for one in load.outcomes if one.error]
         if errors:
             raise SystemExit(errors[0])
-        idle = _cpu_seconds(job)
+        idle = _cpu_seconds()
         time.sleep(10)
-        idle = _cpu_seconds(job) - idle
+        idle = _cpu_seconds() - idle
     alone = spent.pop("the engine's thread")
     found = {"tokens_per_s": num / seconds, "engine_ms": 1000 * alone / num}
     found |= {f"{label} ms": 1000 * value / num for label, value in sorted(spent.items())}
@@ -203,13 +206,13 @@ def cost(root: Path, *, model: str, interval_s: float) -> dict[str, float]:
     return found
 
 
-def _cpu_seconds(job: ServeJob) -> Counter[str]:
+def _cpu_seconds() -> Counter[str]:
     """By kind of process; the engine's busiest thread is counted by itself."""
     found: Counter[str] = Counter()
     for process in psutil.process_iter():
         with suppress(psutil.Error):
             line = " ".join(process.cmdline()[:1])
-            kind = next((one for one in PROCESSES if one.format(name=job.name) in line), None)
+            kind = next((one for one in PROCESSES if one in line), None)
             if kind is None:
                 continue
             times = [one.user_time + one.system_time for one in process.threads()]
@@ -298,7 +301,7 @@ class _NoReplicas:
 
 
 def _running(job: ServeJob) -> int:
-    states = ray_serve.status().applications[job.name].deployments["engine"].replica_states
+    states = ray_serve.status().applications[get_engine_handle(job).app_name].deployments["engine"].replica_states
     return sum(count for state, count in states.items() if "RUNNING" in str(state))
 
 
@@ -310,11 +313,12 @@ def _all_answer(engine: Any) -> bool:
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("--parts", default="start,lag,zero,cost,names")
+    parser.add_argument("--parts", default="start,stream,lag,zero,cost,names,memory,store")
     parser.add_argument("--model", default="smollm2-135m")
     parser.add_argument("--intervals", default="0,0.1", help="of `http.stream_interval_s`, for the part `cost`")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--baseline", type=Path, help="a checkout to compare with, for the part `start`")
+    parser.add_argument("--baseline", type=Path, help="a checkout to compare with, for the parts `start` and `stream`")
+    parser.add_argument("--storage", help="a folder or bucket, for the part `store`")
     asked = parser.parse_args()
     intervals = asked.intervals.split(",")
     parts: dict[str, Callable[[Path], dict[str, float]]] = {
@@ -324,9 +328,16 @@ def main() -> None:
         "names": names,
     }
     print(f"`{shlex.join(['lmray', 'bench', 'endpoint', *sys.argv[1:]])}`\n{describe(1)}\n")
-    if "start" in asked.parts.split(","):
-        with tempfile.TemporaryDirectory(prefix="endpoint-") as folder:
-            start(Path(folder), model=asked.model, baseline=asked.baseline, rounds=asked.rounds)
+    for part, compare in {"start": start, "stream": compare_streaming}.items():
+        if part in asked.parts.split(","):
+            checkouts = _prepare_checkouts(asked.baseline)
+            with tempfile.TemporaryDirectory(prefix="endpoint-") as folder:
+                compare(Path(folder), model=asked.model, checkouts=checkouts, rounds=asked.rounds)
+    for part, measure in {"store": partial(measure_store, storage=asked.storage), "memory": measure_memory}.items():
+        if part in asked.parts.split(","):
+            with tempfile.TemporaryDirectory(prefix="endpoint-") as folder:
+                (root := Path(folder) / part).mkdir()
+                _print_figures(part, measure(root))
     if not (chosen := [part for part in parts if part.split()[0] in asked.parts.split(",")]):
         return
     os.environ["OMP_NUM_THREADS"] = "1"

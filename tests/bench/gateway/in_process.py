@@ -1,0 +1,131 @@
+"""The parts of `lmray bench endpoint` that need no Ray: a gateway's memory, and the cost of its shared state."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import hashlib
+import json
+import statistics
+import sys
+import time
+from collections.abc import AsyncGenerator, Iterator
+from pathlib import Path
+from typing import Any
+
+import psutil
+import uvloop
+import yaml
+
+from lmray.artifacts.artifact import Artifacts
+from lmray.engines.base import Request, TokenEvent
+from lmray.serve.http.build import build_gateway_app
+from lmray.serve.http.quotas import DAY_S, RateLimiters
+from lmray.serve.keys import ApiKey
+from lmray.serve.prepare import prepare_endpoint
+from lmray.serve.shared import flush_documents
+from lmray.storage.store import open_store
+from tests.unit.serve.stored_jobs import keep_version, make_job
+
+NUM_REQUESTS, NUM_REPORTS, NUM_CLIENTS, NUM_KEYS, NUM_TOKENS = 100_000, 10, 64, 8, 2
+NUM_SYNCS = 200
+LIMITS = {"requests_per_minute": 10**6, "max_concurrent_requests": 1000, "tokens_per_day": 10**10}
+
+
+class InstantReplicas:
+    async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
+        for number in range(1, NUM_TOKENS + 1):
+            await asyncio.sleep(0)
+            yield TokenEvent(request.id, 67, "length" if number == NUM_TOKENS else None)
+
+    async def call_all(self, method: str, *arguments: Any) -> list[Any]:
+        return []
+
+
+def measure_memory(root: Path) -> dict[str, float]:
+    """The growth of resident memory and of live allocations from the first tenth of the requests to the last."""
+    app = _build_app(root)
+    gc.collect()
+    gc.freeze()  # as in an endpoint
+    (first_mib, first_blocks), *_, (last_mib, last_blocks) = uvloop.run(_ask_many(app))
+    return {"growth_mib": last_mib - first_mib, "growth_blocks": last_blocks - first_blocks}
+
+
+def _build_app(root: Path) -> Any:
+    """A gateway with rate limits, a canary and drift detection."""
+    keys = [{"name": f"k{n}", "sha256": hashlib.sha256(b"%d" % n).hexdigest(), **LIMITS} for n in range(NUM_KEYS)]
+    (root / "keys.yaml").write_text(yaml.safe_dump({"keys": keys}), encoding="utf-8")
+    canary = {"share": 0.5, "sticky": "request", "max_latency_increase": 100.0}
+    changes = {"adapters": [{"artifact": "adapter", "stage": "production", "canary": canary}]}
+    changes |= {
+        "http.api_keys_file": str(root / "keys.yaml"),
+        "monitor": {"sample_fraction": 0.05, "perplexity": False},
+    }
+    job = make_job(root, ("adapter",), **changes)
+    Artifacts(open_store(job.storage)).promote(keep_version(root, "adapter", seed=2), "staging")
+    keep_version(root, "adapter", seed=3)
+    return build_gateway_app(prepare_endpoint(job), InstantReplicas(), {}, max_length=256, max_concurrent=4)
+
+
+async def _ask_many(app: Any) -> list[tuple[float, int]]:
+    step, sizes = NUM_REQUESTS // NUM_REPORTS, []
+
+    async def ask_in_turn(numbers: Iterator[int]) -> None:
+        for number in numbers:
+            assert (status := await _ask(app, number)) == 200, status
+
+    async with app.router.lifespan_context(app):
+        for start in range(0, NUM_REQUESTS, step):
+            numbers = iter(range(start, start + step))
+            await asyncio.gather(*(ask_in_turn(numbers) for _ in range(NUM_CLIENTS)))
+            gc.collect()
+            mib, num_blocks = psutil.Process().memory_info().rss / 2**20, sys.getallocatedblocks()
+            print(f"{start + step} requests: {mib:.1f} MiB, {num_blocks} blocks", file=sys.stderr, flush=True)
+            sizes.append((mib, num_blocks))
+    return sizes
+
+
+async def _ask(app: Any, number: int) -> int:
+    """The status of one request. A third of them stream, a fifth are chats; every 30th client leaves after a chunk."""
+    path, prompt = "/v1/completions", {"prompt": [67, 68, 69]}
+    if number % 5 == 0:
+        path, prompt = "/v1/chat/completions", {"messages": [{"role": "user", "content": f"Say {number}."}]}
+    body = {"model": "adapter", "stream": number % 3 == 0, **prompt}
+    inbox, statuses = asyncio.Queue[dict[str, Any]](), []
+    inbox.put_nowait({"type": "http.request", "body": json.dumps(body).encode()})
+
+    async def send(message: dict[str, Any]) -> None:
+        statuses.append(message.get("status"))
+        for _ in range(2 if number % 30 == 0 and message.get("body") else 0):  # the response has two listeners
+            inbox.put_nowait({"type": "http.disconnect"})
+
+    scope = {"type": "http", "method": "POST", "path": path, "query_string": b"", "asgi": {}}
+    await app(scope | {"headers": [(b"authorization", b"Bearer %d" % (number % NUM_KEYS))]}, inbox.get, send)
+    return statuses[0]
+
+
+def measure_store(root: Path, *, storage: str | None = None) -> dict[str, float]:
+    """Medians of one sync of a key whose three windows are full, in a folder or in `storage`."""
+    key = ApiKey(name="bench", sha256="0" * 64, tokens_per_minute=10**9, **LIMITS)
+    store, now_s = open_store(storage or str(root), retry=None), time.time()
+    limiters = RateLimiters((key,), lambda: now_s, store=store, endpoint=root.parent.name)
+
+    async def sync_once() -> tuple[float, float]:
+        await limiters.prepare_admit(key)
+        with limiters.admit(key, lambda: 200):
+            began_s, cpu_s = time.perf_counter(), time.process_time()
+        await flush_documents()
+        return time.perf_counter() - began_s, time.process_time() - cpu_s
+
+    async def sync_many() -> list[tuple[float, float]]:
+        nonlocal now_s
+        times_s = []
+        for step_s in [DAY_S / 60] * 60 + [1.0] * (60 + NUM_SYNCS):
+            now_s += step_s
+            times_s.append(await sync_once())
+        return times_s[-NUM_SYNCS:]
+
+    wall_s, cpu_s = zip(*asyncio.run(sync_many()), strict=True)
+    num_bytes = sum(store.sizes(folder := f"endpoints/{root.parent.name}").values())
+    store.remove(f"{folder}/")
+    return {"sync_ms": 1000 * statistics.median(wall_s), "cpu_ms": 1000 * statistics.median(cpu_s), "bytes": num_bytes}
