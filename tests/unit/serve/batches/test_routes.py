@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import openai
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, given, settings
 
 from tests.unit.serve.batches.conftest import BATCHES, CHAT, create_batch, make_request
 from tests.unit.serve.fine_tuning.endpoints import make_job, serve_here, to_jsonl
 from tests.unit.serve.fine_tuning.queues import FakeQueue
-
-schemathesis = pytest.importorskip("schemathesis")
 
 
 @pytest.fixture(scope="module")
@@ -84,11 +82,6 @@ def test_quotas(endpoint, tmp_path):
     assert response.status_code == 429 and "3000 bytes" in response.text
 
 
-@pytest.fixture(scope="module")
-def described(endpoint):
-    return schemathesis.openapi.from_url(f"{endpoint.url}/openapi.json")
-
-
 def test_the_document_describes_the_batch_object(endpoint):
     document, batch = endpoint.call("GET", "/openapi.json").json(), create_batch(endpoint)
     assert set(document["components"]["schemas"]["BatchObject"]["required"]) == set(batch.to_dict())
@@ -96,21 +89,25 @@ def test_the_document_describes_the_batch_object(endpoint):
     assert len([path for path in document["paths"] if path.startswith(BATCHES)]) == 3
 
 
-@pytest.fixture(scope="module")
-def known(endpoint):
-    return create_batch(endpoint, key="ben")
-
-
 @pytest.mark.slow
-@schemathesis.pytest.from_fixture("described").include(path_regex=f"^{BATCHES}").parametrize()
-@settings(max_examples=30, suppress_health_check=list(HealthCheck), database=None)
-def test_schemathesis_finds_no_server_error(case, known):
+@pytest.mark.parametrize("mode", ["positive", "negative"])
+def test_schemathesis_finds_no_server_error(endpoint, mode):
     """Each case runs as generated, and again with ids that exist."""
+    schemathesis = pytest.importorskip("schemathesis")
+    schema = schemathesis.openapi.from_url(f"{endpoint.url}/openapi.json").include(path_regex=f"^{BATCHES}")
     names = ("not_a_server_error", "status_code_conformance", "response_schema_conformance")
     checks = [check for check in schemathesis.checks.CHECKS.get_all() if check.__name__ in names]
-    case.call_and_validate(headers={"Authorization": "Bearer ben"}, checks=checks)
-    if "id" in (case.path_parameters or {}):
-        case.path_parameters["id"] = known.id
-    if isinstance(case.body, dict):
-        case.body = case.body | {"input_file_id": known.input_file_id, "endpoint": CHAT}
-    case.call_and_validate(headers={"Authorization": "Bearer ben"}, checks=checks)
+    known, statuses = create_batch(endpoint, key="ben"), set()
+
+    def run(case):
+        statuses.add(case.call_and_validate(headers={"Authorization": "Bearer ben"}, checks=checks).status_code)
+        if "id" in (case.path_parameters or {}):
+            case.path_parameters["id"] = known.id
+        if isinstance(case.body, dict):
+            case.body = case.body | {"input_file_id": known.input_file_id, "endpoint": CHAT}
+        statuses.add(case.call_and_validate(headers={"Authorization": "Bearer ben"}, checks=checks).status_code)
+
+    for operation in (result.ok() for result in schema.get_all_operations()):
+        cases = operation.as_strategy(generation_mode=schemathesis.GenerationMode(mode))
+        settings(max_examples=15, suppress_health_check=list(HealthCheck), database=None)(given(case=cases)(run))()
+    assert {200, 404} <= statuses
