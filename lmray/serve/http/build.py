@@ -16,6 +16,7 @@ from lmray.models.vision.processor import get_image_processor
 from lmray.serve.fleet.fleet import Fleet, Replicas
 from lmray.serve.http.admin import add_admin_routes
 from lmray.serve.http.audit import add_audit
+from lmray.serve.http.console.routes import add_console
 from lmray.serve.http.gateway import make_routed_app
 from lmray.serve.http.quotas import RateLimiters
 from lmray.serve.http.routed_model import ModelTokenizers, RoutedModel
@@ -65,6 +66,7 @@ def build_endpoint_app(models: Sequence[ModelReplicas], *, queue: JobQueue | Non
     add_admin_routes(app, list(zip(fleets, plans, strict=True)), monitoring.drift)
     add_fine_tuning(app, plan, store, queue)
     add_batch_routes(app, plans)
+    add_console(app, plan)
     add_audit(app, store, plan.endpoint)  # last: its middleware must be the outermost
     return app
 
