@@ -79,6 +79,7 @@ def supervise_driver(
 ) -> Iterator[int]:
     """Waits in the queue, then runs the block as the driver, with the attempt number: see `fork_supervised`. Raises
     CapacityError if the job in the file `config` can never fit."""
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # the processes of a local Ray inherit it blocked
     try:
         entry = call_in_subprocess(join_queue, current.id, current.metadata, config, tuple(overrides))
     except Exception as error:  # whatever Ray raises, maybe in another version, is no reason not to run

@@ -188,6 +188,18 @@ def test_adapter_that_could_not_be_served_fails_the_job(tiny_model, tmp_path):
 
 
 @pytest.mark.slow
+def test_store_may_be_a_bucket(tiny_model, tmp_path, bucket):
+    job = make_job(tiny_model, tmp_path, storage=bucket, job={"train": {"max_steps": 2}})
+    with serve_here(job, InlineQueue()) as endpoint:
+        done, client = run(endpoint, start(endpoint)), endpoint.client()
+        assert done.status == "succeeded" and len(curve(endpoint, done.id)) == 2, done.error
+        assert client.files.content(done.training_file).content == to_jsonl(chat_rows())
+        client.chat.completions.create(model=done.fine_tuned_model, **ASK)
+        client.files.delete(done.training_file)
+    assert not [*tmp_path.rglob(f"{done.training_file}*")], "nor is a local copy left"
+
+
+@pytest.mark.slow
 def test_processes_survive_a_kill_and_stop_on_a_pause(tiny_model, tmp_path):
     queue, job = SubprocessQueue(), make_job(tiny_model, tmp_path, job={"train": {"max_steps": 10**5, "save_steps": 5}})
     try:

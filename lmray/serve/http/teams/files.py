@@ -19,7 +19,7 @@ from lmray.serve.teams.paging import PageQuery, make_page
 from lmray.serve.teams.service import Teams
 from lmray.units import human_bytes
 
-CHUNK_BYTES = 2**20
+CHUNK_BYTES = 2**18
 FORM_BYTES = 2**14
 """Allowance for all of a body that is not the file: boundaries, headers and the other fields."""
 MAX_LISTED = 10_000
