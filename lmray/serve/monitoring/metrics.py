@@ -127,7 +127,8 @@ class GatewayMetrics:
 
     async def render(self) -> bytes:
         """Renders the Prometheus text format, on a thread because thousands of series take a while."""
-        requests, *_ = await asyncio.gather(self._read_requests(), *(refresh() for refresh in self._refreshes))
+        refreshes = asyncio.gather(*(refresh() for refresh in self._refreshes))
+        requests, _ = await asyncio.gather(self._read_requests(), refreshes)
         return await asyncio.to_thread(lambda: generate_latest(requests) + generate_latest(self._shared_registry))
 
     def collect_requests(self) -> list[Metric]:

@@ -168,8 +168,8 @@ def _find_hidden_ids(tokenizer: PreTrainedTokenizerBase, markers: Collection[str
 
 
 def _make_decoder(tokenizer: PreTrainedTokenizerBase, hidden: Collection[int] = ()) -> Callable[[list[int]], str]:
-    own: Any = type(tokenizer)
-    if (own.decode, own._decode) == (TokenizersBackend.decode, TokenizersBackend._decode):
+    own = type(tokenizer).decode, type(tokenizer)._decode
+    if isinstance(tokenizer, TokenizersBackend) and own == (TokenizersBackend.decode, TokenizersBackend._decode):
         decode = tokenizer.backend_tokenizer.decode  # what these two call, after converting their arguments
         return lambda ids: decode([token_id for token_id in ids if token_id not in hidden], skip_special_tokens=False)
     options = {"skip_special_tokens": False, "clean_up_tokenization_spaces": False}
