@@ -15,6 +15,8 @@ from lmray.context import Result
 from lmray.errors import ConfigError, DataError, RemoteError
 from lmray.launcher.kinds import JOB_KINDS
 from lmray.launcher.run import run, treat_sigterm_as_interrupt
+from lmray.on_ray.serve.claims import Claim
+from lmray.on_ray.serve.mailbox import DriverCommand
 
 
 @pytest.fixture
@@ -111,6 +113,22 @@ def test_endpoint_reloads_on_sigusr1_and_survives_an_invalid_job(ray_cluster, mo
     assert "old: updated" in stderr and re.search(r"old: not updated.*\nfile\.yaml: kind: unknown", stderr)
     assert "kind: is `train` now" in stderr
     assert "ZeroDivisionError: by zero" in caplog.text
+
+
+def test_endpoint_that_is_told_to_stop_succeeds(ray_cluster, monkeypatch):
+    stopped = []
+
+    def serve(job, ended, plan):
+        claim.acquire()
+        DriverCommand("x", "stop", actor="user:ann").send()
+        return SimpleNamespace(url="http://127.0.0.1:8000", stop=lambda actor: stopped.append(actor))
+
+    claim = Claim.of_endpoint("x")
+    monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
+    try:
+        assert run(SimpleNamespace(kind="serve", name="x")).status == "succeeded" and stopped == ["user:ann"]
+    finally:
+        claim.release()
 
 
 def test_signal_stops_an_endpoint_during_startup(ray_cluster, monkeypatch):

@@ -59,19 +59,22 @@ class _Orders:
 
 def serve(job: ServeJob, *, again: Callable[[], Job]) -> Result:
     """Serves until it is told to stop, then stops the endpoint. SIGUSR1 updates it to the result of `again`."""
-    started, process = time.monotonic(), SupervisedProcess.current
+    started, process, orders = time.monotonic(), SupervisedProcess.current, _Orders(job.name)
     # On an existing cluster the endpoint may be running already, and then needs no preflight.
     with nullcontext() if joins_existing_cluster() else start_preflight(job, is_running=False) as plan:
         if process is not None:
             process.finish_imports()
         with connect_ray(job):
-            details = _serve_until_stopped(job, plan, again)
-    return Result("stopped", run="", seconds=time.monotonic() - started, details=details)
+            details = _serve_until_stopped(job, plan, again, orders)
+    # Ray would list the job as failed if it exited like an interrupted one, and KubeRay would start it again.
+    status = "succeeded" if any(orders.stoppers) else "stopped"
+    return Result(status, run="", seconds=time.monotonic() - started, details=details)
 
 
-def _serve_until_stopped(job: ServeJob, plan: Future[Plans] | None, again: Callable[[], Job]) -> dict[str, Any]:
+def _serve_until_stopped(
+    job: ServeJob, plan: Future[Plans] | None, again: Callable[[], Job], orders: _Orders
+) -> dict[str, Any]:
     """The details of the result; none if the endpoint was stopped before it was ready."""
-    orders = _Orders(job.name)
     with (
         handle_signals(dict.fromkeys((signal.SIGINT, signal.SIGTERM, signal.SIGUSR1), orders.on_signal)),
         polling(orders.poll, interval_s=COMMAND_POLL_S, name="lmray-commands", wait_s=COMMAND_POLL_S),

@@ -24,13 +24,19 @@ from lmray.job import EvaluateJob, ServeJob
 from lmray.launcher.failures import describe_failure
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.logs import get_logger
-from lmray.on_ray import private
 from lmray.on_ray.cluster import get_job_api
 from lmray.on_ray.serve.applications import START_TIMEOUT_S as START_TIMEOUT_S
 from lmray.on_ray.serve.applications import ServeApplications, remove_endpoint
 from lmray.on_ray.serve.capacity import await_nodes, size_replicas
 from lmray.on_ray.serve.claims import Claim
-from lmray.on_ray.serve.instance import POLL_S, READY_TIMEOUT_S, STOP_TIMEOUT_S, join_ray_serve, leave_ray_serve
+from lmray.on_ray.serve.instance import (
+    POLL_S,
+    READY_TIMEOUT_S,
+    STOP_TIMEOUT_S,
+    inspect_ray_serve,
+    join_ray_serve,
+    leave_ray_serve,
+)
 from lmray.on_ray.serve.preflight import Plans, start_preflight
 from lmray.on_ray.serve.records import EndpointRecord
 from lmray.on_ray.serve_state import Details, check_address, format_url, is_deployed, make_running_error
@@ -136,7 +142,7 @@ def serve(job: ServeJob, *, ended: Callable[[], bool] = lambda: False, plan: Fut
     if not claim.acquire(wait_s=RESTART_TIMEOUT_S if SupervisedProcess.is_restarted() else 0.0):
         raise make_running_error(job.name)
     try:
-        details, record = private.read_serve_details(), EndpointRecord.read(job.name)
+        details, record = inspect_ray_serve(), EndpointRecord.read(job.name)
         check_address(job, details)
         if is_deployed(job.name, details) and (serving := record.read_state()) is not None:
             service = _adopt(Service(serving, record, claim, ended=ended), job)

@@ -44,6 +44,12 @@ logger = get_logger(__name__)
 logging.getLogger("ray.serve").setLevel(logging.WARNING)
 
 
+def inspect_ray_serve() -> dict[str, Any]:
+    """Its details, once another endpoint has finished stopping it; empty if it is not running."""
+    with _lock():
+        return private.read_serve_details()
+
+
 @contextmanager
 def join_ray_serve(job: ServeJob) -> Iterator[None]:
     """Starts Ray Serve unless it runs. The block begins once its controller exists, so that replicas start beside the

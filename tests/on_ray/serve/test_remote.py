@@ -147,6 +147,7 @@ def test_two_endpoints_are_updated_and_stopped_independently_and_outlive_their_d
         assert operator.list_replicas("b", "engine") == engines and operator.list_replicas("a") == replicas_a
 
         assert operator.run("endpoints", "stop", "a") == {"name": "a", "status": "stopped"}
+        assert find(runs[0], head.url).status() in ("succeeded", "stopped")
         load.wait_for(3)
     assert [one for one in load.outcomes if one.error or one.text != texts[one.model]] == []
     assert httpx.get(f"{url_a}/ready", timeout=60).status_code == 404
