@@ -51,7 +51,7 @@ class Gateways(Config):
 
     min_replicas: Annotated[int, Field(ge=1)] = 1
     max_replicas: Annotated[int, Field(ge=1)] = 1
-    target_ongoing_requests: Annotated[int, Field(ge=1)] = 32
+    target_ongoing_requests: Annotated[int, Field(ge=1)] = 20
     """Concurrent requests per gateway above which another is started."""
     cpus_per_replica: Annotated[int, Field(ge=0)] = 0
     """Cores that a gateway reserves; it uses about one. With this or `label_selector`, gateways may run on any node,

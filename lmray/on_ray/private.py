@@ -292,7 +292,8 @@ def read_serve_details() -> dict[str, Any]:
         controller = get_serve_controller()
     except ValueError:
         return {}
-    return ray.get(controller.get_serve_instance_details.remote())
+    details, http = ray.get([controller.get_serve_instance_details.remote(), controller.get_http_config.remote()])
+    return details | {"http_options": {"host": http.host, "port": http.port}}  # it omits defaults
 
 
 def stop_serve_controller(*, timeout_s: float) -> None:

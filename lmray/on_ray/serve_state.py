@@ -25,6 +25,8 @@ MODELS_KEY = "lmray.models"
 RECORD_KEY = "endpoint/{}/record"
 """In the cluster's key-value store from an endpoint's first deployment until it is stopped."""
 ALL_INTERFACES = ("0.0.0.0", "::")
+DEFAULT_HTTP = {"host": "127.0.0.1", "port": 8000}
+"""Ray Serve's, which its details omit."""
 Details = Mapping[str, Any]
 """A response to `SERVE_PATH`."""
 
@@ -70,7 +72,7 @@ def list_endpoints(details: Details, jobs: Iterable[Mapping[str, Any]], *, host:
         models = {model: _summarize(parts[model], deployment) for model, (_, deployment) in places.items()}
         statuses = [part.get("status", "UNHEALTHY").lower() for part in (application, *parts.values())]
         status = next((status for status in statuses if status != "running"), "running")
-        http = details["http_options"]
+        http = DEFAULT_HTTP | details["http_options"]
         url = format_url(http["host"], http["port"], application["route_prefix"] or "/", local=host)
         gateways, is_declared = _summarize(application, GATEWAY), application["source"] == "declarative"
         found[name] = EndpointStatus(name, status, url, drivers.get(name), gateways, models, is_declared)
@@ -103,8 +105,9 @@ def is_deployed(name: str, details: Details) -> bool:
 def check_address(job: ServeJob, details: Details) -> None:
     """Raises CapacityError if the cluster's Ray Serve has another address, or the job's name or route is taken, and
     ConfigError if an endpoint of this name has another route."""
-    if not (http := details.get("http_options")):
+    if details.get("http_options") is None:
         return
+    http = {"host": job.http.host, "port": job.http.port} | details["http_options"]  # the driver learns the defaults
     applications, prefix = dict(details["applications"]), job.http.route_prefix
     if (own := applications.pop(job.name, None)) is not None:
         _check_own_application(job, own)

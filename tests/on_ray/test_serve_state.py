@@ -76,6 +76,13 @@ def test_name_of_another_application_is_refused(own):
         check_address(JOB, details(new=own))
 
 
+def test_ray_serve_with_its_default_address_reports_none():
+    running = details(old=endpoint("/")) | {"http_options": {}}
+    assert [one.url for one in list_endpoints(running, [], host="head")] == ["http://127.0.0.1:8000"]
+    with pytest.raises(CapacityError, match="is taken"):
+        check_address(JOB, running)
+
+
 def test_free_routes_are_accepted():
     check_address(JOB, {"http_options": None, "applications": {}})
     check_address(JOB, details(old=endpoint("/", status="DELETING"), a=application("/v1x"), b=application(None)))

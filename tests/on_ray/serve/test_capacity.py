@@ -102,7 +102,7 @@ def test_gateways_leave_the_head_only_if_they_need_nothing_there_or_are_placed(c
 def test_gateways_autoscale_only_between_different_bounds():
     assert deployments._scale_gateways(JOB) == {"num_replicas": 1}
     scaling = deployments._scale_gateways(JOB.changed({"http.gateways.max_replicas": 3}))["autoscaling_config"]
-    assert (scaling["min_replicas"], scaling["max_replicas"], scaling["target_ongoing_requests"]) == (1, 3, 32)
+    assert (scaling["min_replicas"], scaling["max_replicas"], scaling["target_ongoing_requests"]) == (1, 3, 20)
     with pytest.raises(ConfigError, match="min_replicas 2 is above max_replicas 1"):
         JOB.changed({"http.gateways.min_replicas": 2})
 
