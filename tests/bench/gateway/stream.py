@@ -28,7 +28,7 @@ from tests.on_ray.startup import run_endpoint
 
 Figures = dict[str, float]
 LOADS = {"16 streams at 50 tokens/s": (16, 50), "32 streams at 8 tokens/s": (32, 8), "1 stream at 8 tokens/s": (1, 8)}
-"""At 50 tokens a second, the default `http.stream_interval_s` coalesces five; at 8, none."""
+"""At 50 tokens per second, the default `http.stream_interval_s` coalesces five; at 8, none."""
 LEAD_S, STREAM_S, MARGIN_S = 1.0, 4.0, 0.25
 NUM_REQUESTS, NUM_CLIENTS = 160, 8
 KEY = "bench"
