@@ -6,7 +6,7 @@ import os
 import threading
 import webbrowser
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -40,13 +40,12 @@ def ui(
     It runs a serving job with `fine_tuning`, which a.b=c changes. Ctrl-C stops it; the next start resumes its jobs."""
     job = make_console_job(models or [DEFAULT_MODEL], port=port, store=store, overrides=overrides or ())
     os.environ["RAY_ADDRESS"] = "local"  # on a cluster, loopback would be another machine's
-    print_stderr("starting the console; the first start downloads the base model")
-    stopped = threading.Event()
-    threading.Thread(target=announce_when_ready, args=(get_url(job), stopped, browser), daemon=True).start()
-    try:
+    with ExitStack() as stack:
+        _lock_store(job, stack)
+        print_stderr("starting the console; the first start downloads the base model")
+        stack.callback((stopped := threading.Event()).set)
+        threading.Thread(target=announce_when_ready, args=(get_url(job), stopped, browser), daemon=True).start()
         run_to_completion(job)
-    finally:
-        stopped.set()
     print_stderr("stopped; `lmray ui` brings back your files, jobs and models")
 
 
@@ -89,6 +88,19 @@ def announce_when_ready(url: str, stopped: threading.Event, opens_browser: bool)
                     if opens_browser and (os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")):
                         webbrowser.open(f"{url}/console/")
                     return
+
+
+def _lock_store(job: ServeJob, stack: ExitStack) -> None:
+    """Raises CapacityError if this console is already running: two would both start its unfinished jobs."""
+    from lmray.storage.files import write_lock
+    from lmray.storage.store import open_store
+
+    store = open_store(job.storage)
+    try:
+        stack.enter_context(write_lock(store.root / "endpoints" / job.name, lock_name=".ui.lock"))
+    except CapacityError:
+        hint = "use the address that it printed, or start a separate one: lmray ui name=second"
+        raise CapacityError(f"console `{job.name}`", f"is already running on {store.location}", hint=hint) from None
 
 
 def _derive_name(source: str) -> str:

@@ -26,6 +26,15 @@ def test_it_runs_a_fine_tuning_endpoint_on_this_machine(monkeypatch, tmp_path):
     assert (job.model.source, job.engine.max_length) == (DEFAULT_MODEL, 99) and job.fine_tuning is not None
 
 
+def test_a_second_console_on_the_same_store_is_refused(monkeypatch, capsys):
+    monkeypatch.setenv("RAY_ADDRESS", "")
+    monkeypatch.setattr(ui, "announce_when_ready", lambda *_: None)
+    monkeypatch.setattr(ui, "run_to_completion", lambda job: main(["ui"]))
+    with pytest.raises(SystemExit) as raised:
+        main(["ui"])
+    assert raised.value.code and "is already running" in capsys.readouterr().err
+
+
 def test_without_keys_it_refuses_other_machines(capsys, monkeypatch):
     monkeypatch.setenv("RAY_ADDRESS", "")
     monkeypatch.setattr(ui, "announce_when_ready", lambda *_: None)

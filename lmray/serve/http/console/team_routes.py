@@ -134,7 +134,9 @@ class TeamRoutes:
 def _preview_in_child(path: Path, name: str, sheet: str | None) -> dict[str, Any]:
     """The result of `lmray.serve.http.console.preview`, or an `error` if it exceeds its time or its memory."""
     arguments = json.dumps([str(path), name, sheet]).encode()
-    options: dict[str, Any] = {"env": os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}, "capture_output": True}
+    # A thread pool for every core would count toward the child's memory limit.
+    variables = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "OMP_NUM_THREADS": "1"}
+    options: dict[str, Any] = {"env": variables, "capture_output": True}
     try:
         command = [sys.executable, "-m", PREVIEW_PROGRAM]
         child = subprocess.run(command, input=arguments, timeout=PREVIEW_TIMEOUT_S, check=False, **options)

@@ -37,8 +37,8 @@ def change_production(
     team, registry = get_team(key), Artifacts(jobs.store, actor=actor)
     model, at = FineTunedModel.parse(name) or (None, "")
     is_own = model is not None and model.team == team and (key is None or key.can_access(model.base))
-    before = _describe_model(registry, model, {}) if model is not None and is_own else {"versions": []}
-    versions = [version["name"] for version in before["versions"]]
+    before = _describe_model(registry, model, {}) if model is not None and is_own else {}
+    versions = [version["name"] for version in before.get("versions", ())]
     if model is None or not versions or (at != STAGE and name not in versions):
         raise HttpError(404, error_body(f"unknown model `{name}`", code="model_not_found", param="model"))
     if is_rollback != (at == STAGE):

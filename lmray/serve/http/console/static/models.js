@@ -22,6 +22,7 @@ function versionsTable(model, shown, change, errors) {
     const promote = () => change("promote", version.name);
     return [
       [version.job && !isShown ? h("a", { href: `#/jobs/${version.job}` }, label) : label, isShown && " (this job)"],
+      h("code.quiet", version.name.split(":").at(-1)),
       when(version.created),
       metric(version.metrics["eval.loss"]),
       h("td.end", version.name === model.production
@@ -29,7 +30,7 @@ function versionsTable(model, shown, change, errors) {
         : actionButton(isShown ? "button.small.primary" : "button.small", "Promote", promote, errors, version.name)),
     ];
   });
-  return table(["Version", "Trained", "Validation loss", ""], rows);
+  return table(["Version", "Id", "Trained", "Validation loss", ""], rows);
 }
 
 function status(model, change, errors) {

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from lmray.serve.http.console import preview, team_routes
@@ -59,6 +61,11 @@ def test_an_unreadable_file_is_named_without_its_path(tmp_path, suffix, problem)
     (path := tmp_path / f"a{suffix}").write_bytes(b"{broken\n")
     error = preview_file(path, "mine")["error"]
     assert problem in error and str(tmp_path) not in error
+
+
+def test_the_child_reads_parquet_within_its_limits(tmp_path):
+    pq.write_table(pa.table({"question": ["a"], "answer": ["b"], "blob": [b"1"]}), path := tmp_path / "a.parquet")
+    assert team_routes._preview_in_child(path, "mine", None)["rows"] == [["a", "b", '"…"']]
 
 
 def test_a_reader_that_hangs_or_dies_gives_an_error(tmp_path, monkeypatch):
