@@ -97,13 +97,13 @@ def bench(
         typer.Argument(
             metavar="NAME",
             help="train, align, federate, serve, speculation, endpoint, soak, prune, sweep, reading, memory, overhead, "
-            "rope, bucket, vision, little-data",
+            "rope, bucket, vision, little-data, convert, convert-parity",
         ),
     ],
 ) -> None:
     """Run a benchmark, from a clone of the repository. `lmray bench NAME -- --help` lists its options."""
-    helpers = ("machine", "environments", "prune_data", "prune_rows", "little_data_arms")
-    names = sorted(path.stem.replace("_", "-") for path in BENCHES.glob("*.py") if path.stem not in helpers)
+    scripts = (path for path in BENCHES.glob("*.py") if "__main__" in path.read_text(encoding="utf-8"))
+    names = sorted(path.stem.replace("_", "-") for path in scripts)
     if name not in names:
         hint = did_you_mean(name, names) or "benchmarks are part of the repository: run this command from a clone"
         raise ConfigError(f"benchmark `{name}`", "does not exist", allowed=", ".join(names) or "none here", hint=hint)
