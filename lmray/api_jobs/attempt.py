@@ -7,6 +7,7 @@ outlived its cluster.
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import signal
@@ -16,8 +17,9 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Any, Generic
+from typing import IO, Any, Generic
 
 from lmray.cli.output import configure_streams, exit_on_error
 from lmray.cli.run import EXIT_CODES
@@ -32,11 +34,19 @@ from lmray.storage.store import open_store
 
 LOCK_WAIT_S = 600.0
 """Time for an earlier attempt to save and exit."""
+_PR_SET_PDEATHSIG = 1  # from Linux's prctl.h
 
 
 def uses_cluster() -> bool:
     """Whether the job's workers are placed by Ray, and so may be on other machines than this process."""
     return bool(os.environ.get("RAY_ADDRESS")) and SHARED_VARIABLE not in os.environ
+
+
+def _start_child(command: Sequence[str], output: IO[bytes]) -> subprocess.Popen[str]:
+    """The child dies with this process: a Ray that shuts down kills only the process that it has started."""
+    die_with_parent = partial(ctypes.CDLL(None).prctl, _PR_SET_PDEATHSIG, signal.SIGKILL)
+    streams: Any = {"stdout": output, "stderr": subprocess.PIPE, "text": True, "errors": "replace"}
+    return subprocess.Popen(command, **streams, preexec_fn=die_with_parent)
 
 
 class Attempt(Generic[Q]):
@@ -75,7 +85,7 @@ class Attempt(Generic[Q]):
             command = (sys.executable, "-m", "lmray", "run", str(path), "--json")
             with (
                 handle_signals({signal.SIGTERM: lambda *_: stopped.set()}),  # the queue signals the child too
-                subprocess.Popen(command, stdout=output, stderr=subprocess.PIPE, text=True, errors="replace") as child,
+                _start_child(command, output) as child,
             ):
                 if stopped.is_set():
                     child.terminate()
