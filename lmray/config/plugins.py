@@ -184,7 +184,7 @@ def check_source(plugin: Plugin) -> None:
 def _import_plugin(kind: ComponentType, name: str, entry: EntryPoint | None) -> type:
     if entry is None:
         _add_job_folder(name)
-    cls = _import_class(name, name if entry is None else f"{entry.module}:{entry.attr or ''}")
+    cls = _import_class(name, name if entry is None else _get_reference(entry))
     if problem := _find_problem(kind, cls):
         raise ConfigError(kind.label, f"the plug-in `{name}` {problem[0]}", hint=problem[1])
     if not cls.__module__.startswith("lmray."):
@@ -245,28 +245,35 @@ def _import_class(name: str, reference: str) -> Any:
         hint = f"name the module without `.py`: `{module[:-3]}:{path}`" if module.endswith(".py") else hint
         found = f"the plug-in `{name}` failed to import{place}: {type(error).__name__}: {error}"
         raise ConfigError("plug-in", found, hint=hint or f'`python -c "import {module}"` shows the traceback') from None
-    if (cls := _get_attribute(loaded, path)) is None:
+    if (cls := _find_imported(reference)) is None:
         classes = [key for key, value in vars(loaded).items() if isinstance(value, type)]
         found = f"the plug-in `{name}` does not exist: {getattr(loaded, '__file__', None) or module} has no `{path}`"
         raise ConfigError("plug-in", found, hint=did_you_mean(path, classes))
     return cls
 
 
-def _get_attribute(module: Any, path: str) -> Any:
-    return reduce(lambda holder, name: getattr(holder, name, None), path.split("."), module)
+def _find_imported(reference: str) -> Any:
+    """What `MODULE:CLASS` names; None if it does not exist, or the module has not been imported."""
+    module, _, path = reference.partition(":")
+    return reduce(lambda holder, name: getattr(holder, name, None), path.split("."), sys.modules.get(module))
+
+
+def _get_reference(entry: EntryPoint) -> str:
+    """Without extras and spaces. Unlike `entry.module`, it does not raise for a malformed value."""
+    return "".join(entry.value.partition("[")[0].split())
 
 
 def _register(kind: ComponentType, cls: type) -> None:
     """Records `cls`, unless it cannot be imported by its name. An entry point that leads to it gives it its name."""
     module, folders = cls.__module__, list_job_folders()
-    is_importable = module != "__main__" and _get_attribute(sys.modules.get(module), cls.__qualname__) is cls
-    if not is_importable or (source := find_source(module)) is None:
+    reference = f"{module}:{cls.__qualname__}"
+    if module == "__main__" or _find_imported(reference) is not cls or (source := find_source(module)) is None:
         return
     entries = _list_entries(kind)
     usable = [one for one in entries if one.name not in kind.names() and len(entries.select(name=one.name)) == 1]
-    entry = next((one for one in usable if _get_attribute(sys.modules.get(one.module), one.attr or "") is cls), None)
+    entry = next((one for one in usable if _find_imported(_get_reference(one)) is cls), None)
     is_local = entry is None and get_root(source).resolve() in folders
-    sources, reference = follow_imports(source, folders) if is_local else [source], f"{module}:{cls.__qualname__}"
+    sources = follow_imports(source, folders) if is_local else [source]
     _PLUGINS[cls] = plugin = Plugin(
         group=kind.group,
         name=entry.name if entry else reference,

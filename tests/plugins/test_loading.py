@@ -63,7 +63,7 @@ def test_wrong_plugins_are_named_with_the_reason(load, site, workdir):
     }
     for name, code in modules.items():
         (workdir / f"{name}.py").write_text(code, encoding="utf-8")
-    write_distribution(site, "rival", {"lmray.mappings": {"qa": "rival:Qa"}})
+    write_distribution(site, "rival", {"lmray.mappings": {"qa": "rival:Qa", "odd": "rival/qa.py"}})
     reward = "method={{name: grpo, rewards: ['{}']}}".format
     cases = {
         "method=broken": (
@@ -89,6 +89,7 @@ def test_wrong_plugins_are_named_with_the_reason(load, site, workdir):
         "evaluate.tasks=[unlisted:Mine]": ("does not list its scores",),
         "evaluate.tasks=[loss, twice:Mine]": ("another task report `perplexity`",),
         "data.train.0.mapping=qa": ("`acme-plugins` and the package `rival`", "`acme.text:Qa` or `rival:Qa`"),
+        "data.train.0.mapping=odd": ("`odd` failed to import",),
         "method={name: scaled, plugin_digest: old}": ("not old", "remove `plugin_digest`"),
     }
     odd = {}
