@@ -65,6 +65,7 @@ def test_a_plugin_of_every_type_meets_its_contract(site, tmp_path):
     contracts.check_aggregator(make("aggregators", "mean"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "name", "old", "new", "arguments", "message"),
     [
@@ -147,6 +148,7 @@ def test_a_gate_takes_a_plugins_metric(load, site):
         PipelineJob.model_validate({"name": "p", "steps": {"one": {"job": job, "gate": ["eval.same_length >= 0"]}}})
 
 
+@pytest.mark.slow
 def test_a_methods_own_metric_needs_a_direction(load, workdir, tmp_path):
     own = "eval_metrics=lambda policy, batch: {'eval.own': policy.token_logprobs(batch)}, metric_for_best='eval.own'"
     edit(workdir / "focal.py", "batch.num_supervised)", f"batch.num_supervised, {own})")
