@@ -37,7 +37,7 @@ def ui(
 ) -> None:
     """Open the web console: fine-tune on a spreadsheet, compare, promote and serve, all on this machine.
 
-    It runs a serving job with `fine_tuning`, which a.b=c changes. Ctrl-C stops it; the next start resumes its jobs."""
+    It runs a serving job with `fine_tuning`, which a.b=c changes. Ctrl-C stops it; files, jobs and models are kept."""
     job = make_console_job(models or [DEFAULT_MODEL], port=port, store=store, overrides=overrides or ())
     os.environ["RAY_ADDRESS"] = "local"  # on a cluster, loopback would be another machine's
     with ExitStack() as stack:
