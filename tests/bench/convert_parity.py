@@ -81,7 +81,7 @@ def compare(config: Path) -> bool:
 
 
 def main() -> None:
-    peer, results = Path(__file__).with_name("convert_peer.py").resolve(), list[bool]()
+    peer, results = Path(__file__).resolve().parent / "contenders" / "convert_peer.py", list[bool]()
     with tempfile.TemporaryDirectory() as scratch:
         os.chdir(scratch)
         write_data(Path("data"))
