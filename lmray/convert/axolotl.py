@@ -46,7 +46,7 @@ TABLES = Tables(
         "lora_*_kernel cut_cross_entropy chunked_cross_entropy* tiled_mlp* use_kernels use_scattermoe use_sonicmoe "
         "use_*_kernels experts_implementation pad_to_sequence_len batch_flattening layer_offloading "
         "precompute_ref_log_probs": "speed and memory only; lmray chooses its kernels",
-        "context_parallel_size sequence_parallel_degree tensor_parallel_size": "workers are data parallel only",
+        "expert_parallel_size expert_parallel_num_*": "lmray shards experts like all other weights",
         "eot_tokens": "lmray finds the template's end-of-turn token, and supervises it",
         "eta_min adam_eps full_finetune torch_dtype": "axolotl does not read it",
         "eaft_* relora_* jagged_* lisa_* ebft diffusion llmcompressor vllm model_quantization_config_kwargs "
@@ -55,13 +55,16 @@ TABLES = Tables(
     },
     unsupported={
         "lora_model_dir": args.CONTINUE_ADAPTER,
-        "qat quantization use_onebitllms gptq* model_quantization_config dsv4_fp4* nvfp4_* "
+        "qat quantization use_onebitllms gptq* dsv4_fp4* nvfp4_* "
         "bnb_config_kwargs.*": "`model.quantization: nf4` on the unquantized model",
+        "model_quantization_config": "a copy of the model that is stored dequantized",
         "peft": "`adapter.init_lora_weights: loftq` with `model.quantization: nf4`",
+        "unfrozen_parameters": "`adapter: partial` instead of LoRA, or `adapter.modules_to_save`",
         "relora": "`adapter: lisa`, or LoRA of a higher rank",
         "use_eaft process_reward_model trainer_cls": "`method: sft`, or a method of your own as a plug-in",
         "trl": "`method: grpo` with a `python` reward, whose settings have TRL's names",
-        "model_config overrides_of_model_config": "`train.router_aux_loss_coef` or `model.rope_scaling`",
+        "model_config overrides_of_model_config": "`model.rope_scaling`, or, for `output_router_logits`, "
+        "`train.router_aux_loss_coef` with the value in the model's `config.json`",
         "reinit_weights s2_attention llama4_linearized_experts cls_model_config "
         "base_model_config": "the model as it is published",
         "tokenizer_config tokenizer_legacy tokenizer_use_mistral_common": "the `transformers` tokenizer of the model",
@@ -71,16 +74,16 @@ TABLES = Tables(
         "*.message_field_training*": "`weight: 0` on turns, or `data.mask_history`",
         "dataset_exact_deduplication min_sample_len *.shards* *.skip": "data that is filtered beforehand",
         "curriculum_sampling sample_packing_sequentially shuffle_merged_datasets=true": "lmray's shuffled batches",
-        "batch_size": "`gradient_accumulation_steps`",
+        "batch_size": "`gradient_accumulation_steps` alone",
         "cosine_constant_lr_ratio lr_quadratic_warmup": "`train.lr_scheduler_type: warmup_stable_decay`",
         "embedding_lr* lr_groups": "one `train.learning_rate`",
-        "expert_parallel_*": "`sharding: fsdp2`",
+        "expert_parallel_token_capacity": "`sharding: fsdp2`, which routes all tokens",
         "image_size image_resize_algorithm": "`model.vision.processor_kwargs`",
         "dpo_use_weighting dpo_loss_weights": "`method.loss`",
     },
 )
-METHODS = {"dpo": "dpo", "ipo": "dpo", "kto": "kto"}
-PLUGINS = ("cut_cross_entropy", "liger", "kernels", "swanlab", "lm_eval")
+METHODS = {"dpo": "dpo", "ipo": "dpo", "kto": "kto", "simpo": "simpo", "orpo": "orpo"}
+PLUGINS = ("cut_cross_entropy", "liger", "kernels", "swanlab", "lm_eval", "expert_parallel")
 """Integrations that do not change what is learned."""
 
 
@@ -91,7 +94,9 @@ def translate(c: Conversion) -> None:
     _translate_tokens(c)
     _translate_adapter(c)
     is_half = c.is_on("fp16") or c.is_on("float16")
-    if c.get("bf16") == "auto" and not c.is_on("float32"):
+    if c.get("bf16") == "auto" and is_half:
+        c.put("model.dtype", "float16", "bf16", "fp16", "float16")
+    elif c.get("bf16") == "auto" and not c.is_on("float32"):
         c.put("model.dtype", "auto", "bf16", "fp16", "float16")
         args.translate_pure_bfloat16(c, "bf16")
     else:
@@ -103,17 +108,14 @@ def translate(c: Conversion) -> None:
         for name in c.get_names("plugins")
     ):
         c.refuse("plugins", "a method or a callback of your own, as a plug-in")
-    c.ignore("plugins", "kernels and logging")
-    for key in ("context_parallel_size", "sequence_parallel_degree", "tensor_parallel_size"):
-        if c.get_number(key) > 1:
-            c.note(f"`{key}` is not applied: each worker computes whole sequences, which takes more memory")
+    c.ignore("plugins", "kernels, placement and logging")
 
 
 def _translate_method(c: Conversion) -> None:
-    instead = "`method: orpo`, `simpo` or `grpo`, whose losses and data formats are not axolotl's"
+    instead = "`method: grpo` with a `python` reward and a `mapping` of the columns"
     method = "reward" if c.is_on("reward_model") else c.choose("rl", METHODS, instead) or "sft"
     c.put("method.name", "pretrain" if c.is_on("pretraining_dataset") else method, "rl", "reward_model")
-    if method in ("dpo", "kto", "reward"):
+    if method != "sft":
         c.defaults["disable_dropout"] = True
     if method == "reward":
         c.copy({"center_rewards_coefficient": "method.center_rewards_coefficient"})
@@ -127,6 +129,15 @@ def _translate_method(c: Conversion) -> None:
     elif method == "kto":
         c.copy({f"kto_{name}": f"method.{name}" for name in ("desirable_weight", "undesirable_weight")})
         c.note(args.KTO_DIFFERENCE)
+    elif method == "simpo":
+        c.put("method.beta", c.get_number("rl_beta", 0.1), "rl_beta")
+        c.put("method.gamma", c.get_number("simpo_gamma", 0.5), "simpo_gamma")
+        if c.get_number("cpo_alpha", 1):
+            c.refuse("cpo_alpha", "`cpo_alpha: 0`, which is SimPO as published; its default of 1 adds an SFT loss")
+        c.ignore("cpo_alpha", "off")
+    elif method == "orpo":
+        c.copy({"rl_beta" if c.has("rl_beta") else "orpo_alpha": "method.beta"})
+        c.refuse("rl", "`method: orpo`, whose SFT loss covers the completion only; axolotl's covers the prompt too")
 
 
 def _translate_training(c: Conversion) -> None:
@@ -139,6 +150,9 @@ def _translate_training(c: Conversion) -> None:
     c.require("learning_rate")
     c.open("accelerator_config")
     args.translate_training(c)
+    if c.is_on("batch_size") and not c.has("gradient_accumulation_steps"):
+        steps = c.get_number("batch_size") // (c.get_number("per_device_train_batch_size") or 1)
+        c.put("train.gradient_accumulation_steps", steps, "batch_size")
     if c.get("lr_scheduler_type") == "cosine" and c.is_on("cosine_min_lr_ratio"):
         c.put("train.lr_scheduler_type.name", "cosine_with_min_lr", "cosine_min_lr_ratio")
         c.copy({"cosine_min_lr_ratio": "train.lr_scheduler_type.min_lr_rate"})
@@ -185,6 +199,7 @@ def _translate_adapter(c: Conversion) -> None:
             c.refuse("lora_target_modules", "`adapter.target_modules` with all names, or `adapter.modules_to_save`")
     else:
         args.translate_full(c, "adapter")
+        c.ignore("peft_*", "LoRA is off")
     if c.is_on("lisa_n_layers") and not is_lora:
         c.put("adapter.name", "lisa", "lisa_n_layers")
         c.copy({"lisa_n_layers": "adapter.lisa_activated_layers", "lisa_step_interval": "adapter.lisa_interval_steps"})
@@ -198,14 +213,24 @@ def _translate_adapter(c: Conversion) -> None:
     double, kind = "bnb_config_kwargs.bnb_4bit_use_double_quant", "bnb_config_kwargs.bnb_4bit_quant_type"
     keys = ("load_in_4bit", "load_in_8bit", double)
     args.translate_quantization(c, bits if is_lora else 0, *keys, kind=kind, is_double=c.get(double) is not False)
+    if is_lora and not bits:
+        _translate_loftq(c)
     if c.is_on("quantize_moe_experts"):
         c.note("routed experts are not quantized, so the model takes far more memory")
     c.ignore("quantize_moe_experts", "`model.quantization` leaves routed experts as they are")
 
 
+def _translate_loftq(c: Conversion) -> None:
+    if c.get("peft") == {"loftq_config": {"loftq_bits": 4}} and not c.has("peft_init_lora_weights"):
+        c.put("adapter.init_lora_weights", "loftq", "peft")
+        c.put("model.quantization", "nf4", "peft")
+        c.note("LoftQ's factors are divided by LoRA's scaling, so that they offset the error; `peft` does not do that")
+
+
 def _translate_unfrozen(c: Conversion) -> None:
-    """Patterns that are a name or its beginning."""
-    matches = [re.fullmatch(r"\^?([\w.]+?)(\.\*|\$)?", pattern) for pattern in c.get_names("unfrozen_parameters")]
+    """Patterns that are a name or its beginning, which may have ranges of digits."""
+    name = r"\^?((?:[\w.]|\[\d-\d\])+?)(\.\*|\$)?"
+    matches = [re.fullmatch(name, pattern) for pattern in c.get_names("unfrozen_parameters")]
     if not all(matches):
         c.refuse("unfrozen_parameters", "`adapter: {name: partial, train_layers: [...]}`, with wildcards")
         return

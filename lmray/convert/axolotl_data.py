@@ -14,6 +14,25 @@ from lmray.models.templates.alpaca import INPUT_SEPARATOR
 
 PAIR_PROMPTS = {"intel": "question", "icr": "input", "prompt_pairs": "prompt", "ultra": "prompt"}
 """The prompt's column in the preference types `chatml.NAME` and `llama3.NAME`."""
+CHAT_TYPES = {
+    "sft": ("chat_template",),
+    **dict.fromkeys(("dpo", "simpo"), ("chat_template.default", "chat_template.argilla_chat")),
+    "orpo": ("chat_template.argilla",),
+    "reward": ("bradley_terry.chat_template",),
+}
+"""Method -> its dataset types that apply a chat template."""
+ALPACA_STYLES = {
+    "alpaca:chat": ("SYSTEM: {}\n", "USER: {0}\nASSISTANT:", "USER: {0}\n{1}\nASSISTANT:"),
+    "alpaca:phi": (
+        "<|system|>\n{}<|end|>\n",
+        "<|user|>\n{0}<|end|>\n<|assistant|>\n",
+        "<|user|>\n{0}<|end|>{1}<|assistant|>",
+    ),
+}
+"""The system turn, and the prompt without and with an input."""
+_ALPACA_TASK = (
+    "Below is an instruction that describes a task{}. Write a response that appropriately completes the request."
+)
 FAMILIES = {
     "qwen_25": r"qwen2\.5",
     "qwen2_vl": r"qwen2(\.5)?-vl",
@@ -32,6 +51,7 @@ FAMILIES = {
 
 def translate_data(c: Conversion) -> None:
     is_pretraining, templates = c.is_on("pretraining_dataset"), dict[str, str | None]()
+    trains_on_inputs = c.is_on("train_on_inputs") and c.fields["method.name"] == "sft"
     train = "pretraining_dataset" if is_pretraining else "datasets"
     if not isinstance(c.require(train), list):
         c.config.values[train] = [{"path": c.get(train)}]
@@ -42,7 +62,7 @@ def translate_data(c: Conversion) -> None:
             location = [f"{item}.{name}" for name in ("path", "name", "split", "data_files")]
             mapping, used = _translate_type(c, item, templates)
             options = {"mapping": mapping} if mapping else {}
-            options |= {"assistant_only_loss": False} if c.is_on("train_on_inputs") else {}
+            options |= {"assistant_only_loss": False} if trains_on_inputs else {}
             sources += [{"source": source, **options} for source in locate_datasets(c, *location)]
             keys += [*location, *(f"{item}.{name}" for name in ("revision", "type", *used))]
         if sources:
@@ -75,27 +95,43 @@ def _translate_type(c: Conversion, item: str, templates: dict[str, str | None]) 
     if kind in ("completion", "pretrain") and method in ("sft", "pretrain"):
         column = c.get(f"{item}.text_column") or c.get(f"{item}.field", "text")
         return {"name": "text", "column": column}, ["text_column", "field"]
-    if kind == "alpaca" and method == "sft":
-        templates[key] = "alpaca"
+    if str(kind) in ("alpaca", "alpaca:instruct", *ALPACA_STYLES) and method == "sft":
+        templates[key] = _make_alpaca_template(c, kind) if kind in ALPACA_STYLES else "alpaca"
         return {"name": "alpaca", "separator": INPUT_SEPARATOR, "system": None, "history": None, "tools": None}, []
     if (
         family in ("chatml", "llama3")
         and variant in PAIR_PROMPTS
-        and (method == "dpo" or (method, variant) == ("kto", "ultra"))
+        and (method in ("dpo", "simpo") or (method, variant) == ("kto", "ultra"))
     ):
         templates[key] = family
         return {"name": "preference", "prompt": PAIR_PROMPTS[variant], "system": "system"}, []
-    if (method, kind) not in (
-        ("sft", "chat_template"),
-        ("dpo", "chat_template.default"),
-        ("reward", "bradley_terry.chat_template"),
-    ):
+    if kind not in CHAT_TYPES.get(method, ()):
         c.refuse(key, "a `mapping` of the columns, and a `.jinja` file as `model.chat_template`")
         return None, []
     _translate_template(c, item, templates)
     if method == "reward":
         return {"name": "preference", "prompt": "input", "system": "system"}, []
-    return _translate_turns(c, item, is_pair=method == "dpo")
+    if method == "orpo":
+        return {"name": "preference", "system": "system"}, []
+    return _translate_turns(c, item, is_pair=method != "sft")
+
+
+def _make_alpaca_template(c: Conversion, kind: str) -> str:
+    """Jinja for one instruction, in which the mapping has put `INPUT_SEPARATOR` before the input."""
+    system, *turns = ALPACA_STYLES[kind]
+    plain, with_input = (
+        " + ".join(
+            f"parts[{text}]" if index % 2 else repr(text)
+            for index, text in enumerate(re.split(r"\{(\d)\}", system.format(_ALPACA_TASK.format(paired)) + turn))
+        )
+        for paired, turn in zip(("", ", paired with an input that provides further context"), turns, strict=True)
+    )
+    c.note("the prompt has no BOS token; if the tokenizer adds one, start `model.chat_template` with `{{ bos_token }}`")
+    return (
+        f"{{%- set parts = messages[0]['content'].split({INPUT_SEPARATOR!r}, 1) %}}\n"
+        f"{{{{- ({with_input}) if parts[1:] else ({plain}) }}}}\n"
+        "{{- messages[1]['content'] + eos_token if messages[1:] else '' }}"
+    )
 
 
 def _translate_turns(c: Conversion, item: str, *, is_pair: bool) -> tuple[Any, list[str]]:
@@ -111,6 +147,7 @@ def _translate_turns(c: Conversion, item: str, *, is_pair: bool) -> tuple[Any, l
     ):
         c.refuse(f"{item}.roles", "`user_tag` and `assistant_tag` of the mapping `sharegpt`")
     if is_pair:
+        c.put("data.mask_history", True, comment="only the last turn is the completion")
         sides = {side: c.get(f"{item}.field_{side}", side) for side in ("chosen", "rejected")}
         return {"name": "preference", "prompt": column, **sides}, [*used, "field_chosen", "field_rejected"]
     if c.get_names(f"{item}.roles_to_train") not in ([], ["assistant"], ["gpt"]):

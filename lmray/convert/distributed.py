@@ -34,16 +34,24 @@ TRL_LAUNCHERS: dict[str, dict[str, Any]] = {
     **{f"zero{stage}": {"deepspeed_config": {"zero_stage": stage}} for stage in (1, 2, 3)},
 }
 """The accelerate configs that come with TRL; all but the first start 8 processes."""
+DATA_PARALLEL_KEYS = (("dp_shard_size", "dp_replicate_size", "expert_parallel_size"), ("dp_size",))
+"""Keys whose product is the number of data-parallel processes, if the first is set."""
+MODEL_PARALLEL_KEYS = (
+    ("context_parallel_size", "sequence_parallel_degree", "cp_size"),
+    ("tensor_parallel_size", "tensor_model_parallel_size"),
+    ("pipeline_model_parallel_size",),
+)
+"""The tools' names for each degree of parallelism in which several GPUs compute the same batch."""
 WORKER_KEYS = (
     ("num_processes",),
     ("launcher.num_processes",),
     ("ray_num_workers",),
-    ("dp_shard_size", "dp_replicate_size"),
+    *DATA_PARALLEL_KEYS,
     ("launcher.nproc_per_node", "launcher.nnodes"),
     ("launcher.NPROC_PER_NODE", "launcher.NNODES"),
     ("launcher.num_gpus", "launcher.num_nodes"),
 )
-"""Keys whose product is the number of data-parallel processes, if the first is set."""
+"""Keys whose product is the number of processes, if the first is set."""
 
 
 def read_launcher(c: Conversion) -> None:
@@ -61,7 +69,7 @@ def read_launcher(c: Conversion) -> None:
 
 
 def translate_workers(c: Conversion, workers: int | None) -> None:
-    """`workers`: the user's count, which overrides the config's."""
+    """`workers`: the user's count of GPUs, which overrides the config's."""
     counted = [keys for keys in WORKER_KEYS if c.has(keys[0]) and str(c.get(keys[0])).isdecimal()]
     listed = next(filter(c.has, ("launcher.include", "launcher.CUDA_VISIBLE_DEVICES", "env.CUDA_VISIBLE_DEVICES")), "")
     devices = re.findall(r"(?:^|[:,])(\d+)(?=$|[,@])", str(c.get(listed, "")))
@@ -74,14 +82,29 @@ def translate_workers(c: Conversion, workers: int | None) -> None:
     else:
         c.put("resources.workers", 1, comment="the config does not say")
         c.note(f"the job has 1 worker; if {c.config.tool} ran on N GPUs, `--workers N` keeps the effective batch size")
+    _translate_model_parallelism(
+        c, is_data_parallel=workers is None and any(keys in DATA_PARALLEL_KEYS for keys in counted[:1])
+    )
     c.ignore(" ".join(key for keys in WORKER_KEYS for key in keys) + " launcher.include", "another count is used")
     on_cpu = [key for key in ("use_cpu", "no_cuda", "launcher.use_cpu", "launcher.cpu") if c.has(key)]
     gpus = int(not any(map(c.is_on, on_cpu)))
     c.put("resources.gpus_per_worker", gpus, *on_cpu, comment="0 trains on the CPU" if gpus else "")
 
 
+def _translate_model_parallelism(c: Conversion, *, is_data_parallel: bool) -> None:
+    """One worker for each group of GPUs that shares a batch. `is_data_parallel`: the workers count groups already."""
+    keys = [key for names in MODEL_PARALLEL_KEYS for key in names if c.get_number(key) > 1]
+    if keys:
+        degree = math.prod(max(1, *map(c.get_number, names)) for names in MODEL_PARALLEL_KEYS)
+        workers = c.fields["resources.workers"] if is_data_parallel else max(1, c.fields["resources.workers"] // degree)
+        c.put("resources.workers", workers, *keys, comment=f"one for every {degree} GPUs")
+        c.note(f"one worker computes the batch that {degree} GPUs share there, which takes more memory")
+    c.ignore(" ".join(key for names in MODEL_PARALLEL_KEYS for key in names), "off, or at its default")
+
+
 def translate_sharding(c: Conversion) -> None:
     fsdp = [*c.open("fsdp_config"), *c.open("launcher.fsdp_config")]
+    fsdp += [key for key in c.config.values if key.startswith("dist_config.")]
     zero, prefix = c.open("launcher.deepspeed_config"), "launcher.deepspeed_config."
     for key, field in (("gradient_accumulation_steps",) * 2, ("gradient_clipping", "max_grad_norm")):
         if c.get(prefix + key) in ("auto", c.fields.get(f"train.{field}", 1)):

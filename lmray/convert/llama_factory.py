@@ -9,7 +9,7 @@ from lmray.convert import training_args as args
 from lmray.convert.conversion import Conversion, Tables
 from lmray.convert.templates import CHATML, GEMMA, LLAMA2, LLAMA3, PHI3, ChatFormat
 from lmray.data.readers.dataset_info import DatasetInfoEntry, read_entry
-from lmray.errors import ConfigError, DataError
+from lmray.errors import DataError
 
 TABLES = Tables(
     defaults={
@@ -29,6 +29,9 @@ TABLES = Tables(
         "freeze_vision_tower": True,
         "freeze_multi_modal_projector": True,
         "image_max_pixels": 768 * 768,
+        "galore_scale": 2.0,
+        "apollo_scale": 32.0,
+        **dict.fromkeys(("galore_rank", "apollo_rank"), 16),
     },
     aliases={
         "lora_r": "lora_rank",
@@ -55,8 +58,7 @@ TABLES = Tables(
     },
     unsupported={
         "adapter_name_or_path adapter_folder": args.CONTINUE_ADAPTER,
-        "use_galore": "`train.optim: galore_adamw`, which also projects the embeddings",
-        "use_apollo": "`train.optim: apollo_adamw`, which also projects the embeddings",
+        "use_galore use_apollo": "one of the two, on the full model, with `optim: adamw_torch` and its default betas",
         "use_muon": "`train.optim: muon`, which also orthogonalizes the embeddings' updates",
         "use_adam_mini": "`train.optim: adamw_8bit`",
         "use_badam": "`adapter: lisa`",
@@ -66,9 +68,12 @@ TABLES = Tables(
         "pref_ftx": "`method: orpo`, which includes the SFT loss",
         "pref_bco_weight ld_alpha": "`method.length_normalised` or `method.loss`",
         "ref_model* reward_model*": "the job's own model as the reference model",
-        "use_kt": "`sharding: {name: fsdp2, cpu_offload: true}`",
+        "use_kt": "`lora_target: all` without dropout or DoRA, as `peft` adapts routed experts in no other way",
+        "kt_*_path kt_config.kt_expert_weight_format=bf16": "the model's own bfloat16 weights",
+        "kt_use_lora_experts": "LoRA on the model's own experts",
         "use_mca use_megatron_bridge *_parallel_size=1 sequence_parallel use_hyper_parallel use_distributed_optimizer "
-        "overlap_* *_fusion moe_grouped_gemm moe_token_* recompute_*": "`sharding: fsdp2` instead of Megatron",
+        "overlap_* *_fusion moe_grouped_gemm moe_token_* recompute_*": "`sharding: fsdp2` instead of Megatron, whose "
+        "LoRA and load-balancing loss are its own",
         "rope_scaling": "`model.rope_scaling`, with an explicit factor",
         "shift_attn mixture_of_depths train_from_scratch": "the model's own architecture and weights",
         "mix_strategy=concat": "a `weight` on each source of `data.train`",
@@ -82,6 +87,11 @@ TABLES = Tables(
 )
 STAGES = {"sft": "sft", "pt": "pretrain", "rm": "reward", "dpo": "dpo", "kto": "kto"}
 PREFERENCE_LOSSES = {"sigmoid": "dpo", "hinge": "dpo", "ipo": "dpo", "orpo": "orpo", "simpo": "simpo"}
+PROJECTIONS = {
+    "galore": {"target": "all", "proj_type": "std"},
+    "apollo": {"target": "all", "proj_type": "std", "proj": "random", "scale_type": "channel", "scale_front": "False"},
+}
+"""Optimizer -> its settings that lmray has at their default only."""
 _ASSISTANT = "You are a helpful assistant."
 TEMPLATES = {
     "alpaca": ChatFormat(
@@ -123,13 +133,10 @@ MIN_PIXELS = {"qwen2_vl": 56 * 56} | dict.fromkeys(
 
 
 def translate(c: Conversion) -> None:
-    if c.has("train_dataset"):
-        hint = "write the run with `model_name_or_path`, `stage` and `dataset`, or use `lmray new train DATA`"
-        raise ConfigError(c.config.source, "is for LLaMA-Factory's v1 trainer, which is not converted", hint=hint)
     args.translate_model(c)
     if not c.is_on("do_train"):
         c.refuse("do_train", "`do_train: true`; without it LLaMA-Factory does not train")
-    method = _translate_method(c)
+    method = translate_method(c)
     entries = _translate_data(c, method)
     if method == "pretrain":
         c.ignore("template default_system", "plain text has no chat template")
@@ -137,7 +144,7 @@ def translate(c: Conversion) -> None:
         _translate_template(c, entries)
     if any("images" in (entry.definition.get("columns") or {}) for entry in entries):
         _translate_vision(c)
-    _translate_adapter(c)
+    translate_adapter(c)
     args.translate_precision(c, "bfloat16" if c.is_on("pure_bf16") else "auto", "pure_bf16")
     bits = c.get_number("quantization_bit")
     if bits and c.get("quantization_method", "bnb") not in ("bnb", "bitsandbytes"):
@@ -151,15 +158,61 @@ def translate(c: Conversion) -> None:
     is_off = c.is_on("disable_gradient_checkpointing")
     c.put("train.gradient_checkpointing", not is_off, "disable_gradient_checkpointing")
     c.copy({"moe_aux_loss_coef": "train.router_aux_loss_coef"})
+    _translate_projection(c)
+    _translate_backend(c)
+    if c.fields["adapter.name"] == "lora" and not c.has("lora_modules_to_save"):
+        if tokens:
+            c.note("only the new tokens' embeddings are trained; LLaMA-Factory trains all, and the whole output head")
+        elif c.is_on("resize_vocab"):
+            c.refuse("resize_vocab", "`additional_target: embed_tokens,lm_head`, which it implies with LoRA")
 
 
-def _translate_method(c: Conversion) -> str:
+def _translate_projection(c: Conversion) -> None:
+    """GaLore and APOLLO."""
+    names = [name for name in PROJECTIONS if c.is_on(f"use_{name}")]
+    optimizer = {field: value for field, value in c.fields.items() if field.startswith("train.optim.")}
+    if len(names) != 1 or c.fields["adapter.name"] == "lora" or optimizer != {"train.optim.name": "adamw_torch"}:
+        return
+    name = names[0]
+    c.put("train.optim.name", f"{name}_adamw", f"use_{name}")
+    settings = {"rank": "rank", "update_interval": "update_proj_gap", "scale": "scale"}
+    c.copy({f"{name}_{key}": f"train.optim.{field}" for key, field in settings.items()})
+    for key, value in PROJECTIONS[name].items():
+        c.choose(f"{name}_{key}", {value: None}, f"`{value}`, the only one in lmray")
+        c.ignore(f"{name}_{key}", "off, or at its default")
+    if c.is_on(f"{name}_layerwise"):
+        c.put("train.max_grad_norm", args.NO_CLIPPING, f"{name}_layerwise", comment="steps precede the clipping there")
+        c.note("the optimizer steps after the backward pass, not layer by layer, so all gradients are in memory")
+    c.note("the embeddings and the output head are projected too; LLaMA-Factory trains them with plain AdamW")
+    c.note("the optimizer's epsilon is 1e-6, its library's default, instead of 1e-8")
+
+
+def _translate_backend(c: Conversion) -> None:
+    """KTransformers, and Megatron where it only places a model."""
+    adapter = c.fields["adapter.name"]
+    c.open("kt_config")
+    is_plain = c.get_names("lora_target") == ["all"] and not any(
+        map(c.is_on, ("lora_dropout", "use_dora", "pissa_init"))
+    )
+    if c.is_on("use_kt") and adapter == "lora" and is_plain:
+        c.put("adapter.target_parameters", None, "use_kt", comment="the routed experts too")
+        c.note("routed experts are computed on the GPUs, not the CPU, which takes far more GPU memory")
+        c.note("an expert's gate and up projections share one LoRA, as `transformers` fuses them")
+    for key in ("tensor_model_parallel_size", "pipeline_model_parallel_size"):
+        if adapter != "full" and c.get_number(key) > 1:
+            c.refuse(key, "`sharding: fsdp2` instead of Megatron, whose LoRA is on fused layers")
+    if adapter == "full" and c.get_number("expert_model_parallel_size") <= 1:
+        keys = "sequence_parallel use_distributed_optimizer overlap_* *_fusion recompute_* virtual_pipeline_*"
+        c.ignore(keys, "Megatron's placement and kernels")
+
+
+def translate_method(c: Conversion) -> str:
     method = (
         c.choose("stage", STAGES, "`method: grpo` with the reward `model`, or one of " + ", ".join(STAGES)) or "sft"
     )
     c.put("method.name", method, "stage")
     if method in ("dpo", "kto"):
-        c.defaults["disable_dropout"] = True
+        c.defaults.setdefault("disable_dropout", True)
         c.copy({"pref_beta": "method.beta"})
     if method == "kto":
         c.copy({"kto_chosen_weight": "method.desirable_weight", "kto_rejected_weight": "method.undesirable_weight"})
@@ -255,10 +308,10 @@ def _translate_vision(c: Conversion) -> None:
         )
 
 
-def _translate_adapter(c: Conversion) -> None:
+def translate_adapter(c: Conversion) -> None:
     kind = c.choose("finetuning_type", {name: name for name in ("lora", "freeze", "full")}, "`adapter: lora`") or "lora"
     if kind == "lora":
-        c.defaults["lora_alpha"] = 2 * c.get_number("lora_r")
+        c.defaults.setdefault("lora_alpha", 2 * c.get_number("lora_r"))
         args.translate_lora(c, "finetuning_type")
         if (targets := c.get_names("lora_target")) == ["all"]:
             args.translate_all_linear(c, "lora_target")

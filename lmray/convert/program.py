@@ -9,7 +9,7 @@ from lmray.config import Document, decode
 from lmray.config.other_tools import AXOLOTL, LLAMA_FACTORY, LMFLOW, TRL
 from lmray.config.tree import Path_
 from lmray.config.writer import Scaffold
-from lmray.convert import axolotl, distributed, llama_factory, lmflow, training_args, trl
+from lmray.convert import axolotl, distributed, llama_factory, llama_factory_v1, lmflow, training_args, trl
 from lmray.convert.conversion import Conversion
 from lmray.convert.render import format_setting, make_tree, render_job, to_one_line
 from lmray.convert.tool_config import ToolConfig, read_tool_config
@@ -48,7 +48,8 @@ def convert_file(
 
 def convert(config: ToolConfig, *, name: str | None = None, workers: int | None = None) -> Conversion:
     """Accounts for every key of `config`. Raises ConfigError for values that make no valid job."""
-    translator = TRANSLATORS[config.tool]
+    is_v1 = config.tool == LLAMA_FACTORY and "train_dataset" in config.values
+    translator = llama_factory_v1 if is_v1 else TRANSLATORS[config.tool]
     c = Conversion(config, training_args.TABLES | distributed.TABLES | translator.TABLES)
     name = name or _derive_name(config)
     for field, value in (("kind", "train"), ("name", name), ("output.artifact", name)):
@@ -59,6 +60,8 @@ def convert(config: ToolConfig, *, name: str | None = None, workers: int | None 
     distributed.translate_sharding(c)
     if config.tool == TRL:
         trl.translate_rollouts(c)
+    elif is_v1:
+        llama_factory_v1.translate_global_batch(c)
     c.account_for_rest()
     lines: dict[Path_, str] = {tuple(field.split(".")): c.where(keys[0]) for field, keys in c.origins.items() if keys}
     try:
@@ -79,7 +82,7 @@ def _derive_name(config: ToolConfig) -> str:
 def _list_findings(c: Conversion) -> list[str]:
     num_translated = len(c.config.values.keys() - c.no_effect.keys() - c.unsupported.keys())
     counts = f"{num_translated} keys translated, {len(c.no_effect)} of no effect here, {len(c.unsupported)} unsupported"
-    size, steps = (c.get_number(key) for key in ("per_device_train_batch_size", "gradient_accumulation_steps"))
+    size, steps = c.fields["train.per_device_train_batch_size"], c.fields["train.gradient_accumulation_steps"]
     workers = c.fields["resources.workers"]
     return [
         f"read       {c.config.source}: {c.config.tool}, {c.fields['method.name']}; {counts}",

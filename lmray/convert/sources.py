@@ -36,6 +36,14 @@ def locate_datasets(c: Conversion, path: str, name: str, split: str, data_files:
     return [file if os.path.isabs(file) else f"{folder}/{file}" for file in files] or [folder]
 
 
+def count_rows(source: str) -> int | None:
+    """None if `source` cannot be read here."""
+    try:
+        return sum(1 for _ in open_source(source, None, split="train").rows)
+    except DataError:
+        return None
+
+
 def read_first_row(c: Conversion, source: str) -> dict[str, Any] | None:
     """The first row of `source`; None, with a note, if it cannot be read here."""
     try:

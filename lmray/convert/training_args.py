@@ -30,7 +30,7 @@ TABLES = Tables(
         "full_determinism do_train ignore_bias_buffers": "lmray loads, caches and distributes in its own way",
         "use_liger_kernel liger_kernel_config attn_implementation gradient_checkpointing_kwargs torch_compile_* "
         "activation_offloading pad_to_multiple_of": "speed and memory only; lmray chooses its kernels",
-        "fp8 fp8_*": "lmray has no FP8 matmuls",
+        "fp8 fp8_*": "off, or a setting of FP8 matmuls, which lmray does not have",
         "warmup_ratio warmup_steps num_train_epochs max_steps bf16 fp16": "off, or overridden by another key",
     },
     unsupported={
@@ -62,6 +62,7 @@ CONTINUE_ADAPTER = "`lmray artifacts add` for that adapter, then `model.source: 
 KTO_DIFFERENCE = "KTO's KL estimate is taken over the whole step, not over each micro-batch"
 LISA_DIFFERENCE = "LISA resets a layer's optimizer state each time that the layer is sampled"
 TEXT_DIFFERENCE = "a text over `data.max_length` is split into several examples instead of being truncated"
+_PREQUANTIZED = re.compile(r"(?i)(?<![a-z\d])(gptq|awq|aqlm|bnb|nf4|nvfp4|int[48]|[48]bit|w[48]a\d+)(?![a-z\d])")
 PEFT_TARGETS = {
     "gpt-?2": ["c_attn"],
     "pythia|neox|bloom|falcon-(7|40|180)b": ["query_key_value"],
@@ -74,6 +75,8 @@ def translate_training(c: Conversion) -> None:
     """Translates the `train` section and the trackers. The data must be translated first."""
     same = ("per_device_train_batch_size", "gradient_accumulation_steps", "learning_rate", "weight_decay", "seed")
     c.copy({key: f"train.{key}" for key in same})
+    for key in same[:2]:  # numbers, as they are computed with
+        c.fields[f"train.{key}"] = c.get_number(key)
     length = "max_steps" if c.get_number("max_steps") > 0 else "num_train_epochs"
     c.put(f"train.{length}", c.get_number(length), length)
     _translate_schedule(c)
@@ -82,6 +85,7 @@ def translate_training(c: Conversion) -> None:
         norm = c.get_number("max_grad_norm")
         c.put("train.max_grad_norm", norm if norm > 0 else NO_CLIPPING, "max_grad_norm")
     if c.is_on("fp8"):
+        c.put("model.dtype", c.fields["model.dtype"], "fp8")
         c.note("matmuls are computed in `model.dtype`, which is more exact and slower than FP8")
     c.copy({"neftune_noise_alpha": "train.neftune_noise_alpha"})
     c.copy_flags({key: f"train.{key}" for key in ("gradient_checkpointing", "torch_compile", "tf32")})
@@ -119,7 +123,7 @@ def _translate_optimizer(c: Conversion) -> None:
     name = c.choose("optim", OPTIMIZERS, "one of those that `lmray show optim` lists") or "adamw_torch"
     c.put("train.optim.name", name, "optim")
     if c.get("optim") == "adamw_torch_4bit":
-        c.note("AdamW's state has 8 bits instead of 4, and takes twice the memory")
+        c.note("AdamW's state has more than 4 bits, and takes at least twice the memory")
     if "adamw" in name and name != "schedule_free_adamw":
         c.copy({key: f"train.optim.{field}" for key, field in ADAMW_SETTINGS.items()})
     elif name == "lion":
@@ -145,8 +149,9 @@ def _translate_evaluation(c: Conversion) -> None:
 
 def translate_model(c: Conversion) -> None:
     c.put("model.source", c.require("model_name_or_path"), "model_name_or_path")
-    if re.search(r"(?i)gptq|awq|aqlm|bnb-|nvfp4", str(c.get("model_name_or_path"))):
-        c.note("`model.source` seems to be stored quantized, which lmray does not train: name the original model")
+    if _PREQUANTIZED.search(str(c.get("model_name_or_path")).rstrip("/").rpartition("/")[2]):
+        instead = "the original model with `model.quantization: nf4`; by its name, this one is stored quantized"
+        c.refuse("model_name_or_path", instead)
     if c.get("model_revision", "main") != "main":
         c.put("model.revision", str(c.get("model_revision")), "model_revision")
     c.ignore("model_revision", "off, or at its default")
@@ -220,7 +225,7 @@ def translate_all_linear(c: Conversion, *keys: str) -> None:
 
 def translate_full(c: Conversion, *keys: str) -> None:
     c.put("adapter.name", "full", *keys)
-    c.ignore("lora_* use_rslora use_dora loraplus_* peft_*", "LoRA is off")
+    c.ignore("lora_* use_rslora use_dora loraplus_*", "LoRA is off")
     if c.config.tool != TRL:
         c.put("train.router_aux_loss_coef", 0.0, comment="no load-balancing loss for a mixture of experts")
 

@@ -85,7 +85,7 @@ def test_bad_input(cli, write):
         (AXOLOTL + "lora_r: -1", (), "config.yml:13: adapter.r"),
         (AXOLOTL + "a: [", (), "malformed YAML"),
         ("base_model: a/b", (), "`datasets`"),
-        ("model: a/b\ntrain_dataset: c", (), "v1"),
+        ("model: a/b\ntrain_dataset: c", (), "`converter`"),
         ("python raft_align.py --a 1", (), "method: raft"),
         ("trl sft --a 1\ntrl dpo --a 1", (), "2 training commands"),
     ):

@@ -16,6 +16,14 @@ REGISTRY = {
     "photos": {"file_name": "photos.json", "formatting": "sharegpt", "columns": {"images": "images"}},
     "clips": {"file_name": "clips.json", "formatting": "sharegpt", "columns": {"videos": "videos"}},
 }
+V1_DATASETS = {
+    "faq": "path: data/faq.jsonl, converter: alpaca",
+    "half": "path: data/faq.jsonl, converter: alpaca, size: 3",
+    "pairs": "path: data/pairs.jsonl, converter: pair",
+    "native": "path: data/chats.jsonl",
+    "lost": "path: data/lost.jsonl, converter: alpaca, size: 3",
+    "typo": "path: data/faq.jsonl, converter: alpaca, wieght: 2",
+}
 
 
 @pytest.fixture(autouse=True)
@@ -30,6 +38,8 @@ def _project(tmp_path, monkeypatch):
     write_jsonl(data / "text.jsonl", [{"text": "a"}])
     write_jsonl(data / "strings.jsonl", [{"prompt": "a", "completion": "b"}])
     write_jsonl(data / "pairs.jsonl", [{"prompt": TURNS[:1], "chosen": TURNS[1:], "rejected": TURNS[1:]}])
+    for name, entry in V1_DATASETS.items():
+        (data / f"{name}.yaml").write_text(f"mine: {{source: local, {entry}}}")
     (data / "lmflow.json").write_text(json.dumps({"type": "conversation", "instances": [{"messages": TURNS}]}))
 
 

@@ -7,11 +7,15 @@ import pytest
 
 from lmray.config import dump
 from lmray.config.tree import get_value
+from lmray.convert.program import convert_file
 from lmray.errors import ConfigError
 
 FACTORY = "model_name_or_path: owner/llama\ndo_train: true\ndataset: faq\n"
+V1 = "model: Qwen/Qwen3-0.6B\ntrain_dataset: data/half.yaml\n"
+FULL = FACTORY + "finetuning_type: full\n"
 AXOLOTL = "base_model: owner/llama\nlearning_rate: 2e-4\n"
 ALPACA = AXOLOTL + "datasets: [{path: data/faq.jsonl, type: alpaca}]\n"
+SIMPO = AXOLOTL + "rl: simpo\ndatasets: [{path: a/b, type: chat_template.argilla_chat}]\n"
 TRL = "model_name_or_path: owner/llama\n"
 LMFLOW = "python examples/finetune.py --model_name_or_path owner/llama --dataset_path data/lmflow.json "
 
@@ -46,6 +50,28 @@ CASES = {
     FACTORY + "lr_scheduler_type: cosine_with_min_lr\nlr_scheduler_kwargs: {min_lr: 2.5e-5}\nwarmup_steps: 7": (
         "train.lr_scheduler_type.min_lr_rate=0.5 train.warmup_steps=7"
     ),
+    FULL + "use_galore: true\ngalore_layerwise: true\ngalore_update_interval: 50": "train.optim.name=galore_adamw "
+    "train.optim.rank=16 train.optim.scale=2 train.optim.update_proj_gap=50 train.max_grad_norm=1e9",
+    FULL + "use_apollo: true\napollo_scale_front: false": "train.optim.scale=32 train.max_grad_norm=1",
+    FACTORY + "use_kt: true\nkt_config: {kt_expert_weight_format: bf16}": "adapter.target_parameters=null",
+    FULL + "ray_num_workers: 16\ntensor_model_parallel_size: 4\npipeline_model_parallel_size: 2\n"
+    "sequence_parallel: true": "resources.workers=2",
+    V1: "adapter.name=full train.learning_rate=1e-4 train.lr_scheduler_type.name=constant train.weight_decay=0.01 "
+    "data.train.0.weight=0.5 model.chat_template_kwargs.enable_thinking=false model.dtype=float32 "
+    "model.split_special_tokens=true train.gradient_checkpointing=true",
+    V1 + "dp_size: 2\ncp_size: 2\nglobal_batch_size: 12\nmicro_batch_size: 2\n"
+    "dist_config: {name: fsdp2, offload_params: true}\nbatching_strategy: dynamic_padding_free": "resources.workers=2 "
+    "train.gradient_accumulation_steps=3 sharding.cpu_offload=true model.dtype=bfloat16 data.packing=true",
+    V1 + "train_dataset: data/pairs.yaml\npeft_config: {name: lora, r: 4}\nquant_config: {name: bnb}": (
+        "method.name=dpo adapter.r=4 adapter.lora_alpha=16 adapter.lora_dropout=0.05 model.quantization=nf4"
+    ),
+    V1 + "peft_config: {name: freeze, freeze_trainable_layers: 3, freeze_trainable_modules: all}": "adapter.last_n=3",
+    SIMPO + "cpo_alpha: 0": "method.name=simpo method.beta=0.1 method.gamma=0.5",
+    ALPACA
+    + "batch_size: 8\nmicro_batch_size: 2\nfp16: true": "train.gradient_accumulation_steps=4 model.dtype=float16",
+    ALPACA + "dp_shard_size: 2\nexpert_parallel_size: 2\ncontext_parallel_size: 2": "resources.workers=4",
+    ALPACA + "adapter: lora\npeft: {loftq_config: {loftq_bits: 4}}": "adapter.init_lora_weights=loftq",
+    ALPACA + "unfrozen_parameters: ['blocks.[0-7].']": 'adapter.train_layers=["blocks.[0-7].*"]',
     ALPACA: "adapter.name=full adapter.master_weights=never model.chat_template=alpaca data.max_length=512 "
     "data.over_long=drop train.per_device_train_batch_size=1 train.lr_scheduler_type.name=cosine "
     "train.warmup_ratio=0.03 train.num_train_epochs=1 data.mask_after_eos=true",
@@ -104,6 +130,23 @@ REFUSED = {
     FACTORY + "deepspeed: missing.json": "deepspeed",
     FACTORY + "optim: sgd\nadam_beta1: 0.8": "adam_beta1",
     FACTORY + "early_stopping_steps: 3": "early_stopping_steps",
+    FACTORY + "model_name_or_path: owner/llama-AWQ": "model_name_or_path",
+    FACTORY + "resize_vocab: true": "resize_vocab",
+    FACTORY + "use_galore: true": "use_galore",
+    FULL + "use_galore: true\nadam_beta2: 0.9": "use_galore",
+    FULL + "use_apollo: true\napollo_scale_type: tensor": "apollo_scale_type",
+    FACTORY + "use_kt: true\nlora_dropout: 0.1": "use_kt",
+    FACTORY + "use_kt: true\nkt_weight_path: int8": "kt_weight_path",
+    FACTORY + "use_distributed_optimizer: true": "use_distributed_optimizer",
+    **{V1 + f"train_dataset: data/{name}.yaml": "train_dataset" for name in ("native", "lost", "typo")},
+    FACTORY + "tensor_model_parallel_size: 2": "tensor_model_parallel_size",
+    V1 + "batching_strategy: dynamic_batching": "batching_strategy",
+    V1 + "micro_batch_size: 2\nglobal_batch_size: 3": "global_batch_size",
+    V1 + "peft_config: lora": "peft_config",
+    V1 + "peft_config: {name: freeze, unheard_of: 1}": "peft_config.unheard_of",
+    SIMPO: "cpo_alpha",
+    AXOLOTL + "rl: orpo\norpo_alpha: 0.2\ndatasets: [{path: a/b, type: chat_template.argilla}]": "rl",
+    ALPACA + "batch_size: 8\ngradient_accumulation_steps: 2": "batch_size",
     ALPACA + "plugins: [own.Plugin]": "plugins",
     ALPACA + "unfrozen_parameters: ['layers.1[0-9]+']": "unfrozen_parameters",
     ALPACA + "adapter: lora\nlora_target_linear: true\nlora_target_modules: [lm_head]": "lora_target_modules",
@@ -140,6 +183,25 @@ def test_a_key_that_changes_what_is_learned_is_refused_unless_forced(convert, co
     refused, _ = caught.value.problems
     assert refused.found.startswith(f"`{REFUSED[config]}") and "nearest" in (refused.hint or "")
     assert f"#   {REFUSED[config]}" in convert(config, force=True)[1].partition("UNSUPPORTED")[2]
+
+
+@pytest.mark.parametrize(
+    ("config", "fact"),
+    [
+        (ALPACA + "fp8: true", "FP8"),
+        (ALPACA + "optimizer: adamw_torch_4bit", "4 bits"),
+        (FULL + "use_galore: true", "embeddings"),
+        (FACTORY + "add_tokens: <a>", "new tokens"),
+    ],
+    ids=lambda value: value[-12:],
+)
+def test_an_inexact_translation_is_stated_in_the_job_and_in_the_findings(convert, config, fact):
+    assert fact in convert(config)[1].partition("Differences")[2].partition("No effect")[0]
+    assert any(line.startswith("differs") and fact in line for line in convert_file("config.yaml").findings)
+
+
+def test_gpus_that_share_a_batch_become_one_worker(convert):
+    assert convert(ALPACA + "context_parallel_size: 4", workers=8)[0].resources.workers.max == 2
 
 
 def test_a_deepspeed_file_beside_the_tool_sets_stage_offloading_and_clipping(convert):

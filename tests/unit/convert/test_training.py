@@ -69,6 +69,26 @@ def test_axolotl_alpaca_prompts(convert, tiny_model):
     assert with_input.endswith("request.\n\n### Instruction:\nsay 1\n\n### Input:\nnow\n\n### Response:\n" + supervised)
 
 
+def test_axolotl_alpaca_prompts_in_the_chat_style(convert, tiny_model):
+    config = f"base_model: {tiny_model}\nlearning_rate: 1e-3\ndatasets: [{{path: data/faq.jsonl, type: 'alpaca:chat'}}]"
+    job, _ = convert(config + "\nsequence_len: 256")
+    task = "SYSTEM: Below is an instruction that describes a task"
+    rest = ". Write a response that appropriately completes the request.\nUSER: say "
+    assert decode(job, 0) == (f"{task}{rest}0\nASSISTANT:0<|im_end|>", "0<|im_end|>")
+    paired = ", paired with an input that provides further context"
+    assert decode(job, 1) == (f"{task}{paired}{rest}1\nnow\nASSISTANT:1<|im_end|>", "1<|im_end|>")
+
+
+def test_llama_factory_v1_joins_instruction_and_input_and_supervises_a_pair_s_last_turn(convert, tiny_model):
+    config = f"model: {tiny_model}\ncutoff_len: 256\ntrain_dataset: data/"
+    text, supervised = decode(convert(config + "faq.yaml")[0], 1)
+    assert "say 1now" in text and supervised == "1<|im_end|>\n"
+    turns = [{"role": role, "content": text} for role, text in zip(("user", "assistant") * 2, "abcd", strict=True)]
+    rejected = [*turns[:3], {"role": "assistant", "content": "e"}]
+    write_jsonl(Path("data/pairs.jsonl"), [{"chosen": turns, "rejected": rejected}])
+    assert decode(convert(config + "pairs.yaml")[0], 1)[1] == "e<|im_end|>\n"
+
+
 def test_trl_transcripts_stay_as_they_are(convert, tiny_model):
     prompt = "\n\nHuman: a\n\nAssistant: b\n\nHuman: c\n\nAssistant:"
     write_jsonl(Path("hh.jsonl"), [{"chosen": f"{prompt} d", "rejected": f"{prompt} e"}])
