@@ -167,10 +167,13 @@ def _find_hidden_ids(tokenizer: PreTrainedTokenizerBase, markers: Collection[str
     return hidden - kept if kept else hidden
 
 
+def _overrides_decode(cls: type[TokenizersBackend]) -> bool:
+    return (cls.decode, cls._decode) != (TokenizersBackend.decode, TokenizersBackend._decode)
+
+
 def _make_decoder(tokenizer: PreTrainedTokenizerBase, hidden: Collection[int] = ()) -> Callable[[list[int]], str]:
-    own = type(tokenizer).decode, type(tokenizer)._decode
-    if isinstance(tokenizer, TokenizersBackend) and own == (TokenizersBackend.decode, TokenizersBackend._decode):
-        decode = tokenizer.backend_tokenizer.decode  # what these two call, after converting their arguments
+    if isinstance(tokenizer, TokenizersBackend) and not _overrides_decode(type(tokenizer)):
+        decode = tokenizer.backend_tokenizer.decode  # what `decode` calls, after converting its arguments
         return lambda ids: decode([token_id for token_id in ids if token_id not in hidden], skip_special_tokens=False)
     options = {"skip_special_tokens": False, "clean_up_tokenization_spaces": False}
     return lambda ids: str(tokenizer.decode([token_id for token_id in ids if token_id not in hidden], **options))

@@ -28,6 +28,12 @@ def place(tiny_model, tmp_path_factory):
     return root, make
 
 
+def list_files(root) -> list[str]:
+    """Without the audit log, whose entry is written after its change: a kill between the two leaves none."""
+    names = (path.relative_to(root).as_posix() for path in root.rglob("*"))
+    return sorted(name for name in names if not name.startswith("store/audit"))
+
+
 def one_of_each(seen: list[tuple[str, str]], count: int) -> list[int]:
     """Indices of the first and the last operation of each kind, thinned evenly to `count`."""
     first = {kind: number for number, kind in reversed(list(enumerate(seen, 1)))}
@@ -47,7 +53,7 @@ def test_a_kill_at_any_write_loses_nothing_and_leaves_nothing(place, beside, cou
     root = root / turn
     whole, run = make(f"{turn}/whole", beside=beside)
     seen = file_operations(root / "whole", run)
-    expected = sorted(path.relative_to(root / "whole").as_posix() for path in (root / "whole").rglob("*"))
+    expected = list_files(root / "whole")
     kills = one_of_each(seen, count)
     assert len(kills) == count, "few operations were heard: the test says little"
     for kill in kills:
@@ -59,6 +65,5 @@ def test_a_kill_at_any_write_loses_nothing_and_leaves_nothing(place, beside, cou
         folder = run_folder(job)
         assert curve(job) == pytest.approx(curve(whole), abs=1e-6), what
         assert [event["step"] for event in read_events(folder / "events.jsonl")] == [1, 2, 3], what
-        left = sorted(path.relative_to(root / f"kill{kill}").as_posix() for path in (root / f"kill{kill}").rglob("*"))
-        assert left == expected, what
+        assert list_files(root / f"kill{kill}") == expected, what
         assert len(Artifacts(open_store(job.storage)).versions("kept")) == 1, what

@@ -30,8 +30,8 @@ LONG_S = 60.0
 
 def own_threads() -> list[str]:
     """The trainer's threads; a gateway from an earlier test may have left others."""
-    found = [one.name for one in threading.enumerate() if one.name.startswith("lmray-")]
-    return [name for name in found if not name.startswith("lmray-tokenize")]
+    prefixes = tuple(f"lmray-{name}" for name in ("feed", "commit", "watchdog", "lease", "copy"))
+    return [one.name for one in threading.enumerate() if one.name.startswith(prefixes)]
 
 
 def test_next_item_loads_while_the_caller_has_the_current_one():

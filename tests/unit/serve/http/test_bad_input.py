@@ -344,13 +344,13 @@ def test_decoder_failure_ends_the_response_without_the_text(tokenizer, ids, monk
     app = make_app(FakeBackend(ids("abc")), tokenizer, GatewaySettings("tiny", MAX_LENGTH))
     said: list[Any] = []
 
-    def fail(self, token_ids, **options):
+    def fail(token_ids):
         said.append(token_ids)
         if len(said) > 1:
             raise ValueError(MARKER)
         return "a"
 
-    monkeypatch.setattr(type(tokenizer), "decode", fail)
+    monkeypatch.setattr("lmray.serve.protocol.completion._make_decoder", lambda *_: fail)
     body = {**VALID["/v1/chat/completions"], "stream": stream}
     response = asyncio.run(post(app, json.dumps(body).encode()))
     assert response.status_code == (200 if stream else 500)
