@@ -47,7 +47,8 @@ IN_TWO := --numprocesses 2 --dist loadscope --no-loadscope-reorder
 GROUP := $(BIN)/python -m pytest -m "not gpu" --group=
 ON_NEWEST_RAY := PYTHONPATH=$(CURDIR)/.venv/ray-$(NEWEST_RAY) $(BIN)/python -m pytest -m "not gpu and not slow"
 TEST_GROUPS := test-unit test-distributed test-train test-resume test-jobs test-pipelines test-tune test-serve \
-  test-updates test-load test-e2e test-chaos test-nodes test-federated test-cluster test-newest-ray
+  test-endpoints test-api test-updates test-load test-e2e test-chaos test-nodes test-federated test-cluster \
+  test-newest-ray
 
 .PHONY: help venv demo test $(TEST_GROUPS) test-full test-gpu llama-cpp dashboards lint
 
@@ -89,6 +90,12 @@ test-tune: $(READY)  ## sweeps on Ray Tune
 
 test-serve: $(READY)  ## Ray Serve: failing replicas, scale to zero, merged models
 	@$(GROUP)serve
+
+test-endpoints: $(READY)  ## several endpoints, base models and gateways on one cluster
+	@$(GROUP)endpoints
+
+test-api: $(READY)  ## the fine-tuning API with OpenAI's client and DSPy
+	@$(GROUP)api
 
 test-updates: $(READY)  ## rolling updates of an endpoint that fail
 	@$(GROUP)updates

@@ -9,6 +9,8 @@ GROUPS = {
     "nodes": ("e2e/test_cluster_chaos.py",),
     "updates": ("e2e/test_load.py::test_failed_update",),
     "load": ("e2e/test_load.py", "e2e/test_client_libraries.py"),
+    "endpoints": ("on_ray/serve/test_remote.py", "on_ray/serve/test_scale_out.py"),
+    "api": ("e2e/test_fine_tuning_api.py",),
     "serve": ("on_ray/serve/",),
     "tune": ("on_ray/tune/", "e2e/test_sweep.py"),
     "pipelines": tuple(f"on_ray/jobs/test_submission.py::test_{name}" for name in ("pipeline", "failed_gate")),
