@@ -54,6 +54,7 @@ def make_console_job(
 ) -> ServeJob:
     """The serving job for `models`, each on a GPU if there is one for each. Raises ConfigError."""
     from lmray.config import Document, with_overrides
+    from lmray.config.plugins import allow_plugins
     from lmray.job import decode_job
 
     entries = [{"name": _derive_name(source), "model": {"source": source}} for source in dict.fromkeys(models)]
@@ -67,7 +68,8 @@ def make_console_job(
         "fine_tuning": {},
         "storage": store,
     }
-    return decode_job(with_overrides(Document("lmray ui", tree), overrides))
+    with allow_plugins():  # the overrides are the user's own
+        return decode_job(with_overrides(Document("lmray ui", tree), overrides))
 
 
 def get_url(job: ServeJob) -> str:

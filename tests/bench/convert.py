@@ -1,6 +1,6 @@
 """Counts how many of the other tools' own example configs `lmray new from` converts, and why the rest fails.
 
-    lmray bench convert -- --llama-factory FOLDER --axolotl FOLDER --trl FOLDER --lmflow FOLDER
+    lmray bench convert --llama-factory FOLDER --axolotl FOLDER --trl FOLDER --lmflow FOLDER
 
 Each FOLDER is a checkout of that tool's repository. An example counts if it trains a text or image model by SFT,
 pre-training, DPO, KTO, reward modeling or GRPO. It passes if it converts without `--force` and its job file decodes. No
@@ -86,8 +86,8 @@ def count(paths: list[Path], scratch: Path) -> None:
 def main() -> None:
     os.environ["HF_HUB_OFFLINE"] = "1"
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    for tool in TOOLS:
-        parser.add_argument(f"--{tool.replace('_', '-')}", type=Path, metavar="FOLDER")
+    for option in ("--llama-factory", "--axolotl", "--trl", "--lmflow"):
+        parser.add_argument(option, type=Path, metavar="FOLDER")
     roots = {tool: root for tool, root in vars(parser.parse_args()).items() if root}
     with tempfile.TemporaryDirectory() as scratch:
         for tool, root in roots.items():
