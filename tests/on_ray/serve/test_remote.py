@@ -157,4 +157,5 @@ def test_two_endpoints_are_updated_and_stopped_independently_and_outlive_their_d
     assert list_endpoints(head.url) == [] and httpx.get(f"{url_a}/theirs", timeout=60).text == "theirs"
     assert all(job.status.is_terminal() for job in list_jobs(head.url))
     actions = [entry.action for entry in AuditLog(open_store(job_b.storage)).read() if entry.target == "b"]
-    assert actions == ["endpoint.start", "endpoint.update", "endpoint.update", "endpoint.stop"]
+    changes = [action for action in actions if action != "usage.close"]  # of each gateway that stopped
+    assert changes == ["endpoint.start", "endpoint.update", "endpoint.update", "endpoint.stop"]
