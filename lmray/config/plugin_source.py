@@ -10,6 +10,7 @@ import hashlib
 import sys
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from functools import cache
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, resolve_name
 from itertools import accumulate
@@ -64,6 +65,15 @@ def follow_imports(first: ModuleSpec, folders: Collection[Path]) -> list[ModuleS
                 found[spec.name] = spec
                 waiting.append(spec)
     return [found[name] for name in sorted(found)]
+
+
+@cache
+def imports_plugin_api(cls: type) -> bool:
+    """Whether the module of `cls`, or that of one of its base classes outside lmray, imports `lmray.plugins`."""
+    modules = {base.__module__ for base in cls.__mro__ if not base.__module__.startswith(("lmray.", "pydantic."))}
+    files = [Path(file) for name in modules if (file := getattr(sys.modules.get(name), "__file__", None))]
+    names = (name for file in files if file.is_file() for name in _list_imports(PurePath(file.name), file))
+    return any(f"{name}.".startswith("lmray.plugins.") for name in names)
 
 
 def _list_imports(place: PurePath, file: Path) -> Iterator[str]:

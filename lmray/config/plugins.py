@@ -22,7 +22,7 @@ from typing import Any, Literal
 
 from lmray.components import PLUGIN_TYPES, ComponentType
 from lmray.config.places import list_job_folders
-from lmray.config.plugin_source import find_source, follow_imports, get_root, hash_sources
+from lmray.config.plugin_source import find_source, follow_imports, get_root, hash_sources, imports_plugin_api
 from lmray.errors import ConfigError, did_you_mean
 from lmray.logs import get_logger
 
@@ -143,8 +143,9 @@ def load_components(kind: ComponentType) -> dict[str, type]:
 
 
 def get_plugin(cls: type) -> Plugin | None:
-    """The plug-in that `cls` is. None for a built-in class, and for one that no other process could import."""
-    if cls not in _PLUGINS and not cls.__module__.startswith("lmray.") and (kind := _find_type(cls)):
+    """The plug-in that `cls` is. None for a built-in class, for one that no other process could import, and for a plain
+    subclass: one that no job has named and that does not use `lmray.plugins`, whose stored runs have no digest."""
+    if cls not in _PLUGINS and imports_plugin_api(cls) and (kind := _find_type(cls)):
         _register(kind, cls)
     return _PLUGINS.get(cls)
 
@@ -188,7 +189,9 @@ def _import_plugin(kind: ComponentType, name: str, entry: EntryPoint | None) -> 
     if problem := _find_problem(kind, cls):
         raise ConfigError(kind.label, f"the plug-in `{name}` {problem[0]}", hint=problem[1])
     if not cls.__module__.startswith("lmray."):
-        if get_plugin(cls) is None:
+        if cls not in _PLUGINS:
+            _register(kind, cls)
+        if cls not in _PLUGINS:
             hint = "define it with `class` at the top level of a module"
             raise ConfigError(kind.label, f"the plug-in `{name}` cannot be imported by workers", hint=hint)
         _CLASSES[kind.group, name] = cls

@@ -36,6 +36,20 @@ def test_a_class_has_one_name_however_it_is_reached(load, site):
     assert load("method=focal:Focal").method.name == "focal:Focal"
 
 
+def test_a_plain_subclass_from_python_keeps_its_released_name_and_run_key(load, workdir):
+    source = "from lmray.methods.sft import Sft\nfrom lmray.tasks.base import Task\n"
+    (workdir / "mine.py").write_text(f"{source}class Loss(Sft): ...\nclass Polite(Task): ...\n", encoding="utf-8")
+    (workdir / "sharper.py").write_text("import focal\nclass Sharper(focal.Focal): ...\n", encoding="utf-8")
+    sys.path.append(str(workdir))
+    mine, plain = __import__("mine"), load()
+    job = type(plain)(**dict(plain) | {"method": mine.Loss(), "evaluate": {"tasks": [mine.Polite()]}})
+    key, expected = dump_for_run_key(job), dump_for_run_key(plain)
+    assert key["method"] == expected["method"] | {"name": "mine"} and key["evaluate"]["tasks"] == [{"name": "mine"}]
+    assert not job.list_plugins() and pickle.loads(pickle.dumps(job)) == job
+    assert "plugin_digest" in dump(__import__("sharper").Sharper()), "its base class imports lmray.plugins"
+    assert "plugin_digest" in dump(load("method=mine:Loss").method), "a job names it"
+
+
 def test_a_module_is_found_beside_the_job_file(load, workdir, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     job = lmray.load(workdir / "job.yaml", "method=focal:Focal")
