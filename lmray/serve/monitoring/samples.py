@@ -115,21 +115,25 @@ class CompletionScorer:
 
 
 class SampleStore:
-    """A ring buffer of at most `limit` prompts and completions in the store."""
+    """A ring buffer of at most `limit` prompts and completions in the store, shared by all gateways."""
 
     def __init__(self, store: Store, endpoint: str, limit: int, filters: Sequence[TextFilter] = ()):
         """Text that the completion `filters` remove is not stored either."""
         self._store, self._folder, self._limit = store, f"endpoints/{endpoint}/samples", limit
         self._filters = select_completion_filters(filters)
-        self._slot: int | None = None
+        self._cursor = f"endpoints/{endpoint}/next-sample"
 
     def save(self, record: dict[str, Any]) -> None:
         """Raises OSError."""
-        if self._slot is None:
-            self._slot = self._find_oldest()
         content = (json.dumps({**record, "answer": self._filter(record["answer"])}, ensure_ascii=False) + "\n").encode()
-        self._store.put(self._key(self._slot), content)
-        self._slot = (self._slot + 1) % self._limit
+        self._store.put(self._key(self._claim_slot()), content)
+
+    def _claim_slot(self) -> int:
+        while True:
+            stored = self._store.get(self._cursor)
+            slot = int(stored) if stored and stored.isdigit() and int(stored) < self._limit else self._find_oldest()
+            if self._store.compare_and_swap(self._cursor, stored, b"%d" % ((slot + 1) % self._limit)):
+                return slot
 
     def _filter(self, completion: str) -> str:
         """The filtered completion; tool calls are filtered after parsing."""

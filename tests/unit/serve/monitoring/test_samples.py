@@ -264,11 +264,22 @@ def test_retention(place, tmp_path, tokenizer, ids, retention):
         assert set(kept[0]["scores"]) == {"length", "refusal", "log_perplexity"}
 
 
-def test_retention_resumes_after_a_restart(tmp_path):
+def test_gateways_do_not_overwrite_each_others_samples(tmp_path):
+    gateways = [SampleStore(FileStore(tmp_path), "endpoint", 6) for _ in range(2)]
+    for turn in range(8):
+        gateways[turn % 2].save({"turn": turn, "answer": ""})
+    turns = [json.loads(path.read_text())["turn"] for path in sorted(tmp_path.glob("endpoints/endpoint/samples/*"))]
+    assert turns == [6, 7, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize("has_cursor", [True, False])  # released stores have none
+def test_retention_resumes_after_a_restart(tmp_path, has_cursor):
     store = FileStore(tmp_path)
     first = SampleStore(store, "endpoint", 3)
     for turn in range(4):
         first.save({"turn": turn, "answer": ""})
+    if not has_cursor:
+        store.remove("endpoints/endpoint/next-sample")
     again = SampleStore(store, "endpoint", 3)
     again.save({"turn": 4, "answer": ""})
     turns = [json.loads(path.read_text())["turn"] for path in sorted(tmp_path.glob("endpoints/endpoint/samples/*"))]
