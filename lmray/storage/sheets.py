@@ -15,10 +15,10 @@ def format_csv(rows: Iterable[Iterable[object]]) -> str:
     would take it for a formula."""
     sheet = io.StringIO()
     writer = csv.writer(sheet, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC)
-    writer.writerows(map(_escape_formula, row) for row in rows)
+    writer.writerows(map(escape_formula, row) for row in rows)
     return sheet.getvalue()
 
 
-def _escape_formula(cell: object) -> object:
+def escape_formula(cell: object) -> object:
     is_formula = isinstance(cell, str) and (cell.startswith(("\t", "\r")) or cell.lstrip().startswith(FORMULA_STARTS))
     return f"'{cell}" if is_formula else cell

@@ -18,6 +18,7 @@ from lmray.errors import LmrayError
 from lmray.job import SweepJob
 from lmray.logs import get_logger
 from lmray.storage.files import write_atomic, write_json
+from lmray.storage.sheets import escape_formula
 from lmray.sweep.baseline import find_baseline
 from lmray.sweep.formatting import format_value, tabulate_trials
 from lmray.sweep.jobs import make_best_job
@@ -72,8 +73,7 @@ def format_csv(job: SweepJob, trials: Sequence[Trial]) -> str:
 def _to_cell(value: Any) -> Any:
     if isinstance(value, int | float) or value is None:
         return "" if value is None else value
-    text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-    return f"'{text}" if text[:1] in "=+-@\t\r" and text else text
+    return escape_formula(value if isinstance(value, str) else json.dumps(value, ensure_ascii=False))
 
 
 def log_table(job: SweepJob, trials: Sequence[Trial]) -> None:
