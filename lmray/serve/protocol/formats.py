@@ -149,7 +149,7 @@ class ChatFormat:
         ids = tokenize(messages, tools)
         if tools and tokenize(messages) == ids:
             hint = "remove them, or serve a model that was trained to call functions"
-            raise RequestError("tools", "the model's chat template does not support them", hint=hint)
+            raise RequestError("tools", "the model's chat template has no place for tool definitions", hint=hint)
         if tools and self._own_format is None and self.request.tool_choice == "auto":
             hint = 'send `tool_choice: "required"` or name a function, which constrains the output to a known format'
             hint += "; or remove `strict`" if get_tool_format(self._tokenizer) else ""
@@ -157,7 +157,7 @@ class ChatFormat:
             raise RequestError("tools", problem, hint=hint)
         without_calls: Messages = [{key: turn[key] for key in turn if key != "tool_calls"} for turn in messages]
         if without_calls != messages and tokenize(without_calls, tools) == ids:
-            raise RequestError("messages", "the model's chat template does not support `tool_calls`")
+            raise RequestError("messages", "the model's chat template has no place for `tool_calls`")
         first_calls = [
             turn | {"tool_calls": turn["tool_calls"][:1]} if "tool_calls" in turn else turn for turn in messages
         ]
