@@ -29,6 +29,8 @@ from tests.unit.serve.stored_jobs import keep_version, make_job
 
 NUM_REQUESTS, NUM_REPORTS, NUM_CLIENTS, NUM_KEYS, NUM_TOKENS = 100_000, 10, 64, 8, 2
 NUM_SYNCS = 200
+PADDING = " " * 256
+"""To the tiny tokenizer a prompt is one word. `tokenizers` would cache 10,000 shorter ones per thread, 7 MiB."""
 LIMITS = {"requests_per_minute": 10**6, "max_concurrent_requests": 1000, "tokens_per_day": 10**10}
 
 
@@ -64,7 +66,7 @@ def _build_app(root: Path) -> Any:
     job = make_job(root, ("adapter",), **changes)
     Artifacts(open_store(job.storage)).promote(keep_version(root, "adapter", seed=2), "staging")
     keep_version(root, "adapter", seed=3)
-    return build_gateway_app(prepare_endpoint(job), InstantReplicas(), {}, max_length=256, max_concurrent=4)
+    return build_gateway_app(prepare_endpoint(job), InstantReplicas(), {}, max_length=512, max_concurrent=4)
 
 
 async def _ask_many(app: Any) -> list[tuple[float, int]]:
@@ -89,7 +91,7 @@ async def _ask(app: Any, number: int) -> int:
     """The status of one request. A third of them stream, a fifth are chats; every 30th client leaves after a chunk."""
     path, prompt = "/v1/completions", {"prompt": [67, 68, 69]}
     if number % 5 == 0:
-        path, prompt = "/v1/chat/completions", {"messages": [{"role": "user", "content": f"Say {number}."}]}
+        path, prompt = "/v1/chat/completions", {"messages": [{"role": "user", "content": f"Say {number}.{PADDING}"}]}
     body = {"model": "adapter", "stream": number % 3 == 0, **prompt}
     inbox, statuses = asyncio.Queue[dict[str, Any]](), []
     inbox.put_nowait({"type": "http.request", "body": json.dumps(body).encode()})
