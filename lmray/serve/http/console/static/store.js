@@ -40,8 +40,8 @@ export async function runsView(context, list) {
     run.kind || "–",
     badge(run.state, TONES[run.state]),
     metric(run.metrics["eval.loss"]),
-    bytes(run.num_bytes),
-    when(run.time),
+    h("td.nowrap", bytes(run.num_bytes)),
+    h("td.nowrap", when(run.time)),
   ]);
   const example = ["Start one on the command line, as with ", h("code", `lmray run configs/${kind}/demo.yaml`)];
   return [
