@@ -175,6 +175,23 @@ def test_job_is_queued_paused_killed_and_finishes_once(studio):
     )
 
 
+def test_ctrl_c_saves_a_running_job_which_resumes_with_the_endpoint(studio):
+    jobs, data = studio.client.fine_tuning.jobs, to_jsonl(chat_rows(40))
+    file, settings = studio.client.files.create(file=data, purpose="fine-tune"), {"n_epochs": 50, "batch_size": 1}
+    id = jobs.create(model="tiny", training_file=file.id, hyperparameters=settings).id
+    studio.await_job(id, lambda job: job.lmray["step"], "the first step")
+    os.killpg(studio.process.pid, signal.SIGINT)  # as a terminal does
+    process, studio.process = studio.process, None
+    process.wait(120)
+    run = studio.store / "runs" / id
+    stopped_at = [*read_events(run / "events.jsonl")][-1]["step"]
+    assert "saving 1 unfinished job(s)" in studio.log.read_text(encoding="utf-8")
+    studio.start(*RESERVED)
+    studio.await_job(id, lambda job: job.lmray["step"] > stopped_at, "a later step")
+    assert [attempt.after_step for attempt in read_attempts(run)] == [0, stopped_at]
+    jobs.cancel(id)
+
+
 @pytest.fixture
 def dspy_python(tmp_path) -> str:
     """An interpreter with DSPy: LMRAY_DSPY_PYTHON, else that of a new environment."""

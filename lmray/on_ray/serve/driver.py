@@ -60,12 +60,15 @@ class _Orders:
 def serve(job: ServeJob, *, again: Callable[[], Job]) -> Result:
     """Serves until it is told to stop, then stops the endpoint. SIGUSR1 updates it to the result of `again`."""
     started, process, orders = time.monotonic(), SupervisedProcess.current, _Orders(job.name)
+    is_local = not joins_existing_cluster()
     # On an existing cluster the endpoint may be running already, and then needs no preflight.
-    with nullcontext() if joins_existing_cluster() else start_preflight(job, is_running=False) as plan:
+    with start_preflight(job, is_running=False) if is_local else nullcontext() as plan:
         if process is not None:
             process.finish_imports()
         with connect_ray(job):
             details = _serve_until_stopped(job, plan, again, orders)
+            if is_local and job.fine_tuning is not None:  # after the gateways, which would submit them again
+                import_module("lmray.on_ray.jobs.local_stop").stop_local_jobs()
     # Ray would list the job as failed if it exited like an interrupted one, and KubeRay would start it again.
     status = "succeeded" if any(orders.stoppers) else "stopped"
     return Result(status, run="", seconds=time.monotonic() - started, details=details)

@@ -1,0 +1,31 @@
+"""Stops the fine-tuning API's jobs on a local Ray that is about to end, and would kill them.
+
+Without the Jobs API: Ctrl-C in a terminal also reaches the dashboard that serves it, and ends it.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import suppress
+
+import psutil
+
+from lmray.logs import get_logger
+from lmray.on_ray.jobs.submission import STOP_WAIT_S
+
+PROGRAMS = "lmray.api_jobs."
+logger = get_logger(__name__)
+
+
+def stop_local_jobs() -> None:
+    """Sends SIGTERM to the process group of each job below this process, as Ray does, and waits until it has saved."""
+    jobs = []
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error, ProcessLookupError):
+            if " ".join(process.cmdline()[1:3]).startswith(f"-m {PROGRAMS}") and os.getpgid(process.pid) == process.pid:
+                os.killpg(process.pid, signal.SIGTERM)
+                jobs.append(process)
+    if jobs:
+        logger.info("saving %d unfinished job(s), which resume when the endpoint starts again", len(jobs))
+        psutil.wait_procs(jobs, timeout=STOP_WAIT_S)
