@@ -11,10 +11,12 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from lmray.audit.log import AuditLog
 from lmray.errors import RemoteError
 from lmray.job import ServeJob
 from lmray.on_ray.serve.endpoint import serve
 from lmray.scheduling.autoscaling import PRESETS
+from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_model_folder
 from lmray.testing.waiting import wait_until
 from tests.on_ray.endpoints import Load, ask, kill_replica, replica_actors, resident_by_process, resident_bytes
@@ -99,3 +101,7 @@ def test_failed_update_leaves_the_endpoint_unchanged(ray_cluster, tmp_path, cpus
         service.update(job.changed({"adapters": []}))
         with pytest.raises(openai.NotFoundError):
             ask(service.url, NAMES[:1])
+    actions = [entry.action for entry in AuditLog(open_store(job.storage)).read() if entry.target == job.name]
+    assert [action for action in actions if action.startswith("endpoint.")] == [
+        f"endpoint.{verb}" for verb in ("start", "rollback", "update", "stop")
+    ]
