@@ -12,6 +12,7 @@ import tempfile
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from copy import copy
 from datetime import timedelta
 from functools import cached_property
 from pathlib import Path
@@ -38,6 +39,8 @@ SCHEMES = ("s3", "gs", "az")
 PART_BYTES = 16 * 2**20
 """Larger files are transferred in parts of this size, CONNECTIONS parts at a time."""
 CONNECTIONS = 8
+LOW_MEMORY_PART_BYTES, LOW_MEMORY_CONNECTIONS = 5 * 2**20, 2
+"""The same after `limit_memory`. S3 accepts no smaller parts."""
 SMALL_UPLOAD_BYTES = 256 * 2**10
 """Up to this size an upload is an ordinary request, which READ_TIMEOUT limits; see `bucket_upload` for larger ones."""
 READ_TIMEOUT = "30s"
@@ -64,6 +67,12 @@ class BucketStore:
         self._retry, self._retries = retry, retries
         self._upload_clients: dict[int, ObjectStore] = {}
         self._is_checked = False
+        self._part_bytes, self._connections = PART_BYTES, CONNECTIONS
+
+    def limit_memory(self) -> BucketStore:
+        limited = copy(self)
+        limited._part_bytes, limited._connections = LOW_MEMORY_PART_BYTES, LOW_MEMORY_CONNECTIONS
+        return limited
 
     def get(self, key: str) -> bytes | None:
         stored = self._request(f"reading {self.location}/{key}", lambda: self._read(key))
@@ -71,15 +80,15 @@ class BucketStore:
 
     def put(self, key: str, content: bytes | Path) -> None:
         size = len(content) if isinstance(content, bytes) else content.stat().st_size
-        part = max(PART_BYTES, -(-size // MAX_PARTS))
+        part, connections = max(self._part_bytes, -(-size // MAX_PARTS)), self._connections
         action = f"writing {self.location}/{key}"
         HEARTBEAT.beat(action)
         if size <= SMALL_UPLOAD_BYTES:
             self._request(action, lambda: obstore.put(self._client, key, content))
             return
-        client = self._upload_client(min(size, part * CONNECTIONS))
+        client = self._upload_client(min(size, part * connections))
         self._upload(
-            action, lambda: obstore.put_async(client, key, content, chunk_size=part, max_concurrency=CONNECTIONS)
+            action, lambda: obstore.put_async(client, key, content, chunk_size=part, max_concurrency=connections)
         )
 
     def _upload(self, action: str, request: Callable[[], Awaitable[object]]) -> None:
@@ -258,20 +267,20 @@ class BucketStore:
             return False
         size, version = response.meta["size"], response.meta["e_tag"]
         os.ftruncate(file, size)
-        if size <= PART_BYTES:
+        if size <= self._part_bytes:
             os.pwrite(file, response.bytes(), 0)
             return True
 
         def part(start: int) -> None:
             if (version, start) not in done:
-                options: Any = {"range": (start, min(start + PART_BYTES, size)), "if_match": version}
+                options: Any = {"range": (start, min(start + self._part_bytes, size)), "if_match": version}
                 os.pwrite(file, obstore.get(self._client, key, options=options).bytes(), start)
                 done.add((version, start))
                 HEARTBEAT.beat(f"reading {self.location}/{key}")
 
-        with ThreadPoolExecutor(CONNECTIONS) as pool:
+        with ThreadPoolExecutor(self._connections) as pool:
             try:
-                list(pool.map(part, range(0, size, PART_BYTES)))
+                list(pool.map(part, range(0, size, self._part_bytes)))
             except PreconditionError:  # overwritten during the download
                 return self._download(key, file, done)
         return True

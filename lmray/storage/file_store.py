@@ -48,6 +48,9 @@ class FileStore:
             temporary.unlink(missing_ok=True)
         fsync(path.parent)
 
+    def limit_memory(self) -> FileStore:
+        return self
+
     def fetch(self, key: str, path: Path) -> bool:
         path.parent.mkdir(parents=True, exist_ok=True)
         try:

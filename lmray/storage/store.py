@@ -60,6 +60,10 @@ class Store(KeyListing, Protocol):
         """Sets `key` to `content` (bytes, or a file to copy)."""
         ...
 
+    def limit_memory(self) -> Store:
+        """This store with slower transfers that hold little of a large file in memory, for a server."""
+        ...
+
     def fetch(self, key: str, path: Path) -> bool:
         """Copies the content of `key` to the new local file `path`; returns False if `key` is missing."""
         ...

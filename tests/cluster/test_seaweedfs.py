@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import filecmp
 import hashlib
 import os
 import time
 from collections.abc import Iterator
 from types import ModuleType
 
+import psutil
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
+from lmray.serve.teams.files import Files
 from lmray.storage.bucket_store import BucketStore
 from lmray.storage.store import Store, open_store
 from lmray.testing.ranks import RankDiedError, collect_outcomes
@@ -19,6 +22,7 @@ from tests.cluster.seaweedfs import SeaweedFS, run_seaweedfs
 from tests.contracts import test_artifacts, test_removal, test_runs, test_stores
 from tests.contracts.test_removal import keep  # noqa: F401  fixture
 from tests.distributed.test_bucket_resume import NEWEST, SHARDS, Run
+from tests.e2e.test_fine_tuning_api import measure_growth
 from tests.slow_link import slow_link
 from tests.unit.artifacts import test_home
 from tests.unit.artifacts.test_home import machine, objects  # noqa: F401  fixtures
@@ -76,6 +80,21 @@ def test_a_killed_run_resumes_on_new_nodes_with_the_same_loss_curve(bucket, tiny
     for rank, seen in enumerate(run.train("fsdp2", "new-0 new-1")):
         assert seen.files(NEWEST) & {*SHARDS} == {SHARDS[rank]}
     run.check_curve()
+
+
+def test_an_upload_of_500_mb_takes_little_memory(store, tmp_path):
+    files, path, records = Files(store, "studio"), tmp_path / "large.jsonl", []
+    with open(path, "wb") as file:
+        for _ in range(500):
+            file.write(os.urandom(10**6))
+
+    def upload_and_download() -> None:
+        records.append(files.add("team", path, filename=path.name, purpose="fine-tune"))
+        files.localize(records[0])
+
+    growth = measure_growth({"test": psutil.Process()}, upload_and_download)["test"]
+    print("MB of growth:", growth)
+    assert growth <= 100 and filecmp.cmp(path, files.localize(records[0]), shallow=False)
 
 
 def test_160_mb_arrive_over_a_link_of_25_mbit_per_s(bucket, seaweedfs, tmp_path, monkeypatch):

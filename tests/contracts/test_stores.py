@@ -8,7 +8,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from lmray.storage import bucket_store
 from lmray.storage.store import Store, open_store
 
 
@@ -62,8 +61,8 @@ def test_list_and_remove_paginate_beyond_1000_keys(store):
     assert store.list("many") == []
 
 
-def test_fetch_is_complete_and_missing_key_leaves_no_file(store, tmp_path, monkeypatch):
-    monkeypatch.setattr(bucket_store, "PART_BYTES", 5 * 2**20)  # S3's minimum part size
+def test_fetch_is_complete_and_missing_key_leaves_no_file(store, tmp_path):
+    store = store.limit_memory()  # a bucket then has parts of 5 MiB
     content = os.urandom(11 * 2**20 + 7)
     (tmp_path / "large").write_bytes(content)
     store.put("large", tmp_path / "large")

@@ -95,7 +95,7 @@ class Files:
         if not path.is_file():
             temporary = make_temporary_path(path)
             try:
-                if not self._store.fetch(key, temporary):
+                if not self._store.limit_memory().fetch(key, temporary):
                     raise self._records.make_not_found(record.id)
                 os.replace(temporary, path)
             finally:
@@ -169,4 +169,4 @@ class Files:
             os.replace(path, target)
             fsync(target.parent)
         else:
-            self._store.put(key, path)
+            self._store.limit_memory().put(key, path)

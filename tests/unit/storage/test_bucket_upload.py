@@ -44,7 +44,7 @@ def test_slow_download_outlasts_read_timeout(store, bucket_server, monkeypatch, 
         monkeypatch.setenv("AWS_ENDPOINT_URL", url)
         assert store.get("there") == CONTENT
         assert store.digest("there") == hashlib.sha256(CONTENT).hexdigest()
-        monkeypatch.setattr(bucket_store, "PART_BYTES", len(CONTENT) // 4)
+        monkeypatch.setattr(store, "_part_bytes", len(CONTENT) // 4)
         assert store.fetch("there", tmp_path / "copy") and (tmp_path / "copy").read_bytes() == CONTENT
 
 
