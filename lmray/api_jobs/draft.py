@@ -129,7 +129,7 @@ def _add_batch(tree: Tree, job: TrainJob, batch_size: int | None, max_micro_batc
     if batch_size is not None:
         size = batch_size
     elif rollouts is not None:
-        size = rollouts.num_prompts if "num_questions" in job.method.model_fields_set else BATCH_SIZE
+        size = rollouts.num_prompts if "num_prompts" in job.method.model_fields_set else BATCH_SIZE
     else:
         is_set = limit is not None or "gradient_accumulation_steps" in own
         size = workers * (limit or 1) * job.train.gradient_accumulation_steps if is_set else BATCH_SIZE

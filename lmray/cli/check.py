@@ -156,15 +156,14 @@ def _allow_file(step: dict[str, Any]) -> None:
 def _describe(cls: Any, *, with_old_names: bool) -> dict[str, Any]:
     """Summary and fields of a component. `with_old_names` also lists renamed fields under their former key."""
     from lmray.config.field_docs import read_field_docs
-    from lmray.config.tree import YAML_NAMES
 
     fields, strings = {}, read_field_docs(cls)
     for name, field in cls.model_fields.items():
         default = None if field.is_required() else field.get_default(call_default_factory=True)
         entry = {"type": _format_type(field.annotation), "default": default, "help": strings.get(name, "")}
-        fields[YAML_NAMES.get(name, name)] = entry
+        fields[name] = entry
         if with_old_names:
-            fields[name] = entry
+            fields[field.serialization_alias or name] = entry
     return {"help": (cls.__doc__ or "").strip().split("\n")[0], "fields": fields}
 
 

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from lmray.config.base import Config
 from lmray.config.decode import dump
+from lmray.config.tree import STORED_KEYS
 
 
 @dataclass(frozen=True)
@@ -59,7 +60,8 @@ def dump_for_run_key(config: Config) -> dict[str, Any]:
         for key in place[:-1]:
             holder = getattr(holder, str(key)) if isinstance(holder, Config) else holder[key]
             plain = plain[key]  # type: ignore[index]
-        default = type(holder).model_fields[str(place[-1])].get_default(call_default_factory=True)
+        name = str(place[-1])
+        default = type(holder).model_fields[name].get_default(call_default_factory=True)
         if isinstance(mark, OmitFromRunKey) or value == default:
-            del plain[str(place[-1])]
+            del plain[name if name in plain else STORED_KEYS[name]]
     return tree

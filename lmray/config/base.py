@@ -6,10 +6,11 @@ import re
 import typing
 import unicodedata
 from collections.abc import Iterator, Mapping
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import (
     AfterValidator,
+    AliasGenerator,
     BaseModel,
     BeforeValidator,
     ConfigDict,
@@ -32,7 +33,7 @@ from lmray.config.plugins import (
     load_components,
     restore_plugin,
 )
-from lmray.config.tree import YAML_NAMES
+from lmray.config.tree import STORED_KEYS, YAML_NAMES
 from lmray.errors import ConfigError
 
 
@@ -47,18 +48,6 @@ class Config(BaseModel):
         annotate_schema(handler.resolve_ref_schema(result), cls)
         return result
 
-    @model_validator(mode="before")
-    @classmethod
-    def _resolve_aliases(cls, value: Any) -> Any:
-        if not isinstance(value, Mapping):
-            return value
-        for field, alias in YAML_NAMES.items():
-            if alias in value and field in cls.model_fields:
-                if field in value:
-                    raise ValueError(f"`{alias}` and `{field}` are the same setting; hint: remove `{field}`")
-                value = {field if key == alias else key: item for key, item in value.items()}
-        return value
-
     @field_validator("*", mode="before")
     @classmethod
     def _refuse_bool(cls, value: Any, info: ValidationInfo) -> Any:
@@ -69,16 +58,49 @@ class Config(BaseModel):
         return value
 
 
+class RenamedFields(Config):
+    """A config with a field of STORED_KEYS. It dumps the field under its stored key, and accepts that key too."""
+
+    model_config = ConfigDict(
+        alias_generator=AliasGenerator(serialization_alias=lambda name: STORED_KEYS.get(name, name)),
+        serialize_by_alias=True,
+    )
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        """A subclass that declares a stored key redefines the field. Otherwise, its default would be ignored."""
+        super().__init_subclass__(**options)
+        for key, name in YAML_NAMES.items():
+            if key in cls.__annotations__ and name in cls.model_fields:
+                cls.__annotations__[name] = cls.__annotations__.pop(key)
+                if key in vars(cls):
+                    setattr(cls, name, vars(cls)[key])
+                    delattr(cls, key)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _rename_keys(cls, value: Any) -> Any:
+        if not isinstance(value, Mapping):
+            return value
+        for key, name in YAML_NAMES.items():
+            if key in value and name in cls.model_fields:
+                if name in value:
+                    raise ValueError(f"`{name}` and `{key}` are the same setting; hint: remove `{key}`")
+                value = {name if written == key else written: item for written, item in value.items()}
+        return value
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        return super().model_copy(update=self._rename_keys(update), deep=deep)  # type: ignore[operator]
+
+
 def annotate_schema(schema: dict[str, Any], cls: type) -> None:
-    """Adds the field docstrings of `cls` to its JSON schema as descriptions, and its aliases as properties."""
+    """Adds the field docstrings of `cls` to its JSON schema as descriptions, and its stored keys as properties."""
     properties = schema.get("properties", {})
     for name, text in read_field_docs(cls).items():
         if name in properties:
             properties[name].setdefault("description", text)
-    for field, alias in YAML_NAMES.items():
-        if field in properties and alias not in properties:
-            properties[alias] = properties[field]
-            properties[field] = {**properties[field], "deprecated": True}
+    for name, key in STORED_KEYS.items():
+        if name in properties and issubclass(cls, RenamedFields):
+            properties[key] = {**properties[name], "deprecated": True}
 
 
 def _list_types(annotation: Any) -> Iterator[Any]:

@@ -12,7 +12,7 @@ from pydantic import BaseModel, ValidationError
 from lmray.config.base import ClassSelector, ComponentConfig, Config
 from lmray.config.plugins import allow_loaded_plugins
 from lmray.config.reader import parse_value
-from lmray.config.tree import YAML_NAMES, Document, Path_, get_value, set_value
+from lmray.config.tree import STORED_KEYS, Document, Path_, get_value, set_value
 from lmray.errors import ConfigError, Problem, did_you_mean
 
 T = TypeVar("T", bound=Config)
@@ -62,8 +62,7 @@ def _is_secondary(error: Any) -> bool:
 
 
 def _to_problem(cls: type[BaseModel], document: Document, error: Any) -> Problem:
-    path: Path_ = tuple(error["loc"])
-    path = tuple(YAML_NAMES.get(key, key) if _is_alias(document, path[: n + 1]) else key for n, key in enumerate(path))  # type: ignore[arg-type]
+    path = _spell_as_written(document, tuple(error["loc"]))
     where = f"{document.where(path)}: {'.'.join(map(str, path))}" if path else document.source
     context = error.get("ctx") or {}
     if error["type"] == "extra_forbidden":
@@ -88,10 +87,12 @@ def _to_problem(cls: type[BaseModel], document: Document, error: Any) -> Problem
     return Problem(where, f"found {_format_value(error['input'])}", allowed)
 
 
-def _is_alias(document: Document, path: Path_) -> bool:
-    """Whether the document spells the field at `path` by its alias."""
+def _spell_as_written(document: Document, path: Path_) -> Path_:
+    """`path`, with a renamed field's stored key if the document uses that."""
     section = get_value(document.tree, [str(key) for key in path[:-1]])
-    return isinstance(section, dict) and YAML_NAMES.get(str(path[-1])) in section
+    if path and isinstance(section, dict) and (key := STORED_KEYS.get(str(path[-1]))) in section:
+        return (*path[:-1], str(key))
+    return path
 
 
 def _describe_bounds(parts: Sequence[Any]) -> list[str]:
@@ -113,7 +114,7 @@ def _format_value(value: Any) -> str:
 
 
 def _list_keys(cls: type[BaseModel]) -> tuple[str, ...]:
-    fields = tuple(YAML_NAMES.get(name, name) for name in cls.model_fields)
+    fields = tuple(cls.model_fields)
     return ("name", *fields) if issubclass(cls, ComponentConfig) else fields
 
 

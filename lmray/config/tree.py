@@ -19,9 +19,9 @@ YAML_NAMES = {
     "off_by": "replan_threshold",
     "only_in_sums": "require_secure_aggregation",
 }
-"""Field -> its documented alias. Both are accepted; stored jobs and run keys use the field's own name."""
-FIELD_NAMES = {alias: name for name, alias in YAML_NAMES.items()}
-_SYNONYMS = YAML_NAMES | FIELD_NAMES
+"""The key under which a renamed field is stored and hashed -> the field's name. Job files may use either."""
+STORED_KEYS = {name: key for key, name in YAML_NAMES.items()}
+_SYNONYMS = YAML_NAMES | STORED_KEYS
 
 
 @dataclass
@@ -62,7 +62,7 @@ def _update(base: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
 
 
 def to_yaml_names(tree: Any) -> Any:
-    """`tree` with the documented alias of each key, for display."""
+    """`tree` with field names in place of stored keys, for display."""
     if isinstance(tree, dict):
         return {YAML_NAMES.get(key, key): to_yaml_names(value) for key, value in tree.items()}
     return [to_yaml_names(item) for item in tree] if isinstance(tree, list) else tree

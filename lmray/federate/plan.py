@@ -138,7 +138,8 @@ def plan_sites(job: FederateJob, capacities: Sequence[SiteCapacity]) -> dict[str
         return {capacity.site.name: _make_site_plan(job, capacity, batch_size, micro, rank) for capacity in capacities}
     fastest_s = min(job.local_steps * batch_size * capacity.row_s for capacity in capacities)
     plans = {capacity.site.name: _fit_plan(job, capacity, batch_size, fastest_s) for capacity in capacities}
-    rate = _compute_lr_scale([plan.rows * plan.steps for plan in plans.values()]) if job.plan.raise_rate else 1.0
+    round_rows = [plan.rows * plan.steps for plan in plans.values()]
+    rate = _compute_lr_scale(round_rows) if job.plan.scale_learning_rate else 1.0
     return {name: replace(plan, rate=rate) for name, plan in plans.items()}
 
 
@@ -200,7 +201,7 @@ def _fit_plan(job: FederateJob, capacity: SiteCapacity, batch_size: int, time_s:
     if unequal and sending > MAX_TRANSFER_FRACTION * time_s:
         rank = max(1, math.floor(rank * MAX_TRANSFER_FRACTION * time_s / sending))
         limits.append("bandwidth")
-    slack = 1 + job.plan.off_by if job.plan else 1.0
+    slack = 1 + job.plan.replan_threshold if job.plan else 1.0
     steps, rows = _split_into_steps(slack * time_s / capacity.row_s, batch_size, job.local_steps)
     if rows * steps < batch_size * job.local_steps:
         limits.insert(0, "speed")

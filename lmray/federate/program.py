@@ -212,7 +212,7 @@ class Coordinator:
             name: RoundTiming(entry["round_seconds"] - entry["rest_seconds"], entry["rest_seconds"])
             for name, entry in counted.items()
         }
-        changed = rebalance_plans(plans, timings, threshold=planning.off_by, local_steps=self.job.local_steps)
+        changed = rebalance_plans(plans, timings, threshold=planning.replan_threshold, local_steps=self.job.local_steps)
         if planning.ranks and accepted and self.mode.aggregator.averages == "products":
             layers = [entry.layers for entry in accepted]
             for name, plan in ({**plans, **changed}).items():
@@ -346,7 +346,7 @@ class Coordinator:
                 note = "" if share == 1.0 else "applied half of the update: the full update was worse"
                 best_losses = {**previous.losses, **losses}
                 return RoundRecord(number, True, mean_loss(losses, losses), number, 0, best_losses, note)
-            if loss <= bound * (1 + protect.detour):
+            if loss <= bound * (1 + protect.max_loss_increase):
                 write_atomic(folder / GLOBAL_ADAPTER_FILE, merged)
                 return replace(rejected, loss=loss, ahead=number, words="slightly worse: the next round starts from it")
         return replace(rejected, loss=loss, ahead=0, words="the held-out loss is worse than before")

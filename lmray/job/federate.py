@@ -9,7 +9,7 @@ from pydantic import Field, field_validator, model_validator
 
 from lmray.aggregators.base import Aggregator
 from lmray.components import AGGREGATORS
-from lmray.config import Component, Config, HoldsPath, Name
+from lmray.config import Component, Config, HoldsPath, Name, RenamedFields
 from lmray.data.spec import DataSource
 from lmray.job.base import Job
 from lmray.job.train import TrainJob
@@ -57,15 +57,15 @@ class Superlink(Config):
         return self.root_certificates is None and self.address.rpartition(":")[0] in ("127.0.0.1", "localhost", "[::1]")
 
 
-class Planning(Config):
+class Planning(RenamedFields):
     """Per-site planning, so that all sites finish a round together."""
 
     ranks: tuple[Annotated[int, Field(ge=0)], ...] = ()
     """Allowed LoRA ranks of a layer: after the first round, the most important layers get the highest, at the same
     total parameter count; 0 leaves a layer out. Empty: one rank everywhere. For `stack` and `svd`."""
-    off_by: Annotated[float, Field(gt=0.0)] = 0.2
+    replan_threshold: Annotated[float, Field(gt=0.0)] = 0.2
     """A site is replanned if its round time differs from the plan by more than this fraction."""
-    raise_rate: bool = True
+    scale_learning_rate: bool = True
     """Scale the learning rate as for a larger batch: by the square root of all sites' examples over the fastest
     site's."""
 
@@ -83,14 +83,14 @@ class Privacy(Config):
     """Privacy budget: a federation whose rounds would spend more is refused."""
 
 
-class Protection(Config):
+class Protection(RenamedFields):
     """Validation of updates and rounds, and privacy."""
 
     max_norm_ratio: Annotated[float, Field(gt=1.0)] | None = 10.0
     """A site's update is rejected if its norm exceeds this multiple of the median. Empty: no limit."""
     tolerance: Annotated[float, Field(ge=0.0)] | None = 0.0
     """Allowed rise of the validation loss in an accepted round, in nats/token. Empty: every round is accepted."""
-    detour: Annotated[float, Field(ge=0.0)] = 0.02
+    max_loss_increase: Annotated[float, Field(ge=0.0)] = 0.02
     """After a rejected round, training still continues from it if its validation loss is within this fraction of the
     best; a small validation set cannot resolve less. 0: always return to the best round."""
     min_sites: Annotated[int, Field(ge=1)] = 1

@@ -146,7 +146,7 @@ class TrainJob(Job):
 
     @model_validator(mode="after")
     def _check_rollouts(self):
-        rollout, num_workers = self.method.rollout_config, self.resources.answer_workers
+        rollout, num_workers = self.method.rollout_config, self.resources.rollout_workers
         if num_workers and rollout is None:
             found = f"`resources.rollout_workers` needs an online method (`grpo`, `raft`), not `{self.method.name}`"
             raise ValueError(f"{found}; hint: remove it")

@@ -26,7 +26,7 @@ def load_launcher(job: Any) -> Launcher:
 def can_run_locally(job: Any) -> bool:
     """Whether `job` can run without Ray."""
     resources = job.resources
-    needs_ray = resources.answer_workers or resources.selects_nodes
+    needs_ray = resources.rollout_workers or resources.selects_nodes
     return _is_local(job.kind, resources.workers.max, needs_ray) and can_pickle(job)
 
 

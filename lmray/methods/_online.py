@@ -7,22 +7,22 @@ from typing import Annotated, Any, ClassVar, cast
 from pydantic import Field
 
 from lmray.components import ENGINES, REWARDS
-from lmray.config import Component
+from lmray.config import Component, RenamedFields
 from lmray.engines.base import EngineConfig
 from lmray.methods.base import DataKind, Method, RolloutConfig
 from lmray.rewards.base import Reward
 
 
-class OnlineMethod(Method):
+class OnlineMethod(Method, RenamedFields):
     """Base of the methods that train on the policy's own completions (rollouts). Fields have TRL's names."""
 
-    data_kind: ClassVar[DataKind] = "questions"
+    data_kind: ClassVar[DataKind] = "prompts"
     num_trained: ClassVar[int | None] = None
     """Completions per prompt that are trained on. None: all."""
 
     rewards: Annotated[tuple[Annotated[Reward, Component(REWARDS)], ...], Field(min_length=1)]
     """Reward functions that score each completion. The reward is their sum, each times its `weight`."""
-    num_questions: Annotated[int, Field(ge=1)] = 16
+    num_prompts: Annotated[int, Field(ge=1)] = 16
     """Prompts per rollout round. Their completions are sampled first, and then trained on."""
     num_generations: Annotated[int, Field(ge=2, le=1024)] = 8
     """Completions sampled per prompt: the group size."""
@@ -44,7 +44,7 @@ class OnlineMethod(Method):
     @property
     def rollout_config(self) -> RolloutConfig:
         return RolloutConfig(
-            num_prompts=self.num_questions,
+            num_prompts=self.num_prompts,
             num_generations=self.num_generations,
             max_tokens=self.max_completion_length,
             temperature=self.sampling_temperature,

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, cast
 from pydantic import Field
 
 from lmray.components import ENGINES
-from lmray.config import Component, Config
+from lmray.config import Component, Config, RenamedFields
 from lmray.engines.base import EngineConfig
 from lmray.models.spec import MODEL_PATH
 
@@ -23,10 +23,10 @@ class TeacherSpec(Config):
     """Quantization of its linear layers to 4 or 8 bits."""
 
 
-class OnPolicy(Config):
+class OnPolicy(RenamedFields):
     """A rollout round samples one completion for each of its prompts, and then trains on them."""
 
-    num_questions: Annotated[int, Field(ge=1)] = 16
+    num_prompts: Annotated[int, Field(ge=1)] = 16
     """Prompts per rollout round."""
     max_completion_length: Annotated[int, Field(ge=1)] = 256
     """Maximum tokens per completion. Prompt and completion together are also limited by `data.max_length`."""

@@ -34,7 +34,7 @@ class Distill(Method, DistillationArgs):
 
     @property
     def data_kind(self) -> DataKind:  # type: ignore[override]
-        return "answers" if self.on_policy is None else "questions"
+        return "answers" if self.on_policy is None else "prompts"
 
     @property
     def distills(self) -> bool:
@@ -50,7 +50,7 @@ class Distill(Method, DistillationArgs):
         if (sampling := self.on_policy) is None:
             return None
         return RolloutConfig(
-            num_prompts=sampling.num_questions,
+            num_prompts=sampling.num_prompts,
             num_generations=1,
             max_tokens=sampling.max_completion_length,
             temperature=sampling.temperature,

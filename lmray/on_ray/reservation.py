@@ -38,7 +38,7 @@ def resolve_on_cluster(job: Any) -> Any:
     request, resources = to_request(job.resources), job.resources
     fit = selected.count_workers(cpus=request.cpus or 1, gpus=request.gpus, memory_bytes=request.memory_bytes)
     if fit < request.workers:
-        found = f"{resources.answer_workers} in addition to {resources.workers} training worker(s), but only {fit} fit"
+        found = f"{resources.rollout_workers} in addition to {resources.workers} training worker(s), but only {fit} fit"
         raise CapacityError("resources.rollout_workers", found, hint="ask for fewer or smaller workers")
     return job
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, field_serializer, model_serializer, model_validator
 
-from lmray.config import Config, OmitDefaultFromRunKey
+from lmray.config import Config, OmitDefaultFromRunKey, RenamedFields
 
 
 class Workers(Config):
@@ -91,7 +91,7 @@ def _check_selector(selector: dict[str, str]) -> dict[str, str]:
     return selector
 
 
-class Resources(Config):
+class Resources(RenamedFields):
     """The number of workers, and the hardware that each of them reserves."""
 
     workers: Workers = ONE_WORKER
@@ -110,7 +110,7 @@ class Resources(Config):
     )
     """Labels that a worker's node must have, in Ray's syntax: `{ray.io/market-type: spot, zone: "in(a,b)", pool:
     "!serving"}`."""
-    answer_workers: Annotated[Annotated[int, Field(ge=0)], OmitDefaultFromRunKey()] = 0
+    rollout_workers: Annotated[Annotated[int, Field(ge=0)], OmitDefaultFromRunKey()] = 0
     """Online RL: number of extra workers, each the size of a training worker, that only generate rollouts. 0: the
     training workers alternate between rollouts and steps."""
     max_failures: Annotated[int, Field(ge=0)] = 3

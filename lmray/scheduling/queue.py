@@ -132,7 +132,7 @@ def _make_models_request(jobs: Sequence[Any]) -> ResourceRequest:
 
 
 def to_request(resources: Any) -> ResourceRequest:
-    counts = (resources.workers.min + resources.answer_workers, resources.workers.max + resources.answer_workers)
+    counts = (resources.workers.min + resources.rollout_workers, resources.workers.max + resources.rollout_workers)
     hardware = {name: getattr(resources, name) for name in ("memory_bytes", "accelerator_type", "label_selector")}
     return ResourceRequest(*counts, resources.cpus_per_worker, resources.gpus_per_worker, **hardware)
 

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
-from lmray.config import Config, Document, HoldsPath, decode, read_document
+from lmray.config import Document, HoldsPath, RenamedFields, decode, read_document
 from lmray.config.paths import decoding_file_in, resolve_beside_job
 from lmray.config.plugins import allow_plugins
 from lmray.errors import ConfigError
@@ -25,7 +25,7 @@ OWN_ADAPTER_PATH = re.compile(r"(from-\d+/left/\d+)?")
 Hour = Annotated[int, Field(ge=0, le=23)]
 
 
-class SiteLimits(Config):
+class SiteLimits(RenamedFields):
     """Limits on what a federation may request of the site."""
 
     models: Annotated[tuple[str, ...], Field(min_length=1)]
@@ -34,7 +34,7 @@ class SiteLimits(Config):
     """Maximum number of rounds in one federation."""
     max_local_steps: Annotated[int, Field(ge=1)] = 1000
     """Maximum number of optimizer steps in one round."""
-    only_in_sums: bool = False
+    require_secure_aggregation: bool = False
     """Accept only federations with `protect.secure_aggregation`, so that updates leave the site only masked."""
     hours: tuple[Hour, Hour] | None = None
     """Working hours, as start and end in the site's local time: `[20, 6]` is overnight. Default: always."""
@@ -67,7 +67,7 @@ class SitePolicy(Job):
         steps = max(job.local_steps, request.get("ends", 0) - request.get("begins", 0))
         overridden = {*request.get("changes", ()), *request.get("weights", {}).get(self.site.name, ())}
         unplanned = sorted(overridden - PLANNED_KEYS)
-        is_exposed = self.agrees.only_in_sums and not job.protect.secure_aggregation
+        is_exposed = self.agrees.require_secure_aggregation and not job.protect.secure_aggregation
         refusals = {
             f"trains model `{trained.model.source}`": trained.model.source not in self.agrees.models,
             "sets `trust_remote_code`": trained.model.trust_remote_code,

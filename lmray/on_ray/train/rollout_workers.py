@@ -57,7 +57,7 @@ class RolloutActor:
 @contextmanager
 def start_rollout_workers(job: TrainJob, plan: TrainPlan) -> Iterator[Sequence[str]]:
     """Starts the rollout workers for the block, and yields their names."""
-    request, count = to_request(job.resources), job.resources.answer_workers
+    request, count = to_request(job.resources), job.resources.rollout_workers
     names = [f"lmray-rollouts-{secrets.token_hex(8)}" for _ in range(count)]
     actor: Any = RolloutActor
     workers = [actor.options(name=name, **to_options(request)).remote(os.getcwd(), job, plan.dtype) for name in names]

@@ -183,7 +183,7 @@ def to_python(value: Any) -> Any:
 
 
 def needs_ray_train(resources: Resources) -> bool:
-    return resources.workers.max > 1 or resources.answer_workers > 0
+    return resources.workers.max > 1 or resources.rollout_workers > 0
 
 
 def request_resources(resources: Resources, *, default_cpus: int) -> tune.PlacementGroupFactory:

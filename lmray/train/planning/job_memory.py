@@ -49,7 +49,7 @@ def estimate_job_memory(
 ) -> dict[str, int]:
     """`estimate_memory`, plus the KV cache's excess over a step if the worker samples rollouts itself."""
     parts, rollouts = estimate_memory(shape, micro_batch, dtype, **settings), job.method.rollout_config
-    if rollouts is None or job.resources.answer_workers:
+    if rollouts is None or job.resources.rollout_workers:
         return parts
     num_concurrent = min(rollouts.engine.max_batch_size, rollouts.num_prompts * rollouts.num_generations)
     cache = shape.kv_cache_bytes(dtype, rows=num_concurrent, tokens=micro_batch.tokens)

@@ -120,7 +120,7 @@ def test_graders_columns_are_checked_and_count_as_used(endpoint):
     options = {"method": method, "lmray": {"columns": {"prompt": "question"}}}
     validation = check(endpoint, to_jsonl(rows), **options)
     job = get_job(validation)
-    assert (job.method.num_questions, job.evaluate.max_examples, validation.report["rows_per_step"]) == (8, 1, 64)
+    assert (job.method.num_prompts, job.evaluate.max_examples, validation.report["rows_per_step"]) == (8, 1, 64)
     assert not any("unused" in warning for warning in validation.warnings)
     del rows[3]["answer"]
     assert "train.jsonl:4: has no `item.answer`" in check(endpoint, to_jsonl(rows), **options).error.message
