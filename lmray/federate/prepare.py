@@ -53,7 +53,7 @@ def inspect_site(job: FederateJob, site: Site, machines: Sequence[Machine]) -> S
     plan, capacity = plan_with({})
     if job.plan is not None and not capacity.fits_in_memory:
         plan, capacity = _find_first_fitting(plan_with, _list_memory_savings(site, machines)) or (plan, capacity)
-    base = {name: plan.model[name] for name in BASE_MODEL_FIELDS if name in plan.model}
+    base = {name: value for name, value in plan.model.items() if name in BASE_MODEL_FIELDS}
     return SiteInfo(capacity, base, compute_base_digest(trained, prepared.model), prepared.tokenizer, plan)
 
 

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from lmray.data.batching.batch import Batch
     from lmray.ops.distillation import SoftTargets
 
-DataKind = Literal["answers", "pairs", "marked", "questions"]
+DataKind = Literal["answers", "pairs", "unpaired", "prompts"]
+_OLD_DATA_KINDS: dict[str, DataKind] = {"marked": "unpaired", "questions": "prompts"}
 GradientFn = Callable[[Sequence["torch.Tensor"]], tuple[float, "list[torch.Tensor]"]]
 """Given tensors that the model's layers read, returns the mean loss (nats/token) on this step's search rows in
 evaluation mode, and its gradient with respect to each. Both are reduced over all ranks. No weight gets a gradient."""
@@ -196,8 +197,8 @@ class Method(ComponentConfig):
     """Whether the model is trained under masks and saved as a smaller model."""
 
     data_kind: ClassVar[DataKind] = "answers"
-    """The training data: `answers` (conversations and texts), `pairs` (chosen and rejected completions), `marked`
-    (completions labeled desirable or not), or `questions` (prompts for rollouts, see `rollout_config`)."""
+    """The training data: `answers` (conversations and texts), `pairs` (chosen and rejected completions), `unpaired`
+    (completions labeled desirable or not), or `prompts` (for rollouts, see `rollout_config`)."""
     is_generative: ClassVar[bool] = True
     """Whether the result generates text, so that evaluation tasks apply. If not, `finalizer` makes a full model."""
     needs_reference: ClassVar[bool] = False
@@ -266,3 +267,8 @@ class Method(ComponentConfig):
     def make_callback(self, ranks: Collectives, *, steps: int, seed: int) -> MethodCallback | None:
         """The method's state for a run of `steps` optimizer steps, if it has any."""
         return None
+
+
+def get_data_kind(method: Method) -> DataKind:
+    """`method.data_kind`, for which a plug-in may still give an old value."""
+    return _OLD_DATA_KINDS.get(method.data_kind, method.data_kind)

@@ -22,7 +22,7 @@ from lmray.methods.base import DataKind, Method, Objective, Policy
 class Kto(Method):
     """Kahneman-Tversky Optimization: preference training on completions with a binary label."""
 
-    data_kind: ClassVar[DataKind] = "marked"
+    data_kind: ClassVar[DataKind] = "unpaired"
     needs_reference: ClassVar[bool] = True
 
     beta: Annotated[float, Field(gt=0.0)] = 0.1

@@ -28,6 +28,7 @@ from lmray.evaluate.confidence import deltas_json
 from lmray.evaluate.evaluator import TargetResult
 from lmray.evaluate.result_cache import clear_result_cache
 from lmray.job import TrainJob
+from lmray.methods.base import get_data_kind
 from lmray.metrics.events import EventLog
 from lmray.models.chat import RECORDED_FIELDS
 from lmray.models.loading.load import get_pad_token_id, save_tokenizer
@@ -176,7 +177,7 @@ def _make_trainer(
     rollouts = RolloutBuffer(job, plan, prepared, collator) if job.method.rollout_config else None
     source = rollouts or SamplerBatchSource(prepared.sequences, plan, seed=job.train.seed)
     built_in: list[TrainerCallback] = [rollouts] if rollouts else []
-    if job.method.needs_reference and job.method.data_kind in ("pairs", "marked"):
+    if job.method.needs_reference and get_data_kind(job.method) in ("pairs", "unpaired"):
         built_in.append(ReferenceCache(collator, source, num_rows=plan.data["rows"], rows_per_step=plan.rows_per_step))
     if policy.method_callback is not None:
         built_in.append(PruningCallback(policy.method_callback, job, plan, prepared, collator=collator))
@@ -322,7 +323,7 @@ def _save_result(
     if job.resources.price_per_worker_hour is not None:
         cost = compute_cost(job.resources, metrics["run.seconds"], workers=trainer.ctx.world_size)
         metrics["run.cost"] = round(cost, 6)
-    base = {name: plan.model[name] for name in BASE_MODEL_FIELDS if name in plan.model}
+    base = {name: value for name, value in plan.model.items() if name in BASE_MODEL_FIELDS}
     origin = {"kind": kind, "base": base, "parents": trainer.prepared.model.parents, "run_key": plan.run_key}
     commits = trainer.prepared.examples.findings.get("commits")
     details: dict[str, Any] = {kind: str(folder / kind), **origin, "micro_batch": trainer.micro_batch}

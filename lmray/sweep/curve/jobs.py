@@ -11,6 +11,7 @@ from lmray.config import Document, decode, dump
 from lmray.errors import ConfigError, DataError, did_you_mean
 from lmray.job import Job, SweepJob, TrainJob
 from lmray.job.sweep import CURVE_FRACTIONS, FRACTION_KEY, SEED_KEY
+from lmray.methods.base import get_data_kind
 from lmray.metrics.names import get_metric, is_metric
 from lmray.sweep.jobs import make_trial_job
 from lmray.sweep.record import read_trials
@@ -54,7 +55,7 @@ def _select_tasks(job: TrainJob) -> list[Task]:
         problem = f"`{job.method.name}` trains a model that no task evaluates, so there are no scores to bootstrap"
         raise ConfigError("method.name", problem, hint=f"a plain sweep over `{FRACTION_KEY}` has no intervals")
     tasks = [task for task in job.evaluate.tasks if task.needs != "model"]
-    if job.method.data_kind != "questions" and all(task.name != "loss" for task in tasks):
+    if get_data_kind(job.method) != "prompts" and all(task.name != "loss" for task in tasks):
         tasks.append(TASKS.load("loss")())
     if not tasks:
         problem = f"has none that scores examples, and the prompts of `{job.method.name}` have no loss"

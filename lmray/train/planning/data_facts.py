@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from itertools import groupby
-from typing import Any
+from typing import Any, NotRequired, TypedDict, cast
 
 import numpy as np
 
@@ -16,6 +16,7 @@ from lmray.config.plugins import get_plugin
 from lmray.data.bad_rows import SkippedRows
 from lmray.data.chat.template import drops_speaker_names
 from lmray.data.replay import ReplaySample, describe_replay
+from lmray.data.spec import ConcatMode
 from lmray.data.tokenization.image_spans import ImageSpan, find_image_spans
 from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
 from lmray.data.unused_columns import LIKELY_INPUT
@@ -30,13 +31,52 @@ MAX_DROPPED_FRACTION = 0.05
 MIN_SUPERVISED_FRACTION = 0.01
 
 
-def summarize_data(prepared: PreparedTraining, *, max_length: int) -> dict[str, Any]:
-    """Counts of examples, sequences and tokens, and of EOS and BOS tokens, as JSON."""
+class DataFacts(TypedDict):
+    """The plan's `data`: counts of examples, sequences and tokens. The keys are stored."""
+
+    digest: str
+    formats: list[str]
+    train_examples: int
+    eval_examples: int
+    search_examples: NotRequired[int]
+    dropped: int
+    truncated: int
+    empty: int
+    """Examples without a completion token."""
+    empty_rows: list[str]
+    held_out_too: NotRequired[int]
+    names_left_out: NotRequired[bool]
+    bad_rows: NotRequired[dict[str, Any]]
+    row_counts: dict[str, Any]
+    findings: dict[str, Any]
+    replay: NotRequired[dict[str, Any]]
+    images: NotRequired[dict[str, int]]
+    mixture: dict[str, int]
+    max_length: int
+    train_tokens: int
+    eval_tokens: int
+    supervised_tokens: int
+    supervised_share: float
+    tokens_median: int
+    tokens_p90: int
+    tokens_p95: int
+    tokens_p99: int
+    tokens_max: int
+    rows: int
+    """Sequences per epoch."""
+    joined: ConcatMode | None
+    prefix_sharing: NotRequired[dict[str, Any]]
+    stop: dict[str, Any]
+    """The EOS token."""
+    bos: dict[str, Any]
+
+
+def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
     examples = prepared.train.examples
     lengths = np.sort(examples.lengths)
     tokens, supervised = int(lengths.sum()), int(examples.supervised.sum())
     percentiles = {name: int(lengths[-(-len(lengths) * share // 100) - 1]) for name, share in PERCENTILES.items()}
-    return {
+    facts = {
         "digest": prepared.digest,
         "formats": [*prepared.examples.formats, *([describe_replay(prepared.replay.facts)] if prepared.replay else [])],
         **({"replay": _summarize_replay(prepared.tokenizer, prepared.replay)} if prepared.replay else {}),
@@ -64,6 +104,7 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> dict[str, 
         "stop": _count_eos(prepared.tokenizer, examples),
         "bos": _count_bos(prepared.tokenizer, examples),
     }
+    return cast(DataFacts, facts)
 
 
 def _summarize_replay(tokenizer: Any, replay: ReplaySample) -> dict[str, Any]:
@@ -118,7 +159,7 @@ def _count_bos(tokenizer: Any, examples: TokenTable) -> dict[str, Any]:
     return {"token": tokenizer.bos_token, "id": bos, "examples": counts[0], "doubled": counts[1]}
 
 
-def find_data_warnings(facts: dict[str, Any]) -> list[str]:
+def find_data_warnings(facts: DataFacts) -> list[str]:
     """Warnings about data that would train a bad model while the loss looks fine."""
     count, warnings = facts["train_examples"], []
     if "held_out_too" in facts:

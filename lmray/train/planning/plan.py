@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from typing import Any
+from typing import Any, NotRequired, TypedDict, cast
 
+from lmray.adapters.base import TargetRule
 from lmray.config import dump
 from lmray.data.batching.prefix_sharing import PrefixSharing
 from lmray.job import TrainJob
@@ -17,6 +18,7 @@ from lmray.resources.capacity import find_eligible_nodes
 from lmray.resources.hardware import Machine, describe_machines, get_local_machine
 from lmray.sharding.base import Sharding
 from lmray.train.planning.data_facts import (
+    DataFacts,
     describe_images,
     describe_unread,
     find_data_warnings,
@@ -56,6 +58,32 @@ from lmray.train.planning.steps import (
 from lmray.units import human_bytes, human_count
 
 
+class ModelFacts(TypedDict):
+    """The plan's `model`. Earlier versions reject unknown fields of a plan, so new facts go here or in `data`."""
+
+    source: str
+    revision: str | None
+    digest: str
+    parameters: int
+    trainable_parameters: int
+    disk_bytes: NotRequired[dict[str, int]]
+    """See `lmray.train.planning.disk.estimate_disk`."""
+    rope_scaling: NotRequired[dict[str, Any]]
+    chat_template: NotRequired[str]
+    chat_template_kwargs: NotRequired[dict[str, Any]]
+    add_tokens: NotRequired[list[str]]
+    token_ids: NotRequired[list[int]]
+    vocabulary: NotRequired[dict[str, Any]]
+    vision: NotRequired[dict[str, Any]]
+    teacher: NotRequired[dict[str, Any]]
+    judges: NotRequired[list[str]]
+    parts: NotRequired[list[str]]
+    """Lines of the plan about experts, router and vision tower."""
+    target_rule: NotRequired[TargetRule]
+    active_parameters: NotRequired[int]
+    router_aux_loss_coef: NotRequired[float]
+
+
 @dataclass(frozen=True)
 class TrainPlan:
     """Everything known about a run before a worker starts. The field names are stored in `plan.json`."""
@@ -64,11 +92,8 @@ class TrainPlan:
     run_key: str
     fields: Mapping[str, Any]
     """The job fields that determine the result, by dotted path: the input of `run_key`."""
-    model: Mapping[str, Any]
-    """`source`, `revision`, `digest`, `parameters`, `trainable_parameters`, `disk_bytes`; and if the job sets them,
-    `rope_scaling`, `chat_template`, `add_tokens` and their `token_ids`, and the `teacher`."""
-    data: Mapping[str, Any]
-    """`digest`, `formats`, counts of examples, sequences and tokens, lengths, EOS and BOS."""
+    model: ModelFacts
+    data: DataFacts
     machines: tuple[str, ...]
     """The target machines, with identical ones grouped."""
     device: str
@@ -99,13 +124,12 @@ class TrainPlan:
 
     @property
     def disk_bytes(self) -> Mapping[str, int]:
-        """See `lmray.train.planning.disk.estimate_disk`; empty in plans from earlier versions. Stored inside `model`,
-        because those versions reject unknown top-level fields."""
+        """Empty in plans from earlier versions."""
         return self.model.get("disk_bytes", {})
 
     @property
     def prefix_sharing(self) -> PrefixSharing | None:
-        """None if it is off. Stored inside `data`, for the same reason."""
+        """None if it is off."""
         settings = self.data.get("prefix_sharing")
         return PrefixSharing(**settings) if settings else None
 
@@ -246,7 +270,8 @@ def _build_plan(
     _check_with_sharding(job, shape, sharding, machines, dtype=dtype)
     kernels, kernels_reason = choose_kernels(job, shape, machines, device=device, sharding=sharding)
     loading, loading_reason = choose_loading(job, shape, sharding)
-    data: dict[str, Any] = summarize_data(prepared, max_length=job.data.max_length) | {"joined": job.method.concat_mode}
+    data = summarize_data(prepared, max_length=job.data.max_length)
+    data["joined"] = job.method.concat_mode
     data["findings"]["unused_columns"] = find_unused_columns(job, data["findings"])
     micro_batch = replace(micro_batch, fused=kernels == "fused")
     disk = estimate_disk(job, shape, sharding, dtype=dtype, steps=steps, folder=prepared.model.folder)
@@ -257,7 +282,7 @@ def _build_plan(
         name=job.name,
         run_key=previous["run_key"] if previous else identity["run_key"],  # the data may have moved since
         fields=previous["fields"] if previous else identity["fields"],
-        model=model | describe_parts(job, prepared, shape, previous),
+        model=cast(ModelFacts, model | describe_parts(job, prepared, shape, previous)),
         data=data,
         machines=describe_machines(machines),
         device=device,

@@ -37,7 +37,7 @@ from lmray.errors import ConfigError, DataError
 from lmray.evaluate.evaluator import check_tasks
 from lmray.evaluate.retention import check_retention
 from lmray.job import TrainJob
-from lmray.methods.base import DataKind
+from lmray.methods.base import DataKind, get_data_kind
 from lmray.models.kernels.packing_support import PackingSupport, probe_packing_support
 from lmray.models.loading.load import load_config, load_tokenizer
 from lmray.models.loading.quantization import check_not_prequantized
@@ -115,7 +115,8 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
     if job.adapter.virtual_tokens and uses_dynamic_rope(config):
         found = f"`dynamic` scaling would follow the padded length, as `{job.adapter.name}` makes its own position ids"
         raise ConfigError("model.rope_scaling", found, hint="use `yarn`, or an adapter without virtual tokens")
-    data_kind, examples = job.method.data_kind, read_job_examples(job, takes_images=has_image_processor(model.folder))
+    data_kind = get_data_kind(job.method)
+    examples = read_job_examples(job, takes_images=has_image_processor(model.folder))
     check_tasks(job.evaluate.tasks, examples.eval)
     for reward in job.method.rollout_config.rewards if job.method.rollout_config else ():
         reward.check(storage=job.storage)
@@ -131,7 +132,7 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
     check_packing_support(job, support)
     teacher = prepare_teacher(job, tokenizer, config, has_images=examples.has_images)
     train_options = replace(options, max_length=None) if job.method.concat_mode else options
-    if data_kind in ("pairs", "marked"):
+    if data_kind in ("pairs", "unpaired"):
         splits = examples.train, examples.eval
         train, validation = (_encode_pairs(tokenizer, part, options, data_kind) for part in splits)
         sequences, eval_sequences = pack_pairs(train.examples), pack_pairs(validation.examples)
@@ -174,8 +175,8 @@ def _load_tokenizer(job: TrainJob, model: ResolvedModel, datasets: Sequence[Data
 
 def read_job_examples(job: TrainJob, *, takes_images: bool = False) -> DatasetSplits:
     """Reads the job's data in the form that its method needs."""
-    kind = job.method.data_kind
-    options = {"preferences": kind in ("pairs", "marked"), "require_completion": kind != "questions"}
+    kind = get_data_kind(job.method)
+    options = {"preferences": kind in ("pairs", "unpaired"), "require_completion": kind != "prompts"}
     return read_examples(job.data, **options, takes_images=takes_images)
 
 
@@ -211,7 +212,7 @@ def _reserve_search_data(
 
 def _make_sequences(job: TrainJob, train: TokenizedData) -> PackedDataset | ChunkedDataset:
     length, concat_mode = job.data.max_length, job.method.concat_mode
-    if job.method.data_kind == "questions":
+    if get_data_kind(job.method) == "prompts":
         return make_unpacked(train.examples)
     if concat_mode is not None:
         return ChunkedDataset(train.examples, max_length=length, isolate_examples=concat_mode == "apart")

@@ -43,7 +43,7 @@ def make_row(kind: str, number: int, takes: str) -> dict:
     answer = "" if kind == "empty" else f"a{number}"
     if takes == "pairs":
         return {"prompt": prompt, "chosen": answer, "rejected": "no"}
-    return {"prompt": prompt, "completion": answer} | ({"label": True} if takes == "marked" else {})
+    return {"prompt": prompt, "completion": answer} | ({"label": True} if takes == "unpaired" else {})
 
 
 @pytest.mark.parametrize("method", [name for name in METHODS.names() if name != "pretrain"])
@@ -58,7 +58,7 @@ def test_the_rows_add_up_for_any_mix(model, tmp_path, method, kinds, weight):
     write_jsonl(folder / "rows.jsonl", [make_row(kind, at, job.method.data_kind) for at, kind in enumerate(kinds)])
     counts = prepare_training(job).row_counts
     expected = Counter(REASONS[one] for one in kinds if one in REASONS)
-    if job.method.data_kind == "questions":  # prompts need no completion
+    if job.method.data_kind == "prompts":  # prompts need no completion
         del expected[REASONS["empty"]]
     assert counts["read"] == len(kinds) and counts["dropped"] == expected
     assert counts["trained"] + counts["searched"] + counts["held_out"] == len(kinds) - expected.total()
@@ -81,3 +81,14 @@ def test_reference_reward_rejects_rows_without_a_completion(tiny_model, tmp_path
     path = write_jsonl(tmp_path / "rows.jsonl", [{"prompt": f"q{at}", "topic": at, "solution": "4"} for at in range(8)])
     with pytest.raises(DataError, match="has no expected answer for the reward `exact_match`; its columns: prompt, "):
         prepare_training(tiny_job(tiny_model, path, tmp_path, method={"name": "grpo", "rewards": ["exact_match"]}))
+
+
+@pytest.mark.parametrize(("method", "old"), [("kto", "marked"), ("grpo", "questions")])
+def test_a_plugin_may_give_its_data_kind_by_the_old_value(tiny_model, tmp_path, monkeypatch, method, old):
+    job = tiny_job(tiny_model, tmp_path / "rows.jsonl", tmp_path, method={"name": method, **SETTINGS.get(method, {})})
+    job = job.changed({"data.eval": None})
+    kinds = ["good"] * 8 + ["empty"]
+    write_jsonl(tmp_path / "rows.jsonl", [make_row(kind, at, job.method.data_kind) for at, kind in enumerate(kinds)])
+    expected = make_plan(job).data
+    monkeypatch.setattr(type(job.method), "data_kind", old)
+    assert make_plan(job).data == expected
