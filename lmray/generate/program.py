@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -31,8 +32,9 @@ from lmray.generate.shards import ShardRecord, busy_seconds
 from lmray.generate.synthesis import has_current_rows, write_rows
 from lmray.generate.worker import GenerateWorker, open_shard_store
 from lmray.job import BatchJob, SynthesizeJob
-from lmray.metrics.display import ProgressDisplay, ProgressState
+from lmray.metrics.display import ProgressDisplay
 from lmray.metrics.events import EventLog
+from lmray.metrics.progress_state import EtaEstimator
 from lmray.resources.cuda import select_device
 from lmray.storage.files import MANIFEST, read_json, sha256_json, write_atomic, write_json
 from lmray.storage.store import run_folder
@@ -114,21 +116,22 @@ class _ProgressReporter:
         self._log = EventLog(folder / "events.jsonl")
         self._log.begin_attempt(len(done), world_size=1)
         self._started, self._initial = time.time(), aggregate_shard_metrics([*done.values()])
+        self._estimate = EtaEstimator()
+        state = self._estimate("rows", int(self._initial["generate.rows"]), self._total)
         if display is not None and done:
-            display.show(ProgressState("rows", int(self._initial["generate.rows"]), self._total, "resumed"))
+            display.show(replace(state, facts="resumed"))
 
     def report(self, done: Mapping[int, ShardRecord]) -> None:
         metrics = aggregate_shard_metrics([*done.values()])
         elapsed_s = max(time.time() - self._started, 1e-9)
-        rows, tokens = (metrics[name] - self._initial[name] for name in ("generate.rows", "generate.completion_tokens"))
+        tokens = metrics["generate.completion_tokens"] - self._initial["generate.completion_tokens"]
         metrics["generate.tokens_per_s"] = tokens / elapsed_s
         self._log.append(len(done), metrics)
         if self._display is not None:
             status = f"{tokens / elapsed_s:,.1f} tokens/s"
             status += f"  {metrics['generate.errors']:,} errors" if metrics["generate.errors"] else ""
-            num_done = int(metrics["generate.rows"])
-            left_s = (self._total - num_done) * elapsed_s / rows if rows else None
-            self._display.show(ProgressState("rows", num_done, self._total, status, left_s))
+            state = self._estimate("rows", int(metrics["generate.rows"]), self._total)
+            self._display.show(replace(state, facts=status))
 
 
 def aggregate_shard_metrics(records: Sequence[ShardRecord]) -> dict[str, float]:

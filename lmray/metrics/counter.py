@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TextIO
 
 from lmray.metrics.display import DELAY_S, make_display
-from lmray.metrics.progress_state import ProgressState
+from lmray.metrics.progress_state import EtaEstimator
 
 
 class ProgressCounter:
@@ -24,6 +25,8 @@ class ProgressCounter:
     ):
         self.label, self.total, self.unit, self.clock = label, total, unit, clock
         self._started, self._display = clock(), make_display(stream, clock=clock)
+        self._estimate = EtaEstimator(clock)
+        self._estimate(label, 0, total)
 
     def __enter__(self) -> ProgressCounter:
         return self
@@ -35,6 +38,5 @@ class ProgressCounter:
         """Reports that `done` items are finished. Cheap enough to call on every iteration."""
         elapsed = self.clock() - self._started
         if elapsed >= DELAY_S:
-            left_s = (self.total - done) * elapsed / done if done and self.total is not None else None
-            throughput = f"{done / elapsed:,.0f} {self.unit}/s"
-            self._display.show(ProgressState(self.label, done, self.total, throughput, left_s))
+            state = self._estimate(self.label, done, self.total)
+            self._display.show(replace(state, facts=f"{done / elapsed:,.0f} {self.unit}/s"))

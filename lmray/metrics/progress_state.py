@@ -19,6 +19,8 @@ from lmray.units import human_seconds, parse_seconds
 PROGRESS_FILE = "progress.json"
 MIN_INTERVAL_S = 0.5
 """Minimum interval between two writes."""
+MIN_OBSERVED_S = 3.0
+"""Time over which a rate is observed before the remaining time is shown."""
 
 ProgressCallback = Callable[[str, int, int], None]
 """Receives a task's label, the number of finished items and their total; may be called at any rate."""
@@ -75,20 +77,34 @@ def parse_progress_line(text: str) -> ProgressState | None:
 
 
 class EtaEstimator:
-    """Turns counts into progress states, estimating the remaining time from the average rate."""
+    """Turns counts into progress states with the remaining time.
+
+    The first items take longest: libraries warm up, and a batch finishes all its items at once. So the rate is measured
+    from the first finished item on, and only counts once it has been observed for as long as that item took.
+    """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic):
-        self._clock, self._task, self._last = clock, "", 0
-        self._first = (0, 0.0)
+        self._clock = clock
+        self._task: str | None = None
+        self._start = self._first = self._last = (0, 0.0)
+        """Count and time at the task's first report, and when the count first and last rose."""
 
-    def __call__(self, task: str, done: int, total: int) -> ProgressState:
+    def __call__(self, task: str, done: int, total: int | None) -> ProgressState:
         now = self._clock()
-        if task != self._task or done < self._last:
-            self._task, self._first = task, (done, now)
-        self._last = done
-        first_done, started = self._first
-        left_s = (total - done) * (now - started) / (done - first_done) if done > first_done else None
-        return ProgressState(task, done, total, left_s=left_s)
+        if task != self._task or done < self._last[0]:
+            self._task = task
+            self._start = self._first = self._last = (done, now)
+        if done > self._last[0]:
+            self._last = (done, now)
+            if self._first == self._start:
+                self._first = self._last
+        return ProgressState(task, done, total, left_s=None if total is None else self._estimate_left_s(total))
+
+    def _estimate_left_s(self, total: int) -> float | None:
+        (_, started), (first_done, first_s), (done, last_s) = self._start, self._first, self._last
+        if last_s - first_s < max(MIN_OBSERVED_S, first_s - started):
+            return None
+        return (total - done) * (last_s - first_s) / (done - first_done)
 
 
 class ProgressFile:

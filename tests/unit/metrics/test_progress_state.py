@@ -28,15 +28,31 @@ def clock():
     return Clock()
 
 
+def report_at(pace, clock, reports, task="loss", total=90):
+    """The remaining time after each report of a time and a count."""
+    found = []
+    for clock.now, done in reports:
+        found.append(pace(task, done, total).left_s)
+    return found
+
+
 def test_remaining_time_is_estimated_per_task(clock):
     pace = EtaEstimator(clock)
-    assert pace("loss", 0, 90).left_s is None
-    clock.now = 10.0
-    assert pace("loss", 30, 90).left_s == 20.0
-    assert pace("answers", 5, 10).left_s is None, "a new task"
-    clock.now = 12.0
-    assert pace("answers", 6, 10).left_s == 8.0, "items done before the first report do not count"
+    assert report_at(pace, clock, [(0, 0), (10, 30), (20, 60)]) == [None, None, 10.0]
+    resumed = [(20, 5), (22, 6), (26, 8)]
+    assert report_at(pace, clock, resumed, "answers", 10) == [None, None, 4.0], "earlier items do not count"
     assert pace("answers", 0, 10).left_s is None, "the task restarted"
+
+
+def test_a_slow_first_item_and_a_batch_that_ends_at_once_give_no_estimate(clock):
+    first_batch = [(0, 0), (19, 1), (19.5, 8), (20, 16)]
+    assert report_at(EtaEstimator(clock), clock, first_batch, total=60) == [None] * 4
+    *_, left_s = report_at(EtaEstimator(clock), clock, [*first_batch, (39, 17), (40, 32)], total=64)
+    assert 40 * 0.5 < left_s < 40 * 1.5, "two more batches of 20 s"
+
+
+def test_reports_without_progress_do_not_change_the_estimate(clock):
+    assert report_at(EtaEstimator(clock), clock, [(0, 0), (5, 10), (9, 10), (15, 20), (19, 20)])[2:] == [None, 70, 70]
 
 
 def test_file_writes_are_rate_limited_except_on_completion(tmp_path, clock):
