@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import logging
+import sys
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from importlib import import_module
 from importlib.util import find_spec
+from typing import Any
 
 OPTIONAL = (
     "apollo_torch",
@@ -39,3 +43,19 @@ def assume_installed(names: Collection[str]) -> Iterator[None]:
         yield
     finally:
         _REMOTE.reset(token)
+
+
+def import_bitsandbytes() -> Any:
+    """On a CPU with AVX512-BF16, the import asks the Hub for a kernel, and warns if it gets none. That kernel is for
+    repacked weights, which lmray disables."""
+    if "bitsandbytes" in sys.modules:
+        return sys.modules["bitsandbytes"]
+    logging.getLogger("bitsandbytes.backends.cpu.ops").setLevel(logging.ERROR)
+    kernels = sys.modules.get("kernels")
+    sys.modules["kernels"] = None  # type: ignore[assignment]  # importing it raises ImportError
+    try:
+        return import_module("bitsandbytes")
+    finally:
+        del sys.modules["kernels"]
+        if kernels is not None:
+            sys.modules["kernels"] = kernels

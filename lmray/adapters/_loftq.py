@@ -13,12 +13,11 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from peft.tuners.lora import LoraLayer
-from peft.utils.integrations import dequantize_bnb_weight
 
 from lmray.adapters._peft import ADAPTER_NAME
 from lmray.errors import ConfigError
 from lmray.models.loading.sharded_load import open_weights
+from lmray.models.peft_internals import LoraLayer, dequantize_bnb_weight
 
 
 @torch.no_grad()

@@ -13,13 +13,13 @@ from functools import cached_property
 from typing import Any
 
 import torch
-from peft.tuners.tuners_utils import check_target_module_exists
-from transformers.pytorch_utils import Conv1D
+from transformers import Conv1D
 
 from lmray.adapters.base import TargetRule
 from lmray.errors import ConfigError, did_you_mean
 from lmray.models.experts import ExpertLayer, find_expert_layers
 from lmray.models.kinds import ModelParts, find_parts
+from lmray.models.peft_internals import check_target_module_exists
 
 ALL_LINEAR = "all-linear"
 

@@ -10,15 +10,15 @@ from __future__ import annotations
 from typing import Any
 
 from peft import IA3Config
-from peft.utils import (
-    TRANSFORMERS_MODELS_TO_IA3_FEEDFORWARD_MODULES_MAPPING,
-    TRANSFORMERS_MODELS_TO_IA3_TARGET_MODULES_MAPPING,
-)
 from pydantic import model_validator
 
 from lmray.adapters._peft import PeftAdapter
 from lmray.adapters._targets import TargetResolver
 from lmray.errors import ConfigError
+from lmray.models.peft_internals import (
+    TRANSFORMERS_MODELS_TO_IA3_FEEDFORWARD_MODULES_MAPPING,
+    TRANSFORMERS_MODELS_TO_IA3_TARGET_MODULES_MAPPING,
+)
 
 
 class Ia3(PeftAdapter):

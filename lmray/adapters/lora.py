@@ -18,8 +18,6 @@ from typing import Annotated, Any, Literal
 
 import torch
 from peft import LoraConfig
-from peft.tuners.lora import LoraLayer
-from peft.tuners.tuners_utils import check_target_module_exists
 from pydantic import Field, PrivateAttr, model_validator
 
 from lmray.adapters._loftq import init_loftq
@@ -27,6 +25,7 @@ from lmray.adapters._peft import ADAPTER_NAME, PeftAdapter
 from lmray.adapters._targets import ALL_LINEAR, TargetResolver
 from lmray.config import OmitDefaultFromRunKey
 from lmray.errors import ConfigError
+from lmray.models.peft_internals import LoraLayer, check_target_module_exists
 
 Positive = Annotated[float, Field(gt=0.0)]
 Rank = Annotated[int, Field(ge=1)]

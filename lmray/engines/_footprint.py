@@ -7,12 +7,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from transformers.cache_utils import get_layer_types_and_kwargs
-
 from lmray.engines.base import EngineConfig
 from lmray.models.loading.load import load_config
 from lmray.models.precision import choose_common_dtype
 from lmray.models.shape import DTYPE_BYTES, read_shape
+from lmray.models.transformers_internals import get_layer_types_and_kwargs
 from lmray.resources.hardware import Machine
 
 

@@ -7,7 +7,6 @@ from abc import abstractmethod
 from typing import Annotated, Any, ClassVar
 
 import torch
-from peft.tuners.lora import LoraLayer
 from pydantic import Field, model_validator
 
 from lmray.config import OmitDefaultFromRunKey
@@ -17,6 +16,7 @@ from lmray.methods._distill import PruningTeacher
 from lmray.methods._masking import Masking
 from lmray.methods.base import Collectives, Method, MethodCallback, Objective, Policy, TeacherConfig
 from lmray.methods.sft import sft_loss
+from lmray.models.peft_internals import LoraLayer
 from lmray.pruning.gates import check_adapted
 from lmray.pruning.masks import PruningBudget, Shape
 from lmray.pruning.search import MaskScheduler

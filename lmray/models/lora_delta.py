@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from peft.utils.other import get_pattern_key
 from safetensors.torch import load, load_file, save
 from torch.nn.functional import linear, pad
 
 from lmray.errors import ArtifactError
+from lmray.models.peft_internals import get_pattern_key
 from lmray.models.tensors import save_tensors
 from lmray.ops.low_rank_mean import LowRank
 from lmray.storage.files import write_json

@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from peft.tuners.tuners_utils import BaseTunerLayer
-from peft.utils.other import AuxiliaryTrainingWrapper
 from torch import nn
+
+from lmray.models.peft_internals import AuxiliaryTrainingWrapper, BaseTunerLayer
 
 PEFT_WRAPPERS = (BaseTunerLayer, AuxiliaryTrainingWrapper)
 NUM_PROBE_TOKENS = 24

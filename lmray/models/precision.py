@@ -9,9 +9,8 @@ from typing import Any
 
 import torch
 from peft import PeftModel
-from peft.helpers import disable_input_dtype_casting
-from peft.tuners.tuners_utils import BaseTunerLayer
 
+from lmray.models.peft_internals import BaseTunerLayer, disable_input_dtype_casting
 from lmray.resources.hardware import Machine, get_local_machine, measure_flops
 
 

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from transformers.utils import logging
-
-# `accelerate` imports deepspeed, if installed, whenever a model is saved. Without this variable, deepspeed prints its
-# accelerator detection to stdout and initializes CUDA. `lmray/sharding/deepspeed.py` sets the real device.
-os.environ["DS_ACCELERATOR"] = "cpu"
+from transformers import logging
 
 
 @contextmanager

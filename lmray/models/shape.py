@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from peft.tuners.lora import ParamWrapper
 
 from lmray.errors import ArtifactError
 from lmray.models.kernels import liger, prefix_sharing
@@ -21,6 +20,7 @@ from lmray.models.loading.load import load_config, make_model
 from lmray.models.loading.quantization import count_saved_bytes
 from lmray.models.loading.sharded_load import find_full_load_reason
 from lmray.models.part_shapes import ExpertShape, VisionShape, count_by_part, read_expert_shape, read_vision_shape
+from lmray.models.peft_internals import ParamWrapper
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling, uses_dynamic_rope
 

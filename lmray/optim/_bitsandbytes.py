@@ -11,6 +11,7 @@ from typing import ClassVar
 
 from torch.optim import Optimizer
 
+from lmray.libraries import import_bitsandbytes
 from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, split_weight_decay
 
 MIN_8BIT_SIZE = 4096
@@ -28,9 +29,7 @@ class BitsandbytesOptimizer(OptimizerConfig):
     """Its class name in `bitsandbytes.optim`."""
 
     def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
-        from bitsandbytes import optim  # type: ignore[import-not-found]
-
-        make = getattr(optim, self.library_class)
+        make = getattr(import_bitsandbytes().optim, self.library_class)
         return make(split_weight_decay(groups, weight_decay), lr=learning_rate, **self.optimizer_kwargs)
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from math import prod
 
 from torch.optim import Optimizer
-from transformers.optimization import Adafactor as _Adafactor
+from transformers import Adafactor as _Adafactor
 
 from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, split_weight_decay
 

@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 
 from torch.optim import Optimizer
 
+from lmray.libraries import import_bitsandbytes
 from lmray.optim._projected import ProjectedOptimizer, register_projector_hooks
 from lmray.optim.base import ParamGroups
 
@@ -21,6 +22,7 @@ class ApolloAdamw(ProjectedOptimizer):
     options: ClassVar[dict[str, Any]] = {"proj": "random", "proj_type": "std", "scale_type": "channel"}
 
     def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
+        import_bitsandbytes()  # before the library does
         from apollo_torch.apollo import AdamW  # type: ignore[import-not-found]
         from apollo_torch.random_projector import GradientProjector  # type: ignore[import-not-found]
 

@@ -12,6 +12,7 @@ from typing import Annotated, Any, ClassVar
 from pydantic import Field
 from torch.optim import Optimizer
 
+from lmray.libraries import import_bitsandbytes
 from lmray.optim._projected import ProjectedOptimizer, register_projector_hooks
 from lmray.optim.base import ParamGroups
 
@@ -25,6 +26,7 @@ class GaloreAdamw(ProjectedOptimizer):
     """Scale factor of the projected update: the paper's alpha."""
 
     def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
+        import_bitsandbytes()  # before the library does
         from galore_torch.adamw import AdamW  # type: ignore[import-not-found]
         from galore_torch.galore_projector import GaLoreProjector  # type: ignore[import-not-found]
 

@@ -14,10 +14,10 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from peft.tuners.lora.layer import Linear as LoraLayer
 from torch.distributed.tensor import DTensor, Replicate
 
 from lmray.errors import ConfigError
+from lmray.models.peft_internals import LoraLinear
 from lmray.pruning.masks import Masks, make_full_masks
 from lmray.pruning.structure import UNIT_KINDS, LinearSlice, PrunableStructure, UnitKind, get_linear
 
@@ -116,7 +116,7 @@ def check_adapted(layers: list[Any], structure: PrunableStructure) -> None:
         for kind in UNIT_KINDS:
             for part in structure.layout[kind].parts:
                 linear = get_linear(layer, part.linear)
-                if not isinstance(linear, LoraLayer) or linear.lora_variant:
+                if not isinstance(linear, LoraLinear) or linear.lora_variant:
                     problem = f"layer {index}: `{part.linear}` is pruned, but has no plain LoRA"
                     hint = "`target_modules: all-linear` without `use_dora`"
                     raise ConfigError("adapter.target_modules", problem, hint=hint)

@@ -13,7 +13,8 @@ from unittest import mock
 
 import torch
 from transformers import PreTrainedModel
-from transformers import modeling_flash_attention_utils as flash
+
+from lmray.models.transformers_internals import modeling_flash_attention_utils as flash
 
 
 @contextmanager

@@ -73,7 +73,7 @@ def tiny_adapter_folder(model_folder: Path, folder: Path, *, seed: int, r: int =
     """Saves a LoRA adapter with random (not zero) weights for the model in `model_folder`, in PEFT's layout."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        base = LlamaForCausalLM.from_pretrained(model_folder)
+        base = LlamaForCausalLM.from_pretrained(model_folder, use_kernels=False)
         config = LoraConfig(r=r, lora_alpha=2 * r, target_modules="all-linear", task_type="CAUSAL_LM")
         model = get_peft_model(base, config)
         for name, parameter in model.named_parameters():

@@ -14,11 +14,11 @@ from typing import Any
 
 import torch
 from peft import PeftModel, PeftType, get_peft_model, get_peft_model_state_dict, set_peft_model_state_dict
-from peft.tuners.lora.layer import ParamWrapper
 from torch import nn
 
 from lmray.errors import ArtifactError
 from lmray.models.loading.adapter_folder import WEIGHTS, AdapterFolder
+from lmray.models.peft_internals import ParamWrapper
 
 _BASE = "__base__"
 """PEFT's adapter name for the base model."""

@@ -14,12 +14,11 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
-from transformers.cache_utils import (
-    Cache,
+from transformers import Cache, DynamicCache, DynamicLayer
+
+from lmray.models.transformers_internals import (
     CacheLayerMixin,
     DummyLayer,
-    DynamicCache,
-    DynamicLayer,
     DynamicSlidingWindowLayer,
     LinearAttentionAndFullAttentionLayer,
     LinearAttentionAndSlidingWindowAttentionLayer,
@@ -186,9 +185,10 @@ class SlotCache(Cache):
         capacity = min(getattr(like, "sliding_window", self._max_length), self._max_length)
         if not isinstance(like, LinearAttentionLayer):
             return _SlotLayer(num_rows, capacity, self.cursor) if isinstance(like, DynamicLayer) else like
+        num_states = like.number_of_states
         if isinstance(like, DynamicLayer):
-            return _HybridLayer(num_rows, capacity, self.cursor, like.number_of_states)
-        return _StateLayer(num_rows, self.cursor, like.number_of_states)
+            return _HybridLayer(num_rows, capacity, self.cursor, num_states)
+        return _StateLayer(num_rows, self.cursor, num_states)
 
     def prepare_prefill(self) -> DynamicCache:
         """An empty cache for one prompt, to be passed to `store` afterwards."""

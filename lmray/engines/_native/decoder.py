@@ -16,14 +16,12 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from peft import PeftModel, PeftType
-from peft.tuners.lora.layer import Linear as LoraLayer
-from peft.tuners.tuners_utils import BaseTunerLayer
-from peft.utils import AuxiliaryTrainingWrapper
 from torch import nn
 
 from lmray.models.architectures import get_architecture, list_class_prefixes
 from lmray.models.hetero import DeciLMForCausalLM
 from lmray.models.kinds import find_parts
+from lmray.models.peft_internals import AuxiliaryTrainingWrapper, BaseTunerLayer, LoraLinear
 from lmray.models.rope import uses_dynamic_rope
 from lmray.models.vision.inputs import ImageInputs
 from lmray.ops.frozen_linear import FrozenLinear, PackedLinear, can_pack
@@ -60,7 +58,7 @@ class ForwardBatch:
 
 def unwrap_linear(module: Any) -> Any:
     """The base linear layer of `module`, which PEFT may have wrapped."""
-    return module.base_layer if isinstance(module, LoraLayer) else module
+    return module.base_layer if isinstance(module, LoraLinear) else module
 
 
 class FusedLinear:
@@ -296,9 +294,9 @@ def _check_modules(base: Any, prefix: str) -> str | None:
             if isinstance(module, BaseTunerLayer | AuxiliaryTrainingWrapper):
                 return "an attached adapter changes the vision tower or the projector"
             continue
-        if isinstance(module, BaseTunerLayer) and (type(module) is not LoraLayer or module.lora_variant):
+        if isinstance(module, BaseTunerLayer) and (type(module) is not LoraLinear or module.lora_variant):
             return f"PEFT attached an unsupported variant of {type(module).__name__}"
-        if isinstance(module, LoraLayer) and (module.merged or any(module.lora_bias.values())):
+        if isinstance(module, LoraLinear) and (module.merged or any(module.lora_bias.values())):
             return "an attached adapter is merged or has biases"
         owners = [getattr(hook, "__self__", None) for hook in module._forward_pre_hooks.values()]
         has_pre_hooks = not all(isinstance(owner, ImageInputs) for owner in owners)

@@ -14,16 +14,19 @@ from typing import Any, NamedTuple
 import torch
 import torch.nn.functional as F
 from peft import LoraConfig, PeftModel
-from peft.tuners.lora.layer import Linear as LoraLayer
-from peft.tuners.tuners_utils import _maybe_include_all_linear_layers, check_target_module_exists
-from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING
-from peft.utils.other import get_pattern_key
 from torch import nn
 
 from lmray.engines._native.decoder import PagedDecoder
 from lmray.errors import ArtifactError
 from lmray.models.kinds import find_parts
 from lmray.models.loading.adapter_folder import MERGE_HINT, WEIGHTS, AdapterFolder
+from lmray.models.peft_internals import (
+    TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING,
+    LoraLinear,
+    check_target_module_exists,
+    expand_all_linear,
+    get_pattern_key,
+)
 from lmray.ops.low_rank import count_slots
 
 PREFIX = "base_model.model."
@@ -157,7 +160,7 @@ class LoraBank:
 
     def _read_attached(self, handle: str) -> Iterator[tuple[str, _Factors]]:
         for name, module in self.base.named_modules():
-            if isinstance(module, LoraLayer) and handle in module.lora_A:
+            if isinstance(module, LoraLinear) and handle in module.lora_A:
                 sides: Any = module.lora_A, module.lora_B
                 a_RI, b_OR = (side[handle].weight.detach() for side in sides)
                 yield name, _Factors(a_RI, b_OR, module.scaling[handle])
@@ -194,7 +197,7 @@ def _resolve_targets(config: LoraConfig, base: Any, modules: Mapping[str, Any]) 
     config = copy.copy(config)
     if config.target_modules is None:
         config.target_modules = TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING.get(base.config.model_type, set())
-    config = _maybe_include_all_linear_layers(config, base)  # type: ignore[assignment]
+    config = expand_all_linear(config, base)  # type: ignore[assignment]
     ranks, alphas = config.rank_pattern or {}, config.alpha_pattern or {}
     targets = {}
     for name in modules:

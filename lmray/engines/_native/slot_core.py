@@ -14,7 +14,6 @@ import torch
 from peft import PeftModel
 from torch import nn
 from transformers import PreTrainedModel
-from transformers.cache_utils import DYNAMIC_LAYER_TYPE_MAPPING, get_layer_types_and_kwargs
 
 from lmray.engines._images import ImageTokens, encoding_images
 from lmray.engines._native.adapters import PeftAdapterBank
@@ -24,6 +23,7 @@ from lmray.engines._native.slots import RequestState, SlotScheduler
 from lmray.engines.base import Capabilities, Request, check_length
 from lmray.errors import ConfigError, LmrayError
 from lmray.models.kinds import get_image_inputs
+from lmray.models.transformers_internals import DYNAMIC_LAYER_TYPE_MAPPING, get_layer_types_and_kwargs
 
 SUPPORTED_ATTENTION = ("sdpa", "eager")
 """Attention implementations that accept an arbitrary mask."""

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from gguf import GGUFWriter, SpecialVocab, TokenType
-from transformers.integrations.gguf.gguf_tokenizer_mapping import GGUF_PRE_TOKENIZER_SPLITS
 
 from lmray.errors import ArtifactError
 from lmray.models.loading.load import load_tokenizer
+from lmray.models.transformers_internals import GGUF_PRE_TOKENIZER_SPLITS
 
 PRE_TOKENIZER_NAMES = {regex: name for name, regex in reversed(GGUF_PRE_TOKENIZER_SPLITS.items())}
 """GGUF's pre-tokenizer names, by split regex."""

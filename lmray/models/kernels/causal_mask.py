@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import torch
-from transformers import masking_utils
+
+from lmray.models.transformers_internals import masking_utils
 
 
 @contextmanager

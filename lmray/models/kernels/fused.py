@@ -15,10 +15,10 @@ from typing import Any
 
 import torch
 from peft import PeftModel, PeftType
-from peft.tuners.lora.layer import Linear as LoraLayer
 
 from lmray.models.architectures import list_class_prefixes
 from lmray.models.kinds import find_parts
+from lmray.models.peft_internals import LoraLinear
 from lmray.ops.lora_linear import LoraGroup, lora_linear, make_group
 from lmray.ops.packed_attention import HeadLayout, LengthGroup, make_length_groups, make_path_groups, packed_attention
 from lmray.ops.prefix_tree import PrefixTree
@@ -40,12 +40,12 @@ def find_unsupported_reason(model: torch.nn.Module) -> str | None:
     trained = [param for name, param in base.named_parameters() if param.requires_grad and ".lora_" not in name]
     if any(len(parameter) > 1 for parameter in trained):  # a one-row score head runs unpatched
         return "weights besides LoRA's are trained"
-    layers = [module for module in base.modules() if isinstance(module, LoraLayer)]
+    layers = [module for module in base.modules() if isinstance(module, LoraLinear)]
     parents = [
         module for module in _get_language_model(base).modules() if _get_module_kind(module) in ("Attention", "MLP")
     ]
     parts = [part for module in parents for part in module.children()]
-    grouped = {layer for layer in parts if isinstance(layer, LoraLayer)}
+    grouped = {layer for layer in parts if isinstance(layer, LoraLinear)}
     if not grouped or grouped != set(layers):
         return f"LoRA outside attention and MLP of {', '.join(CLASS_PREFIXES)}"
     if any(isinstance(part, torch.nn.Linear) for part in parts):

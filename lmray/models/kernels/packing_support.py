@@ -15,10 +15,10 @@ from typing import Any
 import torch
 from torch._subclasses.fake_tensor import FakeTensorMode
 from transformers import AttentionInterface, AttentionMaskInterface
-from transformers.utils.generic import is_flash_attention_requested
 
 from lmray.models.kinds import get_model_kind
 from lmray.models.quiet import quiet
+from lmray.models.transformers_internals import is_flash_attention_requested
 
 FLASH = "flash_attention_2"
 INSTALL_FLASH = "pip install flash-attn --no-build-isolation"

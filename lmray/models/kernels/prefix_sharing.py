@@ -13,12 +13,12 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from transformers.masking_utils import ALL_MASK_ATTENTION_FUNCTIONS
 
 from lmray.models.architectures import get_architecture
 from lmray.models.kernels.packing_support import has_recurrent_layers
 from lmray.models.kinds import unwrap_peft
 from lmray.models.layers import get_language_model
+from lmray.models.transformers_internals import ALL_MASK_ATTENTION_FUNCTIONS
 from lmray.ops.prefix_tree import PrefixTree
 
 MASKED_ATTENTION = ("eager", "sdpa")

@@ -14,13 +14,13 @@ from typing import Annotated, Any
 
 import torch
 from peft import LoraConfig
-from peft.utils.other import get_pattern_key
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
 from lmray.errors import ArtifactError
 from lmray.models.loading.adapter_keys import match_adapter_keys
+from lmray.models.peft_internals import get_pattern_key
 
 CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 MAX_RANK = 512

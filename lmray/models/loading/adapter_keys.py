@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from peft.utils.other import get_pattern_key
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file
 
@@ -25,6 +24,7 @@ from lmray.errors import ArtifactError
 from lmray.models.kinds import find_parts, get_model_kind, unwrap_peft
 from lmray.models.loading.load import load_config, load_empty_model
 from lmray.models.lora_delta import CONFIG, PREFIX, WEIGHTS
+from lmray.models.peft_internals import get_pattern_key
 from lmray.models.tensors import save_tensors
 from lmray.storage.files import build_once, folder_digests, sha256_json, write_json
 

@@ -14,13 +14,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from transformers.utils.hub import LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE
-
 from lmray.config.places import cache_root
 from lmray.errors import ConfigError, did_you_mean
 from lmray.models.chat import CHAT_METADATA_FILE, TEXT_TOKENS, ChatSettings
 from lmray.models.loading.hub_models import list_weight_files
 from lmray.models.loading.tokenizer import load_tokenizer
+from lmray.models.transformers_internals import LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE
 from lmray.models.vision.processor import get_image_processor
 from lmray.storage.files import build_once, read_json, sha256_file, sha256_json, write_json
 

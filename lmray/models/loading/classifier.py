@@ -106,7 +106,7 @@ def load_classifier(folder: Path, *, device: str) -> Any:
     with quiet():
         try:
             model = AutoModelForSequenceClassification.from_pretrained(
-                folder, dtype="auto", use_safetensors=True, local_files_only=True
+                folder, dtype="auto", use_safetensors=True, local_files_only=True, use_kernels=False
             )
         except Exception as error:  # a corrupt file can raise anything
             raise make_load_error(folder, error) from None

@@ -28,7 +28,9 @@ def convert_gguf(gguf: Path, folder: Path) -> None:
     into a new model without `quantization_config`.
     """
     with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".gguf-") as scratch, quiet():
-        loaded = AutoModelForCausalLM.from_pretrained(gguf.parent, gguf_file=gguf.name, dtype=torch.bfloat16)
+        loaded = AutoModelForCausalLM.from_pretrained(
+            gguf.parent, gguf_file=gguf.name, dtype=torch.bfloat16, use_kernels=False
+        )
         tokenizer = AutoTokenizer.from_pretrained(gguf.parent, gguf_file=gguf.name)
         config_fields = loaded.config.to_dict()
         config_fields.pop("quantization_config", None)

@@ -7,11 +7,11 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
 
-from peft.tuners.tuners_utils import BaseTunerLayer
-from transformers.utils import logging
+from transformers import logging
 
 from lmray.metrics.polling import polling
 from lmray.metrics.progress_state import ProgressCallback
+from lmray.models.peft_internals import BaseTunerLayer
 
 POLL_INTERVAL_S = 0.5
 MIB = 2**20

@@ -18,7 +18,7 @@ import torch
 from transformers import BitsAndBytesConfig, PreTrainedModel
 
 from lmray.errors import ConfigError
-from lmray.libraries import is_installed
+from lmray.libraries import import_bitsandbytes, is_installed
 from lmray.models.kinds import find_parts, get_model_kind
 from lmray.models.quiet import quiet
 
@@ -34,6 +34,7 @@ def make_quantization_config(quantization: str, dtype: str, config: Any = None) 
     """The quantization config for the model of `config`, which computes in `dtype`. Raises ConfigError without
     `bitsandbytes`."""
     check_bitsandbytes()
+    import_bitsandbytes()
     # It warns on every matmul that inputs are cast, which is how LLM.int8() works.
     logging.getLogger("bitsandbytes.autograd._functions").setLevel(logging.ERROR)
     skipped = None if config is None else _list_skipped_modules(config)

@@ -14,11 +14,11 @@ from typing import Any
 import torch
 from safetensors import safe_open
 from safetensors.torch import save_file
-from transformers.core_model_loading import revert_weight_conversion
 
 from lmray.errors import ArtifactError
 from lmray.models.loading.hub_models import fetch_weights, read_weight_map
 from lmray.models.loading.load import load_empty_model
+from lmray.models.transformers_internals import revert_weight_conversion
 from lmray.storage.files import write_json
 
 

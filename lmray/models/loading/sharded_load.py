@@ -15,14 +15,13 @@ from safetensors import SafetensorError, safe_open
 from torch.distributed.tensor import DTensor
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.utils import swap_tensors
-from transformers import GenerationConfig
-from transformers.conversion_mapping import get_model_conversion_mapping
-from transformers.core_model_loading import WeightConverter
+from transformers import GenerationConfig, WeightConverter
 
 from lmray.models.loading.hub_models import fetch_weights, list_shards, read_headers
 from lmray.models.loading.load import load_config, make_load_error, make_model
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
+from lmray.models.transformers_internals import get_model_conversion_mapping
 
 WEIGHTS = "model.safetensors"
 FLOATS = ("F32", "F16", "BF16")

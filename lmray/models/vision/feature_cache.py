@@ -7,10 +7,10 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from transformers.modeling_outputs import BaseModelOutputWithPooling
 
 from lmray.config.places import cache_root
 from lmray.models.tensor_cache import TensorCache
+from lmray.models.transformers_internals import BaseModelOutputWithPooling
 from lmray.storage.files import sha256_json
 
 VERSION = "features-1"

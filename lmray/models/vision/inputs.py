@@ -17,12 +17,11 @@ from typing import Any
 
 import PIL.Image
 import torch
-from peft.tuners.tuners_utils import BaseTunerLayer
-from peft.utils import AuxiliaryTrainingWrapper
-from transformers.utils.generic import ModelOutput
 
 from lmray.errors import ConfigError, DataError
 from lmray.heartbeat import HEARTBEAT
+from lmray.models.peft_internals import AuxiliaryTrainingWrapper, BaseTunerLayer
+from lmray.models.transformers_internals import ModelOutput
 from lmray.models.vision.feature_cache import FeatureCache, Features
 from lmray.models.vision.image import Image
 from lmray.models.vision.processor import ImageProcessor

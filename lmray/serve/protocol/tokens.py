@@ -9,9 +9,9 @@ from functools import lru_cache
 from typing import Any
 
 from transformers import PreTrainedTokenizerBase
-from transformers.convert_slow_tokenizer import bytes_to_unicode
 
 from lmray.engines.base import TokenLogprob
+from lmray.models.transformers_internals import bytes_to_unicode
 
 _MIN_LOGPROB = -9999.0
 """OpenAI's stand-in for minus infinity, which JSON lacks."""

@@ -10,8 +10,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from transformers.utils.chat_parsing import ResponseParser
-
+from lmray.models.transformers_internals import ResponseParser
 from lmray.serve.protocol.json_text import parse_strict_json
 from lmray.serve.protocol.messages import Function
 from lmray.serve.protocol.tools import ToolCallParser, ToolCalls, make_tool_call

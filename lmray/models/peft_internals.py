@@ -1,0 +1,33 @@
+"""Everything that lmray takes from submodules of PEFT, which promises nothing about them.
+
+`tests/unit/models/test_internals.py` probes them: run it first when PEFT is upgraded.
+"""
+
+# ruff: noqa: F401
+
+from __future__ import annotations
+
+import sys
+
+import accelerate.utils.other
+from peft.helpers import disable_input_dtype_casting
+from peft.tuners import adalora, ia3, lora
+from peft.tuners.lora.layer import Linear as LoraLinear
+from peft.tuners.lora.layer import LoraLayer, ParamWrapper
+from peft.tuners.tuners_utils import BaseTunerLayer, check_target_module_exists
+from peft.tuners.tuners_utils import _maybe_include_all_linear_layers as expand_all_linear
+from peft.utils import (
+    TRANSFORMERS_MODELS_TO_IA3_FEEDFORWARD_MODULES_MAPPING,
+    TRANSFORMERS_MODELS_TO_IA3_TARGET_MODULES_MAPPING,
+    TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING,
+    quantization_utils,
+)
+from peft.utils.integrations import dequantize_bnb_weight
+from peft.utils.other import AuxiliaryTrainingWrapper, get_pattern_key
+
+# To test a layer's type, PEFT imports bitsandbytes and Accelerate imports DeepSpeed wherever they are installed. That
+# takes seconds and prints warnings. No layer has a type from a library that nothing has imported.
+for _module in (lora.model, adalora.model, ia3.model, quantization_utils):
+    for _name in ("is_bnb_available", "is_bnb_4bit_available"):
+        setattr(_module, _name, lambda: "bitsandbytes" in sys.modules)
+accelerate.utils.other.is_deepspeed_available = lambda: "deepspeed" in sys.modules
