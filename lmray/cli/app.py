@@ -29,7 +29,6 @@ from lmray.cli import (
 )
 from lmray.errors import ConfigError, did_you_mean
 
-BENCHES = Path(__file__).resolve().parents[2] / "tests" / "bench"
 app = typer.Typer(
     help="Fine-tune, tune hyperparameters, evaluate and serve LLMs on Ray, through one job API.",
     no_args_is_help=True,
@@ -101,13 +100,16 @@ def bench(
         ),
     ],
 ) -> None:
-    """Run a benchmark, from a clone of the repository. `lmray bench NAME -- --help` lists its options."""
-    scripts = (path for path in BENCHES.glob("*.py") if "__main__" in path.read_text(encoding="utf-8"))
+    """Run a benchmark; all but `endpoint` need a clone. `lmray bench NAME -- --help` lists its options."""
+    from lmray.config.shipped import find_shipped_folder
+
+    folder = find_shipped_folder("benchmarks")
+    scripts = (path for path in folder.glob("*.py") if "__main__" in path.read_text(encoding="utf-8"))
     names = sorted(path.stem.replace("_", "-") for path in scripts)
     if name not in names:
-        hint = did_you_mean(name, names) or "benchmarks are part of the repository: run this command from a clone"
+        hint = did_you_mean(name, names) or "the others are part of the repository: run this command from a clone"
         raise ConfigError(f"benchmark `{name}`", "does not exist", allowed=", ".join(names) or "none here", hint=hint)
-    script = BENCHES / f"{name.replace('-', '_')}.py"
+    script = folder / f"{name.replace('-', '_')}.py"
     raise typer.Exit(subprocess.call([sys.executable, str(script), *context.args]))
 
 

@@ -1,4 +1,4 @@
-"""The example jobs `configs/KIND/NAME.yaml`: beside the package in a clone, inside it in a wheel."""
+"""The example jobs `configs/KIND/NAME.yaml` and the benchmarks: beside the package in a clone, inside it in a wheel."""
 
 from __future__ import annotations
 
@@ -11,11 +11,14 @@ FOLDER = "configs"
 logger = get_logger(__name__)
 
 
+def find_shipped_folder(name: str) -> Path:
+    package = Path(__file__).resolve().parents[1]
+    return package / name if (package / name).is_dir() else package.parent / name
+
+
 def shipped_jobs() -> Path:
     """The folder of the example jobs."""
-    package = Path(__file__).resolve().parents[1]
-    within = package / FOLDER
-    return within if within.is_dir() else package.parent / FOLDER
+    return find_shipped_folder(FOLDER)
 
 
 def find_job(path: Path, name: str | Path) -> Path:

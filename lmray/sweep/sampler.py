@@ -51,7 +51,7 @@ def sample_next_values(job: SweepJob, trials: Sequence[Trial]) -> dict[str, Any]
 
 
 def compute_importances(job: SweepJob, trials: Sequence[Trial]) -> dict[str, dict[str, float]]:
-    """Hyperparameter importances (fANOVA) by objective, largest first. Empty with too few or all-equal trials."""
+    """Hyperparameter importances (PED-ANOVA) by objective, largest first. Empty with too few or all-equal trials."""
     done = [trial for trial in trials if trial.state == "finished" and get_costs(job, trial) is not None]
     keys = [key for key in job.space if len({repr(value_of(job.job, key, trial.values)) for trial in done}) > 1]
     if len(done) < MIN_FOR_IMPORTANCE or not keys:

@@ -1,4 +1,4 @@
-"""What `pip install` brings: the package, and the job files that its pages and `lmray demo` name."""
+"""What `pip install` brings: the package, the job files that its pages name, and the benchmark of an endpoint."""
 
 from __future__ import annotations
 
@@ -33,6 +33,8 @@ def test_a_wheel_holds_the_package_and_the_job_files(wheel):
     names = [name_of(path) for path in files()]
     expected = {name for name in names if name.startswith("lmray/")}
     expected |= {f"lmray/{name}" for name in names if name.startswith("configs/")}
+    benchmark = ("benchmarks/endpoint.py", "benchmarks/machine.py", "benchmarks/gateway/")
+    expected |= {f"lmray/{name}" for name in names if name.startswith(benchmark)}
     assert {name for name in found if ".dist-info/" not in name} == expected
 
 
@@ -44,3 +46,11 @@ def test_an_installed_lmray_finds_its_job_files_from_any_folder(wheel, tmp_path)
     assert done.returncode == 0, done.stderr
     assert str(wheel / "lmray" / "configs" / "train" / "atp.yaml") in done.stderr
     assert "artifact: function-calls-smaller" in done.stdout
+
+
+def test_an_installed_lmray_runs_the_benchmark_that_sizes_an_endpoint(wheel, tmp_path):
+    environment = {**os.environ, "PYTHONPATH": str(wheel)}
+    command = [sys.executable, "-m", "lmray", "bench", "endpoint", "--parts", "store"]
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "sync_ms" in done.stdout

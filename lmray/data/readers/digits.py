@@ -8,16 +8,27 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from importlib import import_module
+from importlib.metadata import PackageNotFoundError, version
 from io import BytesIO
 
 import numpy as np
 import PIL.Image
 
 from lmray.data.base import DataRow
+from lmray.errors import DataError
 
 SOURCE = "sklearn:digits"
 PROMPT = "Which digit is this? Answer with the digit alone."
 MAX_LEVEL = 16
+
+
+def find_version() -> str:
+    """Of scikit-learn. Raises DataError if that is not installed."""
+    try:
+        return version("scikit-learn")
+    except PackageNotFoundError:
+        found = "needs the library scikit-learn, which is not installed"
+        raise DataError(SOURCE, found, hint="pip install 'lmray[samples]'") from None
 
 
 def read_digits() -> Iterator[DataRow]:

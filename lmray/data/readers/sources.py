@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from importlib import import_module
-from importlib.metadata import version
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -72,7 +71,7 @@ def open_source(
         rows, fingerprint, commit = hub.open_dataset(source)
         return OpenedSource(rows, mapping, (fingerprint, commit), commit=commit)
     if source == digits.SOURCE:
-        return OpenedSource(digits.read_digits(), mapping, (source, version("scikit-learn")))
+        return OpenedSource(digits.read_digits(), mapping, (source, digits.find_version()))
     if source.startswith(MODULE_PREFIX):
         path = find_module_file(source)
         return OpenedSource(read_module_texts(source, path), mapping, (source, _hash_file(path, None)))

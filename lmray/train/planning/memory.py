@@ -25,7 +25,7 @@ from lmray.sharding.base import Sharding
 
 HEAP_OVERHEAD = 0.5
 """Heap fragmentation on a CPU, as a fraction of the saved tensors: freed temporaries leave holes that are not reused.
-`tests/bench/memory.py` measured 0.3 to 0.9, and 0.5 on average."""
+`lmray bench memory` measured 0.3 to 0.9, and 0.5 on average."""
 FUSED_OVERHEAD = {4: 0.0, 2: 0.35}
 """Heap fragmentation with fused kernels, which free few temporaries, by bytes per element."""
 FUSED_BYTES = 140 * 2**20

@@ -15,7 +15,7 @@ from checks.lora import LENGTH, ROWS
 from place import NotHereError, Place, gib, speed_rows
 from transformers import AutoTokenizer
 
-BENCH = Path(__file__).resolve().parents[2] / "bench"
+BENCH = Path(__file__).resolve().parents[3] / "benchmarks"
 sys.path.insert(0, str(BENCH))
 from environments import peer_packages  # type: ignore  # noqa: E402
 

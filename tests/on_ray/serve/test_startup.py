@@ -12,6 +12,7 @@ import pytest
 import yaml
 
 import lmray
+from benchmarks.gateway.startup import run_endpoint
 from lmray.config import dump
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.on_ray.serve import preflight
@@ -20,7 +21,6 @@ from tests.architecture.source import python
 from tests.homes import make_home
 from tests.on_ray.endpoints import ask
 from tests.on_ray.local import BESIDE_OTHER_TESTS
-from tests.on_ray.startup import run_endpoint
 from tests.unit.serve.stored_jobs import make_job
 
 DRIVER_AND_GATEWAY = """

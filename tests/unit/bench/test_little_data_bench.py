@@ -9,7 +9,7 @@ from lmray.config import Document, decode
 from lmray.job import SynthesizeJob, TrainJob
 from lmray.testing.jobs import write_jsonl
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "bench"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "benchmarks"))
 from little_data_arms import Arm, Jobs, make_parts, split_e2e
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "bench"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "benchmarks"))
 from prune import write_report
 from prune_data import evenly, majority, read_rows, write_data
 from prune_rows import Cell, Rows, cells, loss_difference, points, relative, table

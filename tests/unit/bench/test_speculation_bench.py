@@ -10,7 +10,7 @@ import pytest
 from lmray.models.loading.load import load_model
 from lmray.testing.tiny import tiny_model_folder
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "bench"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "benchmarks"))
 import speculation
 
 PROMPTS = [(5, 9, 200, 31), (17, 4), (9, 8, 7)]

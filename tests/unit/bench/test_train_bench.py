@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "bench"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "benchmarks"))
 import train
 
 MEASURED = train.Measured(tokens_per_s=250.0, median_step_s=1.0, first_loss=1.5, peak_bytes=2**30, start_s=5.0)

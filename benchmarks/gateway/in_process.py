@@ -9,7 +9,7 @@ import json
 import statistics
 import sys
 import time
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,13 +19,15 @@ import yaml
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.engines.base import Request, TokenEvent
+from lmray.job import ServeJob
+from lmray.models.loading.source import find_model
 from lmray.serve.http.build import build_gateway_app
 from lmray.serve.http.quotas import DAY_S, RateLimiters
 from lmray.serve.keys import ApiKey
 from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.shared import flush_documents
 from lmray.storage.store import open_store
-from tests.unit.serve.stored_jobs import keep_version, make_job
+from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 
 NUM_REQUESTS, NUM_REPORTS, NUM_CLIENTS, NUM_KEYS, NUM_TOKENS = 100_000, 10, 64, 8, 2
 NUM_SYNCS = 200
@@ -42,6 +44,23 @@ class InstantReplicas:
 
     async def call_all(self, method: str, *arguments: Any) -> list[Any]:
         return []
+
+
+def make_job(root: Path) -> ServeJob:
+    """An endpoint over the tiny model that serves every `adapter-*` in production."""
+    job = {"name": root.name, "model": {"source": str(tiny_model_folder(root / "tiny")), "dtype": "float32"}}
+    job["adapters"] = [{"artifact": "adapter-*", "stage": "production"}]
+    job["engine"] = {"name": "native", "max_batch_size": 4, "max_length": 256, "max_adapters": 16}
+    return ServeJob.model_validate(job | {"storage": str(root / "store")})
+
+
+def _register_versions(root: Path, stages: Sequence[str]) -> None:
+    """Registers a version of `adapter` for each of `stages`."""
+    model, artifacts = root / "tiny", Artifacts(open_store(str(root / "store")))
+    base = {"source": str(model), "revision": None, "digest": find_model(str(model)).digest}
+    for seed, stage in enumerate(stages, 1):
+        folder = tiny_adapter_folder(model, root / f"seed-{seed}", seed=seed)
+        artifacts.promote(artifacts.register("adapter", folder, base=base).ref, stage)
 
 
 def measure_memory(root: Path) -> dict[str, float]:
@@ -63,9 +82,8 @@ def _build_app(root: Path) -> Any:
         "http.api_keys_file": str(root / "keys.yaml"),
         "monitor": {"sample_fraction": 0.05, "perplexity": False},
     }
-    job = make_job(root, ("adapter",), **changes)
-    Artifacts(open_store(job.storage)).promote(keep_version(root, "adapter", seed=2), "staging")
-    keep_version(root, "adapter", seed=3)
+    job = make_job(root).changed(changes)
+    _register_versions(root, ("production", "staging"))
     return build_gateway_app(prepare_endpoint(job), InstantReplicas(), {}, max_length=512, max_concurrent=4)
 
 

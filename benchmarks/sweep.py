@@ -40,7 +40,7 @@ GRID = {"adapter.r": [4, 8, 16, 32], "train.learning_rate": [2.0e-4, 6.0e-4, 2.0
 
 def sweep_of(steps: int, space: dict[str, Any], **more: Any) -> dict[str, Any]:
     """A sweep over the demo's job, as a tree."""
-    job = load(HERE.parents[1] / "configs" / "train" / "demo.yaml").changed(
+    job = load(HERE.parent / "configs" / "train" / "demo.yaml").changed(
         {
             **_data(),
             "model.source": "smollm2-135m",  # as in the other benchmarks

@@ -15,13 +15,14 @@ import sys
 import tempfile
 from pathlib import Path
 
+from environments import peer_packages
+
 from lmray.convert.program import convert_file
 from lmray.job import load
 from lmray.models.loading.source import find_model
 from lmray.programs import run_in_process
 from lmray.testing.jobs import curve, write_jsonl
 from lmray.train.planning.prepare import prepare_training
-from tests.bench.environments import peer_packages
 
 PAIRS = [
     ("Name the capital of France.", "Paris is the capital of France."),

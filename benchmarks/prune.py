@@ -163,7 +163,7 @@ def step(name: str, settings: dict[str, Any]) -> dict[str, Any]:
 def _environment(threads: int) -> dict[str, str]:
     env = {key: value for key, value in os.environ.items() if key != "LMRAY_BENCH_DATA"}
     env |= {"OMP_NUM_THREADS": str(threads), "CUDA_VISIBLE_DEVICES": "", "HF_HUB_OFFLINE": "1"}
-    return env | {"TOKENIZERS_PARALLELISM": "false", "PYTHONPATH": str(HERE.parents[1])}
+    return env | {"TOKENIZERS_PARALLELISM": "false", "PYTHONPATH": str(HERE.parent)}
 
 
 def run(bench: Bench, rows: Rows, wanted: Sequence[Cell]) -> int:

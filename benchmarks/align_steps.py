@@ -122,7 +122,7 @@ class Contender:
 
 @contextmanager
 def start_contender(name: str, framework: str, settings: dict[str, Any]) -> Iterator[Contender]:
-    path = HERE.parents[1] if framework == "lmray" else peer_packages("trl-align")
+    path = HERE.parent if framework == "lmray" else peer_packages("trl-align")
     env = os.environ | {"PYTHONPATH": str(path), "OMP_NUM_THREADS": str(settings["threads"])}
     env |= {"CUDA_VISIBLE_DEVICES": "", "TOKENIZERS_PARALLELISM": "false"}
     with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryFile("w+", encoding="utf-8") as errors:

@@ -18,13 +18,13 @@ import aiohttp
 import httpx
 import psutil
 import yaml
+from gateway import paced
+from gateway.startup import run_endpoint
 from tokenizers import Tokenizer
 
 from lmray.models.loading.source import find_model
 from lmray.testing.listening import free_port, listening
 from lmray.testing.waiting import wait_until
-from tests.bench.gateway import paced
-from tests.on_ray.startup import run_endpoint
 
 Figures = dict[str, float]
 LOADS = {"16 streams at 50 tokens/s": (16, 50), "32 streams at 8 tokens/s": (32, 8), "1 stream at 8 tokens/s": (1, 8)}

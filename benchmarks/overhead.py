@@ -90,7 +90,7 @@ def measure(system: str, data: Path, workers: int, steps: int) -> dict[str, floa
         if system == "torchrun":
             alone = ["--standalone", "--nproc-per-node", str(workers)]
             command = [sys.executable, "-m", "torch.distributed.run", *alone, __file__, "--child", str(config)]
-        env = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(HERE.parents[1]), "HF_HUB_OFFLINE": "1"}
+        env = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(HERE.parent), "HF_HUB_OFFLINE": "1"}
         env["RAY_ADDRESS"] = "local"  # one worker would go without Ray
         log = Path(folder) / "log"
         with open(log, "wb") as output:

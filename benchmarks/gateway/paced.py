@@ -24,6 +24,8 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
+from lmray.on_ray.private import disable_api_server
+
 NAME = "paced"
 TEXT = " the boat and a net in his hand on our way to sea"
 
@@ -66,7 +68,8 @@ class Bare:
 
 
 def serve_bare(port: int) -> None:
-    ray.init(address="local", num_cpus=2, include_dashboard=False, object_store_memory=100 * 2**20)
+    with disable_api_server():  # which would query the clouds' metadata addresses
+        ray.init(address="local", num_cpus=2, include_dashboard=False, object_store_memory=100 * 2**20)
     quiet = {"log_level": "WARNING", "enable_access_log": False}
     serve.start(http_options={"host": "127.0.0.1", "port": port}, logging_config=quiet)
     serve.run(serve.deployment(Bare, name="gateway", max_ongoing_requests=1000).bind(), name=NAME, logging_config=quiet)

@@ -37,7 +37,7 @@ sys.path.insert(0, str(HERE))
 from align_steps import PARTS, measure_steps  # noqa: E402
 from machine import describe  # noqa: E402
 
-CONFIGS = HERE.parents[1] / "configs" / "train"
+CONFIGS = HERE.parent / "configs" / "train"
 ALL_PARTS = (*PARTS, "sampling", "learning")
 QUESTIONS, ANSWERS, TOKENS = 8, 8, 64
 

@@ -103,7 +103,7 @@ def measure(name: str, settings: dict[str, Any], tokens: list[int]) -> Measured:
     threads = str(settings["threads"])
     env = {key: value for key, value in os.environ.items() if key not in ("PYTHONPATH", "LMRAY_BENCH_DATA")}
     env |= {"OMP_NUM_THREADS": threads, "CUDA_VISIBLE_DEVICES": "", "HF_HUB_OFFLINE": "1", "WANDB_MODE": "disabled"}
-    env |= {"TOKENIZERS_PARALLELISM": "false", "PYTHONPATH": str(HERE.parents[1]) if is_own else ""}
+    env |= {"TOKENIZERS_PARALLELISM": "false", "PYTHONPATH": str(HERE.parent) if is_own else ""}
     script = HERE / "contenders" / f"{framework}_steps.py"
     with tempfile.NamedTemporaryFile("w", suffix=".json", encoding="utf-8") as file:
         json.dump(settings | {"options": options}, file)

@@ -77,7 +77,7 @@ def cases(batches: list[int], adapters: list[int], names: list[str]) -> list[tup
 def measure(settings: dict[str, object]) -> Measured:
     """One process: what it prints last is what it measured."""
     env = os.environ | {"OMP_NUM_THREADS": str(settings["threads"]), "CUDA_VISIBLE_DEVICES": "", "HF_HUB_OFFLINE": "1"}
-    env |= {"PYTHONPATH": str(HERE.parents[1]), "TOKENIZERS_PARALLELISM": "false"}
+    env |= {"PYTHONPATH": str(HERE.parent), "TOKENIZERS_PARALLELISM": "false"}
     script = HERE / "contenders" / "serve_batch.py"
     done = subprocess.run(
         [sys.executable, str(script), json.dumps(settings)], env=env, capture_output=True, text=True, check=False

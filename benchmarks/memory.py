@@ -1,6 +1,6 @@
 """The plan's memory estimate beside the measured peak of a training process, for a few settings.
 
-    python tests/bench/memory.py [--steps 3] [--settings 0,3] [--kernels auto]
+    lmray bench memory [--steps 3] [--settings 0,3] [--kernels auto]
 
 Each setting is a process of its own that takes a few steps through lmray's policy, on the longest rows of the demo's
 data, and reports its largest resident set.
@@ -27,7 +27,7 @@ from lmray.train.model import make_policy
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[1]
 CONFIG = ROOT / "configs" / "train" / "demo.yaml"
 Setting = tuple[int, int, bool, str]
 """Micro-batch, length, packing, dtype."""

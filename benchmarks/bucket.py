@@ -28,7 +28,7 @@ from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 
 HERE = Path(__file__).resolve().parent
-sys.path[:0] = [str(HERE), str(HERE.parents[1])]
+sys.path[:0] = [str(HERE), str(HERE.parent)]
 from machine import describe  # noqa: E402
 from overhead import interval  # noqa: E402
 
@@ -85,7 +85,7 @@ def measure(root: Path, place: str, url: str, arguments: argparse.Namespace) -> 
     """Seconds of one run."""
     with tempfile.TemporaryDirectory() as folder:
         environment = {**os.environ, **NO_CLOUD, "AWS_ENDPOINT_URL": url, "LMRAY_CACHE": folder}
-        environment |= {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "PYTHONPATH": str(HERE.parents[1])}
+        environment |= {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "PYTHONPATH": str(HERE.parent)}
         environment.pop("RAY_ADDRESS", None)
         storage = folder if place == "folder" else f"s3://bucket-1/{time.time_ns()}"
         config = Path(folder) / "job.yaml"  # JSON is YAML
