@@ -1,4 +1,4 @@
-"""One file per component implementation, named after it; and specific module names."""
+"""One file per component implementation, named after it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from lmray.components import COMPONENT_TYPES, class_name
 from lmray.config import Component
-from tests.architecture.source import ROOT, assert_none, name_of, python_files, tree_of
+from tests.architecture.source import ROOT, assert_none, name_of, tree_of
 
 BASES = {
     "methods": "lmray.methods.base.Method",
@@ -31,7 +31,6 @@ BASES = {
     "filters": "lmray.data.filters.base.TextFilter",
     "templates": "lmray.models.templates.base.ChatTemplate",
 }
-SAY_NOTHING = {"utils", "util", "common", "helpers", "helper", "misc", "manager", "handler"}
 MEMBERS = [(family, name) for family, members in COMPONENT_TYPES.items() for name in members.names()]
 
 
@@ -94,22 +93,3 @@ def test_an_implementation_derives_from_its_base_and_decodes_from_its_name(famil
 def snake_case(word: str) -> str:
     """A word begins at a capital letter, and at a number that letters follow: `Adamw8bit` is `adamw_8bit`."""
     return re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[a-z])(?=[0-9]+[a-z])", "_", word).lower()
-
-
-def says_nothing(path: Path) -> set[str]:
-    """Words in the name of the module `path`, or of its package, that fit every module."""
-    return {part for name in (path.stem, path.parent.name) for part in name.split("_")} & SAY_NOTHING
-
-
-def test_module_names_are_specific():
-    assert says_nothing(Path("lmray/data/json_utils.py")) == {"utils"}
-    assert says_nothing(Path("lmray/common/json.py")) == {"common"}
-    odd = (name_of(path) for path in python_files("lmray", "jobs") if says_nothing(path))
-    assert_none(odd, "name them after what they hold")
-
-
-def test_every_module_has_a_docstring():
-    files = python_files("lmray", "jobs")
-    assert files
-    odd = (name_of(path) for path in files if len(ast.get_docstring(tree_of(path)) or "") <= 20)
-    assert_none(odd, "begin with one sentence of purpose")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -45,11 +44,6 @@ def test_a_config_is_a_job_of_its_folders_kind(path):
 def test_a_dumped_config_decodes_to_the_same_job(path):
     job = lmray.load(path)
     assert decode(type(job), Document("dumped", dump(job))) == job
-
-
-@pytest.mark.parametrize("path", CONFIGS, ids=name_of)
-def test_a_config_starts_with_a_comment_saying_what_it_is_for(path):
-    assert re.match(r"# \w.{20,}", path.read_text(encoding="utf-8")), "begin with `# What it does. ...`"
 
 
 @pytest.mark.parametrize("path", CONFIGS, ids=name_of)

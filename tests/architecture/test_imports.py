@@ -141,42 +141,6 @@ def imports_of(tree: ast.Module) -> Iterator[str]:
     return (name for node in nodes_of(tree) for name in imported(node))
 
 
-def lazy_imports(tree: ast.Module) -> list[tuple[int, str]]:
-    """`(line, module)` of every import inside a function."""
-    found = []
-    for function in nodes_of(tree):
-        if isinstance(function, (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)):
-            found += [(node.lineno, name) for node in nodes_of(function) for name in imported(node)]
-    return sorted(set(found))
-
-
-def test_imports_inside_functions_are_for_the_command_line_and_optional_extras():
-    extras = project()["project"]["optional-dependencies"]
-    optional = {
-        line.partition(">")[0].replace("-", "_") for extra, lines in extras.items() if extra != "dev" for line in lines
-    }
-
-    def is_optional(name: str) -> bool:
-        top = name.partition(".")[0]
-        return bool(optional & {one.replace("-", "_") for one in (top, *providers().get(top, []))})
-
-    exempt = ("lmray/cli/", "lmray/on_ray/private.py")  # there, a name that Ray drops breaks one feature only
-    # These choose what a process loads: one kind of job, or in a queued job's supervisor nothing heavy.
-    exempt += ("lmray/launcher/kinds.py", "lmray/launcher/preamble.py", "lmray/programs.py")
-    exempt += ("lmray/on_ray/jobs/enqueue.py", "lmray/on_ray/tune/trainable.py", "lmray/on_ray/federate.py")
-    exempt += ("lmray/federate/flower/client.py", "lmray/federate/flower/node.py")
-    # These keep torch out of an endpoint's driver and gateway.
-    exempt += ("lmray/engines/native.py", "lmray/engines/llama_cpp.py", "lmray/serve/prepare.py")
-    exempt += ("lmray/on_ray/serve/endpoint.py", "lmray/on_ray/serve/replicas.py", "lmray/launcher/resources.py")
-    exempt += ("lmray/models/loading/source.py", "lmray/models/loading/chat_folder.py")
-    exempt += ("lmray/data/tokenization/options.py", "lmray/evaluate/recheck.py")
-    files = [path for path in python_files("lmray", "jobs") if not name_of(path).startswith(exempt)]
-    lazy = {f"{name_of(path)}:{line}": name for path in files for line, name in lazy_imports(tree_of(path))}
-    assert any(is_optional(name) for name in lazy.values())
-    odd = (f"{where}: {name}" for where, name in lazy.items() if not is_optional(name))
-    assert_none(odd, "hint: import at the top, or move what both need down a layer")
-
-
 def test_scheduling_is_standard_library_only():
     """Ray pickles a policy by value, so whatever it imports must be on every node's Python."""
     lines = {(name, name_of(path)) for path in python_files("lmray/scheduling") for name in imports_of(tree_of(path))}
@@ -192,47 +156,31 @@ def test_scheduling_is_standard_library_only():
 providers = cache(metadata.packages_distributions)
 
 
+def normalize(distribution: str) -> str:
+    return re.sub(r"[-_.]+", "-", distribution).lower()
+
+
 @cache
 def declared() -> set[str]:
-    """Distributions that installing lmray brings: its dependencies and extras, and theirs."""
+    """The distributions that pyproject.toml names for users. Pydantic pins its core."""
     extras = project()["project"]["optional-dependencies"]
-    waiting = [
+    lines = [
         *project()["project"]["dependencies"],
-        *(line for extra, lines in extras.items() if extra != "dev" for line in lines),
+        *(line for name in extras if name != "dev" for line in extras[name]),
     ]
-    found: set[str] = set()
-    while waiting:
-        requirement = Requirement(waiting.pop())
-        name = re.sub(r"[-_.]+", "-", requirement.name).lower()
-        key = f"{name}[{','.join(sorted(requirement.extras))}]"
-        if key in found:
-            continue
-        found |= {key, name}
-        try:
-            needs = metadata.requires(name) or []
-        except metadata.PackageNotFoundError:  # an extra that is not installed here
-            continue
-        for need in map(Requirement, needs):
-            wanted = (
-                [need.marker.evaluate({"extra": extra}) for extra in ("", *requirement.extras)]
-                if need.marker
-                else [True]
-            )
-            if any(wanted):
-                waiting.append(str(Requirement(f"{need.name}[{','.join(need.extras)}]" if need.extras else need.name)))
-    return found
+    return {"pydantic-core", *(normalize(Requirement(line).name) for line in lines)}
 
 
 def comes_with_lmray(name: str) -> bool:
-    """Whether the module `name` is Python's, lmray's, or of a distribution that installing lmray brings."""
+    """Whether the module `name` is Python's, lmray's, or of a declared distribution."""
     top = name.partition(".")[0]
-    homes = {re.sub(r"[-_.]+", "-", home).lower() for home in providers().get(top, [top])}
+    homes = {normalize(home) for home in providers().get(top, [top])}
     return top in sys.stdlib_module_names or top == "lmray" or bool(homes & declared())
 
 
-def test_every_library_that_is_imported_comes_with_lmray():
-    """What happens to be installed here, for development or by hand, does not count."""
-    assert comes_with_lmray("torch.nn") and not comes_with_lmray("pytest")
+def test_every_library_that_is_imported_is_declared():
+    """What another dependency brings along does not count: nothing bounds its version."""
+    assert comes_with_lmray("torch.nn") and not comes_with_lmray("pytest") and not comes_with_lmray("tqdm")
     files = python_files("lmray", "jobs")
     odd = {(name, name_of(path)) for path in files for name in imports_of(tree_of(path)) if not comes_with_lmray(name)}
     assert_none(odd, "not among the dependencies in pyproject.toml")

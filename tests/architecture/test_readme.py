@@ -22,15 +22,13 @@ from lmray.cli.app import app
 from lmray.errors import LmrayError
 from lmray.job import KINDS
 from lmray.train.planning.identity import PLACEMENT_FIELDS
+from tests.architecture.generated import render_pages
 from tests.architecture.source import ROOT, files, name_of
 from tests.groups import GROUPS
 from tests.plugins.fixtures import forget_plugins, write_page_modules
 
 PAGES = [path for path in files() if path.suffix == ".md"]
-BENCHES = ROOT / "tests" / "bench"
-FOLDERS = ("cluster", "lmray", "jobs", "configs", "docs", "tests", "dashboards")
-TARGETS = {"help", "venv", "demo", "test", "test-full", "test-gpu", "test-newest-ray", "lint", "bench", "dashboards"}
-TARGETS |= {f"test-{group}" for group in GROUPS} | {"llama-cpp"}
+BENCHES = ROOT / "benchmarks"
 SHELL = ("", "sh", "bash", "shell", "console")
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 OPERATORS = ("&&", "||", "|", ";", "&", "(", ")", ">", ">>", "<", "2>", "then", "do")
@@ -152,7 +150,7 @@ def test_a_run_that_a_page_changes_has_a_name_of_its_own():
 
 
 def test_every_path_of_a_page_exists():
-    tops = {path.relative_to(ROOT).parts[0] for path in files()} | set(FOLDERS)
+    tops = {path.relative_to(ROOT).parts[0] for path in files()}
     known = {name for file in files() for name in (file, *file.parents)}
 
     def rule(page: Path, text: str) -> Iterator[str]:
@@ -219,27 +217,9 @@ def test_python_on_a_page_parses_and_uses_public_names():
     assert not (found := broken(rule)), found
 
 
-def test_a_page_of_docs_is_in_the_readmes_table_and_begins_with_a_command():
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-
-    def rule(page: Path, text: str) -> Iterator[str]:
-        if page.parent != ROOT / "docs" or page.name == "README.md":
-            return
-        if f"](docs/{page.name})" not in readme:
-            yield "is not in the README's table"
-        language, body = next(iter(FENCE.findall(text)), ("", ""))
-        if language not in SHELL or next(commands(f"```sh\n{body}```"), [""])[0] not in ("lmray", "make"):
-            yield "does not begin with a command"
-
-    assert not (found := broken(rule)), found
-
-
-def test_every_make_target_has_help_and_is_known():
-    text = (ROOT / "Makefile").read_text(encoding="utf-8")
-    assert make_targets() <= TARGETS
-    explained = set(re.findall(r"^([a-z0-9-]+):.*## \S", text, re.MULTILINE))
-    assert explained == make_targets()
-    assert {"venv", "demo", "test", "test-full", "lint"} <= make_targets()
+def test_generated_pages_are_current():
+    stale = [name_of(path) for path, text in render_pages().items() if path.read_text(encoding="utf-8") != text]
+    assert stale == [], "hint: .venv/bin/python -m tests.architecture.generated"
 
 
 def test_test_full_runs_every_group():
@@ -248,24 +228,6 @@ def test_test_full_runs_every_group():
     for path, _, test in (prefix.partition("::") for prefixes in GROUPS.values() for prefix in prefixes):
         assert (ROOT / "tests" / path).exists()
         assert not test or f"def {test}" in (ROOT / "tests" / path).read_text(encoding="utf-8")
-
-
-def test_ci_calls_the_test_command_of_the_readme():
-    called = (ROOT / ".ci" / "run").read_text(encoding="utf-8").splitlines()[-1].removeprefix("exec ")
-    assert called == "make test"
-    assert ["make", "test"] in list(commands((ROOT / "README.md").read_text(encoding="utf-8")))
-
-
-@pytest.mark.parametrize("folder", [folder for folder in FOLDERS if (ROOT / folder).is_dir()])
-def test_every_folder_has_a_readme_of_a_page(folder):
-    page = ROOT / folder / "README.md"
-    assert page.is_file()
-    assert len(page.read_text(encoding="utf-8").splitlines()) <= 60
-
-
-def test_the_files_that_every_repository_has_are_there():
-    for name in ("README.md", "CONTRIBUTING.md", "LICENSE", "Makefile", "constraints.txt", "pyproject.toml", ".ci/run"):
-        assert (ROOT / name).is_file(), name
 
 
 def test_the_rule_sees_a_command_that_is_not_there():

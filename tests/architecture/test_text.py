@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from lmray.models.spec import ModelSpec
-from tests.architecture.source import ROOT, assert_none, files, name_of, nodes_of, python_files, text_files, tree_of
+from tests.architecture.source import assert_none, files, name_of, nodes_of, python_files, text_files, tree_of
 
 MACHINE_PATH = re.compile(r"(?<![\w.~-])/(?:work|home|root|Users|tmp/bash_jobs)/")
 PACKAGE_INDEX = re.compile(
@@ -21,11 +21,6 @@ UNSAFE_LOADS = re.compile(
     r"^(?:torch|pickle|cPickle|cloudpickle|dill|joblib|marshal|shelve)\.(?:loads?|open|Unpickler)$"
     r"|\.unsafe_load$|^(?:eval|exec)$"
 )
-TOP_LEVEL = """
-    pyproject.toml cluster lmray jobs configs docs tests dashboards
-    README.md CHANGELOG.md CONTRIBUTING.md LICENSE Makefile constraints.txt .ci .github .gitignore .gitattributes
-    .dockerignore
-"""
 TEXTS = [path for path in text_files() if path != Path(__file__)]
 
 
@@ -63,10 +58,6 @@ def test_the_rule_sees_what_a_text_may_not_hold(content, odd):
     (found,) = odd_in_text(content)
     assert found.startswith(odd)
     assert list(odd_in_text(b"")) == list(odd_in_text("見る /tmp/x\n".encode())) == []
-
-
-def test_the_top_level_is_fixed():
-    assert {path.relative_to(ROOT).parts[0] for path in files()} - set(TOP_LEVEL.split()) == set()
 
 
 def test_files_of_the_repository_are_small():

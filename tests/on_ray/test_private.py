@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import dataclasses
 import inspect
 import logging.handlers
 from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import ray
@@ -14,7 +17,12 @@ import ray.train
 from ray import serve
 from ray._private import services
 from ray._private.node import Node
+from ray.autoscaler._private.kuberay.autoscaling_config import AutoscalingConfigProducer
+from ray.dashboard.modules.job.common import JobInfo, JobInfoStorageClient, JobStatus
 from ray.job_submission import JobSubmissionClient
+from ray.train.v2._internal.execution import context as train_context
+from ray.train.v2._internal.execution.preemption import PreemptionContext
+from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer
 
 from lmray.on_ray import private
 from lmray.testing.waiting import wait_until
@@ -93,7 +101,9 @@ def test_the_gcs_names_the_dashboard_and_the_autoscalers_report(ray_cluster):
 
 
 def test_the_job_client_makes_requests():
-    inspect.signature(JobSubmissionClient._do_request).bind(None, "GET", "/api/version", timeout=1)
+    client = mock.create_autospec(JobSubmissionClient, instance=True)
+    private.request_dashboard(client, "/api/version", timeout_s=1)
+    client._do_request.assert_called_once_with("GET", "/api/version", timeout=1)
 
 
 def test_elastic_policy_is_capped_by_free_capacity():
@@ -115,7 +125,10 @@ def test_serve_has_the_calls_for_a_quiet_shutdown(ray_cluster):
 
     inspect.signature(serve.delete).bind("name", _blocking=False)
     inspect.signature(ServeController.graceful_shutdown).bind(None)
+    inspect.signature(ServeController.get_serve_instance_details).bind(None)
+    inspect.signature(ServeController.get_http_config).bind(None)
     inspect.signature(ServeControllerClient.shutdown_cached_handles).bind(None)
+    assert private.read_serve_details() == {}
     with pytest.raises(ValueError, match="SERVE_CONTROLLER_ACTOR"):
         private.stop_serve_controller(timeout_s=1)
 
@@ -126,25 +139,59 @@ def test_replica_file_handlers_are_distinguished(monkeypatch):
     assert private.get_replica_log_handlers() == [file]
 
 
-def test_the_others_are_tested_where_they_are_used():
-    """A function that is added here needs a test."""
-    elsewhere = {
-        "update_job_metadata": "jobs/test_enqueue.py",
-        "read_kuberay_config": "test_autoscaler.py",
-        "get_preemption_info": "train/test_context.py",
-        "make_trainer": "train/test_controller.py",
-        "make_router_base": "serve/test_routing.py",
-        "request_dashboard": "jobs/test_submission.py",
-        "delete_application": "serve/test_updates.py",
-        "get_serve_controller": "serve/test_failures.py",
-        "get_actor_id": "serve/test_failures.py",
-        "read_serve_details": "serve/test_endpoint.py",
-        "limit_to_job_api": "test_local_job_api.py",
-    }
-    own = Path(__file__).read_text(encoding="utf-8")
-    names = [name for name, one in vars(private).items() if getattr(one, "__module__", None) == private.__name__]
-    untested = [name for name in names if f"private.{name}(" not in own and name not in {*elsewhere, "AppBuilder"}]
-    assert untested == [] and all((Path(__file__).parent / name).is_file() for name in elsewhere.values())
+def test_metadata_is_added_to_the_record_that_ray_reads(ray_cluster):
+    gcs = private.connect_gcs(ray.get_runtime_context().gcs_address)
+    storage = JobInfoStorageClient(gcs)
+    asyncio.run(storage.put_info("probe", JobInfo(JobStatus.SUCCEEDED, "true", metadata={"kept": "1"})))
+    private.update_job_metadata(gcs, "probe", {"added": "2"})
+    assert asyncio.run(storage.get_info("probe")).metadata == {"kept": "1", "added": "2"}
+    asyncio.run(storage.delete_info("probe"))
+
+
+def test_an_actor_has_the_id_that_it_reports(ray_cluster):
+    class Actor:
+        def read_id(self):
+            return ray.get_runtime_context().get_actor_id()
+
+    actor = ray.remote(num_cpus=0)(Actor).remote()
+    assert private.get_actor_id(actor) == ray.get(actor.read_id.remote())
+    ray.kill(actor)
+
+
+def test_the_kuberay_config_comes_from_a_callable_producer():
+    inspect.signature(AutoscalingConfigProducer).bind("cluster", "namespace")
+    inspect.signature(AutoscalingConfigProducer.__call__).bind(None)
+
+
+def test_preemption_is_read_from_the_train_context(monkeypatch):
+    assert "preemption_context" in {field.name for field in dataclasses.fields(train_context.TrainContext)}
+    holder = PreemptionContext()
+    monkeypatch.setattr(train_context, "get_train_context", lambda: SimpleNamespace(preemption_context=holder))
+    assert private.get_preemption_info() is None
+    holder.preemption_info = "drained"
+    assert private.get_preemption_info() == "drained"
+
+
+def test_the_trainer_leaves_out_callbacks_that_ray_has(ray_cluster):
+    trainer = private.make_trainer(lambda: None, count_workers=lambda: 1)
+    lean, full = trainer._create_default_callbacks(), DataParallelTrainer._create_default_callbacks(trainer)
+    left_out = {type(one).__name__ for one in full} - {type(one).__name__ for one in lean}
+    assert left_out == private.UNUSED_TRAIN_CALLBACKS
+    assert "_initialize_and_run_controller(" in inspect.getsource(DataParallelTrainer.fit)
+
+
+def test_the_router_overrides_a_method_that_ray_has():
+    router = private.make_router_base()
+    inspect.signature(router.__base__._choose_replica_for_request).bind(None, "request", is_retry=False)
+
+
+def test_the_job_api_starts_through_the_functions_that_are_replaced():
+    starts = services.start_ray_process, services.start_raylet
+    with private.limit_to_job_api():
+        assert not {services.start_ray_process, services.start_raylet} & set(starts)
+    assert (services.start_ray_process, services.start_raylet) == starts
+    assert "services.start_raylet(" in read_source("_private/node.py")
+    assert "start_ray_process(" in inspect.getsource(services.start_api_server)
 
 
 def test_values_are_created_once_and_deleted_by_prefix(ray_cluster):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from contextlib import closing
 
 import pytest
 
@@ -235,10 +236,18 @@ def test_worker_rejects_a_node_that_differs_from_the_plan(job, tiny_model, quest
 
 
 def test_worker_uses_the_planned_version_after_a_promotion(job, artifacts):
-    one = job(adapter="helper@production")
-    plan = make_plan(one, prepare_generation(one))
+    def generate(one, plan) -> list:
+        with closing(GenerateWorker(one, plan)) as worker:
+            worker.generate_shard(0)
+        lines = (output_folder(one) / "part-000000.jsonl").read_text(encoding="utf-8").splitlines()
+        return [json.loads(line)["choices"] for line in lines]
+
+    jobs = [job(name=name, adapter="helper@production") for name in ("before", "during", "after")]
+    plans = [make_plan(one, prepare_generation(one)) for one in jobs[:2]]
+    before = generate(jobs[0], plans[0])
     artifacts.promote(artifacts.find("helper@staging").ref, "production")
-    GenerateWorker(one, plan).close()
+    assert generate(jobs[1], plans[1]) == before
+    assert generate(jobs[2], make_plan(jobs[2], prepare_generation(jobs[2]))) != before
 
 
 def test_prequantized_weights_are_rejected(job, quantised_model):

@@ -109,7 +109,7 @@ METHODS = {
 @pytest.fixture
 def job(tiny_model, tiny_data, tmp_path):
     def make(name: str, method: str = "grpo", **changes):
-        settings = {"num_questions": 4, "num_generations": 4, "max_completion_length": 6, **METHODS[method]}
+        settings = {"num_prompts": 4, "num_generations": 4, "max_completion_length": 6, **METHODS[method]}
         settings |= {key.removeprefix("method__"): changes.pop(key) for key in [*changes] if "method__" in key}
         rows = {"train__eval_steps": 4, "train__max_steps": 8, "train__learning_rate": 0.02}
         return tiny_job(tiny_model, tiny_data, tmp_path / "store", name=name, method=settings, **{**rows, **changes})
@@ -120,7 +120,7 @@ def job(tiny_model, tiny_data, tmp_path):
 @pytest.mark.parametrize("method", ["grpo", "raft"])
 def test_reward_rises_and_rollouts_are_stored(job, tmp_path, method):
     rows = {"train__per_device_train_batch_size": 16 if method == "grpo" else 4, "train__eval_steps": 12}
-    one = job("better", method, train__max_steps=48, method__num_questions=8, **rows)
+    one = job("better", method, train__max_steps=48, method__num_prompts=8, **rows)
     metrics = run_here(one, tmp_path / "scratch").metrics
     rewards = curve(one, "train.reward")
     assert rewards[-1] > rewards[0] + 0.2 and metrics["eval.reward"] > metrics["base.reward"] + 0.2
@@ -130,6 +130,22 @@ def test_reward_rises_and_rollouts_are_stored(job, tmp_path, method):
     answers = [answer for question in found for answer in question["answers"]]
     assert sum(answer["reward"] for answer in answers) / 32 == pytest.approx(rewards[0])
     assert all(answer["reward"] > 0 for answer in answers if answer["learned"] > 0)
+
+
+def test_truncated_completions_are_masked_after_they_count_for_their_group(job, tmp_path):
+    """As in TRL: a truncated completion shifts the advantages of the others, and is not trained on."""
+    jobs, advantages = {}, {}
+    settings = {"train__max_steps": 1, "train__per_device_train_batch_size": 32, "method__num_iterations": 1}
+    for is_masked in (False, True):
+        changes = {"method__num_generations": 8, "method__max_completion_length": 64, **settings}
+        jobs[is_masked] = one = job(f"masked-{is_masked}", method__mask_truncated_completions=is_masked, **changes)
+        run_here(one, tmp_path / "scratch", stop_at=1)
+        lines = (run_folder(one) / "rounds" / "0001.jsonl").read_text(encoding="utf-8").splitlines()
+        advantages[is_masked] = torch.tensor([row["learned"] for line in lines for row in json.loads(line)["answers"]])
+    finished = load_file(run_folder(jobs[True]) / "rounds" / "0001.safetensors")["finished_A"].bool()
+    assert advantages[False][finished].any() and advantages[False][~finished].any(), "the round has both kinds"
+    assert torch.equal(advantages[True], advantages[False] * finished)
+    assert curve(jobs[True], "train.grad_norm") != curve(jobs[False], "train.grad_norm")
 
 
 SHAPES = {"4x1": (4, 1, "plain"), "1x4": (1, 4, "plain"), "2x2": (2, 2, "fused")}
@@ -172,7 +188,7 @@ def test_sampler_and_policy_logprobs_agree_at_the_start_of_a_round(job, tmp_path
 def test_prompts_need_no_reference_completions(tiny_model, tmp_path):
     rows = [{"prompt": f"say red {at}", "topic": f"t{at % 4}"} for at in range(12)]
     turns = [{"messages": [{"role": "user", "content": f"say blue {at}"}], "topic": f"t{at % 4}"} for at in range(12)]
-    method = {"num_questions": 4, "num_generations": 2, "max_completion_length": 4, **METHODS["raft"]}
+    method = {"num_prompts": 4, "num_generations": 2, "max_completion_length": 4, **METHODS["raft"]}
     for name, data in (("columns", rows), ("messages", turns)):
         path = write_jsonl(tmp_path / f"{name}.jsonl", data)
         one = tiny_job(tiny_model, path, tmp_path / "store", name=name, method=method, train__max_steps=1)
