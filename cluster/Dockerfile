@@ -1,4 +1,4 @@
-# The image of every pod: docker build -f cluster/Dockerfile -t REGISTRY/lmray:0.1.0-cpu .
+# The image of every pod: docker build -f cluster/Dockerfile -t REGISTRY/lmray:0.2.0-cpu .
 #
 # Build arguments (docs/kubernetes.md, "The image"):
 #   DEVICE               cpu; cuda (CUDA 13, NVIDIA driver 580 or later); cuda12 (CUDA 12.6, driver 525 or later)
@@ -33,8 +33,8 @@ COPY lmray/__init__.py lmray/__init__.py
 # The packages come before the code, so that a change of code sends no packages again.
 ARG EXTRAS
 RUN case "$DEVICE" in \
-      cpu) extras=guided ;; \
-      cuda | cuda12) extras=guided,gpu,quant,deepspeed ;; \
+      cpu) extras=guided,samples ;; \
+      cuda | cuda12) extras=guided,gpu,quant,deepspeed,samples ;; \
       *) echo "DEVICE is '$DEVICE'; allowed: cpu, cuda, cuda12" >&2; exit 1 ;; \
     esac \
  && pip install --no-cache-dir --constraint constraints.txt --editable ".[${EXTRAS:-$extras}]"
@@ -52,6 +52,8 @@ RUN case "$DEVICE" in cuda) wanted=13 ;; cuda12) wanted=12 ;; *) exit 0 ;; esac;
 COPY lmray lmray
 COPY jobs jobs
 COPY configs configs
+COPY benchmarks/endpoint.py benchmarks/machine.py benchmarks/
+COPY benchmarks/gateway benchmarks/gateway
 
 # GKE mounts the node's driver at /usr/local/nvidia; NVIDIA's container toolkit goes by the capabilities.
 ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64:/usr/local/nvidia/lib \

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from lmray.on_ray.jobs.submission import submit as submit
     from lmray.on_ray.tune.trainable import trainable as trainable
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 __all__ = ["__version__", "load", "run", "submit", "trainable"]
 
 _MODULES = {
