@@ -9,7 +9,7 @@ import hashlib
 import json
 import random
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from html import escape
 from importlib.resources import files
@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any
 
 from lmray.errors import ArtifactError, DataError
-from lmray.evaluate.agreement import JudgeAgreement, measure_agreement
 from lmray.evaluate.completions import CompletionRecord, read_completions, sample_evenly
 from lmray.evaluate.confidence import reference_label, wilson_interval
 from lmray.evaluate.thumbnails import render_thumbnails
@@ -217,3 +216,38 @@ def _render_page(sheet: str, blocks: Sequence[str]) -> str:
         f"</form><script>\n{script}</script>",
     ]
     return render_page("Which completion is better?", body, style=_STYLE)
+
+
+@dataclass(frozen=True)
+class JudgeAgreement:
+    rate: float
+    """Fraction of the votes with the judge's outcome."""
+    low: float
+    high: float
+    """95 % Wilson interval."""
+    kappa: float | None
+    """Cohen's kappa (1960): 0 is chance, 1 is perfect. None if both sides gave one and the same outcome throughout."""
+    num_votes: int
+    num_unjudged: int
+    """Further votes, on prompts for which the judge gave no verdict."""
+
+
+def measure_agreement(votes: Iterable[tuple[str, CompletionRecord, CompletionRecord]]) -> JudgeAgreement | None:
+    """`votes` hold a person's outcome (`win`, `tie` or `loss`) for a target's completion, that completion, and the
+    other target's. The judge prefers the one with the higher score. None if it scored no such pair."""
+    outcomes = [(outcome, _compare(own, other)) for outcome, own, other in votes]
+    pairs = [pair for pair in outcomes if pair[1] is not None]
+    if not pairs:
+        return None
+    count, (people, judge) = len(pairs), (Counter(side) for side in zip(*pairs, strict=True))
+    rate = sum(first == second for first, second in pairs) / count
+    chance = sum(people[outcome] * judge[outcome] for outcome in people) / count**2
+    kappa = (rate - chance) / (1 - chance) if chance < 1 else None
+    return JudgeAgreement(rate, *wilson_interval(rate, count), kappa, count, len(outcomes) - count)
+
+
+def _compare(own: CompletionRecord, other: CompletionRecord) -> str | None:
+    first, second = (item.scores.get("judge_score", item.scores.get("judge_win_rate")) for item in (own, other))
+    if first is None or second is None:
+        return None
+    return "tie" if first == second else "win" if first > second else "loss"

@@ -3,11 +3,15 @@ the completed steps. It starts jobs only through a `JobRunner`."""
 
 from __future__ import annotations
 
+import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
+from html import escape
+from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import yaml
 
@@ -16,9 +20,19 @@ from lmray.context import Result, RunContext
 from lmray.job import Job, PipelineJob
 from lmray.job.graph import find_dependencies, sort_into_levels
 from lmray.logs import get_logger
+from lmray.metrics.names import METRICS
+from lmray.metrics.page import (
+    Cell,
+    number_cell,
+    render_heading,
+    render_page,
+    render_paragraph,
+    render_preformatted,
+    render_table,
+)
 from lmray.pipeline.gates import check_gates
+from lmray.pipeline.graph import format_graph, render_graph
 from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecord, read_steps, write_step
-from lmray.pipeline.report import write_report
 from lmray.pipeline.resolve import compute_step_key, resolve_references, step_job
 from lmray.pipeline.step import ReadyStep, describe_outcome, find_cached_record, run_step
 from lmray.programs import JobRunner
@@ -29,6 +43,10 @@ logger = get_logger(__name__)
 
 POLL_INTERVAL_S = 0.2
 JOB, RESULT = "job.yaml", "result.json"
+REPORTS = ("report.html", "comparison.html", "sweep.png")
+"""The report files of the different job kinds."""
+SHOWN_PREFIXES = ("eval.", "generate.", "synthesize.", "train.loss")
+"""Prefixes of the metrics shown here; a run's own report has all."""
 
 
 def call_in_process(name: str, function: Callable[..., Any], *arguments: Any) -> Any:
@@ -176,3 +194,53 @@ class _Pipeline:
         write_json(self._ctx.folder / RESULT, result.to_json())
         self._executor.log(f"{status} in {human_seconds(seconds)}; report: {self._ctx.folder}/report.html")
         return result
+
+
+def write_report(folder: Path, job: PipelineJob, records: Mapping[str, StepRecord]) -> None:
+    """Writes the page into the pipeline's run folder."""
+    tree = dump(job)["steps"]
+    links = {name: link for name, record in records.items() if (link := _link(folder, record)) is not None}
+    states = [record.effective_state for record in records.values()]
+    summary = ", ".join(f"{states.count(state)} {state}" for state in dict.fromkeys(states))
+    body = [
+        render_heading(job.name, 1),
+        render_paragraph(f"{len(states)} steps: {summary}", "quiet"),
+        render_graph(tree, records, links),
+        *(part for name, record in records.items() for part in _step_section(name, record, links.get(name))),
+        render_heading("Order"),
+        render_preformatted("\n".join(format_graph(job))),
+    ]
+    write_atomic(folder / "report.html", render_page(job.name, body))
+
+
+def _link(folder: Path, record: StepRecord) -> str | None:
+    """Relative link to the report of the step's run."""
+    run = Path(record.gives["run"]) if "run" in record.gives else None
+    report = next((run / name for name in REPORTS if (run / name).is_file()), None) if run else None
+    return quote(os.path.relpath(report, folder)) if report else None
+
+
+def _step_section(name: str, record: StepRecord, link: str | None) -> Iterator[str]:
+    """The section of a step; empty if it has not started."""
+    if not record.began:
+        return
+    yield render_heading(name)
+    ended = f" after {human_seconds(record.seconds)}" if record.seconds else ""
+    yield render_paragraph(f"{record.effective_state}{ended}", "quiet")
+    if record.error:
+        yield render_paragraph(record.error, "alarm")
+    rows: list[tuple[str | Cell, ...]] = [
+        (Cell(verdict.describe(), "good" if verdict.passed else "bad"),) for verdict in record.verdicts
+    ]
+    rows += [(f"{output}: {value}",) for output, value in record.gives.items()]
+    if rows:
+        yield render_table(rows)
+    if link:
+        yield f'<p><a href="{escape(link, quote=True)}">run report</a></p>'
+    metrics = [
+        (metric, number_cell(f"{value:.4g}"), METRICS[metric].unit if metric in METRICS else "")
+        for metric, value in record.metrics.items()
+        if metric.startswith(SHOWN_PREFIXES)
+    ]
+    if metrics:
+        yield render_table(metrics)

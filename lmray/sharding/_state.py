@@ -26,11 +26,11 @@ from lmray.errors import CheckpointError
 from lmray.models.tensors import check_same_shapes, save_tensors
 from lmray.optim._state import load_optimizer, save_optimizer
 from lmray.runs.shards import assign_files, list_files
-from lmray.sharding._optimizer_state import optimizer_tensors, set_optimizer_tensors
 
 WEIGHTS, SHARDS = "weights.safetensors", "shards"
 METADATA = f"{SHARDS}/.metadata"
 Weights = Mapping[str, torch.Tensor]
+SET_BY_JOB = frozenset({"lr", "initial_lr", "lr_scale", "weight_decay"})
 
 
 def trained_weights(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, torch.nn.Parameter]:
@@ -174,3 +174,40 @@ def to_local(tensor: torch.Tensor) -> torch.Tensor:
 
 def _parameters(optimizer: torch.optim.Optimizer) -> list[torch.nn.Parameter]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def optimizer_tensors(optimizer: torch.optim.Optimizer) -> dict[str, torch.Tensor]:
+    """The state of `optimizer`, not copied: `INDEX.KEY` for a parameter's (`3.exp_avg`), `group.INDEX.KEY` for a
+    group's counter. The order of parameters depends only on the job."""
+    content = optimizer.state_dict()
+    named = {
+        f"{index}.{key}": torch.as_tensor(value)
+        for index, entry in content["state"].items()
+        for key, value in entry.items()
+    }
+    for index, group in enumerate(content["param_groups"]):
+        named |= {f"group.{index}.{key}": torch.tensor(value) for key, value in _counts(group, optimizer).items()}
+    return named
+
+
+def set_optimizer_tensors(optimizer: torch.optim.Optimizer, named: Mapping[str, torch.Tensor], where: str) -> None:
+    """Restores the result of `optimizer_tensors`. Raises CheckpointError at `where` if it is for other parameters."""
+    groups: list[dict[str, Any]] = optimizer.state_dict()["param_groups"]
+    count = sum(len(group["params"]) for group in groups)
+    state: dict[int, dict[str, torch.Tensor]] = {}
+    for name, tensor in named.items():
+        prefix, _, key = name.rpartition(".")
+        owner, _, index = prefix.rpartition(".")
+        if int(index) >= (len(groups) if owner else count):
+            raise CheckpointError(where, f"holds the state of other parameters, first at {name}")
+        if owner:
+            groups[int(index)][key] = tensor.item()
+        else:
+            state.setdefault(int(index), {})[key] = tensor
+    optimizer.load_state_dict({"state": state, "param_groups": groups})
+
+
+def _counts(group: Mapping[str, Any], optimizer: torch.optim.Optimizer) -> dict[str, float]:
+    """The group's numeric entries that differ from the optimizer's defaults."""
+    numbers = {key: value for key, value in group.items() if isinstance(value, (int, float)) and key not in SET_BY_JOB}
+    return {key: value for key, value in numbers.items() if value != optimizer.defaults.get(key)}

@@ -9,13 +9,18 @@ and, last, `result.json`. A learning curve has `curve.json` and `curve.png` in p
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, Protocol
 
 import yaml
+from rich.console import Console, Group, RenderableType
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump
@@ -23,6 +28,8 @@ from lmray.context import Result
 from lmray.errors import LmrayError
 from lmray.job import EvaluateJob, SweepJob
 from lmray.logs import get_logger
+from lmray.metrics.display import display_polled
+from lmray.metrics.progress_state import EtaEstimator, ProgressState
 from lmray.runs.storage import open_run_storage
 from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.storage.retry import Retry
@@ -30,8 +37,8 @@ from lmray.storage.store import open_store
 from lmray.sweep.baseline import describe_gain, find_baseline
 from lmray.sweep.curve.analysis import read_curve
 from lmray.sweep.curve.report import write_curve
+from lmray.sweep.formatting import format_value, tabulate_trials
 from lmray.sweep.jobs import make_timing_job, read_sweep
-from lmray.sweep.live import show_live_progress
 from lmray.sweep.outcome import log_table, make_no_eligible_trial_error, write_outcome
 from lmray.sweep.pareto import pick_best, rank_trials
 from lmray.sweep.record import RESULT_FILE, TIMED_METRICS_FILE, Trial, read_trials
@@ -41,6 +48,8 @@ from lmray.sweep.trials import TrialStore
 logger = get_logger(__name__)
 SEARCH_FIELDS, PICK_FIELDS = ("space", "search", "time_budget_s"), ("constraints", "pick", "objectives")
 """Fields that reopen a finished sweep: for more trials, or only to pick the best one again."""
+MAX_ROWS = 12
+"""Maximum rows of the table: running trials first, then the best."""
 
 
 class SweepEngine(Protocol):
@@ -171,3 +180,45 @@ def _register(job: SweepJob, best: Trial) -> str | None:
         run_key=best.details["run_key"],
     )
     return artifact.ref
+
+
+def show_live_progress(folder: Path, job: SweepJob) -> AbstractContextManager[object]:
+    pace = EtaEstimator()
+
+    def poll() -> ProgressState:
+        return summarize_progress(job, read_trials(folder), pace)
+
+    def render() -> RenderableType:
+        return render_progress_table(job, read_trials(folder), pace)
+
+    if not sys.stderr.isatty():
+        return display_polled(poll)
+    return Live(console=Console(file=sys.stderr), refresh_per_second=1, get_renderable=render)
+
+
+def summarize_progress(
+    job: SweepJob, trials: Sequence[Trial], pace: Callable[[str, int, int], ProgressState]
+) -> ProgressState:
+    """The number of ended trials, and the metrics of the best one."""
+    ended, best = sum(trial.state != "unfinished" for trial in trials), pick_best(job, trials)
+    facts = ", ".join(f"{name} {format_value(best.metrics[name])}" for name in job.objectives) if best else ""
+    state = pace("trials", ended, max(job.num_trials, len(trials)))
+    return ProgressState(state.what, state.done, state.total, f"best {facts}" if facts else "", state.left_s)
+
+
+def render_progress_table(
+    job: SweepJob, trials: Sequence[Trial], pace: Callable[[str, int, int], ProgressState]
+) -> RenderableType:
+    """A progress line above a table of the running trials and the best ended ones."""
+    running = [trial for trial in trials if trial.state == "unfinished"]
+    others = [trial for trial in rank_trials(job, trials) if trial.state != "unfinished"]
+    head, body = tabulate_trials(job, [*running, *others][:MAX_ROWS])
+    table = Table(box=None, pad_edge=False)
+    for name in head[1:]:
+        table.add_column(Text(name))
+    for line in body:
+        state = "running" if line[2] == "unfinished" else line[2]
+        table.add_row(*(Text(cell) for cell in (line[1], state, *line[3:])))
+    now = summarize_progress(job, trials, pace)
+    title = "  ".join(filter(None, (f"{now.what} {now.done}/{now.total}", now.facts, now.left)))
+    return Group(Text(title, style="bold"), table)

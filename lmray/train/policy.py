@@ -35,7 +35,6 @@ from lmray.models.kernels.packing_support import is_padding_free
 from lmray.models.kernels.prefix_sharing import share_prefixes
 from lmray.models.layers import find_decoder_layers
 from lmray.models.precision import get_compute_dtype, mixed_precision
-from lmray.models.reference import disable_adapter
 from lmray.models.rope import uses_dynamic_rope
 from lmray.ops.distillation import SoftTargets
 from lmray.optim.base import use_averaged_weights
@@ -354,3 +353,17 @@ class Policy:
 def _read_together(scalars: Sequence[torch.Tensor], device: str) -> list[float]:
     """The values of `scalars`, which are on `device` or on the CPU, with one host synchronization."""
     return torch.stack([scalar.double().to(device, non_blocking=scalar.is_cpu) for scalar in scalars]).tolist()
+
+
+@contextmanager
+def disable_adapter(model: torch.nn.Module) -> Iterator[None]:
+    """Disables the PEFT layers within the block. Unlike PEFT's own `disable_adapter`, it leaves `requires_grad` alone,
+    since changing that would reshard the weights."""
+    layers = [module for module in model.modules() if getattr(module, "_disable_adapters", None) is False]
+    for layer in layers:
+        layer._disable_adapters = True  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        for layer in layers:
+            layer._disable_adapters = False  # type: ignore[assignment]

@@ -13,7 +13,7 @@ import yaml
 
 from lmray.metrics.names import CLUSTER_METRICS, EXPORTED_TRAIN_METRICS, METRICS, SERVE_METRICS
 from lmray.serve.monitoring.metrics import GatewayMetrics
-from lmray.serve.monitoring.replica_metrics import STAT_READERS
+from lmray.serve.monitoring.monitor import STAT_READERS
 from tests.architecture.source import ROOT, docstrings, name_of, python_files, tree_of
 
 BOARDS = {

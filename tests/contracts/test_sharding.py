@@ -9,7 +9,7 @@ from lmray.components import SHARDINGS
 from lmray.errors import CheckpointError
 from lmray.models.loading.load import load_model
 from lmray.optim.adamw_torch import AdamwTorch
-from lmray.sharding._optimizer_state import optimizer_tensors, set_optimizer_tensors
+from lmray.sharding._state import optimizer_tensors, set_optimizer_tensors
 
 
 @pytest.fixture(params=SHARDINGS.names())

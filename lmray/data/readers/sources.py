@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import ast
+import re
+import sys
+import sysconfig
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from difflib import get_close_matches
@@ -20,14 +24,14 @@ from lmray.data.readers.downloads import download, is_url
 from lmray.data.readers.encodings import get_file_type
 from lmray.data.readers.files import SUFFIXES, TABLES, TEXTS, read_rows
 from lmray.data.readers.folder_splits import Split, select_split
-from lmray.data.readers.stdlib_source import PREFIX as MODULE_PREFIX
-from lmray.data.readers.stdlib_source import find_module_file, read_module_texts
-from lmray.errors import ArtifactError, DataError
+from lmray.errors import ArtifactError, DataError, did_you_mean
 from lmray.storage.files import sha256_file
 from lmray.storage.wheels import fetch_wheel
 
 HUB_PREFIX = "hf:"
 METADATA_FILES = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json")
+MODULE_PREFIX = "python:"
+_MODULE = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
 
 
 @dataclass(frozen=True)
@@ -186,3 +190,45 @@ def _find_in_wheel(source: str, mapping: Mapping | None) -> tuple[Path, ...]:
             names = sorted(path.relative_to(folder).as_posix() for path in paths)
             raise DataError(where, f"the wheel has no such file: {member}", allowed=", ".join(names[:8]))
     return files
+
+
+def find_module_file(source: str) -> Path:
+    """The source file of the module. Raises DataError if it is not in the standard library."""
+    where, name = f"data source `{source}`", source.removeprefix(MODULE_PREFIX)
+    allowed = "modules of the standard library, like `python:pydoc_data.topics`"
+    if not _MODULE.fullmatch(name) or name.partition(".")[0] not in sys.stdlib_module_names:
+        hint = did_you_mean(name.partition(".")[0], sys.stdlib_module_names)
+        raise DataError(where, f"`{name}` is not a module of the standard library", allowed=allowed, hint=hint)
+    base = Path(sysconfig.get_path("stdlib"), *name.split("."))
+    for path in (base.with_suffix(".py"), base / "__init__.py"):
+        if path.is_file():
+            return path
+    raise DataError(where, f"`{name}` has no source in this Python's library", allowed=allowed)
+
+
+def read_module_texts(source: str, path: Path) -> Iterator[DataRow]:
+    """A row with `name` and `text` for each entry of the module's top-level dicts of texts, as in `pydoc_data.topics`.
+    The module is parsed, never imported. Raises DataError if there is none."""
+    texts = _find_texts(ast.parse(path.read_bytes()))
+    if not texts:
+        where = f"data source `{source}`"
+        raise DataError(where, "assigns no mapping of names to texts", hint="only dict literals are read")
+    for number, (name, text) in enumerate(texts.items(), 1):
+        yield DataRow(f"{source}:{number}", {"name": name, "text": text})
+
+
+def _find_texts(tree: ast.Module) -> dict[str, str]:
+    """Merges all top-level `{"name": "text"}` literals."""
+    texts: dict[str, str] = {}
+    for node in tree.body:
+        value = _eval_dict(node.value) if isinstance(node, (ast.Assign, ast.AnnAssign)) else None
+        if isinstance(value, dict) and all(isinstance(item, str) for pair in value.items() for item in pair):
+            texts |= value
+    return texts
+
+
+def _eval_dict(node: ast.expr | None) -> Any:
+    try:
+        return ast.literal_eval(node) if isinstance(node, ast.Dict) else None
+    except (ValueError, TypeError):  # not a pure literal, or an unhashable key
+        return None

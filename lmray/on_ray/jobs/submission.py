@@ -11,7 +11,7 @@ import json
 import re
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,12 +26,14 @@ from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, did_you_mean
 from lmray.job import Job, ServeJob
+from lmray.logs import get_logger
+from lmray.on_ray.cluster_state import JOBS_PATH, NODES_PATH, is_autoscaled, parse_nodes
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
-from lmray.on_ray.jobs.admission import check_cluster, check_endpoint
-from lmray.on_ray.jobs.client import connect, convert_api_errors, start_job
-from lmray.on_ray.jobs.supervisor import DEFAULT_RETRIES, RETRIES_KEY
+from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
+from lmray.on_ray.jobs.supervisor import DEFAULT_RETRIES, RETRIES_KEY, check_fits
+from lmray.on_ray.serve_state import SERVE_PATH, check_address, list_drivers, make_running_error
 from lmray.on_ray.uploads import make_job_environment
-from lmray.scheduling.queue import make_request
+from lmray.scheduling.queue import Cluster, ResourceRequest, make_request
 from lmray.storage.files import sha256_json
 
 ENTRYPOINT = "exec python -m lmray run job.yaml --json"
@@ -41,6 +43,11 @@ JOB_VARIABLES = {"RAY_JOB_STOP_WAIT_TIME_S": str(STOP_WAIT_S), "PYTHONUTF8": "1"
 POLL_S = 1.0
 ENDED = ("succeeded", "failed", "stopped")
 MAX_MISSED_POLLS = 10
+logger = get_logger(__name__)
+VERSIONS_PATH, STATUS_PATH = "/api/v0/cluster_metadata", "/api/cluster_status"
+MIN_VERSIONS = {"Python": ("pythonVersion", "3.11"), "Ray": ("rayVersion", "2.60")}
+"""Minimum versions on the cluster, where the job runs; they need not match this machine's."""
+NEWEST_RAY = "2.61"  # the newest that is tested
 
 
 @dataclass(frozen=True)
@@ -197,3 +204,36 @@ def _index_by_number(client: JobSubmissionClient, stem: str) -> dict[int, JobDet
     pattern = re.compile(re.escape(stem) + r"(?:-(\d+))?")
     matches = ((pattern.fullmatch(str(info.submission_id)), info) for info in _list_submissions(client))
     return {int(match[1] or 1): info for match, info in matches if match}
+
+
+def check_cluster(client: JobSubmissionClient, needs: ResourceRequest) -> None:
+    """Raises RemoteError if the cluster is too old, CapacityError if the job can never fit; skips unreported facts."""
+    where = client.get_address()
+    if (response := query_dashboard(client, VERSIONS_PATH)) is not None:
+        check_versions(where, response["data"])
+    nodes, status = query_dashboard(client, NODES_PATH), query_dashboard(client, STATUS_PATH) or {}
+    report = ((status.get("data") or {}).get("clusterStatus") or {}).get("autoscalerReport")
+    if nodes is not None and not is_autoscaled(report):  # else the job's supervisor knows more
+        check_fits(needs, Cluster(parse_nodes(nodes)))
+
+
+def check_endpoint(client: JobSubmissionClient, job: ServeJob) -> None:
+    """Raises as `check_address`, and CapacityError if another job serves under this name; skips unreported facts. The
+    driver checks again, but may first wait in the queue for what the other endpoint holds."""
+    if job.name in list_drivers(query_dashboard(client, JOBS_PATH) or ()):
+        raise make_running_error(job.name)
+    check_address(job, query_dashboard(client, SERVE_PATH) or {})
+
+
+def check_versions(where: str, versions: Mapping[str, Any]) -> None:
+    """Raises RemoteError for an unsupported version; warns of an untested Ray."""
+    if _parse_version(version := versions.get("rayVersion", NEWEST_RAY)) > _parse_version(NEWEST_RAY):
+        logger.warning(f"{where} runs Ray {version}; lmray is tested with {MIN_VERSIONS['Ray'][1]} to {NEWEST_RAY}")
+    for name, (key, oldest) in MIN_VERSIONS.items():
+        if _parse_version(versions.get(key, oldest)) < _parse_version(oldest):
+            hint = "the job runs there with the cluster's own packages: update them, or submit to another cluster"
+            raise RemoteError(where, f"runs {name} {versions[key]}", allowed=f"{name} {oldest} or later", hint=hint)
+
+
+def _parse_version(version: str) -> tuple[int, ...]:
+    return tuple(int(part) for part in re.findall(r"\d+", version)[:2])

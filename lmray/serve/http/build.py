@@ -13,6 +13,7 @@ from transformers import PreTrainedTokenizerBase
 from lmray.errors import ArtifactError, RemoteError
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.vision.processor import get_image_processor
+from lmray.serve.fine_tuning.jobs import FineTuningJobs
 from lmray.serve.fleet.fleet import Fleet, Replicas
 from lmray.serve.http.admin import add_admin_routes
 from lmray.serve.http.audit import add_audit
@@ -23,7 +24,9 @@ from lmray.serve.http.routed_model import ModelTokenizers, RoutedModel
 from lmray.serve.http.routing import ModelRouter
 from lmray.serve.http.settings import GatewaySettings
 from lmray.serve.http.teams.batches import add_batch_routes
-from lmray.serve.http.teams.build import add_fine_tuning
+from lmray.serve.http.teams.files import add_file_routes
+from lmray.serve.http.teams.fine_tuning import add_fine_tuning_routes
+from lmray.serve.http.teams.openapi import add_to_document
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.models.fine_tuned_catalog import FineTunedCatalog
@@ -31,6 +34,7 @@ from lmray.serve.models.tokenizers import AdapterTokenizers
 from lmray.serve.monitoring.monitor import Monitoring
 from lmray.serve.plan import ServePlan, check_out
 from lmray.serve.teams.queue import JobQueue
+from lmray.serve.teams.service import Teams
 from lmray.storage.store import Store, open_store
 
 
@@ -131,3 +135,17 @@ def _load_base_tokenizer(plan: ServePlan) -> PreTrainedTokenizerBase:
         with suppress(ArtifactError):  # reported to requests with images
             _ = processor.placeholder  # loads it, and torch, before the first request
     return tokenizer
+
+
+def add_fine_tuning(app: FastAPI, plan: ServePlan, store: Store, queue: JobQueue | None) -> None:
+    """If the plan has `fine_tuning`, adds the routes, and sets `app.state.teams` and `app.state.fine_tuning`."""
+    if plan.fine_tuning is None:
+        return
+    assert queue is not None, "fine-tuning needs a job queue"
+    teams = app.state.teams = Teams(store, plan.endpoint, queue)
+    jobs = app.state.fine_tuning = FineTuningJobs(teams, plan.fine_tuning)
+    add_file_routes(app, teams, max_file_bytes=plan.fine_tuning.max_file_bytes, timeout_s=plan.limits.body_timeout_s)
+    add_fine_tuning_routes(app, teams, jobs, plan.limits)
+    add_to_document(app.state.openapi, max_file_bytes=plan.fine_tuning.max_file_bytes)
+    app.router.on_shutdown.append(teams.close)
+    teams.start()

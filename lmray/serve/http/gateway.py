@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -20,6 +20,7 @@ from fastapi.responses import JSONResponse, Response, StreamingResponse
 from transformers import PreTrainedTokenizerBase
 
 from lmray import __version__
+from lmray.data.filters.base import TextFilter
 from lmray.engines.base import Request as EngineRequest
 from lmray.engines.base import TokenEvent
 from lmray.errors import LmrayError, RemoteError
@@ -30,7 +31,6 @@ from lmray.serve.http.body import check_text_length, parse_body, read_body
 from lmray.serve.http.disconnect import await_unless_disconnected, merge_streams
 from lmray.serve.http.middleware import add_error_handling
 from lmray.serve.http.page import add_page
-from lmray.serve.http.prompt_filters import PromptFilters
 from lmray.serve.http.quotas import RateLimiters
 from lmray.serve.http.rendering import ChoicesRenderer, Renderer, render_body, stream_events
 from lmray.serve.http.request_stats import RequestStats
@@ -40,9 +40,9 @@ from lmray.serve.http.settings import GatewaySettings
 from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.openapi import openapi_document
 from lmray.serve.protocol.completion import Backend, CompletionBuilder, Delta, TokenizedPrompt
-from lmray.serve.protocol.failures import RequestError, to_http_error
+from lmray.serve.protocol.failures import HttpError, RequestError, error_body, to_http_error
 from lmray.serve.protocol.fields import ignored_header
-from lmray.serve.protocol.filters import select_completion_filters
+from lmray.serve.protocol.filters import FilterChain, select_completion_filters, select_prompt_filters
 from lmray.serve.protocol.formats import ApiFormat, ChatFormat, CompletionFormat, make_engine_requests
 from lmray.serve.protocol.guided import check_grammar
 from lmray.serve.protocol.images import ImageReader, ImageSource
@@ -274,3 +274,37 @@ async def _decode_stream(
             if delta.finish_reason is not None:
                 return
     raise RemoteError("endpoint", "the token stream ended without a finish reason")
+
+
+class PromptFilters:
+    """The prompt filters of one endpoint."""
+
+    def __init__(self, filters: Sequence[TextFilter], tokenizer: PreTrainedTokenizerBase):
+        self._tokenizer = tokenizer
+        self._filters_completions = bool(select_completion_filters(filters))
+        on_prompts = select_prompt_filters(filters)
+        self._redacting = [text_filter for text_filter in on_prompts if text_filter.match_action == "redact"]
+        self._rejecting = [text_filter for text_filter in on_prompts if text_filter.match_action == "refuse"]
+
+    def redact(self, api: ApiFormat, stats: RequestStats) -> bool:
+        """Redacts the request's prompts, and returns whether they changed."""
+        return bool(self._redacting) and api.rewrite(lambda text: self._redact(text, stats))
+
+    def _redact(self, text: str, stats: RequestStats) -> str:
+        passed, matches = FilterChain(self._redacting).push(text, last=True)
+        stats.record_matches("prompts", matches)
+        return passed
+
+    def check(self, api: ApiFormat, prompts: Iterable[TokenizedPrompt], stats: RequestStats) -> None:
+        """Raises HttpError (400) for a prompt that a filter rejects, and RequestError for log-probabilities of filtered
+        completions, which would reveal the removed text."""
+        if api.request.num_logprobs is not None and self._filters_completions:
+            raise RequestError("logprobs", "are not available when completions are filtered")
+        for prompt in prompts if self._rejecting else ():
+            options = {"skip_special_tokens": False, "clean_up_tokenization_spaces": False}
+            text = str(self._tokenizer.decode(list(prompt.ids), **options))
+            _, matches = FilterChain(self._rejecting).push(text, last=True)
+            if matches:
+                stats.record_matches("prompts", matches[:1])
+                message = f"filter `{matches[0].label}` rejected the prompt"
+                raise HttpError(400, error_body(message, code="content_filter", param=api.param))

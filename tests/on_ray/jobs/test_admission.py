@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from lmray.errors import CapacityError, RemoteError
-from lmray.on_ray.jobs import admission
 from lmray.on_ray.jobs import client as job_client
-from lmray.on_ray.jobs.admission import MIN_VERSIONS, NEWEST_RAY, check_cluster, check_versions
+from lmray.on_ray.jobs import submission
 from lmray.on_ray.jobs.client import connect
+from lmray.on_ray.jobs.submission import MIN_VERSIONS, NEWEST_RAY, check_cluster, check_versions
 from lmray.scheduling.queue import ResourceRequest
 
 WHERE = "http://there:8265"
@@ -26,8 +26,8 @@ def status(kind):
 @pytest.fixture
 def responses(monkeypatch):
     """The dashboard's responses, by path."""
-    found = {admission.NODES_PATH: NODES, admission.STATUS_PATH: status("node_8022")}
-    monkeypatch.setattr(admission, "query_dashboard", lambda client, path: found.get(path))
+    found = {submission.NODES_PATH: NODES, submission.STATUS_PATH: status("node_8022")}
+    monkeypatch.setattr(submission, "query_dashboard", lambda client, path: found.get(path))
     return found
 
 
@@ -44,7 +44,7 @@ def test_job_that_can_never_fit_is_refused(responses):
 
 
 def test_autoscaled_cluster_decides_for_itself(responses):
-    responses[admission.STATUS_PATH] = status("gpu-group")
+    responses[submission.STATUS_PATH] = status("gpu-group")
     check_cluster(Client(), ResourceRequest(3, 3, 1))
     responses.clear()
     check_cluster(Client(), ResourceRequest(3, 3, 1))
@@ -54,7 +54,7 @@ def test_autoscaled_cluster_decides_for_itself(responses):
     ("key", "version", "found"), [("pythonVersion", "3.9.18", "Python"), ("rayVersion", "2.9.3", "Ray")]
 )
 def test_outdated_cluster_is_refused(responses, key, version, found):
-    responses[admission.VERSIONS_PATH] = {"data": {"pythonVersion": "3.13.1", "rayVersion": "2.61.0", key: version}}
+    responses[submission.VERSIONS_PATH] = {"data": {"pythonVersion": "3.13.1", "rayVersion": "2.61.0", key: version}}
     with pytest.raises(RemoteError, match=f"{WHERE}: runs {found} {version}") as caught:
         check_cluster(Client(), ResourceRequest())
     assert f"{found} {MIN_VERSIONS[found][1]} or later" in str(caught.value)

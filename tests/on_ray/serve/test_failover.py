@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from lmray.on_ray.serve import failover
-from lmray.on_ray.serve.failover import FailoverMiddleware
+from lmray.on_ray.serve import proxy
+from lmray.on_ray.serve.proxy import FailoverMiddleware
 
 CHAT = "/team/v1/chat/completions"
 
@@ -54,5 +54,5 @@ def test_request_is_not_repeated(path, fate):
 
 
 def test_large_body_is_not_retained(monkeypatch):
-    monkeypatch.setattr(failover, "MAX_BODY_BYTES", 1)
+    monkeypatch.setattr(proxy, "MAX_BODY_BYTES", 1)
     assert len(run(CHAT, ["dies", "answers"])) == 1

@@ -12,9 +12,8 @@ from lmray.data.base import Example
 from lmray.data.batching.batch import pack
 from lmray.data.tokenization.tokenize import IGNORED, encode, encode_prompt, tokenize_example
 from lmray.errors import ConfigError, DataError
-from lmray.evaluate.choices import choice_log_likelihoods
 from lmray.evaluate.completions import CompletionRecord, completions_path, read_completions, save_completions
-from lmray.evaluate.evaluator import EvalData, check_tasks, evaluate_model
+from lmray.evaluate.evaluator import EvalData, check_tasks, choice_log_likelihoods, evaluate_model
 from lmray.evaluate.loss import example_losses, held_out_loss
 
 

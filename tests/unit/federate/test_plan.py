@@ -24,8 +24,8 @@ from lmray.federate.plan import (
     plan_sites,
     rebalance_plans,
 )
+from lmray.federate.program import make_train_request
 from lmray.federate.record import SiteState, read_rounds
-from lmray.federate.site_state import make_train_request
 from lmray.job import Planning
 from lmray.models.loading import quantization
 from lmray.ops.low_rank_mean import LowRank

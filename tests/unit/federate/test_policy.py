@@ -14,8 +14,8 @@ from lmray.federate.flower.site import SiteHandler
 from lmray.federate.jobs import make_site_job
 from lmray.federate.plan import SitePlan
 from lmray.federate.prepare import _list_memory_savings
+from lmray.federate.program import make_train_request
 from lmray.federate.record import SiteState
-from lmray.federate.site_state import make_train_request
 from lmray.resources.hardware import Machine
 
 

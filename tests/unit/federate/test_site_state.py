@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from lmray.federate.messages import PLANNED_KEYS
+from lmray.federate.program import make_train_request
 from lmray.federate.record import SiteState
-from lmray.federate.site_state import make_train_request
 from lmray.job import TrainArgs
 
 

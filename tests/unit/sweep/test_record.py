@@ -10,9 +10,9 @@ import pytest
 
 from lmray.metrics.events import EventLog
 from lmray.metrics.progress_state import EtaEstimator
-from lmray.sweep.live import render_progress_table, summarize_progress
 from lmray.sweep.outcome import write_outcome
 from lmray.sweep.pareto import rank_trials
+from lmray.sweep.program import render_progress_table, summarize_progress
 from lmray.sweep.record import Trial, mark_failed, mark_stopped, open_trial, read_trials
 
 

@@ -8,14 +8,16 @@ from typing import Any, Literal
 from fastapi import FastAPI, Request
 from pydantic import BaseModel
 
-from lmray.errors import DataError
+from lmray.config import dump
+from lmray.errors import ArtifactError, DataError
 from lmray.serve.http.audit import audit, get_actor
-from lmray.serve.http.batches.job import make_batch_job
 from lmray.serve.http.batches.lines import find_model_name
 from lmray.serve.http.batches.record import BatchError, BatchRecord, BatchRequest, BatchStatus, RequestCounts
 from lmray.serve.http.body import parse_body, read_body
+from lmray.serve.http.routing import Route
 from lmray.serve.http.teams.openapi import add_paths, add_schemas, describe, describe_list, refer
 from lmray.serve.plan import ServePlan
+from lmray.serve.prepare import find_merged_source
 from lmray.serve.protocol.failures import HttpError, RequestError, error_body
 from lmray.serve.teams.dispatcher import Repeat
 from lmray.serve.teams.files import check_stored_bytes
@@ -25,6 +27,8 @@ from lmray.storage.files import sha256_json
 
 PATH = "/v1/batches"
 MAX_LISTED = 100
+BATCHES_PER_SHARD = 4
+"""A shard waits for its slowest request, so it should fill the engine several times. A kill loses one per worker."""
 
 
 def add_batch_routes(app: FastAPI, plans: Sequence[ServePlan]) -> None:
@@ -155,3 +159,29 @@ def _add_to_document(document: dict[str, Any]) -> None:
         PATH + "/{id}/cancel": {"post": describe("Cancel a batch.", BatchObject, 400, 404)},
     }
     add_paths(document, paths)
+
+
+def make_batch_job(route: Route, plan: ServePlan, endpoint: str) -> dict[str, Any]:
+    """The job for requests to `endpoint` with the model of `route`, whose base model has `plan`. May read the store.
+    Raises ArtifactError if the model is no longer served."""
+    assert plan.fine_tuning is not None
+    job = dict(plan.fine_tuning.batch_jobs[plan.model_name])
+    if route.adapter in plan.merged:
+        served = next(adapter for adapter in plan.served if adapter.artifact == route.adapter)
+        loading = {name: value for name, value in job["model"].items() if name in ("dtype", "quantization")}
+        job["model"] = {"source": find_merged_source(served, plan), **loading}
+    elif route.adapter is not None:
+        job["adapter"] = route.adapter if route.team else _find_version(route, route.adapter)
+    requests = {"endpoint": endpoint, "separate_reasoning": plan.separate_reasoning, "limits": dump(plan.limits)}
+    requests["filters"] = [dump(text_filter) for text_filter in plan.filters]
+    output = {"shard_size": BATCHES_PER_SHARD * job["engine"]["max_batch_size"]}
+    return job | {"kind": "generate", "requests": requests, "output": output}
+
+
+def _find_version(route: Route, name: str) -> str:
+    """The current version; the canary only if the request names its stage."""
+    entry = route.model.catalog and route.model.catalog.get_entry(name)
+    if not entry or entry.current is None:
+        raise ArtifactError(f"adapter `{name}`", "is not served")
+    canary = entry.canary if entry.settings is not None and route.stage == entry.settings.stage else None
+    return (canary or entry.current).ref

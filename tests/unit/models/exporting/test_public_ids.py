@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.models.exporting.card import format_data_name
-from lmray.models.exporting.public_ids import find_public_model
+from lmray.models.exporting.card import find_public_model, format_data_name
 from lmray.storage.store import open_store
 
 SMALL = "HuggingFaceTB/SmolLM2-135M-Instruct"

@@ -19,8 +19,8 @@ from lmray.config import Document, dump
 from lmray.errors import RemoteError
 from lmray.job import decode_job
 from lmray.models.loading.source import find_model
-from lmray.serve.http.batches.job import make_batch_job
 from lmray.serve.http.routing import Route
+from lmray.serve.http.teams.batches import make_batch_job
 from lmray.serve.models.fine_tuned import FineTunedModel
 from lmray.serve.prepare import prepare_models
 from lmray.storage.store import open_store

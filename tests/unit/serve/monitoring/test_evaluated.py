@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry
 
 from lmray.evaluate.recheck import check_regressions, resolve_versions
 from lmray.job import EvaluateJob, ScheduledEvaluation
-from lmray.serve.monitoring.evaluated import READ_INTERVAL_S, EvaluationMetrics
+from lmray.serve.monitoring.monitor import READ_INTERVAL_S, EvaluationMetrics
 from tests.unit.serve.stores import SmallStore
 
 WORSE, DUE = "lmray_serve_evaluation_worse", "lmray_serve_evaluation_due"

@@ -8,7 +8,7 @@ from functools import partial
 from lmray.engines._remote.engine import METRICS
 from lmray.errors import RemoteError
 from lmray.serve.monitoring.metrics import GatewayMetrics
-from lmray.serve.monitoring.replica_metrics import ReplicaMetrics
+from lmray.serve.monitoring.monitor import ReplicaMetrics
 from tests.unit.serve.http.test_middleware import metrics as samples_of
 
 PAGED = {

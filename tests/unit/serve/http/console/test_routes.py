@@ -10,8 +10,8 @@ import pytest
 
 from lmray.audit.log import AuditLog
 from lmray.job import load
-from lmray.serve.http.console.assets import FOLDER
-from lmray.serve.http.console.findings import summarize_validation
+from lmray.serve.http.console.routes import FOLDER
+from lmray.serve.http.console.team_routes import summarize_validation
 from lmray.serve.models.fine_tuned import FineTunedModel
 from tests.unit.serve.fine_tuning.queues import InlineQueue
 from tests.unit.serve.http.console.endpoints import (
