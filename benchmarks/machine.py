@@ -11,6 +11,7 @@ from pathlib import Path
 import torch
 
 TYPES = ("float32", "bfloat16")
+SMALL_SIZE = 256
 
 
 def describe(threads: int, speeds: Mapping[str, float] | None = None) -> str:
@@ -30,6 +31,8 @@ def gemm_speeds(threads: int) -> dict[str, float]:
 def gemm_flops(dtype: str, threads: int, *, size: int = 2048, seconds: float = 1.0) -> float:
     """FLOP/s of a square product, the best of what fits into `seconds`."""
     torch.set_num_threads(threads)
+    if size > SMALL_SIZE and (slow := gemm_flops(dtype, threads, size=SMALL_SIZE, seconds=0.1)) < 2 * size**3 / 5:
+        return slow  # an emulated type: one product of `size` would take up to a minute
     one = torch.randn(size, size, dtype=getattr(torch, dtype))
     best, end = float("inf"), time.perf_counter() + seconds
     while time.perf_counter() < end:

@@ -1,8 +1,9 @@
-"""Optional packages installed where a job runs: on this machine, or on the nodes that it is planned for."""
+"""Other libraries: their default settings, and the optional ones that are installed where a job runs."""
 
 from __future__ import annotations
 
 import logging
+import os
 import sys
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
@@ -21,7 +22,18 @@ OPTIONAL = (
     "schedulefree",
 )
 """Import names of the packages that a training plan depends on."""
+DEFAULT_VARIABLES = {
+    "OMP_WAIT_POLICY": "PASSIVE",  # beside a busy program, spinning threads triple the time of a step
+    "HF_HUB_DISABLE_TELEMETRY": "1",  # for which the Hub's client makes a request of its own
+    "HF_UPDATE_DOWNLOAD_COUNTS": "0",  # `datasets` reports downloads to a host that no job names
+}
+"""For the processes that lmray starts. Libraries read them on import."""
 _REMOTE: ContextVar[Collection[str] | None] = ContextVar("libraries", default=None)
+
+
+def set_default_variables() -> None:
+    for name, value in DEFAULT_VARIABLES.items():
+        os.environ.setdefault(name, value)
 
 
 def list_installed() -> tuple[str, ...]:

@@ -10,11 +10,14 @@ import gc
 import sys
 from collections.abc import Sequence
 
+from lmray.libraries import set_default_variables
+
 
 def main(argv: Sequence[str] | None = None) -> None:
     """Runs `lmray ARGV...` and exits with 0 (success), 1 (failure), 2 (invalid input) or 130 (interrupted)."""
     from lmray.cli.output import configure_streams, exit_on_error
 
+    set_default_variables()
     configure_streams()
     atexit.register(_skip_final_gc)
     with exit_on_error(argv):

@@ -21,6 +21,7 @@ from typing import Any
 
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.supervisor import ChildOutcome, ExitInfo, LogLine, supervise
+from lmray.libraries import DEFAULT_VARIABLES
 
 BOOTSTRAP_CODE = (
     "import sys; from multiprocessing.connection import Connection; link = Connection(int(sys.argv[1])); "
@@ -97,7 +98,8 @@ def _call_capturing_output(log: Callable[[LogLine], None], call: tuple, environm
 def _make_starter(environment: Mapping[str, str], output: int | None = None) -> ProcessStarter:
     def start(attempt: int, link: Connection, scratch: Path) -> subprocess.Popen[bytes]:
         argv = [link.fileno(), os.getpid(), attempt, scratch]
-        command, variables = [sys.executable, "-c", BOOTSTRAP_CODE, *map(str, argv)], {**os.environ, **environment}
+        command = [sys.executable, "-c", BOOTSTRAP_CODE, *map(str, argv)]
+        variables = {**DEFAULT_VARIABLES, **os.environ, **environment}
         return subprocess.Popen(command, env=variables, pass_fds=[link.fileno()], stdout=output, stderr=output)
 
     return start
