@@ -58,23 +58,25 @@ class Config(BaseModel):
         return value
 
 
-class RenamedFields(Config):
+class _RenamingMetaclass(type(BaseModel)):
+    """A subclass that declares a stored key redefines the renamed field. Otherwise, its default would be ignored."""
+
+    def __new__(cls, title: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> type:
+        inherited = {name for base in bases for name in getattr(base, "model_fields", ())}
+        for key, name in YAML_NAMES.items():
+            for declared in (namespace, namespace.get("__annotations__", {})):
+                if key in declared and name in inherited:
+                    declared[name] = declared.pop(key)
+        return super().__new__(cls, title, bases, namespace, **options)
+
+
+class RenamedFields(Config, metaclass=_RenamingMetaclass):
     """A config with a field of STORED_KEYS. It dumps the field under its stored key, and accepts that key too."""
 
     model_config = ConfigDict(
         alias_generator=AliasGenerator(serialization_alias=lambda name: STORED_KEYS.get(name, name)),
         serialize_by_alias=True,
     )
-
-    def __init_subclass__(cls, **options: Any) -> None:
-        """A subclass that declares a stored key redefines the field. Otherwise, its default would be ignored."""
-        super().__init_subclass__(**options)
-        for key, name in YAML_NAMES.items():
-            if key in cls.__annotations__ and name in cls.model_fields:
-                cls.__annotations__[name] = cls.__annotations__.pop(key)
-                if key in vars(cls):
-                    setattr(cls, name, vars(cls)[key])
-                    delattr(cls, key)
 
     @model_validator(mode="before")
     @classmethod

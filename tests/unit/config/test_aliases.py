@@ -1,6 +1,7 @@
 """Renamed job fields: both spellings decode to one job, and the stored keys stay."""
 
 import json
+from functools import partial
 
 import pytest
 
@@ -75,6 +76,7 @@ def test_the_schema_has_both_and_deprecates_the_old():
     ],
 )
 def test_python_has_the_documented_name_and_still_takes_the_stored_key(cls, name, key, value):
+    cls = partial(cls, models=["m"]) if cls is SiteLimits else cls
     config = cls(**{name: value})
     assert getattr(config, name) == dump(config)[key] == dump_for_run_key(config)[key] == value
     assert name not in dump(config)
