@@ -13,7 +13,7 @@ from typing import Any, TextIO
 
 from lmray.metrics.display import display_polled
 from lmray.metrics.events import extract_metrics
-from lmray.metrics.progress_state import MIN_OBSERVED_S, ProgressState, ProgressTail
+from lmray.metrics.progress_state import ProgressState, ProgressTail
 
 _FORMATS = {
     "train.loss": "loss {:.4f}",
@@ -81,11 +81,9 @@ class StepProgress:
 
     def _left_s(self) -> float | None:
         """Estimated remaining seconds, or None without enough data."""
-        if self.total is None or len(self.pace) < 2:
+        if self.total is None or len(self.pace) < 2 or self.pace[1][0] <= self.pace[0][0]:
             return None
         (first, started), (last, now) = self.pace
-        if last <= first or now - started < MIN_OBSERVED_S:
-            return None
         return (self.total - last) * (now - started) / (last - first)
 
     def _format_metrics(self) -> str:

@@ -102,6 +102,8 @@ class EtaEstimator:
 
     def _estimate_left_s(self, total: int) -> float | None:
         (_, started), (first_done, first_s), (done, last_s) = self._start, self._first, self._last
+        if done == total:
+            return 0.0
         if last_s - first_s < max(MIN_OBSERVED_S, first_s - started):
             return None
         return (total - done) * (last_s - first_s) / (done - first_done)

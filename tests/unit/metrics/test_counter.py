@@ -24,7 +24,7 @@ def test_a_short_loop_shows_nothing():
 def test_long_loop_shows_progress_and_final_count():
     lines = output_of([1, 4, 5, 8], io.StringIO()).splitlines()
     assert lines == [
-        "tokenize 2/4  0 examples/s  4.0 s elapsed, 4.0 s left",
+        "tokenize 2/4  0 examples/s  4.0 s elapsed",
         "tokenize 4/4  0 examples/s  8.0 s elapsed, 0.0 s left",
     ]
 

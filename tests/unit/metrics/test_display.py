@@ -105,7 +105,7 @@ def test_local_work_is_shown_after_delay(clock):
         progress("merging", 2, 4)
         progress("merging", 4, 4)
     assert stream.getvalue().splitlines() == [
-        "merging 2/4  4.0 s elapsed, 4.0 s left",
+        "merging 2/4  4.0 s elapsed",
         "merging 4/4  4.0 s elapsed, 0.0 s left",
     ]
 
