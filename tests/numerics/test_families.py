@@ -26,6 +26,7 @@ from lmray.storage.store import run_folder
 from lmray.testing.families import NEEDS_TORCHVISION, PROCESSORS, WINDOW, make_image_bytes, tiny_family_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from tests.families import COLUMNS, FAMILIES, REFUSED
+from tests.twins import MARGIN, measure_rounding
 
 FAST = ("qwen3_5_moe", "gemma3", "idefics3")
 SIZES = {"a.png": (32, 32), "b.png": (32, 32), "c.png": (64, 32)}
@@ -138,9 +139,15 @@ def test_merge_equals_the_attached_adapter(trained):
     inputs = trained.encode(ROWS[2], as_prompt=False, folder="merged")
     exact = {"dtype": torch.float64, "experts_implementation": "eager"}  # leaves only the merged weights' rounding
     base = trained.load_published(**exact)(**inputs).logits
-    attached = PeftModel.from_pretrained(trained.load_published(**exact), trained.adapter)(**inputs).logits
+    twin = PeftModel.from_pretrained(trained.load_published(**exact), trained.adapter)
+    attached = twin(**inputs).logits
     assert (attached - base).abs().max() > 0.05
-    assert float((trained.load_published("merged", **exact)(**inputs).logits - attached).abs().max()) < 1e-4
+    twin, merged = twin.merge_and_unload(), trained.load_published("merged", **exact)
+    for (name, weight), expected in zip(merged.named_parameters(), twin.parameters(), strict=True):
+        assert (weight - expected).abs().max() <= 2 * torch.finfo(torch.float32).eps * expected.abs().max(), name
+    # Qwen3.5's recurrent layers amplify that rounding a hundred times as much as other families' layers.
+    rounding = measure_rounding(twin, lambda: twin(**inputs).logits, torch.float32)
+    assert float((merged(**inputs).logits - attached).abs().max()) <= MARGIN * rounding < 0.005
 
 
 def test_engine_equals_generate_past_the_window(trained):

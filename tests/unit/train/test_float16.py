@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from torch.amp.grad_scaler import GradScaler
 
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, DivergenceError
@@ -20,6 +21,7 @@ from lmray.train import policy
 from lmray.train.callbacks.base import TrainerCallback
 from lmray.train.planning.plan import make_plan
 from lmray.train.program import train
+from tests.twins import MARGIN, train_plainly
 
 T4 = Machine("t4", 4, 1, 2**34, 2**34, gpu_float16=True, libraries=("deepspeed",))
 A100 = replace(T4, name="a100", gpu_bfloat16=True)
@@ -45,14 +47,38 @@ def start_at(monkeypatch, scale: float, **settings) -> None:
     monkeypatch.setattr(policy, "GradScaler", lambda *args, **given: make(*args, scale, **settings, **given))
 
 
+@pytest.fixture(scope="module")
+def twins(make, exact, tmp_path_factory):
+    """Losses and gradient norms of a plain training loop, by dtype."""
+    run_here(start := make("start", train__max_steps=1, train__learning_rate=1e-30), tmp_path_factory.mktemp("start"))
+    adapter, rates = run_folder(start) / "adapter", curve(exact, "train.learning_rate")
+    return {dtype: train_plainly(exact, adapter, rates, dtype) for dtype in (torch.float64, torch.float16)}
+
+
+def read_curves(job) -> torch.Tensor:
+    return torch.tensor([curve(job), curve(job, "train.grad_norm")], dtype=torch.float64)
+
+
+def test_float32_follows_the_float64_twin(exact, twins):
+    torch.testing.assert_close(read_curves(exact), twins[torch.float64], rtol=1e-4, atol=0)
+
+
 @pytest.mark.parametrize("kernels", ["plain", "fused"])
-def test_overflow_halves_the_scale_and_loses_no_step(make, exact, tmp_path, monkeypatch, kernels):
+def test_overflow_halves_the_scale_and_loses_no_step(make, exact, twins, tmp_path, monkeypatch, kernels):
     start_at(monkeypatch, 2.0**24)
     job = make(kernels, **HALF, model__kernels=kernels, evaluate={"tasks": ["exact_match"], "max_new_tokens": 2})
     assert "eval.exact_match" in run_here(job, tmp_path).metrics
-    assert 2**10 < curve(job, "train.loss_scale")[0] < 2**24 and not curve(exact, "train.loss_scale")
-    assert curve(job) == pytest.approx(curve(exact), rel=1e-3) and curve(job) != curve(exact)
-    assert curve(job, "train.grad_norm") == pytest.approx(curve(exact, "train.grad_norm"), rel=2e-2)
+    scales = curve(job, "train.loss_scale")
+    assert 2**10 < scales[0] < 2**24 and not curve(exact, "train.loss_scale")
+    error, rounding = (
+        (found / twins[torch.float64] - 1).abs().amax(dim=1) for found in (read_curves(job), twins[torch.float16])
+    )
+    assert (error <= MARGIN * rounding).all() and curve(job) != curve(exact), (error, rounding)
+
+    monkeypatch.setattr(policy, "GradScaler", GradScaler)
+    start_at(monkeypatch, scales[0])
+    run_here(settled := make(f"{kernels}-settled", **HALF, model__kernels=kernels), tmp_path)
+    assert torch.equal(read_curves(job), read_curves(settled)), "a step that overflowed leaves no trace"
 
 
 def test_scaling_rescues_gradients_that_underflow(make, exact, tmp_path, monkeypatch):
