@@ -28,9 +28,11 @@ NEWEST_RAY := 2.61.0
 
 LLAMA_CPP := llama.cpp=9222=cpu*
 
-# Three test processes, because those with Ray mostly wait: one begins with `on_ray`, another with `e2e`
-# (tests/conftest.py).
-PYTEST := $(BIN)/python -m pytest --numprocesses 3 --dist loadscope --no-loadscope-reorder
+IN_TWO := --numprocesses 2 --dist loadscope --no-loadscope-reorder
+QUICK := -m pytest $(IN_TWO) --quick -m "not integration and not slow and not gpu"
+
+# The lowest versions that pyproject.toml allows.
+OLDEST := .venv/oldest/bin
 
 # Lint but for the types, which a test checks beside the other tests.
 define STYLE
@@ -42,15 +44,14 @@ define STYLE
 endef
 
 # The slow tests, in groups of tests/groups.py.
-IN_TWO := --numprocesses 2 --dist loadscope --no-loadscope-reorder
 # With a space, pytest would take the groups `jobs` and `cluster` for those folders.
 GROUP := $(BIN)/python -m pytest -m "not gpu" --group=
 ON_NEWEST_RAY := PYTHONPATH=$(CURDIR)/.venv/ray-$(NEWEST_RAY) $(BIN)/python -m pytest -m "not gpu and not slow"
 TEST_GROUPS := test-unit test-distributed test-train test-resume test-jobs test-pipelines test-tune test-serve \
   test-endpoints test-api test-updates test-load test-e2e test-chaos test-nodes test-federated test-cluster \
-  test-newest-ray
+  test-newest-ray test-oldest
 
-.PHONY: help venv demo test $(TEST_GROUPS) test-full test-gpu llama-cpp dashboards lint
+.PHONY: help venv demo test test-integration $(TEST_GROUPS) test-full test-gpu llama-cpp dashboards lint
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-17s %s\n", $$1, $$2}' Makefile
@@ -60,10 +61,15 @@ venv: $(READY)  ## sets up .venv with lmray and everything it needs
 demo: $(or $(wildcard $(READY)),$(LEAN))  ## fine-tunes, registers, serves and queries a small model, on this machine
 	@$(BIN)/lmray demo
 
-test: $(READY)  ## lint and every test but the slow ones and those that need a GPU
+test: $(READY)  ## lint, types and the quick tests: five minutes on two cores
 	$(STYLE)
-	@$(PYTEST) -m "not slow and not gpu"
-	@echo "make test: the deselected tests above are marked slow (make help lists their groups) or gpu (they need a GPU)"
+	@$(BIN)/python $(QUICK)
+	@echo "make test: CI also runs make test-integration; make help lists the groups of slow tests"
+
+# Three test processes, because those with Ray mostly wait: one begins with `on_ray`, another with `e2e`
+# (tests/conftest.py).
+test-integration: $(READY)  ## the other tests that guard a commit: models on disk, Ray, ranks, buckets, a browser
+	@$(BIN)/python -m pytest $(IN_TWO) --numprocesses 3 -m "integration and not slow and not gpu"
 
 test-unit: $(READY)  ## slow tests without Ray or ranks, and the optimizers of the extra `optimizers`
 	@$(INSTALL) --editable ".[dev,optimizers]"
@@ -128,6 +134,17 @@ test-newest-ray: $(READY) .venv/ray-$(NEWEST_RAY)  ## the fast Ray tests on the 
 	@$(ON_NEWEST_RAY) $(addprefix tests/on_ray/,test_private.py test_autoscaler.py jobs/test_enqueue.py train \
 	  serve/test_routing.py serve/test_endpoint.py)
 
+# Types are checked against the pinned versions only.
+test-oldest: $(OLDEST)/.ready  ## the quick tests on the lowest versions that pyproject.toml allows
+	@$(OLDEST)/python $(QUICK) --ignore tests/architecture/test_types.py
+
+$(OLDEST)/.ready: pyproject.toml | $(READY)
+	@$(BIN)/python -m venv --clear .venv/oldest
+	@$(OLDEST)/python -m pip --disable-pip-version-check install --quiet uv
+	@PATH="$(CURDIR)/$(OLDEST):$$PATH" $(OLDEST)/python .ci/uv.py install --quiet --resolution lowest-direct \
+	  --editable ".[dev]"
+	@touch $@
+
 llama-cpp: .venv/llama-cpp/bin/llama-server  ## installs llama.cpp, without which the tests of its engine are skipped
 
 .venv/llama-cpp/bin/llama-server: | $(READY)
@@ -149,7 +166,7 @@ $(PROGRAMS)/bin/promtool: | $(PROGRAMS)/bin/weed
 .venv/ray-$(NEWEST_RAY): | $(READY)
 	@$(BIN)/python -m pip --disable-pip-version-check install --quiet --no-deps --target $@ ray==$(NEWEST_RAY)
 
-test-full: test $(TEST_GROUPS)  ## every test but those that need a GPU; with -k, it continues after a failed group
+test-full: test test-integration $(TEST_GROUPS)  ## every test but those that need a GPU; with -k, it continues after a failed group
 
 # 77: there is no GPU, which it has said.
 test-gpu: $(READY)  ## whether lmray works on this machine's GPU, one line per check

@@ -7,18 +7,22 @@ import json
 import os
 import shutil
 import signal
+import ssl
+import uuid
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import pytest
 import torch
+import typer.main
 from hypothesis import HealthCheck, settings
 from matplotlib.figure import Figure
 from xdist.scheduler import LoadScopeScheduling
 
 from lmray.metrics import plots
 from lmray.models import precision
+from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.resources.hardware import measure_flops
 from lmray.storage.files import write_json
 from lmray.testing.base_model import base_model_folder
@@ -27,13 +31,16 @@ from lmray.testing.pictures import disable_plots
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train import interrupts, scaffold
 from tests.buckets import NO_CLOUD, bucket, bucket_server  # noqa: F401  fixtures
-from tests.groups import GROUPS, find_group
+from tests.groups import GROUPS, QUICK_PATHS, find_group, is_integration
+
+gc.set_threshold(50_000)  # collections of young objects take a quarter of the time of imports
 
 RAY_FOLDERS = ("on_ray", "e2e")
 """Tests of the first share a cluster; each of the second starts its own. Under xdist, one process begins with each, and
 all share the rest."""
 
-LONG = tuple(f"tests/{one}/" for one in (*RAY_FOLDERS, "distributed", "unit/train", "contracts", "unit/methods"))
+LONG = ("architecture/test_types.py", *RAY_FOLDERS, "distributed", "unit/train", "contracts", "unit/methods")
+TESTS = Path(__file__).parent
 
 
 class WholeFiles(LoadScopeScheduling):
@@ -54,17 +61,39 @@ def pytest_collection_finish(session):
     gc.freeze()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_survivors():
+    """Likewise for what earlier files have imported and cached."""
+    gc.collect()
+    gc.freeze()
+
+
 def pytest_addoption(parser):
     parser.addoption("--group", choices=GROUPS, help="run only the slow tests of this group (tests/groups.py)")
+    parser.addoption("--quick", action="store_true", help="do not even import the files that have no quick test")
 
 
+def pytest_ignore_collect(collection_path, config):
+    if config.getoption("--quick") and collection_path.is_file() and collection_path.is_relative_to(TESTS):
+        return not collection_path.relative_to(TESTS).as_posix().startswith(QUICK_PATHS) or None
+    return None
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(config, items):
+    for item in items:
+        parameters = item.name.partition("[")[2].removesuffix("]").split("-")  # which may name a fixture
+        if is_integration(item.nodeid, [*item.fixturenames, *parameters]) and not item.get_closest_marker("quick"):
+            item.add_marker("integration")
     if group := config.getoption("--group"):
         items[:] = [item for item in items if item.get_closest_marker("slow") and find_group(item.nodeid) == group]
-    if hasattr(
-        config, "workerinput"
-    ):  # an xdist worker: long folders first, so that no process is left with one at the end
-        items.sort(key=lambda item: next((at for at, one in enumerate(LONG) if item.nodeid.startswith(one)), len(LONG)))
+    if hasattr(config, "workerinput"):  # an xdist worker
+        items.sort(key=rank_by_length)
+
+
+def rank_by_length(item) -> int:
+    """Long folders first, so that no process is left with one at the end."""
+    return next((at for at, one in enumerate(LONG) if item.nodeid.startswith(f"tests/{one}")), len(LONG))
 
 
 # The same examples everywhere, however long they take: what fails is a change, not a machine.
@@ -80,7 +109,9 @@ def _one_thread():
 @pytest.fixture(autouse=True)
 def _seed():
     """Seeds torch, so that a test does not depend on those before it."""
-    torch.manual_seed(0)
+    torch.default_generator.manual_seed(0)
+    if torch.cuda.is_available():  # otherwise this would record a stack trace for later
+        torch.cuda.manual_seed_all(0)
 
 
 DRAWN = plots._make_figure, Figure.savefig
@@ -103,6 +134,26 @@ def _skip_slow_side_work(tmp_path_factory):
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _share_pure_results():
+    """Computes once what many tests need and none changes: the command line's parser, TLS contexts, and how a config
+    may be packed."""
+    probes = {}
+
+    def probe_once(config, **options):
+        key = (type(config), config.to_json_string(use_diff=False), config._attn_implementation, *options.values())
+        if key not in probes:
+            probes[key] = probe_packing_support(config, **options)
+        return probes[key]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(typer.main, "get_command", cache(typer.main.get_command))
+        patch.setattr(ssl, "create_default_context", cache(ssl.create_default_context))
+        for module in ("lmray.train.planning.prepare", "lmray.evaluate.program"):
+            patch.setattr(f"{module}.probe_packing_support", probe_once)
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _drawn(request, monkeypatch):
     """Tests marked `draws` get real plots."""
@@ -119,11 +170,16 @@ def _reset_sigint():
 
 
 @pytest.fixture(autouse=True)
-def _isolate_store_and_cache(tmp_path, monkeypatch, request):
+def _isolate_store_and_cache(tmp_path_factory, monkeypatch, request):
     """No test touches the user's store or cache. Tests with the shared cluster use the cluster's."""
-    if "ray_cluster" not in request.fixturenames:
-        monkeypatch.setenv("LMRAY_STORE", str(tmp_path / "store"))
-        monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / "cache"))
+    if "ray_cluster" in request.fixturenames:
+        return
+    if "tmp_path" in request.fixturenames:
+        root = request.getfixturevalue("tmp_path")
+    else:  # created only if it is used
+        root = tmp_path_factory.getbasetemp() / "isolated" / uuid.uuid4().hex
+    monkeypatch.setenv("LMRAY_STORE", str(root / "store"))
+    monkeypatch.setenv("LMRAY_CACHE", str(root / "cache"))
 
 
 @pytest.fixture(scope="session")

@@ -1,6 +1,16 @@
-"""The groups of slow tests. `make test-GROUP` runs one; `make test-full` runs `make test` and all of them."""
+"""Which command runs a test: `make test` the quick ones, `make test-integration` the others that are not slow, and
+`make test-GROUP` a group of slow ones."""
 
 from __future__ import annotations
+
+from collections.abc import Collection
+
+QUICK_PATHS = ("architecture/", "contracts/", "numerics/", "plugins/", "unit/", "e2e/test_workflow.py")
+"""Tests anywhere else start Ray or ranks."""
+EXPENSIVE_FIXTURES = {"shell", "bucket_server", "bucket", "path of a bucket", "browser", "wheel", "everything"}
+"""They start other programs."""
+MODEL_FIXTURES = {"tiny_model", "wide_model", "base_model", "model_folder"}
+"""A unit test that takes a model on disk plans, trains or serves it. Contracts and numerics are quick with one too."""
 
 GROUPS = {
     "cluster": ("cluster/", "distributed/test_bucket_resume.py", "unit/train/test_large_configs.py"),
@@ -26,3 +36,9 @@ GROUPS = {
 
 def find_group(node_id: str) -> str:
     return next(group for group, prefixes in GROUPS.items() if node_id.removeprefix("tests/").startswith(prefixes))
+
+
+def is_integration(node_id: str, fixtures: Collection[str]) -> bool:
+    path = node_id.removeprefix("tests/")
+    expensive = EXPENSIVE_FIXTURES | (MODEL_FIXTURES if path.startswith("unit/") else set())
+    return not path.startswith(QUICK_PATHS) or not expensive.isdisjoint(fixtures)

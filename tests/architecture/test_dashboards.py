@@ -115,6 +115,7 @@ def list_exported(tree: ast.Module) -> Iterator[str]:
             yield from re.findall(r"\blmray_(?:serve|train|sweep|jobs)\w*", node.value)
 
 
+@pytest.mark.integration
 def test_code_exports_exactly_the_listed_metrics():
     files = [path for path in python_files("lmray") if name_of(path) != "lmray/metrics/names.py"]
     found = {name for path in files for name in list_exported(tree_of(path))}

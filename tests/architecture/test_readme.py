@@ -230,6 +230,12 @@ def test_test_full_runs_every_group():
         assert not test or f"def {test}" in (ROOT / "tests" / path).read_text(encoding="utf-8")
 
 
+def test_the_nightly_workflow_runs_every_group():
+    workflow = yaml.safe_load((ROOT / ".github" / "workflows" / "ci.yml").read_text(encoding="utf-8"))
+    groups = workflow["jobs"]["slow"]["strategy"]["matrix"]["group"]
+    assert set(GROUPS) <= set(groups) and {f"test-{group}" for group in groups} <= make_targets()
+
+
 def test_the_rule_sees_a_command_that_is_not_there():
     page = "```sh\n$ RAY_ADDRESS=x lmray frobnicate && make nothing  # comment\n```\nor `lmray run CONFIG --jsn`"
     found = list(commands(page))

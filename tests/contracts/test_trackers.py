@@ -21,6 +21,8 @@ from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.waiting import wait_until
 from lmray.train import trainer
 
+pytestmark = pytest.mark.integration
+
 CONFIGS = {"tensorboard": "tensorboard", "mlflow": "mlflow", "wandb": {"name": "wandb", "mode": "offline"}}
 Seen = dict[str, list[tuple[int, float]]]
 

@@ -7,14 +7,18 @@ import os
 import shutil
 import signal
 import urllib.request
+from unittest.mock import patch
 
 import psutil
 import pytest
 import yaml
+from fastapi import FastAPI
 from openai import OpenAI
 
+from lmray.job import load
 from lmray.metrics.events import read_events
-from lmray.testing.listening import free_port
+from lmray.testing.jobs import run_here
+from lmray.testing.listening import free_port, listening
 from lmray.testing.waiting import wait_until
 from tests.e2e.conftest import ROOT, one_json, words
 
@@ -42,8 +46,8 @@ def serve_file(shell, train_file, port: int):
     return path
 
 
-def compare(shell, train_file):
-    """Evaluates several targets on one base model, among them the new artifact."""
+def test_several_targets_are_compared_on_one_base_model(shell, train_file, tmp_path, intrusions):
+    run_here(load(train_file, f"storage={shell.env['LMRAY_STORE']}"), tmp_path / "scratch")
     tree = yaml.safe_load(train_file.read_text(encoding="utf-8"))
     job = {key: tree[key] for key in ("model", "data", "resources")} | {"kind": "evaluate", "name": "compare"}
     job["targets"] = [{"label": "base"}, {"label": "shots", "num_fewshot": 2}, {"label": "tuned", "adapter": "colours"}]
@@ -58,17 +62,39 @@ def compare(shell, train_file):
     assert targets["tuned"]["eval.loss"] < targets["base"]["eval.loss"] == targets["shots"]["eval.loss"]
     lines = (shell.folder.parent / "store/runs/compare/answers-shots.jsonl").read_text(encoding="utf-8").splitlines()
     assert len(lines) == 2 and json.loads(lines[0])["expected"]
+    assert intrusions() == []
 
 
+@pytest.fixture
+def intrusions(shell, tmp_path):
+    """Returns what any process of the shell's commands did unbidden: requests to the Hub, imports of unused extras."""
+    log, traps, hub = tmp_path / "intrusions.log", tmp_path / "traps", FastAPI()
+    log.touch()
+    traps.mkdir()
+    for name in ("bitsandbytes", "deepspeed"):
+        (traps / f"{name}.py").write_text(f"open({str(log)!r}, 'a').write('import {name}\\n')\nraise ImportError")
+
+    @hub.api_route("/{path:path}", methods=["GET", "HEAD", "POST"])
+    def record(path: str) -> None:
+        with log.open("a") as file:
+            print(f"request /{path}", file=file)
+
+    with listening(hub) as url:
+        shell.env |= {"PYTHONPATH": str(traps), "HF_ENDPOINT": url}
+        yield lambda: log.read_text().splitlines()
+
+
+@pytest.mark.quick
 @pytest.mark.timeout(1200)
-def test_train_register_serve_query(shell, train_file, tmp_path):
+def test_train_register_serve_query(shell, train_file, tmp_path, intrusions):
     checked = shell.lmray_here("check", "train.yaml", "--json")
     assert checked.returncode == 0, checked.stderr
     assert one_json(checked.stdout)["steps"] == 6
     assert not (tmp_path / "store").exists(), "a check writes nothing"
 
     shutil.copytree(ROOT / "jobs", shell.folder / "jobs")
-    trained = shell.python("jobs/run.py", "train.yaml", "--json")
+    with patch.dict(shell.env, RAY_ADDRESS="local"):
+        trained = shell.python("jobs/run.py", "train.yaml", "--json")
     assert trained.returncode == 0, trained.stderr
     result = one_json(trained.stdout)
     assert result["status"] == "succeeded" and result["artifact"].startswith("colours@")
@@ -79,7 +105,6 @@ def test_train_register_serve_query(shell, train_file, tmp_path):
     other = shell.lmray_here("run", "train.yaml", "adapter.r=2")
     assert other.returncode == 2 and "adapter.r: 4 -> 2" in other.stderr
 
-    compare(shell, train_file)
     early = shell.lmray_here("run", str(serve_file(shell, train_file, free_port())))
     assert early.returncode == 2 and "no version or stage `production`" in early.stderr
     promoted = shell.lmray_here("artifacts", "promote", "colours", "production", "--json")
@@ -109,6 +134,8 @@ def test_train_register_serve_query(shell, train_file, tmp_path):
         _, errors = service.communicate(timeout=300)
     assert service.returncode == 130, errors
     assert not responds(f"http://127.0.0.1:{port}/health")
+    assert intrusions() == []
+    assert "Warning" not in trained.stderr + errors and "WARNING" not in trained.stderr + errors
 
 
 @pytest.mark.slow  # two minutes; kills at every write, and of workers and controllers, have fast tests

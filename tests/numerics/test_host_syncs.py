@@ -15,6 +15,8 @@ from lmray.testing.ranks import run_ranks
 from lmray.train.callbacks.base import TrainerCallback
 from lmray.train.program import train
 
+pytestmark = pytest.mark.integration
+
 ONLINE = {"rewards": [{"name": "regex", "pattern": "[aeiou0-4]"}], "num_questions": 4, "num_generations": 4}
 CASES: dict[str, dict[str, Any]] = {
     "sft": {},

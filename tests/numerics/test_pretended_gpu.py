@@ -16,6 +16,8 @@ from lmray.testing.jobs import curve, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.ranks import run_ranks
 from lmray.train.program import train
 
+pytestmark = pytest.mark.integration
+
 ASKS = {"tasks": ["loss", "exact_match"], "max_new_tokens": 4}
 TRAINED: dict[str, dict[str, Any]] = {
     "lora": {"evaluate": ASKS, "train__eval_steps": 2, "train__load_best_model_at_end": True},

@@ -23,6 +23,8 @@ from lmray.testing import contracts
 from lmray.testing.jobs import curve, run_here
 from tests.plugins.fixtures import PAGE, forget_plugins, write_page_modules
 
+pytestmark = pytest.mark.integration
+
 
 def make(family: str, name: str):
     return Component(PLUGIN_TYPES[family]).decode(name)

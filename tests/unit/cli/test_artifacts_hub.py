@@ -71,7 +71,8 @@ def test_model_card_describes_training_without_local_paths(cli, hub, tmp_path, t
         assert b"the secret" not in content, path
 
 
-def test_builtin_base_model_is_named_by_hub_id(cli, hub, tiny_model, tmp_path):
+def test_builtin_base_model_is_named_by_hub_id(cli, hub, tiny_model, tmp_path, monkeypatch):
+    monkeypatch.setattr("lmray.models.loading.source._from_builtin", lambda model: tiny_model)  # a download otherwise
     folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=1)
     Artifacts(open_store()).register("small", folder, base={"source": "smollm2-135m", "digest": "d"})
     assert cli("artifacts", "export", "small", "--push", "hf:someone/small").code == 0

@@ -29,6 +29,8 @@ from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder, tiny_tokenizer
 from tests.unit.serve.fakes import FakeBackend
 
+pytestmark = pytest.mark.integration
+
 KEY = ApiKey(name="mine", sha256=hashlib.sha256(b"secret").hexdigest())
 
 

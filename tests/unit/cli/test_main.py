@@ -18,6 +18,8 @@ from lmray.context import Result
 from lmray.errors import CapacityError, RemoteError
 from lmray.metrics.counter import ProgressCounter
 
+pytestmark = pytest.mark.integration
+
 COMMANDS = ("run", "submit", "jobs", "check", "show", "schema", "evaluate", "artifacts", "chat", "demo", "doctor")
 COMMANDS += ("report", "bench", "new")
 

@@ -26,6 +26,8 @@ from tests.unit.cluster.manifests import (
     of_kind,
 )
 
+pytestmark = pytest.mark.integration
+
 ROOT = KUBERAY.parents[1]
 CRDS = ROOT.parent / "shared" / "kuberay"
 SETUP = composed(KUBERAY / "setup")

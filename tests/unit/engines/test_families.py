@@ -29,6 +29,8 @@ from tests.unit.engines.families import (
 )
 from tests.unit.engines.test_core import SIZES, TOKENS, small_model
 
+pytestmark = pytest.mark.integration
+
 LENGTHS = (WINDOW - 4, 2 * WINDOW + 9, 1, WINDOW, WINDOW - 1, 3)
 FAST = ("gemma3", "lfm2", "mistral")
 BASE = {**SIZES, **TOKENS, "head_dim": 8}

@@ -18,6 +18,8 @@ from lmray.engines._native.sampling import NUM_CANDIDATES, TokenSampler, compute
 from lmray.engines.base import Request, SamplingParams
 from lmray.errors import DataError
 
+pytestmark = pytest.mark.integration
+
 VOCABULARY = 2 * NUM_CANDIDATES
 GRID = [(place + 0.5) / 4000 for place in range(4000)]
 

@@ -32,6 +32,8 @@ from lmray.testing.tiny import tiny_adapter_folder
 from tests.unit.engines import vllm_command
 from tests.unit.engines.conftest import STOP
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[3]
 
 

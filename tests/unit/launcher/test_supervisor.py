@@ -14,6 +14,8 @@ from lmray.config import read_document
 from lmray.errors import ConfigError, RemoteError
 from lmray.launcher.spawn import call_in_subprocess
 
+pytestmark = pytest.mark.integration
+
 FORKED = """
 import os, signal, threading
 from lmray.launcher.fork import fork_supervised
@@ -135,7 +137,7 @@ def run(name):
     try:
         print(name, call_in_named_subprocess(name, work, name), flush=True)
     except KeyboardInterrupt:
-        print(name, "interrupted", flush=True)
+        os.write(1, f"{{name}} interrupted\\n".encode())  # one write: both threads get here at once
 
 with collect_signals() as signals:
     threads = [threading.Thread(target=run, args=(name,)) for name in ("a", "b")]

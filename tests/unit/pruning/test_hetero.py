@@ -102,6 +102,7 @@ def test_config_describes_every_layer(tmp_path: Path):
     assert not any("ffn_mult" in one["ffn"] for one in written["block_configs"]), "it would be rounded to 256"
 
 
+@pytest.mark.integration
 def test_plain_transformers_rejects_it(tmp_path: Path):
     model = make(CONFIGS["llama, tied"]())
     save(model, find_structure(model, block=8), KEPT, tmp_path, shape="hetero")

@@ -20,6 +20,8 @@ from lmray.pruning.search import MaskSearch, SearchArgs, count_stages, layer_thr
 from lmray.pruning.structure import UNIT_KINDS, LayerSizes, find_structure
 from tests.unit.pruning.test_gates import IDS, adapted
 
+pytestmark = pytest.mark.integration
+
 SINGLE_RANK: Any = SimpleNamespace(broadcast=lambda tensor: tensor, all_reduce_tensor=lambda tensor: tensor)
 
 

@@ -59,6 +59,7 @@ print(beside - before, facts().hblkhd - beside >= size)
 
 
 @pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "mallinfo2"), reason="only glibc from 2.33 on says what is mapped")
+@pytest.mark.integration
 def test_large_blocks_are_mmapped_whatever_was_freed_before():
     # in its own process: free blocks that other tests left on the heap would be used first
     done = subprocess.run([sys.executable, "-c", MAPPED_BLOCKS], capture_output=True, text=True, timeout=120)

@@ -17,6 +17,8 @@ from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.servers import key
 
+pytestmark = pytest.mark.integration
+
 schemathesis = pytest.importorskip("schemathesis")
 NUM_EXAMPLES = 40
 UNKNOWABLE = ("positive_data_acceptance",)

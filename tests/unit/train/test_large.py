@@ -17,6 +17,8 @@ from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.planning.plan import make_plan
 
+pytestmark = pytest.mark.integration
+
 GIB = 2**30
 NODE = Machine("node", 96, 4, 900 * GIB, 80 * GIB, gpu_bfloat16=True)
 CONFIGS = sorted((Path(lmray.__file__).parents[1] / "configs" / "train").glob("*-8b.yaml"))

@@ -14,6 +14,8 @@ from lmray.data.filters._segments import MatchSpan
 from lmray.data.filters.pii import Pii, merge_overlaps
 from lmray.errors import ConfigError
 
+pytestmark = pytest.mark.integration
+
 FOUND = {
     "taro.yamada@example.co.jp": "EMAIL_ADDRESS",
     "4111 1111 1111 1111": "CREDIT_CARD",

@@ -16,6 +16,8 @@ from lmray.storage.store import run_folder
 from lmray.testing.families import tiny_family_folder, write_image_rows
 from lmray.testing.jobs import curve, run_here, tiny_job
 
+pytestmark = pytest.mark.integration
+
 IMAGES = [[1], [2], [1, 3], []]
 
 

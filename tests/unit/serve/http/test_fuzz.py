@@ -16,6 +16,8 @@ from lmray.serve.protocol.openai import ChatRequest, CompletionRequest
 from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import FakeBackend
 
+pytestmark = pytest.mark.integration
+
 MESSAGE = {"role": "user", "content": "hi"}
 VALID: dict[str, Any] = {"messages": [MESSAGE], "prompt": "hi", "model": "tiny"}
 TEXT = st.text(max_size=8)

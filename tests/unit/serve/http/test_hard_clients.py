@@ -19,6 +19,8 @@ from lmray.testing.listening import is_reset, listening
 from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import LETTER_A, FakeBackend
 
+pytestmark = pytest.mark.integration
+
 LIMITS = HttpLimits(body_timeout_s=2.0)
 MEGABYTE = 2**20
 BODY = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}], "stream": True}

@@ -21,6 +21,8 @@ from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder, tiny_tokenizer
 from tests.unit.serve.servers import MAX_LENGTH, EngineBackend
 
+pytestmark = pytest.mark.integration
+
 for package in ("lm_eval", "tenacity"):
     pytest.importorskip(package)
 

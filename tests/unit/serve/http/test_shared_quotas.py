@@ -18,6 +18,8 @@ from lmray.serve.shared import flush_documents
 from tests.unit.serve.flaky import FlakyStore
 from tests.unit.serve.http.test_quotas import Clock, key
 
+pytestmark = pytest.mark.integration
+
 DOCUMENT = "endpoints/endpoint/rate-limits/key-a.json"
 
 

@@ -14,6 +14,8 @@ import pytest
 from lmray.serve.http.slow_clients import SendTimeoutMiddleware
 from lmray.testing.listening import is_reset, listening
 
+pytestmark = pytest.mark.integration
+
 SIZE = 16 * 2**20
 """More than the kernel buffers for a client that does not read."""
 PIECE = 2**18

@@ -22,6 +22,8 @@ from lmray.storage.store import open_store
 from lmray.testing.waiting import wait_until
 from tests.unit.serve.stored_jobs import evaluated_job, keep_version
 
+pytestmark = pytest.mark.integration
+
 HOUR_S = 3600.0
 
 

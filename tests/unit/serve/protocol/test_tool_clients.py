@@ -19,6 +19,8 @@ from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.protocol.test_tools import CALL, LLAMA, MISTRAL, TEMPLATE
 from tests.unit.serve.servers import MAX_LENGTH, EngineBackend
 
+pytestmark = pytest.mark.integration
+
 pytest.importorskip("llguidance")
 MESSAGES: Any = [{"role": "developer", "content": "短く"}, {"role": "user", "content": "大阪の天気は？"}]
 CITY = {"type": "string", "enum": ["大阪", "東京"]}

@@ -33,6 +33,8 @@ from lmray.train.planning.memory import (
     find_worst_batch,
 )
 
+pytestmark = pytest.mark.integration
+
 
 def example(length: int, supervised: int = 4) -> TokenizedExample:
     ids = tuple(range(3, 3 + length))
