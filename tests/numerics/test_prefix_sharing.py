@@ -17,6 +17,7 @@ from lmray.methods.sft import Sft
 from lmray.models.architectures import list_model_types
 from lmray.models.experts import find_expert_layers
 from lmray.models.kernels.fused import FusedKernels
+from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.models.kernels.prefix_sharing import find_unsupported_reason
 from lmray.models.kinds import get_model_kind
 from lmray.models.layers import enable_gradient_checkpointing
@@ -71,11 +72,14 @@ def make_rows() -> list[tuple[TokenizedExample, ...]]:
     return [(a, b), (c,), (d, e), (f,), (g,)]
 
 
-def check_same_step(model: Any, sharing: PrefixSharing, *, fused: FusedKernels | None = None) -> None:
+def check_same_step(
+    model: Any, sharing: PrefixSharing, *, fused: FusedKernels | None = None, packs: bool = True
+) -> None:
     parallel = Single().parallelize(model, lambda model: torch.optim.SGD(model.parameters()), "cpu")
     balancing = LoadBalancing(model, 1.0) if find_expert_layers(model) else None
     policy = Policy(parallel, Sft().objective(), max_grad_norm=1.0, fused=fused, load_balancing=balancing)
-    batch = collate(policy.join_rows(make_rows()), pad_token_id=0, isolate_padding=policy.isolate_padding)
+    rows = policy.join_rows(make_rows()) if packs else [(example,) for row in make_rows() for example in row]
+    batch = collate(rows, pad_token_id=0, isolate_padding=policy.isolate_padding)
     shared = sharing.attach_tree(batch, lambda length: length + 3)
     assert shared.num_computed_tokens < 0.75 * batch.num_tokens
     results, lengths = [], []
@@ -97,7 +101,9 @@ def check_same_step(model: Any, sharing: PrefixSharing, *, fused: FusedKernels |
 def test_listed_architecture_is_exact(model_type):
     model = make_model(make_config(model_type))
     assert find_unsupported_reason(model) is None
-    check_same_step(model, PrefixSharing(attention_cost=0.0))
+    # Before transformers 5.27, packed examples of gpt-oss attend to each other, so lmray refuses to pack them.
+    packs = model_type != "gpt_oss" or probe_packing_support(model.config).isolates_by_mask
+    check_same_step(model, PrefixSharing(attention_cost=0.0), packs=packs)
 
 
 @pytest.mark.parametrize("kernels", ["fused", "sdpa", "eager"])

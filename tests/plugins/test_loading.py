@@ -6,6 +6,7 @@ import os
 import pickle
 import subprocess
 import sys
+from importlib.metadata import version
 
 import pytest
 
@@ -77,7 +78,10 @@ def test_wrong_plugins_are_named_with_the_reason(load, site, workdir):
     }
     for name, code in modules.items():
         (workdir / f"{name}.py").write_text(code, encoding="utf-8")
-    write_distribution(site, "rival", {"lmray.mappings": {"qa": "rival:Qa", "odd": "rival/qa.py"}})
+    # Once imported, importlib_metadata 8 makes every listing of entry points fail on a malformed one.
+    is_strict = "importlib_metadata" in sys.modules and version("importlib_metadata").startswith("8.")
+    odd = "rival.qa" if is_strict else "rival/qa.py"
+    write_distribution(site, "rival", {"lmray.mappings": {"qa": "rival:Qa", "odd": odd}})
     reward = "method={{name: grpo, rewards: ['{}']}}".format
     cases = {
         "method=broken": (
