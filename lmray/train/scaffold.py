@@ -120,9 +120,7 @@ def scaffold_train_job(sources: Sequence[str], *, model: str, name: str, vision_
     values |= choose_schedule(plan.data["rows"], estimates.max_micro_batch, on_gpu=machine.gpus > 0)
     chosen = choose_hyperparameters(plan.data["rows"], plan.data["eval_examples"])
     final_plan = _plan_with_free_name(values, chosen, prepared)
-    # A frozen tower runs in the first epoch only, so with images the time is not proportional to the epochs.
-    scale = final_plan.flops["total"] / plan.flops["total"] if prepared.has_images else chosen.num_train_epochs
-    summary = _summarize(final_plan, estimates, chosen, time_scale=scale)
+    summary = _summarize(final_plan, estimates, chosen, time_scale=final_plan.flops["total"] / plan.flops["total"])
     return Scaffold(_render_file(values | {"name": final_plan.name}, chosen), (*draft.notes, *summary))
 
 
@@ -292,6 +290,7 @@ def _summarize(plan: TrainPlan, estimates: Preflight, chosen: Hyperparameters, *
         *describe_unread(data["findings"]),
         f"steps      {plan.steps} in {chosen.num_train_epochs} epoch(s), {data['eval_examples']} examples held out"
         + ", with early stopping" * chosen.load_best_model_at_end,
-        f"time       about {times[1]} here, likely between {times[0]} and {times[2]}",
+        f"time       about {times[1]} here, likely between {times[0]} and {times[2]}"
+        + "; less if it stops early" * chosen.load_best_model_at_end,
         *(f"warning    {line}" for line in (*plan.warnings, *estimates.warnings)),
     ]

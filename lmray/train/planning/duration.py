@@ -17,7 +17,10 @@ from lmray.models.shape import ModelShape
 
 FORMULA = "4 per frozen and 6 per trainable parameter and token, 12 T Q per token and layer for attention, plus head"
 EFFICIENCY = (0.1, 0.25, 0.5)
-"""Lowest, likely and highest fraction of matmul throughput that a training step reaches."""
+"""Lowest, likely and highest fraction of matmul throughput that a training step reaches with tensor cores or AMX."""
+VECTOR_EFFICIENCY = (0.25, 0.45, 0.65)
+"""The same on other CPUs, whose slower matmuls take a larger share of a step."""
+Efficiency = tuple[float, float, float]
 
 
 def estimate_flops(
@@ -94,7 +97,9 @@ def count_image_flops(shape: ModelShape, *, tokens: float) -> tuple[float, float
     return (tower, passes * projector) if vision.trained_parts else (tower + projector, 0.0)
 
 
-def estimate_seconds(flops: float, flops_per_s: float) -> tuple[float, float, float]:
-    """Shortest, likely and longest duration according to EFFICIENCY."""
-    low, likely, high = EFFICIENCY
+def estimate_seconds(
+    flops: float, flops_per_s: float, efficiency: Efficiency = EFFICIENCY
+) -> tuple[float, float, float]:
+    """Shortest, likely and longest duration."""
+    low, likely, high = efficiency
     return tuple(flops / (flops_per_s * share) for share in (high, likely, low))  # type: ignore[return-value]

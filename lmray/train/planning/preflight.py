@@ -19,7 +19,7 @@ from lmray.resources.capacity import (
 )
 from lmray.resources.hardware import Machine, get_worker_memory
 from lmray.train.planning.disk import check_planned_disk
-from lmray.train.planning.duration import EFFICIENCY, FORMULA, estimate_seconds
+from lmray.train.planning.duration import EFFICIENCY, FORMULA, VECTOR_EFFICIENCY, Efficiency, estimate_seconds
 from lmray.train.planning.memory import USABLE_FRACTION, find_max_micro_batch
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import read_job_examples
@@ -46,12 +46,13 @@ class Preflight:
     cost: tuple[float, float, float] | None
     """In the currency of `resources.price_per_worker_hour`."""
     warnings: tuple[str, ...]
+    efficiency: Efficiency = EFFICIENCY
 
     def to_json(self) -> dict[str, Any]:
         fields = {name: value for name, value in asdict(self).items() if name not in ("plan", "warnings")}
         plan = self.plan.to_json()
         warnings = [*plan["warnings"], *self.warnings]
-        return plan | {"preflight": fields | {"efficiency": EFFICIENCY}, "warnings": warnings}
+        return plan | {"preflight": fields, "warnings": warnings}
 
     def lines(self) -> list[str]:
         """Text lines in addition to those of the plan."""
@@ -67,7 +68,8 @@ class Preflight:
         )
         lines.append(
             f"           {self.plan.flops['total']:.2e} FLOPs ({FORMULA}) at "
-            f"{EFFICIENCY[0]:.0%} to {EFFICIENCY[2]:.0%} of the {self.flops_per_s / 1e9:.0f} GFLOP/s measured here"
+            f"{self.efficiency[0]:.0%} to {self.efficiency[2]:.0%} of the {self.flops_per_s / 1e9:.0f} GFLOP/s "
+            "measured here"
         )
         if self.cost:
             low, likely, high = self.cost
@@ -101,7 +103,9 @@ def preflight(
     if disk:
         check_planned_disk(job, plan, machines)
     speed = workers * flops_per_s * (1.0 if on_gpu else _get_core_fraction(resources, machines, workers))
-    total = estimate_seconds(plan.flops["total"], speed)
+    uses_amx = plan.dtype == "bfloat16" and any(machine.cpu_bfloat16 == "AMX" for machine in machines)
+    efficiency = EFFICIENCY if on_gpu or uses_amx else VECTOR_EFFICIENCY
+    total = estimate_seconds(plan.flops["total"], speed, efficiency)
     price = resources.price_per_worker_hour
     return Preflight(
         plan=plan,
@@ -110,10 +114,11 @@ def preflight(
         worker_memory_bytes=memory,
         max_micro_batch=max_batch,
         flops_per_s=flops_per_s,
-        step_seconds=estimate_seconds(plan.flops["step"], speed),
+        step_seconds=estimate_seconds(plan.flops["step"], speed, efficiency),
         total_seconds=total,
         cost=None if price is None else tuple(compute_cost(resources, duration, workers=workers) for duration in total),  # type: ignore[arg-type]
         warnings=tuple(warnings),
+        efficiency=efficiency,
     )
 
 

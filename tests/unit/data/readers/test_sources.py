@@ -1,7 +1,10 @@
 import json
 import threading
+import zipfile
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from importlib import metadata
+from itertools import islice
 
 import fsspec
 import pytest
@@ -186,3 +189,28 @@ def test_truncated_download_is_not_cached(bucket, monkeypatch, tmp_path):
     with pytest.raises(DataError, match="1 of 19 bytes"):
         values("memory://bucket/a.jsonl")
     assert not list((tmp_path / "cache" / "data").glob("*.jsonl"))
+
+
+def test_a_wheel_is_downloaded_once_and_unpacked(tmp_path, monkeypatch):
+    wheel = tmp_path / "sample-1.0-py3-none-any.whl"
+    with zipfile.ZipFile(wheel, "w") as archive:
+        archive.writestr("sample/rows.txt", "one")
+        archive.writestr("sample-1.0.dist-info/METADATA", "Metadata-Version: 2.1\nName: sample\nVersion: 1.0\n")
+        archive.writestr("sample-1.0.dist-info/WHEEL", "Wheel-Version: 1.0\nTag: py3-none-any\n")
+    monkeypatch.setenv("PIP_NO_INDEX", "1")
+    monkeypatch.setenv("PIP_FIND_LINKS", str(tmp_path))
+    folder = wheels.fetch_wheel("sample==1.0")
+    wheel.unlink()
+    assert wheels.fetch_wheel("sample==1.0") == folder and (folder / "sample" / "rows.txt").read_text() == "one"
+
+
+def test_the_digits_are_images_with_their_labels():
+    rows = list(islice(open_source("sklearn:digits", None).rows, 3))
+    assert [row.value["completion"] for row in rows] == ["0", "1", "2"]
+    assert all(row.value["image"]["bytes"].startswith(b"\x89PNG") for row in rows)
+
+
+def test_the_digits_name_their_extra_if_it_is_missing(monkeypatch):
+    monkeypatch.setattr("lmray.data.readers.digits.version", lambda name: metadata.version(f"no-{name}"))
+    with pytest.raises(DataError, match=r"(?s)sklearn:digits.*lmray\[samples\]"):
+        open_source("sklearn:digits", None)

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from lmray.errors import CapacityError, ConfigError, DataError
@@ -37,13 +39,23 @@ def test_preflight_estimates(job):
     plan = make_plan(one)
     found = preflight(one, plan, (SMALL,), flops_per_s=1e9)
     assert found.max_micro_batch and found.max_micro_batch > 4 and not found.warnings
-    assert found.total_seconds[1] == pytest.approx(plan.flops["total"] / 1e9 / 0.25)
+    assert found.total_seconds[1] == pytest.approx(plan.flops["total"] / 1e9 / 0.45)
     assert found.cost == pytest.approx([one / 1000 for one in found.total_seconds])
     assert plan.flops["total"] == pytest.approx(plan.steps * plan.flops["step"] + plan.flops["eval"])
     assert preflight(job(), plan, (SMALL,), flops_per_s=1e9).cost is None
     quarter = preflight(job(resources={"cpus_per_worker": 1}), plan, (SMALL,), flops_per_s=1e9)
     assert quarter.total_seconds[1] == pytest.approx(4 * found.total_seconds[1])
     assert "1 worker(s) with 1 core(s) and 0 GPU(s) each" in "\n".join(quarter.lines())
+
+
+def test_a_step_reaches_less_of_the_matmul_rate_with_amx(job):
+    def estimate(dtype: str, instructions: str) -> dict:
+        one, machine = job(model__dtype=dtype), replace(SMALL, cpu_bfloat16=instructions)
+        return preflight(one, make_plan(one), (machine,), flops_per_s=1e9).to_json()["preflight"]
+
+    amx, *others = (estimate(*case) for case in [("bfloat16", "AMX"), ("bfloat16", "AVX512-BF16"), ("float32", "AMX")])
+    for other in others:
+        assert other["efficiency"][1] > amx["efficiency"][1] and other["total_seconds"][1] < amx["total_seconds"][1]
 
 
 @pytest.mark.parametrize(("capacity", "advice"), [(2, "per_device_train_batch_size="), (0, "lower `data.max_length`")])
