@@ -153,11 +153,11 @@ def release_heap() -> None:
 
 
 def measure_flops(dtype: str, device: str = "cpu", *, seconds: float = 0.5, size: int = 1024) -> float:
-    """FLOP/s of square matmuls in `dtype`, measured for about `seconds`."""
+    """FLOP/s of square matmuls in `dtype`, the best within about `seconds`: a processor's clock takes time to rise."""
     left, right = (torch.randn(size, size, device=device).to(getattr(torch, dtype)) for _ in range(2))
     float((left @ right)[0, 0])  # warmup: the first matmul loads kernels
-    count, start = 0, time.perf_counter()
-    while (spent := time.perf_counter() - start) < seconds:
+    shortest_s, end = float("inf"), time.perf_counter() + seconds
+    while (start := time.perf_counter()) < end or shortest_s == float("inf"):
         float((left @ right)[0, 0])  # reading a value synchronizes the device
-        count += 1
-    return 2 * size**3 * count / spent
+        shortest_s = min(shortest_s, time.perf_counter() - start)
+    return 2 * size**3 / shortest_s

@@ -18,7 +18,7 @@ from lmray.models.shape import ModelShape
 FORMULA = "4 per frozen and 6 per trainable parameter and token, 12 T Q per token and layer for attention, plus head"
 EFFICIENCY = (0.1, 0.25, 0.5)
 """Lowest, likely and highest fraction of matmul throughput that a training step reaches with tensor cores or AMX."""
-VECTOR_EFFICIENCY = (0.25, 0.45, 0.65)
+VECTOR_EFFICIENCY = (0.3, 0.5, 0.7)
 """The same on other CPUs, whose slower matmuls take a larger share of a step."""
 Efficiency = tuple[float, float, float]
 
