@@ -33,7 +33,7 @@ from lmray.train import interrupts, scaffold
 from tests.buckets import NO_CLOUD, bucket, bucket_server  # noqa: F401  fixtures
 from tests.groups import GROUPS, QUICK_PATHS, find_group, is_integration
 
-gc.set_threshold(50_000)  # collections of young objects take a quarter of the time of imports
+gc.set_threshold(50_000)  # imports create millions of objects, and little garbage
 
 RAY_FOLDERS = ("on_ray", "e2e")
 """Tests of the first share a cluster; each of the second starts its own. Under xdist, one process begins with each, and

@@ -21,6 +21,9 @@ MIN_INTERVAL_S = 0.5
 """Minimum interval between two writes."""
 MIN_OBSERVED_S = 3.0
 """Time over which a rate is observed before the remaining time is shown."""
+FEW_ITEMS = 64
+FEW_ITEMS_OBSERVED_S = 120.0
+"""The same until FEW_ITEMS, or half of all, are done: the first may be the short ones of one batch."""
 
 ProgressCallback = Callable[[str, int, int], None]
 """Receives a task's label, the number of finished items and their total; may be called at any rate."""
@@ -104,7 +107,8 @@ class EtaEstimator:
         (_, started), (first_done, first_s), (done, last_s) = self._start, self._first, self._last
         if done == total:
             return 0.0
-        if last_s - first_s < max(MIN_OBSERVED_S, first_s - started):
+        is_early = done < min(FEW_ITEMS, total / 2)
+        if last_s - first_s < max(FEW_ITEMS_OBSERVED_S if is_early else MIN_OBSERVED_S, first_s - started):
             return None
         return (total - done) * (last_s - first_s) / (done - first_done)
 

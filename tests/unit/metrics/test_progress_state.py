@@ -51,8 +51,14 @@ def test_a_slow_first_item_and_a_batch_that_ends_at_once_give_no_estimate(clock)
     assert 40 * 0.5 < left_s < 40 * 1.5, "two more batches of 20 s"
 
 
+def test_the_short_completions_of_one_batch_give_no_estimate_but_slow_trials_do(clock):
+    assert report_at(EtaEstimator(clock), clock, [(0, 0), (8, 1), (16, 2), (25, 4)], total=40) == [None] * 4
+    assert report_at(EtaEstimator(clock), clock, [(0, 0), (300, 1), (600, 2)], total=40)[-1] == 38 * 300
+
+
 def test_reports_without_progress_do_not_change_the_estimate(clock):
-    assert report_at(EtaEstimator(clock), clock, [(0, 0), (5, 10), (9, 10), (15, 20), (19, 20)])[2:] == [None, 70, 70]
+    reports = [(0, 0), (5, 10), (9, 10), (15, 20), (19, 20)]
+    assert report_at(EtaEstimator(clock), clock, reports, total=30)[2:] == [None, 10, 10]
 
 
 def test_file_writes_are_rate_limited_except_on_completion(tmp_path, clock):
