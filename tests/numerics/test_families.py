@@ -143,7 +143,10 @@ def test_merge_equals_the_attached_adapter(trained):
     attached = twin(**inputs).logits
     assert (attached - base).abs().max() > 0.05
     twin, merged = twin.merge_and_unload(), trained.load_published("merged", **exact)
-    for (name, weight), expected in zip(merged.named_parameters(), twin.parameters(), strict=True):
+    weights = dict(merged.named_parameters())
+    assert weights.keys() == dict(twin.named_parameters()).keys()
+    for name, expected in twin.named_parameters():
+        weight = weights[name]
         assert (weight - expected).abs().max() <= 2 * torch.finfo(torch.float32).eps * expected.abs().max(), name
     # Qwen3.5's recurrent layers amplify that rounding a hundred times as much as other families' layers.
     rounding = measure_rounding(twin, lambda: twin(**inputs).logits, torch.float32)
