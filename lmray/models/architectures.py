@@ -38,6 +38,8 @@ class Architecture:
     """The native engine runs it with a paged KV cache, instead of the `transformers` forward pass."""
     embeds_images_only: bool = False
     """Its images change nothing but the decoder's input embeddings, so it is paged if its decoder is."""
+    causal_images: bool = False
+    """Its images change more than that, but not the attention mask."""
     pruning: bool = False
     """Structured pruning is verified, and may also drop whole layers."""
     hetero_pruning: bool = False
@@ -67,10 +69,8 @@ _ROWS = (
     Architecture("gemma3", prefix_sharing=True, vllm_float16=False),
     Architecture("glm4", prefix_sharing=True, vllm_float16=False),
     Architecture("shieldgemma2", vllm_float16=False),
-    *(
-        Architecture(name, prefix_sharing=True)
-        for name in ("gemma4", "gpt2", "gpt_oss", "mixtral", "qwen3_moe", "qwen3_vl")
-    ),
+    *(Architecture(name, prefix_sharing=True) for name in ("gemma4", "gpt2", "gpt_oss", "mixtral", "qwen3_moe")),
+    Architecture("qwen3_vl", prefix_sharing=True, causal_images=True),
     *(Architecture(name, embeds_images_only=True) for name in ("idefics3", "smolvlm", "llava", "mistral3")),
     # The result of `shape: hetero`. Its model class is lmray's own (`hetero.py`), built of Mistral's layers.
     Architecture("nemotron-nas", paged_engine=True, hetero_pruning=True),

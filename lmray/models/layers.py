@@ -1,4 +1,4 @@
-"""Gradient checkpointing and `torch.compile` for a model's decoder layers.
+"""How a model's decoder layers run: their attention, gradient checkpointing and `torch.compile`.
 
 Chen et al., "Training Deep Nets with Sublinear Memory Cost", arXiv 1604.06174, section 4: only each layer's inputs are
 saved, and its activations are recomputed in the backward pass.
@@ -6,8 +6,9 @@ saved, and its activations are recomputed in the backward pass.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -15,6 +16,7 @@ from peft import PeftModel
 from transformers import GradientCheckpointingLayer
 
 from lmray.models.kinds import get_model_kind, unwrap_peft
+from lmray.models.patches import Patches
 
 BACKEND = "inductor"
 
@@ -30,16 +32,48 @@ def find_decoder_layers(model: torch.nn.Module) -> list[Any]:
     return [module for module in get_language_model(model).modules() if isinstance(module, GradientCheckpointingLayer)]
 
 
+@contextmanager
+def use_attention(config: Any, name: str) -> Iterator[None]:
+    """Within the block, the language model of `config` uses the implementation `name`; a vision tower keeps its own."""
+    text_config = config.get_text_config()
+    before = text_config._attn_implementation
+    text_config._attn_implementation = name
+    try:
+        yield
+    finally:
+        text_config._attn_implementation = before
+
+
 def enable_gradient_checkpointing(
-    model: Any, recompute_context: Callable[[], AbstractContextManager[object]] | None
+    model: Any,
+    recompute_context: Callable[[], AbstractContextManager[object]] | None,
+    patches: Sequence[Patches] = (),
 ) -> None:
-    """Enables gradient checkpointing. `recompute_context` is entered during recomputation, besides the RNG state and
-    autocast that PyTorch restores. None for compiled layers, whose recomputation is part of the compiled graph."""
+    """Enables gradient checkpointing. A layer is recomputed with the attention of its forward pass, with its own part
+    of `patches`, and within `recompute_context`; PyTorch restores RNG state and autocast. Without a context nothing
+    is entered: that is for compiled layers, whose recomputation is part of the compiled graph."""
     base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
-    settings: dict[str, Any] = {"use_reentrant": False}
-    if recompute_context is not None:
-        settings["context_fn"] = lambda: (nullcontext(), recompute_context())
-    base.gradient_checkpointing_enable(gradient_checkpointing_kwargs=settings)
+    enable = getattr(base, "activation_checkpointing_enable", None) or base.gradient_checkpointing_enable  # older name
+    enable({"use_reentrant": False})
+    base.disable_input_require_grads()  # only reentrant checkpointing needs that hook, and it rules out paged attention
+    if recompute_context is None:
+        return
+
+    @contextmanager
+    def recompute(attention: str, own_patches: Sequence[Patches]) -> Iterator[None]:
+        with ExitStack() as stack:
+            stack.enter_context(use_attention(base.config, attention))
+            for context in (recompute_context(), *(patch.activate() for patch in own_patches)):
+                stack.enter_context(context)
+            yield
+
+    def make_contexts(own_patches: Sequence[Patches]) -> tuple[Any, Any]:
+        return nullcontext(), recompute(base.config.get_text_config()._attn_implementation, own_patches)
+
+    layers: list[Any] = [module for module in base.modules() if isinstance(module, GradientCheckpointingLayer)]
+    for layer in layers:
+        context_fn = partial(make_contexts, [patch.select(layer) for patch in patches])
+        layer._gradient_checkpointing_func = partial(layer._gradient_checkpointing_func, context_fn=context_fn)
 
 
 class CompiledLayers:

@@ -33,10 +33,12 @@ class ModelSpec(Config):
     are not quantized; an export merges them into the original weights."""
     kernels: Literal["auto", "plain", "fused", "liger"] = "auto"
     """Training kernels. `plain`: stock `transformers` and `peft`. `fused`: lmray's fused CPU kernels. `liger`: Liger's
-    GPU kernels. `auto`: whichever is available and supports the architecture and the adapter."""
-    attn_implementation: Literal["auto", "eager", "sdpa", "flash_attention_2", "flex_attention"] = "auto"
-    """Attention implementation for training, as `transformers` names it. `auto`: FlashAttention on GPUs if `flash-attn`
-    is installed and avoids masks or padding, else the architecture's default. The fused kernels have their own."""
+    GPU kernels. `auto`: whichever is available and supports the architecture and the adapter. With all but `plain`,
+    LoRA's scale and sum are folded into its matmuls."""
+    attn_implementation: Literal["auto", "eager", "sdpa", "varlen", "flash_attention_2", "flex_attention"] = "auto"
+    """Attention implementation for training, as `transformers` names it; `varlen` is PyTorch's own FlashAttention.
+    `auto`: on GPUs `varlen` where it avoids masks or padding, or FlexAttention for a model with attention sinks or a
+    soft cap; else the architecture's default. The fused kernels have their own."""
     rope_scaling: RopeScaling | None = None
     """RoPE scaling, to extend the context beyond the length that the model was trained with. Default: none."""
     trust_remote_code: bool = False

@@ -12,9 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
+from typing import Any
 
 import numpy as np
 import torch
+
+from lmray.ops.transfer import copy_to_device
 
 
 @dataclass(frozen=True)
@@ -56,6 +59,21 @@ class PrefixTree:
         """(B, T, X) the value of each token of the micro-batch. A shared token's gradient is the sum of its copies'."""
         values = values_RSX.flatten(0, 1).index_select(0, self.indices_BT.flatten())
         return values.unflatten(0, tuple(self.indices_BT.shape))
+
+    def make_varlen_kwargs(self) -> dict[str, Any]:
+        """The arguments of `varlen` attention for a tree of one row. An example's queries are its own tokens, and its
+        keys those of its whole path. Padding is one more example."""
+        (length,) = self.input_ids_RS.shape[1:]
+        paths = [path for path in (*self.paths, TokenPath(np.arange(self.num_tokens, length))) if path.num_own]
+        num_queries = [path.num_own for path in paths]
+        num_keys = [len(path.indices) for path in paths]
+        arrays = {
+            "cu_seq_lens_q": np.cumsum([0, *num_queries], dtype=np.int32),
+            "cu_seq_lens_k": np.cumsum([0, *num_keys], dtype=np.int32),
+            "key_indices": np.concatenate([path.indices for path in paths]),
+        }
+        tensors = {name: copy_to_device(values, self.input_ids_RS.device) for name, values in arrays.items()}
+        return tensors | {"max_length_q": max(num_queries), "max_length_k": max(num_keys)}
 
     def map_tensors(self, transform: Callable[[torch.Tensor], torch.Tensor]) -> PrefixTree:
         values = {item.name: getattr(self, item.name) for item in fields(self)}

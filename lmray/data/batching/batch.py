@@ -23,6 +23,7 @@ from lmray.models.kernels.lm_loss import Targets
 from lmray.models.kernels.packing_support import make_varlen_kwargs
 from lmray.models.vision.image import Image
 from lmray.ops.prefix_tree import PrefixTree
+from lmray.ops.transfer import copy_to_device
 
 PackedSequence = tuple[TokenizedExample, ...]
 """The examples packed into one sequence."""
@@ -93,7 +94,7 @@ class Batch:
 
     def to_device(self, values: torch.Tensor | Sequence[float]) -> torch.Tensor:
         """Host `values` as a tensor on the batch's device, without a host synchronization."""
-        return torch.as_tensor(values).to(self.input_ids_BT.device, non_blocking=True)
+        return copy_to_device(values, self.input_ids_BT.device)
 
     @property
     def inputs(self) -> dict[str, Any]:
@@ -227,7 +228,8 @@ def collate(
     """
     lengths = [sum(map(len, sequence)) for sequence in sequences]
     shape = (len(sequences), pad_length(max(lengths)))
-    packed = any(len(sequence) > 1 for sequence in sequences) or (isolate_padding and min(lengths) < shape[1])
+    has_isolated_padding = (isolate_padding or return_cu_seqlens) and min(lengths) < shape[1]
+    packed = has_isolated_padding or any(len(sequence) > 1 for sequence in sequences)
     ids_BT = np.full(shape, pad_token_id, dtype=np.int64)
     labels_BT = np.full(shape, IGNORED, dtype=np.int64)
     positions_BT = np.zeros(shape, dtype=np.int64) if packed else np.tile(np.arange(shape[1]), (shape[0], 1))

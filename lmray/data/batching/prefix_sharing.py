@@ -28,8 +28,8 @@ class PrefixSharing:
     min_saving: float = 0.0
     """Fraction of a micro-batch's tokens, and of its cost, that a tree must save. 0: any shared token is enough."""
     attention_cost: float | None = None
-    """Cost of one pair of query and key under a mask, relative to a token's linear layers. None for the fused kernels,
-    which take a single row and need no mask over it."""
+    """Cost of one pair of query and key under a mask, relative to a token's linear layers. None for kernels that
+    take a single row and need no dense mask over it."""
     is_eager: bool = False
     """Whether attention stores all its scores, so that a tree must not have more of them."""
     max_length: int | None = None

@@ -1,4 +1,5 @@
-"""Pads CPU batches to a few bucket lengths, since oneDNN compiles and caches a kernel for every matmul shape."""
+"""Pads batches to a few bucket lengths: oneDNN compiles a kernel for every matmul shape, and cuDNN builds a plan for
+every attention shape."""
 
 from __future__ import annotations
 
@@ -6,13 +7,17 @@ from collections.abc import Callable
 
 import torch
 
+from lmray.models.kernels.packing_support import is_padding_free
 from lmray.models.rope import get_max_positions
+
+PACKED_MULTIPLE = 128
+"""Padding multiple of a padding-free micro-batch on a GPU, whose single row is long: FlexAttention's block size."""
 
 
 def make_length_bucketer(model: torch.nn.Module, device: str) -> Callable[[int], int]:
-    """A function from a batch's longest sequence to its padded length, never beyond the model's context length."""
-    if device != "cpu":
-        return lambda longest: longest
+    """A function from a batch's longest sequence to its padded length. Positions never exceed the context length."""
+    if device != "cpu" and is_padding_free(model):
+        return lambda longest: -(-longest // PACKED_MULTIPLE) * PACKED_MULTIPLE
     positions = get_max_positions(model.config)
     virtual = getattr(getattr(model, "active_peft_config", None), "num_virtual_tokens", 0)
     max_length = None if positions is None else positions - virtual

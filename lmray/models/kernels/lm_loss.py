@@ -15,6 +15,7 @@ from functools import partial
 
 import torch
 
+from lmray.models.kernels.attention import forward_packed
 from lmray.models.kernels.head import find_linear_head
 from lmray.ops.cross_entropy import cross_entropy_per_token, cross_entropy_sum
 from lmray.ops.distillation import DistillationLoss, SoftTargets
@@ -127,7 +128,7 @@ def _compute_in_head(
 
     head.forward = forward  # type: ignore[method-assign]
     try:
-        return model(**inputs, use_cache=False).logits
+        return forward_packed(model, inputs).logits
     finally:
         del head.forward
 
@@ -142,7 +143,7 @@ def supervised_logits(model: torch.nn.Module, inputs: Inputs, labels: Labels) ->
     head = model.get_output_embeddings()  # type: ignore[operator]
     handle = head.register_forward_pre_hook(pick)
     try:
-        logits_1NV = model(**inputs, use_cache=False).logits
+        logits_1NV = forward_packed(model, inputs).logits
     finally:
         handle.remove()
     return logits_1NV[0], targets.ids_N

@@ -7,27 +7,51 @@ Recurrent and convolutional layers respect neither.
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
 from torch._subclasses.fake_tensor import FakeTensorMode
 from transformers import AttentionInterface, AttentionMaskInterface
 
+from lmray.models.architectures import get_architecture
+from lmray.models.kernels.attention import PACKED_ATTENTION, get_packed_attention
 from lmray.models.kinds import get_model_kind
+from lmray.models.layers import get_language_model, use_attention
 from lmray.models.quiet import quiet
 from lmray.models.transformers_internals import is_flash_attention_requested
 
 FLASH = "flash_attention_2"
 INSTALL_FLASH = "pip install flash-attn --no-build-isolation"
 """It must be built against the installed PyTorch."""
+PADDING_FREE = (*PACKED_ATTENTION, FLASH)
+"""The implementations that take a micro-batch as one packed sequence."""
 MAX_FLASH_HEAD_DIM = 256
 _PROBE = "lmray_asked"
 """Name of the probing attention implementation, which computes nothing."""
 _ATTENTION_LAYER_TYPES = {"full_attention", "sliding_attention", "chunked_attention"}
 """Layer types that mix tokens through attention only."""
+_UNSUPPORTED = "the model's code does not support it"
+_DROPOUT_FIELD = re.compile(r"(attention_(probs_)?dropout(_prob)?|attn_pdrop)$")
+
+
+@dataclass(frozen=True)
+class AttentionTraits:
+    """What an architecture passes to the attention function of its first layer; `head_dim` is the widest of any."""
+
+    num_heads: int
+    num_kv_heads: int
+    head_dim: int
+    softcap: float | None = None
+    has_sinks: bool = False
+
+    @property
+    def needs_flex(self) -> bool:
+        """Whether it changes scores in a way that `varlen_attn` cannot."""
+        return self.has_sinks or self.softcap is not None
 
 
 @dataclass(frozen=True)
@@ -43,6 +67,13 @@ class PackingSupport:
     """Whether layers other than attention mix the tokens of a sequence."""
     flash_limitation: str | None = None
     """A property of its attention that FlashAttention 2 does not support."""
+    traits: AttentionTraits | None = field(default=None, compare=False)
+    """None if its attention does not go through the interface of `transformers`."""
+    varlen_limitation: str | None = field(default=_UNSUPPORTED, compare=False)
+    """The reason it cannot use `varlen` attention."""
+    flex_limitation: str | None = field(default=_UNSUPPORTED, compare=False)
+    has_causal_images: bool = field(default=False, compare=False)
+    """Whether image tokens are known to attend as text does."""
 
     def is_isolated_with(self, name: str) -> bool:
         """Whether packed examples are isolated with the attention implementation `name`."""
@@ -54,7 +85,7 @@ class PackingSupport:
         if self.is_recurrent:
             return "the model has recurrent or convolutional layers, which leak across packed examples"
         if not self.has_flash:
-            return "the model's code does not support it"
+            return _UNSUPPORTED
         if not self.isolates_by_cu_seqlens:
             return "the model's code does not pass it the example boundaries"
         return self.flash_limitation
@@ -72,15 +103,24 @@ class _AttentionProbe:
         """For each mask, whether it isolates examples."""
         self.received: tuple[bool, bool] | None = None
         """Whether the first attention layer got such a mask, and example boundaries; None if it was never reached."""
-        self.head_dim = 0
+        self.traits: AttentionTraits | None = None
+        self.arguments: set[str] = set()
+        """The keyword arguments of that layer."""
+        self.has_window = False
+        self.value_dim = 0
 
     def mask(self, *, batch_size: int, q_length: int, kv_length: int, device: Any, **kwargs: Any) -> Any:
         self.masks.append(not kwargs.get("allow_is_causal_skip", True))
+        self.has_window |= kwargs.get("local_size") is not None
         return torch.ones(batch_size, 1, q_length, kv_length, device=device) > 0 if self.masks[-1] else None
 
-    def attend(self, _module: Any, q: Any, _k: Any, _v: Any, attention_mask: Any = None, *_: Any, **kwargs: Any) -> Any:
+    def attend(self, _module: Any, q: Any, k: Any, v: Any, attention_mask: Any = None, *_: Any, **kwargs: Any) -> Any:
         starts = kwargs.get("cu_seq_lens_q") is not None or kwargs.get("position_ids") is not None
-        self.received, self.head_dim = (attention_mask is not None, starts), q.shape[-1]
+        self.received = attention_mask is not None, starts
+        has_sinks = kwargs.get("s_aux") is not None
+        self.traits = AttentionTraits(q.shape[1], k.shape[1], q.shape[-1], kwargs.get("softcap"), has_sinks)
+        self.arguments = set(kwargs)
+        self.value_dim = v.shape[-1]
         raise _ProbeDoneError
 
 
@@ -92,17 +132,59 @@ def probe_packing_support(config: Any, *, trust_remote_code: bool = False) -> Pa
         probe = _run_probe(model)
     by_mask, by_starts = probe.received or (bool(probe.masks) and all(probe.masks), False)
     has_flash = bool(getattr(model, "_supports_flash_attn", False))
-    is_recurrent, limitation = has_recurrent_layers(model), _find_flash_limitation(model, probe.head_dim)
-    return PackingSupport(by_mask, by_mask and by_starts and has_flash, has_flash, is_recurrent, limitation)
+    architecture = get_architecture(config.model_type)
+    support = PackingSupport(
+        isolates_by_mask=by_mask,
+        isolates_by_cu_seqlens=by_mask and by_starts and has_flash,
+        has_flash=has_flash,
+        is_recurrent=has_recurrent_layers(model),
+        flash_limitation=_find_flash_limitation(model, probe.traits.head_dim if probe.traits else 0),
+        traits=probe.traits and replace(probe.traits, head_dim=_get_widest_head(model, probe.traits.head_dim)),
+        has_causal_images=architecture.embeds_images_only or architecture.causal_images,
+    )
+    text_config = model.config.get_text_config()
+    if support.is_recurrent or probe.traits is None or not by_mask:
+        common = support.flash_unsupported_reason or _UNSUPPORTED
+    elif any(value and _DROPOUT_FIELD.search(name) for name, value in vars(text_config).items()):
+        common = "the model has attention dropout"
+    else:
+        common = None
+    return replace(
+        support,
+        varlen_limitation=common or _find_varlen_limitation(model, probe),
+        flex_limitation=common or (None if getattr(model, "_supports_flex_attn", False) else _UNSUPPORTED),
+    )
+
+
+def _find_varlen_limitation(model: Any, probe: _AttentionProbe) -> str | None:
+    text_config, traits = model.config.get_text_config(), probe.traits
+    assert traits is not None
+    if traits.needs_flex:
+        return "the model has attention sinks or a soft cap"
+    if not getattr(get_language_model(model), "_supports_flash_attn", False):
+        return _UNSUPPORTED
+    if limitation := _find_flash_limitation(model, traits.head_dim):
+        return limitation
+    if "cu_seq_lens_q" not in probe.arguments:
+        return "the model's code does not pass it the example boundaries"
+    is_chunked = "chunked_attention" in (getattr(text_config, "layer_types", None) or ())
+    if is_chunked or (probe.has_window and "sliding_window" not in probe.arguments):
+        return "the model's local attention is only in its mask"
+    if traits.head_dim % 8 or probe.value_dim != traits.head_dim:
+        return "it needs keys and values of one head dimension, a multiple of 8"
+    return None
 
 
 def _find_flash_limitation(model: Any, head_dim: int) -> str | None:
     if FLASH not in (getattr(model, "_compatible_flash_implementations", None) or [FLASH]):
         return "the model's attention needs another version of it"
-    widest = max(head_dim, getattr(model.config.get_text_config(), "global_head_dim", None) or 0)
-    if widest > MAX_FLASH_HEAD_DIM:
+    if (widest := _get_widest_head(model, head_dim)) > MAX_FLASH_HEAD_DIM:
         return f"it supports head dimensions up to {MAX_FLASH_HEAD_DIM}, and the model has {widest}"
     return None
+
+
+def _get_widest_head(model: Any, first_head_dim: int) -> int:
+    return max(first_head_dim, getattr(model.config.get_text_config(), "global_head_dim", None) or 0)
 
 
 def _run_probe(model: Any) -> _AttentionProbe:
@@ -112,8 +194,8 @@ def _run_probe(model: Any) -> _AttentionProbe:
     for module in model.modules():
         if getattr(module, "rope_type", None) == "dynamic":  # it reads position values, which fake tensors lack
             module.rope_type = "default"
-    model.config._attn_implementation = _PROBE
-    with FakeTensorMode(allow_non_fake_inputs=True), suppress(Exception):  # some code cannot run on fake tensors
+    # Some code cannot run on fake tensors.
+    with use_attention(model.config, _PROBE), FakeTensorMode(allow_non_fake_inputs=True), suppress(Exception):
         zeros_1T = torch.zeros(1, 8, dtype=torch.int64, device="meta")
         varlen_kwargs = make_varlen_kwargs(zeros_1T[0, :3].int(), 4)
         model(input_ids=zeros_1T, position_ids=zeros_1T, **varlen_kwargs, use_cache=False)
@@ -132,6 +214,8 @@ def has_recurrent_layers(model: Any) -> bool:
 
 def is_padding_free(model: Any) -> bool:
     """Whether `model` runs a micro-batch as one packed sequence with `cu_seqlens`."""
+    if get_packed_attention(model) is not None:
+        return True
     if not is_flash_attention_requested(model.config.get_text_config()) or has_recurrent_layers(model):
         return False
     return not getattr(getattr(model, "active_peft_config", None), "num_virtual_tokens", 0)

@@ -2,7 +2,8 @@
 
 Callers pass the micro-batch as ever. The decoder gets the tree's tokens and positions instead. Its masks are the
 model's own (causal, sliding window) applied to those positions, and restricted to each token's ancestors. They are
-made before the first layer, so gradient checkpointing and compiled layers need nothing further.
+made before the first layer, so gradient checkpointing and compiled layers need nothing further. `varlen` attention
+takes no mask: it gets each example's keys by their indices.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Any
 import torch
 
 from lmray.models.architectures import get_architecture
+from lmray.models.kernels.attention import VARLEN
 from lmray.models.kernels.packing_support import has_recurrent_layers
 from lmray.models.kinds import unwrap_peft
 from lmray.models.layers import get_language_model
@@ -57,7 +59,10 @@ def share_prefixes(model: Any, tree: PrefixTree | None) -> Iterator[None]:
         kwargs["position_ids"] = tree.position_ids_RS
         # With a padding mask, `transformers` does not take jumps in the positions for the ends of packed examples.
         kwargs["attention_mask"] = torch.ones_like(tree.input_ids_RS, dtype=torch.bool)
-        with _use_tree_masks(model.config.get_text_config()._attn_implementation, tree):
+        attention = model.config.get_text_config()._attn_implementation
+        if attention == VARLEN:
+            kwargs |= tree.make_varlen_kwargs()
+        with _use_tree_masks(attention, tree):
             output = stock(input_ids=tree.input_ids_RS, **kwargs)
         output.last_hidden_state = tree.expand(output.last_hidden_state)
         return output
@@ -73,7 +78,7 @@ def share_prefixes(model: Any, tree: PrefixTree | None) -> Iterator[None]:
 
 @contextmanager
 def _use_tree_masks(attention: str, tree: PrefixTree) -> Iterator[None]:
-    """Overrides the mask function of the implementation `attention`. That of the fused kernels has none."""
+    """Overrides the mask function of the implementation `attention`. `varlen` and the fused kernels have none."""
     if attention not in ALL_MASK_ATTENTION_FUNCTIONS:
         yield
         return

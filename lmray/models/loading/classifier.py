@@ -16,6 +16,7 @@ import torch
 from transformers import AutoModelForSequenceClassification
 
 from lmray.errors import ArtifactError, ConfigError
+from lmray.models.kernels.attention import forward_packed
 from lmray.models.kernels.head import find_linear_head
 from lmray.models.loading.load import is_classifier, make_load_error
 from lmray.models.precision import resolve_dtype
@@ -68,7 +69,7 @@ def score_sequences(model: Any, inputs: dict[str, Any], lengths: Sequence[Sequen
 
     handle = head.register_forward_pre_hook(pick)
     try:
-        return model(**inputs, use_cache=False).logits.flatten().float()
+        return forward_packed(model, inputs).logits.flatten().float()
     finally:
         handle.remove()
 

@@ -14,6 +14,7 @@ from peft.tuners import adalora, ia3, lora
 
 from lmray.libraries import import_bitsandbytes
 from lmray.models import peft_internals, transformers_internals
+from lmray.models.layers import enable_gradient_checkpointing
 from lmray.models.loading.load import load_model
 
 
@@ -48,6 +49,13 @@ def test_models_have_the_private_attributes_that_are_read(tiny_model):
     assert not model._get_dtype_plan(model.dtype)
     assert hasattr(model, "_compatible_flash_implementations")
     assert "router_logits" in transformers.Qwen3MoeModel._can_record_outputs
+
+
+def test_a_checkpointed_layer_has_a_function_of_its_own(tiny_model):
+    model = load_model(tiny_model, "float32")
+    enable_gradient_checkpointing(model, None)
+    assert "_gradient_checkpointing_func" in vars(model.model.layers[0])
+    assert not model.get_input_embeddings()._forward_hooks
 
 
 def test_peft_matches_targets_and_patterns_as_lmray_expects(tiny_model):

@@ -25,4 +25,4 @@ def test_padding_never_exceeds_the_context_length(positions, virtual, length, si
         active_peft_config=SimpleNamespace(num_virtual_tokens=virtual),
     )
     assert make_length_bucketer(model, "cpu")(length) == size  # type: ignore[arg-type]
-    assert make_length_bucketer(model, "cuda:0")(length) == length  # type: ignore[arg-type]
+    assert make_length_bucketer(model, "cuda:0")(length) == size  # type: ignore[arg-type]
