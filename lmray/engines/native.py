@@ -13,7 +13,8 @@ from __future__ import annotations
 import os
 import shutil
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
@@ -42,6 +43,9 @@ if TYPE_CHECKING:
     from lmray.engines._native.core import EngineCore
     from lmray.engines._native.scheduler import SchedulerConfig
     from lmray.engines._native.worker import NativeEngine
+
+MAX_OFFLINE_PREFILL_TOKENS = 8192
+"""Prompt tokens per step of `sample`: enough to fill a GPU, and a bound on the activations."""
 
 
 class Native(EngineConfig):
@@ -211,8 +215,6 @@ def sample(
     finished completions. `model` is restored afterwards. Raises DataError for a prompt that is empty or does not
     match its images.
     """
-    import torch
-
     from lmray.engines._images import ImageTokens
     from lmray.engines._native.paged_core import PagedCore
 
@@ -231,20 +233,34 @@ def sample(
         max_batch_size=num_seqs,
         max_adapters=0,
         max_length=longest,
-        max_prefill_tokens=longest * batch_size,
+        max_prefill_tokens=min(longest * batch_size, MAX_OFFLINE_PREFILL_TOKENS),
         cache_tokens=num_seqs * (longest + BLOCK_SIZE) + sum(len(prompt) + BLOCK_SIZE for prompt, _ in repeated),
     )
-    core = config.make_core(model, stop_token_ids=stop_token_ids)
-    num_threads = torch.get_num_threads()
-    torch.set_num_threads(threads)
-    try:
+    with _running_core(config, model, stop_token_ids=stop_token_ids, threads=threads) as core:
         if isinstance(core, PagedCore):
             _warm_prefix_cache(core, [(common, ())], adapter)
             _warm_prefix_cache(core, repeated, adapter)
         return _run_to_completion(core, requests, progress)
-    finally:
-        torch.set_num_threads(num_threads)
-        core.adapters.restore()
+
+
+@contextmanager
+def _running_core(config: Native, model: Any, *, stop_token_ids: tuple[int, ...], threads: int) -> Iterator[EngineCore]:
+    """A core for a model that others use too, and that may have been loaded with an attention that takes no mask."""
+    import torch
+
+    from lmray.engines._native.slot_core import SUPPORTED_ATTENTION
+    from lmray.models.layers import use_attention
+
+    attention = model.config.get_text_config()._attn_implementation
+    with use_attention(model.config, attention if attention in SUPPORTED_ATTENTION else "sdpa"):
+        core = config.make_core(model, stop_token_ids=stop_token_ids)
+        num_threads = torch.get_num_threads()
+        torch.set_num_threads(threads)
+        try:
+            yield core
+        finally:
+            torch.set_num_threads(num_threads)
+            core.adapters.restore()
 
 
 def _run_to_completion(

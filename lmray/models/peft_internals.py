@@ -8,9 +8,9 @@
 from __future__ import annotations
 
 import sys
+from typing import Any
 
 import accelerate.utils.other
-from peft.helpers import disable_input_dtype_casting
 from peft.tuners import adalora, ia3, lora
 from peft.tuners.lora.layer import Linear as LoraLinear
 from peft.tuners.lora.layer import LoraLayer, ParamWrapper
@@ -31,3 +31,9 @@ for _module in (lora.model, adalora.model, ia3.model, quantization_utils):
     for _name in ("is_bnb_available", "is_bnb_4bit_available"):
         setattr(_module, _name, lambda: "bitsandbytes" in sys.modules)
 accelerate.utils.other.is_deepspeed_available = lambda: "deepspeed" in sys.modules
+
+
+def is_plain_lora(module: Any) -> bool:
+    """Whether `module` computes `base_layer(x) + lora_B(lora_A(lora_dropout(x))) * scaling`, also on bitsandbytes."""
+    is_quantized = type(module).__module__ == "peft.tuners.lora.bnb"
+    return (type(module) is LoraLinear or is_quantized) and not module.lora_variant and not module.merged

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
 import torch
 from peft import PeftModel
 
-from lmray.models.peft_internals import BaseTunerLayer, disable_input_dtype_casting
+from lmray.models.patches import Patches
+from lmray.models.peft_internals import BaseTunerLayer
 from lmray.resources.hardware import Machine, get_local_machine, measure_flops
 
 
@@ -61,20 +62,21 @@ def mixed_precision(model: torch.nn.Module) -> Iterator[None]:
     upcasts every adapter input to float32, which costs most of a step's time and memory.
     """
     weight = model.get_input_embeddings().weight  # type: ignore[operator]
-    casting = disable_input_dtype_casting(model) if _casts_inputs(model) else nullcontext()
     dtype = get_compute_dtype(model)
-    is_low_precision, autocast_dtype = dtype != torch.float32, dtype if dtype == torch.float16 else torch.bfloat16
+    autocast_dtype = dtype if dtype == torch.float16 else torch.bfloat16
     with (
-        casting if is_low_precision else nullcontext(),
-        torch.autocast(weight.device.type, dtype=autocast_dtype, enabled=is_low_precision),
+        disable_input_casts(model).activate(),
+        torch.autocast(weight.device.type, dtype=autocast_dtype, enabled=dtype != torch.float32),
     ):
         yield
 
 
-def _casts_inputs(model: torch.nn.Module) -> bool:
-    """Whether the attached adapter's layers cast their inputs to its weights' dtype; not all PEFT methods do."""
-    layer = next((module for module in model.modules() if isinstance(module, BaseTunerLayer)), None)
-    return isinstance(model, PeftModel) and hasattr(layer, "cast_input_dtype_enabled")
+def disable_input_casts(model: torch.nn.Module) -> Patches:
+    """The patches that stop the adapter of a 16-bit model from casting its inputs to its weights' dtype."""
+    if not isinstance(model, PeftModel) or get_compute_dtype(model) == torch.float32:
+        return Patches({})
+    layers = (module for module in model.modules() if isinstance(module, BaseTunerLayer))
+    return Patches({(layer, "cast_input_dtype_enabled"): False for layer in layers})
 
 
 def get_compute_dtype(model: Any) -> torch.dtype:

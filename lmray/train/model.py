@@ -1,12 +1,11 @@
-"""The model of a run: loaded with its adapter and parallelized on every rank; after training, evaluated and saved by
+"""The model of a run: loaded with its adapter and parallelized on every rank; after training, saved and evaluated by
 rank 0 alone, which holds at most one full model at a time."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
-from functools import partial
 from gc import collect
 from pathlib import Path
 from typing import Any
@@ -20,6 +19,8 @@ from lmray.job import TrainArgs, TrainJob
 from lmray.methods._load_balancing import LoadBalancing
 from lmray.methods._masking import make_fused_kernels
 from lmray.methods.base import ModelFinalizer
+from lmray.models.kernels.attention import set_packed_attention
+from lmray.models.kernels.folded_lora import FoldedLora
 from lmray.models.kernels.fused import FusedKernels
 from lmray.models.kernels.liger import LigerKernels
 from lmray.models.kernels.neftune import add_embedding_noise
@@ -29,11 +30,12 @@ from lmray.models.layers import CompiledLayers, enable_gradient_checkpointing
 from lmray.models.loading.load import load_config, load_model
 from lmray.models.loading.sharded_load import DeferredModel
 from lmray.models.lora_delta import LoraDeltas, apply_deltas
-from lmray.models.precision import cast_weights, get_stored_dtype, mixed_precision
+from lmray.models.precision import cast_weights, disable_input_casts, get_stored_dtype
 from lmray.models.quiet import quiet
 from lmray.resources.hardware import release_heap, set_mmap_threshold
 from lmray.sharding.base import ParallelModel
 from lmray.storage.files import replace_folder
+from lmray.train.planning.kernels import folds_lora
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.shape import resolve_adapter
@@ -56,7 +58,7 @@ def make_policy(
         if plan.loading == "by part":
             deferred = DeferredModel(prepared.model.folder, plan.dtype, **_load_options(job, plan))
             fill = {"fill": deferred.materialize}
-            _cache_features(job, plan, deferred.model)
+            _configure(job, plan, deferred.model)
             with deferred.use_placeholders() if job.adapter.artifact_kind == "adapter" else nullcontext():
                 adapted = attach_adapter(job, plan, deferred.model)
         else:
@@ -79,7 +81,8 @@ def make_policy(
     method_callback = job.method.make_callback(parallel, steps=plan.steps, seed=job.train.seed)
     fused = make_fused_kernels(parallel.model, method_callback) if plan.kernels == "fused" else None
     liger = LigerKernels(parallel.model) if plan.kernels == "liger" else None
-    loss_contexts = make_loss_contexts(job.train, parallel.model, fused, liger)
+    folded = FoldedLora(parallel.model) if folds_lora(job, plan.kernels) else None
+    loss_contexts = make_loss_contexts(job.train, parallel.model, fused, liger, folded)
     coefficient = plan.model.get("router_aux_loss_coef")
     release_heap()
     return Policy(
@@ -117,26 +120,26 @@ def _make_tower_sync(
 
 
 def make_loss_contexts(
-    args: TrainArgs, model: torch.nn.Module, fused: FusedKernels | None, liger: LigerKernels | None = None
+    args: TrainArgs,
+    model: torch.nn.Module,
+    fused: FusedKernels | None,
+    liger: LigerKernels | None = None,
+    folded: FoldedLora | None = None,
 ) -> list[LossContext]:
     """Sets up compilation and gradient checkpointing on the parallelized `model`, and returns the contexts to enter
-    around each micro-batch's loss. `fused`, `liger`: kernels that replace the stock ones."""
-    loss_contexts: list[LossContext] = [lambda _: liger.activate()] if liger else []
+    around each micro-batch's loss. `fused`, `liger`, `folded`: kernels that replace the stock ones."""
+    kernels = [kernel for kernel in (liger, folded) if kernel is not None]
+    loss_contexts: list[LossContext] = [lambda _, kernel=kernel: kernel.activate() for kernel in kernels]
     if args.torch_compile:
         compiled = CompiledLayers(model)
         loss_contexts.append(lambda _: compiled.activate())
     if (alpha := args.neftune_noise_alpha) is not None:
         loss_contexts.append(lambda batch: add_embedding_noise(model, alpha, batch.example_lengths))
     if args.gradient_checkpointing:
-        recompute = fused.reactivate if fused else partial(_compute_context, model, liger)
-        enable_gradient_checkpointing(model, None if args.torch_compile else recompute)
+        recompute = fused.reactivate if fused else nullcontext
+        patches = [disable_input_casts(model), *(kernel.patches for kernel in kernels)]
+        enable_gradient_checkpointing(model, None if args.torch_compile else recompute, patches)
     return loss_contexts
-
-
-@contextmanager
-def _compute_context(model: torch.nn.Module, liger: LigerKernels | None) -> Iterator[None]:
-    with mixed_precision(model), liger.activate() if liger else nullcontext():
-        yield
 
 
 def _load_device(job: TrainJob, sharding: Any, device: str) -> str:
@@ -147,12 +150,14 @@ def _load_device(job: TrainJob, sharding: Any, device: str) -> str:
 def load_base_model(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, device: str) -> torch.nn.Module:
     options = _load_options(job, plan)
     model = load_model(prepared.model.folder, plan.dtype, quantization=job.model.quantization, device=device, **options)
-    _cache_features(job, plan, model)
+    _configure(job, plan, model)
     return model
 
 
-def _cache_features(job: TrainJob, plan: TrainPlan, model: torch.nn.Module) -> None:
-    """Enables the cache of image features for `model`, whose frozen parts have the base model's weights."""
+def _configure(job: TrainJob, plan: TrainPlan, model: torch.nn.Module) -> None:
+    """Sets the attention for packed sequences, and enables the cache of image features: the frozen parts of `model`
+    have the base model's weights."""
+    set_packed_attention(model, plan.packed_attention)
     identity = plan.model["digest"], plan.dtype, job.model.quantization
     enable_feature_cache(model, *identity, trained_parts=job.model.vision.trained_parts)
 
@@ -165,7 +170,7 @@ def attach_adapter(job: TrainJob, plan: TrainPlan, model: torch.nn.Module) -> to
 
 
 def _load_options(job: TrainJob, plan: TrainPlan) -> dict[str, Any]:
-    is_explicit = job.model.attn_implementation != "auto"
+    is_explicit = job.model.attn_implementation == plan.attention and not plan.packed_attention
     return {
         "attn_implementation": plan.attention if is_explicit or plan.attention == FLASH else None,
         "trust_remote_code": job.model.trust_remote_code,
@@ -186,16 +191,29 @@ class TrainedModel:
     finalizer: ModelFinalizer | None = None
     is_finalized: bool = False
     """Whether `finalizer` has been applied to `weights`."""
+    _num_finalized: int | None = None
 
     def load(self) -> torch.nn.Module:
         """The model to evaluate, in the form in which it is saved."""
         if self.finalizer is None:
             return self._load_trained()
+        return self._finalize().to(self.device)
+
+    def _finalize(self) -> Any:
+        assert self.finalizer is not None
         if not self.is_finalized:
-            self.weights, self.is_finalized = self.finalizer.finalize(self._load_trained(), self._save_dtype()), True
+            model = self.finalizer.finalize(self._load_trained(), self._save_dtype())
+            set_packed_attention(model, self.plan.packed_attention)
+            self.weights = model
+            self.is_finalized = True
+            self._num_finalized = model.num_parameters()
             free_memory()
-        finalized: Any = self.weights
-        return finalized.to(self.device)
+        return self.weights
+
+    def release(self, saved: Path) -> None:
+        """Frees the model, which has been `saved` and is not loaded again."""
+        self.weights = saved
+        free_memory()
 
     def _save_dtype(self) -> torch.dtype:
         """The training dtype, or that of the base model's files if narrower: else a pruned model is no smaller."""
@@ -210,7 +228,7 @@ class TrainedModel:
         if self.job.adapter.artifact_kind == "model":  # its config already has the RoPE scaling
             options = _load_options(self.job, self.plan) | {"rope_scaling": None, "device": self.device}
             model = load_model(self.weights, self.plan.dtype, **options)
-            _cache_features(self.job, self.plan, model)
+            _configure(self.job, self.plan, model)
             return model
         model = attach_adapter(self.job, self.plan, load_base_model(self.job, self.plan, self.prepared, self.device))
         self.job.adapter.load(model, self.weights)
@@ -219,14 +237,15 @@ class TrainedModel:
     @property
     def num_parameters(self) -> int:
         """Parameters of the model, including the adapter's."""
-        finalized: Any = self.weights
-        return finalized.num_parameters() if self.is_finalized else self.plan.model["parameters"]
+        return self._num_finalized or self.plan.model["parameters"]
 
     def save(self, folder: Path) -> None:
         if self.finalizer is not None:
-            model: Any = cast_weights(self.load(), self._save_dtype())
+            model = self._finalize()
+            compute_dtype = model.dtype
             with quiet():
-                model.save_pretrained(folder)
+                cast_weights(model, self._save_dtype()).save_pretrained(folder)
+            cast_weights(model, compute_dtype)
             parent = {name: value for name, value in self.plan.model.items() if name != "disk_bytes"}
             self.finalizer.write_metadata(folder, model, parent)
         elif isinstance(self.weights, torch.nn.Module):

@@ -27,6 +27,7 @@ from lmray.engines.native import sample
 from lmray.heartbeat import HEARTBEAT
 from lmray.methods._load_balancing import LoadBalancing
 from lmray.methods.base import MethodCallback, Objective
+from lmray.models.kernels.attention import use_packed_attention
 from lmray.models.kernels.causal_mask import declare_packing
 from lmray.models.kernels.fused import FusedKernels
 from lmray.models.kernels.length_buckets import make_length_bucketer
@@ -106,7 +107,10 @@ class Policy:
         self.parallel, self.max_grad_norm, self.method_callback = parallel, max_grad_norm, method_callback
         self.objective = method_callback.wrap_objective(objective) if method_callback else objective
         self.adapter, self.fused, self.loss_contexts = adapter, fused, loss_contexts
+        self.needs_cu_seqlens = is_padding_free(parallel.model)
         self.prefix_sharing = prefix_sharing
+        if prefix_sharing is not None and self.needs_cu_seqlens:  # the plan has the cost of a mask, for a fallback
+            self.prefix_sharing = replace(prefix_sharing, attention_cost=None, is_eager=False)
         self.reference_cache: Callable[[Batch, Callable[[], torch.Tensor]], torch.Tensor] | None = None
         """See `lmray.train.reference_cache.ReferenceCache.get`."""
         self.baseline: float | torch.Tensor = 0.0
@@ -115,7 +119,6 @@ class Policy:
         self._layers = find_decoder_layers(parallel.model)
         self._bucket_length = make_length_bucketer(parallel.model, device)
         self.isolate_padding = uses_dynamic_rope(parallel.model.config)
-        self.needs_cu_seqlens = is_padding_free(parallel.model)
         self._device = device
         weights_device = next(parallel.model.parameters()).device  # with offloading, not the one that computes
         self.scaler = GradScaler(weights_device.type, enabled=get_compute_dtype(parallel.model) == torch.float16)
@@ -127,7 +130,7 @@ class Policy:
         return self.parallel.model
 
     def padded_length(self, longest: int) -> int:
-        """The padded length of a micro-batch whose longest row has `longest` tokens. CPUs get few distinct lengths."""
+        """The padded length of a micro-batch whose longest row has `longest` tokens. There are few distinct lengths."""
         if self.fused:
             return -(-longest // FUSED_MULTIPLE) * FUSED_MULTIPLE
         return self._bucket_length(longest)
@@ -206,15 +209,12 @@ class Policy:
         """Samples completions for this rank's prompts from the current weights, with the native serving engine.
         `options`: see `lmray.engines.native.sample`."""
         model: Any = self.model
-        training, attention = model.training, model.config._attn_implementation
+        training = model.training
         model.eval()
-        if attention != "eager":  # other implementations do not support the engine's KV cache slots
-            model.set_attn_implementation("sdpa")
         try:
             with mixed_precision(model):
                 return sample(model, requests, adapter="default" if isinstance(model, PeftModel) else None, **options)
         finally:
-            model.set_attn_implementation(attention)
             model.train(training)
 
     @torch.no_grad()
@@ -240,15 +240,17 @@ class Policy:
         self.model.eval()
         for layer in self._layers:  # gradient checkpointing depends only on the layer's own flag
             layer.training = layer.gradient_checkpointing
-        total, sums = 0.0, [torch.zeros_like(leaf) for leaf in leaves]
+        losses = []
+        sums = [torch.zeros_like(leaf) for leaf in leaves]
         for number, batch in enumerate(micro_batches.batches, 1):
             HEARTBEAT.beat(f"search batch {number} of {len(micro_batches.batches)}")
             is_real = number <= len(micro_batches.real_batches)
             loss = self._loss(batch if is_real else replace(batch, lengths=())) * is_real / count  # dummy: no tokens
             for summed, gradient in zip(sums, torch.autograd.grad(loss, leaves), strict=True):
                 summed += gradient
-            total += float(loss.detach())
-        return self.parallel.all_reduce_sum(total), [self.parallel.all_reduce_tensor(gradient) for gradient in sums]
+            losses.append(loss.detach())
+        gradients = [self.parallel.all_reduce_tensor(gradient) for gradient in sums]
+        return float(self._sum_over_ranks(losses)), gradients
 
     def step(
         self,
@@ -302,7 +304,8 @@ class Policy:
             if self.abort_check is not None:
                 self.abort_check()
             loss_sum = self._loss(batch) * (number <= len(micro_batches.real_batches))
-            self.parallel.backward(self.scaler.scale(loss_sum / count), last=number == len(micro_batches.batches))
+            with use_packed_attention(self.model):  # for compiled layers, if they are recomputed outside their graph
+                self.parallel.backward(self.scaler.scale(loss_sum / count), last=number == len(micro_batches.batches))
             losses.append(loss_sum.detach())
         return self._sum_over_ranks(losses) / count
 

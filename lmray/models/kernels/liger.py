@@ -7,9 +7,9 @@ and covers supervised tokens only.
 
 from __future__ import annotations
 
+import logging
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from importlib import import_module
 from typing import Any
 
@@ -18,6 +18,7 @@ from peft import PeftModel
 
 from lmray.errors import ConfigError
 from lmray.models.architectures import get_architecture
+from lmray.models.patches import Patches
 
 ACTIVATIONS = {"silu": "swiglu", "swish": "swiglu", "gelu_pytorch_tanh": "geglu"}
 """Liger's gated MLP kernel for each activation function."""
@@ -48,7 +49,8 @@ class LigerKernels:
 
     def __init__(self, model: torch.nn.Module):
         base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
-        self.namespace = vars(sys.modules[_find_modeling_module(base) or ""])
+        modeling = sys.modules[_find_modeling_module(base) or ""]
+        self.namespace = vars(modeling)
         self.forwards: dict[torch.nn.Module, Any] = {}
         """Liger's forward methods, by the module that they patch."""
         self.functions = self._capture_patches(base)
@@ -56,9 +58,12 @@ class LigerKernels:
         if not self.forwards:
             found = f"the installed `liger-kernel` does not support `{base.config.model_type}`"
             raise ConfigError("model.kernels", found, hint="`pip install -U liger-kernel`, or `model.kernels: plain`")
+        functions = {(modeling, name): function for name, function in self.functions.items()}
+        self.patches = Patches(functions | {(module, "forward"): forward for module, forward in self.forwards.items()})
 
     def _capture_patches(self, base: Any) -> dict[str, Any]:
         """Lets the package patch the model and its Python module, records the patches, and reverts them."""
+        logging.getLogger("liger_kernel.backends.registry").setLevel(logging.ERROR)  # it lists other vendors' backends
         apply = import_module("liger_kernel.transformers")._apply_liger_kernel_to_instance
         before = dict(self.namespace)
         original_attributes = {module: dict(vars(module)) for module in base.modules()}
@@ -75,16 +80,6 @@ class LigerKernels:
                     self.forwards[module] = new
         return {name: new for name, new in changed.items() if name in before and not isinstance(new, type)}
 
-    @contextmanager
-    def activate(self) -> Iterator[None]:
+    def activate(self) -> AbstractContextManager[None]:
         """Applies the patches within the block."""
-        before = {name: self.namespace[name] for name in self.functions}
-        self.namespace.update(self.functions)
-        for module, forward in self.forwards.items():
-            module.forward = forward
-        try:
-            yield
-        finally:
-            self.namespace.update(before)
-            for module in self.forwards:
-                del module.forward
+        return self.patches.activate()

@@ -1,4 +1,4 @@
-"""Applies the memory estimate to a job: its largest micro-batch, its optimizer and its rollouts."""
+"""Applies the memory estimate to a job: its largest micro-batch, its optimizer, its rollouts and its evaluation."""
 
 from __future__ import annotations
 
@@ -8,9 +8,12 @@ from typing import Any
 from lmray.data.batching import batch
 from lmray.data.batching.concat_chunk import ChunkedDataset
 from lmray.job import TrainJob
+from lmray.models.kernels.length_buckets import round_up_to_bucket
 from lmray.models.shape import ModelShape
 from lmray.train.planning.memory import (
     PlannedBatch,
+    estimate_forward_bytes,
+    estimate_generation_bytes,
     estimate_memory,
     find_worst_batch,
     get_process_bytes,
@@ -19,13 +22,19 @@ from lmray.train.planning.parts import count_images
 from lmray.train.planning.prepare import PreparedTraining
 
 
-def find_largest_batch(job: TrainJob, prepared: PreparedTraining, shape: ModelShape, dtype: str) -> PlannedBatch:
+def find_largest_batch(
+    job: TrainJob, prepared: PreparedTraining, shape: ModelShape, dtype: str, *, padding_free: bool = False
+) -> PlannedBatch:
+    pads = bool(job.resources.gpus_per_worker) and not padding_free
+
     def find_worst(sequences: batch.PackedDataset | ChunkedDataset, count: int) -> PlannedBatch:
         largest = find_worst_batch(sequences, count)
         return replace(
             largest,
-            tokens=largest.tokens + job.adapter.virtual_tokens,
-            eager=shape.attention == "eager",
+            tokens=(round_up_to_bucket(largest.tokens) if pads else largest.tokens) + job.adapter.virtual_tokens,
+            packed=largest.packed and not padding_free,
+            padding_free=padding_free,
+            eager=shape.attention == "eager" and not padding_free,
             checkpointed=job.train.gradient_checkpointing,
             distilled=job.method.distills,
             teacher=prepared.teacher.get_shape(dtype) if prepared.teacher else None,
@@ -52,9 +61,42 @@ def estimate_job_memory(
     if rollouts is None or job.resources.rollout_workers:
         return parts
     num_concurrent = min(rollouts.engine.max_batch_size, rollouts.num_prompts * rollouts.num_generations)
-    cache = shape.kv_cache_bytes(dtype, rows=num_concurrent, tokens=micro_batch.tokens)
-    extra = max(0, cache - parts["activations"] - parts["logits"])
+    if settings["device"] == "cpu":
+        needed = shape.kv_cache_bytes(dtype, rows=num_concurrent, tokens=micro_batch.tokens)
+    else:  # each prompt also stays in the prefix cache
+        num_prompts = -(-rollouts.num_prompts // settings["workers"])
+        needed = estimate_generation_bytes(shape, dtype, rows=num_concurrent, tokens=micro_batch.tokens)
+        needed += shape.kv_cache_bytes(dtype, rows=num_prompts, tokens=micro_batch.tokens - rollouts.max_tokens)
+    extra = max(0, needed - parts["activations"] - parts["logits"])
     return {**parts, "answers": extra, "total": parts["total"] + extra}
+
+
+def add_evaluation_memory(
+    parts: dict[str, int],
+    job: TrainJob,
+    prepared: PreparedTraining,
+    shape: ModelShape,
+    training: PlannedBatch,
+    dtype: str,
+) -> dict[str, int]:
+    """A GPU's `parts`, with the excess of evaluation over training if it has one. Validation rows are packed even if
+    the training rows are not; the tasks run on the unsharded model, once the optimizer is freed."""
+    if not len(rows := prepared.eval_sequences):
+        return parts
+    largest = find_worst_batch(rows, min(len(rows), job.train.per_device_train_batch_size))
+    has_mask = largest.packed and not training.padding_free
+    batch = replace(largest, packed=has_mask, eager=training.eager, image_tokens=training.image_tokens)
+    needed = 0 if job.method.rollout_config else estimate_forward_bytes(shape, batch, dtype)
+    extra = needed - parts["activations"] - parts["logits"]
+    if any(task.needs == "answers" for task in job.evaluate.tasks):
+        args, lengths = job.evaluate, rows.table.lengths
+        count = min(args.batch_size, args.max_examples or len(lengths), len(lengths))
+        tokens = int(lengths.max()) + args.max_new_tokens
+        needed = max(needed, estimate_generation_bytes(shape, dtype, rows=count, tokens=tokens))
+    if job.evaluate.tasks:
+        extra = max(extra, shape.weights_bytes + parts["process"] + needed - parts["total"])
+    without_total = {name: size for name, size in parts.items() if name != "total"}
+    return {**without_total, "evaluation": extra, "total": parts["total"] + extra} if extra > 0 else parts
 
 
 def make_memory_settings(job: TrainJob, shape: ModelShape, dtype: str, device: str) -> dict[str, Any]:

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+
+import torch
 
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
-from lmray.models.kernels.packing_support import FLASH, INSTALL_FLASH, PackingSupport
+from lmray.methods.base import get_data_kind
+from lmray.models.kernels.attention import FLEX, VARLEN, has_varlen_attention
+from lmray.models.kernels.packing_support import FLASH, PackingSupport
 from lmray.models.shape import ModelShape
 from lmray.resources.hardware import Machine
 from lmray.sharding.base import Sharding
 
 GPU_ATTENTION = {
-    "flash_attention_2": "its kernels need a GPU",
-    "flex_attention": "PyTorch supports its backward pass on GPUs only",
+    VARLEN: "its kernels need a GPU",
+    FLASH: "its kernels need a GPU",
+    FLEX: "PyTorch supports its backward pass on GPUs only",
 }
 """Attention implementations that cannot train on a CPU, with the reason."""
 DEFAULT_REASON = "the default of `transformers` for the architecture"
@@ -21,47 +26,87 @@ INSTALL_LIGER = "pip install 'lmray[gpu]'"
 
 
 def choose_attention(
-    job: TrainJob, support: PackingSupport, machines: Sequence[Machine], *, dtype: str, device: str
+    job: TrainJob,
+    support: PackingSupport,
+    machines: Sequence[Machine],
+    *,
+    dtype: str,
+    device: str,
+    has_images: bool = False,
 ) -> tuple[str | None, str]:
     """The attention implementation on `machines` (None: the default of `transformers`), and the reason. Raises
     ConfigError if the requested one cannot train there."""
     requested = job.model.attn_implementation
-    if requested == "auto":
-        why_not = None if device == "cpu" else _why_not_flash(job, support, machines, dtype)
-        if device == "cpu" or why_not:
-            return None, "; ".join(filter(None, (DEFAULT_REASON, why_not)))
-        return FLASH, "packed examples need no mask with it, and batches no padding"
     if device == "cpu" and requested in GPU_ATTENTION:
         found = f"`{requested}` cannot train on a CPU: {GPU_ATTENTION[requested]}"
         raise ConfigError("model.attn_implementation", found, allowed="auto, eager, sdpa")
-    if requested == FLASH and dtype == "float32":
-        found, hint = f"`{requested}` does not support {dtype}", "set `model.dtype: bfloat16`, or use `sdpa`"
-        raise ConfigError("model.attn_implementation", found, hint=hint)
-    if requested == FLASH and dtype == "float16" and not all(machine.gpu_bfloat16 for machine in machines):
-        raise ConfigError("model.attn_implementation", f"`{requested}` needs an Ampere GPU or newer", hint="use `sdpa`")
-    if requested == FLASH and (missing := _describe_missing("flash_attn", machines)):
-        return requested, f"set by the job; {missing}, so `transformers` fetches its kernels from the Hub"
+    if requested == "auto" and device == "cpu":
+        return None, DEFAULT_REASON
+    obstacles = _find_obstacles(job, support, machines, dtype=dtype, has_images=has_images)
+    if requested == "auto":
+        return _choose_on_gpu(job, support, obstacles)
+    if requested in (FLASH, VARLEN) and (problem := _why_not_half_precision(machines, dtype)):
+        raise ConfigError("model.attn_implementation", f"`{requested}` {problem}", hint="use `auto` or `sdpa`")
+    if requested in (VARLEN, FLEX) and obstacles[requested]:
+        if requested == VARLEN:
+            raise ConfigError("model.attn_implementation", f"`{VARLEN}` {obstacles[VARLEN]}", hint="use `auto`")
+        return None, f"{DEFAULT_REASON}, in place of the job's `{FLEX}`, which {obstacles[FLEX]}"
+    if requested == FLASH and (missing := _describe_missing("flash_attn", machines) or support.flash_limitation):
+        attention, reason = _choose_on_gpu(job, support, obstacles)  # `transformers` would download kernels
+        return attention, f"in place of the job's `{FLASH}`, since {missing}; {reason}"
     return requested, "set by the job"
 
 
-def _why_not_flash(job: TrainJob, support: PackingSupport, machines: Sequence[Machine], dtype: str) -> str | None:
-    needs_padding = job.train.per_device_train_batch_size > 1
-    if job.method.concat_mode == "through" or not (job.method.concat_mode or job.data.packing or needs_padding):
-        return "sequences need neither a mask nor padding, so `flash_attention_2` gains nothing"
-    if support.flash_unsupported_reason:
-        return f"`flash_attention_2` is not supported: {support.flash_unsupported_reason}"
+def _choose_on_gpu(
+    job: TrainJob, support: PackingSupport, obstacles: Mapping[str, str | None]
+) -> tuple[str | None, str]:
+    needs_flex = support.traits is not None and support.traits.needs_flex
+    isolates = job.method.concat_mode == "apart" or (job.data.packing and not job.method.concat_mode)
+    needs_padding = job.train.per_device_train_batch_size > 1 and not job.method.concat_mode
+    shares = job.train.prefix_sharing == "on" or get_data_kind(job.method) == "pairs"
+    if not (needs_flex or isolates or needs_padding or shares):
+        return None, f"{DEFAULT_REASON}; sequences need neither a mask nor padding"
+    preferred, *others = (FLEX, FLASH) if needs_flex else (VARLEN, FLASH, FLEX)
+    for name in (preferred, *others):
+        if obstacles[name] is None:
+            return name, "packed examples need no mask with it, and batches no padding"
+    return None, f"{DEFAULT_REASON}, with a dense mask for packed examples: `{preferred}` {obstacles[preferred]}"
+
+
+def _find_obstacles(
+    job: TrainJob, support: PackingSupport, machines: Sequence[Machine], *, dtype: str, has_images: bool
+) -> dict[str, str | None]:
+    """For each padding-free implementation, what keeps `auto` from choosing it, as the predicate of a sentence."""
+    common = (
+        (job.adapter.virtual_tokens, "does not support virtual tokens"),
+        (has_images and not support.has_causal_images, "is not verified for this model's attention within images"),
+    )
+    half_precision = _why_not_half_precision(machines, dtype)
+    conflicts = {
+        VARLEN: (
+            (support.varlen_limitation, f"is not supported: {support.varlen_limitation}"),
+            (half_precision, half_precision),
+            (not has_varlen_attention(), f"needs a newer PyTorch than {torch.__version__}"),
+        ),
+        FLEX: (
+            (support.flex_limitation, f"is not supported: {support.flex_limitation}"),
+            (not all(machine.gpu_bfloat16 for machine in machines), "needs an Ampere GPU or newer"),
+            (dtype == "float32" and job.model.attn_implementation != FLEX, half_precision),
+        ),
+        FLASH: (
+            (support.flash_unsupported_reason or half_precision, "is not supported"),
+            (job.train.torch_compile or job.train.prefix_sharing == "on", "conflicts with the job"),
+            (_describe_missing("flash_attn", machines), "is not installed"),
+        ),
+    }
+    return {name: next((text for applies, text in (*common, *own) if applies), None) for name, own in conflicts.items()}
+
+
+def _why_not_half_precision(machines: Sequence[Machine], dtype: str) -> str | None:
     if dtype == "float32":
-        return f"`flash_attention_2` does not support {dtype}"
-    if old := [machine.name for machine in machines if not machine.gpu_bfloat16]:
-        return f"`flash_attention_2` does not run on the GPU of {old[0]}"
-    if job.train.torch_compile:
-        return "`flash_attention_2` is not chosen with `torch_compile`"
-    if job.train.prefix_sharing == "on":
-        return "`flash_attention_2` takes no mask, which `train.prefix_sharing` needs"
-    if job.adapter.virtual_tokens:
-        return "`flash_attention_2` does not support virtual tokens"
-    missing = _describe_missing("flash_attn", machines)
-    return f"{missing}: run `{INSTALL_FLASH}` there for faster steps" if missing else None
+        return f"does not support {dtype}"
+    old = [machine.name for machine in machines if machine.gpus and not machine.gpu_bfloat16]
+    return f"does not run on the GPU of {old[0]}: it needs an Ampere GPU or newer" if old else None
 
 
 def _describe_missing(package: str, machines: Sequence[Machine]) -> str | None:
@@ -116,6 +161,11 @@ def choose_kernels(
     if device == "cuda":
         return ("plain", liger) if liger else ("liger", "Liger's kernels are installed and support the architecture")
     return ("plain", fused) if fused else ("fused", "the fused kernels support the model's modules")
+
+
+def folds_lora(job: TrainJob, kernels: str) -> bool:
+    """Whether LoRA layers run as `lmray.models.kernels.folded_lora` has them. The fused kernels have their own."""
+    return kernels != "fused" and job.model.kernels != "plain" and not job.train.torch_compile
 
 
 def _why_not_liger(job: TrainJob, shape: ModelShape, machines: Sequence[Machine]) -> str | None:

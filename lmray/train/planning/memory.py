@@ -18,6 +18,7 @@ import psutil
 
 from lmray.data.batching import batch
 from lmray.data.batching.concat_chunk import ChunkedDataset
+from lmray.engines.native import MAX_OFFLINE_PREFILL_TOKENS
 from lmray.models.shape import DTYPE_BYTES, AdaptedLinear, ModelShape
 from lmray.ops.distillation import NUM_CHUNK_COPIES, get_distillation_chunk_rows
 from lmray.ops.linear_cross_entropy import get_chunk_rows
@@ -34,6 +35,8 @@ CUDA_OVERHEAD = 0.1
 """Fragmentation in PyTorch's CUDA caching allocator."""
 CUDA_PROCESS_BYTES = 512 * 2**20
 """CUDA context and kernels of one process."""
+SAMPLING_BYTES = 48
+"""Temporaries of sampling per logit, most of them float64."""
 USABLE_FRACTION = 0.9
 """Fraction of a machine's memory that a micro-batch may fill."""
 
@@ -48,7 +51,7 @@ class PlannedBatch:
     supervised: int
     """Mean supervised tokens of the `count` sequences with the most."""
     packed: bool
-    """Some sequence holds several examples."""
+    """Some sequence holds several examples, which a dense mask keeps apart."""
     fused: bool = False
     """Steps use `lmray.models.kernels.fused`."""
     eager: bool = False
@@ -65,6 +68,8 @@ class PlannedBatch:
     """The most image tokens in one sequence."""
     teacher: ModelShape | None = None
     """The teacher, if it is a second model."""
+    padding_free: bool = False
+    """Its attention needs neither a mask nor padding."""
 
 
 def find_worst_batch(
@@ -272,6 +277,23 @@ def _count_distillation_bytes(shape: ModelShape, teacher: ModelShape, tokens: in
     student = 2 * shape.hidden if shape.has_linear_head else 4 * shape.vocabulary  # also before a soft cap
     taught = 2 * (teacher.hidden if teacher.has_linear_head else teacher.vocabulary)
     return chunk + tokens * width * (student + taught) + shape.trained_head * (4 + width)
+
+
+def estimate_forward_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str) -> int:
+    """A GPU's peak in a forward pass without gradient: one layer's activations, and the logits."""
+    layers = count_saved_bytes(shape, replace(micro_batch, checkpointed=False), dtype, device="cuda")
+    activations = layers // shape.layers + _count_tower_bytes(shape, micro_batch, dtype)
+    return int(activations * (1 + CUDA_OVERHEAD)) + _logit_bytes(shape, micro_batch, dtype, "cuda")
+
+
+def estimate_generation_bytes(shape: ModelShape, dtype: str, *, rows: int, tokens: int) -> int:
+    """A GPU's peak while it generates `rows` sequences of `tokens`: their KV cache, one layer of it gathered for
+    attention, and the larger of a prefill and of sampling."""
+    cache = shape.kv_cache_bytes(dtype, rows=rows, tokens=tokens)
+    num_prefilled = min(rows, -(-MAX_OFFLINE_PREFILL_TOKENS // tokens))
+    prefill = PlannedBatch(num_prefilled, tokens, supervised=1, packed=False, eager=shape.attention == "eager")
+    sampling = SAMPLING_BYTES * rows * shape.vocabulary
+    return cache + cache // shape.layers + max(estimate_forward_bytes(shape, prefill, dtype), sampling)
 
 
 def find_max_micro_batch(total_bytes: int, *, rows: int, row_bytes: int, memory_bytes: int) -> int:

@@ -12,6 +12,8 @@ from lmray.config import dump
 from lmray.data.batching.prefix_sharing import PrefixSharing
 from lmray.job import TrainJob
 from lmray.libraries import assume_installed
+from lmray.models.kernels.attention import PACKED_ATTENTION
+from lmray.models.kernels.packing_support import PADDING_FREE
 from lmray.models.rope import RopeScaling
 from lmray.models.shape import ModelShape
 from lmray.resources.capacity import find_eligible_nodes
@@ -28,7 +30,12 @@ from lmray.train.planning.data_facts import (
 from lmray.train.planning.disk import describe_disk, estimate_disk
 from lmray.train.planning.duration import count_step_flops, estimate_flops
 from lmray.train.planning.identity import compute_identity
-from lmray.train.planning.job_memory import estimate_job_memory, find_largest_batch, make_memory_settings
+from lmray.train.planning.job_memory import (
+    add_evaluation_memory,
+    estimate_job_memory,
+    find_largest_batch,
+    make_memory_settings,
+)
 from lmray.train.planning.judges import plan_judges
 from lmray.train.planning.kernels import choose_attention, choose_kernels
 from lmray.train.planning.memory import (
@@ -99,7 +106,7 @@ class TrainPlan:
     device: str
     dtype: str
     attention: str
-    """The `attn_implementation` of `transformers`."""
+    """The `attn_implementation` of `transformers`, or `varlen`; see `lmray.models.kernels.attention`."""
     kernels: str
     """`fused`, `liger` or `plain`; see `lmray.models.kernels.fused` and `lmray.models.kernels.liger`."""
     sharding: Mapping[str, Any]
@@ -126,6 +133,11 @@ class TrainPlan:
     def disk_bytes(self) -> Mapping[str, int]:
         """Empty in plans from earlier versions."""
         return self.model.get("disk_bytes", {})
+
+    @property
+    def packed_attention(self) -> str | None:
+        """`attention`, if only packed sequences use it, and the model is loaded with its default."""
+        return self.attention if self.attention in PACKED_ATTENTION else None
 
     @property
     def prefix_sharing(self) -> PrefixSharing | None:
@@ -257,14 +269,16 @@ def _build_plan(
     job = job.model_copy(update={"adapter": adapter})
     device = "cuda" if job.resources.gpus_per_worker else "cpu"
     dtype, dtype_reason = choose_dtype(job, prepared, machines, previous)
-    attention, attention_reason = choose_attention(job, prepared.packing_support, machines, dtype=dtype, device=device)
+    attention, attention_reason = choose_attention(
+        job, prepared.packing_support, machines, dtype=dtype, device=device, has_images=prepared.has_images
+    )
     for check in (check_virtual_tokens, check_reference, check_pruning):
         check(job)
     rows_per_step, samples, steps = _compute_schedule(job, len(prepared.sequences), previous)
     shape = compute_shape(job, prepared, steps, dtype=dtype, attention=attention)
     check_layers(job.train, shape)
     job.train.optim.check(shape.trained_shapes, device=device)
-    micro_batch = find_largest_batch(job, prepared, shape, dtype)
+    micro_batch = find_largest_batch(job, prepared, shape, dtype, padding_free=attention in PADDING_FREE)
     settings = make_memory_settings(job, shape, dtype, device)
     sharding, sharding_reason = choose_sharding(job, shape, micro_batch, settings, machines)
     _check_with_sharding(job, shape, sharding, machines, dtype=dtype)
@@ -274,6 +288,9 @@ def _build_plan(
     data["joined"] = job.method.concat_mode
     data["findings"]["unused_columns"] = find_unused_columns(job, data["findings"])
     micro_batch = replace(micro_batch, fused=kernels == "fused")
+    memory = estimate_job_memory(
+        job, shape, micro_batch, **settings, sharding=sharding, loads_unsharded=loading == "whole"
+    )
     disk = estimate_disk(job, shape, sharding, dtype=dtype, steps=steps, folder=prepared.model.folder)
     flops = estimate_flops(job, shape, data, rows_per_step=rows_per_step, steps=steps, teacher=micro_batch.teacher)
     warnings = (*_job_warnings(job, sharding), *find_part_warnings(job, prepared, shape), *find_data_warnings(data))
@@ -297,9 +314,9 @@ def _build_plan(
         rows_per_step=rows_per_step,
         samples=samples,
         steps=steps,
-        memory_bytes=estimate_job_memory(
-            job, shape, micro_batch, **settings, sharding=sharding, loads_unsharded=loading == "whole"
-        ),
+        memory_bytes=add_evaluation_memory(memory, job, prepared, shape, micro_batch, dtype)
+        if device == "cuda"
+        else memory,
         row_bytes=estimate_sequence_bytes(shape, micro_batch, dtype, device=device),
         flops=add_tower_flops(flops, prepared, shape, rows_per_step=rows_per_step, steps=steps),
         warnings=(*find_precision_warnings(job, machines, dtype=dtype, reason=dtype_reason), *warnings),

@@ -9,6 +9,7 @@ from lmray.data.batching.prefix_sharing import PrefixSharing
 from lmray.data.batching.sampler import ShuffleSampler
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
+from lmray.models.kernels.attention import PACKED_ATTENTION
 from lmray.models.kernels.prefix_sharing import MASKED_ATTENTION
 from lmray.models.shape import ModelShape
 from lmray.train.planning.prepare import PreparedTraining
@@ -55,7 +56,7 @@ def choose_prefix_sharing(
     sharing = PrefixSharing(
         min_saving=MIN_SAVING if requested == "auto" else 0.0,
         attention_cost=None if kernels == "fused" else attention_cost,
-        is_eager=kernels != "fused" and attention == "eager",
+        is_eager=kernels != "fused" and shape.attention == "eager",
         max_length=shape.dynamic_rope_length,
     )
     rollouts = job.method.rollout_config
@@ -64,7 +65,8 @@ def choose_prefix_sharing(
         together = f"{1 + others * (rollouts.num_trained - 1):.1f} of a prompt's {rollouts.num_trained} completions"
         reason = f"about {together} meet in a step, and share it within a micro-batch"
         return PrefixPlan(reason, replace(sharing, keeps_groups=not balances_load))
-    fraction = _sample_saved_fraction(job, prepared, sharing)
+    unmasked = replace(sharing, attention_cost=None, is_eager=False)
+    fraction = _sample_saved_fraction(job, prepared, unmasked if attention in PACKED_ATTENTION else sharing)
     if not fraction and requested == "auto":
         return PrefixPlan(f"it would save less than {MIN_SAVING:.0%} of a micro-batch")
     return PrefixPlan(f"about {fraction:.0%} fewer tokens are computed", sharing, fraction)
@@ -79,8 +81,8 @@ def _find_conflict(job: TrainJob, prepared: PreparedTraining, shape: ModelShape,
         (prepared.has_images, "different images have the same token ids"),
         (shape.prefix_unsupported_reason, shape.prefix_unsupported_reason),
         (
-            attention not in MASKED_ATTENTION,
-            f"it needs `model.attn_implementation` {' or '.join(MASKED_ATTENTION)}, not {attention}",
+            attention not in (*MASKED_ATTENTION, *PACKED_ATTENTION),
+            f"it does not work with {attention}: set `model.attn_implementation: auto`",
         ),
     )
     return next((reason for applies, reason in conflicts if applies), None)

@@ -110,7 +110,7 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
     _check_replay(job)
     spec, model = job.model, find_job_model(job)
     config = load_config(model.folder, trust_remote_code=job.model.trust_remote_code, rope_scaling=spec.rope_scaling)
-    check_not_prequantized(config, model.folder)
+    check_not_prequantized(config, model.folder, quantization=spec.quantization)
     check_positions(config, job.data.max_length, spec.rope_scaling)
     if job.adapter.virtual_tokens and uses_dynamic_rope(config):
         found = f"`dynamic` scaling would follow the padded length, as `{job.adapter.name}` makes its own position ids"

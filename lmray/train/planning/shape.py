@@ -8,7 +8,7 @@ from lmray.adapters.base import Adapter
 from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
-from lmray.models.kernels.packing_support import FLASH
+from lmray.models.kernels.packing_support import PADDING_FREE
 from lmray.models.kinds import get_model_kind
 from lmray.models.shape import ModelShape, read_shape
 from lmray.models.vision.spec import VisionSpec
@@ -24,7 +24,7 @@ def compute_shape(
 ) -> ModelShape:
     """Raises the errors of `read_shape` and of the method's `check`."""
     options = {"dtype": dtype, "quantization": job.model.quantization}
-    options["attn_implementation"] = None if attention == FLASH else attention  # its kernels may be missing here
+    options["attn_implementation"] = None if attention in PADDING_FREE else attention  # their kernels need a GPU
     config = (prepared.model.folder / "config.json").read_text(encoding="utf-8")
     sections = map(dump, (job.model, job.adapter, job.method))
     key = sha256_json(

@@ -85,7 +85,13 @@ def prepare_teacher(job: TrainJob, tokenizer: Any, student: Any, *, has_images: 
     except ArtifactError as error:
         hint = error.hint and error.hint.replace("`model.revision`", "`method.teacher.revision`")
         raise ArtifactError(f"{FIELD}: {error.where}", error.found, allowed=error.allowed, hint=hint) from None
-    check_not_prequantized(model_config, model.folder, where=FIELD, setting="method.teacher.quantization")
+    check_not_prequantized(
+        model_config,
+        model.folder,
+        where=FIELD,
+        setting="method.teacher.quantization",
+        quantization=config.spec.quantization,
+    )
     vocabulary = tokenizer.get_vocab()
     _check_vocabulary(job, spec.source, own_tokenizer.get_vocab(), vocabulary)
     num_tokens = min(max(vocabulary.values()) + 1, student.get_text_config().vocab_size)
