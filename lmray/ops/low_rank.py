@@ -20,6 +20,8 @@ from typing import NamedTuple
 
 import torch
 
+from lmray.ops.transfer import copy_to_device
+
 SLOT_RANK = 16
 """Ranks per slot; an adapter's rank is zero-padded to a multiple of it."""
 MAX_LOOKUP_ROWS = 8
@@ -93,7 +95,7 @@ class LookupSegment:
         slots_m = self._tensor([slot for run in self._slots for slot in run])
         inputs_I = self._tensor(range(layout.num_inputs))
         rows = [row for row, run in enumerate(self._slots) for _ in run]
-        is_ordered = order.tolist() == list(range(len(slots_m) * layout.num_parts))
+        is_ordered = [place for *_, place in chunks] == list(range(len(slots_m) * layout.num_parts))
         return _LookupIndices(
             slots_m=slots_m,
             rows_m=None if len(rows) == len(self._slots) else self._tensor(rows),
@@ -106,7 +108,7 @@ class LookupSegment:
 
     def _tensor(self, numbers: Sequence[int] | Sequence[Sequence[int]]) -> torch.Tensor:
         """int32 halves the index traffic, which matters because a step reads one index per element of A."""
-        return torch.tensor(numbers, dtype=torch.int32, device=self._device)
+        return copy_to_device(numbers, self._device, torch.int32)
 
 
 LoraSegment = MatmulSegment | LookupSegment

@@ -15,6 +15,8 @@ from dataclasses import dataclass
 import torch
 import torch.nn.functional as F
 
+from lmray.ops.transfer import copy_to_device
+
 MAX_VIEWS = 64
 """Maximum number of cached views of the buffer, one per group shape."""
 SPLIT_TOKENS = 512
@@ -63,10 +65,10 @@ def make_decode_groups(
         longest = max(needed[row] for row in rows)
         table = [[*tables[row][: needed[row]], *[tables[row][0]] * (longest - needed[row])] for row in rows]
         positions_L = torch.arange(longest * block_size, device=like.device)
-        ends_n = torch.tensor([lengths[row] for row in rows], device=like.device)
+        ends_n = copy_to_device([lengths[row] for row in rows], like.device)
         mask_nL = like.new_zeros(len(rows), len(positions_L)).masked_fill_(positions_L >= ends_n[:, None], -torch.inf)
-        rows_n = torch.tensor(rows, device=like.device)
-        result.append(DecodeGroup(rows_n, torch.tensor(table, device=like.device).flatten(), mask_nL[:, None, None]))
+        rows_n = copy_to_device(rows, like.device)
+        result.append(DecodeGroup(rows_n, copy_to_device(table, like.device).flatten(), mask_nL[:, None, None]))
     return result
 
 
@@ -80,7 +82,7 @@ def make_prefill_chunk(
     table = blocks[: -(-(start + num_tokens) // block_size)]
     positions_L = torch.arange(len(table) * block_size, device=device)
     query_positions_T = torch.arange(start, start + num_tokens, device=device)
-    return PrefillChunk(rows, torch.tensor(table, device=device), positions_L[None] <= query_positions_T[:, None])
+    return PrefillChunk(rows, copy_to_device(table, device), positions_L[None] <= query_positions_T[:, None])
 
 
 class PagedAttention:

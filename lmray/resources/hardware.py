@@ -152,12 +152,18 @@ def release_heap() -> None:
         ctypes.CDLL(None).malloc_trim(0)
 
 
-def measure_flops(dtype: str, device: str = "cpu", *, seconds: float = 0.5, size: int = 1024) -> float:
-    """FLOP/s of square matmuls in `dtype`, the best within about `seconds`: a processor's clock takes time to rise."""
+def measure_flops(dtype: str, device: str = "cpu", *, seconds: float = 0.5, size: int | None = None) -> float:
+    """FLOP/s of square matmuls in `dtype`, the best within about `seconds`: a processor's clock takes time to rise. A
+    GPU gets large ones, several per synchronization, since an H100 finishes a small one faster than it is launched."""
+    default_size, count = (1024, 1) if device == "cpu" else (4096, 16)
+    size = size or default_size
     left, right = (torch.randn(size, size, device=device).to(getattr(torch, dtype)) for _ in range(2))
-    float((left @ right)[0, 0])  # warmup: the first matmul loads kernels
+    product = left @ right
+    float(product[0, 0])  # warmup: the first matmul loads kernels
     shortest_s, end = float("inf"), time.perf_counter() + seconds
     while (start := time.perf_counter()) < end or shortest_s == float("inf"):
-        float((left @ right)[0, 0])  # reading a value synchronizes the device
+        for _ in range(count):
+            torch.mm(left, right, out=product)
+        float(product[0, 0])  # reading a value synchronizes the device
         shortest_s = min(shortest_s, time.perf_counter() - start)
-    return 2 * size**3 / shortest_s
+    return count * 2 * size**3 / shortest_s

@@ -1,18 +1,27 @@
-"""A training step makes the host wait for the GPU once, however many micro-batches it has. On a simulated GPU."""
+"""A training step makes the host wait for the GPU once, however many micro-batches it has; so does a step of
+the native engine. On a simulated GPU."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 
+from lmray.adapters.lora import Lora
 from lmray.context import LocalContext
+from lmray.engines.base import Request, SamplingParams
+from lmray.engines.native import Native
+from lmray.job import TrainArgs
+from lmray.models.loading.load import load_model
+from lmray.resources.hardware import measure_flops
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.testing.ranks import run_ranks
 from lmray.train.callbacks.base import TrainerCallback
+from lmray.train.model import make_loss_contexts
 from lmray.train.program import train
 
 pytestmark = pytest.mark.integration
@@ -28,6 +37,12 @@ CASES: dict[str, dict[str, Any]] = {
     **{method: {"method": method} for method in ("dpo", "simpo", "orpo", "kto", "reward")},
     "grpo": {"method": {"name": "grpo", "max_completion_length": 4, "beta": 0.05, **ONLINE}},
 }
+SAMPLING: list[dict[str, Any]] = [
+    {},
+    {"temperature": 1.0, "logprobs": 0},
+    {"temperature": 0.8, "top_p": 0.9, "repetition_penalty": 1.2, "logprobs": 3},
+    {"temperature": 1.2, "top_k": 5, "frequency_penalty": 0.5, "logit_bias": ((7, 2.0),)},
+]
 QUICK = ["sft", "packed, checkpointed", "shared prefix", "scaled"]
 
 
@@ -83,3 +98,34 @@ def test_a_step_synchronizes_once(tiny_model, tmp_path, cases):
     ((probe, syncs),) = run_ranks(1, count_syncs, tiny_model, tmp_path, cases)
     assert len(probe) == 6 and len({sync.split()[-1] for sync in probe}) == 1, "else the count would prove nothing"
     assert {case: found for case, found in syncs.items() if len(found) != 1} == {}
+
+
+def count_generation_syncs(rank: int, folder: Path) -> dict[str, Any]:
+    """For a model in training with gradient checkpointing: its core, the synchronizations of each decode step, and its
+    tokens on the device and on the CPU."""
+    from tests.pretended_gpu import DEVICE, SYNCS  # noqa: PLC0415
+
+    found: dict[str, Any] = {}
+    for device in ("cpu", DEVICE):
+        model = Lora(init_lora_weights=False).attach(load_model(folder, "float32").requires_grad_(False), seed=0)
+        make_loss_contexts(TrainArgs(gradient_checkpointing=True), model.to(device), None)
+        core = Native(max_batch_size=8, max_length=64).make_core(model.eval(), stop_token_ids=())
+        for number, settings in enumerate(SAMPLING):
+            core.add(Request(str(number), (5, 6 + number), SamplingParams(4, seed=number, **settings), "default"))
+        tokens, syncs = [], []
+        while core.has_unfinished_requests:
+            SYNCS.clear()
+            tokens.append({request: event.token_id for request, event in core.step()})
+            syncs.append(len(SYNCS))
+        found[device] = tokens
+    SYNCS.clear()
+    with mock.patch.object(torch, "mm", wraps=torch.mm) as matmul:
+        measure_flops("float32", DEVICE, seconds=0.0, size=8)
+    assert matmul.call_count >= 8 * len(SYNCS) > 0, "the rate of matmuls would be that of launches"
+    return {"core": core.stats()["forward"], "syncs": syncs, "tokens": list(found.values())}
+
+
+def test_an_engine_step_synchronizes_once_and_the_matmul_benchmark_rarely(tiny_model):
+    (found,) = run_ranks(1, count_generation_syncs, tiny_model)
+    assert (found["core"], found["syncs"]) == ("paged", [1] * 4)
+    assert found["tokens"][0] == found["tokens"][1]

@@ -7,9 +7,11 @@ from typing import NamedTuple
 
 import torch
 
+from lmray.engines._native.core import disable_cudnn_attention
 from lmray.engines._native.decoder import ForwardBatch, PagedDecoder
 from lmray.engines._native.scheduler import SchedulerConfig
 from lmray.ops.paged_attention import PagedAttention, make_decode_groups, make_prefill_chunk
+from lmray.ops.transfer import copy_to_device
 
 
 class SequenceInput(NamedTuple):
@@ -34,14 +36,14 @@ class ModelRunner:
 
     def forward(self, batch: ForwardBatch) -> torch.Tensor:
         """Logits [n, V] at `batch.logit_indices_n`."""
-        with torch.inference_mode(), torch.autocast(self.decoder.device.type, enabled=False):
+        with torch.inference_mode(), torch.autocast(self.decoder.device.type, enabled=False), disable_cudnn_attention():
             return self.decoder.forward(batch, self._attention)
 
     def zero_blocks(self, blocks: Sequence[int]) -> None:
         """Zero newly allocated blocks: stale NaNs would pass through the attention mask."""
         if blocks:
             with torch.inference_mode():
-                self.decoder.zero_blocks(torch.tensor(blocks, device=self.decoder.device), self._attention)
+                self.decoder.zero_blocks(copy_to_device(blocks, self.decoder.device), self._attention)
 
     def make_batch(self, inputs: Sequence[SequenceInput]) -> ForwardBatch:
         """Build a batch without adapters. Decodes (one token) must come before longer inputs."""
@@ -58,10 +60,10 @@ class ModelRunner:
         decodes = [item for item in inputs if len(item.token_ids) == 1]
         lengths, tables = [item.start + 1 for item in decodes], [item.block_table for item in decodes]
         return ForwardBatch(
-            ids_N=torch.tensor(ids, device=device),
-            positions_N=torch.tensor(positions, device=device),
-            slot_mapping_N=torch.tensor(slot_mapping, device=device),
+            ids_N=copy_to_device(ids, device),
+            positions_N=copy_to_device(positions, device),
+            slot_mapping_N=copy_to_device(slot_mapping, device),
             decode_groups=make_decode_groups(lengths, tables, size, self._attention.blocks_2KBE),
             prefill_chunks=chunks,
-            logit_indices_n=torch.tensor(logit_indices, dtype=torch.long, device=device),
+            logit_indices_n=copy_to_device(logit_indices, device, torch.int64),
         )

@@ -25,6 +25,7 @@ from lmray.models.transformers_internals import (
     LinearAttentionLayer,
     get_layer_types_and_kwargs,
 )
+from lmray.ops.transfer import copy_to_device
 
 ZERO_STRIDE_TOKENS = 64
 """Rows are zeroed in strides of this many tokens."""
@@ -203,7 +204,8 @@ class SlotCache(Cache):
     def prepare_decode(self, rows: Sequence[int], lengths: Sequence[int], device: torch.device) -> None:
         """Prepare to decode one token for each of the ascending `rows`, which hold `lengths` tokens."""
         cursor = self.cursor
-        cursor.rows_N, cursor.lengths_N = torch.tensor(rows, device=device), torch.tensor(lengths, device=device)
+        cursor.rows_N = copy_to_device(rows, device)
+        cursor.lengths_N = copy_to_device(lengths, device)
         cursor.rows = slice(rows[0], rows[-1] + 1) if rows[-1] - rows[0] + 1 == len(rows) else cursor.rows_N
         cursor.longest = max(lengths) + 1
         for layer in self._recurrent.values():

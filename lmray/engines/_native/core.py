@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from typing import Any, Protocol
 
 import torch
 from torch import nn
 
 from lmray.engines._native.grammar import GrammarBackend
+from lmray.engines._native.sampling import SamplingRow, sample_batch
 from lmray.engines._native.slots import RequestState
-from lmray.engines.base import Capabilities, Request, TokenEvent
+from lmray.engines.base import Capabilities, Request, TokenEvent, TokenLogprob
 from lmray.errors import LmrayError
 from lmray.models.loading.adapter_folder import AdapterFolder
+from lmray.ops.transfer import copy_to_device
 
 StepOutput = TokenEvent | LmrayError
 """A step's output for one request: a token, or the error that ended the request."""
@@ -85,8 +89,8 @@ class BatchSampler:
     grammars: GrammarBackend | None = None
 
     def sample(self, sequences: Sequence[RequestState], logits_NV: torch.Tensor) -> list[StepOutput]:
-        """Sample and record the next token of each sequence. NaN logits, an unusable grammar or any other failure
-        yields an error for that sequence only."""
+        """Sample and record the next token of each sequence. NaN logits or an unusable grammar yield an error for
+        that sequence only."""
         return [output for [output] in self.verify([(sequence, ()) for sequence in sequences], logits_NV)]
 
     def verify(
@@ -97,48 +101,76 @@ class BatchSampler:
 
         Samples position by position as if there were no draft, for as long as the sample equals the draft token. This
         is speculative sampling (Leviathan et al., arXiv 2211.17192, algorithm 1) with a deterministic draft: a token x
-        is accepted with probability p(x), and otherwise one is sampled from p without x, so the output follows p.
+        is accepted with probability p(x), and otherwise one is sampled from p without x, so the output follows p. All
+        sequences sample a position together.
         """
-        max_N, greedy_N = logits_NV.max(dim=-1)
-        is_nan, greedy = max_N.isnan().tolist(), greedy_N.tolist()
-        outputs: list[list[StepOutput]] = []
-        start = 0
-        for sequence, draft_tokens in sequences:
-            sampled = [self._try_sample(sequence, logits_NV[start], None if is_nan[start] else greedy[start])]
-            for index, token_id in enumerate(draft_tokens, start + 1):
-                if is_final_output(sampled[-1]) or not is_token(sampled[-1], token_id):
-                    break
-                sequence.num_computed_tokens += 1
-                sampled.append(self._try_sample(sequence, logits_NV[index], None if is_nan[index] else greedy[index]))
-            outputs.append(sampled)
-            start += 1 + len(draft_tokens)
+        starts = list(accumulate((1 + len(draft_tokens) for _, draft_tokens in sequences), initial=0))
+        outputs: list[list[StepOutput]] = [[] for _ in sequences]
+        active, position = list(range(len(sequences))), 0
+        while active:
+            rows = {starts[number] + position: sequences[number][0] for number in active}
+            accepted = []
+            for number, output in zip(active, self._sample_rows(rows, logits_NV), strict=True):
+                outputs[number].append(output)
+                sequence, draft_tokens = sequences[number]
+                is_draft = position < len(draft_tokens) and is_token(output, draft_tokens[position])
+                if is_draft and not is_final_output(output):
+                    sequence.num_computed_tokens += 1
+                    accepted.append(number)
+            active = accepted
+            position += 1
         return outputs
 
-    def _try_sample(self, sequence: RequestState, logits_V: torch.Tensor, greedy: int | None) -> StepOutput:
-        """`greedy` is the argmax of the logits, or None if they are NaN."""
-        try:
-            if greedy is None:
-                raise _nan_error(sequence.request)
-            return self._sample(sequence, logits_V, greedy)
-        except LmrayError as error:
-            return error
-        except Exception as error:
-            problem = f"sampling the next token failed: {type(error).__name__}: {error}"
-            return LmrayError(f"request {sequence.request.id}", problem)
+    def _sample_rows(self, sequences: Mapping[int, RequestState], logits_NV: torch.Tensor) -> list[StepOutput]:
+        """An output for each of `sequences`, which are keyed by their row of the logits."""
+        outputs: dict[int, StepOutput] = {}
+        rows: dict[int, SamplingRow] = {}
+        for index, sequence in sequences.items():
+            try:
+                rows[index] = self._prepare(sequence)
+            except Exception as error:
+                outputs[index] = _as_request_error(sequence.request, error)
+        if len(rows) < len(logits_NV):
+            logits_NV = logits_NV.index_select(0, copy_to_device(list(rows), logits_NV.device, torch.int64))
+        for index, sampled in zip(rows, sample_batch(logits_NV, list(rows.values())), strict=True):
+            sequence = sequences[index]
+            outputs[index] = _nan_error(sequence.request) if sampled is None else self._record(sequence, *sampled)
+        return [outputs[index] for index in sequences]
 
-    def _sample(self, sequence: RequestState, logits_V: torch.Tensor, greedy: int) -> TokenEvent:
-        sampling, is_first = sequence.request.sampling, sequence.num_generated == 0
-        if sampling.max_tokens == 0:
+    def _prepare(self, sequence: RequestState) -> SamplingRow:
+        sampling = sequence.request.sampling
+        if sampling.grammar is not None and sequence.num_generated == 0 and sampling.max_tokens:
+            assert self.grammars is not None  # ensured by `check_request`
+            sequence.sampler.matcher = self.grammars.make_matcher(sampling.grammar)
+        return sequence.sampler.prepare()
+
+    def _record(self, sequence: RequestState, token_id: int, logprob: TokenLogprob | None) -> TokenEvent:
+        is_first = sequence.num_generated == 0
+        if sequence.request.sampling.max_tokens == 0:
             event = TokenEvent(sequence.request.id, None, "length")
         else:
-            if sampling.grammar is not None and is_first:
-                assert self.grammars is not None  # ensured by `check_request`
-                sequence.sampler.matcher = self.grammars.make_matcher(sampling.grammar)
-            token_id, logprob = sequence.sampler.sample(logits_V, greedy)
+            sequence.sampler.accept(token_id)
             event = sequence.append_token(token_id, self.stop_token_ids, logprob)
         if not is_first:
             return event
         return replace(event, prompt_logprobs=sequence.sampler.prompt_logprobs(), prefill_s=sequence.prefill_s())
+
+
+def _as_request_error(request: Request, error: Exception) -> LmrayError:
+    if isinstance(error, LmrayError):
+        return error
+    return LmrayError(f"request {request.id}", f"sampling the next token failed: {type(error).__name__}: {error}")
+
+
+@contextmanager
+def disable_cudnn_attention() -> Iterator[None]:
+    """cuDNN builds a plan for every new shape, which takes far longer than a step, and keys grow with every step."""
+    was_enabled = torch.backends.cuda.cudnn_sdp_enabled()
+    torch.backends.cuda.enable_cudnn_sdp(False)
+    try:
+        yield
+    finally:
+        torch.backends.cuda.enable_cudnn_sdp(was_enabled)
 
 
 def is_final_output(output: StepOutput) -> bool:

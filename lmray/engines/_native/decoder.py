@@ -17,6 +17,7 @@ import torch
 import torch.nn.functional as F
 from peft import PeftModel, PeftType
 from torch import nn
+from torch.distributed.tensor import DTensor
 
 from lmray.models.architectures import get_architecture, list_class_prefixes
 from lmray.models.hetero import DeciLMForCausalLM
@@ -325,7 +326,7 @@ def _check_layers(base: Any, prefix: str) -> str | None:
 
 def _check_weights(base: Any) -> str | None:
     weights = [weight for name, weight in base.named_parameters() if ".lora_" not in name]
-    if any(type(weight.data) is not torch.Tensor or not weight.numel() for weight in weights):
+    if any(isinstance(weight, DTensor) or not weight.numel() for weight in weights):
         return "its weights are sharded across processes"
     if len({(weight.dtype, weight.device) for weight in weights}) > 1:
         return "its weights have several dtypes or are on several devices"

@@ -24,6 +24,7 @@ from lmray.engines._native.speculator import Speculator
 from lmray.engines.base import Capabilities, Request
 from lmray.errors import LmrayError
 from lmray.ops.low_rank import LoraSegment, make_segments
+from lmray.ops.transfer import copy_to_device
 
 
 class PagedCore:
@@ -180,7 +181,9 @@ class PagedCore:
         if not complete:
             return []
         sequences = [(chunk.sequence, chunk.draft_token_ids) for chunk in complete]
-        sampled = self._sampler.verify(sequences, logits_nV if len(indices) == end else logits_nV[indices])
+        if len(indices) < end:
+            logits_nV = logits_nV.index_select(0, copy_to_device(indices, logits_nV.device))
+        sampled = self._sampler.verify(sequences, logits_nV)
         for chunk, outputs in zip(complete, sampled, strict=True):
             self.num_generated += sum(map(is_token, outputs))
             if self._speculator is not None:

@@ -1,28 +1,52 @@
-"""Token sampling for one request. V is the vocabulary, T the prompt's tokens.
+"""Token sampling for a batch of requests, on the device of the logits and with one transfer to the host.
 
 Logits are first processed (repetition penalty, frequency and presence penalties, logit bias, grammar mask), then
-sampled with temperature, `top_k`, `top_p` and `min_p`, in the order of `transformers`.
+sampled with temperature, `top_k`, `top_p` and `min_p`, in the order of `transformers`. Each request draws its own
+random numbers on the host, and its token is found by inverse CDF in float64, so it does not depend on the other rows.
+
+Shapes: N rows, V vocabulary, K candidates of a row, T prompt tokens.
 """
 
 from __future__ import annotations
 
+import math
 import random
-from collections import Counter
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
+import numpy as np
 import torch
 
 from lmray.engines._native.grammar import GrammarMatcher
 from lmray.engines.base import Request, SamplingParams, TokenLogprob
+from lmray.ops.transfer import copy_to_device
 
 NUM_CANDIDATES = 256
-"""Nucleus sampling considers this many top tokens, and sorts the whole vocabulary only if the cutoff lies beyond."""
+"""On a CPU, nucleus sampling considers this many top tokens, and sorts all only if the cutoff lies beyond."""
+MAX_GPU_LOGITS = 2**24
+"""Logits that a GPU samples from at once, which bounds the temporaries. A CPU takes one row, which fits its cache."""
 _LOGPROB_ROWS = 128
 """Prompt positions per log-softmax call."""
 
+Sampled = tuple[int, TokenLogprob | None]
+"""A token and, if requested, its log-probability."""
+
+
+class SamplingRow(NamedTuple):
+    """What a request's next token depends on, besides the logits."""
+
+    sampling: SamplingParams
+    counts: Mapping[int, int]
+    """Each token's count in the completion."""
+    prompt: frozenset[int] = frozenset()
+    allowed_V: np.ndarray | None = None
+    uniform: float = 0.0
+    """The random number, from 0 to 1."""
+
 
 class TokenSampler:
-    """Samples the tokens of one request; holds its random generator, token counts and grammar state."""
+    """The sampling state of one request: its random generator, token counts and grammar state."""
 
     def __init__(self, request: Request):
         sampling = self._sampling = request.sampling
@@ -34,7 +58,6 @@ class TokenSampler:
         self._prompt_logprobs: list[TokenLogprob | None] = [None]
         self._prompt = frozenset(request.prompt_ids) if sampling.repetition_penalty != 1.0 else frozenset()
         self._counts: Counter[int] = Counter()
-        self._skips_processing = has_no_logit_processors(sampling)
 
     def record_prompt_logprobs(self, logits_TV: torch.Tensor, start: int = 0) -> None:
         """Record prompt log-probabilities from the logits at positions `start` onward, replacing earlier ones."""
@@ -47,21 +70,64 @@ class TokenSampler:
         """Log-probability of each prompt token (None for the first), if requested."""
         return None if self._sampling.prompt_logprobs is None else tuple(self._prompt_logprobs)
 
-    def sample(self, logits_V: torch.Tensor, greedy: int) -> tuple[int, TokenLogprob | None]:
-        """Return the next token and, if requested, its log-probability. `greedy` is the argmax of `logits_V`. Raises
-        DataError if the grammar cannot be enforced."""
-        sampling, token = self._sampling, greedy
-        if sampling.temperature > 0 or not self._skips_processing:
-            scores_V = logits_V.float().cpu()
-            if not self._skips_processing:
-                allowed_V = torch.from_numpy(self.matcher.compute_mask()) if self.matcher is not None else None
-                scores_V = process_logits(scores_V, sampling, self._counts, prompt=self._prompt, allowed_V=allowed_V)
-            is_random = sampling.temperature > 0
-            token = sample_token(scores_V, sampling, self.random.random()) if is_random else int(scores_V.argmax())
-        self._counts[token] += 1
+    def prepare(self) -> SamplingRow:
+        """The inputs of `sample_batch` for the next token. Raises DataError if the grammar cannot be enforced."""
+        allowed_V = None if self.matcher is None else self.matcher.compute_mask()
+        return SamplingRow(self._sampling, self._counts, self._prompt, allowed_V, self.random.random())
+
+    def accept(self, token_id: int) -> None:
+        self._counts[token_id] += 1
         if self.matcher is not None:
-            self.matcher.accept_token(token)
-        return token, None if sampling.logprobs is None else compute_logprob(logits_V, token, sampling.logprobs)
+            self.matcher.accept_token(token_id)
+
+    def sample(self, logits_V: torch.Tensor, greedy: int | None = None) -> Sampled:
+        """Sample and accept one token, outside a batch. `greedy` is not needed."""
+        (sampled,) = sample_batch(logits_V[None], [self.prepare()])
+        if sampled is None:
+            raise ValueError("the logits are NaN")
+        self.accept(sampled[0])
+        return sampled
+
+
+def sample_batch(logits_NV: torch.Tensor, rows: Sequence[SamplingRow]) -> list[Sampled | None]:
+    """The next token of each row; None where the logits are NaN."""
+    max_N, tokens_N = logits_NV.max(dim=-1)
+    for indices in _group_rows(rows, logits_NV):
+        group = [rows[index] for index in indices]
+        indices_N = copy_to_device(indices, logits_NV.device)
+        scores_NV = logits_NV.index_select(0, indices_N).float()
+        _process_in_place(scores_NV, group)
+        drawn_N = _draw_tokens(scores_NV, group) if group[0].sampling.temperature > 0 else scores_NV.argmax(dim=-1)
+        tokens_N.index_copy_(0, indices_N, drawn_N)
+    table = torch.stack([max_N.double(), tokens_N.double()], dim=1)
+    if nums_top := [row.sampling.logprobs for row in rows if row.sampling.logprobs is not None]:
+        table = torch.cat([table, _tabulate_logprobs(logits_NV, tokens_N, max(nums_top))], dim=1)
+    sampled: list[Sampled | None] = []
+    for row, (largest, token, *values) in zip(rows, table.tolist(), strict=True):
+        num_top = row.sampling.logprobs
+        logprob = None if num_top is None else _read_logprob(int(token), values, num_top)
+        sampled.append(None if math.isnan(largest) else (int(token), logprob))
+    return sampled
+
+
+def _group_rows(rows: Sequence[SamplingRow], logits_NV: torch.Tensor) -> Iterator[list[int]]:
+    """The indices of the rows whose token is not the argmax of their logits, in groups that are sampled alike."""
+    groups: dict[tuple[bool, bool], list[int]] = defaultdict(list)
+    for index, row in enumerate(rows):
+        is_random = row.sampling.temperature > 0
+        if is_random or not has_no_logit_processors(row.sampling):
+            groups[is_random, _truncates(row.sampling, logits_NV.shape[1])].append(index)
+    size = 1 if logits_NV.is_cpu else max(1, MAX_GPU_LOGITS // logits_NV.shape[1])
+    for indices in groups.values():
+        yield from (indices[start : start + size] for start in range(0, len(indices), size))
+
+
+def _truncates(sampling: SamplingParams, vocab_size: int) -> bool:
+    return _get_top_k(sampling, vocab_size) < vocab_size or sampling.top_p < 1.0 or sampling.min_p > 0.0
+
+
+def _get_top_k(sampling: SamplingParams, vocab_size: int) -> int:
+    return min(sampling.top_k or vocab_size, vocab_size)
 
 
 def has_no_logit_processors(sampling: SamplingParams) -> bool:
@@ -78,59 +144,120 @@ def process_logits(
     prompt: frozenset[int] = frozenset(),
     allowed_V: torch.Tensor | None = None,
 ) -> torch.Tensor:
-    """Apply penalties, logit bias and the grammar mask. `counts` holds each token's count in the completion.
+    """One row of logits with penalties, logit bias and the grammar mask applied; see `SamplingRow`."""
+    scores_1V = logits_V[None].clone()
+    row = SamplingRow(sampling, counts, prompt, None if allowed_V is None else allowed_V.numpy())
+    _process_in_place(scores_1V, [row])
+    return scores_1V[0]
 
-    The repetition penalty (Keskar et al. 2019, equation 2) covers prompt and completion; frequency and presence
-    penalties cover the completion, as OpenAI defines them.
-    """
-    logits_V = logits_V.clone()
-    if sampling.repetition_penalty != 1.0 and (seen := sorted(prompt | counts.keys())):
-        values = logits_V[seen]
-        penalty = sampling.repetition_penalty
-        logits_V[seen] = torch.where(values > 0, values / penalty, values * penalty)
-    if (sampling.frequency_penalty or sampling.presence_penalty) and counts:
-        times = torch.tensor(list(counts.values()), dtype=logits_V.dtype)
-        logits_V[list(counts)] -= sampling.frequency_penalty * times + sampling.presence_penalty
-    if sampling.logit_bias:
-        tokens, biases = zip(*sampling.logit_bias, strict=True)
-        logits_V.index_add_(0, torch.tensor(tokens), torch.tensor(biases, dtype=logits_V.dtype))
-    finite = torch.finfo(logits_V.dtype)
-    logits_V.clamp_(finite.min, finite.max)  # a penalty can overflow the dtype
-    return logits_V if allowed_V is None else logits_V.masked_fill(~allowed_V, -torch.inf)
+
+def _process_in_place(scores_NV: torch.Tensor, rows: Sequence[SamplingRow]) -> None:
+    """The repetition penalty (Keskar et al. 2019, equation 2) covers prompt and completion; frequency and presence
+    penalties cover the completion, as OpenAI defines them."""
+    factors: list[dict[int, float]] = []
+    shifts: list[dict[int, float]] = []
+    for sampling, counts, prompt, *_ in rows:
+        seen = prompt | counts.keys() if sampling.repetition_penalty != 1.0 else ()
+        factors.append(dict.fromkeys(seen, sampling.repetition_penalty))
+        shifts.append(_sum_shifts(sampling, counts))
+    flat = scores_NV.view(-1)
+    if any(factors):
+        indices, penalties = _flatten_entries(factors, scores_NV)
+        values = flat.index_select(0, indices)
+        flat.index_copy_(0, indices, torch.where(values > 0, values / penalties, values * penalties))
+    if any(shifts):
+        flat.index_add_(0, *_flatten_entries(shifts, scores_NV))
+    finite = torch.finfo(scores_NV.dtype)
+    scores_NV.clamp_(finite.min, finite.max)  # a penalty can overflow the dtype, and inf - inf is NaN
+    if any(row.allowed_V is not None for row in rows):
+        everything_V = np.ones(scores_NV.shape[1], dtype=np.bool_)
+        allowed_NV = np.stack([everything_V if row.allowed_V is None else row.allowed_V for row in rows])
+        scores_NV.masked_fill_(copy_to_device(~allowed_NV, scores_NV.device), -torch.inf)
+
+
+def _sum_shifts(sampling: SamplingParams, counts: Mapping[int, int]) -> dict[int, float]:
+    """What frequency penalty, presence penalty and logit bias add, by token."""
+    shifts: dict[int, float] = defaultdict(float)
+    if sampling.frequency_penalty or sampling.presence_penalty:
+        for token, count in counts.items():
+            shifts[token] -= sampling.frequency_penalty * count + sampling.presence_penalty
+    for token, bias in sampling.logit_bias:
+        shifts[token] += bias
+    return shifts
+
+
+def _flatten_entries(
+    entries: Sequence[Mapping[int, float]], like_NV: torch.Tensor
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """Each row's values by token, as indices into the flattened `like_NV` and values, on its device."""
+    indices = [np.fromiter(row, np.int64) + number * like_NV.shape[1] for number, row in enumerate(entries)]
+    values = [np.fromiter(row.values(), np.float64) for row in entries]
+    return (
+        copy_to_device(np.concatenate(indices), like_NV.device),
+        copy_to_device(np.concatenate(values), like_NV.device, like_NV.dtype),
+    )
 
 
 def sample_token(logits_V: torch.Tensor, sampling: SamplingParams, uniform: float) -> int:
-    """Sample a token by inverse CDF at `uniform` (0 to 1). `temperature` must be above 0."""
-    logits_V = logits_V.double().clamp(max=torch.finfo(torch.float32).max)  # inf - inf is NaN
-    probabilities, ids = _candidates((logits_V - logits_V.max()) / sampling.temperature, sampling)
-    cumulative = probabilities.cumsum(0)
-    if sampling.top_p < 1.0:  # the smallest set of top tokens whose mass reaches top_p
-        cumulative = cumulative[: int((cumulative < sampling.top_p).sum()) + 1]
-    if sampling.min_p > 0.0:
-        cumulative = cumulative[: max(1, int((probabilities >= sampling.min_p * probabilities[0]).sum()))]
-    index = int(torch.searchsorted(cumulative, uniform * float(cumulative[-1]), right=True))
-    index = min(index, len(cumulative) - 1)
-    return index if ids is None else int(ids[index])
+    """Sample from one row of processed logits at `uniform` (0 to 1). `temperature` must be above 0."""
+    scores_1V = logits_V[None].clamp(max=torch.finfo(logits_V.dtype).max)
+    return int(_draw_tokens(scores_1V, [SamplingRow(sampling, {}, uniform=uniform)]))
 
 
-def _candidates(scaled_V: torch.Tensor, sampling: SamplingParams) -> tuple[torch.Tensor, torch.Tensor | None]:
-    """Candidate probabilities and their token ids, most likely first; or all probabilities in id order, and None."""
-    top_k = min(sampling.top_k or len(scaled_V), len(scaled_V))
-    if top_k < len(scaled_V):
-        top_logits, ids = scaled_V.topk(top_k)
-        return top_logits.softmax(0), ids
-    probabilities_V = scaled_V.softmax(0)
-    if sampling.top_p == 1.0 and sampling.min_p == 0.0:
-        return probabilities_V, None
-    probabilities, ids = probabilities_V.topk(min(NUM_CANDIDATES, len(scaled_V)))
-    beyond_p = probabilities.sum() < sampling.top_p
-    beyond_min_p = sampling.min_p == 0.0 or probabilities[-1] >= sampling.min_p * probabilities[0]
-    return probabilities_V.sort(descending=True) if beyond_p and beyond_min_p else (probabilities, ids)
+def _draw_tokens(scores_NV: torch.Tensor, rows: Sequence[SamplingRow]) -> torch.Tensor:
+    """(N,) tokens by inverse CDF: over the candidates from the most likely one, or if no row truncates, by id."""
+    vocab_size = scores_NV.shape[1]
+    settings = [
+        (sampling.temperature, uniform, _get_top_k(sampling, vocab_size), sampling.top_p, sampling.min_p)
+        for sampling, *_, uniform in rows
+    ]
+    temperature_N1, uniform_N1, *cutoffs = copy_to_device(settings, scores_NV.device, torch.float64).split(1, dim=1)
+    shifted_NV = scores_NV.double() - scores_NV.amax(dim=-1, keepdim=True)
+    probabilities_NV = shifted_NV.div_(temperature_N1).softmax(dim=-1)
+    if not _truncates(rows[0].sampling, vocab_size):
+        return _invert_cdf(probabilities_NV, uniform_N1)[:, 0]
+    ids_NK = _sort_candidates(scores_NV, probabilities_NV, rows[0].sampling)
+    kept_NK = _truncate(probabilities_NV.gather(1, ids_NK), *cutoffs, vocab_size=vocab_size)
+    return ids_NK.gather(1, _invert_cdf(kept_NK, uniform_N1))[:, 0]
+
+
+def _sort_candidates(scores_NV: torch.Tensor, probabilities_NV: torch.Tensor, first: SamplingParams) -> torch.Tensor:
+    """(N, K) token ids, most likely first. A GPU sorts all of them, because it would have to wait to see if fewer do;
+    stably, so that ties do not depend on the batch."""
+    vocab_size = scores_NV.shape[1]
+    if scores_NV.is_cpu and len(scores_NV) == 1:
+        if (top_k := _get_top_k(first, vocab_size)) < vocab_size:
+            return scores_NV.topk(top_k).indices
+        ids_1K = scores_NV.topk(min(NUM_CANDIDATES, vocab_size)).indices
+        top_K = probabilities_NV.gather(1, ids_1K)[0]
+        if top_K.sum() >= first.top_p or top_K[-1] < first.min_p * top_K[0]:
+            return ids_1K
+    return scores_NV.argsort(dim=-1, descending=True, stable=True)
+
+
+def _truncate(
+    sorted_NK: torch.Tensor, top_k_N1: torch.Tensor, top_p_N1: torch.Tensor, min_p_N1: torch.Tensor, *, vocab_size: int
+) -> torch.Tensor:
+    """Zeroes the descending probabilities beyond the cutoffs. `top_p` keeps the fewest tokens that reach that fraction
+    of what `top_k` has left."""
+    sorted_NK = sorted_NK * (torch.arange(sorted_NK.shape[1], device=sorted_NK.device) < top_k_N1)
+    cumulative_NK = sorted_NK.cumsum(dim=-1)
+    mass_N1 = top_p_N1 * torch.where(top_k_N1 < vocab_size, cumulative_NK[:, -1:], 1.0)
+    is_kept_NK = (cumulative_NK - sorted_NK < mass_N1) & (sorted_NK >= min_p_N1 * sorted_NK[:, :1])
+    is_kept_NK[:, 0].fill_(True)
+    return sorted_NK * is_kept_NK
+
+
+def _invert_cdf(weights_NK: torch.Tensor, uniform_N1: torch.Tensor) -> torch.Tensor:
+    """(N, 1) the index at which the running sum of the weights passes the fraction `uniform_N1` of their total."""
+    cumulative_NK = weights_NK.cumsum(dim=-1)
+    below_total_N1 = uniform_N1.clamp(max=1 - 2**-52) * cumulative_NK[:, -1:]
+    return torch.searchsorted(cumulative_NK, below_total_N1, right=True).clamp_(max=weights_NK.shape[1] - 1)
 
 
 def compute_logprob(logits_V: torch.Tensor, token_id: int, num_top: int) -> TokenLogprob:
     """The log-probability of `token_id`, with the `num_top` most likely tokens."""
-    return _logprobs(logits_V[None], [token_id], num_top)[0]
+    return compute_logprobs(logits_V[None], [token_id], num_top)[0]
 
 
 def compute_logprobs(logits_TV: torch.Tensor, token_ids: Sequence[int], num_top: int) -> list[TokenLogprob]:
@@ -138,14 +265,23 @@ def compute_logprobs(logits_TV: torch.Tensor, token_ids: Sequence[int], num_top:
     logprobs: list[TokenLogprob] = []
     for start in range(0, len(token_ids), _LOGPROB_ROWS):
         rows = token_ids[start : start + _LOGPROB_ROWS]
-        logprobs += _logprobs(logits_TV[start : start + len(rows)], rows, num_top)
+        ids_N = copy_to_device(rows, logits_TV.device)
+        table = _tabulate_logprobs(logits_TV[start : start + len(rows)], ids_N, num_top).tolist()
+        logprobs += [_read_logprob(token, values, num_top) for token, values in zip(rows, table, strict=True)]
     return logprobs
 
 
-def _logprobs(logits_TV: torch.Tensor, token_ids: Sequence[int], num_top: int) -> list[TokenLogprob]:
-    logprobs_TV = logits_TV.float().log_softmax(-1)
-    ids_T = torch.tensor(token_ids, device=logprobs_TV.device)
-    chosen = logprobs_TV.gather(1, ids_T[:, None])[:, 0].tolist()
-    values, ids = (part.tolist() for part in logprobs_TV.topk(min(num_top, logprobs_TV.shape[1])))
-    tops = [tuple(zip(*parts, strict=True)) for parts in zip(ids, values, strict=True)]
-    return [TokenLogprob(*parts) for parts in zip(token_ids, chosen, tops, strict=True)]
+def _tabulate_logprobs(logits_NV: torch.Tensor, ids_N: torch.Tensor, num_top: int) -> torch.Tensor:
+    """For each row, in float64: the log-probability of its token, then id and log-probability of each top token."""
+    logprobs_NV = logits_NV.float().log_softmax(-1)
+    chosen_N1 = logprobs_NV.gather(1, ids_N[:, None]).double()
+    if not num_top:
+        return chosen_N1
+    values_NK, ids_NK = logprobs_NV.topk(min(num_top, logprobs_NV.shape[1]))
+    return torch.cat([chosen_N1, torch.stack([ids_NK.double(), values_NK.double()], dim=2).flatten(1)], dim=1)
+
+
+def _read_logprob(token_id: int, values: Sequence[float], num_top: int) -> TokenLogprob:
+    """From a row of `_tabulate_logprobs`, which may have more top tokens."""
+    top = tuple(zip(map(int, values[1::2]), values[2::2], strict=True))
+    return TokenLogprob(token_id, values[0], top[:num_top])

@@ -18,12 +18,13 @@ from transformers import PreTrainedModel
 from lmray.engines._images import ImageTokens, encoding_images
 from lmray.engines._native.adapters import PeftAdapterBank
 from lmray.engines._native.cache import SUPPORTED_LAYERS, SlotCache
-from lmray.engines._native.core import BatchSampler, StepOutput, is_final_output, is_token
+from lmray.engines._native.core import BatchSampler, StepOutput, disable_cudnn_attention, is_final_output, is_token
 from lmray.engines._native.slots import RequestState, SlotScheduler
 from lmray.engines.base import Capabilities, Request, check_length
 from lmray.errors import ConfigError, LmrayError
 from lmray.models.kinds import get_image_inputs
 from lmray.models.transformers_internals import DYNAMIC_LAYER_TYPE_MAPPING, get_layer_types_and_kwargs
+from lmray.ops.transfer import copy_to_device
 
 SUPPORTED_ATTENTION = ("sdpa", "eager")
 """Attention implementations that accept an arbitrary mask."""
@@ -84,6 +85,7 @@ class SlotCore:
             self._release(index)
 
     @torch.no_grad()
+    @disable_cudnn_attention()
     def step(self) -> list[tuple[str, StepOutput]]:
         """Decode one token for each running request, then prefill waiting ones: whole and one at a time, until
         `max_prefill_tokens` is reached, and at least one per step."""
@@ -118,7 +120,7 @@ class SlotCore:
 
     def _run_prompt(self, row: RequestState, cache: Any, **inputs: Any) -> torch.Tensor:
         """Logits of the prompt's last token (last in dimension 1), or of all for prompt log-probabilities."""
-        ids_1P = torch.tensor([row.request.prompt_ids], device=self.base.device)
+        ids_1P = copy_to_device([row.request.prompt_ids], self.base.device)
         return self.adapters.forward(
             [row.request.adapter],
             input_ids=ids_1P,
@@ -147,8 +149,8 @@ class SlotCore:
         is_additive = self.base.config.get_text_config(decoder=True)._attn_implementation == "eager"
         logits_N1V = self.adapters.forward(
             [row.request.adapter for row in rows],
-            input_ids=torch.tensor([[row.last_token] for row in rows], device=device),
-            position_ids=torch.tensor([[row.num_computed_tokens + row.position_offset] for row in rows], device=device),
+            input_ids=copy_to_device([[row.last_token] for row in rows], device),
+            position_ids=copy_to_device([[row.num_computed_tokens + row.position_offset] for row in rows], device),
             attention_mask=self._cache.make_mask(self.base.dtype if is_additive else None),
             **{self._cache_argument: self._cache, **self._options},
         )
@@ -166,7 +168,7 @@ class SlotCore:
         num_tokens = input_ids.shape[1]
         if not self._has_logits_to_keep or num_tokens == 1:
             return {}
-        return {"logits_to_keep": torch.tensor([num_tokens - 1], device=input_ids.device)}
+        return {"logits_to_keep": copy_to_device([num_tokens - 1], input_ids.device)}
 
     def _sample(self, indices: Sequence[int], logits_NV: torch.Tensor) -> list[tuple[str, StepOutput]]:
         """Sample a token for the rows `indices`, whose logits are in that order, and release the finished rows."""
@@ -211,7 +213,7 @@ def check_model(model: PreTrainedModel, max_length: int) -> None:
     if missing or getattr(model.config, "alibi", False):
         problem = f"it takes no {', '.join(missing)}" if missing else "its positions are in the attention mask (ALiBi)"
         raise ConfigError("engine.name", f"`native` cannot run {name}: {problem}")
-    attention = model.config._attn_implementation
+    attention = model.config.get_text_config()._attn_implementation
     if attention not in SUPPORTED_ATTENTION:
         allowed = ", ".join(SUPPORTED_ATTENTION)
         raise ConfigError("engine.name", f"`native` cannot run attention `{attention}`", allowed=allowed)

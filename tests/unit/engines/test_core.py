@@ -244,14 +244,14 @@ def test_nan_adapter_fails_only_its_request_and_leaves_a_clean_cache(
 
 
 def test_sampling_failure_fails_only_its_request(make, model, prompts, expected, monkeypatch):
-    core, choose = make(model), TokenSampler.sample
+    core, prepare = make(model), TokenSampler.prepare
 
-    def fail(self, logits_V, greedy):
+    def fail(self):
         if self._sampling.seed == 13:
             raise IndexError("no candidate")
-        return choose(self, logits_V, greedy)
+        return prepare(self)
 
-    monkeypatch.setattr(TokenSampler, "sample", fail)
+    monkeypatch.setattr(TokenSampler, "prepare", fail)
     core.add(Request("good", prompts[0], SamplingParams(NUM_NEW)))
     core.add(Request("bad", prompts[3], SamplingParams(NUM_NEW, seed=13)))
     first = dict(core.step())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections import Counter
 
 import pytest
@@ -14,7 +15,15 @@ from transformers.generation.logits_process import (
     TopPLogitsWarper,
 )
 
-from lmray.engines._native.sampling import NUM_CANDIDATES, TokenSampler, compute_logprob, process_logits, sample_token
+from lmray.engines._native.sampling import (
+    NUM_CANDIDATES,
+    SamplingRow,
+    TokenSampler,
+    compute_logprob,
+    process_logits,
+    sample_batch,
+    sample_token,
+)
 from lmray.engines.base import Request, SamplingParams
 from lmray.errors import DataError
 
@@ -214,3 +223,40 @@ def test_seeds_of_opposite_sign_give_different_samples():
         return [sampler.sample(logits, 0)[0] for _ in range(8)]
 
     assert len({tuple(sample_tokens(seed)) for seed in range(-3, 4)}) == 7 and sample_tokens(-2) == sample_tokens(-2)
+
+
+def make_mixed_rows() -> list[SamplingRow]:
+    allowed_V = (torch.arange(VOCABULARY) % 3 == 0).numpy()
+    settings = [
+        {},
+        {"repetition_penalty": 1.5, "logprobs": 2},
+        {"temperature": 0.7, "logprobs": 0},
+        {"temperature": 1.3, "top_k": 7, "frequency_penalty": 0.5, "logprobs": 5},
+        {"temperature": 1.0, "top_p": 0.9, "logit_bias": ((3, 4.0), (5, -100.0))},
+        {"temperature": 2.0, "min_p": 0.2, "presence_penalty": 1.0},
+        {"temperature": 1.0, "top_k": 40, "top_p": 0.5},
+    ]
+    draw = random.Random(0)
+    return [
+        SamplingRow(
+            SamplingParams(1, **one), Counter(draw.choices(range(20), k=9)), frozenset({1, 30}), mask, draw.random()
+        )
+        for one in settings * 5
+        for mask in (None, allowed_V)
+    ]
+
+
+def test_a_row_gets_the_same_token_in_any_batch(monkeypatch):
+    """As on a GPU, which takes many rows at once. The naive twin is the one-row path that the tests above check."""
+    rows = make_mixed_rows()
+    logits_NV = 3 * torch.randn(len(rows), VOCABULARY, generator=torch.Generator().manual_seed(0))
+    logits_NV[4, 9] = torch.nan
+    alone = [sample_batch(logits_NV[index, None], [row])[0] for index, row in enumerate(rows)]
+    assert alone[4] is None and len({sampled[0] for sampled in alone if sampled}) > 30
+    monkeypatch.setattr(torch.Tensor, "is_cpu", False)
+    assert sample_batch(logits_NV, rows) == alone
+    assert sample_batch(logits_NV.flip(0), rows[::-1]) == alone[::-1]
+    tied_NV = logits_NV.round()
+    assert [one and one[0] for one in sample_batch(tied_NV, rows)] == [
+        one and one[0] for index, row in enumerate(rows) for one in sample_batch(tied_NV[index, None], [row])
+    ]
