@@ -19,7 +19,7 @@ from lmray.methods._distill import make_distillation_loss
 from lmray.methods.base import Collectives, GradientFn, MethodCallback, Objective, Policy
 from lmray.methods.sft import sft_loss
 from lmray.models.kernels.fused import FusedKernels
-from lmray.models.merge_in_memory import merge_adapter
+from lmray.models.merge_in_memory import merge_and_round
 from lmray.models.precision import cast_weights
 from lmray.pruning.gates import MaskGates, apply_group_lasso, kept_units
 from lmray.pruning.kernels import MaskedKernels
@@ -140,13 +140,13 @@ class PruningFinalizer:
     """Parameter count before pruning; set by `finalize`."""
 
     def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
-        """Merges and prunes in float32, then rounds once."""
+        """The pruned model on the CPU, rounded once to `dtype`."""
         compute_dtype = adapted.get_base_model().dtype
-        merged = merge_adapter(adapted.float())
+        merged = merge_and_round(adapted, dtype)
         self.num_parameters_before = num_parameters(merged)
         budget = self.budget
         pruned = build_pruned_model(merged, self.structure, self.units, budget.shape, multiple_of=budget.multiple_of)
-        return cast_weights(cast_weights(pruned, dtype), compute_dtype)
+        return cast_weights(pruned, compute_dtype)
 
     def write_metadata(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
         """Writes `pruning.json`: the remaining units, the parent model, and the requested and actual size."""

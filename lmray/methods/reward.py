@@ -20,15 +20,15 @@ from lmray.data.batching.batch import Batch
 from lmray.methods._preference import count_pairs
 from lmray.methods.base import DataKind, Method, ModelFinalizer, Objective, Policy
 from lmray.models.loading.classifier import add_score_head, score_sequences, to_classifier
-from lmray.models.merge_in_memory import merge_adapter
+from lmray.models.merge_in_memory import merge_and_round
 from lmray.models.precision import cast_weights
 
 
 class _ClassifierFinalizer:
     def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
         """Merges in float32, then rounds once."""
-        model = adapted.float()
-        return cast_weights(to_classifier(merge_adapter(model) if hasattr(model, "get_base_model") else model), dtype)
+        merged = merge_and_round(adapted, dtype) if hasattr(adapted, "get_base_model") else adapted
+        return cast_weights(to_classifier(merged), dtype)
 
     def write_metadata(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
         """Writes nothing: the model's config is sufficient."""

@@ -11,7 +11,9 @@ from typing import Any
 import torch
 from torch import nn
 
-from lmray.models.peft_internals import AuxiliaryTrainingWrapper, BaseTunerLayer
+from lmray.models.layers import find_decoder_layers
+from lmray.models.peft_internals import AuxiliaryTrainingWrapper, BaseTunerLayer, LoraLinear
+from lmray.models.precision import cast_weights
 
 PEFT_WRAPPERS = (BaseTunerLayer, AuxiliaryTrainingWrapper)
 NUM_PROBE_TOKENS = 24
@@ -45,6 +47,20 @@ def merge_adapter(attached: Any) -> Any:
     if was_tied:
         _retie_if_equal(model)
     return model
+
+
+def merge_and_round(attached: Any, dtype: torch.dtype) -> Any:
+    """`merge_adapter` for a model in any dtype: merges in float32 and rounds once, to `dtype`. A LoRA layer is float32
+    only while it is merged, since the whole model would not fit on its GPU."""
+    for layer in find_decoder_layers(attached):
+        for name, module in list(layer.named_modules()):
+            if type(module) is LoraLinear:
+                module.float().merge(safe_merge=True)
+                layer.set_submodule(name, module.base_layer.to(dtype))
+    for module in attached.modules():
+        if isinstance(module, PEFT_WRAPPERS):
+            module.float()  # type: ignore[attr-defined]
+    return cast_weights(merge_adapter(attached), dtype)
 
 
 def _make_probe(attached: Any) -> torch.Tensor:

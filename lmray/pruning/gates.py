@@ -18,6 +18,7 @@ from torch.distributed.tensor import DTensor, Replicate
 
 from lmray.errors import ConfigError
 from lmray.models.peft_internals import LoraLinear
+from lmray.ops.transfer import copy_to_device
 from lmray.pruning.masks import Masks, make_full_masks
 from lmray.pruning.structure import UNIT_KINDS, LinearSlice, PrunableStructure, UnitKind, get_linear
 
@@ -39,10 +40,16 @@ class MaskGates:
         self.is_enabled, self.is_calibrating = True, False
         self.gated: dict[Any, tuple[UnitKind, int]] = {}
         """The kind and layer index of every linear layer whose outputs are masked."""
+        self.device = next(model.parameters()).device
+        """The device of the weights. Masks that need a gradient belong there."""
+        self._copies: dict[object, tuple[torch.Tensor, torch.Tensor]] = {}
+        """Host tensors with their copies on a GPU, by purpose."""
         self._unit_of: dict[UnitKind, torch.Tensor] = {}
         for kind in UNIT_KINDS:
             widths = torch.tensor(structure.sizes.widths(kind))
             self._unit_of[kind] = torch.repeat_interleave(torch.arange(len(widths)), widths)
+        parts = (part for kind in UNIT_KINDS for part in structure.layout[kind].parts)
+        self.unit_of_part = {part: structure.sizes.unit_of(part).to(self.device) for part in parts}
         check_adapted(self.layers, structure)
         for index, layer in enumerate(self.layers):
             for kind in UNIT_KINDS:
@@ -71,7 +78,17 @@ class MaskGates:
         if linear not in self.gated:
             return torch.ones(linear.out_features, device=device)
         kind, index = self.gated[linear]
-        return self.masks[kind][index].to(device)[self._unit_of[kind].to(device)]
+        mask_LU = self._copy_once(("mask", kind), self.masks[kind], device)
+        return mask_LU[index].index_select(0, self._copy_once(("units", kind), self._unit_of[kind], device))
+
+    def _copy_once(self, purpose: object, tensor: torch.Tensor, device: torch.device | str) -> torch.Tensor:
+        """`tensor` on `device`, copied only if it is another one than last time."""
+        if tensor.device == torch.device(device):
+            return tensor
+        if purpose not in self._copies or self._copies[purpose][0] is not tensor:
+            with torch.enable_grad():
+                self._copies[purpose] = tensor, copy_to_device(tensor, device)
+        return self._copies[purpose][1]
 
     @contextmanager
     def disabled(self) -> Iterator[None]:
@@ -133,43 +150,41 @@ def apply_group_lasso(gates: MaskGates, strength: float) -> float:
     costs = {kind: torch.tensor(gates.structure.sizes.costs(kind)) for kind in UNIT_KINDS}
     weights = {kind: (mask * costs[kind].to(mask.device)).sum(1) for kind, mask in removed.items()}
     total = sum(int(counts.sum()) for counts in weights.values())
-    norms = 0.0
     if total == 0:
-        return norms
-    for index, layer in enumerate(gates.layers):
-        for kind in UNIT_KINDS:
-            mask_U = removed[kind][index]
-            if not bool(mask_U.any()):
+        return 0.0
+    norms = []
+    for kind in UNIT_KINDS:
+        removed_LU = copy_to_device(removed[kind], gates.device)
+        for index, (layer, num_weights) in enumerate(zip(gates.layers, weights[kind].tolist(), strict=True)):
+            if not num_weights:
                 continue
-            slices = [_LoraSlices(layer, part, gates.structure) for part in gates.structure.layout[kind].parts]
+            slices = [_LoraSlices(layer, part, gates) for part in gates.structure.layout[kind].parts]
             norm_U = torch.stack([lora.squared_norms() for lora in slices]).sum(0).sqrt()
-            norms += float(norm_U[mask_U.to(norm_U.device)].sum())
-            threshold = strength * float(weights[kind][index]) / total
-            scale_U = (1 - threshold / norm_U.clamp(min=1e-20)).clamp(min=0.0)
-            scale_U = torch.where(mask_U.to(scale_U.device), scale_U, 1.0)
+            norms.append(torch.where(removed_LU[index], norm_U, 0.0).sum())
+            scale_U = (1 - strength * num_weights / total / norm_U.clamp(min=1e-20)).clamp(min=0.0)
+            scale_U = torch.where(removed_LU[index], scale_U, 1.0)
             for lora in slices:
                 lora.scale(scale_U)
-    return norms
+    return float(torch.stack(norms).sum(dtype=torch.float64))
 
 
 class _LoraSlices:
     """The LoRA weights of one linear layer that belong to prunable units: rows of B, or columns of A."""
 
-    def __init__(self, layer: Any, part: LinearSlice, structure: PrunableStructure):
+    def __init__(self, layer: Any, part: LinearSlice, gates: MaskGates):
         linear = get_linear(layer, part.linear)
         self.by_row = part.side == "rows"
         self.weight: torch.Tensor = (linear.lora_B if self.by_row else linear.lora_A)[ADAPTER_NAME].weight
-        self.units = structure.sizes.units("channels" if part.per == "channel" else "groups")
-        self.unit_of = structure.sizes.unit_of(part)
+        self.units = gates.structure.sizes.units("channels" if part.per == "channel" else "groups")
+        self.unit_of = gates.unit_of_part[part]
 
     def squared_norms(self) -> torch.Tensor:
         squares = self.weight.float().pow(2).sum(1 if self.by_row else 0)
         squares = squares.full_tensor() if isinstance(squares, DTensor) else squares
-        unit_of = self.unit_of.to(squares.device)
-        return torch.zeros(self.units, device=squares.device).index_add_(0, unit_of, squares)
+        return squares.new_zeros(self.units).index_add_(0, self.unit_of, squares)
 
     def scale(self, scale_U: torch.Tensor) -> None:
-        factors = scale_U[self.unit_of.to(scale_U.device)].to(self.weight.dtype)
+        factors = scale_U.index_select(0, self.unit_of).to(self.weight.dtype)
         factors = factors[:, None] if self.by_row else factors[None]
         if isinstance(self.weight, DTensor):
             mesh = self.weight.device_mesh

@@ -24,6 +24,7 @@ from typing import Any, Protocol
 import torch
 
 from lmray.errors import DivergenceError
+from lmray.ops.transfer import copy_to_device
 from lmray.pruning.calibration import GradientFn, calibrate
 from lmray.pruning.depth import most_influential
 from lmray.pruning.gates import MaskGates
@@ -169,13 +170,16 @@ class MaskSearch(MaskScheduler):
         self, step: int, masks: Masks, gates: MaskGates, gradients_of: GradientFn
     ) -> tuple[float, dict[UnitKind, torch.Tensor]]:
         """The search loss under `masks`, and its gradients with respect to them."""
-        leaves: Masks = {kind: masks[kind].detach().clone().requires_grad_() for kind in UNIT_KINDS}
+        leaves: Masks = {
+            kind: copy_to_device(masks[kind].detach(), gates.device).requires_grad_() for kind in UNIT_KINDS
+        }
         with gates.with_masks(leaves):
             loss, grads = gradients_of([leaves[kind] for kind in UNIT_KINDS])
+        grads = [grad.cpu() for grad in grads]
         if not math.isfinite(loss) or not all(bool(grad.isfinite().all()) for grad in grads):  # on all ranks
             problem = f"loss is {loss}" if not math.isfinite(loss) else "gradient is not finite"
             raise DivergenceError(f"search step {step}", f"the search {problem}; the generator was not updated")
-        return loss, {kind: grad.cpu() for kind, grad in zip(UNIT_KINDS, grads, strict=True)}
+        return loss, dict(zip(UNIT_KINDS, grads, strict=True))
 
     def proximal_strength(self, step: int) -> float:
         ramp = math.expm1(min(1.0, step / self.args.steps)) / math.expm1(1.0)

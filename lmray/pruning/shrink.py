@@ -89,7 +89,7 @@ def _prune_state_dict(
     model: Any, structure: PrunableStructure, kept: KeptUnits, sizes: PrunedSizes
 ) -> dict[str, torch.Tensor]:
     """The state dict of `model` on the CPU, without the pruned units and padded with zeros to `sizes`."""
-    state = {name: tensor.detach().cpu() for name, tensor in model.state_dict().items()}
+    state = model.state_dict()
     names = {id(module): name for name, module in model.named_modules()}
     for index, layer in enumerate(structure.layers(model)):
         for kind in UNIT_KINDS:
@@ -98,8 +98,8 @@ def _prune_state_dict(
                 for tensor in ("weight", "bias"):
                     name = f"{names[id(get_linear(layer, part.linear))]}.{tensor}"
                     if name in state:
-                        state[name] = slicer(state[name])
-    return state
+                        state[name] = slicer(state[name]).cpu()
+    return {name: tensor.cpu() for name, tensor in state.items()}
 
 
 def _padded_size(part: LinearSlice, structure: PrunableStructure, sizes: PrunedSizes, index: int) -> int:
@@ -120,7 +120,7 @@ class _Slicer:
     def __call__(self, tensor: torch.Tensor) -> torch.Tensor:
         if self.axis == 1 and tensor.dim() == 1:  # a bias: pruning columns removes no output
             return tensor
-        sliced = tensor.index_select(self.axis, self.indices)
+        sliced = tensor.index_select(self.axis, self.indices.to(tensor.device))
         missing = self.total - len(self.indices)
         if missing:
             shape = list(sliced.shape)

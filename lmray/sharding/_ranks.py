@@ -16,8 +16,8 @@ def ensure_process_group(device: str = "cpu") -> None:
 
 
 class DistributedCollectives:
-    """The collectives of a `ParallelModel`, over the default process group. Numbers are reduced on the host, by gloo.
-    Tensors are reduced on `device`; they may come from any device, and the result is returned on that one."""
+    """The collectives of a `ParallelModel`, over the default process group. Numbers and host tensors go through gloo,
+    without waiting for a GPU."""
 
     device: torch.device
 
@@ -37,9 +37,9 @@ class DistributedCollectives:
     def _run(self, collective: Callable[[torch.Tensor], object], tensor: torch.Tensor) -> torch.Tensor:
         if dist.get_world_size() == 1:
             return tensor
-        copy = tensor.detach().to(self.device, copy=True)
+        copy = tensor.detach().clone(memory_format=torch.contiguous_format)
         collective(copy)
-        return copy.to(tensor.device)
+        return copy
 
 
 @torch.no_grad()

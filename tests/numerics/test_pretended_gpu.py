@@ -23,6 +23,7 @@ TRAINED: dict[str, dict[str, Any]] = {
     "lora": {"evaluate": ASKS, "train__eval_steps": 2, "train__load_best_model_at_end": True},
     "dora, packed": {"adapter__use_dora": True, "data__packing": True, "sharding": "ddp"},
     "adalora": {"adapter": "adalora", "train__gradient_checkpointing": True},
+    "atp": {"method": {"name": "atp", "multiple_of": 8, "freeze_after": 0.75}, "evaluate": {"tasks": ["loss"]}},
     "prefix": {"adapter": "prefix_tuning"},
     "whole": {"adapter": "full", "train__learning_rate": 1e-3, "train__optim": "adafactor", "evaluate": ASKS},
 }

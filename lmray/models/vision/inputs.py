@@ -25,6 +25,7 @@ from lmray.models.transformers_internals import ModelOutput
 from lmray.models.vision.feature_cache import FeatureCache, Features
 from lmray.models.vision.image import Image
 from lmray.models.vision.processor import ImageProcessor
+from lmray.ops.transfer import copy_to_device
 
 _ATTRIBUTE = "lmray_image_inputs"
 _TOKEN_TYPES = ("mm_token_type_ids", "token_type_ids")
@@ -118,7 +119,10 @@ class ImageInputs:
             raise DataError(f"model folder {body.config.name_or_path}", "has no image processor", hint=hint)
         HEARTBEAT.beat("vision tower")
         processed, device = self.processor.process(image), body.get_input_embeddings().weight.device
-        inputs = {name: processed[name].to(device) for name in _list_arguments(body.get_image_features) & {*processed}}
+        inputs = {
+            name: copy_to_device(processed[name], device)
+            for name in _list_arguments(body.get_image_features) & {*processed}
+        }
         output = body.get_image_features(**inputs, return_dict=True)
         pooled = output.pooler_output
         features = {_STACKED: pooled} if isinstance(pooled, torch.Tensor) else {_LISTED: torch.cat(list(pooled))}
@@ -205,18 +209,20 @@ def _make_packed_masks(body: Any, ids_BT: torch.Tensor, positions_BT: torch.Tens
 def _make_mrope_positions(
     body: Any, ids_BT: torch.Tensor, positions_BT: torch.Tensor | None, grids: Sequence[torch.Tensor]
 ) -> torch.Tensor:
-    """(4, B, T) positions in the text, then in time, height and width. They restart with every packed example."""
-    if positions_BT is None:
-        positions_BT = torch.arange(ids_BT.shape[1], device=ids_BT.device).expand_as(ids_BT)
+    """(4, B, T) positions in the text, then in time, height and width. They restart with every packed example.
+    Computed on the host, since it takes many reads for each."""
+    device = ids_BT.device
+    ids_BT = ids_BT.cpu()
+    positions_BT = torch.arange(ids_BT.shape[1]).expand_as(ids_BT) if positions_BT is None else positions_BT.cpu()
     positions_4BT, remaining = positions_BT.expand(4, *ids_BT.shape).clone(), iter(grids)
     for row, ids_T in enumerate(ids_BT):
         starts = torch.nonzero(positions_BT[row] == 0)[:, 0].tolist()
         for start, stop in zip(starts, [*starts[1:], len(ids_T)], strict=True):
             is_image_L = ids_T[start:stop] == body.config.image_token_id
             if num_images := int((is_image_L[1:] & ~is_image_L[:-1]).sum() + is_image_L[0]):
-                own = torch.cat([next(remaining) for _ in range(num_images)])
+                own = torch.cat([next(remaining) for _ in range(num_images)]).cpu()
                 positions_4BT[1:, row, start:stop] = _compute_mrope(body, ids_T[None, start:stop], own)[:, 0]
-    return positions_4BT
+    return copy_to_device(positions_4BT, device)
 
 
 def _compute_mrope(body: Any, ids_1L: torch.Tensor, grids: torch.Tensor) -> torch.Tensor:

@@ -52,6 +52,21 @@ def zero_inputs(structure: PrunableStructure) -> ColumnSums:
     return {kind: torch.zeros(sizes.layers, widths[kind], dtype=torch.float64) for kind in UNIT_KINDS}
 
 
+@contextmanager
+def accumulate_on_device(sums: ColumnSums) -> Iterator[Callable[[UnitKind, int, torch.Tensor], None]]:
+    """Yields a function that adds a layer's values to `sums`. They stay on their device until the block ends."""
+    pending: ColumnSums = {}
+
+    def add(kind: UnitKind, index: int, values_I: torch.Tensor) -> None:
+        if kind not in pending:
+            pending[kind] = torch.zeros_like(sums[kind], device=values_I.device)
+        pending[kind][index].add_(values_I)
+
+    yield add
+    for kind, values_LI in pending.items():
+        sums[kind] += values_LI.cpu()
+
+
 def hook_output_projections(
     model: Any, structure: PrunableStructure, make_hook: Callable[[UnitKind, int], Callable[..., None]]
 ) -> AbstractContextManager[None]:
@@ -83,7 +98,7 @@ def unit_scores(
             for part in structure.layout[kind].parts:
                 importance_OI = importance(get_linear(layer, part.linear), part)
                 if importance_OI is not None:
-                    sums = importance_OI.detach().double().cpu().sum(1 if part.side == "rows" else 0)
+                    sums = importance_OI.detach().double().sum(1 if part.side == "rows" else 0).cpu()
                     sums_U.index_add_(0, structure.sizes.unit_of(part), sums)
             rows.append(sums_U / costs_U)
         scores[kind] = torch.stack(rows)

@@ -18,6 +18,7 @@ from lmray.pruning.importance.base import (
     CalibrationRows,
     ColumnSums,
     Scores,
+    accumulate_on_device,
     find_output_part,
     hook_output_projections,
     zero_inputs,
@@ -48,15 +49,15 @@ def accumulate_saliency(model: Any, structure: PrunableStructure, saliency: Colu
         def hook(module: Any, inputs: tuple[torch.Tensor, ...]) -> None:
             x_BTI = inputs[0].detach()
 
-            def add(gradient_BTI: torch.Tensor) -> None:
+            def add_saliency(gradient_BTI: torch.Tensor) -> None:
                 products_BTI = x_BTI * gradient_BTI.to(torch.promote_types(gradient_BTI.dtype, torch.float32))
-                saliency[kind][index] += products_BTI.sum(1).abs().sum(0).cpu()
+                add(kind, index, products_BTI.sum(1).abs().sum(0))
 
-            inputs[0].register_hook(add)
+            inputs[0].register_hook(add_saliency)
 
         return hook
 
-    with hook_output_projections(model, structure, make_hook):
+    with accumulate_on_device(saliency) as add, hook_output_projections(model, structure, make_hook):
         yield
 
 

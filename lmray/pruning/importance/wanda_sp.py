@@ -17,6 +17,7 @@ from lmray.pruning.importance.base import (
     CalibrationRows,
     ColumnSums,
     Scores,
+    accumulate_on_device,
     find_output_part,
     gather_base_weight,
     hook_output_projections,
@@ -54,12 +55,12 @@ def accumulate_inputs(
             inputs_BTI = inputs[0].detach()
             mask_BT = token_mask() if token_mask else torch.ones(inputs_BTI.shape[:2], dtype=torch.bool)
             if mask_BT is not None:
-                inputs_NI = inputs_BTI[mask_BT.to(inputs_BTI.device)]
-                squares[kind][index] += torch.linalg.vector_norm(inputs_NI, dim=0, dtype=torch.float64).cpu().square()
+                inputs_NI = torch.where(mask_BT.to(inputs_BTI.device)[..., None], inputs_BTI, 0).flatten(0, 1)
+                add(kind, index, torch.linalg.vector_norm(inputs_NI, dim=0, dtype=torch.float64).square())
 
         return hook
 
-    with hook_output_projections(model, structure, make_hook):
+    with accumulate_on_device(squares) as add, hook_output_projections(model, structure, make_hook):
         yield
 
 

@@ -97,15 +97,16 @@ class PruningCallback(TrainerCallback):
         policy = self._collator.policy
         if leaves:
             return policy.compute_gradients(micro_batches, leaves)
-        total, real = 0.0, micro_batches.real_batches
+        losses = []
+        real = micro_batches.real_batches
         for number, batch in enumerate(micro_batches.batches, 1):
             HEARTBEAT.beat(f"calibration batch {number} of {len(micro_batches.batches)}")
             if policy.abort_check is not None:
                 policy.abort_check()
             is_real = number <= len(real)
-            total += float(policy.loss_no_grad(batch if is_real else replace(batch, lengths=()))) * is_real
+            losses.append(policy.loss_no_grad(batch if is_real else replace(batch, lengths=())).double() * is_real)
         count = policy.parallel.all_reduce_sum(sum(map(policy.objective.count, real)))
-        return policy.parallel.all_reduce_sum(total) / count, []
+        return policy.parallel.all_reduce_sum(float(sum(losses))) / count, []
 
     def on_step_abort(self, step: int) -> None:
         # Weights that freezing the masks has zeroed stay zero: the repeated step arrives at the same masks.
