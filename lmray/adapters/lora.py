@@ -189,9 +189,12 @@ class Lora(PeftAdapter):
             module = min(parameters).rpartition(".")[0]
             found = f"`{module}` has no linear layer, and `peft` cannot adapt its matrix with {conflict}"
             raise ConfigError("model.vision", found, hint=f"remove {conflict}, or set `modules_to_save: [{module}]`")
+        if any(layer.is_quantized for layer in resolver.experts):
+            found = "the routed experts are quantized, and no gradient passes through their kernels"
+            raise ConfigError("model.source", found, hint="load the model with `dequantize=True`, as jobs do")
         if self._implies_experts and not self._parameter_conflict:
             if any(not layer.weights for layer in resolver.experts):
-                found = "the routed experts are quantized, so `peft` cannot adapt them"
+                found = "the routed experts are not stacked matrices, so `peft` cannot adapt them"
                 raise ConfigError("adapter.target_parameters", found, hint="set `adapter.target_parameters=[]`")
             parameters |= {name for layer in resolver.experts for name in layer.weights}
         parameters |= resolver.match_parameters(config, self.target_parameters or ())

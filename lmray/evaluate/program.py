@@ -84,7 +84,7 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     for resolved in {model.folder: model for model in (base, *models.values())}.values():
         scaling = _rope_scaling(job, resolved, base)
         config = load_config(resolved.folder, trust_remote_code=job.model.trust_remote_code, rope_scaling=scaling)
-        check_not_prequantized(config, resolved.folder)
+        check_not_prequantized(config, resolved.folder, quantization=job.model.quantization)
         if job.data:
             check_positions(config, job.data.max_length, scaling)
             trust_remote_code = job.model.trust_remote_code

@@ -110,7 +110,7 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     trust_remote_code, scaling = job.model.trust_remote_code, job.model.rope_scaling
     meta_model = load_empty_model(model.folder, trust_remote_code=trust_remote_code, rope_scaling=scaling)
     if job.engine.needs_weights:
-        check_not_prequantized(meta_model.config, model.folder)
+        check_not_prequantized(meta_model.config, model.folder, quantization=job.model.quantization)
     if job.model.quantization:
         check_quantizable(meta_model, job.model.quantization)
     resolve_engine(job).check(meta_model, {adapter.name: adapter.folder for adapter in adapters.values()})

@@ -23,6 +23,7 @@ class ExpertLayer:
     weights: dict[str, torch.nn.Parameter]
     """The stacked matrices by name, with the experts along the first dimension. Empty if they are quantized."""
     router: str | None
+    is_quantized: bool = False
 
 
 def find_expert_layers(model: Any) -> list[ExpertLayer]:
@@ -36,10 +37,11 @@ def find_expert_layers(model: Any) -> list[ExpertLayer]:
         if any(isinstance(child, torch.nn.Linear) for child in experts.modules()):  # ordinary linear layers
             continue
         stacked = {key: weight for key, weight in experts.named_parameters(recurse=False) if weight.dim() == 3}
-        is_quantized = any(weight.element_size() < 2 for weight in stacked.values())
+        is_packed = "Mxfp4" in type(experts).__name__  # its weights are not parameters
+        is_quantized = is_packed or any(weight.element_size() < 2 for weight in stacked.values())
         weights = {} if is_quantized else {f"{name}.{key}": weight for key, weight in stacked.items()}
         router = next((f"{parent}.{key}" for key in _ROUTERS if hasattr(base.get_submodule(parent), key)), None)
-        layers.append(ExpertLayer(name, weights, router))
+        layers.append(ExpertLayer(name, weights, router, is_quantized))
     return layers
 
 

@@ -158,7 +158,7 @@ def _check_engine(
 
     model = load_empty_model(base.folder, rope_scaling=job.model.rope_scaling)
     if job.engine.needs_weights:
-        check_not_prequantized(model.config, base.folder)
+        check_not_prequantized(model.config, base.folder, quantization=job.model.quantization)
     if job.model.quantization:
         check_quantizable(model, job.model.quantization)
     engine = job.engine if draft is None else job.engine.with_draft(draft.folder)

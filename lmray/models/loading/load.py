@@ -21,7 +21,12 @@ from lmray.models.kernels.packing_support import FLASH, INSTALL_FLASH
 from lmray.models.kinds import get_model_kind
 from lmray.models.loading.hub import parse_cached_repo_id
 from lmray.models.loading.hub_models import fetch_weights
-from lmray.models.loading.quantization import check_not_prequantized, disable_cpu_repacking, make_quantization_config
+from lmray.models.loading.quantization import (
+    check_not_prequantized,
+    disable_cpu_repacking,
+    make_quantization_config,
+    request_dequantization,
+)
 from lmray.models.loading.tokenizer import has_template as has_template
 from lmray.models.loading.tokenizer import load_tokenizer as load_tokenizer
 from lmray.models.loading.tokenizer import make_load_error
@@ -50,7 +55,8 @@ def load_model(
     RoPE scaling, pre-quantized weights, or an unavailable attention implementation.
     """
     config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
-    check_not_prequantized(config, folder)
+    check_not_prequantized(config, folder, quantization=quantization)
+    request_dequantization(config)
     fetch_weights(Path(folder))
     kwargs: dict[str, Any] = {"device_map": {"": device}} if quantization or device != "cpu" else {}
     if quantization:

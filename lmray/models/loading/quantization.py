@@ -25,7 +25,7 @@ from lmray.models.quiet import quiet
 NF4_BLOCK_SIZE = 64
 """Weights that share one scale in NF4."""
 DEQUANTIZED_METHODS = ("mxfp4", "fp8")
-"""Quantization methods that `transformers` dequantizes to bfloat16 if it lacks their kernels."""
+"""Quantization methods that are dequantized on loading: their kernels have no backward pass, and come from the Hub."""
 NF4_BLOCKS_PER_SCALE = 256
 """Blocks whose scales share one second-level scale."""
 
@@ -75,17 +75,37 @@ def check_bitsandbytes(where: str = "model.quantization") -> None:
 
 
 def check_not_prequantized(
-    config: Any, folder: Path, *, where: str = "model.source", setting: str = "model.quantization"
+    config: Any,
+    folder: Path,
+    *,
+    where: str = "model.source",
+    setting: str = "model.quantization",
+    quantization: str | None = None,
 ) -> None:
-    """Raises ConfigError for pre-quantized weights that stay quantized, since the planner would misjudge their size."""
-    inner = getattr(config.get_text_config(), "quantization_config", None)
-    given = getattr(config, "quantization_config", None) or inner
-    settings = given if isinstance(given, dict) or given is None else given.to_dict()
-    if not settings or settings.get("quant_method") in DEQUANTIZED_METHODS:
+    """Raises ConfigError for pre-quantized weights that stay quantized: the planner would misjudge their size, and most
+    have no backward pass. Also for those that are dequantized, if `quantization` asks to quantize them again."""
+    settings = _get_stored_settings(config)
+    method = settings.get("quant_method", "unknown")
+    if method in DEQUANTIZED_METHODS and quantization:
+        found = f"the weights in {folder} are pre-quantized ({method}), and cannot be quantized again to {quantization}"
+        raise ConfigError(setting, found, hint=f"with `{setting}: null` they are dequantized on loading")
+    if not settings or method in DEQUANTIZED_METHODS:
         return
-    found = f"the weights in {folder} are pre-quantized ({settings.get('quant_method', 'unknown')})"
+    found = f"the weights in {folder} are pre-quantized ({method})"
     hint = f"use the original model; `{setting}: nf4` quantizes it during loading"
     raise ConfigError(where, found, hint=f"{hint}; `engine: vllm` serves it as it is")
+
+
+def request_dequantization(config: Any) -> None:
+    """Makes `from_pretrained` dequantize the weights of `config`. By itself it does so only where it lacks kernels."""
+    if (settings := _get_stored_settings(config)).get("quant_method") in DEQUANTIZED_METHODS:
+        config.quantization_config = {**settings, "dequantize": True}
+
+
+def _get_stored_settings(config: Any) -> dict[str, Any]:
+    inner = getattr(config.get_text_config(), "quantization_config", None)
+    given = getattr(config, "quantization_config", None) or inner or {}
+    return given if isinstance(given, dict) else given.to_dict()
 
 
 def check_quantizable(model: PreTrainedModel, quantization: str) -> None:

@@ -67,11 +67,12 @@ def test_settings_that_peft_lacks_for_experts_are_named(family, setting):
         Lora(target_parameters=("experts.down_proj",), **setting)
 
 
-def test_quantized_experts_are_refused(family):
+@pytest.mark.parametrize("adapter", [Lora(), Lora(target_parameters=()), Lora(target_modules=("q_proj",))])
+def test_quantized_experts_are_refused(family, adapter):
     model = load_model(family("gpt_oss"), "float32").requires_grad_(False)
     model.model.layers[0].mlp.experts.to(torch.float8_e4m3fn)
-    with pytest.raises(ConfigError, match=r"(?s)quantized.*target_parameters=\[\]"):
-        Lora().attach(model, seed=0)
+    with pytest.raises(ConfigError, match=r"(?s)quantized.*gradient.*dequantize"):
+        adapter.attach(model, seed=0)
 
 
 def test_expert_factors_of_another_shape_are_refused(family, tmp_path):
