@@ -35,9 +35,8 @@ if TYPE_CHECKING:
 
 LOSSES = "losses"
 """Result cache key of the output of `example_losses`."""
-if TYPE_CHECKING:
-    import torch
-    from transformers import PreTrainedTokenizerBase
+MAX_LOSS_BATCH_SIZE = 8
+"""The loss takes `evaluate.batch_size` sequences at once, up to this many: they are packed to the full length."""
 
 
 @dataclass(frozen=True)
@@ -73,10 +72,12 @@ class ModelEvaluator:
     threads: int
     progress: ProgressCallback
     cache: ResultCache
+    loss_batch_size: int = MAX_LOSS_BATCH_SIZE
+    """Sequences per forward pass of a loss."""
 
     def compute_losses(self, rows: Sequence[PackedSequence], key: str = LOSSES) -> list[tuple[float, int]]:
-        pad_token_id = get_pad_token_id(self.tokenizer)
-        compute = partial(example_losses, self.model, rows, batch_size=8, pad_token_id=pad_token_id, device=self.device)
+        options = {"batch_size": self.loss_batch_size, "pad_token_id": get_pad_token_id(self.tokenizer)}
+        compute = partial(example_losses, self.model, rows, **options, device=self.device)
         with _with_adapter(self.model, self.adapter):
             return [(loss, count) for loss, count in self._run_cached(key, compute, phase="loss", total=len(rows))]
 
@@ -141,6 +142,7 @@ def evaluate_model(
     adapter: str | None,
     prefix: str = "eval",
     loss: float | None = None,
+    loss_batch_size: int | None = None,
     shots: Sequence[Example] = (),
     device: str = "cpu",
     threads: int = 1,
@@ -152,7 +154,10 @@ def evaluate_model(
     `loss` is the held-out loss if already known. The loss never uses few-shot examples, from which the model could
     copy. Outputs in `cache` are not recomputed. A judge's scores are left to `lmray.evaluate.judging`.
     """
-    evaluator = ModelEvaluator(model, tokenizer, adapter, shots, device, threads, progress, cache or ResultCache())
+    size = loss_batch_size or min(args.batch_size, MAX_LOSS_BATCH_SIZE)
+    evaluator = ModelEvaluator(
+        model, tokenizer, adapter, shots, device, threads, progress, cache or ResultCache(), size
+    )
     tasks = [task.for_examples(held_out.examples) for task in args.tasks]
     scores: list[tuple[Task, tuple[ScoredExample, ...]]] = []
     for task in tasks:

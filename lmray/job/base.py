@@ -21,7 +21,8 @@ class EvaluateArgs(Config):
     """Validation examples to generate completions for, spread evenly. Empty: all. The loss always uses all."""
     max_new_tokens: Annotated[int, Field(ge=1)] = 128
     batch_size: Annotated[int, Field(ge=1)] = 16
-    """Sequences that are generated concurrently."""
+    """Sequences that are generated concurrently. `lmray evaluate` computes the loss of as many at once, up to 8; a
+    training run uses its micro-batch size."""
 
     @field_validator("tasks")
     @classmethod

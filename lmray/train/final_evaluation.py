@@ -1,9 +1,10 @@
-"""The evaluation of the trained model, and of its base model, after the last step. Runs on rank 0 only."""
+"""After the last step: saves the trained model, then evaluates it and its base model. Runs on rank 0 only."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from lmray.config import dump_for_run_key
@@ -20,6 +21,7 @@ from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.load import save_tokenizer
 from lmray.train.interrupts import layer_abort_points, throttle
 from lmray.train.model import TrainedModel, free_memory, load_base_model, must_reload_base
+from lmray.train.out_of_memory import EVALUATING, SAVING, catch_oom, describe_saved_model
 from lmray.train.trainer import Trainer
 
 
@@ -28,20 +30,48 @@ class EvaluationStoppedError(Exception):
 
 
 def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str, TargetResult]:
-    """Evaluates the `tuned` model and, if the job asks, the `base` model. For the base model the adapter is disabled;
-    if that does not restore it, it is reloaded, and freed before the trained model is loaded. A comparison needs
-    per-example losses, not just their mean, for its confidence interval."""
-    job, plan, prepared, ctx = trainer.job, trainer.plan, trainer.prepared, trainer.ctx
-    has_tasks = bool(job.evaluate.tasks)
-    if has_tasks and trainer.final_losses and trained.finalizer is None:  # it changes losses
+    """Saves the model into the run folder, so that no failure of its evaluation can lose it. Then evaluates the `tuned`
+    model and, if the job asks, the `base` model."""
+    job, ctx = trainer.job, trainer.ctx
+    # A comparison needs per-example losses, not just their mean, for its confidence interval. A finalizer changes them.
+    if job.evaluate.tasks and trainer.final_losses and trained.finalizer is None:
         _result_cache(trainer, "tuned").get_or_compute(LOSSES, lambda: trainer.final_losses)
     _check_stop(ctx)
-    if not has_tasks:
+    free_memory()
+    with catch_oom(None, activity=SAVING):
+        _write(ctx, partial(_save_model, trained, ctx.folder), action="saving the result of")
+    if not job.evaluate.tasks:
         return {}
+    try:
+        with catch_oom(None, activity=EVALUATING):
+            results = _judge(trainer, _evaluate_targets(trainer, trained))
+    except LmrayError as error:
+        error.hint = "; ".join(filter(None, [error.hint, describe_saved_model(job, ctx.folder)]))
+        raise
+    _write(ctx, partial(save_scores, ctx.folder, results["tuned"].task_scores))
+    return results
+
+
+def _save_model(trained: TrainedModel, run_folder: Path) -> None:
+    job, folder = trained.job, run_folder / trained.job.kept
+    run_folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
+    trained.save(folder)
+    save_tokenizer(trained.prepared.tokenizer, folder)
+    if job.model.rope_scaling is not None and job.kept == "adapter":  # a full model has it in its config
+        job.model.rope_scaling.save(folder)
+
+
+def _write(ctx: RunContext, write: Callable[[], object], *, action: str = "writing to") -> None:
+    ctx.retry(f"{action} {ctx.folder}", write, hint=f"once {ctx.folder} can be written, the same command resumes")
+
+
+def _evaluate_targets(trainer: Trainer, trained: TrainedModel) -> dict[str, TargetResult]:
+    """Losses are computed with the micro-batch size and the attention of training. For the base model the adapter is
+    disabled; if that does not restore it, it is reloaded once the trained model is freed."""
+    job, plan, prepared, ctx = trainer.job, trainer.plan, trainer.prepared, trainer.ctx
     held_out = EvalData(prepared.examples.eval, prepared.chosen_sequences or prepared.eval_sequences)
     if any(task.needs in ("answers", "choices") for task in job.evaluate.tasks):
-        save = partial(save_thumbnails, sample_evenly(held_out.examples, job.evaluate.max_examples), ctx.folder)
-        ctx.retry(f"writing to {ctx.folder}", save, hint=f"once {ctx.folder} can be written, the same command resumes")
+        _write(ctx, partial(save_thumbnails, sample_evenly(held_out.examples, job.evaluate.max_examples), ctx.folder))
 
     def evaluate(label: str, model: Any, adapter: str | None, **options: Any) -> TargetResult:
         def progress(activity: str, done: int, total: int) -> None:
@@ -49,8 +79,6 @@ def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str
             _check_stop(ctx)
 
         model.eval()
-        if plan.attention not in ("eager", "sdpa"):  # others do not support the KV cache slots used for generation
-            model.set_attn_implementation("sdpa")
         with layer_abort_points(find_decoder_layers(model), throttle(lambda: _check_stop(ctx))):
             return evaluate_model(
                 model,
@@ -58,6 +86,7 @@ def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str
                 held_out,
                 job.evaluate,
                 adapter=adapter,
+                loss_batch_size=trainer.micro_batch,
                 device=ctx.device,
                 threads=ctx.threads,
                 progress=progress,
@@ -65,24 +94,20 @@ def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str
                 **options,
             )
 
-    free_memory()
-    reloads_base, handle = must_reload_base(job), None if job.kept == "model" else "default"
-    model = load_base_model(job, plan, prepared, ctx.device).to(ctx.device) if reloads_base else trained.load()
+    handle = None if job.kept == "model" else "default"
+    if must_reload_base(job):
+        tuned = evaluate("tuned", trained.load(), handle)
+        trained.release(ctx.folder / job.kept)
+        base_model = load_base_model(job, plan, prepared, ctx.device).to(ctx.device)
+        return {"base": evaluate("base", base_model, None, prefix="base"), "tuned": tuned}
+    model = trained.load()
     results = {"base": evaluate("base", model, None, prefix="base")} if job.evaluate.base else {}
-    if reloads_base:
-        del model
-        free_memory()
-        model = trained.load()
-    results["tuned"] = evaluate("tuned", model, handle)
-    results = _judge(trainer, trained, results)
-    save = partial(save_scores, ctx.folder, results["tuned"].task_scores)
-    ctx.retry(f"writing to {ctx.folder}", save, hint=f"once {ctx.folder} can be written, the same command resumes")
-    return results
+    return results | {"tuned": evaluate("tuned", model, handle)}
 
 
-def _judge(trainer: Trainer, trained: TrainedModel, results: Mapping[str, TargetResult]) -> dict[str, TargetResult]:
-    """Runs the task `judge`, if the job has it. If it fails, the model is saved: another judge would be another run."""
-    job, ctx, folder = trainer.job, trainer.ctx, trainer.ctx.folder / trainer.job.kept
+def _judge(trainer: Trainer, results: Mapping[str, TargetResult]) -> dict[str, TargetResult]:
+    """Runs the task `judge`, if the job has it."""
+    job, ctx = trainer.job, trainer.ctx
 
     def progress(activity: str, done: int, total: int) -> None:
         ctx.report_progress(activity, done, total)
@@ -90,18 +115,8 @@ def _judge(trainer: Trainer, trained: TrainedModel, results: Mapping[str, Target
 
     examples = trainer.prepared.examples.eval
     place: dict[str, Any] = {"folder": ctx.folder, "storage": job.storage, "device": ctx.device, "progress": progress}
-    try:
-        with HEARTBEAT.suspend("waiting for the judge"):
-            return judge_targets(results, examples, job.evaluate, **place, prefixes={"base": "base"})
-    except LmrayError as error:
-        trained.save(folder)
-        save_tokenizer(trainer.prepared.tokenizer, folder)
-        if job.model.rope_scaling is not None and job.kept == "adapter":
-            job.model.rope_scaling.save(folder)
-        saved = f"the trained {job.kept} is in {folder}, which `lmray evaluate` takes as a target"
-        raise type(error)(
-            error.where, error.found, allowed=error.allowed, hint="; ".join(filter(None, [error.hint, saved]))
-        ) from None
+    with HEARTBEAT.suspend("waiting for the judge"):
+        return judge_targets(results, examples, job.evaluate, **place, prefixes={"base": "base"})
 
 
 def _check_stop(ctx: RunContext) -> None:

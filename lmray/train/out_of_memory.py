@@ -34,7 +34,9 @@ from lmray.train.record import MEMORY
 from lmray.units import human_bytes
 
 CPU_OOM_PATTERN = re.compile(r"you tried to allocate (\d+) bytes")
-EVALUATING, LOADING = "evaluating the trained model", "loading the model"
+LOADING = "loading the model"
+SAVING = "saving the trained model"
+EVALUATING = "evaluating the trained model"
 MEMORY_SAVING_SETTINGS: Mapping[str, Any] = {
     "train.gradient_checkpointing": True,
     "sharding": "fsdp2",
@@ -161,7 +163,13 @@ def _error(
     error.micro_batch = _halved_size(job, oom)
     if error.micro_batch is None:
         error.hint = _hint(job, plan, prepared, oom, capacity)
+    if oom["doing"] == EVALUATING:
+        error.hint = f"{describe_saved_model(job, ctx.folder)}; {error.hint}"
     return error
+
+
+def describe_saved_model(job: TrainJob, run_folder: Path) -> str:
+    return f"the trained {job.kept} is in {run_folder / job.kept}, which `lmray evaluate` takes as a target"
 
 
 def _hint(

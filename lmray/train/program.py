@@ -31,7 +31,7 @@ from lmray.job import TrainJob
 from lmray.methods.base import get_data_kind
 from lmray.metrics.events import EventLog
 from lmray.models.chat import RECORDED_FIELDS
-from lmray.models.loading.load import get_pad_token_id, save_tokenizer
+from lmray.models.loading.load import get_pad_token_id
 from lmray.models.precision import allow_tf32
 from lmray.resources.hardware import Machine, limit_onednn_cache
 from lmray.storage.files import read_json, write_atomic, write_json
@@ -45,10 +45,11 @@ from lmray.train.callbacks.pruning import PruningCallback
 from lmray.train.callbacks.tracking import TrackingCallback
 from lmray.train.callbacks.weight_averaging import WeightAveragingCallback
 from lmray.train.final_evaluation import EvaluationStoppedError, evaluate_final_model
+from lmray.train.kernel_check import check_kernels
 from lmray.train.local_round import LocalRound
 from lmray.train.micro_batches import MicroBatchCollator, SamplerBatchSource
 from lmray.train.model import TrainedModel, make_policy
-from lmray.train.out_of_memory import EVALUATING, StepOutOfMemoryError, catch_oom, choose_micro_batch_size, handle_oom
+from lmray.train.out_of_memory import StepOutOfMemoryError, catch_oom, choose_micro_batch_size, handle_oom
 from lmray.train.planning.disk import check_worker_disk
 from lmray.train.planning.identity import load_stored_plan
 from lmray.train.planning.plan import TrainPlan, make_plan
@@ -108,6 +109,7 @@ def train(
         _check_same_data(planned, prepared, ctx)
         if part is None:  # a federated round saves no final result
             check_worker_disk(job, planned, ctx)
+    planned = _check_kernels(job, planned, prepared, ctx)
     options = {"until": part.end_step if part else until, "part": part, "callbacks": callbacks}
     while True:
         micro_batch = ctx.broadcast_from_rank0(lambda: choose_micro_batch_size(job, ctx))
@@ -129,7 +131,7 @@ def _attempt(
     part: LocalRound | None,
     **options: Any,
 ) -> Result:
-    """One attempt: resumes from the last checkpoint, trains, then evaluates and saves the model."""
+    """One attempt: resumes from the last checkpoint, trains, then saves and evaluates the model."""
     with catch_oom(step=None):
         trainer = _make_trainer(job, plan, prepared, ctx, part=part, **options)
     if part is not None:
@@ -212,6 +214,21 @@ def _plan_run(
     return final_plan
 
 
+def _check_kernels(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext) -> TrainPlan:
+    """The plan that will run. If a kernel fell back, rank 0 warns and rewrites `plan.json`. Collective."""
+    checked = check_kernels(job, plan, prepared, ctx)
+
+    def record() -> None:
+        for warning in checked.warnings[len(plan.warnings) :]:
+            ctx.retry.log(f"run `{job.name}`: warning: {warning}")
+        write = partial(write_json, ctx.folder / PLAN, checked.to_json())
+        ctx.retry(f"writing {ctx.folder / PLAN}", write, hint=_resume_hint(ctx))
+
+    if checked is not plan:
+        ctx.broadcast_from_rank0(record)
+    return checked
+
+
 def _check_workers(job: TrainJob, ctx: RunContext) -> None:
     requested = job.resources.workers
     if not requested.min <= ctx.world_size <= requested.max:
@@ -247,8 +264,7 @@ def _evaluate_and_save(
     times = {"run.prepare_seconds": prepare_s, "run.train_seconds": trainer.state.seconds}
     eval_started = time.time()
     try:
-        with catch_oom(None, activity=EVALUATING):
-            evaluations = evaluate_final_model(trainer, trained)
+        evaluations = evaluate_final_model(trainer, trained)
     except EvaluationStoppedError:
         return Result("stopped", str(ctx.folder), seconds=time.time() - started)
     held_out_s = sum(event.get("eval.seconds", 0.0) for event in EventLog(ctx.folder / "events.jsonl").read())
@@ -303,17 +319,13 @@ def _save_result(
     times: dict[str, float],
     started: float,
 ) -> Result:
-    """Saves and registers the model, and writes the report and, last, `result.json`. Idempotent."""
+    """Registers the saved model, and writes the report and, last, `result.json`. Idempotent."""
     job, plan, folder = trainer.job, trainer.plan, trainer.ctx.folder
     folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
     for label, entry in evaluations.items():
         if entry.completions:
             save_completions(entry.completions, completions_path(folder, label))
     kind = job.kept
-    trained.save(folder / kind)
-    save_tokenizer(trainer.prepared.tokenizer, folder / kind)
-    if job.model.rope_scaling is not None and kind == "adapter":  # a full model has it in its config
-        job.model.rope_scaling.save(folder / kind)
     metrics: dict[str, float] = {"model.parameters": trained.num_parameters}
     metrics |= {"model.trainable_parameters": plan.model["trainable_parameters"], **_train_metrics(trainer)}
     metrics |= {name: value for entry in evaluations.values() for name, value in entry.metrics.items()}

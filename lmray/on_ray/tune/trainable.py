@@ -65,6 +65,7 @@ class _Training(tune.Trainable):
 
     def run_training(self, job: TrainJob, place: str, until: int | None, *, driver: str = "") -> Result:
         """Trains up to step `until`. `driver`: the run whose driver receives warnings."""
+        free_memory()  # trials share this process, and the last one's model has reference cycles
         if needs_ray_train(job.resources):
             return _run_ray_train(job, place, until, driver=driver)
         options: dict[str, Any] = {"machines": self.get_machines(job), "until": until}
@@ -109,8 +110,6 @@ class SweepTrial(_Training):
         train = partial(self.run_training, driver=open_run_storage(self.sweep).location)
         report = call_in_workdir(self.cwd, advance_trial, self.sweep, self._trial_id, self._reported_step, train)
         self._reported_step = report["step"]
-        if report["state"] in ("failed", "oom") and not report["replayed"]:
-            free_memory()  # the next trial reuses this process
         return report
 
 

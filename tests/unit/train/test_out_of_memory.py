@@ -15,6 +15,7 @@ from torch.distributed import DistBackendError
 
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, OutOfMemoryError
+from lmray.evaluate import evaluator
 from lmray.job import Resources
 from lmray.metrics.events import read_events
 from lmray.resources.hardware import is_out_of_memory
@@ -227,11 +228,22 @@ def test_oom_in_the_final_evaluation_is_reported_and_loses_no_step(job, tmp_path
     assert "ran out of memory while evaluating the trained model, on worker 0: 1073741824.0 GiB could not" in text
     assert "the same command evaluates" in text and "`evaluate.batch_size=8`" in text and "per_device" not in text
     assert caught.value.micro_batch is None and not (run_folder(one) / "result.json").exists()
+    weights = run_folder(one) / "adapter" / "adapter_model.safetensors"
+    saved = weights.read_bytes()
+    assert str(weights.parent) in text and (weights.parent / "tokenizer.json").is_file()
     assert [entry["step"] for entry in noted(one)["history"]] == [None] and noted(one)["micro_batch"] == 8
     result = run_here(one, tmp_path / "scratch")
     assert result.status == "succeeded" and result.details["micro_batch"] == 8 and len(curve(one)) == 6
     report = (run_folder(one) / "report.html").read_text(encoding="utf-8")
     assert "Out of memory while evaluating the trained model" in report
+    assert weights.read_bytes() == saved
+
+
+def test_the_final_evaluation_takes_the_micro_batch_of_training(job, tmp_path, monkeypatch):
+    sizes, stock = [], evaluator.example_losses
+    monkeypatch.setattr(evaluator, "example_losses", lambda *a, **k: sizes.append(k["batch_size"]) or stock(*a, **k))
+    run_here(job(evaluate={"tasks": ["loss"]}, train__per_device_train_batch_size=1), tmp_path / "scratch")
+    assert set(sizes) == {1}
 
 
 def test_oom_that_cannot_be_recorded_reports_both_errors(job, tmp_path, limit_memory, monkeypatch):

@@ -10,14 +10,17 @@ from transformers import LlamaConfig
 from lmray.context import LocalContext
 from lmray.errors import ConfigError
 from lmray.models.kernels import liger
+from lmray.models.kernels.attention import FLEX, VARLEN
 from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.resources.hardware import Machine
 from lmray.storage.store import run_folder
 from lmray.testing.flash_attention import fake_flash_attention
 from lmray.testing.jobs import curve, run_here, tiny_job
+from lmray.train import kernel_check, program
 from lmray.train import model as models
-from lmray.train import program
+from lmray.train.planning import kernels
 from lmray.train.planning.plan import make_plan
+from tests.numerics.test_prefix_sharing import make_config
 
 GIB = 2**30
 FLASH = "flash_attention_2"
@@ -27,6 +30,11 @@ HEAD = Machine("head", 2, 0, 4 * GIB)
 GPU = {"resources": {"gpus_per_worker": 1}, "model__dtype": "auto"}
 
 
+@pytest.fixture(autouse=True)
+def current_pytorch(monkeypatch):
+    monkeypatch.setattr(kernels, "has_varlen_attention", lambda: True)
+
+
 @pytest.fixture
 def job(tiny_model, tiny_data, tmp_path):
     return lambda **changes: tiny_job(tiny_model, tiny_data, tmp_path / "store", **changes)
@@ -34,17 +42,16 @@ def job(tiny_model, tiny_data, tmp_path):
 
 def test_gpu_plan_uses_the_installed_kernels(job):
     plan = make_plan(job(**GPU, data__packing=True), machines=(HEAD, FULL))
-    assert (plan.attention, plan.kernels) == (FLASH, "liger")
+    assert (plan.attention, plan.kernels) == (VARLEN, "liger")
     lines = "\n".join(plan.lines())
-    assert "attention  flash_attention_2: packed examples need no mask" in lines
+    assert "attention  varlen: packed examples need no mask" in lines
     assert "kernels    liger: Liger's kernels are installed" in lines
 
 
 def test_plan_suggests_installing_missing_kernels(job):
     plan = make_plan(job(**GPU, data__packing=True), machines=(FULL, replace(BARE, name="other")))
-    assert (plan.attention, plan.kernels) == ("sdpa", "plain")
+    assert (plan.attention, plan.kernels) == (VARLEN, "plain")
     assert "is not installed on a100" not in plan.reasons["attention"] + plan.reasons["kernels"]
-    assert "`flash-attn` is not installed on other: run `pip install flash-attn" in plan.reasons["attention"]
     assert "`liger-kernel` is not installed on other: run `pip install 'lmray[gpu]'`" in plan.reasons["kernels"]
 
 
@@ -55,11 +62,10 @@ def test_plan_suggests_installing_missing_kernels(job):
         ({"method": {"name": "pretrain"}}, FULL, "need neither a mask nor padding"),
         ({"model__dtype": "float32"}, FULL, "does not support float32"),
         ({"model__dtype": "bfloat16"}, replace(FULL, gpu_bfloat16=False), "does not run on the GPU of a100"),
-        ({"train__torch_compile": True}, FULL, "`torch_compile`"),
         ({"adapter": {"name": "prompt_tuning"}}, FULL, "virtual tokens"),
     ],
 )
-def test_flash_attention_is_chosen_only_where_it_is_exact_and_faster(job, changes, machine, reason):
+def test_varlen_is_chosen_only_where_it_is_exact_and_faster(job, changes, machine, reason):
     plan = make_plan(job(**GPU | changes), machines=(machine,))
     assert plan.attention == "sdpa" and reason in plan.reasons["attention"]
 
@@ -86,9 +92,40 @@ def test_unsupported_explicit_choice_is_rejected(job, changes, machine, refused)
         make_plan(job(**changes), machines=(machine,))
 
 
-def test_explicit_flash_attention_may_come_from_the_hub(job):
-    plan = make_plan(job(**GPU, model__attn_implementation=FLASH), machines=(BARE,))
-    assert plan.attention == FLASH and "fetches its kernels from the Hub" in plan.reasons["attention"]
+def test_explicit_flash_attention_is_never_downloaded(job):
+    asked = job(**GPU, model__attn_implementation=FLASH)
+    assert make_plan(asked, machines=(FULL,)).attention == FLASH
+    plan = make_plan(asked, machines=(BARE,))
+    assert plan.attention == VARLEN and "`flash-attn` is not installed on a100" in plan.reasons["attention"]
+
+
+@pytest.mark.parametrize(("machine", "attention"), [(FULL, FLASH), (BARE, FLEX)])
+def test_an_older_pytorch_builds_no_dense_mask_either(job, monkeypatch, machine, attention):
+    monkeypatch.setattr(kernels, "has_varlen_attention", lambda: False)
+    assert make_plan(job(**GPU, data__packing=True), machines=(machine,)).attention == attention
+
+
+@pytest.mark.parametrize(
+    ("family", "has_images", "attention"),
+    [("gpt_oss", False, FLEX), ("gemma3", False, VARLEN), ("gemma3", True, None), ("qwen3_vl", True, VARLEN)],
+)
+def test_attention_follows_the_architecture(job, family, has_images, attention):
+    support = probe_packing_support(make_config(family))
+    if not support.isolates_by_mask:
+        pytest.skip("this version of transformers cannot pack it")
+    options = {"dtype": "bfloat16", "device": "cuda", "has_images": has_images}
+    assert kernels.choose_attention(job(**GPU), support, (FULL,), **options)[0] == attention
+
+
+def test_the_plan_counts_an_evaluation_that_needs_more_than_training(job):
+    def plan_memory(**changes):
+        small = {"train__per_device_train_batch_size": 1, "train__gradient_checkpointing": True}
+        return make_plan(job(**GPU, **small, **changes), machines=(BARE,)).memory_bytes
+
+    packed_validation = plan_memory()
+    generating = plan_memory(evaluate={"tasks": ["f1"], "max_new_tokens": 700})
+    assert 0 < packed_validation["evaluation"] < generating["evaluation"]
+    assert generating["total"] == sum(size for part, size in generating.items() if part != "total")
 
 
 def test_gpu_plan_runs_and_matches_the_loss_of_stock_kernels(job, tmp_path, monkeypatch):
@@ -107,14 +144,15 @@ def test_gpu_plan_runs_and_matches_the_loss_of_stock_kernels(job, tmp_path, monk
             self.forwards = {one: forward.__get__(one) for one in base.modules() if type(one).__name__ == "LlamaMLP"}
             return {}
 
-    monkeypatch.setattr(models, "LigerKernels", FakeLiger)
+    for module in (models, kernel_check):
+        monkeypatch.setattr(module, "LigerKernels", FakeLiger)
     chosen = make_plan(
-        on_gpus.model_copy(update={"model": on_gpus.model.model_copy(update={"dtype": "bfloat16"})}), machines=(FULL,)
+        on_gpus.changed({"model.dtype": "bfloat16", "model.attn_implementation": FLASH}), machines=(FULL,)
     )
     assert (chosen.attention, chosen.kernels) == (FLASH, "liger")
     assert chosen.prefix_sharing is None and FLASH in chosen.reasons["prefix_sharing"]
     sharing = job(model__dtype="bfloat16", resources={"gpus_per_worker": 1}, train__prefix_sharing="on")
-    assert make_plan(sharing, machines=(FULL,)).attention == "sdpa"
+    assert make_plan(sharing, machines=(FULL,)).attention == VARLEN
     plan = replace(make_plan(on_gpus, machines=(FULL,)), attention=FLASH, kernels="liger", data=chosen.data)  # float32
     with fake_flash_attention() as calls:
         context = LocalContext(run_folder(on_gpus), scratch=tmp_path / "scratch")

@@ -1,0 +1,113 @@
+"""Compares a GPU-only kernel with the plain implementation, on the device that will use it.
+
+A small random model computes loss and gradients for a packed batch three times: plainly in float32, plainly in the
+run's dtype, and with the kernel. The second gives the rounding error that the third may have.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from copy import deepcopy
+from typing import Any
+
+import torch
+from transformers import AutoConfig, AutoModelForCausalLM
+
+from lmray.models.kernels.packing_support import AttentionTraits
+from lmray.models.precision import cast_weights, mixed_precision
+from lmray.models.quiet import quiet
+
+VOCAB_SIZE = 256
+WINDOW = 5
+"""So short that a window of one token more or less is far beyond rounding."""
+MARGIN = 4.0
+"""Two correct computations round independently, so one may err this many times as much as the other."""
+MAX_COMPARED_ELEMENTS = 2**22
+"""Larger weights get no gradient, to save memory; the gradients of the weights before them pass through them."""
+_TOKENS: dict[str, Any] = {"vocab_size": VOCAB_SIZE, "pad_token_id": None, "bos_token_id": 1, "eos_token_id": 2}
+
+ComputeLosses = Callable[[Any], torch.Tensor]
+"""A model's loss for each supervised token of the batch."""
+Results = dict[str, torch.Tensor]
+
+
+def make_attention_config(traits: AttentionTraits) -> Any:
+    """A sliding and a full attention layer with the heads of `traits`, in an architecture that has its other traits."""
+    sizes: dict[str, Any] = {
+        **_TOKENS,
+        "hidden_size": 8 * traits.num_heads,
+        "intermediate_size": 8 * traits.num_heads,
+        "num_hidden_layers": 2,
+        "num_attention_heads": traits.num_heads,
+        "num_key_value_heads": traits.num_kv_heads,
+        "head_dim": traits.head_dim,
+        "sliding_window": WINDOW,
+    }
+    if traits.has_sinks:  # with one expert, rounding cannot change the routing
+        return AutoConfig.for_model(
+            "gpt_oss", **sizes, num_local_experts=1, num_experts_per_tok=1, experts_implementation="eager"
+        )
+    softcap = traits.softcap and 2.0  # one that changes these small scores
+    return AutoConfig.for_model(
+        "gemma2", **sizes, query_pre_attn_scalar=2 * traits.head_dim, attn_logit_softcapping=softcap
+    )
+
+
+def make_one_layer_config(config: Any) -> Any:
+    """The model of `config` with one layer and a small vocabulary. Its widths stay: kernels are compiled for them."""
+    changes = {**_TOKENS, "num_hidden_layers": 1}
+    changes |= {
+        name: values[:1] for name in ("layer_types", "no_rope_layers") if (values := getattr(config, name, None))
+    }
+    small = deepcopy(config)
+    small.update(changes)
+    return small
+
+
+def find_mismatch(
+    config: Any,
+    compute_plain: ComputeLosses,
+    compute_fast: ComputeLosses,
+    *,
+    activate: Callable[[Any], AbstractContextManager[object]] = lambda model: nullcontext(),
+    dtype: str,
+    device: str,
+) -> str | None:
+    """What `compute_fast` gets wrong within `activate`, for a random model of `config`; None if nothing."""
+    model = _make_random_model(config, getattr(torch, dtype), device)
+    exact = _run(cast_weights(model, torch.float32), compute_plain)
+    plain = _run(cast_weights(model, getattr(torch, dtype)), compute_plain)
+    with activate(model):
+        fast = _run(model, compute_fast)
+    allowed = MARGIN * max(*_measure_errors(plain, exact).values(), 64 * torch.finfo(torch.float32).eps)
+    wrong = {name: error for name, error in _measure_errors(fast, exact).items() if not error <= allowed}
+    if not wrong:
+        return None
+    name = next(iter(wrong))
+    return f"{name} differs by {wrong[name]:.2g} of its norm, where rounding explains {allowed:.2g}"
+
+
+def _make_random_model(config: Any, dtype: torch.dtype, device: str) -> Any:
+    """Its activations are of order one, so that attention is far from uniform."""
+    with quiet(), torch.device(device):
+        model: Any = AutoModelForCausalLM.from_config(config, dtype=dtype, attn_implementation="eager")
+    for weight in model.parameters():
+        weight.requires_grad_(weight.numel() <= MAX_COMPARED_ELEMENTS)
+        if weight.dim() > 1:
+            torch.nn.init.normal_(weight, std=weight.shape[-1] ** -0.5)
+    return model.eval()
+
+
+def _run(model: Any, compute: ComputeLosses) -> Results:
+    weights = {name: weight for name, weight in model.named_parameters() if weight.requires_grad}
+    with mixed_precision(model):
+        losses_N = compute(model)
+    gradients = torch.autograd.grad(losses_N.sum(), list(weights.values()))
+    named = {f"the gradient of `{name}`": gradient for name, gradient in zip(weights, gradients, strict=True)}
+    return {"the loss": losses_N.detach(), **named}
+
+
+def _measure_errors(found: Mapping[str, torch.Tensor], exact: Mapping[str, torch.Tensor]) -> dict[str, float]:
+    errors = [(found[name].float() - value).norm() / value.norm().clamp(min=1e-20) for name, value in exact.items()]
+    return dict(zip(exact, torch.stack(errors).tolist(), strict=True))
