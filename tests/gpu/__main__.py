@@ -1,4 +1,4 @@
-"""Checks that lmray works on this machine's GPU: one command, at most ten minutes, one line per check.
+"""Checks that lmray works on this machine's GPU: one command, at most twenty minutes, one line per check.
 
     make test-gpu                        from a clone with its `.venv`
     python tests/gpu                     with any Python that has lmray's dependencies
@@ -25,25 +25,29 @@ sys.path.insert(0, str(HERE))
 from needs import missing  # noqa: E402
 from turns import Check, Outcome, in_turn  # noqa: E402
 
-TOTAL_S = 600.0
+TOTAL_S = 1200.0
 NO_GPU = 77
 """The exit code of a skipped test in automake and meson."""
 MACHINE = Check("machine", "the GPU, its driver, package versions", 90)
 CHECKS = (
     Check("lora", "LoRA on a model of 316M parameters: throughput, peak memory", 150),
+    Check("kernels", "`varlen`, FlexAttention and Liger pass their first-use checks; folded LoRA equals PEFT", 240),
     Check("packing", "packed and unpacked examples give the same loss, for each installed attention", 150),
     Check("step", "one host synchronization per step, MFU, and a profiler trace with GPU kernels", 120),
+    Check("sampling", "one host synchronization per decode step of 128 sequences, and its throughput", 90),
     Check("precision", "float16 with loss scaling, and TF32, against float32: losses and throughput", 120),
     Check("endpoint", "the native engine behind the endpoint: memorized responses, throughput", 150),
     Check("qlora", "QLoRA: LoRA on 4-bit weights (nf4)", 120),
     Check("full", "full fine-tuning", 120),
+    Check("experts", "a gpt-oss with MXFP4 weights trains on FlexAttention", 150),
+    Check("pruning", "ATP: host synchronizations of the mask search, and the pruned model", 120),
     Check("resume", "a run resumes from a CPU checkpoint", 120),
     Check("workers", "two workers match the loss of one", 150),
-    Check("trl", "the same steps as `lora` by TRL with Liger's kernels", 150),
     Check("vllm", "vLLM behind the endpoint", 240),
     Check("marked", "the test suite's own tests for GPUs", 120),
+    Check("trl", "the step time of `lora` against TRL with Liger's kernels", 150),
 )
-"""The most useful first."""
+"""The most useful first; the comparison with TRL last, as the figure to send us."""
 
 
 def main() -> int:

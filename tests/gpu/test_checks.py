@@ -72,7 +72,17 @@ def test_all_missing_packages_are_listed(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "said"), [("step", "MFU"), ("precision", "loss scale")])
+@pytest.mark.parametrize(
+    ("name", "said"),
+    [
+        ("step", "MFU"),
+        ("precision", "loss scale"),
+        ("kernels", "folded"),
+        ("sampling", "tokens/s"),
+        ("experts", "loss"),
+        ("pruning", "search"),
+    ],
+)
 def test_checks_of_the_step_pass_on_a_cpu(monkeypatch, tmp_path, name, said):
     monkeypatch.syspath_prepend(str(HERE))
     figure, numbers = import_module(f"checks.{name}").check(import_module("place").Place(name, tmp_path, "cpu", 600.0))

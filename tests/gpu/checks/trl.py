@@ -31,9 +31,10 @@ def check(place: Place) -> tuple[str, dict[str, Any]]:
     settings = {"model": str(model), "data": str(data), "device": place.device, "learning_rate": 1e-3, "steps": steps}
     settings |= {"batch_size": rows, "threads": len(os.sched_getaffinity(0)), "options": options}
     found = steps_of(place, settings, packages)
-    speed = rows * tokens_of(model, data) / statistics.median(found["seconds"][WARM_UP:])
+    step_s = statistics.median(found["seconds"][WARM_UP:])
+    speed = rows * tokens_of(model, data) / step_s
     memory = found["peak_gpu_bytes" if place.on_gpu else "peak_bytes"]
-    figure = f"TRL{' with Liger' * place.on_gpu}: {speed:,.0f} tokens/s, {gib(memory)}"
+    figure = f"TRL{' with Liger' * place.on_gpu}: {step_s * 1e3:,.0f} ms a step, {speed:,.0f} tokens/s, {gib(memory)}"
     return figure + beside(place, speed, memory), {
         "tokens_per_s": speed,
         "peak_bytes": memory,
