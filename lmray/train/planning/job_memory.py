@@ -84,6 +84,7 @@ def add_evaluation_memory(
     if not len(rows := prepared.eval_sequences):
         return parts
     largest = find_worst_batch(rows, min(len(rows), job.train.per_device_train_batch_size))
+    largest = largest if job.method.is_generative else replace(largest, supervised=training.supervised)
     has_mask = largest.packed and not training.padding_free
     batch = replace(largest, packed=has_mask, eager=training.eager, image_tokens=training.image_tokens)
     needed = 0 if job.method.rollout_config else estimate_forward_bytes(shape, batch, dtype)
