@@ -26,6 +26,10 @@ PROGRAMS := .venv/cluster
 CONDA_PACKAGES := kubernetes-server kubernetes-client etcd seaweedfs
 NEWEST_RAY := 2.61.0
 
+# Apart from the other packages, since PyTorch behaves differently once it finds Triton.
+DRY_RUN := .venv/dry-run
+TRITON := triton==3.9.0
+
 LLAMA_CPP := llama.cpp=9222=cpu*
 
 IN_TWO := --numprocesses 2 --dist loadscope --no-loadscope-reorder
@@ -49,7 +53,7 @@ GROUP := $(BIN)/python -m pytest -m "not gpu" --group=
 ON_NEWEST_RAY := PYTHONPATH=$(CURDIR)/.venv/ray-$(NEWEST_RAY) $(BIN)/python -m pytest -m "not gpu and not slow"
 TEST_GROUPS := test-unit test-distributed test-train test-resume test-jobs test-pipelines test-tune test-serve \
   test-endpoints test-api test-updates test-load test-e2e test-chaos test-nodes test-federated test-cluster \
-  test-newest-ray test-oldest
+  test-dry-run test-newest-ray test-oldest
 
 .PHONY: help venv demo test test-integration $(TEST_GROUPS) test-full test-gpu llama-cpp dashboards lint
 
@@ -127,6 +131,13 @@ test-federated: $(READY)  ## federated learning on Ray, and through Flower in it
 
 test-cluster: $(READY) $(PROGRAMS)/bin/promtool  ## against Kubernetes, an autoscaler, two hosts, S3
 	@$(GROUP)cluster $(IN_TWO)
+
+test-dry-run: $(READY) $(DRY_RUN)/liger_kernel  ## the GPU configs at full size on a fake GPU; needs a C++ compiler
+	@$(GROUP)dry-run --numprocesses 2 --dist worksteal
+
+$(DRY_RUN)/liger_kernel: | $(READY)
+	@$(BIN)/python -m pip --disable-pip-version-check install --quiet --no-deps --constraint constraints.txt \
+	  --target $(DRY_RUN) liger-kernel $(TRITON)
 
 # The submission tests change the token, so they get a process that is not connected to a local cluster with another.
 test-newest-ray: $(READY) .venv/ray-$(NEWEST_RAY)  ## the fast Ray tests on the newest Ray that is supported

@@ -42,14 +42,17 @@ class Pretended(torch.Tensor):
     @staticmethod
     def __new__(cls, real: torch.Tensor) -> Pretended:
         facts: dict[str, Any] = {"strides": real.stride(), "storage_offset": real.storage_offset()}
-        made = torch.Tensor._make_wrapper_subclass(
-            cls, real.size(), dtype=real.dtype, device=torch.device(DEVICE), **facts
-        )
+        with torch.inference_mode(False):  # or it could not be the view of an earlier tensor
+            made = torch.Tensor._make_wrapper_subclass(
+                cls, real.size(), dtype=real.dtype, device=torch.device(DEVICE), **facts
+            )
         made.held = real
         return made
 
     @classmethod
     def __torch_dispatch__(cls, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if op.overloadpacket is torch.ops.aten.to:  # in inference mode it arrives whole, with the device as an argument
+            return op.decompose(*args, **(kwargs or {}))
         return _run(op, args, kwargs or {})
 
     def tolist(self) -> Any:

@@ -20,6 +20,8 @@ KEPT = {f"artifact:{kept}" for path in CONFIGS if (kept := read_document(path).t
 """Artifacts that other configs register."""
 HUB = {
     "8b": {"Qwen/Qwen3-8B", "Qwen/Qwen3-VL-8B-Instruct"},
+    "gpus": {"Qwen/Qwen3-8B"},
+    "20b": {"openai/gpt-oss-20b"},
     "70b": {"meta-llama/Llama-3.3-70B-Instruct"},
     "vision": {"HuggingFaceTB/SmolVLM-256M-Instruct"},
 }

@@ -224,7 +224,7 @@ def test_generated_pages_are_current():
 
 def test_test_full_runs_every_group():
     planned = subprocess.run(["make", "--dry-run", "test-full"], cwd=ROOT, capture_output=True, text=True, check=True)
-    assert sorted(re.findall(r"--group=(\w+)", planned.stdout)) == sorted(GROUPS)
+    assert sorted(re.findall(r"--group=([\w-]+)", planned.stdout)) == sorted(GROUPS)
     for path, _, test in (prefix.partition("::") for prefixes in GROUPS.values() for prefix in prefixes):
         assert (ROOT / "tests" / path).exists()
         assert not test or f"def {test}" in (ROOT / "tests" / path).read_text(encoding="utf-8")

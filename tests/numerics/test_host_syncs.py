@@ -107,7 +107,7 @@ def count_generation_syncs(rank: int, folder: Path) -> dict[str, Any]:
 
     found: dict[str, Any] = {}
     for device in ("cpu", DEVICE):
-        model = Lora(init_lora_weights=False).attach(load_model(folder, "float32").requires_grad_(False), seed=0)
+        model = Lora().attach(load_model(folder, "float32").requires_grad_(False), seed=0)
         make_loss_contexts(TrainArgs(gradient_checkpointing=True), model.to(device), None)
         core = Native(max_batch_size=8, max_length=64).make_core(model.eval(), stop_token_ids=())
         for number, settings in enumerate(SAMPLING):
@@ -116,7 +116,7 @@ def count_generation_syncs(rank: int, folder: Path) -> dict[str, Any]:
         while core.has_unfinished_requests:
             SYNCS.clear()
             tokens.append({request: event.token_id for request, event in core.step()})
-            syncs.append(len(SYNCS))
+            syncs.append(list(SYNCS))
         found[device] = tokens
     SYNCS.clear()
     with mock.patch.object(torch, "mm", wraps=torch.mm) as matmul:
@@ -127,5 +127,5 @@ def count_generation_syncs(rank: int, folder: Path) -> dict[str, Any]:
 
 def test_an_engine_step_synchronizes_once_and_the_matmul_benchmark_rarely(tiny_model):
     (found,) = run_ranks(1, count_generation_syncs, tiny_model)
-    assert (found["core"], found["syncs"]) == ("paged", [1] * 4)
+    assert (found["core"], [len(step) for step in found["syncs"]]) == ("paged", [1] * 4), found["syncs"]
     assert found["tokens"][0] == found["tokens"][1]

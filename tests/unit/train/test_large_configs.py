@@ -11,7 +11,6 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from transformers import LlamaConfig, Qwen3Config, Qwen3VLConfig
 
 import lmray
 from lmray.engines._footprint import estimate_footprint
@@ -28,6 +27,7 @@ from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.preflight import check_weights, preflight
+from tests.large_models import MODELS
 from tests.unit.models.hub import standing_in
 
 pytestmark = pytest.mark.slow
@@ -35,21 +35,6 @@ pytestmark = pytest.mark.slow
 CONFIGS, GB, GIB = Path(__file__).parents[3] / "configs", 10**9, 2**30
 GPUS = {"H100": 79 * GIB, "L40S": 44 * GIB, "L4": 22 * GIB, "T4": int(14.6 * GIB)}
 """Memory as CUDA reports it, rounded down."""
-SHARED = {"num_key_value_heads": 8, "head_dim": 128, "tie_word_embeddings": False, "dtype": "bfloat16"}
-MODELS = {
-    "Qwen/Qwen3-8B": Qwen3Config(
-        hidden_size=4096, intermediate_size=12288, num_hidden_layers=36, num_attention_heads=32, vocab_size=151936,
-        max_position_embeddings=40960, **SHARED,
-    ),
-    "meta-llama/Llama-3.3-70B-Instruct": LlamaConfig(
-        hidden_size=8192, intermediate_size=28672, num_hidden_layers=80, num_attention_heads=64, vocab_size=128256,
-        max_position_embeddings=131072, **SHARED,
-    ),
-    "Qwen/Qwen3-VL-8B-Instruct": Qwen3VLConfig(
-        text_config={"hidden_size": 4096, "intermediate_size": 12288, "num_hidden_layers": 36, **SHARED},
-        vision_config={"out_hidden_size": 4096}, dtype="bfloat16",
-    ),
-}  # fmt: skip
 
 
 def publish(hub, repo: str, config, folder: Path) -> None:

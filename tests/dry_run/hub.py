@@ -1,0 +1,74 @@
+"""An offline Hub cache with the published dimensions of the configs' models, a byte tokenizer, and weights of zeros in
+sparse files."""
+
+from __future__ import annotations
+
+import hashlib
+from copy import deepcopy
+from pathlib import Path
+
+import torch
+from transformers import GptOssConfig
+
+from lmray.models.kinds import get_model_kind
+from lmray.models.loading.load import load_tokenizer
+from lmray.storage.files import write_json
+from lmray.testing.families import PROCESSORS, tiny_family_folder
+from lmray.testing.tiny import tiny_tokenizer
+from tests.dry_run.fake_gpu import write_sparse_weights
+from tests.large_models import MODELS
+
+COMMIT = "0" * 40
+TENSORS_PER_SHARD = 24
+MXFP4_BLOCK_SIZE = 32
+
+
+def publish(cache: Path, repo: str, *, num_layers: int | None = None) -> None:
+    config, root = deepcopy(MODELS[repo]), cache / f"models--{repo.replace('/', '--')}"
+    if num_layers is not None:
+        text_config = config.get_text_config()
+        text_config.num_hidden_layers = num_layers
+        if getattr(text_config, "layer_types", None):
+            text_config.layer_types = text_config.layer_types[:num_layers]
+    folder = root / "snapshots" / COMMIT
+    for directory in (folder, root / "blobs", root / "refs"):
+        directory.mkdir(parents=True)
+    (root / "refs" / "main").write_text(COMMIT)
+    _write_shards(folder, root / "blobs", _list_tensors(config))
+    tokenizer = tiny_tokenizer()
+    tokenizer.chat_template += "{% if enable_thinking %}{% endif %}"
+    if processor := PROCESSORS.get(config.model_type):
+        tokenizer = load_tokenizer(tiny_family_folder(root / "tiny", config.model_type))
+        write_json(folder / "processor_config.json", processor.settings)
+        write_json(folder / "preprocessor_config.json", processor.image_settings | {"patch_size": 16})
+        tiny = type(config).from_pretrained(root / "tiny")
+        config.update({name: value for name, value in vars(tiny).items() if name.endswith("_token_id")})
+    tokenizer.save_pretrained(folder)
+    config.save_pretrained(folder)
+
+
+def _write_shards(folder: Path, blobs: Path, tensors: dict) -> None:
+    """A blob's name counts as its digest, so nothing is hashed."""
+    names, files = list(tensors), {}
+    for start in range(0, len(names), TENSORS_PER_SHARD):
+        shard = {name: tensors[name] for name in names[start : start + TENSORS_PER_SHARD]}
+        file = f"model-{start:05d}.safetensors"
+        write_sparse_weights(blob := blobs / hashlib.sha256(file.encode()).hexdigest(), shard)
+        (folder / file).symlink_to(blob)
+        files |= dict.fromkeys(shard, file)
+    write_json(folder / "model.safetensors.index.json", {"metadata": {}, "weight_map": files})
+
+
+def _list_tensors(config) -> dict[str, tuple[torch.dtype, tuple[int, ...]]]:
+    with torch.device("meta"):
+        state = get_model_kind(config).auto_class.from_config(deepcopy(config)).state_dict()
+    tensors = {}
+    for name, tensor in state.items():
+        if isinstance(config, GptOssConfig) and name.endswith(("experts.gate_up_proj", "experts.down_proj")):
+            num_experts, num_inputs, num_outputs = tensor.shape
+            blocks = (num_experts, num_outputs, num_inputs // MXFP4_BLOCK_SIZE)
+            tensors[f"{name}_blocks"] = torch.uint8, (*blocks, MXFP4_BLOCK_SIZE // 2)
+            tensors[f"{name}_scales"] = torch.uint8, blocks
+        else:
+            tensors[name] = torch.bfloat16, tuple(tensor.shape)
+    return tensors

@@ -1,0 +1,167 @@
+"""Runs `lmray.train.program.train` under the meter. Of lmray only the engine's `step` is wrapped, to tell its counts
+from the others. The other ranks are a fake process group."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.testing._internal.distributed.fake_pg import FakeStore
+
+import lmray
+from lmray.context import LocalContext
+from lmray.engines._native.paged_core import PagedCore
+from lmray.engines._native.slot_core import SlotCore
+from lmray.methods.base import get_data_kind
+from lmray.resources.hardware import Machine
+from lmray.testing.families import make_image_bytes
+from lmray.testing.jobs import write_jsonl
+from lmray.train.callbacks.base import TrainerCallback
+from lmray.train.planning.plan import make_plan
+from lmray.train.planning.prepare import prepare_training
+from lmray.train.program import train
+from tests.dry_run.fake_gpu import DEVICE
+from tests.dry_run.hub import publish
+from tests.dry_run.meter import Counts, Meter
+from tests.dry_run.peer import run_peer
+
+LIBRARIES = ("bitsandbytes", "liger_kernel")
+NODES = [Machine(f"node-{n}", 96, 8, 10**12, 79 * 2**30, gpu_bfloat16=True, libraries=LIBRARIES) for n in range(4)]
+TEMPLATE_TOKENS = 24
+NUM_DECODE_STEPS = 3
+EOS_ID = 2
+
+
+class _StoppedError(Exception):
+    """Ends a sharded run before its checkpoint, which needs the other ranks."""
+
+
+class Phases(TrainerCallback):
+    """Counts from the end of one step to the end of the next, and everything after the last."""
+
+    def __init__(self, meter: Meter, *, last_step: int, stops: bool):
+        self.meter, self.last_step, self.stops = meter, last_step, stops
+        self.counts = {"loading": meter.begin()}
+        self.batch_tokens = 0
+
+    def switch(self, name: str) -> None:
+        self.meter.end(list(self.counts.values())[-1])
+        self.counts[name] = self.meter.begin()
+
+    def on_train_begin(self, state, control):
+        self.switch("step 1")
+
+    def on_step_end(self, state, metrics, control):
+        self.batch_tokens = metrics["train.tokens"]
+        self.switch("validation" if state.step == self.last_step else f"step {state.step + 1}")
+
+    def on_log(self, state, metrics):
+        if state.step == self.last_step:
+            if self.stops:
+                raise _StoppedError
+            self.switch("result and evaluation")
+
+
+def run_scenario(args, meter: Meter, folder: Path) -> dict[str, Any]:
+    shipped = _load_job(args, folder)
+    job = shipped.changed({key: json.loads(value) for key, _, value in (one.partition("=") for one in args.overrides)})
+    publish(Path(os.environ["HF_HUB_CACHE"]), job.model.source, num_layers=args.layers)
+    prepared = prepare_training(job)
+    plan = make_plan(job, prepared, machines=NODES)
+    if args.peer:
+        with meter:
+            return {"phases": {"peer": _describe(run_peer(job, prepared, meter))}}
+    world_size = job.resources.workers.max
+    dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=world_size)
+    dist.all_gather_object = lambda found, own: None  # the caller has filled it with its own
+    ctx = LocalContext(folder / "run", scratch=folder / "scratch", device=DEVICE, has_report=False)
+    ctx.world_size = world_size
+    decodes = _observe_engine(meter)
+    phases = Phases(meter, last_step=plan.steps, stops=plan.sharding["name"] == "fsdp2")
+    with meter, suppress(_StoppedError):
+        assert train(job, ctx, plan=plan, prepared=prepared, callbacks=[phases]).status == "succeeded"
+    ran = json.loads((ctx.folder / "plan.json").read_text())
+    return {
+        "plan": {name: ran[name] for name in ("attention", "kernels", "sharding", "memory_bytes", "warnings")},
+        "shipped_bytes": make_plan(shipped, machines=NODES).memory_bytes["total"],
+        "shares_prefixes": plan.prefix_sharing is not None,
+        "decodes": decodes,
+        "phases": {name: _describe(counts) for name, counts in phases.counts.items()},
+    }
+
+
+def _describe(counts: Counts) -> dict[str, Any]:
+    facts = vars(counts) | {"num_launches": counts.launches.total(), "num_syncs": counts.syncs.total()}
+    return facts | {"launches": dict(counts.launches.most_common(12)), "quadratic": sorted(counts.quadratic)}
+
+
+def _observe_engine(meter: Meter) -> list[dict[str, Any]]:
+    """The counts of every step that only decodes. Completions are random bytes, and end after a few tokens."""
+    decodes: list[dict[str, Any]] = []
+    generator = torch.Generator().manual_seed(0)
+    num_decoded = 0
+
+    def invent(table: torch.Tensor, caller: str) -> None:
+        if caller == "sampling.py:sample_batch":
+            table[:, 1] = torch.randint(60, 100, (len(table),), generator=generator)
+            table[:, 2:] = -1.0
+            if num_decoded >= NUM_DECODE_STEPS:
+                table[:, 1] = EOS_ID
+
+    def observe(stock):
+        def step(core):
+            nonlocal num_decoded
+            before = core.stats()
+            has_free_rows = before["waiting"] and before["running"] < core.capabilities.max_batch_size
+            only_decodes = not has_free_rows and not _is_prefilling(core)
+            num_decoded = num_decoded + 1 if only_decodes else 0
+            counts = meter.begin()
+            outputs = stock(core)
+            meter.end(counts)
+            if only_decodes:
+                decodes.append({"core": before["forward"], "num_sequences": len(outputs), **_describe(counts)})
+            return outputs
+
+        return step
+
+    meter.invent = invent
+    for core in (PagedCore, SlotCore):
+        core.step = observe(core.step)
+    return decodes
+
+
+def _is_prefilling(core) -> bool:
+    return isinstance(core, PagedCore) and any(not sequence.num_generated for sequence in core.scheduler.running)
+
+
+def _load_job(args, folder: Path):
+    """The training job of the config, which may be a sweep or a federation, on rows of its own."""
+    outer = lmray.load(args.config)
+    job = getattr(outer, "job", outer)
+    rows = _write_rows(folder, job, *args.lengths)
+    changes = {"storage": str(folder / "store"), "output": None, "report_to": [], "train.max_steps": 2}
+    changes |= {"data.train": [{"source": str(rows)}], "data.eval.split": 0.05, "data.eval.by": None}
+    changes |= {"resources.gpus_per_worker": 1}
+    return job.changed(changes)
+
+
+def _write_rows(folder: Path, job, low: int, high: int) -> Path:
+    """Rows of `low` to `high` tokens, of which 40 % are the completion. Enough for two steps."""
+    rng, rows = random.Random(0), []
+    per_step = job.train.per_device_train_batch_size * job.train.gradient_accumulation_steps * job.resources.workers.max
+    per_row = job.data.max_length // low if job.data.packing else 1
+    for number in range(max(160, min(2 * per_step * per_row, 800))):
+        length = rng.randint(low, high) - TEMPLATE_TOKENS
+        prompt, good, bad = ("".join(rng.choices("abcdefgh", k=int(length * part))) for part in (0.6, 0.4, 0.4))
+        row = {"chosen": good, "rejected": bad} if get_data_kind(job.method) == "pairs" else {"completion": good}
+        if job.model.vision.processor_kwargs:
+            (image := folder / f"{number}.png").write_bytes(make_image_bytes(number, (256, 256)))
+            row["images"] = [str(image)]
+        rows.append({"prompt": prompt, **row})
+    return write_jsonl(folder / "rows.jsonl", rows)

@@ -1,0 +1,25 @@
+"""The published dimensions of the models in the GPU configs."""
+
+from transformers import GptOssConfig, LlamaConfig, Qwen3Config, Qwen3VLConfig
+
+SHARED = {"num_key_value_heads": 8, "head_dim": 128, "tie_word_embeddings": False, "dtype": "bfloat16"}
+MODELS = {
+    "Qwen/Qwen3-8B": Qwen3Config(
+        hidden_size=4096, intermediate_size=12288, num_hidden_layers=36, num_attention_heads=32, vocab_size=151936,
+        max_position_embeddings=40960, **SHARED,
+    ),
+    "meta-llama/Llama-3.3-70B-Instruct": LlamaConfig(
+        hidden_size=8192, intermediate_size=28672, num_hidden_layers=80, num_attention_heads=64, vocab_size=128256,
+        max_position_embeddings=131072, **SHARED,
+    ),
+    "Qwen/Qwen3-VL-8B-Instruct": Qwen3VLConfig(
+        text_config={"hidden_size": 4096, "intermediate_size": 12288, "num_hidden_layers": 36, **SHARED},
+        vision_config={"out_hidden_size": 4096}, dtype="bfloat16",
+    ),
+    "openai/gpt-oss-20b": GptOssConfig(
+        num_hidden_layers=24, num_local_experts=32, dtype="bfloat16", quantization_config={
+            "quant_method": "mxfp4",
+            "modules_to_not_convert": ["model.layers.*.self_attn", "model.layers.*.mlp.router", "lm_head"],
+        },
+    ),
+}  # fmt: skip
