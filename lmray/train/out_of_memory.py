@@ -176,8 +176,8 @@ def _hint(
     job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, oom: Mapping[str, Any], capacity: int | None
 ) -> str:
     if oom["doing"] == EVALUATING:
-        fewer = f"`evaluate.batch_size={max(1, job.evaluate.batch_size // 2)}`"
-        return f"with more memory the same command evaluates the last checkpoint; under another `name`: {fewer}"
+        size = max(1, min(job.evaluate.batch_size, oom["micro_batch"]) // 2)
+        return f"give it `evaluate.batch_size={size}`; or, with more memory, the same command evaluates it again"
     steps = oom["step"] is not None
     fits = suggest_settings(job, plan, prepared, oom["micro_batch"], capacity, steps=steps)
     options = [f"under another `name`: {', '.join(fits)}"] if fits else []

@@ -85,6 +85,14 @@ def test_two_ranks_match_one(job, alone, adapter, strategies):
         assert not list(run_folder(both).glob(".*.tmp"))
 
 
+@pytest.mark.slow
+def test_folded_lora_matches_when_weights_stay_gathered_after_an_evaluation(job, alone):
+    changes = {"sharding": {"name": "fsdp2", "reshard_after_forward": False}, "train__gradient_checkpointing": True}
+    both = job("gathered", 2, "fsdp2", **changes, train__save_steps=100)
+    train_ranks(both)
+    assert_same(both, alone("lora")[0])
+
+
 @pytest.mark.parametrize("strategy", ["ddp", "fsdp2"])
 def test_micro_batch_size_and_uneven_rows_do_not_change_losses(job, tmp_path, strategy):
     """One row is left for the last step of the epoch: two of the three ranks have none."""

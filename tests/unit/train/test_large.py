@@ -45,7 +45,9 @@ QWEN3_8B = {
 def model(tmp_path) -> Path:
     """A model folder with everything that planning reads, which excludes the weights."""
     folder = tmp_path / "qwen3-8b"
-    tiny_tokenizer().save_pretrained(folder)
+    tokenizer = tiny_tokenizer()
+    tokenizer.chat_template += "{% if enable_thinking %}{% endif %}"
+    tokenizer.save_pretrained(folder)
     (folder / "config.json").write_text(json.dumps(QWEN3_8B), encoding="utf-8")
     save_file({"nothing": torch.zeros(1)}, folder / "model.safetensors", metadata={"format": "pt"})
     return folder
@@ -59,8 +61,7 @@ def test_job_fits_the_gpus_that_it_requests(path, model, tmp_path):
         rows = [{"topic": row["topic"], "prompt": "q", "chosen": row["completion"], "rejected": "no"} for row in rows]
     data = [{"source": str(write_jsonl(tmp_path / "rows.jsonl", rows))}]
     changed = job.changed({"model.source": str(model), "data.train": data, "data.eval.by": "topic"})
-    plain = changed.model.model_copy(update={"chat_template_kwargs": {}})  # the tests' template reads none
-    plan = make_plan(changed.model_copy(update={"model": plain}), machines=(NODE,))
+    plan = make_plan(changed, machines=(NODE,))
     assert plan.model["parameters"] > 7e9 and plan.model["trainable_parameters"] < 2e8
     assert (plan.dtype, plan.device) == ("bfloat16", "cuda") and plan.steps > 1
     assert 15 * GIB < plan.memory_bytes["total"] < 72 * GIB

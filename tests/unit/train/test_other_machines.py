@@ -84,7 +84,7 @@ def test_libraries_are_looked_up_on_the_workers(job):
 
 
 def test_worker_stores_and_follows_the_given_plan(job, tmp_path, monkeypatch):
-    one = job(resources={"gpus_per_worker": 1})
+    one = job(resources={"gpus_per_worker": 1}, model__attn_implementation="sdpa")  # `varlen` would fall back here
     plan = make_plan(one, machines=FOUR)
     made = []
     policy = program.make_policy
