@@ -19,8 +19,6 @@ class DistributedCollectives:
     """The collectives of a `ParallelModel`, over the default process group. Numbers and host tensors go through gloo,
     without waiting for a GPU."""
 
-    device: torch.device
-
     def all_reduce_sum(self, value: float) -> float:
         if dist.get_world_size() == 1:
             return value

@@ -24,8 +24,9 @@ from lmray.ops.transfer import copy_to_device
 
 NUM_CANDIDATES = 256
 """On a CPU, nucleus sampling considers this many top tokens, and sorts all only if the cutoff lies beyond."""
-MAX_GPU_LOGITS = 2**24
-"""Logits that a GPU samples from at once, which bounds the temporaries. A CPU takes one row, which fits its cache."""
+MAX_LOGITS = 2**24
+"""Logits that are sampled from at once, which bounds the temporaries. A CPU takes rows together only if they have the
+same `top_k`: otherwise one row, which fits its cache."""
 _LOGPROB_ROWS = 128
 """Prompt positions per log-softmax call."""
 
@@ -112,13 +113,15 @@ def sample_batch(logits_NV: torch.Tensor, rows: Sequence[SamplingRow]) -> list[S
 
 def _group_rows(rows: Sequence[SamplingRow], logits_NV: torch.Tensor) -> Iterator[list[int]]:
     """The indices of the rows whose token is not the argmax of their logits, in groups that are sampled alike."""
-    groups: dict[tuple[bool, bool], list[int]] = defaultdict(list)
+    vocab_size = logits_NV.shape[1]
+    groups: dict[tuple[bool, bool, int], list[int]] = defaultdict(list)
     for index, row in enumerate(rows):
         is_random = row.sampling.temperature > 0
+        host_top_k = _get_top_k(row.sampling, vocab_size) if logits_NV.is_cpu else vocab_size
         if is_random or not has_no_logit_processors(row.sampling):
-            groups[is_random, _truncates(row.sampling, logits_NV.shape[1])].append(index)
-    size = 1 if logits_NV.is_cpu else max(1, MAX_GPU_LOGITS // logits_NV.shape[1])
-    for indices in groups.values():
+            groups[is_random, _truncates(row.sampling, vocab_size), host_top_k].append(index)
+    for (*_, host_top_k), indices in groups.items():
+        size = 1 if logits_NV.is_cpu and host_top_k == vocab_size else max(1, MAX_LOGITS // vocab_size)
         yield from (indices[start : start + size] for start in range(0, len(indices), size))
 
 
@@ -212,47 +215,60 @@ def _draw_tokens(scores_NV: torch.Tensor, rows: Sequence[SamplingRow]) -> torch.
         for sampling, *_, uniform in rows
     ]
     temperature_N1, uniform_N1, *cutoffs = copy_to_device(settings, scores_NV.device, torch.float64).split(1, dim=1)
-    shifted_NV = scores_NV.double() - scores_NV.amax(dim=-1, keepdim=True)
-    probabilities_NV = shifted_NV.div_(temperature_N1).softmax(dim=-1)
     if not _truncates(rows[0].sampling, vocab_size):
-        return _invert_cdf(probabilities_NV, uniform_N1)[:, 0]
-    ids_NK = _sort_candidates(scores_NV, probabilities_NV, rows[0].sampling)
-    kept_NK = _truncate(probabilities_NV.gather(1, ids_NK), *cutoffs, vocab_size=vocab_size)
-    return ids_NK.gather(1, _invert_cdf(kept_NK, uniform_N1))[:, 0]
-
-
-def _sort_candidates(scores_NV: torch.Tensor, probabilities_NV: torch.Tensor, first: SamplingParams) -> torch.Tensor:
-    """(N, K) token ids, most likely first. A GPU sorts all of them, because it would have to wait to see if fewer do;
-    stably, so that ties do not depend on the batch."""
-    vocab_size = scores_NV.shape[1]
-    if scores_NV.is_cpu and len(scores_NV) == 1:
-        if (top_k := _get_top_k(first, vocab_size)) < vocab_size:
-            return scores_NV.topk(top_k).indices
-        ids_1K = scores_NV.topk(min(NUM_CANDIDATES, vocab_size)).indices
-        top_K = probabilities_NV.gather(1, ids_1K)[0]
-        if top_K.sum() >= first.top_p or top_K[-1] < first.min_p * top_K[0]:
-            return ids_1K
-    return scores_NV.argsort(dim=-1, descending=True, stable=True)
-
-
-def _truncate(
-    sorted_NK: torch.Tensor, top_k_N1: torch.Tensor, top_p_N1: torch.Tensor, min_p_N1: torch.Tensor, *, vocab_size: int
-) -> torch.Tensor:
-    """Zeroes the descending probabilities beyond the cutoffs. `top_p` keeps the fewest tokens that reach that fraction
-    of what `top_k` has left."""
-    sorted_NK = sorted_NK * (torch.arange(sorted_NK.shape[1], device=sorted_NK.device) < top_k_N1)
+        cumulative_NV = _softmax(scores_NV, temperature_N1).cumsum(dim=-1)
+        return _invert_cdf(cumulative_NV, cumulative_NV[:, -1:], uniform_N1)[:, 0]
+    sorted_NK, ids_NK = _sort_candidates(scores_NV, temperature_N1, rows[0].sampling)
     cumulative_NK = sorted_NK.cumsum(dim=-1)
-    mass_N1 = top_p_N1 * torch.where(top_k_N1 < vocab_size, cumulative_NK[:, -1:], 1.0)
-    is_kept_NK = (cumulative_NK - sorted_NK < mass_N1) & (sorted_NK >= min_p_N1 * sorted_NK[:, :1])
-    is_kept_NK[:, 0].fill_(True)
-    return sorted_NK * is_kept_NK
+    last_N1 = _find_last_kept(sorted_NK, cumulative_NK, *cutoffs, vocab_size=vocab_size)
+    return ids_NK.gather(1, _invert_cdf(cumulative_NK, cumulative_NK.gather(1, last_N1), uniform_N1))[:, 0]
 
 
-def _invert_cdf(weights_NK: torch.Tensor, uniform_N1: torch.Tensor) -> torch.Tensor:
-    """(N, 1) the index at which the running sum of the weights passes the fraction `uniform_N1` of their total."""
-    cumulative_NK = weights_NK.cumsum(dim=-1)
-    below_total_N1 = uniform_N1.clamp(max=1 - 2**-52) * cumulative_NK[:, -1:]
-    return torch.searchsorted(cumulative_NK, below_total_N1, right=True).clamp_(max=weights_NK.shape[1] - 1)
+def _softmax(scores_NK: torch.Tensor, temperature_N1: torch.Tensor) -> torch.Tensor:
+    shifted_NK = scores_NK.double() - scores_NK.amax(dim=-1, keepdim=True)
+    return shifted_NK.div_(temperature_N1).softmax(dim=-1)
+
+
+def _sort_candidates(
+    scores_NV: torch.Tensor, temperature_N1: torch.Tensor, first: SamplingParams
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """(N, K) probabilities and token ids, most likely first. A GPU sorts all tokens, because it would have to wait to
+    see if fewer do; stably, so that ties do not depend on the batch."""
+    vocab_size = scores_NV.shape[1]
+    if scores_NV.is_cpu and (top_k := _get_top_k(first, vocab_size)) < vocab_size:
+        top_NK, ids_NK = scores_NV.topk(top_k)
+        return _softmax(top_NK, temperature_N1), ids_NK
+    probabilities_NV = _softmax(scores_NV, temperature_N1)
+    if scores_NV.is_cpu:
+        top_1K, ids_1K = probabilities_NV.topk(min(NUM_CANDIDATES, vocab_size))
+        if top_1K.sum() >= first.top_p or top_1K[0, -1] < first.min_p * top_1K[0, 0]:
+            return top_1K, ids_1K
+    ids_NV = scores_NV.argsort(dim=-1, descending=True, stable=True)
+    return probabilities_NV.gather(1, ids_NV), ids_NV
+
+
+def _find_last_kept(
+    sorted_NK: torch.Tensor,
+    cumulative_NK: torch.Tensor,
+    top_k_N1: torch.Tensor,
+    top_p_N1: torch.Tensor,
+    min_p_N1: torch.Tensor,
+    *,
+    vocab_size: int,
+) -> torch.Tensor:
+    """(N, 1) the index of the last candidate within all cutoffs. `top_p` keeps the fewest tokens that reach that
+    fraction of what `top_k` has left."""
+    by_top_k_N1 = top_k_N1.long().clamp_(max=sorted_NK.shape[1]) - 1
+    mass_N1 = top_p_N1 * torch.where(top_k_N1 < vocab_size, cumulative_NK.gather(1, by_top_k_N1), 1.0)
+    by_top_p_N1 = torch.searchsorted(cumulative_NK, mass_N1)
+    by_min_p_N1 = (sorted_NK >= min_p_N1 * sorted_NK[:, :1]).sum(dim=-1, keepdim=True) - 1
+    return by_top_k_N1.minimum(by_top_p_N1).minimum(by_min_p_N1).clamp_(min=0)
+
+
+def _invert_cdf(cumulative_NK: torch.Tensor, total_N1: torch.Tensor, uniform_N1: torch.Tensor) -> torch.Tensor:
+    """(N, 1) the index at which the running sum passes the fraction `uniform_N1` of `total_N1`."""
+    below_total_N1 = uniform_N1.clamp(max=1 - 2**-52) * total_N1
+    return torch.searchsorted(cumulative_NK, below_total_N1, right=True).clamp_(max=cumulative_NK.shape[1] - 1)
 
 
 def compute_logprob(logits_V: torch.Tensor, token_id: int, num_top: int) -> TokenLogprob:

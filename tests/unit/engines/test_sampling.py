@@ -253,6 +253,7 @@ def test_a_row_gets_the_same_token_in_any_batch(monkeypatch):
     logits_NV[4, 9] = torch.nan
     alone = [sample_batch(logits_NV[index, None], [row])[0] for index, row in enumerate(rows)]
     assert alone[4] is None and len({sampled[0] for sampled in alone if sampled}) > 30
+    assert sample_batch(logits_NV, rows) == alone
     monkeypatch.setattr(torch.Tensor, "is_cpu", False)
     assert sample_batch(logits_NV, rows) == alone
     assert sample_batch(logits_NV.flip(0), rows[::-1]) == alone[::-1]
