@@ -17,6 +17,7 @@ import torch
 
 from lmray.data.batching.batch import Batch
 from lmray.heartbeat import HEARTBEAT
+from lmray.ops.transfer import copy_to_device
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.micro_batches import BatchSource, MicroBatchCollator
 
@@ -68,7 +69,7 @@ class ReferenceCache(TrainerCallback):
         del self._collator
 
     def _to_device(self, indices: Sequence[int]) -> torch.Tensor:
-        return torch.tensor(indices).to(self._logprobs_M2.device, non_blocking=True)
+        return copy_to_device(indices, self._logprobs_M2.device)
 
 
 def _hash_batch(batch: Batch) -> Hashable:

@@ -22,6 +22,7 @@ from lmray.models.loading.load import is_classifier, make_load_error
 from lmray.models.precision import resolve_dtype
 from lmray.models.quiet import quiet
 from lmray.models.tensors import copy_buffers
+from lmray.ops.transfer import copy_to_device
 
 HEAD = "lm_head"
 """Attribute name of a causal LM's output head."""
@@ -78,7 +79,7 @@ def _find_last_tokens(ids_BT: torch.Tensor, lengths: Sequence[Sequence[int]], pa
     """(E,) the index in the flattened batch of each text's last token that is not `pad_id`, or else of its first."""
     rows = (accumulate(row_lengths, initial=row * ids_BT.shape[1]) for row, row_lengths in enumerate(lengths))
     spans_E2 = torch.tensor([span for bounds in rows for span in pairwise(bounds)])
-    starts_E, stops_E = spans_E2.to(ids_BT.device, non_blocking=True).unbind(dim=1)
+    starts_E, stops_E = copy_to_device(spans_E2, ids_BT.device).unbind(dim=1)
     indices = torch.arange(ids_BT.numel(), device=ids_BT.device) * (ids_BT.flatten() != pad_id)
     return indices.cummax(dim=0).values.index_select(0, stops_E - 1).maximum(starts_E)
 

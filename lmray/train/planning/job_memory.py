@@ -79,9 +79,10 @@ def add_evaluation_memory(
     training: PlannedBatch,
     dtype: str,
 ) -> dict[str, int]:
-    """A GPU's `parts`, with the excess of evaluation over training if it has one. Validation rows are packed even if
+    """`parts`, on a GPU with the excess of evaluation over training if it has one. Validation rows are packed even if
     the training rows are not; the tasks run on the unsharded model, once the optimizer is freed."""
-    if not len(rows := prepared.eval_sequences):
+    rows = prepared.eval_sequences
+    if not job.resources.gpus_per_worker or not len(rows):
         return parts
     largest = find_worst_batch(rows, min(len(rows), job.train.per_device_train_batch_size))
     largest = largest if job.method.is_generative else replace(largest, supervised=training.supervised)

@@ -314,9 +314,7 @@ def _build_plan(
         rows_per_step=rows_per_step,
         samples=samples,
         steps=steps,
-        memory_bytes=add_evaluation_memory(memory, job, prepared, shape, micro_batch, dtype)
-        if device == "cuda"
-        else memory,
+        memory_bytes=add_evaluation_memory(memory, job, prepared, shape, micro_batch, dtype),
         row_bytes=estimate_sequence_bytes(shape, micro_batch, dtype, device=device),
         flops=add_tower_flops(flops, prepared, shape, rows_per_step=rows_per_step, steps=steps),
         warnings=(*find_precision_warnings(job, machines, dtype=dtype, reason=dtype_reason), *warnings),
