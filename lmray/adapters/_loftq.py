@@ -16,7 +16,7 @@ import torch
 
 from lmray.adapters._peft import ADAPTER_NAME
 from lmray.errors import ConfigError
-from lmray.models.loading.sharded_load import open_weights
+from lmray.models.loading.stored_weights import open_weights
 from lmray.models.peft_internals import LoraLayer, dequantize_bnb_weight
 
 

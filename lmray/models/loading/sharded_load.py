@@ -1,69 +1,49 @@
 """Sharded loading: builds a model on the meta device, then reads only this rank's rows of each tensor onto its device.
 
-Buffers are real from the start: they are not in the weight files, and the model's own code initializes them.
+Buffers are small and never sharded, so they are real from the start.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import SafetensorError, safe_open
+from safetensors import SafetensorError
 from torch.distributed.tensor import DTensor
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.utils import swap_tensors
-from transformers import GenerationConfig, WeightConverter
+from transformers import GenerationConfig
 
-from lmray.models.loading.hub_models import fetch_weights, list_shards, read_headers
+from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.load import load_config, make_load_error, make_model
+from lmray.models.loading.quantization import check_not_prequantized
+from lmray.models.loading.stored_weights import StoredWeights
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
-from lmray.models.transformers_internals import get_model_conversion_mapping
 
-WEIGHTS = "model.safetensors"
-FLOATS = ("F32", "F16", "BF16")
-"""Dtypes that are cast to the model's; any other means a quantized model."""
+HEADER_ERRORS = (SafetensorError, OSError, ValueError, KeyError)
 
 
 def find_full_load_reason(model: Any, folder: Path) -> str | None:
-    """The reason the weights of `model`, on the meta device, cannot be read tensor by tensor from `folder`, or None.
-    `transformers` may fuse, split, rename, skip or upcast tensors while loading."""
+    """The reason the weights of `model`, on the meta device, cannot be read one by one from `folder`, or None."""
     try:
-        headers = read_headers(folder, _list_files(folder))
-        stored = {name: header for tensors in headers.values() for name, header in tensors.items()}
-    except (SafetensorError, OSError, ValueError, KeyError) as error:
+        return _find_mismatch(model, StoredWeights(model, folder))
+    except HEADER_ERRORS as error:
         return f"its weight headers cannot be read: {error}".splitlines()[0]
-    if any(isinstance(conversion, WeightConverter) for conversion in get_model_conversion_mapping(model)):
-        return "`transformers` converts its weights while loading"
-    if model._get_dtype_plan(model.dtype):
-        return "some of its weights stay in float32"
-    if persistent := set(model.state_dict()) - {name for name, _ in model.named_parameters(remove_duplicate=False)}:
-        return f"`{min(persistent)}` is a persistent buffer"
-    tied, named = _get_tied_weights(model), dict(model.named_parameters(remove_duplicate=False))
-    for name, weight in named.items():
-        if name in tied:
-            if name in stored:
-                return f"`{name}` is in its files and tied to `{tied[name]}`"
-        elif name not in stored:
-            return f"`{name}` is not in its files under this name"
-        elif stored[name].shape != tuple(weight.shape) or stored[name].dtype not in FLOATS:
-            return f"`{name}` has another shape or dtype in its files"
+
+
+def _find_mismatch(model: Any, stored: StoredWeights) -> str | None:
+    tied = _get_tied_weights(model)
+    for name in model.state_dict():
+        if name in tied and name in stored:
+            return f"`{name}` is in its files and tied to `{tied[name]}`"
+        if name not in tied and (mismatch := stored.find_mismatch(name)):
+            return mismatch
     return None
-
-
-def open_weights(folder: Path) -> dict[str, Any]:
-    """The open file of each tensor in `folder`, by name. Uses `pread`, not `mmap`: mapped pages would count as this
-    process's memory while the file is open."""
-    fetch_weights(folder)
-    opened = [safe_open(folder / name, framework="pt", backend="pread") for name in _list_files(folder)]
-    return {name: file for file in opened for name in file.keys()}  # noqa: SIM118
-
-
-def _list_files(folder: Path) -> list[str]:
-    return [WEIGHTS] if (folder / WEIGHTS).is_file() else list_shards(folder)
 
 
 class DeferredModel:
@@ -81,6 +61,8 @@ class DeferredModel:
     ):
         self.folder, self.dtype = fetch_weights(folder), getattr(torch, dtype)
         config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
+        check_not_prequantized(config, folder)
+        vars(config).pop("quantization_config", None)  # the weights are dequantized as they are read
         with quiet(), _weights_on_meta():
             self.model = make_model(
                 config, dtype, attn_implementation=attn_implementation, trust_remote_code=trust_remote_code
@@ -88,9 +70,29 @@ class DeferredModel:
         self.model.eval().requires_grad_(False)
         if (folder / "generation_config.json").is_file():
             self.model.generation_config = GenerationConfig.from_pretrained(folder, local_files_only=True)
-        if reason := find_full_load_reason(self.model, folder):
-            raise make_load_error(folder, ValueError(reason))
-        self._files, self._names = open_weights(folder), _map_tensor_names(self.model)
+        try:
+            self.stored = StoredWeights(self.model, folder)
+            if reason := _find_mismatch(self.model, self.stored):
+                raise ValueError(reason)
+            self._keep_in_float32()
+            self._load_buffers()
+        except HEADER_ERRORS as error:
+            raise make_load_error(folder, error) from None
+        self.model._weight_conversions = self.stored.conversions  # as `from_pretrained` leaves them for saving
+        self._names = _map_tensor_names(self.model)
+        self._dtypes = {name: weight.dtype for name, weight in self.model.named_parameters()}
+
+    def _keep_in_float32(self) -> None:
+        """Upcasts the weights and buffers that the architecture keeps in float32."""
+        patterns = [pattern.replace("*", ".*") for pattern in self.model._get_dtype_plan(self.dtype)]
+        for name, tensor in self.model.state_dict(keep_vars=True).items():
+            if any(re.search(pattern, name) for pattern in patterns):
+                tensor.data = tensor.data.float()
+
+    def _load_buffers(self) -> None:
+        for name, tensor in self.model.state_dict(keep_vars=True).items():
+            if not isinstance(tensor, torch.nn.Parameter):
+                tensor.copy_(self.stored.read(name))
 
     @contextmanager
     def use_placeholders(self) -> Iterator[None]:
@@ -115,10 +117,10 @@ class DeferredModel:
                 if not weight.is_meta:
                     continue
                 try:
-                    values = _read_local(self._files[name], name, weight)
+                    values = _read_local(self.stored, name, weight)
                 except (SafetensorError, OSError) as error:
                     raise make_load_error(self.folder, error) from None
-                values = values.to(self.dtype).to(device, weight.dtype)
+                values = values.to(self._dtypes[name]).to(device).to(weight.dtype)
                 swap_tensors(weight, torch.nn.Parameter(_wrap_like(values, weight), weight.requires_grad))
 
 
@@ -155,15 +157,22 @@ def _make_placeholder(weight: torch.nn.Parameter) -> torch.nn.Parameter:
     return torch.nn.Parameter(torch.zeros((), dtype=weight.dtype).expand(weight.shape), requires_grad=False)
 
 
-def _read_local(file: Any, name: str, weight: torch.Tensor) -> torch.Tensor:
-    """The full tensor, or this rank's rows of a DTensor: equal chunks, of which the last ones may be shorter."""
+def _read_local(stored: StoredWeights, name: str, weight: torch.Tensor) -> torch.Tensor:
+    """The full tensor, or this rank's rows of a DTensor."""
     if not isinstance(weight, DTensor):
-        return file.get_tensor(name)
-    mesh, length = weight.device_mesh, len(weight.to_local())
-    if not length:
+        return stored.read(name)
+    if not len(weight.to_local()):
         return torch.empty(weight.to_local().shape)
-    first = mesh.get_local_rank() * -(-len(weight) // mesh.size())
-    return file.get_slice(name)[first : first + length]
+    return stored.read(name, get_local_rows(weight))
+
+
+def get_local_rows(weight: DTensor, rank: int | None = None) -> slice:
+    """The rows of `weight` on this rank, or on `rank` of the mesh's last dimension, which shards them: equal chunks, of
+    which the last ones may be shorter or empty."""
+    mesh, last = weight.device_mesh, weight.device_mesh.ndim - 1
+    chunk = -(-len(weight) // mesh.size(last))
+    first = chunk * (mesh.get_local_rank(last) if rank is None else rank)
+    return slice(min(first, len(weight)), min(first + chunk, len(weight)))
 
 
 def _wrap_like(values: torch.Tensor, like: torch.Tensor) -> torch.Tensor:

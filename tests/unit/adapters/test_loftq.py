@@ -18,7 +18,7 @@ from lmray.errors import ConfigError
 from lmray.models.exporting.export import export
 from lmray.models.loading import quantization
 from lmray.models.loading.load import load_model
-from lmray.models.loading.sharded_load import open_weights
+from lmray.models.loading.stored_weights import open_weights
 from lmray.optim.adamw_torch import AdamwTorch
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job

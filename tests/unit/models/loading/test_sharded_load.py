@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,10 +12,16 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from lmray.errors import ArtifactError
+from lmray.models.loading import weight_files
 from lmray.models.loading.load import load_config, load_model, make_model
 from lmray.models.loading.sharded_load import DeferredModel, find_full_load_reason
+from lmray.models.loading.weight_files import ModelWriter
 from lmray.models.rope import RopeScaling
+from lmray.storage.files import folder_digests
+from lmray.testing.families import tiny_family_folder
 from lmray.testing.tiny import tiny_model_folder
+from tests.families import FAMILIES
+from tests.gpu.mxfp4 import write_mxfp4_model
 
 SMALL = {
     "hidden_size": 32,
@@ -125,31 +132,88 @@ def rewritten(folder, change):
     [
         (lambda found: found, None),
         (lambda found: {**found, "model.rotary_emb.inv_freq": torch.ones(4)}, None),
-        (lambda found: {name.removeprefix("model."): one for name, one in found.items()}, "under this name"),
+        (lambda found: {name.removeprefix("model."): one for name, one in found.items()}, None),
+        (lambda found: {name.replace("mlp", "ffn"): one for name, one in found.items()}, "under this name"),
         (lambda found: {**found, "lm_head.weight": found["model.embed_tokens.weight"].clone()}, "tied to"),
         (lambda found: {**found, "model.norm.weight": torch.ones(31)}, "another shape or dtype"),
         (lambda found: {**found, "model.norm.weight": torch.ones(32, dtype=torch.int8)}, "another shape or dtype"),
     ],
-    ids=["as it is", "more", "other names", "a tied one", "another shape", "another type"],
+    ids=["as it is", "more", "no prefix", "other names", "a tied one", "another shape", "another type"],
 )
 def test_mismatched_tensors_need_a_full_load(change, message, tmp_path):
     found = full_load_reason(rewritten(tiny_model_folder(tmp_path), change))
     assert found is None if message is None else message in found
 
 
-def test_converted_weights_need_a_full_load(tmp_path):
-    config = AutoConfig.for_model("mixtral", **SMALL, num_local_experts=2, num_experts_per_tok=1)
+@pytest.mark.integration
+@pytest.mark.parametrize("family", FAMILIES)
+def test_every_family_is_read_weight_by_weight_and_saved_as_transformers_saves_it(family, tmp_path):
+    folder = tiny_family_folder(tmp_path / "base", family)
+    deferred, whole = DeferredModel(folder, "bfloat16"), load_model(folder, "bfloat16")
+    for name, weight in whole.named_parameters():
+        rows = slice(len(weight) // 2, len(weight))
+        assert torch.equal(deferred.stored.read(name, rows).to(weight.dtype), weight[rows]), name
+    deferred.materialize(deferred.model, "cpu")
+    assert_same(deferred.model, whole)
+
+    whole.save_pretrained(tmp_path / "theirs")
+    (ours := tmp_path / "ours").mkdir()
+    state = deferred.model.state_dict()
+    ModelWriter(deferred.model, torch.bfloat16).write(ours, lambda name, _: state[name])
+    assert folder_digests(ours) == folder_digests(tmp_path / "theirs")
+
+
+def save_mixtral(folder):
+    """Twelve experts, so that `10` must not come before `2`."""
+    config = AutoConfig.for_model("mixtral", **SMALL, num_local_experts=12, num_experts_per_tok=1)
+    AutoModelForCausalLM.from_config(config).save_pretrained(folder, max_shard_size="100KB")
+    return folder
+
+
+def count_read_bytes() -> int:
+    return int(Path("/proc/thread-self/io").read_text().split()[1])
+
+
+@pytest.mark.parametrize("name", ["model.layers.1.mlp.experts.gate_up_proj", "model.embed_tokens.weight"])
+def test_only_the_requested_rows_are_read(name, tmp_path):
+    stored, whole = DeferredModel(save_mixtral(tmp_path), "float32").stored, load_model(tmp_path, "float32")
+    assert torch.equal(stored.read(name), whole.get_parameter(name))
+    stored.read(name, slice(0, 1))  # also the headers
+    before = count_read_bytes()
+    rows = stored.read(name, slice(2, 11))
+    assert count_read_bytes() - before < rows.nbytes + 2 * 4096, "but for the file's buffer"
+    assert torch.equal(rows, whole.get_parameter(name)[2:11])
+
+
+def test_a_missing_expert_needs_a_full_load(tmp_path):
+    config = AutoConfig.for_model("mixtral", **SMALL, num_local_experts=3, num_experts_per_tok=1)
     AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path)
-    assert "converts its weights" in full_load_reason(tmp_path)
-    with pytest.raises(ArtifactError, match="converts its weights"):
+    rewritten(tmp_path, lambda found: {name: one for name, one in found.items() if "experts.1.w1" not in name})
+    assert "gate_up_proj` has another shape" in full_load_reason(tmp_path)
+    with pytest.raises(ArtifactError, match="gate_up_proj"):
         DeferredModel(tmp_path, "float32")
 
 
-def test_persistent_buffers_need_a_full_load(tiny_model):
-    with torch.device("meta"):
-        model = make_model(load_config(tiny_model), "float32")
-    model.register_buffer("counts", torch.zeros(1))
-    assert find_full_load_reason(model, tiny_model) == "`counts` is a persistent buffer"
+def test_mxfp4_experts_are_dequantized_row_by_row(tmp_path):
+    values = write_mxfp4_model(tmp_path)
+    deferred = DeferredModel(tmp_path, "float32")
+    for name, expected in values.items():
+        assert torch.equal(deferred.stored.read(name, slice(1, 3)).float(), expected[1:3])
+    deferred.materialize(deferred.model, "cpu")
+    assert_same(deferred.model, load_model(tmp_path, "float32"))
+    assert "quantization_config" not in deferred.model.config.to_dict()
+
+
+def test_a_large_model_is_written_as_several_files_by_any_number_of_ranks(tmp_path, monkeypatch):
+    monkeypatch.setattr(weight_files, "MAX_FILE_BYTES", 100_000)
+    model = load_model(save_mixtral(tmp_path / "base"), "float32")
+    state, writer = model.state_dict(), ModelWriter(model, torch.float32)
+    for num_writers in (1, 3):
+        (folder := tmp_path / str(num_writers)).mkdir()
+        for rank in range(3):
+            writer.write(folder, lambda name, _: state[name], rank=rank, num_writers=num_writers)
+    assert len(writer.files) > 3 and folder_digests(tmp_path / "1") == folder_digests(tmp_path / "3")
+    assert_same(AutoModelForCausalLM.from_pretrained(tmp_path / "3"), model)
 
 
 def test_unreadable_headers_need_a_full_load(tmp_path):
