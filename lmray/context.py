@@ -66,12 +66,19 @@ class RunContext(Protocol):
         ...
 
     def commit(
-        self, step: int, checkpoint: Path, *, before: Callable[[], object] = lambda: None, **facts: str | int
+        self,
+        step: int,
+        checkpoint: Path,
+        *,
+        finish: Callable[[], object] = lambda: None,
+        before: Callable[[], object] = lambda: None,
+        **facts: str | int,
     ) -> None:
         """Seals the folder `checkpoint`, this rank's part, with `facts`, and returns once the parts of all ranks are
-        committed as one checkpoint, which `resume_from` finds even after a kill. First the metrics up to `step` are
-        flushed and `before`, which must be idempotent, runs on rank 0. Collective, one at a time; may run in a
-        background thread alongside all other calls. Raises CheckpointError on all ranks."""
+        committed as one checkpoint, which `resume_from` finds even after a kill. First `finish` completes the
+        folder; then the metrics up to `step` are flushed, and `before`, which must be idempotent, runs on rank 0.
+        Collective, one at a time; may run in a background thread alongside all other calls. Raises CheckpointError on
+        all ranks."""
         ...
 
     def sync_stop_signal(self) -> StopSignal:
@@ -87,8 +94,8 @@ class RunContext(Protocol):
         ...
 
     def resume_from(self) -> Path | None:
-        """The folder of the last committed checkpoint, or None for a new run. From a bucket, a rank may have only its
-        own files; `localize` fetches others."""
+        """The folder of the last committed checkpoint, verified, or None for a new run. From a bucket, a rank may have
+        only its own files; `localize` fetches others."""
         ...
 
     def localize(self, folder: Path) -> Path:
@@ -204,8 +211,15 @@ class LocalContext:
             self._progress.report(what, done, total)
 
     def commit(
-        self, step: int, checkpoint: Path, *, before: Callable[[], object] = lambda: None, **facts: str | int
+        self,
+        step: int,
+        checkpoint: Path,
+        *,
+        finish: Callable[[], object] = lambda: None,
+        before: Callable[[], object] = lambda: None,
+        **facts: str | int,
     ) -> None:
+        finish()
         self._seal(step, checkpoint, facts)
         self._commit(step, checkpoint, before)
 

@@ -1,12 +1,17 @@
 """The published dimensions of the models in the GPU configs."""
 
-from transformers import GptOssConfig, LlamaConfig, Qwen3Config, Qwen3VLConfig
+from transformers import GptOssConfig, LlamaConfig, Qwen3Config, Qwen3MoeConfig, Qwen3VLConfig
 
 SHARED = {"num_key_value_heads": 8, "head_dim": 128, "tie_word_embeddings": False, "dtype": "bfloat16"}
 MODELS = {
     "Qwen/Qwen3-8B": Qwen3Config(
         hidden_size=4096, intermediate_size=12288, num_hidden_layers=36, num_attention_heads=32, vocab_size=151936,
         max_position_embeddings=40960, **SHARED,
+    ),
+    "Qwen/Qwen3-30B-A3B": Qwen3MoeConfig(
+        hidden_size=2048, intermediate_size=6144, moe_intermediate_size=768, num_hidden_layers=48, num_experts=128,
+        num_experts_per_tok=8, num_attention_heads=32, vocab_size=151936, max_position_embeddings=40960,
+        **SHARED | {"num_key_value_heads": 4},
     ),
     "meta-llama/Llama-3.3-70B-Instruct": LlamaConfig(
         hidden_size=8192, intermediate_size=28672, num_hidden_layers=80, num_attention_heads=64, vocab_size=128256,

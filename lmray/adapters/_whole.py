@@ -17,8 +17,8 @@ from lmray.adapters.base import Adapter
 from lmray.errors import ArtifactError, CheckpointError, ConfigError
 from lmray.models.layers import get_language_model
 from lmray.models.loading.load import load_model
+from lmray.models.loading.weight_files import ModelWriter
 from lmray.models.precision import get_compute_dtype, upcast_to_float32
-from lmray.models.quiet import quiet
 from lmray.models.tensors import check_same_shapes
 
 
@@ -45,15 +45,9 @@ class FullModelAdapter(Adapter):
         return model
 
     def save(self, model: torch.nn.Module, folder: Path, *, state: Mapping[str, torch.Tensor] | None = None) -> None:
-        pretrained: Any = model
-        dtype = get_compute_dtype(model)
-        tied = getattr(model, "all_tied_weights_keys", {})
         tensors = {**model.state_dict(), **(state or {})}
-        tensors = {name: _cast(tensor, dtype) for name, tensor in tensors.items() if name not in tied}
-        with quiet():
-            pretrained.save_pretrained(folder, state_dict=tensors)
-            pretrained.config.dtype = dtype  # saving set it to the master weights' dtype
-            pretrained.config.save_pretrained(folder)
+        folder.mkdir(parents=True, exist_ok=True)
+        ModelWriter(model, get_compute_dtype(model)).write(folder, lambda name, _: tensors[name])
 
     def load(self, model: torch.nn.Module, folder: Path) -> None:
         try:
@@ -74,7 +68,3 @@ def find_decoder_layer_list(model: Any) -> torch.nn.ModuleList:
     if not lists:
         raise ConfigError("adapter.name", f"{type(model).__name__} does not have its {count} layers in one list")
     return lists[0]
-
-
-def _cast(tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-    return tensor.detach().to("cpu", dtype if tensor.is_floating_point() else tensor.dtype)

@@ -23,6 +23,7 @@ from lmray.audit.log import record
 from lmray.config import Name
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, did_you_mean
+from lmray.storage.file_store import FileStore
 from lmray.storage.files import build_once, folder_digests, sha256_file, sha256_json
 from lmray.storage.store import Store
 
@@ -114,9 +115,11 @@ class Artifacts:
         run_key: str = "",
         metrics: Mapping[str, float] | None = None,
         origin: Mapping[str, Any] | None = None,
+        link: bool = False,
     ) -> Artifact:
-        """Registers the files of `folder` as a version of `name`; the version's record is written last. Raises
-        ArtifactError for files that may contain code, or if a file that `kind` requires is missing."""
+        """Registers the files of `folder` as a version of `name`; the version's record is written last. With `link`, a
+        file store hard-links large files, which become read-only. Raises ArtifactError for files that may contain
+        code, or if a file that `kind` requires is missing."""
         files = folder_digests(folder)
         if kind not in KINDS:
             raise ArtifactError(f"kind `{kind}`", "unknown", allowed=", ".join(KINDS), hint=did_you_mean(kind, KINDS))
@@ -133,10 +136,12 @@ class Artifacts:
         metrics, origin = dict(metrics or {}), dict(origin or {})
         artifact = Artifact(name, version, kind, dict(base), files, parents, run_key, metrics, created, origin)
 
+        put = self.store.link if link and isinstance(self.store, FileStore) else self.store.put
+
         def write() -> None:
             for path, entry in files.items():
                 if not self._is_intact(entry["sha256"]):
-                    self.store.put(_object_key(entry["sha256"]), folder / path)
+                    put(_object_key(entry["sha256"]), folder / path)
             if self.store.compare_and_swap(record_key(name, version), None, encode_document(artifact.to_record())):
                 record(self.store, "artifact.register", artifact.ref, actor=self.actor, kind=kind)
 

@@ -188,7 +188,7 @@ def reconcile_sharding(c: Conversion, job: TrainJob) -> None:
     sharded, optim = job.sharding.sharded_state, job.train.optim
     is_adamw = optim.name in ("adamw_8bit", "paged_adamw_8bit", "paged_adamw_32bit")
     conflicts = {
-        "quantized weights": job.model.quantization and "weights" in sharded,
+        "these quantized weights": job.model.quantization and "weights" in sharded and not job.can_shard_quantized,
         f"`{job.adapter.name}`": job.adapter.needs_unsharded_weights and "optimizer" in sharded,
         f"`{optim.name}`": not (optim.elementwise or is_adamw) and "optimizer" in sharded,
     }

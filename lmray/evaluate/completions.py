@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 T = TypeVar("T")
+EngineFn = Callable[..., list[list[int]]]
+"""A function like `lmray.engines.native.generate`."""
 
 
 @dataclass(frozen=True)
@@ -102,14 +105,16 @@ def generate_completions(
     shots: Sequence[Example] = (),
     threads: int = 1,
     progress: Callable[[int], None] = lambda num_done: None,
+    engine: EngineFn | None = None,
 ) -> list[str]:
     """Greedy completions for `examples`. `shots` are few-shot examples; `adapter` is an attached adapter's handle, or
-    None for the base model; `progress` receives the number of finished completions."""
+    None for the base model; `progress` receives the number of finished completions. With an `engine`, `model` needs no
+    weights."""
     few_shot = [message for shot in shots for message in shot.messages]
     prompts = [encode_prompt(tokenizer, [*few_shot, *example.prompt], example.tools) for example in examples]
     images = [list_images([*few_shot, *example.prompt]) for example in examples]
-    with mixed_precision(model):
-        generated = generate(
+    with nullcontext() if engine else mixed_precision(model):
+        generated = (engine or generate)(
             model,
             prompts,
             images=images,

@@ -17,7 +17,7 @@ from lmray.data.chat.control_tokens import find_prompt_block
 from lmray.data.reasoning import split_reasoning
 from lmray.data.tokenization.tokenize import IGNORED, TokenizedExample, encode, encode_prompt
 from lmray.errors import DataError
-from lmray.evaluate.completions import CompletionRecord, generate_completions, sample_evenly
+from lmray.evaluate.completions import CompletionRecord, EngineFn, generate_completions, sample_evenly
 from lmray.evaluate.loss import example_losses
 from lmray.evaluate.result_cache import ResultCache
 from lmray.evaluate.retention import tokenize_retention
@@ -37,6 +37,8 @@ LOSSES = "losses"
 """Result cache key of the output of `example_losses`."""
 MAX_LOSS_BATCH_SIZE = 8
 """The loss takes `evaluate.batch_size` sequences at once, up to this many: they are packed to the full length."""
+LossesFn = Callable[..., list[tuple[float, int]]]
+"""A function like `example_losses`."""
 
 
 @dataclass(frozen=True)
@@ -74,10 +76,13 @@ class ModelEvaluator:
     cache: ResultCache
     loss_batch_size: int = MAX_LOSS_BATCH_SIZE
     """Sequences per forward pass of a loss."""
+    losses_fn: LossesFn = example_losses
+    engine: EngineFn | None = None
+    """Generates in place of the native engine on `model`."""
 
     def compute_losses(self, rows: Sequence[PackedSequence], key: str = LOSSES) -> list[tuple[float, int]]:
         options = {"batch_size": self.loss_batch_size, "pad_token_id": get_pad_token_id(self.tokenizer)}
-        compute = partial(example_losses, self.model, rows, **options, device=self.device)
+        compute = partial(self.losses_fn, self.model, rows, **options, device=self.device)
         with _with_adapter(self.model, self.adapter):
             return [(loss, count) for loss, count in self._run_cached(key, compute, phase="loss", total=len(rows))]
 
@@ -89,7 +94,8 @@ class ModelEvaluator:
     def generate(self, examples: Sequence[Example], args: EvaluateArgs) -> list[str]:
         """Greedy completions for `examples`."""
         inputs = self.model, self.tokenizer, examples, args
-        compute = partial(generate_completions, *inputs, adapter=self.adapter, shots=self.shots, threads=self.threads)
+        options: dict[str, Any] = {"shots": self.shots, "threads": self.threads, "engine": self.engine}
+        compute = partial(generate_completions, *inputs, adapter=self.adapter, **options)
         return self._run_cached("answers", compute, phase="completions", total=len(examples))
 
     def score_choices(self, task: Task, examples: Sequence[Example], *, batch_size: int) -> list[dict[str, float]]:
@@ -97,7 +103,8 @@ class ModelEvaluator:
         items = [(example, task.choices(example)) for example in examples]
         options = [choices for _, choices in items]
         key, inputs = f"choices {task.name} {sha256_json(options)[:16]}", (self.model, self.tokenizer, items)
-        compute = partial(choice_log_likelihoods, *inputs, shots=self.shots, batch_size=batch_size, device=self.device)
+        settings: dict[str, Any] = {"batch_size": batch_size, "device": self.device, "losses_fn": self.losses_fn}
+        compute = partial(choice_log_likelihoods, *inputs, shots=self.shots, **settings)
         with _with_adapter(self.model, self.adapter):
             likelihoods = self._run_cached(key, compute, phase="choices", total=sum(map(len, options)))
         return [dict(zip(choices, values, strict=True)) for choices, values in zip(options, likelihoods, strict=True)]
@@ -148,6 +155,8 @@ def evaluate_model(
     threads: int = 1,
     progress: ProgressCallback = ignore_progress,
     cache: ResultCache | None = None,
+    losses_fn: LossesFn = example_losses,
+    engine: EngineFn | None = None,
 ) -> TargetResult:
     """Run the tasks of `args`. With `adapter=None`, evaluates the base model even if an adapter is attached.
 
@@ -156,7 +165,7 @@ def evaluate_model(
     """
     size = loss_batch_size or min(args.batch_size, MAX_LOSS_BATCH_SIZE)
     evaluator = ModelEvaluator(
-        model, tokenizer, adapter, shots, device, threads, progress, cache or ResultCache(), size
+        model, tokenizer, adapter, shots, device, threads, progress, cache or ResultCache(), size, losses_fn, engine
     )
     tasks = [task.for_examples(held_out.examples) for task in args.tasks]
     scores: list[tuple[Task, tuple[ScoredExample, ...]]] = []
@@ -233,6 +242,7 @@ def choice_log_likelihoods(
     batch_size: int = 16,
     device: str = "cpu",
     progress: Callable[[int], None] = lambda num_done: None,
+    losses_fn: LossesFn = example_losses,
 ) -> list[list[float]]:
     """For each example, the summed log-likelihood in nats of each choice as the start of the completion, excluding the
     stop token. `shots` are few-shot examples; `progress` receives the number of scored choices."""
@@ -249,7 +259,7 @@ def choice_log_likelihoods(
             rows.append(TokenizedExample(np.asarray([*prompt, *ids]), np.asarray(labels), images=images))
     order = sorted(range(len(rows)), key=lambda index: -len(rows[index]))  # batch similar lengths
     ordered, pad = [(rows[index],) for index in order], get_pad_token_id(tokenizer)
-    losses = example_losses(model, ordered, batch_size=batch_size, pad_token_id=pad, device=device, progress=progress)
+    losses = losses_fn(model, ordered, batch_size=batch_size, pad_token_id=pad, device=device, progress=progress)
     likelihoods = {index: -loss for index, (loss, _) in zip(order, losses, strict=True)}
     values = iter(likelihoods[index] for index in range(len(rows)))
     return [[next(values) for _ in choices] for _, choices in items]

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import torch
 
-from lmray.data.batching.batch import Batch, PackedSequence, collate, flatten_sequences
+from lmray.data.batching.batch import Batch, PackedDataset, PackedSequence, collate, flatten_sequences
 from lmray.heartbeat import HEARTBEAT
 from lmray.models.kernels.length_buckets import make_length_bucketer
 from lmray.models.kernels.lm_loss import supervised_losses
@@ -56,35 +57,49 @@ def held_out_batches(
         yield first + len(batch_rows), batch.to(device)
 
 
+def distributed_example_losses(
+    model: torch.nn.Module,
+    rows: Sequence[PackedSequence],
+    *,
+    shard: tuple[int, int],
+    all_reduce: Callable[[torch.Tensor], torch.Tensor],
+    progress: Callable[[int], None] = lambda num_rows: None,
+    **options: Any,
+) -> list[tuple[float, int]]:
+    """`example_losses` with its `options`, on every rank. `shard` is `(rank, world_size)`: the ranks split the rows,
+    pad to the same number of forward passes, and combine their losses with `all_reduce`, a sum."""
+    rank, world_size = shard
+    local_rows = rows[rank::world_size]
+    padding = rows[: -(-len(rows) // world_size) - len(local_rows)]
+
+    def report(num_done: int) -> None:
+        progress(min(num_done * world_size, len(rows)))
+
+    losses = example_losses(model, [*local_rows, *padding], progress=report, **options)
+    if world_size == 1:
+        return losses
+    sizes_R = torch.tensor(rows.sizes if isinstance(rows, PackedDataset) else [len(row) for row in rows])
+    is_local_E = (torch.arange(len(rows)) % world_size == rank).repeat_interleave(sizes_R)
+    table_E2 = torch.zeros(len(is_local_E), 2, dtype=torch.float64)
+    table_E2[is_local_E] = torch.tensor(losses, dtype=torch.float64)[: int(is_local_E.sum())]
+    return [(loss, round(count)) for loss, count in all_reduce(table_E2).tolist()]
+
+
 def held_out_loss(
     model: torch.nn.Module,
     rows: Sequence[PackedSequence],
     *,
-    batch_size: int,
-    pad_token_id: int,
-    device: str,
     shard: tuple[int, int] = (0, 1),
-    all_reduce_sum: Callable[[float], float] = lambda value: value,
+    all_reduce: Callable[[torch.Tensor], torch.Tensor] = lambda tensor: tensor,
     progress: Callable[[int, int], None] = lambda done, total: None,
     on_losses: Callable[[list[tuple[float, int]]], None] = lambda losses: None,
+    **options: Any,
 ) -> float:
-    """Mean loss in nats over the supervised tokens of `rows`, of which there must be at least one.
-
-    `shard` is `(rank, world_size)`: ranks split the rows, pad to the same number of forward passes, and combine with
-    `all_reduce_sum`. `progress` receives this rank's finished and total rows, `on_losses` its `example_losses`.
-    """
-    rank, world_size = shard
-    local_rows = rows[rank::world_size]
-    padding = rows[: -(-len(rows) // world_size) - len(local_rows)]
-    num_rows = len(local_rows) + len(padding)
-    progress(0, num_rows)
-    losses = example_losses(
-        model,
-        [*local_rows, *padding],
-        batch_size=batch_size,
-        pad_token_id=pad_token_id,
-        device=device,
-        progress=lambda done: progress(done, num_rows),
-    )[: sum(map(len, local_rows))]
+    """Mean loss in nats over the supervised tokens of `rows`, of which there must be at least one; see
+    `distributed_example_losses`, whose result `on_losses` receives. `progress` receives the finished and total rows."""
+    progress(0, len(rows))
+    losses = distributed_example_losses(
+        model, rows, shard=shard, all_reduce=all_reduce, progress=lambda done: progress(done, len(rows)), **options
+    )
     on_losses(losses)
-    return all_reduce_sum(sum(loss for loss, _ in losses)) / all_reduce_sum(sum(count for _, count in losses))
+    return sum(loss for loss, _ in losses) / sum(count for _, count in losses)

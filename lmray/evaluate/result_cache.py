@@ -39,15 +39,15 @@ class ResultCache:
         `write` runs each write, for example with retries."""
         self._path, self._key, self._write = path, sha256_json(key), write or (lambda action: action())
         stored = _read(path) if path else {}
-        self._values: dict[str, Any] = stored["made"] if stored.get("key") == self._key else {}
+        self.values: dict[str, Any] = stored["made"] if stored.get("key") == self._key else {}
 
     def get_or_compute(self, name: str, compute: Callable[[], Any]) -> Any:
         """The cached value of `name`, or else `compute()`. It is stored as JSON, so tuples may become lists."""
-        if name not in self._values:
-            self._values[name] = compute()
+        if name not in self.values:
+            self.values[name] = compute()
             if (path := self._path) is not None:
-                self._write(lambda: write_json(path, {"key": self._key, "made": self._values}))
-        return self._values[name]
+                self._write(lambda: write_json(path, {"key": self._key, "made": self.values}))
+        return self.values[name]
 
 
 def _read(path: Path) -> dict[str, Any]:

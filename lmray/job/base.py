@@ -6,9 +6,10 @@ from typing import Annotated, Any
 
 from pydantic import Field, field_validator, model_validator
 
-from lmray.components import TASKS
-from lmray.config import Component, Config, Document, HoldsPath, Name, decode, dump, set_value
+from lmray.components import ENGINES, TASKS
+from lmray.config import Component, Config, Document, HoldsPath, Name, OmitDefaultFromRunKey, decode, dump, set_value
 from lmray.config.plugins import Plugin, allow_plugins, find_plugins, get_plugin
+from lmray.engines.base import EngineConfig
 from lmray.tasks.base import Task
 
 
@@ -23,6 +24,9 @@ class EvaluateArgs(Config):
     batch_size: Annotated[int, Field(ge=1)] = 16
     """Sequences that are generated concurrently. `lmray evaluate` computes the loss of as many at once, up to 8; a
     training run uses its micro-batch size."""
+    engine: Annotated[Annotated[EngineConfig, Component(ENGINES)] | None, OmitDefaultFromRunKey()] = None
+    """Training jobs: the engine that generates completions from the saved result. `vllm` splits a model that exceeds
+    one GPU over the GPUs of rank 0's node. Empty: the native engine, on one device."""
 
     @field_validator("tasks")
     @classmethod
@@ -37,6 +41,14 @@ class EvaluateArgs(Config):
                     f"`{task.name}` and another task report `{shared[0]}`; hint: rename the plug-in's score"
                 )
         return value
+
+    @model_validator(mode="after")
+    def _check_engine(self):
+        if self.engine is not None and not any(task.needs == "answers" for task in self.tasks):
+            raise ValueError("has an `engine`, but no task that generates completions; hint: remove it")
+        if self.engine is not None and not self.engine.loads_job_model:
+            raise ValueError(f"engine `{self.engine.name}` does not load the trained model; hint: `engine: vllm`")
+        return self
 
     @model_validator(mode="after")
     def _check_base(self):

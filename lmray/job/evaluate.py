@@ -63,6 +63,12 @@ class EvaluateJob(Job):
         return self
 
     @model_validator(mode="after")
+    def _check_engine(self):
+        if self.evaluate.engine is not None:
+            raise ValueError("`evaluate.engine` is for training jobs; hint: remove it")
+        return self
+
+    @model_validator(mode="after")
     def _check_comparison(self):
         if len(self.targets) < 2 and any(task.needs_base for task in self.evaluate.tasks):
             raise ValueError("`against: base` needs two targets; hint: add the target `base`, or `against: reference`")

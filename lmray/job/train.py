@@ -65,6 +65,9 @@ class TrainArgs(Config):
     """Gradient clipping: the maximum global L2 norm."""
     gradient_checkpointing: bool = False
     """Recompute the decoder layers' activations in the backward pass: less memory, about a third more time."""
+    activation_offloading: Annotated[bool, OmitDefaultFromRunKey()] = False
+    """With `gradient_checkpointing`, keep each layer's saved input in host memory instead of on the GPU. Not part of
+    the run key."""
     neftune_noise_alpha: Annotated[float, Field(gt=0.0)] | None = None
     """NEFTune noise on the embeddings during training; its paper uses 5 to 15. Empty: off."""
     torch_compile: bool = False
@@ -136,6 +139,16 @@ class TrainJob(Job):
         """The kind of artifact that the job produces: an adapter or a full model."""
         return "model" if self.method.prunes or not self.method.is_generative else self.adapter.artifact_kind
 
+    @property
+    def can_shard_quantized(self) -> bool:
+        """Whether the job is QLoRA in the form that its strategy, if it is `fsdp2` or `auto`, can shard."""
+        adapter = self.adapter
+        is_plain_lora = adapter.name == "lora" and not (
+            adapter.init_reads_base or adapter.init_reads_quantization_error
+        )
+        is_nf4_adapter = self.model.quantization == "nf4" and self.kept == "adapter"
+        return self.sharding.name in ("auto", "fsdp2") and is_nf4_adapter and is_plain_lora
+
     @field_validator("report_to")
     @classmethod
     def _check_unique(cls, value: tuple[Tracker, ...]):
@@ -171,6 +184,13 @@ class TrainJob(Job):
             if applies:
                 found = f"`train.weight_averaging` does not work with `{name}`: {reason}"
                 raise ValueError(f"{found}; hint: `train.weight_averaging: null`, or `{instead}`")
+        return self
+
+    @model_validator(mode="after")
+    def _check_activation_offloading(self):
+        if self.train.activation_offloading and (self.train.torch_compile or not self.train.gradient_checkpointing):
+            found = "`train.activation_offloading` moves what gradient checkpointing saves of uncompiled layers"
+            raise ValueError(f"{found}; hint: set `train.gradient_checkpointing=true train.torch_compile=false`")
         return self
 
     @model_validator(mode="after")

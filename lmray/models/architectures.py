@@ -13,6 +13,7 @@ Feature = Literal[
     "fused_kernels",
     "liger_kernels",
     "prefix_sharing",
+    "context_parallel",
     "paged_engine",
     "pruning",
     "hetero_pruning",
@@ -34,6 +35,8 @@ class Architecture:
     """Training can use Liger's GPU kernels."""
     prefix_sharing: bool = False
     """Its tokens interact only through the attention mask and `position_ids`, so training can run on a prefix tree."""
+    context_parallel: bool = False
+    """Besides, its layers get positions only as rotary embeddings, so each rank can run them on part of a sequence."""
     paged_engine: bool = False
     """The native engine runs it with a paged KV cache, instead of the `transformers` forward pass."""
     embeds_images_only: bool = False
@@ -50,7 +53,7 @@ class Architecture:
     """False if vLLM 0.35 refuses to run it in float16."""
 
 
-_DENSE: dict[str, Any] = {"liger_kernels": True, "prefix_sharing": True}
+_DENSE: dict[str, Any] = {"liger_kernels": True, "prefix_sharing": True, "context_parallel": True}
 _LLAMA_LIKE = {**_DENSE, "paged_engine": True, "pruning": True}
 _ROWS = (
     Architecture("llama", "Llama", fused_kernels=True, hetero_pruning=True, gguf="llama", **_LLAMA_LIKE),
@@ -58,7 +61,7 @@ _ROWS = (
     Architecture("qwen2", "Qwen2", fused_kernels=True, gguf="qwen2", **_LLAMA_LIKE),
     Architecture("qwen3", "Qwen3", gguf="qwen3", **_LLAMA_LIKE),
     Architecture("gemma", pruning=True, **_DENSE),
-    Architecture("gemma2", pruning=True, vllm_float16=False, **_DENSE),
+    Architecture("gemma2", pruning=True, vllm_float16=False, liger_kernels=True, prefix_sharing=True),
     Architecture("gemma3_text", pruning=True, vllm_float16=False, **_DENSE),
     Architecture("exaone4", **_DENSE),
     Architecture("granite", **_DENSE),
@@ -67,9 +70,10 @@ _ROWS = (
     Architecture("phi3", **_DENSE),
     Architecture("smollm3", **_DENSE),
     Architecture("gemma3", prefix_sharing=True, vllm_float16=False),
-    Architecture("glm4", prefix_sharing=True, vllm_float16=False),
+    Architecture("glm4", prefix_sharing=True, context_parallel=True, vllm_float16=False),
     Architecture("shieldgemma2", vllm_float16=False),
-    *(Architecture(name, prefix_sharing=True) for name in ("gemma4", "gpt2", "gpt_oss", "mixtral", "qwen3_moe")),
+    *(Architecture(name, prefix_sharing=True) for name in ("gemma4", "gpt2", "gpt_oss")),
+    *(Architecture(name, prefix_sharing=True, context_parallel=True) for name in ("mixtral", "qwen3_moe")),
     Architecture("qwen3_vl", prefix_sharing=True, causal_images=True),
     *(Architecture(name, embeds_images_only=True) for name in ("idefics3", "smolvlm", "llava", "mistral3")),
     # The result of `shape: hetero`. Its model class is lmray's own (`hetero.py`), built of Mistral's layers.
@@ -80,6 +84,7 @@ _HEADINGS: dict[Feature, str] = {
     "fused_kernels": "fused CPU kernels",
     "liger_kernels": "Liger kernels",
     "prefix_sharing": "prefix sharing",
+    "context_parallel": "context parallelism",
     "paged_engine": "paged KV cache (native engine)",
     "pruning": "structured pruning (verified)",
     "hetero_pruning": "`shape: hetero`",

@@ -76,6 +76,24 @@ def enable_gradient_checkpointing(
         layer._gradient_checkpointing_func = partial(layer._gradient_checkpointing_func, context_fn=context_fn)
 
 
+def enable_activation_offloading(model: Any) -> None:
+    """Makes the checkpointed decoder layers save their input in host memory. The copies are queued on the compute
+    stream, from and to pinned memory, so the host does not wait for them."""
+
+    def pack(tensor: torch.Tensor) -> tuple[torch.Tensor, torch.device]:
+        return tensor.detach().to("cpu", non_blocking=True), tensor.device
+
+    def unpack(packed: tuple[torch.Tensor, torch.device]) -> torch.Tensor:
+        return packed[0].to(packed[1], non_blocking=True)
+
+    def run(checkpoint: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        with torch.autograd.graph.saved_tensors_hooks(pack, unpack):
+            return checkpoint(*args, **kwargs)
+
+    for layer in find_decoder_layers(model):
+        layer._gradient_checkpointing_func = partial(run, layer._gradient_checkpointing_func)
+
+
 class CompiledLayers:
     """A model's decoder layers, compiled on first use with dynamic shapes."""
 

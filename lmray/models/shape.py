@@ -94,6 +94,11 @@ class ModelShape:
     """Like `adapted`, which is of the language model, for the vision tower and the projector."""
     adapted_parameters: tuple[str, ...] = ()
     """Modules with a low-rank update of a matrix that is not a linear layer's: PEFT's `target_parameters`."""
+    model_type: str = ""
+    key_value_heads: int = 1
+    loaded_bytes: int = 0
+    """Size of the base model as it is loaded."""
+    is_quantized: bool = False
 
     @property
     def language(self) -> int:
@@ -147,6 +152,7 @@ def read_shape(
             counts, dense_width = count_by_part(model), _get_dense_width(model)
             embeddings = {id(embedding.weight): embedding.weight.numel() for embedding in _list_embeddings(model)}
             saved = count_saved_bytes(model, quantization, embeddings) if quantization else 0
+            loaded_bytes = sum(parameter.nbytes for parameter in model.parameters()) - saved
             model = model if attach is None else attach(model)
     text_config, head = config.get_text_config(), find_linear_head(model)
     heads, query_width, key_value_width = _get_attention_sizes(text_config)
@@ -163,6 +169,10 @@ def read_shape(
         hidden=text_config.hidden_size,
         intermediate=_get_mlp_width(text_config) if experts is None else dense_width,
         heads=heads,
+        key_value_heads=heads * key_value_width // max(1, query_width),
+        model_type=config.model_type,
+        loaded_bytes=loaded_bytes,
+        is_quantized=quantization is not None,
         query_width=query_width,
         key_value_width=key_value_width,
         vocabulary=text_config.vocab_size,

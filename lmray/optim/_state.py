@@ -14,7 +14,11 @@ from lmray.models.tensors import load_tree, save_tree
 
 def save_optimizer(optimizer: torch.optim.Optimizer, folder: Path) -> None:
     """Raises CheckpointError for state that is neither tensors nor JSON."""
-    save_tree(optimizer.state_dict(), folder / "optimizer")
+    save_optimizer_state(optimizer.state_dict(), folder)
+
+
+def save_optimizer_state(state_dict: dict[str, Any], folder: Path) -> None:
+    save_tree(state_dict, folder / "optimizer")
 
 
 def load_optimizer(

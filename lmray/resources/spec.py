@@ -119,8 +119,8 @@ class Resources(RenamedFields):
     """Response to running out of memory in training. `fail`: stop and report what would fit. `halve`: resume from the
     last checkpoint with half the micro-batch size and the same global batch, so that the loss curve is unchanged."""
     async_checkpoints: bool = False
-    """Upload checkpoints to storage in the background while training continues. A worker's temporary folder then needs
-    space for two checkpoints."""
+    """Write and upload checkpoints in the background while training continues. GPU workers do so anyway if host memory
+    can hold a copy of the state; otherwise a worker's temporary folder needs space for two checkpoints."""
     step_timeout_s: Annotated[float, Field(gt=0)] | None = 1800.0
     """Hang timeout, in seconds: a training worker must finish a micro-batch, an evaluation batch or a checkpoint file
     within it. Otherwise it dumps its thread stacks to `stacks-RANK.txt` in the run folder and exits, and the group

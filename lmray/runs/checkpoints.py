@@ -12,6 +12,7 @@ import os
 import re
 import shutil
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 from lmray.errors import ArtifactError, CheckpointError
@@ -113,13 +114,22 @@ def find_latest_valid(folder: Path, log: Callable[[str], None]) -> Path | None:
     """The latest checkpoint that matches its manifest, or None if none was ever committed. Newer invalid ones are
     rejected and logged. If all are invalid, raises CheckpointError and moves nothing."""
 
-    def reject(name: str) -> None:
-        _remove(folder / (REJECTED_PREFIX + name))
-        os.replace(folder / name, folder / (REJECTED_PREFIX + name))
+    def verify(name: str) -> None:
+        verify_manifest(folder / name)
 
-    names = [path.name for path in _list_folders(folder)]
-    latest = select_latest_valid(names, lambda name: verify_manifest(folder / name), reject, log, run=str(folder))
+    latest = select_latest_valid(list_names(folder), verify, partial(reject, folder), log, run=str(folder))
     return None if latest is None else folder / latest
+
+
+def list_names(folder: Path) -> list[str]:
+    """The names of all checkpoints, valid or not, oldest first."""
+    return [path.name for path in _list_folders(folder)]
+
+
+def reject(folder: Path, name: str) -> None:
+    """Renames a corrupt checkpoint to `rejected-NAME`."""
+    _remove(folder / (REJECTED_PREFIX + name))
+    os.replace(folder / name, folder / (REJECTED_PREFIX + name))
 
 
 def select_latest_valid(

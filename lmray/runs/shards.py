@@ -22,15 +22,19 @@ def list_files(folder: Path) -> list[str]:
     return sorted(path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
 
 
-def assign_files(files: Iterable[str], *, rank: int, world_size: int) -> list[str]:
-    """The checkpoint `files` that `rank` fetches and verifies: all shared files, and its per-rank files.
+def assign_files(files: Iterable[str], *, rank: int, world_size: int, with_shared: bool = True) -> list[str]:
+    """The checkpoint `files` that `rank` fetches and verifies: its per-rank files and, `with_shared`, all shared ones.
 
     Each per-rank file goes to exactly one rank: at the same world size to its writer, at another to the rank whose
     slice of a sharded tensor begins where the writer's did.
     """
     writers = {file: _writer_rank(file) for file in files}
     num_writers = 1 + max((writer for writer in writers.values() if writer is not None), default=0)
-    return [file for file, writer in writers.items() if writer is None or writer * world_size // num_writers == rank]
+
+    def is_own(writer: int | None) -> bool:
+        return with_shared if writer is None else writer * world_size // num_writers == rank
+
+    return [file for file, writer in writers.items() if is_own(writer)]
 
 
 def _writer_rank(file: str) -> int | None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -21,6 +22,7 @@ from lmray.errors import CheckpointError
 from lmray.models.tensors import save_tensors
 from lmray.runs.shards import assign_files, list_files
 from lmray.sharding._ranks import DistributedCollectives
+from lmray.sharding.base import RetryingWrite
 
 WEIGHT = "weight"
 
@@ -35,6 +37,7 @@ class DeepspeedModel(DistributedCollectives):
         self.is_replicated: bool = engine.zero_optimization_stage() < 3
         self.extra_weights: dict[str, torch.Tensor] = {}
         self.saves_independently = False
+        self.context_parallel = 1
         self.can_abort_step = self.can_retry_step = False  # the engine would be left amid its buckets and fetches
         self._limit, self._on_disk = math.inf, on_disk
 
@@ -73,11 +76,14 @@ class DeepspeedModel(DistributedCollectives):
     def zero_grad(self) -> None:
         raise AssertionError("DeepSpeed steps are never aborted")
 
+    def reshard(self) -> None:
+        self.engine.empty_partition_cache()  # an evaluation prefetched weights for a backward pass that never came
+
     def full_state_dict(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
         trained = self.trainable_parameters
         gathered: dict[str, torch.Tensor] = {}
         copies: dict[int, torch.Tensor] = {}  # tied weights are gathered once
-        self.engine.empty_partition_cache()  # an evaluation prefetched weights for a backward pass that never came
+        self.reshard()
         for name, tensor in self.model.state_dict(keep_vars=True).items():
             if trained_only and name not in trained:
                 continue
@@ -87,21 +93,33 @@ class DeepspeedModel(DistributedCollectives):
             gathered[name] = copies[id(tensor)]
         return gathered if self.rank == 0 else None
 
+    def gather_weight(self, weight: torch.Tensor, dtype: torch.dtype, rank: int) -> torch.Tensor | None:
+        with self._gathered(weight):
+            return weight.detach().to("cpu", copy=True) if self.rank == rank else None
+
+    def set_weight(self, weight: torch.Tensor, read: Callable[[slice], torch.Tensor]) -> None:
+        with torch.no_grad(), self._gathered(weight, modifier_rank=0):
+            if self.rank == 0 or self.is_replicated:
+                weight.copy_(read(slice(None)))
+
     def _gathered(self, tensor: torch.Tensor, **changes: Any):
         """A context in which `tensor` is all-gathered, if it is a sharded weight."""
         is_sharded = hasattr(tensor, "ds_id")
         return self._deepspeed.zero.GatheredParameters([tensor], **changes) if is_sharded else nullcontext()
 
     def save(self, folder: Path) -> None:
+        self.save_async(folder, lambda write: write())()
+
+    def save_async(self, folder: Path, write: RetryingWrite) -> Callable[[], object]:
         full = self._deepspeed.utils
         keys, scalars = self._describe_state()
-        local = {key: torch.as_tensor(value) for key, value in scalars.items()} if self.rank == 0 else {}
+        local = {key: torch.as_tensor(value).clone() for key, value in scalars.items()} if self.rank == 0 else {}
         for index, (name, parameter) in enumerate(self.trainable_parameters.items()):
             state = {key: full.safe_get_full_optimizer_state(parameter, key) for key in keys}
             state[WEIGHT] = full.safe_get_full_fp32_param(parameter)
             if index % self.world_size == self.rank:
-                local |= {f"{name}/{key}": tensor.to("cpu") for key, tensor in state.items()}
-        save_tensors(local, folder / f"deepspeed-{self.rank:05d}.safetensors")
+                local |= {f"{name}/{key}": tensor.to("cpu", copy=True) for key, tensor in state.items()}
+        return partial(write, partial(save_tensors, local, folder / f"deepspeed-{self.rank:05d}.safetensors"))
 
     def _describe_state(self) -> tuple[list[str], dict[str, Any]]:
         """The tensor keys and the scalars of the optimizer state, which are the same for all partitions."""

@@ -8,7 +8,7 @@ they are frozen at this step.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -19,12 +19,14 @@ from torch.distributed.checkpoint.default_planner import create_default_local_lo
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.metadata import Metadata, MetadataIndex, TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_loader import load as load_distributed
+from torch.distributed.checkpoint.state_dict_saver import async_save
 from torch.distributed.checkpoint.state_dict_saver import save as save_distributed
 from torch.distributed.tensor import DTensor, distribute_tensor
+from torch.utils._pytree import tree_map_only
 
 from lmray.errors import CheckpointError
 from lmray.models.tensors import check_same_shapes, save_tensors
-from lmray.optim._state import load_optimizer, save_optimizer
+from lmray.optim._state import load_optimizer, save_optimizer, save_optimizer_state
 from lmray.runs.shards import assign_files, list_files
 
 WEIGHTS, SHARDS = "weights.safetensors", "shards"
@@ -47,8 +49,37 @@ def save_unsharded(weights: Weights, optimizer: torch.optim.Optimizer, folder: P
 
 def save_sharded(weights: Weights, optimizer: torch.optim.Optimizer, folder: Path) -> None:
     """Saves this rank's shard into its own `folder`. Collective."""
+    save_distributed(_list_entries(weights, optimizer), checkpoint_id=folder / SHARDS)
+
+
+def stage_unsharded(weights: Weights, optimizer: torch.optim.Optimizer, folder: Path) -> Callable[[], None]:
+    """Copies the state to host memory, and returns the function that writes it as `save_unsharded` does."""
+    copies: dict[int, torch.Tensor] = {}
+
+    def copy(tensor: torch.Tensor) -> torch.Tensor:
+        if id(tensor) not in copies:  # 8-bit optimizers share their code books
+            copies[id(tensor)] = tensor.detach().to("cpu", copy=True)
+        return copies[id(tensor)]
+
+    staged, state = tree_map_only(torch.Tensor, copy, (dict(weights), optimizer.state_dict()))
+
+    def write() -> None:
+        save_tensors(staged, folder / WEIGHTS)
+        save_optimizer_state(state, folder)
+
+    return write
+
+
+def stage_sharded(weights: Weights, optimizer: torch.optim.Optimizer, folder: Path, group: Any) -> Callable[[], object]:
+    """Copies this rank's shard to host memory, and starts to write it as `save_sharded` does. Returns the function that
+    waits for that. Collective. `group`: a gloo group of all ranks that nothing else uses."""
+    future: Any = async_save(_list_entries(weights, optimizer), checkpoint_id=folder / SHARDS, process_group=group)
+    return future.result
+
+
+def _list_entries(weights: Weights, optimizer: torch.optim.Optimizer) -> dict[str, torch.Tensor]:
     state = {f"optimizer.{name}": tensor for name, tensor in optimizer_tensors(optimizer).items()}
-    save_distributed({**_weight_entries(weights), **state}, checkpoint_id=folder / SHARDS)
+    return _weight_entries(weights) | state
 
 
 @torch.no_grad()

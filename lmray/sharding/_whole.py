@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import torch
 
-from lmray.sharding._state import list_shards, load_state, save_unsharded, trained_weights
+from lmray.sharding._state import list_shards, load_state, save_unsharded, stage_unsharded, trained_weights
+from lmray.sharding.base import RetryingWrite
 
 
 @dataclass
@@ -20,6 +22,7 @@ class BaseParallelModel:
     can_abort_step: bool = field(default=True, init=False)
     can_retry_step: bool = field(default=True, init=False)
     extra_weights: dict[str, torch.Tensor] = field(default_factory=dict, init=False)
+    context_parallel: int = field(default=1, init=False)
     model: torch.nn.Module
     optimizer: torch.optim.Optimizer
 
@@ -54,12 +57,24 @@ class BaseParallelModel:
     def zero_grad(self) -> None:
         self.optimizer.zero_grad(set_to_none=True)
 
+    def reshard(self) -> None:
+        return
+
     def full_state_dict(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
         state = trained_weights(self.model, self.optimizer) if trained_only else self.model.state_dict()
         return {name: tensor.detach().to("cpu") for name, tensor in state.items()}
 
+    def gather_weight(self, weight: torch.Tensor, dtype: torch.dtype, rank: int) -> torch.Tensor | None:
+        return weight
+
+    def set_weight(self, weight: torch.Tensor, read: Callable[[slice], torch.Tensor]) -> None:
+        weight.detach().copy_(read(slice(None)))
+
     def save(self, folder: Path) -> None:
         save_unsharded(self._collect_saved_weights(), self.optimizer, folder)
+
+    def save_async(self, folder: Path, write: RetryingWrite) -> Callable[[], object]:
+        return partial(write, stage_unsharded(self._collect_saved_weights(), self.optimizer, folder))
 
     def list_shards(self, folder: Path) -> set[str]:
         return list_shards(self._collect_saved_weights(), self.optimizer, folder)

@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 MakeOptimizer = Callable[["torch.nn.Module"], "torch.optim.Optimizer"]
 Fill = Callable[["torch.nn.Module", str], None]
 """Materializes, on a device, the weights of a module that are still on the meta device."""
+RetryingWrite = Callable[[Callable[[], object]], object]
+"""Retries a write while the disk is full or unavailable. Only for local writes: a rank that repeated a collective would
+wait for the others forever."""
 ShardedState = Literal["weights", "gradients", "optimizer"]
 
 
@@ -27,6 +30,8 @@ class ModelNeeds:
     """Whether the base weights are frozen."""
     fits: bool
     """Whether the full model fits into one worker's memory."""
+    node_size: int | None = None
+    """The workers of one node, if there are several such nodes and the model fits when it is sharded within each."""
 
 
 class ParallelModel(Protocol):
@@ -46,6 +51,8 @@ class ParallelModel(Protocol):
     """Whether a step can be aborted before `clip_grad_norm`, and the previous state saved after `zero_grad`."""
     can_retry_step: bool
     """Whether training can continue after an aborted step."""
+    context_parallel: int
+    """Neighboring ranks that compute the same rows together. They count as one rank in the sums below."""
 
     def all_reduce_sum(self, value: float) -> float:
         """`value` summed over all ranks, without waiting for a GPU."""
@@ -76,13 +83,31 @@ class ParallelModel(Protocol):
         """Clears the gradients and any other state of an aborted step."""
         ...
 
+    def reshard(self) -> None:
+        """Frees all-gathered weights, which an aborted step or an evaluation may have left in place of the shards. Call
+        it before reading or writing the model's parameters."""
+        ...
+
     def full_state_dict(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
         """The unsharded `state_dict`, on rank 0's CPU and None on other ranks: the optimizer's parameters, or all."""
+        ...
+
+    def gather_weight(self, weight: torch.Tensor, dtype: torch.dtype, rank: int) -> torch.Tensor | None:
+        """One whole `weight` or buffer of the model, on `rank`; None on the others. It may be cast to `dtype`."""
+        ...
+
+    def set_weight(self, weight: torch.Tensor, read: Callable[[slice], torch.Tensor]) -> None:
+        """Overwrites `weight`, for evaluation: the optimizer may keep the old values. `read` returns rows of it."""
         ...
 
     def save(self, folder: Path) -> None:
         """Writes this rank's part of the trained weights and optimizer state into its own `folder`. The folders of all
         ranks are merged, so file names must differ between ranks."""
+        ...
+
+    def save_async(self, folder: Path, write: RetryingWrite) -> Callable[[], object]:
+        """Like `save`, but returns after a copy to host memory, and training may continue. The returned function, which
+        may run in another thread, completes the files."""
         ...
 
     def list_shards(self, folder: Path) -> set[str]:
@@ -113,6 +138,20 @@ class Sharding(ComponentConfig):
     def can_resume(self) -> bool:
         """Whether the strategy can resume from its own checkpoints."""
         return True
+
+    @property
+    def context_parallel_size(self) -> int:
+        """The number of workers that share each sequence."""
+        return getattr(self, "context_parallel", 1)
+
+    @property
+    def offloaded_state(self) -> Mapping[str, str]:
+        """Where the state is that a GPU does not hold, `cpu` or `nvme`, by its part of the memory estimate."""
+        return {}
+
+    def count_shards(self, workers: int) -> int:
+        """The number of parts into which `workers` workers divide the sharded state."""
+        return workers
 
     def check(self, train: Mapping[str, Any], *, workers: int, dtype: str) -> None:
         """Raises ConfigError if a setting contradicts the rest of the job. `train`: the job's `train` section."""

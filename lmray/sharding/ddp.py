@@ -8,7 +8,7 @@ which parameters have a gradient.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import compress
 from pathlib import Path
@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 from lmray.sharding._ranks import DistributedCollectives, broadcast_weights, ensure_process_group
 from lmray.sharding._whole import BaseParallelModel
-from lmray.sharding.base import MakeOptimizer, ModelNeeds, ParallelModel, Sharding
+from lmray.sharding.base import MakeOptimizer, ModelNeeds, ParallelModel, RetryingWrite, Sharding
 
 BUCKET_BYTES = 64 * 2**20
 """Approximate size of a gradient bucket. Larger buckets mean less latency, but each needs a temporary copy."""
@@ -36,13 +36,11 @@ class Ddp(Sharding):
         ensure_process_group()
         model.to(device)
         broadcast_weights(model)
-        return _DdpModel(model, make_optimizer(model), torch.device(device))
+        return _DdpModel(model, make_optimizer(model))
 
 
 @dataclass
 class _DdpModel(DistributedCollectives, BaseParallelModel):
-    device: torch.device
-
     def backward(self, loss: torch.Tensor, *, last: bool) -> None:
         loss.backward()
         if last and dist.get_world_size() > 1:
@@ -54,6 +52,9 @@ class _DdpModel(DistributedCollectives, BaseParallelModel):
     def save(self, folder: Path) -> None:
         if dist.get_rank() == 0:
             super().save(folder)
+
+    def save_async(self, folder: Path, write: RetryingWrite) -> Callable[[], object]:
+        return super().save_async(folder, write) if dist.get_rank() == 0 else lambda: None
 
     def _sum_gradients(self) -> None:
         """All-reduces the gradient of each parameter that has one on any rank. The optimizer skips the others."""

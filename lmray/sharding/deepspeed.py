@@ -97,6 +97,15 @@ class Deepspeed(Sharding):
     def sharded_state(self) -> frozenset[ShardedState]:  # type: ignore[override]
         return SHARDED_BY_STAGE[self.stage]
 
+    @property
+    def offloaded_state(self) -> Mapping[str, str]:
+        targets = {
+            "optimizer": self.offload_optimizer,
+            "masters": self.offload_optimizer,
+            "weights": self.offload_param,
+        }
+        return {part: target for part, target in targets.items() if target != "none"}
+
     def buffer_bytes(self, trained: int) -> int:
         return NUM_BUFFERS * 4 * bucket_size(trained)
 

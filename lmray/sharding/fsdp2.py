@@ -8,24 +8,35 @@ they are reduced after every micro-batch, so that no worker ever holds the full 
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from datetime import timedelta
+from functools import cached_property
 from pathlib import Path
-from typing import Any, ClassVar, get_args
+from typing import Annotated, Any, ClassVar, get_args
 
 import torch
 import torch.distributed as dist
+from pydantic import Field
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
-from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule, MixedPrecisionPolicy, OffloadPolicy, fully_shard
 from torch.distributed.tensor import DTensor
 
-from lmray.errors import ConfigError
+from lmray.config import OmitDefaultFromRunKey
+from lmray.errors import CapacityError, ConfigError
 from lmray.models.kinds import unwrap_peft
+from lmray.models.layers import find_decoder_layers
+from lmray.models.loading.sharded_load import get_local_rows
 from lmray.sharding._blocks import find_blocks
+from lmray.sharding._context_parallel import enable_context_parallel
 from lmray.sharding._ranks import DistributedCollectives, broadcast_weights, ensure_process_group
-from lmray.sharding._state import save_sharded, trained_weights
+from lmray.sharding._state import save_sharded, stage_sharded, trained_weights
 from lmray.sharding._whole import BaseParallelModel
-from lmray.sharding.base import Fill, MakeOptimizer, ModelNeeds, ParallelModel, ShardedState, Sharding
+from lmray.sharding.base import Fill, MakeOptimizer, ModelNeeds, ParallelModel, RetryingWrite, ShardedState, Sharding
+
+WRITE_TIMEOUT = timedelta(hours=2)
+"""How long a rank waits for the slowest to write its shard."""
 
 
 class Fsdp2(Sharding):
@@ -37,8 +48,26 @@ class Fsdp2(Sharding):
     reshard_after_forward: bool = True
     """Frees all-gathered weights between the forward and the backward pass. False is faster, but the backward pass
     starts with all weights in memory."""
+    dp_shard_size: Annotated[Annotated[int, Field(ge=2)] | None, OmitDefaultFromRunKey()] = None
+    """Hybrid sharding (HSDP): each group of this many workers, usually a node's, holds the whole state in shards, and
+    only gradients cross between groups, once per step. Empty: one group of all workers."""
+    context_parallel: Annotated[int, Field(ge=1), OmitDefaultFromRunKey()] = 1
+    """Workers that share each sequence, for sequences too long for one (Ulysses). It must divide the workers and the
+    model's key-value heads. Such a group counts as one worker in the global batch size."""
+
+    @property
+    def offloaded_state(self) -> Mapping[str, str]:
+        return dict.fromkeys((*self.sharded_state, "averaged"), "cpu") if self.cpu_offload else {}
+
+    def count_shards(self, workers: int) -> int:
+        return self.dp_shard_size or workers
 
     def resolve(self, *, workers: int, need: ModelNeeds | None = None) -> tuple[Sharding, str]:
+        for name, size in (("dp_shard_size", self.dp_shard_size), ("context_parallel", self.context_parallel)):
+            if size and workers % size:
+                allowed = ", ".join(str(count) for count in range(2, workers + 1) if workers % count == 0)
+                found = f"{size} does not divide the job's {workers} worker(s)"
+                raise CapacityError(f"sharding.{name}", found, allowed=allowed, hint=f"set `resources.workers={size}`")
         return self, "set by the job"
 
     def parallelize(
@@ -53,7 +82,7 @@ class Fsdp2(Sharding):
         ensure_process_group()
         kind = torch.device(device).type
         settings = {
-            "mesh": init_device_mesh(kind, (dist.get_world_size(),)),
+            "mesh": _make_mesh(kind, self.count_shards(dist.get_world_size())),
             "reshard_after_forward": self.reshard_after_forward,
             "mp_policy": _precision(dtype),
             "offload_policy": CPUOffloadPolicy(pin_memory=kind == "cuda") if self.cpu_offload else OffloadPolicy(),
@@ -68,7 +97,18 @@ class Fsdp2(Sharding):
             if isinstance(module, FSDPModule):  # gradients are summed, not averaged
                 module.set_gradient_divide_factor(1.0)
                 module.set_force_sum_reduction_for_comms(True)
-        return _FsdpModel(model, make_optimizer(model), torch.device(device))
+        parallel = _FsdpModel(model, make_optimizer(model), torch.device(device))
+        if self.context_parallel > 1:
+            parallel.context_parallel = self.context_parallel
+            enable_context_parallel(model, _make_mesh(kind, self.context_parallel).get_group("group"))
+        return parallel
+
+
+def _make_mesh(kind: str, size: int) -> DeviceMesh:
+    """Groups of `size` neighboring ranks, as the last dimension, `group`."""
+    if size == dist.get_world_size():
+        return init_device_mesh(kind, (size,), mesh_dim_names=("group",))
+    return init_device_mesh(kind, (dist.get_world_size() // size, size), mesh_dim_names=("replicas", "group"))
 
 
 @dataclass
@@ -79,22 +119,37 @@ class _FsdpModel(DistributedCollectives, BaseParallelModel):
     """FSDP2 keeps internal state from the aborted pass."""
     device: torch.device
 
+    def all_reduce_sum(self, value: float) -> float:
+        return super().all_reduce_sum(value) / self.context_parallel
+
+    def all_reduce_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
+        total = super().all_reduce_tensor(tensor)
+        return total if self.context_parallel == 1 else (total / self.context_parallel).to(total.dtype)
+
+    def backward(self, loss: torch.Tensor, *, last: bool) -> None:
+        for layer in self._layers:  # other blocks, such as a vision tower's, may not run in the last micro-batch
+            layer.set_requires_all_reduce(last, recurse=False)
+        (loss if self.context_parallel == 1 else loss / self.context_parallel).backward()
+
+    @cached_property
+    def _layers(self) -> list[Any]:
+        return [layer for layer in find_decoder_layers(self.model) if isinstance(layer, FSDPModule)]
+
     def clip_grad_norm(self, max_norm: float) -> torch.Tensor:
         norm = torch.nn.utils.clip_grad_norm_(self.trainable_parameters, max_norm)
         return norm.full_tensor() if isinstance(norm, DTensor) else norm
 
     def zero_grad(self) -> None:
         self.optimizer.zero_grad(set_to_none=True)
-        self._reshard()
+        self.reshard()
 
-    def _reshard(self) -> None:
-        """Frees all-gathered weights, which an aborted step or an evaluation may have left in place of the shards."""
+    def reshard(self) -> None:
         for module in self.model.modules():
             if isinstance(module, FSDPModule):
                 module.reshard()
 
     def full_state_dict(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
-        self._reshard()
+        self.reshard()
         options = StateDictOptions(full_state_dict=True, cpu_offload=True, ignore_frozen_params=trained_only)
         state: dict[str, Any] = get_model_state_dict(self.model, options=options)
         if dist.get_rank() != 0:
@@ -102,9 +157,29 @@ class _FsdpModel(DistributedCollectives, BaseParallelModel):
         trained = trained_weights(self.model, self.optimizer)
         return {name: tensor for name, tensor in state.items() if name in trained or not trained_only}
 
+    def gather_weight(self, weight: torch.Tensor, dtype: torch.dtype, rank: int) -> torch.Tensor | None:
+        if isinstance(weight, DTensor):
+            shard: Any = weight.detach().to(self.device, dtype)
+            weight = shard.full_tensor()
+        return weight if dist.get_rank() == rank else None
+
+    def set_weight(self, weight: torch.Tensor, read: Callable[[slice], torch.Tensor]) -> None:
+        assert isinstance(weight, DTensor)
+        if len(local := weight.detach().to_local()):  # type: ignore[attr-defined]
+            local.copy_(read(get_local_rows(weight)))
+
     def save(self, folder: Path) -> None:
-        self._reshard()
+        self.reshard()
         save_sharded(self._collect_saved_weights(), self.optimizer, folder)
+
+    def save_async(self, folder: Path, write: RetryingWrite) -> Callable[[], object]:
+        self.reshard()
+        return stage_sharded(self._collect_saved_weights(), self.optimizer, folder, self._writers)
+
+    @cached_property
+    def _writers(self) -> Any:
+        """The process group of the threads that write checkpoints."""
+        return dist.new_group(backend="gloo", timeout=WRITE_TIMEOUT)
 
 
 def _blocks(model: torch.nn.Module) -> list[torch.nn.Module]:

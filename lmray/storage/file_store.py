@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,6 +13,7 @@ from filelock import FileLock
 from lmray.storage.files import (
     check_writable,
     fsync,
+    link_or_copy,
     make_temporary_path,
     remove_abandoned,
     sha256_file,
@@ -38,10 +39,18 @@ class FileStore:
         remove_abandoned(path.parent)
         if isinstance(content, bytes):
             write_atomic(path, content)
-            return
+        else:
+            self._put_file(path, content, shutil.copyfile)
+
+    def link(self, key: str, file: Path) -> None:
+        """Like `put`, for a file that is never edited in place; see `link_or_copy`."""
+        (self.root / key).parent.mkdir(parents=True, exist_ok=True)
+        self._put_file(self.root / key, file, link_or_copy)
+
+    def _put_file(self, path: Path, content: Path, copy: Callable[[Path, Path], object]) -> None:
         temporary = make_temporary_path(path)
         try:
-            shutil.copyfile(content, temporary)
+            copy(content, temporary)
             fsync(temporary)
             os.replace(temporary, path)
         finally:

@@ -10,7 +10,8 @@ import secrets
 import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,9 @@ WRITER_LOCK = ".writer.lock"
 """Lock held by the writing worker, which may outlive a killed driver by seconds."""
 ABANDONED_AFTER_S = 24 * 3600.0
 """Age after which an untouched temporary file counts as abandoned."""
+LARGE_BYTES = 2**28
+"""Above this size, a folder is hashed in several threads, and a weight file is linked instead of copied."""
+HASH_THREADS = 8
 
 
 def write_atomic(path: Path, content: bytes | str) -> None:
@@ -132,12 +136,24 @@ def write_lock(folder: Path, *, lock_name: str = ".lock", wait_s: float = 0) -> 
         lock.release()
 
 
-def replace_folder(source: Path, target: Path) -> None:
-    """Copies folder `source` next to `target`, then renames it into place; an older `target` is replaced."""
+def link_or_copy(source: str | Path, target: str | Path) -> None:
+    """Hard-links a large file that lmray wrote, if the file system can, and makes it read-only: an edit would change
+    both names. Copies any other."""
+    with suppress(OSError):
+        if os.stat(source).st_size > LARGE_BYTES:
+            os.chmod(source, os.stat(source).st_mode & ~0o222)
+            os.link(source, target)
+            return
+    shutil.copyfile(source, target)
+
+
+def replace_folder(source: Path, target: Path, *, link: bool = False) -> None:
+    """Copies folder `source` next to `target`, then renames it into place; an older `target` is replaced. `link`: see
+    `link_or_copy`."""
     temporary = make_temporary_path(target)
     HEARTBEAT.beat(f"copying {source} to {target}")
     try:
-        shutil.copytree(source, temporary)
+        shutil.copytree(source, temporary, copy_function=link_or_copy if link else shutil.copy2)
         move_folder(temporary, target)
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
@@ -193,10 +209,14 @@ def folder_digests(folder: Path, *, skip: Iterable[str] = (MANIFEST,)) -> dict[s
     """`{relative path: {sha256, bytes}}` of every file below `folder`, sorted by path."""
     skipped = set(skip)
     paths = sorted(path for path in folder.rglob("*") if path.is_file() and path.name not in skipped)
-    return {
-        path.relative_to(folder).as_posix(): {"sha256": sha256_file(path), "bytes": path.stat().st_size}
-        for path in paths
-    }
+    is_large = sum(path.stat().st_size for path in paths) > LARGE_BYTES
+    with ThreadPoolExecutor(HASH_THREADS) as pool:  # it starts no thread before it has work
+        entries = list(pool.map(_describe_file, paths) if is_large else map(_describe_file, paths))
+    return {path.relative_to(folder).as_posix(): entry for path, entry in zip(paths, entries, strict=True)}
+
+
+def _describe_file(path: Path) -> dict[str, Any]:
+    return {"sha256": sha256_file(path), "bytes": path.stat().st_size}
 
 
 def write_manifest(folder: Path, **metadata: Any) -> None:
@@ -204,8 +224,9 @@ def write_manifest(folder: Path, **metadata: Any) -> None:
     write_json(folder / MANIFEST, {**metadata, "files": folder_digests(folder)})
 
 
-def verify_manifest(folder: Path) -> dict[str, Any]:
-    """Verifies every file of `folder` and returns its manifest. Raises ArtifactError for the first mismatch."""
+def verify_manifest(folder: Path, select: Callable[[Iterable[str]], Iterable[str]] = list) -> dict[str, Any]:
+    """Verifies the files of `folder` that `select` picks, by default all, and returns its manifest. Raises
+    ArtifactError for the first mismatch."""
     path = folder / MANIFEST
     try:
         manifest = json.loads(path.read_text(encoding="utf-8"))
@@ -214,9 +235,8 @@ def verify_manifest(folder: Path) -> dict[str, Any]:
         raise ArtifactError(str(folder), "has no manifest", hint="the folder is incomplete") from None
     except (OSError, ValueError, TypeError, KeyError) as error:
         raise ArtifactError(str(path), f"unreadable manifest: {error}", hint="the folder is incomplete") from None
-    actual = folder_digests(folder)
-    for name, expected in files.items():
-        if actual.get(name) != expected:
+    for name in select(files):
+        if not (folder / name).is_file() or _describe_file(folder / name) != files[name]:
             problem = "is missing or does not match its manifest"
             raise ArtifactError(str(folder / name), problem, hint="restore it or remove the folder")
     return manifest

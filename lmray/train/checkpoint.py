@@ -11,6 +11,7 @@ import json
 import shutil
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,17 +20,17 @@ from safetensors.torch import load_file
 
 from lmray.adapters.base import Adapter
 from lmray.context import RunContext
-from lmray.errors import ArtifactError, CheckpointError
+from lmray.errors import ArtifactError, CheckpointError, LmrayError
+from lmray.models.loading.weight_files import ModelWriter
+from lmray.models.precision import get_compute_dtype
 from lmray.models.tensors import save_tensors
 from lmray.runs.shards import list_files
 from lmray.sharding.base import ParallelModel
-from lmray.storage.files import MANIFEST, read_json, verify_manifest, write_json
+from lmray.sharding.base import RetryingWrite as RetryingWrite
+from lmray.storage.files import MANIFEST, make_temporary_path, move_folder, read_json, write_json
 from lmray.train.callbacks.base import TrainerCallback, TrainerState
 
 ADAPTER = "adapter.safetensors"
-RetryingWrite = Callable[[Callable[[], object]], object]
-"""Retries a write while the disk is full or unavailable. Only for local writes: a rank that repeated a collective would
-wait for the others forever."""
 STEP_BITS = 20
 """Seeds of ranks differ in the bits below this one, seeds of steps in the bits from it on."""
 
@@ -43,13 +44,21 @@ def save_checkpoint(
     *,
     write: RetryingWrite,
     callbacks: Sequence[TrainerCallback] = (),
-) -> None:
-    """Replaces the contents of `folder` with this rank's part of a checkpoint, for `RunContext.commit`. Collective."""
+    is_async: bool = False,
+) -> Callable[[], object]:
+    """Replaces the contents of `folder` with this rank's part of a checkpoint, for `RunContext.commit`. Collective.
+
+    With `is_async`, weights and optimizer state are only copied to host memory, and the folder is complete once the
+    returned function has run, in any thread.
+    """
     callback_states = {name: callback.state_dict() for name, callback in _by_state_name(callbacks)}
 
-    def save_model() -> None:
+    def clear() -> None:
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
+
+    def save_model() -> None:
+        clear()
         parallel.save(folder)
 
     def save_rest() -> None:
@@ -60,22 +69,54 @@ def save_checkpoint(
                 _save_callback_state(state_dict, folder, name)
             write_json(folder / "progress.json", state.to_json())
 
+    if is_async:
+        write(clear)
+        write(save_rest)
+        return parallel.save_async(folder, write)
     if parallel.saves_independently or ctx.world_size == 1:
         write(save_model)
     else:  # a collective cannot be retried: a failure on one rank ends the attempt
         save_model()
     write(save_rest)
+    return lambda: None
 
 
 def save_weights(
     folder: Path, parallel: ParallelModel, adapter: Adapter, ctx: RunContext, *, write: RetryingWrite
 ) -> None:
-    """Saves the adapter, or the full model, into `folder` on rank 0. Collective."""
-    state = (
-        None if parallel.is_replicated else parallel.full_state_dict(trained_only=adapter.artifact_kind == "adapter")
-    )
+    """Saves the adapter, or a replicated full model, into `folder` on rank 0. Collective."""
+    state = None if parallel.is_replicated else parallel.full_state_dict()
     if ctx.rank == 0:
         write(lambda: adapter.save(parallel.model, folder, state=state))
+
+
+def save_sharded_model(target: Path, parallel: ParallelModel, ctx: RunContext) -> None:
+    """Saves a sharded full model as `target` in the run folder, atomically, one module at a time. The ranks write
+    different files in parallel; with a bucket, rank 0 writes all. Collective. Raises CheckpointError on all ranks."""
+    model, errors = parallel.model, list[LmrayError]()
+    staging = ctx.folder / ctx.broadcast_from_rank0(lambda: make_temporary_path(target).name)
+    hint = f"once {ctx.folder} can be written, the same command resumes"
+
+    def write(action: Callable[[], object]) -> None:
+        try:
+            if not errors:
+                ctx.retry(f"writing {target}", action, hint=hint)
+        except LmrayError as error:  # the other ranks still need this one's shards
+            errors.append(error)
+
+    parallel.reshard()
+    state, dtype = model.state_dict(keep_vars=True), get_compute_dtype(model)
+    ranks: dict[str, Any] = {"rank": ctx.rank, "num_writers": 1 if ctx.uploads_checkpoints else ctx.world_size}
+
+    def read(name: str, rank: int) -> torch.Tensor | None:
+        return parallel.gather_weight(state[name], dtype, rank)
+
+    ctx.broadcast_from_rank0(lambda: write(partial(staging.mkdir, exist_ok=True)))
+    with ctx.sync_errors():
+        ModelWriter(model, dtype).write(staging, read, write=write, **ranks)
+        if errors:
+            raise errors[0]
+    ctx.broadcast_from_rank0(lambda: ctx.retry(f"writing {target}", partial(move_folder, staging, target), hint=hint))
 
 
 def load_checkpoint(
@@ -87,9 +128,9 @@ def load_checkpoint(
     *,
     callbacks: Sequence[TrainerCallback] = (),
 ) -> TrainerState:
-    """Restores model, optimizer, callbacks and RNG state from `folder`. Collective. Falls back to the previous
-    checkpoint if a file in a bucket turns out to be corrupt. Raises CheckpointError if a file is missing or does not
-    match the manifest, or if the checkpoint is from another run or another sharding strategy."""
+    """Restores model, optimizer, callbacks and RNG state from the `folder` that `resume_from` has verified. Collective.
+    Falls back to the previous checkpoint if a file in a bucket turns out to be corrupt. Raises CheckpointError if the
+    checkpoint is from another run or another sharding strategy."""
     folder = _fetch_required(folder, run_key, parallel, ctx)
     state = TrainerState.from_json(json.loads((folder / "progress.json").read_text(encoding="utf-8")))
     parallel.load(folder)
@@ -126,8 +167,7 @@ def _load_callback_state(folder: Path, name: str) -> dict[str, Any]:
 def _fetch_required(folder: Path, run_key: str, parallel: ParallelModel, ctx: RunContext) -> Path:
     """Returns the checkpoint to load, after fetching every file that this rank reads. With another world size or
     strategy those are more than `resume_from` has fetched."""
-    # Files from a bucket were verified as they were fetched, and no node has all of them.
-    ctx.broadcast_from_rank0(lambda: _check_manifest(folder, run_key, verify=not ctx.uploads_checkpoints))
+    ctx.broadcast_from_rank0(lambda: _check_run_key(folder, run_key))
     if not ctx.uploads_checkpoints:
         return folder
     try:
@@ -142,13 +182,9 @@ def _fetch_required(folder: Path, run_key: str, parallel: ParallelModel, ctx: Ru
     return folder
 
 
-def _check_manifest(folder: Path, run_key: str, *, verify: bool) -> None:
-    try:
-        manifest = verify_manifest(folder) if verify else read_json(folder / MANIFEST, hint="")
-    except ArtifactError as error:
-        hint = "remove this checkpoint; the run then resumes from the previous one"
-        raise CheckpointError(error.where, error.found, hint=hint) from None
-    if manifest["run_key"] != run_key:
+def _check_run_key(folder: Path, run_key: str) -> None:
+    hint = "remove this checkpoint; the run then resumes from the previous one"
+    if read_json(folder / MANIFEST, hint=hint)["run_key"] != run_key:
         hint = "give the job another name"
         raise CheckpointError(str(folder), "belongs to another run", allowed=run_key[:12], hint=hint)
 

@@ -1,12 +1,14 @@
 """Commits checkpoints from a rank's scratch folder to the run's storage. Runs on every rank.
 
-All ranks take a snapshot between two steps; a thread on each commits it while training continues. At most one commit is
-in flight: the next commit, the end of the run, a stop and an error all wait for it.
+All ranks take a snapshot between two steps, in host memory if they can; a thread on each writes and commits it while
+training continues. At most one commit is in flight: the next commit, the end of the run, a stop and an error all wait
+for it.
 """
 
 from __future__ import annotations
 
 import shutil
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import cycle
@@ -26,6 +28,8 @@ class CheckpointSnapshot:
     """Holds this rank's part of the checkpoint in `checkpoint/`. On rank 0, `best/` holds the step's weights if it is
     the best so far and `load_best_model_at_end` is set."""
     state: TrainerState
+    finish: Callable[[], object] = lambda: None
+    """Returns once what is still in host memory is in `folder`."""
 
     @property
     def checkpoint(self) -> Path:
@@ -99,7 +103,7 @@ class CheckpointWriter:
             if snapshot.best.is_dir():
                 replace_folder(snapshot.best, best)
 
-        ctx.commit(state.step, snapshot.checkpoint, before=commit_best, run_key=state.run_key)
+        ctx.commit(state.step, snapshot.checkpoint, finish=snapshot.finish, before=commit_best, run_key=state.run_key)
         if ctx.rank == 0:
             # Only after the commit: until then, a resume may return to a step with an older best.
             for older in ctx.folder.glob("best-*"):

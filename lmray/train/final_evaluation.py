@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from lmray.config import dump_for_run_key
 from lmray.context import RunContext
+from lmray.engines._native.loading import load_model_for_engine
 from lmray.errors import LmrayError
-from lmray.evaluate.completions import sample_evenly
+from lmray.evaluate.completions import EngineFn, sample_evenly
+from lmray.evaluate.engine import generate_on_engine
 from lmray.evaluate.evaluator import LOSSES, EvalData, TargetResult, evaluate_model
 from lmray.evaluate.judging import judge_targets
 from lmray.evaluate.result_cache import ResultCache, make_processor_key, result_cache_path
 from lmray.evaluate.scores import save_scores
 from lmray.evaluate.thumbnails import save_thumbnails
 from lmray.heartbeat import HEARTBEAT
+from lmray.job import TrainJob
 from lmray.models.layers import find_decoder_layers
-from lmray.models.loading.load import save_tokenizer
+from lmray.models.loading.load import load_empty_model, save_tokenizer
 from lmray.train.interrupts import layer_abort_points, throttle
 from lmray.train.model import TrainedModel, free_memory, load_base_model, must_reload_base
 from lmray.train.out_of_memory import EVALUATING, SAVING, catch_oom, describe_saved_model
+from lmray.train.planning.evaluation import list_unsharded_tasks
+from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.trainer import Trainer
 
 
@@ -29,33 +35,45 @@ class EvaluationStoppedError(Exception):
     """The run was asked to stop after its last step."""
 
 
-def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str, TargetResult]:
-    """Saves the model into the run folder, so that no failure of its evaluation can lose it. Then evaluates the `tuned`
-    model and, if the job asks, the `base` model."""
-    job, ctx = trainer.job, trainer.ctx
-    # A comparison needs per-example losses, not just their mean, for its confidence interval. A finalizer changes them.
-    if job.evaluate.tasks and trainer.final_losses and trained.finalizer is None:
-        _result_cache(trainer, "tuned").get_or_compute(LOSSES, lambda: trainer.final_losses)
-    _check_stop(ctx)
+def save_final_model(trained: TrainedModel, ctx: RunContext) -> None:
+    """Saves the model into the run folder, so that no failure of its evaluation can lose it."""
     free_memory()
     with catch_oom(None, activity=SAVING):
         _write(ctx, partial(_save_model, trained, ctx.folder), action="saving the result of")
+
+
+def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str, TargetResult]:
+    """Evaluates the saved `tuned` model and, if the job asks, the `base` model."""
+    job, ctx = trainer.job, trainer.ctx
     if not job.evaluate.tasks:
         return {}
+    with naming_saved_model(job, ctx), catch_oom(None, activity=EVALUATING):
+        results = _judge(trainer, _evaluate_targets(trainer, trained))
+    _write(ctx, partial(save_scores, ctx.folder, results["tuned"].task_scores))
+    return results
+
+
+@contextmanager
+def naming_saved_model(job: TrainJob, ctx: RunContext) -> Iterator[None]:
+    """Adds to an error's hint where the trained model is."""
     try:
-        with catch_oom(None, activity=EVALUATING):
-            results = _judge(trainer, _evaluate_targets(trainer, trained))
+        yield
     except LmrayError as error:
         error.hint = "; ".join(filter(None, [error.hint, describe_saved_model(job, ctx.folder)]))
         raise
-    _write(ctx, partial(save_scores, ctx.folder, results["tuned"].task_scores))
-    return results
+
+
+def get_held_out(prepared: PreparedTraining) -> EvalData:
+    return EvalData(prepared.examples.eval, prepared.chosen_sequences or prepared.eval_sequences)
 
 
 def _save_model(trained: TrainedModel, run_folder: Path) -> None:
     job, folder = trained.job, run_folder / trained.job.kept
     run_folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
-    trained.save(folder)
+    if trained.weights != folder:
+        for older in folder.glob("model*.safetensors*"):  # may be linked to an artifact, and so not be overwritten
+            older.unlink()
+        trained.save(folder)
     save_tokenizer(trained.prepared.tokenizer, folder)
     if job.model.rope_scaling is not None and job.kept == "adapter":  # a full model has it in its config
         job.model.rope_scaling.save(folder)
@@ -69,17 +87,17 @@ def _evaluate_targets(trainer: Trainer, trained: TrainedModel) -> dict[str, Targ
     """Losses are computed with the micro-batch size and the attention of training. For the base model the adapter is
     disabled; if that does not restore it, it is reloaded once the trained model is freed."""
     job, plan, prepared, ctx = trainer.job, trainer.plan, trainer.prepared, trainer.ctx
-    held_out = EvalData(prepared.examples.eval, prepared.chosen_sequences or prepared.eval_sequences)
+    held_out = get_held_out(prepared)
     if any(task.needs in ("answers", "choices") for task in job.evaluate.tasks):
         _write(ctx, partial(save_thumbnails, sample_evenly(held_out.examples, job.evaluate.max_examples), ctx.folder))
 
     def evaluate(label: str, model: Any, adapter: str | None, **options: Any) -> TargetResult:
         def progress(activity: str, done: int, total: int) -> None:
             ctx.report_progress(f"{label}: {activity}", done, total)
-            _check_stop(ctx)
+            check_stop(ctx)
 
         model.eval()
-        with layer_abort_points(find_decoder_layers(model), throttle(lambda: _check_stop(ctx))):
+        with layer_abort_points(find_decoder_layers(model), throttle(lambda: check_stop(ctx))):
             return evaluate_model(
                 model,
                 prepared.tokenizer,
@@ -90,19 +108,43 @@ def _evaluate_targets(trainer: Trainer, trained: TrainedModel) -> dict[str, Targ
                 device=ctx.device,
                 threads=ctx.threads,
                 progress=progress,
-                cache=_result_cache(trainer, label),
+                cache=open_result_cache(trainer, label),
+                engine=_make_engine(trainer, label),
                 **options,
             )
 
     handle = None if job.kept == "model" else "default"
-    if must_reload_base(job):
+    if not list_unsharded_tasks(job, plan.loading):  # nothing runs on this model
+        trained.release(ctx.folder / job.kept)
+        model = load_empty_model(prepared.model.folder, dtype=plan.dtype, **_get_model_options(job))
+    elif must_reload_base(job):
         tuned = evaluate("tuned", trained.load(), handle)
         trained.release(ctx.folder / job.kept)
         base_model = load_base_model(job, plan, prepared, ctx.device).to(ctx.device)
         return {"base": evaluate("base", base_model, None, prefix="base"), "tuned": tuned}
-    model = trained.load()
+    else:
+        model = trained.load()
     results = {"base": evaluate("base", model, None, prefix="base")} if job.evaluate.base else {}
     return results | {"tuned": evaluate("tuned", model, handle)}
+
+
+def _get_model_options(job: TrainJob) -> dict[str, Any]:
+    return {"trust_remote_code": job.model.trust_remote_code, "rope_scaling": job.model.rope_scaling}
+
+
+def _make_engine(trainer: Trainer, label: str) -> EngineFn | None:
+    """Generation for target `label` on `evaluate.engine`, from the files of the base model and of the result."""
+    job, ctx = trainer.job, trainer.ctx
+    if (engine := job.evaluate.engine) is None:
+        return None
+    folder, adapter, options = trainer.prepared.model.folder, None, _get_model_options(job)
+    if label == "tuned" and job.kept == "model":
+        folder = ctx.folder / job.kept
+        options["rope_scaling"] = None  # it is in the config
+    elif label == "tuned":
+        adapter = ctx.folder / job.kept
+    options |= {"dtype": trainer.plan.dtype, "device": ctx.device, "quantization": job.model.quantization}
+    return partial(generate_on_engine, engine, partial(load_model_for_engine, engine, folder, **options), adapter)
 
 
 def _judge(trainer: Trainer, results: Mapping[str, TargetResult]) -> dict[str, TargetResult]:
@@ -111,7 +153,7 @@ def _judge(trainer: Trainer, results: Mapping[str, TargetResult]) -> dict[str, T
 
     def progress(activity: str, done: int, total: int) -> None:
         ctx.report_progress(activity, done, total)
-        _check_stop(ctx)
+        check_stop(ctx)
 
     examples = trainer.prepared.examples.eval
     place: dict[str, Any] = {"folder": ctx.folder, "storage": job.storage, "device": ctx.device, "progress": progress}
@@ -119,16 +161,20 @@ def _judge(trainer: Trainer, results: Mapping[str, TargetResult]) -> dict[str, T
         return judge_targets(results, examples, job.evaluate, **place, prefixes={"base": "base"})
 
 
-def _check_stop(ctx: RunContext) -> None:
+def check_stop(ctx: RunContext) -> None:
     if ctx.is_stop_requested():  # the trained weights are committed, and evaluation may outlast the grace period
         raise EvaluationStoppedError
 
 
-def _result_cache(trainer: Trainer, label: str) -> ResultCache:
+def open_result_cache(trainer: Trainer, label: str) -> ResultCache:
     """Cached evaluation results of target `label` from earlier attempts; those of `tuned` are keyed by step."""
     path = result_cache_path(trainer.ctx.folder, label)
     weights = [trainer.state.step, trainer.monitor.best_step] if label == "tuned" else []
     key = [trainer.plan.run_key, dump_for_run_key(trainer.job.evaluate), weights]
     key += make_processor_key(trainer.prepared.tokenizer)
     hint = f"once {path} can be written, the same command resumes"
-    return ResultCache(path, key, write=lambda write: trainer.ctx.retry(f"writing {path}", write, hint=hint))
+    cache = ResultCache(path, key, write=lambda write: trainer.ctx.retry(f"writing {path}", write, hint=hint))
+    # A comparison needs per-example losses, not just their mean, for its confidence interval. Pruning changes them.
+    if label == "tuned" and trainer.final_losses and not trainer.job.method.prunes:
+        cache.get_or_compute(LOSSES, lambda: trainer.final_losses)
+    return cache

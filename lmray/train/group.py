@@ -11,7 +11,7 @@ import os
 import platform
 import secrets
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
@@ -25,11 +25,11 @@ from lmray.context import LocalContext
 from lmray.errors import ConfigError, LmrayError
 from lmray.heartbeat import HEARTBEAT
 from lmray.metrics.events import EventLog
-from lmray.runs.bucket_checkpoints import BucketCheckpoints
+from lmray.runs import checkpoints
 from lmray.runs.bucket_storage import BucketRunStorage
 from lmray.runs.checkpoints import checkpoint_name, select_latest_valid
 from lmray.runs.shards import assign_files
-from lmray.storage.files import make_temporary_path
+from lmray.storage.files import make_temporary_path, verify_manifest
 
 T = TypeVar("T")
 
@@ -52,9 +52,17 @@ class GroupContext(LocalContext):
             super().report(step, metrics)
 
     def commit(
-        self, step: int, checkpoint: Path, *, before: Callable[[], object] = lambda: None, **facts: str | int
+        self,
+        step: int,
+        checkpoint: Path,
+        *,
+        finish: Callable[[], object] = lambda: None,
+        before: Callable[[], object] = lambda: None,
+        **facts: str | int,
     ) -> None:
         retry = partial(self._retry_storage, f"writing {self.folder / checkpoint_name(step)}")
+        with self._commits.sync_errors():
+            finish()
         name = self._commits.broadcast_from_rank0(lambda: retry(lambda: self.run_storage.begin_checkpoint(step)))
         with self._commits.sync_errors():
             self._seal(step, checkpoint, facts)
@@ -67,34 +75,46 @@ class GroupContext(LocalContext):
         self.run_storage.commit_parts(checkpoint.name, step, num_parts=self.world_size)
 
     def resume_from(self) -> Path | None:
-        """From a bucket, each rank has only the files that `assign_files` gives it; `localize` fetches any other."""
+        """The ranks work in parallel and together verify every file; corruption on one rank makes all fall back. From
+        a bucket, each rank has only the files that `assign_files` gives it; `localize` fetches any other."""
         if isinstance(self.run_storage, BucketRunStorage):
-            name = self._fetch_newest_intact(self.run_storage.checkpoints)
-            self._events = EventLog(self._events.path)  # as in `LocalContext.resume_from`
+            bucket, own_files = self.run_storage.checkpoints, self._assign_files(with_shared=True)
+            name = self._find_latest_valid(bucket.clean_up, lambda name: bucket.fetch(name, own_files), bucket.reject)
+            self.broadcast_from_rank0(lambda: self._retry_reading(bucket.remove_old))
         else:
-            name = self.broadcast_from_rank0(lambda: (found := super(GroupContext, self).resume_from()) and found.name)
+            name = self._find_latest_valid(self._clean_up, self._verify, partial(checkpoints.reject, self.folder))
+        self._events = EventLog(self._events.path)  # as in `LocalContext.resume_from`
         self._last = self.folder / name if name else None
         return self._last
 
-    def _fetch_newest_intact(self, checkpoints: BucketCheckpoints) -> str | None:
-        """The ranks fetch in parallel and together verify every file; corruption on one rank makes all fall back."""
-        own_files = partial(assign_files, rank=self.rank, world_size=self.world_size)
+    def _assign_files(self, *, with_shared: bool) -> Callable[[Iterable[str]], list[str]]:
+        return partial(assign_files, rank=self.rank, world_size=self.world_size, with_shared=with_shared)
 
-        def retry(fn: Callable[[], T]) -> T:
-            return self._retry_storage(f"reading {self.run_storage.location}", fn)
+    def _clean_up(self) -> list[str]:
+        checkpoints.clean_up(self.folder)
+        return checkpoints.list_names(self.folder)
 
-        def fetch(name: str) -> None:
+    def _verify(self, name: str) -> None:
+        verify_manifest(self.folder / name, self._assign_files(with_shared=self.rank == 0))
+
+    def _retry_reading(self, fn: Callable[[], T]) -> T:
+        return self._retry_storage(f"reading {self.run_storage.location}", fn)
+
+    def _find_latest_valid(
+        self, clean_up: Callable[[], list[str]], verify: Callable[[str], object], reject: Callable[[str], None]
+    ) -> str | None:
+        """`verify` runs on every rank, the others on rank 0. `clean_up` returns the checkpoints' names."""
+
+        def verify_on_all(name: str) -> None:
             with self.sync_errors():
-                retry(lambda: checkpoints.fetch(name, own_files))
+                self._retry_reading(partial(verify, name))
 
-        def quarantine(name: str) -> None:
-            self.broadcast_from_rank0(lambda: retry(lambda: checkpoints.reject(name)))
+        def reject_once(name: str) -> None:
+            self.broadcast_from_rank0(lambda: self._retry_reading(partial(reject, name)))
 
-        names = self.broadcast_from_rank0(lambda: retry(checkpoints.clean_up))
+        names = self.broadcast_from_rank0(lambda: self._retry_reading(clean_up))
         log = self.retry.log if self.rank == 0 else lambda _: None
-        newest = select_latest_valid(names, fetch, quarantine, log, run=self.run_storage.location)
-        self.broadcast_from_rank0(lambda: retry(checkpoints.remove_old))
-        return newest
+        return select_latest_valid(names, verify_on_all, reject_once, log, run=self.run_storage.location)
 
     def start_syncing(self, stack: ExitStack) -> None:
         """Syncs what the ranks write into the run folder to the run's storage until `stack` closes. Collective. Raises

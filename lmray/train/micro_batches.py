@@ -54,17 +54,24 @@ class MicroBatchCollator:
         self.micro_batch = micro_batch
         """Rows per forward pass: the job's, or fewer after running out of memory."""
 
+    @property
+    def shard(self) -> tuple[int, int]:
+        """The data-parallel rank and world size. The ranks of a context-parallel group have the same rows."""
+        size = self.policy.parallel.context_parallel
+        return self.ctx.rank // size, self.ctx.world_size // size
+
     def split(self, rows: Rows, indices: Sequence[int], size: int) -> MicroBatches:
         """This rank's part of `indices` in micro-batches of `size`; dummies (the first row) even out the ranks."""
         local = self.select_local(indices)
         chunks = [local[first : first + size] for first in range(0, len(local), size)]
-        max_local = -(-len(indices) // self.ctx.world_size)  # rank 0 has the most rows
+        max_local = -(-len(indices) // self.shard[1])  # rank 0 has the most rows
         num_dummy = -(-max_local // size) - len(chunks)
         return MicroBatches([self.collate(rows, chunk) for chunk in [*chunks, *[indices[:1]] * num_dummy]], num_dummy)
 
     def select_local(self, indices: Sequence[int]) -> Sequence[int]:
         """This rank's part of `indices`: every n-th, or a run of neighboring rows if those share their prompt."""
-        rank, world_size, sharing = self.ctx.rank, self.ctx.world_size, self.policy.prefix_sharing
+        rank, world_size = self.shard
+        sharing = self.policy.prefix_sharing
         if sharing is None or not sharing.keeps_groups:
             return indices[rank::world_size]
         counts = [len(indices[other::world_size]) for other in range(rank + 1)]

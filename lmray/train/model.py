@@ -26,7 +26,7 @@ from lmray.models.kernels.liger import LigerKernels
 from lmray.models.kernels.neftune import add_embedding_noise
 from lmray.models.kernels.packing_support import FLASH
 from lmray.models.kinds import enable_feature_cache, get_image_inputs
-from lmray.models.layers import CompiledLayers, enable_gradient_checkpointing
+from lmray.models.layers import CompiledLayers, enable_activation_offloading, enable_gradient_checkpointing
 from lmray.models.loading.load import load_config, load_model
 from lmray.models.loading.sharded_load import DeferredModel
 from lmray.models.lora_delta import LoraDeltas, apply_deltas
@@ -43,6 +43,8 @@ from lmray.train.policy import LossContext, Policy
 from lmray.train.teacher import Teacher
 
 NO_DELTAS: LoraDeltas = {}
+SIZE_FACTS = ("disk_bytes", "host_bytes")
+"""Facts in the plan's `model` that depend on the placement, and so belong in no result."""
 
 
 def make_policy(
@@ -61,6 +63,8 @@ def make_policy(
             _configure(job, plan, deferred.model)
             with deferred.use_placeholders() if job.adapter.artifact_kind == "adapter" else nullcontext():
                 adapted = attach_adapter(job, plan, deferred.model)
+            if job.model.quantization:
+                deferred.quantize_to_nf4(ctx.device)
         else:
             base = load_base_model(job, plan, prepared, _load_device(job, sharding, ctx.device))
             apply_deltas(base, base_deltas)
@@ -139,12 +143,14 @@ def make_loss_contexts(
         recompute = fused.reactivate if fused else nullcontext
         patches = [disable_input_casts(model), *(kernel.patches for kernel in kernels)]
         enable_gradient_checkpointing(model, None if args.torch_compile else recompute, patches)
+    if args.activation_offloading:
+        enable_activation_offloading(model)
     return loss_contexts
 
 
 def _load_device(job: TrainJob, sharding: Any, device: str) -> str:
     """The device to load the full model to. With sharded weights, only a worker's shard goes to its GPU."""
-    return "cpu" if "weights" in sharding.sharded_state and not job.model.quantization else device
+    return "cpu" if "weights" in sharding.sharded_state else device
 
 
 def load_base_model(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, device: str) -> torch.nn.Module:
@@ -246,12 +252,12 @@ class TrainedModel:
             with quiet():
                 cast_weights(model, self._save_dtype()).save_pretrained(folder)
             cast_weights(model, compute_dtype)
-            parent = {name: value for name, value in self.plan.model.items() if name != "disk_bytes"}
+            parent = {name: value for name, value in self.plan.model.items() if name not in SIZE_FACTS}
             self.finalizer.write_metadata(folder, model, parent)
         elif isinstance(self.weights, torch.nn.Module):
             self.job.adapter.save(self.weights, folder)
         else:
-            replace_folder(self.weights, folder)
+            replace_folder(self.weights, folder, link=True)
 
 
 def must_reload_base(job: TrainJob) -> bool:
@@ -264,3 +270,4 @@ def free_memory() -> None:
     """Frees unreferenced memory, including the reference cycles of a parallelized model."""
     collect()
     release_heap()
+    torch.cuda.empty_cache()  # for other processes, such as vLLM

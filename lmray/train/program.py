@@ -44,13 +44,20 @@ from lmray.train.callbacks.profiler import ProfilerCallback
 from lmray.train.callbacks.pruning import PruningCallback
 from lmray.train.callbacks.tracking import TrackingCallback
 from lmray.train.callbacks.weight_averaging import WeightAveragingCallback
-from lmray.train.final_evaluation import EvaluationStoppedError, evaluate_final_model
+from lmray.train.final_evaluation import (
+    EvaluationStoppedError,
+    check_stop,
+    evaluate_final_model,
+    naming_saved_model,
+    save_final_model,
+)
 from lmray.train.kernel_check import check_kernels
 from lmray.train.local_round import LocalRound
 from lmray.train.micro_batches import MicroBatchCollator, SamplerBatchSource
 from lmray.train.model import TrainedModel, make_policy
-from lmray.train.out_of_memory import StepOutOfMemoryError, catch_oom, choose_micro_batch_size, handle_oom
+from lmray.train.out_of_memory import EVALUATING, StepOutOfMemoryError, catch_oom, choose_micro_batch_size, handle_oom
 from lmray.train.planning.disk import check_worker_disk
+from lmray.train.planning.evaluation import evaluates_on_shards
 from lmray.train.planning.identity import load_stored_plan
 from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.preflight import compute_cost
@@ -60,6 +67,7 @@ from lmray.train.record import DATA, DIVERGED, JOB, PLAN, RESULT
 from lmray.train.reference_cache import ReferenceCache
 from lmray.train.reporting.report import write_report
 from lmray.train.rollouts.buffer import RolloutBuffer
+from lmray.train.sharded_evaluation import evaluate_on_shards
 from lmray.train.trainer import Trainer
 from lmray.train.watchdog import archive_stack_dumps, watch_for_hangs
 
@@ -151,11 +159,19 @@ def _attempt(
             if not is_done:
                 return (result := Result("stopped", str(ctx.folder), seconds=time.time() - started))
             peaks = trainer.gather_peak_memory()
+            eval_started = time.time()
             with catch_oom(None, activity="gathering the trained weights"):
-                weights = trainer.gather_weights()
+                trained = _make_trained_model(trainer)
+            is_saved = _finish_together(trainer, trained)
         if ctx.rank != 0:  # rank 0 continues alone, so no rank waits for it in a collective
             return (result := Result("succeeded", str(ctx.folder)))
-        return (result := _evaluate_and_save(trainer, weights, peaks=peaks, started=started, prepare_s=prepare_s))
+        if not is_saved:
+            check_stop(ctx)
+            save_final_model(trained, ctx)
+        times = {"started": started, "eval_started": eval_started, "prepare_s": prepare_s}
+        return (result := _evaluate_and_register(trainer, trained, peaks=peaks, **times))
+    except EvaluationStoppedError:
+        return (result := Result("stopped", str(ctx.folder), seconds=time.time() - started))
     finally:
         for callback in trainer.callbacks:
             callback.on_run_end(result)
@@ -253,20 +269,46 @@ def _resume_hint(ctx: RunContext) -> str:
     return f"once {ctx.folder} can be written, the same command resumes"
 
 
-def _evaluate_and_save(
-    trainer: Trainer, weights: Path | None, *, peaks: Sequence[float], started: float, prepare_s: float
-) -> Result:
-    """Rank 0's work after training. `weights`: see `Trainer.gather_weights`."""
+def _make_trained_model(trainer: Trainer) -> TrainedModel:
+    """Collective."""
+    job, policy = trainer.job, trainer.policy
+    finalizer = policy.method_callback.finalizer() if policy.method_callback else job.method.finalizer()
+    weights = trainer.gather_weights() or policy.model
+    return TrainedModel(job, trainer.plan, trainer.prepared, trainer.ctx.device, weights, finalizer)
+
+
+def _finish_together(trainer: Trainer, trained: TrainedModel) -> bool:
+    """Evaluates a sharded model as far as its shards can, after saving it, and frees the optimizer and the shards.
+    Returns whether the model is saved. Collective."""
     job, ctx = trainer.job, trainer.ctx
-    finalizer = trainer.policy.method_callback.finalizer() if trainer.policy.method_callback else job.method.finalizer()
-    trained = TrainedModel(job, trainer.plan, trainer.prepared, ctx.device, weights or trainer.policy.model, finalizer)
-    trainer.release_model()  # frees the optimizer, and the shard of a sharded model
+    on_shards = evaluates_on_shards(job, trainer.plan.loading)
+    if on_shards:
+        if ctx.broadcast_from_rank0(ctx.is_stop_requested):
+            raise EvaluationStoppedError
+        ctx.broadcast_from_rank0(partial(save_final_model, trained, ctx))
+        with naming_saved_model(job, ctx), catch_oom(None, activity=EVALUATING):
+            evaluate_on_shards(trainer)
+    trainer.release_model()
+    if job.evaluate.engine is not None:  # which may take the GPUs of the other ranks
+        with ctx.sync_errors():
+            if ctx.rank != 0:
+                trained.release(ctx.folder / job.kept)
+    return on_shards
+
+
+def _evaluate_and_register(
+    trainer: Trainer,
+    trained: TrainedModel,
+    *,
+    peaks: Sequence[float],
+    started: float,
+    eval_started: float,
+    prepare_s: float,
+) -> Result:
+    """Rank 0's work after the model is saved."""
+    ctx = trainer.ctx
     times = {"run.prepare_seconds": prepare_s, "run.train_seconds": trainer.state.seconds}
-    eval_started = time.time()
-    try:
-        evaluations = evaluate_final_model(trainer, trained)
-    except EvaluationStoppedError:
-        return Result("stopped", str(ctx.folder), seconds=time.time() - started)
+    evaluations = evaluate_final_model(trainer, trained)
     held_out_s = sum(event.get("eval.seconds", 0.0) for event in EventLog(ctx.folder / "events.jsonl").read())
     times["run.evaluate_seconds"] = held_out_s + time.time() - eval_started
     save = partial(_save_result, trainer, trained, evaluations=evaluations, peaks=peaks, times=times, started=started)
@@ -344,7 +386,9 @@ def _save_result(
     ref, metrics["model.bytes"] = None, sum(entry.stat().st_size for entry in (folder / kind).iterdir())
     if job.output is not None:
         artifacts, datasets = Artifacts(open_store(job.storage)), {"datasets": commits} if commits else None
-        artifact = artifacts.register(job.output.artifact, folder / kind, metrics=metrics, origin=datasets, **origin)
+        artifact = artifacts.register(
+            job.output.artifact, folder / kind, metrics=metrics, origin=datasets, link=True, **origin
+        )
         ref, metrics["model.bytes"] = artifact.ref, artifact.num_bytes
     result = Result("succeeded", str(folder), ref, metrics, time.time() - started, details)
     if trainer.ctx.has_report:

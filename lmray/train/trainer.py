@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
+from typing import Any
 
 from lmray.errors import ConfigError
 from lmray.evaluate.loss import held_out_batches, held_out_loss
@@ -28,6 +29,7 @@ from lmray.train.checkpoint import (
     get_rng_state,
     load_checkpoint,
     save_checkpoint,
+    save_sharded_model,
     save_weights,
     set_rng_state,
 )
@@ -63,6 +65,7 @@ class Trainer:
         self.job, self.plan, self.prepared, self.policy, self.ctx = job, plan, prepared, policy, ctx
         self.callbacks, self.control, self.until = list(callbacks), TrainerControl(), until
         self.micro_batch = collator.micro_batch
+        self.shard = collator.shard
         self.metric_for_best = policy.objective.metric_for_best
         if not get_metric(self.metric_for_best).better:
             hint = f'call `lmray.plugins.register_metric("{self.metric_for_best}", better="min")` in its module'
@@ -80,13 +83,14 @@ class Trainer:
         self._prefetcher = Prefetcher(self._load_micro_batches, starts, device=ctx.device)
         self._loaded: MicroBatches | None = None
         """The current step's micro-batches; an aborted step is repeated with them."""
-        self._writer = CheckpointWriter(ctx, is_async=job.resources.async_checkpoints or ctx.uploads_checkpoints)
+        is_async = job.resources.async_checkpoints or ctx.uploads_checkpoints or plan.stages_checkpoints
+        self._writer = CheckpointWriter(ctx, is_async=is_async)
         self._is_save_postponed, self._will_compile = False, job.train.torch_compile
         self._samples_per_epoch = count_epoch_samples(job, len(prepared.sequences), plan.rows_per_step)
         self.final_loss: float | None = None
         """Held-out loss of the final model, if it was computed."""
         self.final_losses: list[tuple[float, int]] | None = None
-        """The same per example, if this rank evaluated all examples."""
+        """The same per example."""
         self._example_losses: list[tuple[float, int]] = []
 
     @property
@@ -212,7 +216,10 @@ class Trainer:
     @cached_property
     def _peak_flops(self) -> float:
         """Of all ranks' devices together. First read after a step, so that a measurement does not delay the start."""
-        return self.policy.parallel.all_reduce_sum(get_peak_flops(self.ctx.device, self.plan.dtype))
+        return self._sum_over_all_ranks(get_peak_flops(self.ctx.device, self.plan.dtype))
+
+    def _sum_over_all_ranks(self, value: float) -> float:
+        return self.policy.parallel.all_reduce_sum(value) * self.policy.parallel.context_parallel
 
     def _check_divergence(self, problem: str | None, metrics: dict[str, float]) -> None:
         """Raises DivergenceError, naming the step's rows, if the monitor found a `problem`."""
@@ -239,7 +246,7 @@ class Trainer:
         for callback in self.callbacks if evaluates else ():
             callback.on_evaluate(self.state, metrics, self.control)
         self.final_loss = metrics.get("eval.loss") if self.is_done else None
-        self.final_losses = self._example_losses if self.final_loss is not None and self.ctx.world_size == 1 else None
+        self.final_losses = self._example_losses if self.final_loss is not None else None
         for callback in self.callbacks:
             callback.on_log(self.state, metrics)
         self.ctx.report(step, metrics)
@@ -278,8 +285,8 @@ class Trainer:
                 batch_size=self.micro_batch,
                 pad_token_id=self._collator.pad_token_id,
                 device=self.ctx.device,
-                shard=(self.ctx.rank, self.ctx.world_size),
-                all_reduce_sum=self.policy.parallel.all_reduce_sum,
+                shard=self.shard,
+                all_reduce=self.policy.parallel.all_reduce_tensor,
                 progress=partial(self.ctx.report_progress, "held-out loss"),
                 on_losses=partial(setattr, self, "_example_losses"),
             )
@@ -288,8 +295,9 @@ class Trainer:
         """Means of the objective's own metrics over the held-out rows. The rows are split over the ranks, and dummy
         rows give every rank the same number of forward passes."""
         rows, ctx, model = self.prepared.eval_sequences, self.ctx, self.policy.model
-        local = rows[ctx.rank :: ctx.world_size]
-        dummies = rows[: -(-len(rows) // ctx.world_size) - len(local)]
+        rank, num_shards = self.shard
+        local = rows[rank::num_shards]
+        dummies = rows[: -(-len(rows) // num_shards) - len(local)]
         total, sums, pad = len(local) + len(dummies), Counter[str](), self._collator.pad_token_id
         ctx.report_progress("held-out rows", 0, total)
         for part, is_real in ((local, True), (dummies, False)):
@@ -309,22 +317,32 @@ class Trainer:
         return is_best or (is_due and not self._is_save_postponed)
 
     def _save(self) -> None:
-        """Writes a checkpoint to local scratch space, and starts to commit it to the run's storage."""
+        """Takes a snapshot, in host memory or in local scratch space, and starts to commit it to the run's storage."""
         HEARTBEAT.beat("saving a checkpoint")
+        is_best = self.job.train.load_best_model_at_end and self.monitor.best_step == self.state.step
+        is_async = self.plan.stages_checkpoints
+        if is_async or (is_best and self._is_sharded_model):  # it has the host memory, and removes other best weights
+            self._writer.wait()
         snapshot = CheckpointSnapshot(self._writer.next_folder(), self.state)
         shutil.rmtree(snapshot.folder, ignore_errors=True)
         write, parallel, adapter = self._retrying_write(snapshot.folder), self.policy.parallel, self.job.adapter
         with self.ctx.sync_errors():  # so that no rank waits for one whose disk is full
-            if self.job.train.load_best_model_at_end and self.monitor.best_step == self.state.step:
-                with self._using_result_weights():
+            with self._using_result_weights() if is_best else nullcontext():
+                if is_best and self._is_sharded_model:
+                    save_sharded_model(get_best_folder(self.ctx.folder, self.state.step), parallel, self.ctx)
+                elif is_best:
                     save_weights(snapshot.best, parallel, adapter, self.ctx, write=write)
-            save_checkpoint(
-                snapshot.checkpoint, self.state, parallel, adapter, self.ctx, write=write, callbacks=self.callbacks
-            )
-        self._writer.submit(snapshot)
+            options: dict[str, Any] = {"write": write, "callbacks": self.callbacks, "is_async": is_async}
+            finish = save_checkpoint(snapshot.checkpoint, self.state, parallel, adapter, self.ctx, **options)
+        self._writer.submit(replace(snapshot, finish=finish))
         self._saved_state, self.control.should_save = self.state, False
         for callback in self.callbacks:
             callback.on_save(self.state)
+
+    @property
+    def _is_sharded_model(self) -> bool:
+        """Whether the result is a full model that no rank holds."""
+        return self.job.adapter.artifact_kind == "model" and not self.policy.parallel.is_replicated
 
     def _retrying_write(self, folder: Path) -> RetryingWrite:
         hint = f"{self.ctx.scratch} needs space for one more checkpoint; the same command resumes from the last one"
@@ -353,6 +371,9 @@ class Trainer:
             return None
         if self.best_folder is not None:
             return self.best_folder
+        if self._is_sharded_model:
+            save_sharded_model(self.ctx.folder / "model", parallel, self.ctx)
+            return self.ctx.folder / "model"
         folder = self.ctx.scratch / "result"
         save_weights(folder, parallel, self.job.adapter, self.ctx, write=self._retrying_write(folder))
         return folder
@@ -361,7 +382,7 @@ class Trainer:
         """Peak resident memory of each rank's process, in bytes. Collective."""
         peak = peak_memory_bytes(self.ctx.device)["train.peak_memory_bytes"]
         ranks = range(self.ctx.world_size)
-        return [self.policy.parallel.all_reduce_sum(peak if rank == self.ctx.rank else 0.0) for rank in ranks]
+        return [self._sum_over_all_ranks(peak if rank == self.ctx.rank else 0.0) for rank in ranks]
 
     def release_model(self) -> None:
         """Drops the trainer's references to model and optimizer, so that their memory can be freed."""

@@ -22,6 +22,7 @@ HUB = {
     "8b": {"Qwen/Qwen3-8B", "Qwen/Qwen3-VL-8B-Instruct"},
     "gpus": {"Qwen/Qwen3-8B"},
     "20b": {"openai/gpt-oss-20b"},
+    "a3b": {"Qwen/Qwen3-30B-A3B"},
     "70b": {"meta-llama/Llama-3.3-70B-Instruct"},
     "vision": {"HuggingFaceTB/SmolVLM-256M-Instruct"},
 }

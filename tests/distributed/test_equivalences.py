@@ -59,7 +59,7 @@ def assert_same(one, expected, *, atol: float = 1e-5) -> None:
 
 
 ZERO = ["zero 1", "zero 2", "zero 3"]
-CELLS = {"lora": ["ddp", "fsdp2"], "full": ["ddp", "fsdp2"], "partial": ["ddp", "fsdp2"], "qlora": ["ddp"]}
+CELLS = {"lora": ["ddp", "fsdp2"], "full": ["ddp", "fsdp2"], "partial": ["ddp", "fsdp2"], "qlora": ["ddp", "fsdp2"]}
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from torch._subclasses.fake_tensor import FakeTensor
 from torch.distributed.fsdp._fully_shard import _fsdp_init
 from torch.distributed.tensor import DTensor
 from torch.optim import optimizer
-from torch.utils import _foreach_utils, swap_tensors
+from torch.utils import _foreach_utils
 
 from tests.dry_run.meter import Meter
 
@@ -89,7 +89,10 @@ def _fake_tensor_methods(meter: Meter) -> None:
             if tensor.is_cpu:
                 moved = tensor.detach().to(device)
                 is_parameter = isinstance(tensor, torch.nn.Parameter)
-                swap_tensors(tensor, torch.nn.Parameter(moved, tensor.requires_grad) if is_parameter else moved)
+                moved = torch.nn.Parameter(moved, tensor.requires_grad) if is_parameter else moved
+                tensor.__class__, moved.__class__ = type(moved), type(tensor)  # `swap_tensors` refuses weak references
+                tensor.__dict__, moved.__dict__ = vars(moved), vars(tensor)
+                torch._C._swap_tensor_impl(tensor, moved)
 
     _fsdp_init._move_states_to_device = move_states
     for types in (_foreach_utils._foreach_supported_types, optimizer._foreach_supported_types):

@@ -12,6 +12,7 @@ from transformers import GptOssConfig
 
 from lmray.models.kinds import get_model_kind
 from lmray.models.loading.load import load_tokenizer
+from lmray.models.transformers_internals import revert_weight_conversion
 from lmray.storage.files import write_json
 from lmray.testing.families import PROCESSORS, tiny_family_folder
 from lmray.testing.tiny import tiny_tokenizer
@@ -19,7 +20,7 @@ from tests.dry_run.fake_gpu import write_sparse_weights
 from tests.large_models import MODELS
 
 COMMIT = "0" * 40
-TENSORS_PER_SHARD = 24
+TENSORS_PER_SHARD = 240
 MXFP4_BLOCK_SIZE = 32
 
 
@@ -61,7 +62,10 @@ def _write_shards(folder: Path, blobs: Path, tensors: dict) -> None:
 
 def _list_tensors(config) -> dict[str, tuple[torch.dtype, tuple[int, ...]]]:
     with torch.device("meta"):
-        state = get_model_kind(config).auto_class.from_config(deepcopy(config)).state_dict()
+        model = get_model_kind(config).auto_class.from_config(deepcopy(config))
+    state = (
+        revert_weight_conversion(model, model.state_dict()) if config.model_type == "qwen3_moe" else model.state_dict()
+    )
     tensors = {}
     for name, tensor in state.items():
         if isinstance(config, GptOssConfig) and name.endswith(("experts.gate_up_proj", "experts.down_proj")):

@@ -229,7 +229,7 @@ def _indexes_by_mask(name: str, args) -> bool:
 def _synchronizes(name: str, args, kwargs, target: str | None) -> bool:
     """Whether CUDA would: to read values, to index by a mask or from the host, or for a blocking copy either way."""
     if name == "_to_copy":
-        return target == "cpu" or (args[0].is_cpu and not kwargs.get("non_blocking"))
+        return (target == "cpu" or args[0].is_cpu) and not kwargs.get("non_blocking")
     if name == "copy_":
         is_blocking = not (kwargs.get("non_blocking") or args[2:] == (True,))
         return args[0].is_cpu or (args[1].is_cpu and args[1].dim() > 0 and is_blocking)

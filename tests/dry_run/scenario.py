@@ -32,7 +32,7 @@ from tests.dry_run.meter import Counts, Meter
 from tests.dry_run.peer import run_peer
 
 LIBRARIES = ("bitsandbytes", "liger_kernel")
-NODES = [Machine(f"node-{n}", 96, 8, 10**12, 79 * 2**30, gpu_bfloat16=True, libraries=LIBRARIES) for n in range(4)]
+GPU_BYTES = {"H100": 79 * 2**30, "L4": 22 * 2**30}
 TEMPLATE_TOKENS = 24
 NUM_DECODE_STEPS = 3
 EOS_ID = 2
@@ -73,7 +73,9 @@ def run_scenario(args, meter: Meter, folder: Path) -> dict[str, Any]:
     job = shipped.changed({key: json.loads(value) for key, _, value in (one.partition("=") for one in args.overrides)})
     publish(Path(os.environ["HF_HUB_CACHE"]), job.model.source, num_layers=args.layers)
     prepared = prepare_training(job)
-    plan = make_plan(job, prepared, machines=NODES)
+    size = GPU_BYTES[job.resources.accelerator_type or "H100"]
+    nodes = [Machine(f"node-{n}", 96, 8, 10**12, size, gpu_bfloat16=True, libraries=LIBRARIES) for n in range(4)]
+    plan = make_plan(job, prepared, machines=nodes)
     if args.peer:
         with meter:
             return {"phases": {"peer": _describe(run_peer(job, prepared, meter))}}
@@ -89,7 +91,7 @@ def run_scenario(args, meter: Meter, folder: Path) -> dict[str, Any]:
     ran = json.loads((ctx.folder / "plan.json").read_text())
     return {
         "plan": {name: ran[name] for name in ("attention", "kernels", "sharding", "memory_bytes", "warnings")},
-        "shipped_bytes": make_plan(shipped, machines=NODES).memory_bytes["total"],
+        "shipped_bytes": make_plan(shipped, machines=nodes).memory_bytes["total"],
         "shares_prefixes": plan.prefix_sharing is not None,
         "decodes": decodes,
         "phases": {name: _describe(counts) for name, counts in phases.counts.items()},
@@ -156,7 +158,7 @@ def _write_rows(folder: Path, job, low: int, high: int) -> Path:
     rng, rows = random.Random(0), []
     per_step = job.train.per_device_train_batch_size * job.train.gradient_accumulation_steps * job.resources.workers.max
     per_row = job.data.max_length // low if job.data.packing else 1
-    for number in range(max(160, min(2 * per_step * per_row, 800))):
+    for number in range(max(20 if low > 10_000 else 160, min(2 * per_step * per_row, 800))):
         length = rng.randint(low, high) - TEMPLATE_TOKENS
         prompt, good, bad = ("".join(rng.choices("abcdefgh", k=int(length * part))) for part in (0.6, 0.4, 0.4))
         row = {"chosen": good, "rejected": bad} if get_data_kind(job.method) == "pairs" else {"completion": good}

@@ -12,11 +12,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 import torch
 
 from lmray.models.kernels.attention import forward_packed
 from lmray.models.kernels.head import find_linear_head
+from lmray.models.kinds import unwrap_peft
 from lmray.ops.cross_entropy import cross_entropy_per_token, cross_entropy_sum
 from lmray.ops.distillation import DistillationLoss, SoftTargets
 from lmray.ops.linear_cross_entropy import (
@@ -28,6 +30,9 @@ from lmray.ops.linear_cross_entropy import (
 IGNORE_INDEX = -100
 """Label of a token that is excluded from the loss, as in PyTorch."""
 Inputs = Mapping[str, torch.Tensor]
+TokenSplit = Callable[[int, Callable[[slice], torch.Tensor]], torch.Tensor]
+"""Takes a number of tokens and a function that computes the loss of a slice of them; returns the loss of all."""
+_SPLIT = "lmray_token_split"
 
 
 @dataclass(frozen=True)
@@ -60,14 +65,14 @@ def supervised_loss(model: torch.nn.Module, inputs: Inputs, labels: Labels) -> t
     """Summed cross-entropy in nats over the supervised tokens: a float32 scalar, with gradient."""
     if (head := find_linear_head(model)) is None:
         return cross_entropy_sum(*supervised_logits(model, inputs, labels))
-    return _compute_in_head(model, head, inputs, labels, linear_cross_entropy_sum)
+    return _compute_in_head(model, head, inputs, labels, _split(model, linear_cross_entropy_sum))
 
 
 def supervised_losses(model: torch.nn.Module, inputs: Inputs, labels: Labels) -> torch.Tensor:
     """Cross-entropy in nats of every supervised token, (N,), in row-major order; without gradient."""
     if (head := find_linear_head(model)) is None:
         return cross_entropy_per_token(*supervised_logits(model, inputs, labels)).detach()
-    return _compute_in_head(model, head, inputs, labels, linear_cross_entropy_per_token)
+    return _compute_in_head(model, head, inputs, labels, _split(model, linear_cross_entropy_per_token))
 
 
 def supervised_logprobs(model: torch.nn.Module, inputs: Inputs, labels: Labels) -> torch.Tensor:
@@ -75,7 +80,7 @@ def supervised_logprobs(model: torch.nn.Module, inputs: Inputs, labels: Labels) 
     head = find_linear_head(model)
     if head is None or any(parameter.requires_grad for parameter in head.parameters()):
         return -cross_entropy_per_token(*supervised_logits(model, inputs, labels))
-    return -_compute_in_head(model, head, inputs, labels, linear_cross_entropy_unreduced)
+    return -_compute_in_head(model, head, inputs, labels, _split(model, linear_cross_entropy_unreduced))
 
 
 def supervised_distillation_loss(
@@ -111,6 +116,22 @@ def supervised_lazy_logits(model: torch.nn.Module, inputs: Inputs, labels: Label
     if (head := find_linear_head(model)) is None:
         return LazyLogits(supervised_logits(model, inputs, labels)[0], None)
     return LazyLogits(_compute_in_head(model, head, inputs, labels, lambda hidden_ND, *_: hidden_ND), head)
+
+
+def set_token_split(model: torch.nn.Module, split: TokenSplit) -> None:
+    """Makes the ranks that have the same hidden states share the work of the cross-entropy."""
+    setattr(unwrap_peft(model), _SPLIT, split)
+
+
+def _split(model: torch.nn.Module, loss: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
+    split: TokenSplit | None = getattr(unwrap_peft(model), _SPLIT, None)
+    if split is None:
+        return loss
+
+    def compute(hidden_ND: torch.Tensor, weight: torch.Tensor, ids_N: torch.Tensor, bias: Any) -> torch.Tensor:
+        return split(len(ids_N), lambda rows: loss(hidden_ND[rows], weight, ids_N[rows], bias))
+
+    return compute
 
 
 def _compute_in_head(

@@ -111,19 +111,27 @@ def _get_stored_settings(config: Any) -> dict[str, Any]:
 def check_quantizable(model: PreTrainedModel, quantization: str) -> None:
     """Raises ConfigError if `model`, which may be on the meta device, cannot be quantized here."""
     check_bitsandbytes()
+    count_saved_bytes(model, quantization, get_embedding_ids(model))
+
+
+def get_embedding_ids(model: Any) -> set[int]:
     embeddings = (model.get_input_embeddings(), model.get_output_embeddings())
-    count_saved_bytes(model, quantization, {id(embedding.weight) for embedding in embeddings if embedding is not None})
+    return {id(embedding.weight) for embedding in embeddings if embedding is not None}
+
+
+def list_quantized_layers(model: torch.nn.Module, embeddings: Collection[int]) -> dict[str, torch.nn.Linear]:
+    """The linear layers of the language model, without those whose weight's id is in `embeddings`."""
+    parts = find_parts(model)
+    linear = {name: module for name, module in model.named_modules() if isinstance(module, torch.nn.Linear)}
+    inner = {name: module for name, module in linear.items() if id(module.weight) not in embeddings}
+    return {name: module for name, module in inner.items() if parts.find_part(name) == "language"}
 
 
 def count_saved_bytes(model: torch.nn.Module, quantization: str, embeddings: Collection[int]) -> int:
     """Bytes that quantization saves. `embeddings`: ids of the input and output embedding weights, which are skipped.
     Raises ConfigError if a layer's input size is not a multiple of the NF4 block size."""
-    saved, parts = 0, find_parts(model)
-    for name, module in model.named_modules():
-        if not isinstance(module, torch.nn.Linear) or id(module.weight) in embeddings:
-            continue
-        if parts.find_part(name) != "language":
-            continue
+    saved = 0
+    for name, module in list_quantized_layers(model, embeddings).items():
         if quantization == "nf4" and module.in_features % NF4_BLOCK_SIZE:
             found = f"`nf4` has blocks of {NF4_BLOCK_SIZE} weights, and `{name}` has {module.in_features} inputs"
             raise ConfigError("model.quantization", found, allowed="int8, null")

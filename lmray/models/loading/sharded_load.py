@@ -20,7 +20,8 @@ from transformers import GenerationConfig
 
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.load import load_config, make_load_error, make_model
-from lmray.models.loading.quantization import check_not_prequantized
+from lmray.models.loading.quantization import check_not_prequantized, get_embedding_ids, list_quantized_layers
+from lmray.models.loading.sharded_nf4 import ShardedNf4Linear
 from lmray.models.loading.stored_weights import StoredWeights
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
@@ -81,6 +82,8 @@ class DeferredModel:
         self.model._weight_conversions = self.stored.conversions  # as `from_pretrained` leaves them for saving
         self._names = _map_tensor_names(self.model)
         self._dtypes = {name: weight.dtype for name, weight in self.model.named_parameters()}
+        self._quantizable = list(list_quantized_layers(self.model, get_embedding_ids(self.model)).values())
+        self._compute_device = "cpu"
 
     def _keep_in_float32(self) -> None:
         """Upcasts the weights and buffers that the architecture keeps in float32."""
@@ -107,6 +110,13 @@ class DeferredModel:
             for weight, placeholder in swapped:
                 swap_tensors(weight, placeholder)
 
+    def quantize_to_nf4(self, device: str) -> None:
+        """Makes `materialize` quantize the linear layers on `device`. Call it after attaching the adapter, and before
+        sharding the model with FSDP2."""
+        self._compute_device = device
+        for linear in self._quantizable:
+            ShardedNf4Linear.convert(linear)
+
     @torch.no_grad()
     def materialize(self, module: torch.nn.Module, device: str) -> None:
         """Loads the meta weights of `module` onto `device`: in full, or this rank's rows if sharded. Parameter objects
@@ -120,7 +130,10 @@ class DeferredModel:
                     values = _read_local(self.stored, name, weight)
                 except (SafetensorError, OSError) as error:
                     raise make_load_error(self.folder, error) from None
-                values = values.to(self._dtypes[name]).to(device).to(weight.dtype)
+                values = values.to(self._dtypes[name])
+                if isinstance(submodule, ShardedNf4Linear) and key == "weight":
+                    values = submodule.quantize(values.to(self._compute_device))
+                values = values.to(device).to(weight.dtype)
                 swap_tensors(weight, torch.nn.Parameter(_wrap_like(values, weight), weight.requires_grad))
 
 
@@ -166,12 +179,12 @@ def _read_local(stored: StoredWeights, name: str, weight: torch.Tensor) -> torch
     return stored.read(name, get_local_rows(weight))
 
 
-def get_local_rows(weight: DTensor, rank: int | None = None) -> slice:
-    """The rows of `weight` on this rank, or on `rank` of the mesh's last dimension, which shards them: equal chunks, of
-    which the last ones may be shorter or empty."""
+def get_local_rows(weight: DTensor) -> slice:
+    """The rows of `weight` on this rank. The mesh's last dimension shards them into equal chunks, of which the last
+    ones may be shorter or empty."""
     mesh, last = weight.device_mesh, weight.device_mesh.ndim - 1
     chunk = -(-len(weight) // mesh.size(last))
-    first = chunk * (mesh.get_local_rank(last) if rank is None else rank)
+    first = chunk * mesh.get_local_rank(last)
     return slice(min(first, len(weight)), min(first + chunk, len(weight)))
 
 

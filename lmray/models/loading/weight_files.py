@@ -152,6 +152,7 @@ class _TensorFile:
 
     def __init__(self, path: Path, tensors: Mapping[str, torch.Tensor]):
         self.path, self._tensors = path, tensors
+        self._exists = False
         self._entries: dict[str, Any] = {"__metadata__": {"format": "pt"}}
         order, end = list(DTYPE_NAMES), 0
         for name, tensor in sorted(tensors.items(), key=lambda item: (order.index(item[1].dtype), item[0])):
@@ -163,7 +164,10 @@ class _TensorFile:
         self._header = struct.pack("<Q", len(text)) + text
 
     def write(self, tensors: Mapping[str, torch.Tensor]) -> None:
-        self.path.touch()
+        if not self._exists:
+            self.path.unlink(missing_ok=True)  # it may be linked to an artifact
+            self.path.touch()
+            self._exists = True
         with self.path.open("r+b") as file:
             file.write(self._header)
             for name, tensor in tensors.items():

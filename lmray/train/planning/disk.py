@@ -23,6 +23,7 @@ from lmray.resources.disk import DiskNeed, check_disk, count_bytes, is_same_file
 from lmray.resources.hardware import Machine
 from lmray.runs.checkpoints import MAX_CHECKPOINTS, checkpoint_name
 from lmray.sharding.base import Sharding
+from lmray.storage.files import LARGE_BYTES
 from lmray.storage.store import run_folder
 from lmray.units import human_bytes
 
@@ -47,16 +48,19 @@ def estimate_disk(
 ) -> dict[str, int]:
     """Sizes in bytes: one `checkpoint`, the `result`, the `best` step's weights, the weights `gathered` on rank 0, the
     peak in the `store`, the peak `scratch` of a worker, and the `download` of the model in `folder`. Also `num_saves`,
-    the number of checkpoints, and `is_sharded`, whether each worker writes a shard."""
+    the number of checkpoints, `is_sharded`, whether each worker writes a shard, and `is_in_store`, whether weights
+    are written straight into the store."""
     weights = 4 * shape.trained if sharding.has_master_weights else shape.trained_bytes
     optimizer = job.train.optim.state_bytes(shape.trained_shapes) * weights // (4 * max(1, shape.trained))
     saved = shape.trained_bytes if job.adapter.artifact_kind == "adapter" else shape.total * DTYPE_BYTES[dtype]
     saves_best, every = job.train.load_best_model_at_end, job.train.save_steps
+    is_in_store = "weights" in sharding.sharded_state and job.adapter.artifact_kind == "model"
     sizes = {
         "checkpoint": weights + optimizer + (4 * shape.trained if job.train.weight_averaging else 0),
         "result": shape.base * DTYPE_BYTES[dtype] if job.method.prunes else saved,
         "best": saved if saves_best else 0,
-        "gathered": saved if "weights" in sharding.sharded_state else 0,
+        "is_in_store": int(is_in_store),
+        "gathered": saved if "weights" in sharding.sharded_state and not is_in_store else 0,
         "download": count_download(folder).total_bytes,
         "num_saves": math.ceil(steps / (min(every, job.train.eval_steps or every) if saves_best else every)),
         "is_sharded": int("optimizer" in sharding.sharded_state),
@@ -122,15 +126,19 @@ def _count_retained(sizes: Mapping[str, int]) -> int:
 
 
 def _count_store(job: TrainJob, sizes: Mapping[str, int]) -> int:
-    """The result is stored twice: in the run folder and in the artifact."""
-    results = sizes["result"] * (1 + (job.output is not None))
-    return _count_retained(sizes) * sizes["checkpoint"] + sizes["best"] + results
+    return _count_retained(sizes) * sizes["checkpoint"] + sizes["best"] + _count_results(job, sizes)
+
+
+def _count_results(job: TrainJob, sizes: Mapping[str, int]) -> int:
+    """The result is in the run folder and in the artifact, which in a file store links to large files."""
+    is_linked = sizes["result"] > LARGE_BYTES and not _uses_bucket(job)
+    return sizes["result"] * (1 + (job.output is not None and not is_linked))
 
 
 def _count_scratch(job: TrainJob, sizes: Mapping[str, int], *, share: float, has_rank0: bool) -> int:
     """Space for snapshots, two if one uploads while the next is written. They are gone before rank 0 gathers."""
     is_async = job.resources.async_checkpoints or _uses_bucket(job)
-    snapshot = math.ceil(share * sizes["checkpoint"]) + has_rank0 * sizes["best"]
+    snapshot = math.ceil(share * sizes["checkpoint"]) + has_rank0 * sizes["best"] * (not sizes.get("is_in_store"))
     return max(min(sizes["num_saves"], 1 + is_async) * snapshot, has_rank0 * sizes["gathered"])
 
 
@@ -140,7 +148,7 @@ def _list_store_needs(job: TrainJob, plan: DiskPlan, folder: Path) -> list[DiskN
         return []
     sizes = plan.disk_bytes
     if (folder / checkpoint_name(plan.steps)).is_dir():
-        num_bytes = sizes["result"] * (1 + (job.output is not None))
+        num_bytes = _count_results(job, sizes)
     else:
         num_bytes = sizes["store"] - count_bytes(folder.rglob("*"))
     hint = f"set `storage` to a larger volume or a bucket; or {SHRINK_HINT}"

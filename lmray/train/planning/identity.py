@@ -19,8 +19,8 @@ PLACEMENT_FIELDS = ("name", "storage", "sharding", "resources", "output", "repor
 """Job fields that do not affect the computation."""
 FAILURE_FIELDS = ("train.divergence_factor", "data.bad_rows")
 """Nested fields that only decide when a run fails; they may change on resume."""
-SPEED_FIELDS = ("train.prefix_sharing", "train.profile")
-"""Nested fields that only change or measure the speed of a run; they may change too."""
+SPEED_FIELDS = ("train.prefix_sharing", "train.profile", "train.activation_offloading")
+"""Nested fields that only change or measure the speed or memory of a run; they may change too."""
 INHERITED_FIELDS = ("run_key", "fields", "rows_per_step", "samples", "steps", "dtype")
 """Plan fields that a resumed run inherits, so that its loss curve is the same on any machines and world size."""
 

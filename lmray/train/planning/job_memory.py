@@ -10,6 +10,7 @@ from lmray.data.batching.concat_chunk import ChunkedDataset
 from lmray.job import TrainJob
 from lmray.models.kernels.length_buckets import round_up_to_bucket
 from lmray.models.shape import ModelShape
+from lmray.train.planning.evaluation import list_unsharded_tasks
 from lmray.train.planning.memory import (
     PlannedBatch,
     estimate_forward_bytes,
@@ -36,6 +37,8 @@ def find_largest_batch(
             padding_free=padding_free,
             eager=shape.attention == "eager" and not padding_free,
             checkpointed=job.train.gradient_checkpointing,
+            offloaded=job.train.activation_offloading,
+            context_parallel=job.sharding.context_parallel_size,
             distilled=job.method.distills,
             teacher=prepared.teacher.get_shape(dtype) if prepared.teacher else None,
             image_tokens=count_images(prepared).max_sequence_tokens,
@@ -78,9 +81,11 @@ def add_evaluation_memory(
     shape: ModelShape,
     training: PlannedBatch,
     dtype: str,
+    *,
+    loading: str = "whole",
 ) -> dict[str, int]:
     """`parts`, on a GPU with the excess of evaluation over training if it has one. Validation rows are packed even if
-    the training rows are not; the tasks run on the unsharded model, once the optimizer is freed."""
+    the training rows are not; some tasks run on the unsharded model, once the optimizer is freed."""
     rows = prepared.eval_sequences
     if not job.resources.gpus_per_worker or not len(rows):
         return parts
@@ -89,14 +94,16 @@ def add_evaluation_memory(
     has_mask = largest.packed and not training.padding_free
     batch = replace(largest, packed=has_mask, eager=training.eager, image_tokens=training.image_tokens)
     needed = 0 if job.method.rollout_config else estimate_forward_bytes(shape, batch, dtype)
-    extra = needed - parts["activations"] - parts["logits"]
-    if any(task.needs == "answers" for task in job.evaluate.tasks):
+    extra = needed // training.context_parallel - parts["activations"] - parts["logits"]
+    tasks = list_unsharded_tasks(job, loading)
+    if any(task.needs == "answers" for task in tasks):
         args, lengths = job.evaluate, rows.table.lengths
         count = min(args.batch_size, args.max_examples or len(lengths), len(lengths))
         tokens = int(lengths.max()) + args.max_new_tokens
         needed = max(needed, estimate_generation_bytes(shape, dtype, rows=count, tokens=tokens))
-    if job.evaluate.tasks:
-        extra = max(extra, shape.weights_bytes + parts["process"] + needed - parts["total"])
+    if tasks:
+        weights = shape.loaded_bytes if "gathered" in parts and job.kept == "model" else shape.weights_bytes
+        extra = max(extra, weights + parts["process"] + needed - parts["total"])
     without_total = {name: size for name, size in parts.items() if name != "total"}
     return {**without_total, "evaluation": extra, "total": parts["total"] + extra} if extra > 0 else parts
 

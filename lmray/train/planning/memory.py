@@ -19,6 +19,7 @@ import psutil
 from lmray.data.batching import batch
 from lmray.data.batching.concat_chunk import ChunkedDataset
 from lmray.engines.native import MAX_OFFLINE_PREFILL_TOKENS
+from lmray.models.loading.quantization import NF4_BLOCK_SIZE
 from lmray.models.shape import DTYPE_BYTES, AdaptedLinear, ModelShape
 from lmray.ops.distillation import NUM_CHUNK_COPIES, get_distillation_chunk_rows
 from lmray.ops.linear_cross_entropy import get_chunk_rows
@@ -37,6 +38,8 @@ CUDA_PROCESS_BYTES = 512 * 2**20
 """CUDA context and kernels of one process."""
 SAMPLING_BYTES = 48
 """Temporaries of sampling per logit, most of them float64."""
+NUM_WHOLE_HIDDEN_STATES = 2
+"""Under context parallelism, hidden states of the whole sequence that exist at a time, or their gradients."""
 USABLE_FRACTION = 0.9
 """Fraction of a machine's memory that a micro-batch may fill."""
 
@@ -70,6 +73,10 @@ class PlannedBatch:
     """The teacher, if it is a second model."""
     padding_free: bool = False
     """Its attention needs neither a mask nor padding."""
+    offloaded: bool = False
+    """The inputs that checkpointed layers save are in host memory."""
+    context_parallel: int = 1
+    """Workers that share each sequence."""
 
 
 def find_worst_batch(
@@ -93,7 +100,7 @@ def count_saved_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, 
     if micro_batch.checkpointed:
         inputs = micro_batch.count * micro_batch.tokens * shape.hidden * DTYPE_BYTES[dtype]
         all_layers = count_saved_bytes(shape, replace(micro_batch, checkpointed=False), dtype, device=device)
-        return shape.layers * inputs + all_layers // shape.layers
+        return (2 if micro_batch.offloaded and device == "cuda" else shape.layers) * inputs + all_layers // shape.layers
     if micro_batch.fused:
         return micro_batch.count * micro_batch.tokens * shape.layers * _count_fused_bytes(shape, DTYPE_BYTES[dtype])
     width, repeated = DTYPE_BYTES[dtype], micro_batch.packed and device == "cpu"
@@ -183,19 +190,18 @@ def estimate_memory(
     """Bytes by part and in `total`.
 
     `sharding` divides weights, gradients and optimizer state among the `workers`, and may add `masters` (fp32 master
-    weights), `buffers` and `gathered` (all-gathered weights). With `loads_unsharded`, `loading` is the extra peak from
-    loading all weights before sharding. Mixed precision also holds bf16 copies of the fp32 trainable weights.
-    `teacher` is the weights of a second model, which are never sharded. `averaged` is the weight average, in float32.
+    weights), `buffers` and `gathered` (all-gathered weights). A GPU does not hold offloaded state. With
+    `loads_unsharded`, `loading` is a CPU's extra peak from loading all weights before sharding. Mixed precision also
+    holds bf16 copies of the fp32 trainable weights. `teacher` is the weights of a second model, which are never
+    sharded. `averaged` is the weight average, in float32.
     """
     sharded = sharding.sharded_state if sharding else frozenset()
     copies = shape.trained * DTYPE_BYTES[dtype] if shape.trained_bytes > shape.trained * DTYPE_BYTES[dtype] else 0
-    sizes = {"weights": shape.weights_bytes, "gradients": shape.trained_bytes, "optimizer": optimizer_bytes}
-    parts = {part: -(-size // (workers if part in sharded else 1)) for part, size in sizes.items()}
-    if averages_weights:
-        parts["averaged"] = -(-4 * shape.trained // (workers if "weights" in sharded else 1))
-    if sharding and sharding.has_master_weights:
-        parts["masters"] = -(-4 * shape.trained // workers)
-        parts["buffers"] = sharding.buffer_bytes(shape.trained)
+    state = count_state_bytes(
+        shape, optimizer_bytes=optimizer_bytes, averages_weights=averages_weights, workers=workers, sharding=sharding
+    )
+    offloaded = sharding.offloaded_state if sharding and device == "cuda" else {}
+    parts = {part: 0 if part in offloaded else size for part, size in state.items()}
     shards_weights = workers > 1 and "weights" in sharded
     if sharding and shards_weights:
         casts = bool(copies) and sharding.gathers_master_weights
@@ -208,16 +214,38 @@ def estimate_memory(
         **({"search": _count_search_bytes(shape, micro_batch, dtype, device)} if micro_batch.search else {}),
         "process": CUDA_PROCESS_BYTES if device == "cuda" else process_bytes,
     }
-    if shards_weights and loads_unsharded:
+    if shards_weights and device == "cuda":  # at the start of a pass, embedding and head are also in a buffer
+        parts["gathered"] += max(0, shape.embedding * DTYPE_BYTES[dtype] - parts["activations"] - parts["logits"])
+    if shards_weights and loads_unsharded and device == "cpu":
         parts["loading"] = max(
             0, shape.weights_bytes + parts["process"] + parts.get("teacher", 0) - sum(parts.values())
         )
     return parts | {"total": sum(parts.values())}
 
 
+def count_state_bytes(
+    shape: ModelShape, *, optimizer_bytes: int, averages_weights: bool, workers: int, sharding: Sharding | None
+) -> dict[str, int]:
+    """The parts of `estimate_memory` that a worker holds between steps too, wherever it holds them."""
+    sharded = sharding.sharded_state if sharding else frozenset()
+    shards = sharding.count_shards(workers) if sharding else workers
+    sizes = {"weights": shape.weights_bytes, "gradients": shape.trained_bytes, "optimizer": optimizer_bytes}
+    parts = {part: -(-size // (shards if part in sharded else 1)) for part, size in sizes.items()}
+    if shape.is_quantized and "weights" in sharded:  # a byte for each block's scale, on every worker
+        parts["weights"] += (shape.language - shape.embedding) // NF4_BLOCK_SIZE * (shards - 1) // shards
+    if averages_weights:
+        parts["averaged"] = -(-4 * shape.trained // (shards if "weights" in sharded else 1))
+    if sharding and sharding.has_master_weights:
+        parts["masters"] = -(-4 * shape.trained // shards)
+        parts["buffers"] = sharding.buffer_bytes(shape.trained)
+    return parts
+
+
 def _count_gathered_bytes(shape: ModelShape, dtype: str) -> int:
     """All-gathered weights in the compute dtype: embedding, head, the current block and the prefetched one."""
     blocks = (shape.language - shape.embedding) // shape.layers * 2
+    if shape.is_quantized and shape.experts is None:  # and one matrix is dequantized
+        blocks = blocks // 2 // DTYPE_BYTES[dtype] + shape.hidden * shape.intermediate
     return (shape.embedding + blocks) * DTYPE_BYTES[dtype]
 
 
@@ -245,6 +273,10 @@ def _sequence_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, de
 
 def _activation_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
     saved = count_saved_bytes(shape, micro_batch, dtype, device=device)
+    if micro_batch.context_parallel > 1:  # masks, embeddings and last hidden states stay whole
+        split = count_saved_bytes(shape, replace(micro_batch, packed=False), dtype, device=device)
+        hidden = micro_batch.count * micro_batch.tokens * shape.hidden * DTYPE_BYTES[dtype]
+        saved += split // micro_batch.context_parallel - split + NUM_WHOLE_HIDDEN_STATES * hidden
     saved += _count_tower_bytes(shape, micro_batch, dtype)
     if teacher := micro_batch.teacher:  # its pass is over before the student's begins
         saved = max(saved, _count_teacher_bytes(teacher, micro_batch, dtype, device))

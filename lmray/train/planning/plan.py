@@ -13,7 +13,6 @@ from lmray.data.batching.prefix_sharing import PrefixSharing
 from lmray.job import TrainJob
 from lmray.libraries import assume_installed
 from lmray.models.kernels.attention import PACKED_ATTENTION
-from lmray.models.kernels.packing_support import PADDING_FREE
 from lmray.models.rope import RopeScaling
 from lmray.models.shape import ModelShape
 from lmray.resources.capacity import find_eligible_nodes
@@ -29,36 +28,28 @@ from lmray.train.planning.data_facts import (
 )
 from lmray.train.planning.disk import describe_disk, estimate_disk
 from lmray.train.planning.duration import count_step_flops, estimate_flops
+from lmray.train.planning.evaluation import check_evaluation_engine
 from lmray.train.planning.identity import compute_identity
 from lmray.train.planning.job_memory import (
     add_evaluation_memory,
-    estimate_job_memory,
-    find_largest_batch,
-    make_memory_settings,
 )
 from lmray.train.planning.judges import plan_judges
-from lmray.train.planning.kernels import choose_attention, choose_kernels
+from lmray.train.planning.kernels import choose_attention
 from lmray.train.planning.memory import (
     estimate_sequence_bytes,
 )
 from lmray.train.planning.parts import add_tower_flops, describe_parts, find_part_warnings, resume_targets
+from lmray.train.planning.placement import Placement, Planner
 from lmray.train.planning.precision import choose_dtype, find_precision_warnings
 from lmray.train.planning.prefix_sharing import choose_prefix_sharing
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.row_counts import describe_rows
 from lmray.train.planning.shape import compute_shape
 from lmray.train.planning.steps import (
-    check_evaluation_fits,
     check_layers,
-    check_loftq,
     check_pruning,
-    check_quantization,
     check_reference,
-    check_resumable,
-    check_sharding,
     check_virtual_tokens,
-    choose_loading,
-    choose_sharding,
     describe_chat_template,
     describe_steps,
 )
@@ -75,6 +66,8 @@ class ModelFacts(TypedDict):
     trainable_parameters: int
     disk_bytes: NotRequired[dict[str, int]]
     """See `lmray.train.planning.disk.estimate_disk`."""
+    host_bytes: NotRequired[dict[str, int]]
+    """What a worker holds in host memory beyond `memory_bytes`, by part."""
     rope_scaling: NotRequired[dict[str, Any]]
     chat_template: NotRequired[str]
     chat_template_kwargs: NotRequired[dict[str, Any]]
@@ -135,6 +128,16 @@ class TrainPlan:
         return self.model.get("disk_bytes", {})
 
     @property
+    def host_bytes(self) -> Mapping[str, int]:
+        """Empty in plans from earlier versions."""
+        return self.model.get("host_bytes", {})
+
+    @property
+    def stages_checkpoints(self) -> bool:
+        """Whether a checkpoint is copied to host memory, and written from there while training continues."""
+        return "checkpoint" in self.host_bytes
+
+    @property
     def packed_attention(self) -> str | None:
         """`attention`, if only packed sequences use it, and the model is loaded with its default."""
         return self.attention if self.attention in PACKED_ATTENTION else None
@@ -184,8 +187,16 @@ class TrainPlan:
             f"{data['tokens_p99']} (p99), {data['tokens_max']} (longest) tokens per example",
             *self._describe_special_tokens(),
             f"memory     {human_bytes(memory['total'])} per worker: {parts}",
+            *self._describe_host_memory(),
             *describe_disk(self.disk_bytes),
             *(f"warning    {line}" for line in self.warnings),
+        ]
+
+    def _describe_host_memory(self) -> list[str]:
+        parts = ", ".join(f"{part} {human_bytes(size)}" for part, size in self.host_bytes.items())
+        return [
+            *([f"host       {human_bytes(sum(self.host_bytes.values()))} per worker: {parts}"] if parts else []),
+            *([f"checkpoint {reason}"] if (reason := self.reasons.get("checkpoints")) else []),
         ]
 
     def _search_note(self) -> str:
@@ -278,23 +289,17 @@ def _build_plan(
     shape = compute_shape(job, prepared, steps, dtype=dtype, attention=attention)
     check_layers(job.train, shape)
     job.train.optim.check(shape.trained_shapes, device=device)
-    micro_batch = find_largest_batch(job, prepared, shape, dtype, padding_free=attention in PADDING_FREE)
-    settings = make_memory_settings(job, shape, dtype, device)
-    sharding, sharding_reason = choose_sharding(job, shape, micro_batch, settings, machines)
-    _check_with_sharding(job, shape, sharding, machines, dtype=dtype)
-    kernels, kernels_reason = choose_kernels(job, shape, machines, device=device, sharding=sharding)
-    loading, loading_reason = choose_loading(job, shape, sharding)
+    check_evaluation_engine(job, prepared)
+    placed = _place(job, Planner(prepared, shape, machines, dtype, attention))
+    sharding, micro_batch = placed.sharding, placed.micro_batch
     data = summarize_data(prepared, max_length=job.data.max_length)
     data["joined"] = job.method.concat_mode
     data["findings"]["unused_columns"] = find_unused_columns(job, data["findings"])
-    micro_batch = replace(micro_batch, fused=kernels == "fused")
-    memory = estimate_job_memory(
-        job, shape, micro_batch, **settings, sharding=sharding, loads_unsharded=loading == "whole"
-    )
     disk = estimate_disk(job, shape, sharding, dtype=dtype, steps=steps, folder=prepared.model.folder)
     flops = estimate_flops(job, shape, data, rows_per_step=rows_per_step, steps=steps, teacher=micro_batch.teacher)
     warnings = (*_job_warnings(job, sharding), *find_part_warnings(job, prepared, shape), *find_data_warnings(data))
-    model = _describe_model(job, prepared, shape, dtype=dtype, data=data) | {"disk_bytes": disk}
+    model = _describe_model(job, prepared, shape, dtype=dtype, data=data)
+    model |= {"disk_bytes": disk, "host_bytes": placed.host_memory}
     plan = TrainPlan(
         name=job.name,
         run_key=previous["run_key"] if previous else identity["run_key"],  # the data may have moved since
@@ -305,16 +310,18 @@ def _build_plan(
         device=device,
         dtype=dtype,
         attention=attention or shape.attention,
-        kernels=kernels,
+        kernels=placed.kernels,
         sharding=dump(sharding),
-        loading=loading,
-        reasons={"dtype": dtype_reason, "attention": attention_reason, "kernels": kernels_reason}
-        | ({"sharding": sharding_reason} | loading_reason | describe_chat_template(job, prepared.model.chat))
+        loading=placed.loading,
+        reasons={"dtype": dtype_reason, "attention": attention_reason, **placed.reasons}
+        | describe_chat_template(job, prepared.model.chat)
         | describe_steps(job, shape, steps),
         rows_per_step=rows_per_step,
         samples=samples,
         steps=steps,
-        memory_bytes=add_evaluation_memory(memory, job, prepared, shape, micro_batch, dtype),
+        memory_bytes=add_evaluation_memory(
+            placed.memory, job, prepared, shape, micro_batch, dtype, loading=placed.loading
+        ),
         row_bytes=estimate_sequence_bytes(shape, micro_batch, dtype, device=device),
         flops=add_tower_flops(flops, prepared, shape, rows_per_step=rows_per_step, steps=steps),
         warnings=(*find_precision_warnings(job, machines, dtype=dtype, reason=dtype_reason), *warnings),
@@ -322,16 +329,11 @@ def _build_plan(
     return _add_prefix_sharing(plan, job, prepared, shape)
 
 
-def _check_with_sharding(
-    job: TrainJob, shape: ModelShape, sharding: Sharding, machines: Sequence[Machine], *, dtype: str
-) -> None:
-    check_sharding(job, sharding)
-    check_loftq(job, shape)
-    check_evaluation_fits(job, shape, sharding, machines, dtype=dtype)
-    check_resumable(job, sharding)
-    check_pruning(job, sharding)
-    if job.model.quantization:
-        check_quantization(job, sharding)
+def _place(job: TrainJob, planner: Planner) -> Placement:
+    """The job's placement; if it does not fit, with the change that would as the reason `memory`."""
+    placed = planner.place(job)
+    change = None if placed.fits else planner.find_cheapest_change(job)
+    return replace(placed, reasons=placed.reasons | {"memory": change}) if change else placed
 
 
 def _add_prefix_sharing(plan: TrainPlan, job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> TrainPlan:
@@ -355,7 +357,8 @@ def _compute_schedule(job: TrainJob, num_rows: int, previous: Mapping[str, Any] 
     if previous is not None:
         return previous["rows_per_step"], previous["samples"], previous["steps"]
     args = job.train
-    rows_per_step = args.per_device_train_batch_size * args.gradient_accumulation_steps * job.resources.workers.max
+    num_groups = max(1, job.resources.workers.max // job.sharding.context_parallel_size)
+    rows_per_step = args.per_device_train_batch_size * args.gradient_accumulation_steps * num_groups
     if args.max_steps:
         return rows_per_step, args.max_steps * rows_per_step, args.max_steps
     samples = max(1, round(args.num_train_epochs * count_epoch_samples(job, num_rows, rows_per_step)))

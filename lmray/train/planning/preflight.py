@@ -21,9 +21,12 @@ from lmray.resources.hardware import Machine, get_worker_memory
 from lmray.train.planning.disk import check_planned_disk
 from lmray.train.planning.duration import EFFICIENCY, FORMULA, VECTOR_EFFICIENCY, Efficiency, estimate_seconds
 from lmray.train.planning.memory import USABLE_FRACTION, find_max_micro_batch
+from lmray.train.planning.placement import get_host_memory
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import read_job_examples
 from lmray.units import human_bytes, human_seconds
+
+SMALLER_MODEL = "use a smaller model, `model.dtype: bfloat16`, or a machine with more memory"
 
 
 @dataclass(frozen=True)
@@ -94,12 +97,13 @@ def preflight(
         count, total_bytes = job.train.per_device_train_batch_size, plan.memory_bytes["total"]
         max_batch = find_max_micro_batch(total_bytes, rows=count, row_bytes=plan.row_bytes, memory_bytes=memory)
         at_min_workers = memory_at(workers=resources.workers.min) or memory
-        check_weights(plan.memory_bytes["weights"], at_min_workers)
+        check_weights(plan.memory_bytes["weights"], at_min_workers, hint=_advise(plan, SMALLER_MODEL))
         _check_teacher(plan, at_min_workers)
         _check_state(job, plan, at_min_workers)
         if total_bytes > USABLE_FRACTION * memory:
             warnings.append(_describe_oom_risk(plan, memory, max_batch, count))
-    warnings += _host_warnings(job, plan, machines) if on_gpu else []
+    if on_gpu:
+        _check_host_memory(job, plan, machines)
     if disk:
         check_planned_disk(job, plan, machines)
     speed = workers * flops_per_s * (1.0 if on_gpu else _get_core_fraction(resources, machines, workers))
@@ -152,10 +156,9 @@ def count_workers(resources: Resources, machines: Sequence[Machine]) -> int:
     return resources.workers.clamp(fitting)
 
 
-def check_weights(weights_bytes: int, memory_bytes: int) -> None:
+def check_weights(weights_bytes: int, memory_bytes: int, *, hint: str = SMALLER_MODEL) -> None:
     """Raises CapacityError if the weights alone exceed a worker's memory."""
     if weights_bytes > memory_bytes:
-        hint = "use a smaller model, `model.dtype: bfloat16`, or a machine with more memory"
         found = f"the weights alone take {human_bytes(weights_bytes)}"
         raise CapacityError("model", found, allowed=f"{human_bytes(memory_bytes)} per worker", hint=hint)
 
@@ -171,30 +174,36 @@ def _check_teacher(plan: TrainPlan, memory_bytes: int) -> None:
 
 def _check_state(job: TrainJob, plan: TrainPlan, memory_bytes: int) -> None:
     """Raises CapacityError if weights, gradients and optimizer state alone exceed a GPU's memory."""
-    offloads = any(value not in (False, "none") for key, value in plan.sharding.items() if "offload" in key)
-    if plan.device != "cuda" or offloads or plan.sharding.get("config") or job.train.optim.name.startswith("paged"):
+    if plan.device != "cuda" or plan.sharding.get("config") or job.train.optim.name.startswith("paged"):
         return
     parts = ("weights", "gradients", "optimizer", "masters", "averaged")
     state = sum(plan.memory_bytes.get(part, 0) for part in parts)
     if state > memory_bytes:
         found = f"weights, gradients and optimizer state take {human_bytes(state)} per worker at any batch size"
-        hint = "shard them over more GPUs, offload them (`sharding: {name: fsdp2, cpu_offload: true}`), or train LoRA"
+        hint = _advise(plan, "shard them over more GPUs, or train LoRA")
         raise CapacityError("model", found, allowed=f"{human_bytes(memory_bytes)} per worker", hint=hint)
 
 
-def _host_warnings(job: TrainJob, plan: TrainPlan, machines: Sequence[Machine]) -> list[str]:
-    """Rank 0 gathers sharded weights into host memory in their training dtype, and casts them there for saving."""
-    gathered, available = plan.disk_bytes.get("gathered", 0), min(machine.memory_bytes for machine in machines)
-    if gathered and plan.dtype != "float32" and getattr(job.adapter, "master_weights", None) == "auto":
-        gathered += 4 * plan.model["trainable_parameters"]
-    if gathered <= available:
-        return []
-    found = f"rank 0 gathers the result in host memory, about {human_bytes(gathered)}"
-    return [f"{found}, and a node has {human_bytes(available)}: the run may fail after its last step"]
+def _check_host_memory(job: TrainJob, plan: TrainPlan, machines: Sequence[Machine]) -> None:
+    """Raises CapacityError if the GPU workers of a node need more host memory than it has."""
+    available, count = get_host_memory(job, machines)
+    if (needed := sum(plan.host_bytes.values())) <= available:
+        return
+    parts = ", ".join(f"{part} {human_bytes(size)}" for part, size in plan.host_bytes.items())
+    found = f"a node's {count} worker(s) take {human_bytes(count * needed)} of host memory, each: {parts}"
+    hint = "use more nodes with fewer workers each, or offload less"
+    if plan.host_bytes.get("loading"):
+        hint = f"use nodes with more memory; the weights are loaded {plan.reasons['loading']}"
+    raise CapacityError("resources", found, allowed=f"{human_bytes(count * available)} per node", hint=hint)
+
+
+def _advise(plan: TrainPlan, otherwise: str) -> str:
+    change = plan.reasons.get("memory")
+    return f"the cheapest change that fits is {change}" if change else otherwise
 
 
 def _describe_oom_risk(plan: TrainPlan, memory: int, max_batch: int, count: int) -> str:
-    advice = "lower `data.max_length`, or use a machine with more memory"
+    advice = _advise(plan, "lower `data.max_length`, or use a machine with more memory")
     if 0 < max_batch < count:
         advice = f"set `train.per_device_train_batch_size={max_batch}` and raise `gradient_accumulation_steps` instead"
     found = f"the job takes about {human_bytes(plan.memory_bytes['total'])} per worker of {human_bytes(memory)}"

@@ -2,20 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
-
-from lmray.config import dump
-from lmray.errors import CapacityError, ConfigError
+from lmray.errors import ConfigError
 from lmray.job import TrainArgs, TrainJob
+from lmray.models.architectures import get_architecture, list_model_types
 from lmray.models.chat import ChatSettings, is_template_name
 from lmray.models.loading.quantization import check_bitsandbytes
-from lmray.models.shape import DTYPE_BYTES, ModelShape
-from lmray.resources.hardware import Machine, get_worker_memory
-from lmray.sharding.base import ModelNeeds, Sharding
-from lmray.sharding.ddp import Ddp
-from lmray.train.planning.memory import USABLE_FRACTION, PlannedBatch, estimate_memory
-from lmray.units import human_bytes
+from lmray.models.shape import ModelShape
+from lmray.sharding.base import Sharding
 
 QUANTIZATION_LABELS = {
     "nf4": "nf4 with double quantization in the linear layers, frozen",
@@ -57,39 +50,6 @@ def describe_steps(job: TrainJob, shape: ModelShape, steps: int) -> dict[str, st
         **({"quantization": QUANTIZATION_LABELS[job.model.quantization]} if job.model.quantization else {}),
         **({"pruning": description} if (description := job.method.describe_pruning(steps)) else {}),
     }
-
-
-def choose_sharding(
-    job: TrainJob,
-    shape: ModelShape,
-    micro_batch: PlannedBatch,
-    settings: Mapping[str, Any],
-    machines: Sequence[Machine],
-) -> tuple[Sharding, str]:
-    """The sharding strategy for `machines`, and the reason."""
-    workers = job.resources.workers.max  # a strategy for several workers also runs on one
-    job.sharding.check(dump(job.train), workers=workers, dtype=settings["dtype"])
-    total = estimate_memory(shape, micro_batch, **settings)["total"]
-    capacity = get_worker_memory(machines, workers=workers, on_gpu=settings["device"] == "cuda")
-    fits = capacity is None or total <= USABLE_FRACTION * capacity
-    if job.sharding.name == "auto" and job.model.quantization and workers > 1 and not fits:
-        return Ddp(), "quantized weights cannot be sharded, so each worker holds them all"
-    return job.sharding.resolve(workers=workers, need=ModelNeeds(job.adapter.artifact_kind == "adapter", fits))
-
-
-def check_evaluation_fits(
-    job: TrainJob, shape: ModelShape, sharding: Sharding, machines: Sequence[Machine], *, dtype: str
-) -> None:
-    """Raises CapacityError if the unsharded weights exceed one GPU and tasks follow training. Rank 0 evaluates alone,
-    so the run would fail after its last step, before saving its result."""
-    if not (job.evaluate.tasks and job.resources.gpus_per_worker and "weights" in sharding.sharded_state):
-        return
-    weights = shape.base * DTYPE_BYTES[dtype]
-    capacity = get_worker_memory(machines, workers=job.resources.workers.max, on_gpu=True)
-    if capacity is not None and weights > capacity:
-        found = f"run on one GPU after training, and the unsharded weights take {human_bytes(weights)}"
-        hint = "set `evaluate.tasks=[]`; the validation loss is still computed, by all workers together"
-        raise CapacityError("evaluate.tasks", found, allowed=f"{human_bytes(capacity)} per GPU", hint=hint)
 
 
 def choose_loading(job: TrainJob, shape: ModelShape, sharding: Sharding) -> tuple[str, dict[str, str]]:
@@ -175,16 +135,55 @@ def _check_sharded_optimizer(job: TrainJob, sharding: Sharding) -> None:
             raise ConfigError(field, found, hint="with `sharding: ddp` every worker holds the full weights")
 
 
-def check_quantization(job: TrainJob, sharding: Sharding) -> None:
+def check_quantization(job: TrainJob, sharding: Sharding, shape: ModelShape) -> None:
     """Raises ConfigError if the quantization library is missing, or quantized weights would be changed or sharded."""
     check_bitsandbytes()
     if job.adapter.changes_base:
         found = f"`{job.adapter.name}` with these settings changes the base weights, which are quantized and frozen"
         hint = "train an adapter like `lora`, or the unquantized model: `model.quantization: null`"
         raise ConfigError("model.quantization", found, hint=hint)
-    if "weights" in sharding.sharded_state:
-        found = f"`{sharding.name}` shards the weights, and quantized weights cannot be sharded"
+    if "weights" in sharding.sharded_state and (found := find_quantized_sharding_obstacle(job, shape)):
         raise ConfigError("model.quantization", found, allowed="sharding: single, ddp, or `deepspeed` at stage 1 or 2")
+
+
+def find_quantized_sharding_obstacle(job: TrainJob, shape: ModelShape) -> str | None:
+    """Why the job's quantized weights cannot be sharded; or None."""
+    if not job.can_shard_quantized:
+        supported = (
+            "`fsdp2` shards `nf4` under a `lora` that is kept as an adapter and not initialized from the weights"
+        )
+        return f"quantized weights cannot be sharded in this job: {supported}"
+    return shape.full_load_reason and f"quantized weights cannot be sharded, since {shape.full_load_reason}"
+
+
+def check_context_parallel(
+    job: TrainJob, shape: ModelShape, sharding: Sharding, *, has_images: bool, is_eager: bool
+) -> None:
+    """Raises ConfigError if workers cannot share a sequence, or form groups, in this job."""
+    size, where = sharding.context_parallel_size, "sharding.context_parallel"
+    if job.resources.workers.elastic and (size > 1 or getattr(sharding, "dp_shard_size", None)):
+        found = "`context_parallel` and `dp_shard_size` need a fixed number of workers"
+        raise ConfigError("sharding", found, hint=f"set `resources.workers={job.resources.workers.max}`")
+    if size == 1:
+        return
+    if not get_architecture(shape.model_type).context_parallel or job.model.trust_remote_code or has_images:
+        allowed = ", ".join(list_model_types("context_parallel"))
+        raise ConfigError(where, f"is not verified for the code of `{shape.model_type}`", allowed=allowed)
+    if shape.key_value_heads % size:
+        allowed = ", ".join(str(n) for n in range(1, shape.key_value_heads + 1) if shape.key_value_heads % n == 0)
+        raise ConfigError(where, f"{size} does not divide {shape.key_value_heads} key-value heads", allowed=allowed)
+    coefficient = job.train.router_aux_loss_coef
+    if coefficient is None and shape.experts and shape.experts.is_router_trained:
+        coefficient = shape.experts.router_aux_loss_coef
+    for applies, what, change in (
+        (is_eager, "eager attention", "model.attn_implementation=sdpa"),
+        (job.train.torch_compile, "compiled layers", "train.torch_compile=false"),
+        (coefficient, "a load-balancing loss", "train.router_aux_loss_coef=0"),
+        (job.method.prunes, f"`{job.method.name}`", "sharding.context_parallel=1"),
+        (job.adapter.virtual_tokens, f"`{job.adapter.name}`", "adapter=lora"),
+    ):
+        if applies:
+            raise ConfigError(where, f"does not work with {what}", hint=f"set `{change}`")
 
 
 def check_pruning(job: TrainJob, sharding: Sharding | None = None) -> None:

@@ -6,6 +6,7 @@ The Hub's stand-in has each model's published dimensions, a byte tokenizer, and 
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -93,7 +94,9 @@ def check(job, machines):
         ("sft-8b", 1, 1, 8_190_735_360, "single"),
         ("vision-8b", 1, 1, 8_767_123_696, "single"),
         ("qlora-70b", 1, 4, 70_553_706_496, "ddp"),
+        ("qlora-70b-24gb", 1, 8, 70_553_706_496, "fsdp2"),
         ("full-70b", 4, 8, 70_553_706_496, "fsdp2"),
+        ("full-30b-a3b", 2, 8, 30_532_122_624, "fsdp2"),
     ],
 )
 def test_a_training_config_fits_its_hardware(load, name, nodes, gpus, parameters, sharding):
@@ -110,7 +113,7 @@ def test_a_training_config_fits_its_hardware(load, name, nodes, gpus, parameters
     ("name", "gpu", "nodes", "gpus", "problem"),
     [
         ("sft-8b", "T4", 1, 1, "the weights alone"),
-        ("qlora-70b", "L4", 1, 4, "the weights alone"),
+        ("qlora-70b", "T4", 1, 4, "the weights alone"),
         ("full-70b", "L4", 4, 8, "weights, gradients and optimizer state"),
         ("full-70b", "H100", 2, 8, "capacity for 16"),
     ],
@@ -129,17 +132,55 @@ def test_full_70b_takes_the_disk_that_its_comment_names(load, monkeypatch):
     plan = check(job, nodes).plan
     sizes = plan.disk_bytes
     assert plan.loading == "by part"
-    assert [sizes["checkpoint"], sizes["store"]] == pytest.approx([850 * GB, 2800 * GB], rel=0.01)
+    assert [sizes["checkpoint"], sizes["store"]] == pytest.approx([850 * GB, 2690 * GB], rel=0.01)
     monkeypatch.setattr(disk.shutil, "disk_usage", lambda path: SimpleNamespace(total=200 * GIB, free=200 * GIB))
     with pytest.raises(CapacityError, match="for checkpoints and result"):
         check(job, nodes)
 
 
-def test_failures_after_the_last_step_are_predicted_before_the_first(load):
-    with pytest.raises(CapacityError, match=r"evaluate.tasks: run on one GPU(.|\n)*evaluate.tasks=\[\]"):
-        make_plan(load("train/full-70b", "evaluate.tasks=[loss]"), machines=make_nodes("H100", gpus=8, nodes=4))
-    (warning,) = check(load("train/full-70b"), make_nodes("H100", gpus=8, nodes=4, memory_bytes=256 * GB)).warnings
-    assert "gathers the result in host memory" in warning
+def test_a_task_that_generates_needs_an_engine_that_holds_the_model(load):
+    nodes, tasks = make_nodes("H100", gpus=8, nodes=4), "evaluate.tasks=[loss, exact_match]"
+    with pytest.raises(CapacityError, match=r"`exact_match` runs on one GPU(.|\n)*evaluate.engine=vllm"):
+        make_plan(load("train/full-70b", tasks), machines=nodes)
+    assert not check(load("train/full-70b", tasks, "evaluate.engine=vllm"), nodes).warnings
+
+
+def test_host_memory_is_planned_per_node(load):
+    job, small = load("train/full-70b"), make_nodes("H100", gpus=8, nodes=4, memory_bytes=200 * GB)
+    plan = check(job, make_nodes("H100", gpus=8, nodes=4)).plan
+    assert plan.stages_checkpoints and plan.host_bytes["checkpoint"] == pytest.approx(850 * GB / 32, rel=0.01)
+    assert not check(job, small).plan.stages_checkpoints
+    with pytest.raises(CapacityError, match=r"8 worker.* host memory.* optimizer"):
+        check(load("train/full-70b", "sharding.cpu_offload=true"), small)
+    with pytest.raises(CapacityError, match=r"host memory.* loading"):
+        check(load("train/qlora-70b", "model.quantization=null", "adapter.use_dora=true", "evaluate.tasks=[]"), small)
+
+
+def test_auto_shards_within_a_node_where_the_model_fits_one(load):
+    changes = ("model.quantization=null", "resources.workers=16")
+    hybrid = make_plan(load("train/qlora-70b", *changes), machines=make_nodes("H100", gpus=8, nodes=2))
+    assert hybrid.sharding["dp_shard_size"] == 8 and "replicated across nodes" in hybrid.reasons["sharding"]
+    across = make_plan(load("train/qlora-70b", *changes), machines=make_nodes("L4", gpus=8, nodes=2))
+    assert (across.sharding["name"], across.sharding["dp_shard_size"]) == ("fsdp2", None)
+
+
+@pytest.mark.parametrize(
+    ("name", "overrides", "gpu", "gpus", "expected"),
+    [
+        ("qlora-70b", ["train.gradient_checkpointing=false"], "H100", 4, "train.gradient_checkpointing=true"),
+        ("qlora-70b", ["sharding=ddp"], "L40S", 4, "sharding.name=fsdp2"),
+        ("full-70b", ["resources.workers=8"], "H100", 8, "resources.workers=32"),
+    ],
+)
+def test_a_job_that_does_not_fit_is_told_the_cheapest_change_that_does(load, name, overrides, gpu, gpus, expected):
+    nodes = make_nodes(gpu, gpus=gpus, nodes=4, memory_bytes=500 * GB)
+    try:
+        (advice,) = check(load(f"train/{name}", *overrides), nodes).warnings
+    except CapacityError as error:
+        advice = str(error)
+    settings = re.search(r"cheapest change that fits is `(.*?)`", advice)[1].split()
+    assert settings == [expected]
+    assert not check(load(f"train/{name}", *overrides, *settings), nodes).warnings
 
 
 def estimate_replica(job, gpu: str):

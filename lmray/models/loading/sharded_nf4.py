@@ -1,0 +1,64 @@
+"""NF4 linear layers whose weights FSDP2 can shard, for QLoRA. Their values are those of bitsandbytes' `Linear4bit`.
+
+The packed weight is a plain frozen parameter with one row per output. Its bytes are labeled as the compute dtype, so
+that mixed precision does not cast them. Each rank quantizes its own rows; the block scales, a 32nd of the packed size,
+are replicated, because their second quantization runs across rows.
+
+Shapes: O outputs, I inputs.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch.distributed.tensor import DTensor
+
+from lmray.libraries import import_bitsandbytes
+from lmray.models.loading.quantization import NF4_BLOCK_SIZE, NF4_BLOCKS_PER_SCALE
+
+
+class ShardedNf4Linear(torch.nn.Linear):
+    """A linear layer after `convert`, usable after `quantize`."""
+
+    quant_state: Any
+
+    @classmethod
+    def convert(cls, linear: torch.nn.Linear) -> None:
+        """Converts `linear`, on the meta device, in place: an adapter that wraps it keeps working."""
+        weight = linear.weight
+        packed = weight.new_empty(linear.out_features, linear.in_features // 2 // weight.element_size())
+        linear.__class__ = cls
+        linear.weight = torch.nn.Parameter(packed, requires_grad=False)
+
+    def quantize(self, rows_OI: torch.Tensor) -> torch.Tensor:
+        """Returns this rank's rows of the sharded weight, packed. Collective: the ranks share their scales."""
+        functional, weight = import_bitsandbytes().functional, self.weight
+        assert isinstance(weight, DTensor)
+        num_blocks = self.in_features // NF4_BLOCK_SIZE
+        packed, absmax = rows_OI.new_empty(0), rows_OI.new_empty(0, dtype=torch.float32)
+        if len(rows_OI):
+            packed, state = functional.quantize_4bit(rows_OI, quant_type="nf4", quant_storage=weight.dtype)
+            absmax = state.absmax
+        layout: dict[str, Any] = {"shape": torch.Size((self.out_features, num_blocks)), "stride": (num_blocks, 1)}
+        scales = DTensor.from_local(absmax.view(-1, num_blocks), weight.device_mesh, weight.placements, **layout)
+        absmax = scales.full_tensor().flatten()
+        offset = absmax.mean()
+        absmax, state2 = functional.quantize_blockwise(absmax - offset, blocksize=NF4_BLOCKS_PER_SCALE)
+        self.quant_state = functional.QuantState(
+            absmax,
+            shape=torch.Size((self.out_features, self.in_features)),
+            code=functional.get_4bit_type("nf4", device=absmax.device),
+            blocksize=NF4_BLOCK_SIZE,
+            quant_type="nf4",
+            dtype=weight.dtype,
+            offset=offset,
+            state2=state2,
+        )
+        return packed.view(-1, weight.shape[1])
+
+    def forward(self, input: torch.Tensor) -> torch.Tensor:
+        dtype = self.quant_state.dtype
+        bias = None if self.bias is None else self.bias.to(dtype)
+        output = import_bitsandbytes().matmul_4bit(input.to(dtype), self.weight, self.quant_state, bias=bias)
+        return output.to(input.dtype)

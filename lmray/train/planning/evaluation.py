@@ -1,0 +1,73 @@
+"""Where the evaluation after training runs: on the shards, on one device, or on an engine of its own."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from lmray.errors import CapacityError, ConfigError
+from lmray.evaluate.engine import check_engine_length
+from lmray.job import TrainJob
+from lmray.models.shape import ModelShape
+from lmray.resources.hardware import Machine, get_worker_memory
+from lmray.sharding.base import Sharding
+from lmray.tasks.base import Task
+from lmray.tasks.retention import Retention
+from lmray.train.planning.prepare import PreparedTraining
+from lmray.units import human_bytes
+
+
+def needs_forward_only(task: Task) -> bool:
+    """Whether the task needs only losses or log-likelihoods, which a sharded model can compute."""
+    return task.needs in ("loss", "choices") or isinstance(task, Retention)
+
+
+def evaluates_on_shards(job: TrainJob, loading: str) -> bool:
+    """Whether the ranks run such tasks together. They need weights that they can load again by part."""
+    is_converted = job.kept == "model" and (job.method.prunes or not job.method.is_generative)
+    is_restorable = job.adapter.artifact_kind == "model" or not job.adapter.changes_base
+    return loading == "by part" and is_restorable and not is_converted
+
+
+def list_unsharded_tasks(job: TrainJob, loading: str) -> list[Task]:
+    """The tasks for which rank 0 needs the whole model on its device."""
+    on_shards = evaluates_on_shards(job, loading)
+
+    def runs_elsewhere(task: Task) -> bool:
+        if task.needs == "answers":
+            return job.evaluate.engine is not None
+        return on_shards and needs_forward_only(task)
+
+    return [task for task in job.evaluate.tasks if not runs_elsewhere(task)]
+
+
+def check_evaluation_engine(job: TrainJob, prepared: PreparedTraining) -> None:
+    """Raises ConfigError if `evaluate.engine` cannot run the result."""
+    if (engine := job.evaluate.engine) is None:
+        return
+    try:
+        engine.check_spec(job.model)
+    except ValueError as error:
+        raise ConfigError("evaluate.engine", str(error)) from None
+    table = prepared.eval_sequences.table
+    check_engine_length(engine, int((table.lengths - table.supervised).max()), job.evaluate.max_new_tokens)
+
+
+def check_evaluation_fits(
+    job: TrainJob, shape: ModelShape, sharding: Sharding, machines: Sequence[Machine], *, loading: str
+) -> None:
+    """Raises CapacityError if rank 0 needs the unsharded weights after training, and they exceed its GPU."""
+    if not (job.resources.gpus_per_worker and "weights" in sharding.sharded_state):
+        return
+    capacity = get_worker_memory(machines, workers=job.resources.workers.max, on_gpu=True)
+    if capacity is None or shape.loaded_bytes <= capacity:
+        return
+    allowed, size = f"{human_bytes(capacity)} per GPU", f"the unsharded weights take {human_bytes(shape.loaded_bytes)}"
+    if job.kept == "model" and job.adapter.artifact_kind == "adapter":
+        found = f"`{job.method.name}` merges its adapter on one GPU after training, and {size}"
+        raise CapacityError("method", found, allowed=allowed, hint="use a smaller model, or larger GPUs")
+    if tasks := list_unsharded_tasks(job, loading):
+        hint = "remove it from `evaluate.tasks`"
+        if tasks[0].needs == "answers":
+            hint = f"`evaluate.engine=vllm` splits the model over the GPUs of a node; or {hint}"
+        found = f"`{tasks[0].name}` runs on one GPU after training, and {size}"
+        raise CapacityError("evaluate.tasks", found, allowed=allowed, hint=hint)

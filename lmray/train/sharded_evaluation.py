@@ -1,0 +1,88 @@
+"""After the last step: the forward passes of a sharded model's evaluation, on all ranks together.
+
+Losses and log-likelihoods go into the targets' result caches, where rank 0 finds them when it scores the tasks. For the
+best step and for the base model, the trained weights are overwritten in place: the result is saved by then.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from lmray.evaluate.evaluator import evaluate_model
+from lmray.evaluate.loss import distributed_example_losses
+from lmray.evaluate.result_cache import ResultCache
+from lmray.models.loading.sharded_load import DeferredModel
+from lmray.train.final_evaluation import EvaluationStoppedError, get_held_out, open_result_cache
+from lmray.train.model import attach_adapter
+from lmray.train.planning.evaluation import needs_forward_only
+from lmray.train.trainer import Trainer
+
+
+def evaluate_on_shards(trainer: Trainer) -> None:
+    """Collective. Raises EvaluationStoppedError on all ranks."""
+    job, ctx = trainer.job, trainer.ctx
+    if not any(map(needs_forward_only, job.evaluate.tasks)):
+        return
+    is_adapter = job.adapter.artifact_kind == "adapter"
+    if trainer.best_folder is not None:
+        best = ctx.localize(trainer.best_folder)
+        (_load_adapter if is_adapter else _load_model)(trainer, best)
+    _evaluate(trainer, "tuned", "default" if is_adapter else None)
+    if job.evaluate.base:
+        if not is_adapter:
+            _load_model(trainer, trainer.prepared.model.folder)
+        _evaluate(trainer, "base", None)
+
+
+def _evaluate(trainer: Trainer, label: str, adapter: str | None) -> None:
+    job, ctx, parallel = trainer.job, trainer.ctx, trainer.policy.parallel
+
+    def progress(activity: str, done: int, total: int) -> None:
+        ctx.report_progress(f"{label}: {activity}", done, total)
+        if ctx.broadcast_from_rank0(ctx.is_stop_requested):
+            raise EvaluationStoppedError
+
+    cache = open_result_cache(trainer, label) if ctx.rank == 0 else ResultCache()
+    cache.values = ctx.broadcast_from_rank0(lambda: cache.values)  # so that all ranks skip the same passes
+    tasks = tuple(filter(needs_forward_only, job.evaluate.tasks))
+    parallel.reshard()
+    evaluate_model(
+        parallel.model,
+        trainer.prepared.tokenizer,
+        get_held_out(trainer.prepared),
+        job.evaluate.model_copy(update={"tasks": tasks}),
+        adapter=adapter,
+        loss_batch_size=trainer.micro_batch,
+        device=ctx.device,
+        progress=progress,
+        cache=cache,
+        losses_fn=partial(distributed_example_losses, shard=trainer.shard, all_reduce=parallel.all_reduce_tensor),
+    )
+
+
+def _list_trained(trainer: Trainer) -> dict[str, torch.nn.Parameter]:
+    trainer.policy.parallel.reshard()
+    return {name: weight for name, weight in trainer.policy.model.named_parameters() if weight.requires_grad}
+
+
+def _defer(trainer: Trainer, folder: Path) -> DeferredModel:
+    return DeferredModel(folder, trainer.plan.dtype, trust_remote_code=trainer.job.model.trust_remote_code)
+
+
+def _load_model(trainer: Trainer, folder: Path) -> None:
+    stored, dtype = _defer(trainer, folder).stored, getattr(torch, trainer.plan.dtype)
+    for name, weight in _list_trained(trainer).items():
+        trainer.policy.parallel.set_weight(weight, lambda rows, name=name: stored.read(name, rows).to(dtype))
+
+
+def _load_adapter(trainer: Trainer, folder: Path) -> None:
+    deferred = _defer(trainer, trainer.prepared.model.folder)
+    with deferred.use_placeholders():
+        adapted: Any = attach_adapter(trainer.job, trainer.plan, deferred.model)
+        trainer.job.adapter.load(adapted, folder)
+    for name, weight in _list_trained(trainer).items():
+        trainer.policy.parallel.set_weight(weight, adapted.get_parameter(name).detach().__getitem__)

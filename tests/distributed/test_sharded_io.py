@@ -1,0 +1,150 @@
+"""Checkpoints, the result and the evaluation of a sharded model: no rank does them alone, and none holds all."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from pathlib import Path
+
+import pytest
+import torch
+from torch.distributed.checkpoint.filesystem import FileSystemWriter
+from transformers import AutoModelForCausalLM
+
+from lmray.errors import CheckpointError
+from lmray.evaluate.completions import read_completions
+from lmray.models.loading import weight_files
+from lmray.runs.checkpoints import list_committed
+from lmray.storage import files
+from lmray.storage.retry import Retry
+from lmray.storage.store import run_folder
+from lmray.testing.families import tiny_family_folder
+from lmray.testing.jobs import curve, run_here, tiny_job
+from lmray.testing.matrix import ADAPTERS, sharding, split_over_workers
+from lmray.testing.ranks import collect_outcomes, run_ranks, train_ranks
+from lmray.train import model as models
+from lmray.train import trainer as trainers
+from lmray.train.group import torchrun_context
+from lmray.train.program import train
+
+
+@pytest.fixture
+def job(tiny_model, tiny_data, tmp_path):
+    def make(name: str, workers: int = 2, *, adapter: str = "full", model=tiny_model, **changes):
+        settings = {"train__max_steps": 4, "train__save_steps": 2, "train__eval_steps": 2, "sharding": "auto"}
+        settings |= {"sharding": "fsdp2"} if workers > 1 else {}
+        settings |= {**ADAPTERS[adapter], **split_over_workers(workers), **changes}
+        return tiny_job(model, tiny_data, tmp_path / name, **settings)
+
+    return make
+
+
+def _train_with_a_held_disk(rank: int, job) -> None:
+    """The first checkpoint is written only after the next step has changed the weights."""
+    write, stepped = FileSystemWriter.write_data, threading.Event()
+
+    def write_later(*args):
+        assert stepped.wait(60), "a step waited for the disk"
+        return write(*args)
+
+    FileSystemWriter.write_data = write_later
+    with torchrun_context(run_folder(job)) as ctx:
+        report = ctx.report
+        ctx.report = lambda step, metrics: (report(step, metrics), step == 3 and stepped.set())
+        train(job, ctx)
+
+
+def _resume_counting_bytes(rank: int, job) -> tuple[Counter[str], int]:
+    """The bytes hashed by file, and all bytes that this process read while it resumed."""
+    hashed, sha256, resume, read = Counter[str](), files.sha256_file, trainers.Trainer._resume, []
+
+    def count_read() -> int:
+        return int(Path("/proc/self/io").read_text().split()[1])
+
+    def counted_resume(trainer):
+        files.sha256_file = lambda path: (hashed.update({path.name: path.stat().st_size}), sha256(path))[1]
+        before = count_read()
+        state = resume(trainer)
+        read.append(count_read() - before)
+        files.sha256_file = sha256
+        return state
+
+    trainers.Trainer._resume = counted_resume
+    with torchrun_context(run_folder(job)) as ctx:
+        train(job, ctx)
+    return hashed, read[0]
+
+
+def test_a_checkpoint_is_written_beside_the_steps_and_read_by_its_own_ranks(job, tiny_model, tmp_path):
+    one = job("one", resources__async_checkpoints=True)
+    run_ranks(2, _train_with_a_held_disk, one)
+    losses, (first, last) = curve(one), list_committed(run_folder(one))
+    with (last / "shards/__1_0.distcp").open("r+b") as file:  # only rank 1 can notice
+        file.write(b"corrupt")
+    (run_folder(one) / "result.json").unlink()
+
+    found = run_ranks(2, _resume_counting_bytes, one)
+    assert curve(one) == losses, "the checkpoint holds the weights of its step"
+    for rank, (hashed, _) in enumerate(found):
+        size = (first / f"shards/__{rank}_0.distcp").stat().st_size
+        assert hashed[f"__{rank}_0.distcp"] == 2 * size, "once in each of the two checkpoints"
+        assert f"__{1 - rank}_0.distcp" not in hashed
+    assert "progress.json" in found[0][0] and "progress.json" not in found[1][0]
+
+
+def _train_in_parts(rank: int, job, full_disk: bool = False):
+    """Trains with small weight files and no way to load a whole model. Returns the files that this rank wrote."""
+    written, write = set(), weight_files._TensorFile.write
+
+    def record(file, tensors) -> None:
+        if full_disk and rank == 1:
+            raise OSError(28, "No space left on device")
+        written.add(file.path.name)
+        write(file, tensors)
+
+    weight_files.MAX_FILE_BYTES, weight_files._TensorFile.write, models.load_model = 40_000, record, None
+    with torchrun_context(run_folder(job), retry=Retry(total_s=0)) as ctx:
+        return train(job, ctx), written
+
+
+@pytest.mark.parametrize("strategy", ["fsdp2", pytest.param("zero 3", marks=pytest.mark.slow)])
+def test_experts_are_loaded_saved_and_evaluated_without_a_whole_model(job, tmp_path, strategy):
+    changes = {"model": tiny_family_folder(tmp_path / "experts", "qwen3_moe"), "evaluate": {"tasks": ["loss"]}}
+    changes |= {"train__router_aux_loss_coef": 0.0}
+    alone, both = job("alone", 1, **changes), job("both", sharding=sharding(strategy, tmp_path), **changes)
+    expected = run_here(alone, tmp_path / "scratch")
+    (found, first), (_, second) = run_ranks(2, _train_in_parts, both)
+    assert first and second and not first & second
+    assert {path.name for path in (run_folder(both) / "model").glob("*.safetensors")} == first | second
+    for name in ("eval.loss", "base.loss"):
+        assert found.metrics[name] == pytest.approx(expected.metrics[name], abs=1e-5)
+    assert expected.metrics["eval.loss"] < expected.metrics["base.loss"] - 0.01
+    saved, other = (AutoModelForCausalLM.from_pretrained(run_folder(one) / "model") for one in (both, alone))
+    torch.testing.assert_close(saved.state_dict(), other.state_dict(), atol=1e-4, rtol=0)
+
+
+@pytest.mark.slow
+def test_a_full_disk_of_one_rank_ends_all_with_its_error_and_leaves_no_model(job):
+    one = job("one")
+    found = collect_outcomes(2, _train_in_parts, one, True)
+    assert [type(error) for error in found] == [CheckpointError] * 2 and "No space left" in str(found[0])
+    assert not (run_folder(one) / "model").exists()
+    assert train_ranks(one).status == "succeeded" and not list(run_folder(one).glob(".*.tmp"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("adapter", "strategy"), [("lora", "fsdp2"), ("full", "fsdp2"), ("lora", "zero 3")])
+def test_the_best_step_is_evaluated_on_the_shards_and_generates_on_an_engine(job, tmp_path, adapter, strategy):
+    changes = {"adapter": adapter, "train__load_best_model_at_end": True, "train__eval_steps": 1}
+    changes |= {"train__learning_rate": 0.3, "train__lr_scheduler_type": "constant", "train__divergence_factor": 1e9}
+    evaluate = {"tasks": ["loss", "exact_match"], "max_new_tokens": 6}
+    alone = job("alone", 1, evaluate=evaluate, **changes)
+    engine = {"engine": {"name": "native", "max_length": 128}}
+    both = job("both", sharding=sharding(strategy, tmp_path), evaluate=evaluate | engine, **changes)
+    expected, (found, _) = run_here(alone, tmp_path / "scratch"), run_ranks(2, _train_in_parts, both)[0]
+    assert found.metrics["train.best_step"] == expected.metrics["train.best_step"] < 4
+    assert found.metrics["base.loss"] == pytest.approx(expected.metrics["base.loss"], abs=1e-5)
+    assert found.metrics["eval.perplexity"] == pytest.approx(
+        torch.tensor(min(curve(both, "eval.loss"))).exp(), rel=1e-4
+    )
+    assert read_completions(run_folder(both)) == read_completions(run_folder(alone))
