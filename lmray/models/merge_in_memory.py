@@ -6,6 +6,7 @@ and the merged model has `tie_word_embeddings: false`.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -27,22 +28,33 @@ class MergeMismatchError(ValueError):
 
 def merge_and_verify(attached: Any) -> Any:
     """`merge_adapter`, verified. Raises MergeMismatchError if the logits change."""
-    attached.eval()
-    probe_1T = _make_probe(attached)
-    before = _compute_logits(attached, probe_1T)
+    expected = compute_probe_logits(attached.eval())
     model = merge_adapter(attached)
-    error = float((_compute_logits(model, probe_1T) - before).abs().max() / before.abs().max().clamp(min=1e-6))
+    check_probe_logits(model, expected)
+    return model
+
+
+@torch.no_grad()
+def compute_probe_logits(model: Any) -> torch.Tensor:
+    """The logits for tokens spread over the vocabulary, including the last one, where added tokens are."""
+    weight = model.get_input_embeddings().weight
+    probe_1T = torch.linspace(0, len(weight) - 1, NUM_PROBE_TOKENS, device=weight.device).long()[None]
+    return model(input_ids=probe_1T, use_cache=False).logits
+
+
+def check_probe_logits(merged: Any, expected: torch.Tensor) -> None:
+    """Raises MergeMismatchError unless `merged` gives the unmerged model's `compute_probe_logits`."""
+    error = float((compute_probe_logits(merged) - expected).abs().max() / expected.abs().max().clamp(min=1e-6))
     if not error <= TOLERANCE:
         raise MergeMismatchError(f"its logits differ by {error:.1%} from the unmerged model's")
-    return model
 
 
 def merge_adapter(attached: Any) -> Any:
     """Merges the adapter of a float32 PEFT model and returns the base model. Raises what `peft` raises."""
     base = attached.get_base_model()
-    was_tied = bool(getattr(base, "all_tied_weights_keys", None))
+    was_tied = has_tied_weights(base)
     if was_tied:
-        _untie(base)
+        untie_embeddings(base)
     model = attached.merge_and_unload(safe_merge=True)
     if was_tied:
         _retie_if_equal(model)
@@ -63,25 +75,22 @@ def merge_and_round(attached: Any, dtype: torch.dtype) -> Any:
     return cast_weights(merge_adapter(attached), dtype)
 
 
-def _make_probe(attached: Any) -> torch.Tensor:
-    """Tokens spread over the vocabulary, including the last one, where added tokens are."""
-    weight = attached.get_input_embeddings().weight
-    return torch.linspace(0, len(weight) - 1, NUM_PROBE_TOKENS, device=weight.device).long()[None]
+def has_tied_weights(model: Any) -> bool:
+    return bool(getattr(model, "all_tied_weights_keys", None))
 
 
-@torch.no_grad()
-def _compute_logits(model: Any, probe_1T: torch.Tensor) -> torch.Tensor:
-    return model(input_ids=probe_1T, use_cache=False).logits
+def _copy_weight(weight: torch.Tensor) -> nn.Parameter:
+    return nn.Parameter(weight.detach().clone(), requires_grad=False)
 
 
-def _untie(model: Any) -> None:
+def untie_embeddings(model: Any, copy: Callable[[torch.Tensor], nn.Parameter] = _copy_weight) -> None:
     """Gives a tied output head its own copy of the weight, if either embedding is adapted."""
     embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
     if not any(isinstance(module, PEFT_WRAPPERS) for module in (embedding, head)):
         return
     base_embedding, base_head = _unwrap(embedding), _unwrap(head)
     if base_head.weight is base_embedding.weight:
-        base_head.weight = nn.Parameter(base_embedding.weight.detach().clone(), requires_grad=False)
+        base_head.weight = copy(base_embedding.weight)
         _set_tied_flag(model, False)
 
 
@@ -96,7 +105,7 @@ def _retie_if_equal(model: Any) -> None:
     embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
     if isinstance(head, PEFT_WRAPPERS):  # `peft` could not merge it
         return
-    tied = torch.equal(head.weight, embedding.weight)
+    tied = head.weight is embedding.weight or torch.equal(head.weight, embedding.weight)
     if tied:
         head.weight = embedding.weight
     else:

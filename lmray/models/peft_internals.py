@@ -23,7 +23,7 @@ from peft.utils import (
     quantization_utils,
 )
 from peft.utils.integrations import dequantize_bnb_weight
-from peft.utils.other import AuxiliaryTrainingWrapper, get_pattern_key
+from peft.utils.other import AuxiliaryTrainingWrapper, TrainableTokensWrapper, get_pattern_key
 
 # To test a layer's type, PEFT imports bitsandbytes and Accelerate imports DeepSpeed wherever they are installed. That
 # takes seconds and prints warnings. No layer has a type from a library that nothing has imported.

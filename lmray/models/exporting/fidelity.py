@@ -9,18 +9,20 @@ Shapes: B prompts, T sampled tokens, V the vocabulary.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
 
-import psutil
+import numpy as np
 import torch
-from gguf import GGUFReader, dequantize
+from gguf import GGUFReader, ReaderTensor, dequantize
 from transformers import GenerationConfig
 
 from lmray.heartbeat import HEARTBEAT
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
-from lmray.models.exporting.gguf_writer import make_name_map, read_weights_dtype, reorder_rows
+from lmray.models.exporting.gguf_writer import make_name_map, reorder_rows
+from lmray.models.loading.lazy_model import LazyModel, load_lazy_model
 from lmray.models.loading.load import get_stop_token_ids, load_empty_model, load_model, load_tokenizer
 from lmray.models.quiet import quiet
 
@@ -35,6 +37,8 @@ PROMPTS = (
     "Write an email that asks a colleague to move a meeting.",
 )
 NUM_NEW_TOKENS = 64
+MAX_LOADED_BYTES = 2**30
+"""A model that is larger in float32 is not loaded: its weights are read again for every sampled token."""
 _STAGE = "comparing with the original"
 
 
@@ -46,7 +50,7 @@ class Fidelity:
     """Fraction of the positions at which both have the same most likely token."""
     num_tokens: int
     dtype: str
-    """In which both were computed: float32, unless the model does not fit into memory that way."""
+    """In which both were computed."""
 
     def __str__(self) -> str:
         return f"KL {self.kl:.2g}, top-1 agreement {self.top1_agreement:.1%}, on {self.num_tokens} sampled tokens"
@@ -55,20 +59,32 @@ class Fidelity:
 @torch.no_grad()
 def measure_fidelity(folder: Path, file: Path, *, progress: ProgressCallback = ignore_progress) -> Fidelity:
     """Compares the GGUF `file` with the model in `folder`, from which it was written."""
-    fits = 4 * load_empty_model(folder).num_parameters() < 0.8 * psutil.virtual_memory().available
-    dtype = "float32" if fits else read_weights_dtype(folder)
+    is_small = 4 * load_empty_model(folder).num_parameters() <= MAX_LOADED_BYTES
     with quiet():
-        model: Any = load_model(folder, dtype)
-        samples = _sample(model, load_tokenizer(folder, chat=False), progress)
-    load_dequantized(model, file)
-    quantized = []
-    for done, (ids, original_TV) in enumerate(samples):
-        HEARTBEAT.beat(_STAGE)
-        progress(_STAGE, done, len(samples))
-        quantized.append(model(torch.tensor([ids[:-1]]), logits_to_keep=len(original_TV)).logits[0])
-    progress(_STAGE, len(samples), len(samples))
+        lazy = LazyModel(load_model(folder, "float32")) if is_small else load_lazy_model(folder, "float32")
+        with lazy.activate():
+            samples = _sample(lazy.model, load_tokenizer(folder, chat=False), progress)
+    load_dequantized(lazy.model, file, lazy=None if is_small else lazy)
+    with lazy.activate(), lazy.report_reads(_STAGE, progress):
+        quantized_TV = _compute_completion_logits(lazy.model, samples)
     original_TV = torch.cat([logits_TV for _, logits_TV in samples])
-    return Fidelity(*compare_logits(original_TV, torch.cat(quantized)), len(original_TV), dtype)
+    return Fidelity(*compare_logits(original_TV, quantized_TV), len(original_TV), "float32")
+
+
+def _compute_completion_logits(model: Any, samples: list[tuple[list[int], torch.Tensor]]) -> torch.Tensor:
+    """The logits of `model` for the completions in `samples`. One batch, so that each weight is read once."""
+    ids, mask = _pad_left([tokens[:-1] for tokens, _ in samples])
+    lengths = [len(logits_TV) for _, logits_TV in samples]
+    positions = (mask.cumsum(dim=1) - 1).clamp(min=0)
+    output = model(ids, attention_mask=mask, position_ids=positions, logits_to_keep=max(lengths), use_cache=False)
+    return torch.cat([logits_TV[-length:] for logits_TV, length in zip(output.logits, lengths, strict=True)])
+
+
+def _pad_left(sequences: list[list[int]]) -> tuple[torch.Tensor, torch.Tensor]:
+    """Token ids and attention mask."""
+    width = max(map(len, sequences))
+    ids = torch.tensor([[0] * (width - len(tokens)) + tokens for tokens in sequences])
+    return ids, torch.tensor([[0] * (width - len(tokens)) + [1] * len(tokens) for tokens in sequences])
 
 
 def compare_logits(original_TV: torch.Tensor, other_TV: torch.Tensor) -> tuple[float, float]:
@@ -79,24 +95,32 @@ def compare_logits(original_TV: torch.Tensor, other_TV: torch.Tensor) -> tuple[f
 
 
 @torch.no_grad()
-def load_dequantized(model: Any, file: Path) -> None:
-    """Replaces the weights of `model` by those of its GGUF `file`."""
+def load_dequantized(model: Any, file: Path, *, lazy: LazyModel | None = None) -> None:
+    """Replaces the weights of `model` by those of its GGUF `file`; with `lazy`, they are read when they are used."""
     stored, names = {tensor.name: tensor for tensor in GGUFReader(file).tensors}, make_name_map(model.config)
     for name, parameter in model.named_parameters():
-        HEARTBEAT.beat(f"reading {name}")
         tensor = stored[names.get_name(name, try_suffixes=(".weight", ".bias")) or name]
         rows = reorder_rows(torch.arange(len(parameter)), name.rpartition(".")[0], model.config)
-        values = torch.tensor(dequantize(tensor.data, tensor.tensor_type), dtype=parameter.dtype)
-        parameter.data = values.reshape(parameter.shape)[rows.argsort()]
+        read = partial(_read_dequantized, file, tensor, rows.argsort())
+        if lazy is None:
+            parameter.data = read().to(parameter.dtype)
+        else:
+            lazy.set_reader(parameter, read)
+
+
+def _read_dequantized(file: Path, tensor: ReaderTensor, rows: torch.Tensor) -> torch.Tensor:
+    """The `rows` of `tensor`. Not from the reader's memory map, whose pages would stay in this process's memory."""
+    HEARTBEAT.beat(f"reading {tensor.name}")
+    data = np.fromfile(file, tensor.data.dtype, tensor.data.size, offset=tensor.data_offset).reshape(tensor.data.shape)
+    return torch.from_numpy(dequantize(data[rows.numpy()], tensor.tensor_type))
 
 
 def _sample(model: Any, tokenizer: Any, progress: ProgressCallback) -> list[tuple[list[int], torch.Tensor]]:
     """For each prompt, its tokens with those of a completion, and the logits [T, V] of the completion's tokens."""
     limit = model.config.max_position_embeddings // 2
     prompts = [_encode(tokenizer, prompt)[-limit:] for prompt in PROMPTS]
-    width, stops = max(map(len, prompts)), get_stop_token_ids(model, tokenizer)
-    ids = torch.tensor([[0] * (width - len(prompt)) + prompt for prompt in prompts])
-    mask = torch.tensor([[0] * (width - len(prompt)) + [1] * len(prompt) for prompt in prompts])
+    ids, mask = _pad_left(prompts)
+    width, stops = ids.shape[1], get_stop_token_ids(model, tokenizer)
     model.generation_config = GenerationConfig(
         do_sample=True, top_k=0, eos_token_id=list(stops) or None, pad_token_id=0
     )

@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from math import prod
 from pathlib import Path
 from typing import Any
@@ -29,9 +30,8 @@ from lmray.logs import get_logger
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.architectures import get_architecture, list_model_types
 from lmray.models.exporting.llama_cpp import QUANTIZE, find_program, quantize_file
-from lmray.models.loading.load import load_model, load_tokenizer
-from lmray.models.loading.progress import track_loading
-from lmray.models.quiet import quiet
+from lmray.models.loading.lazy_model import LazyModel, load_lazy_model, split_rows
+from lmray.models.loading.load import load_tokenizer
 from lmray.models.transformers_internals import GGUF_PRE_TOKENIZER_SPLITS
 
 ROPE_TYPES = ("default", "linear", "llama3", "yarn")
@@ -100,8 +100,8 @@ def write_weights(
         finally:
             unquantized.unlink(missing_ok=True)
         return
-    with quiet(), track_loading(progress):
-        model: Any = load_model(folder, read_weights_dtype(folder))
+    lazy = load_lazy_model(folder, read_weights_dtype(folder), progress=progress)
+    model = lazy.model
     writer = GGUFWriter(target, str(get_architecture(model_type).gguf))
     types = TENSOR_TYPES[TYPE_BY_DTYPE[model.dtype] if type == "auto" else type]
     if problem := find_shape_problem(model.config):
@@ -110,7 +110,7 @@ def write_weights(
     writer.add_file_type(types.file)
     writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
     add_metadata(writer, model.config.vocab_size)
-    write_tensors(writer, list(_rename_tensors(model)), types, progress)
+    write_tensors(writer, list(_rename_tensors(lazy)), types, progress, read=lazy.read)
 
 
 def check_architecture(folder: Path) -> str:
@@ -200,8 +200,10 @@ def write_tensors(
     tensors: Sequence[tuple[str, torch.Tensor]],
     types: GgufTypes,
     progress: ProgressCallback = ignore_progress,
+    *,
+    read: Callable[[torch.Tensor], torch.Tensor] = torch.Tensor.detach,
 ) -> None:
-    """Writes and closes the file. Converts one tensor at a time, to bound memory."""
+    """Writes and closes the file. Gets the values of one tensor at a time from `read`, to bound memory."""
     for name, tensor in tensors:
         stored = _choose_type(tensor, types)
         shape = quant_shape_to_byte_shape(tuple(tensor.shape), stored)
@@ -213,10 +215,14 @@ def write_tensors(
         for done, (name, tensor) in enumerate(tensors):
             HEARTBEAT.beat(f"writing {name}")
             progress("writing tensors", done, len(tensors))
-            writer.write_tensor_data(quantize(tensor.float().numpy(), _choose_type(tensor, types)))
+            writer.write_tensor_data(_quantize_in_chunks(read(tensor), _choose_type(tensor, types)))
         progress("writing tensors", len(tensors), len(tensors))
     finally:
         writer.close()
+
+
+def _quantize_in_chunks(tensor: torch.Tensor, type: GGMLQuantizationType) -> np.ndarray:
+    return np.concatenate([quantize(rows.float().numpy(), type) for rows in split_rows(tensor)])
 
 
 def _choose_type(tensor: torch.Tensor, types: GgufTypes) -> GGMLQuantizationType:
@@ -226,9 +232,13 @@ def _choose_type(tensor: torch.Tensor, types: GgufTypes) -> GGMLQuantizationType
     return types.matrix if tensor.shape[-1] % block == 0 else types.fallback
 
 
-def _rename_tensors(model: Any) -> Iterator[tuple[str, torch.Tensor]]:
-    """The weights under their GGUF names, in layer order; a tied output head is skipped."""
-    config, names = model.config, make_name_map(model.config)
+def _rename_tensors(lazy: LazyModel) -> Iterator[tuple[str, torch.Tensor]]:
+    """Lazy weights in GGUF's layout under their GGUF names, in layer order; a tied output head is skipped."""
+    model, config, names = lazy.model, lazy.model.config, make_name_map(lazy.model.config)
+
+    def read(name: str, tensor: torch.Tensor) -> torch.Tensor:
+        return reorder_rows(lazy.read(tensor).to(tensor.dtype), name.rpartition(".")[0], config).contiguous()
+
     if config.rope_parameters["rope_type"] == "llama3":
         yield "rope_freqs.weight", _compute_rope_divisors(model)
     for name, tensor in model.state_dict().items():
@@ -239,7 +249,7 @@ def _rename_tensors(model: Any) -> Iterator[tuple[str, torch.Tensor]]:
             raise ArtifactError(
                 f"weights `{name}`", f"have no name in GGUF's `{get_architecture(config.model_type).gguf}`"
             )
-        yield gguf_name, reorder_rows(tensor, name.rpartition(".")[0], config).detach().contiguous()
+        yield gguf_name, lazy.make_weight(tensor, partial(read, name, tensor))
 
 
 def make_name_map(config: Any) -> gguf.TensorNameMap:

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import re
 import shutil
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +16,24 @@ from peft import PeftModel
 from safetensors import SafetensorError, safe_open
 
 from lmray.errors import ArtifactError
+from lmray.logs import get_logger
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.models.layers import get_language_model
 from lmray.models.loading.adapter_keys import match_adapter_keys
-from lmray.models.loading.load import load_config, load_model, load_tokenizer, save_tokenizer
-from lmray.models.loading.progress import track_loading, track_merging, track_writing
-from lmray.models.merge_in_memory import merge_and_verify
+from lmray.models.loading.lazy_model import LazyModel, Reader, load_lazy_model
+from lmray.models.loading.load import load_config, load_tokenizer, save_tokenizer
+from lmray.models.loading.progress import track_merging, track_writing
+from lmray.models.loading.weight_files import ModelWriter
+from lmray.models.merge_in_memory import (
+    PEFT_WRAPPERS,
+    check_probe_logits,
+    compute_probe_logits,
+    has_tied_weights,
+    merge_adapter,
+    merge_and_verify,
+    untie_embeddings,
+)
+from lmray.models.peft_internals import BaseTunerLayer, LoraLinear, ParamWrapper, TrainableTokensWrapper
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 from lmray.models.vision.processor import ImageProcessor
@@ -26,6 +43,7 @@ WEIGHTS = "adapter_model.safetensors"
 LAYER_INDEX = re.compile(r"\.\d+\.")
 PRUNING_FILE = "pruning.json"
 """The pruning record, stored with a pruned model's weights and copied to models merged from it."""
+logger = get_logger(__name__)
 
 
 def changes_tied_embeddings(base: Path, adapter: Path) -> bool:
@@ -51,19 +69,20 @@ def write_merged(
 ) -> None:
     """Writes the model in `base`, with `rope_scaling` and with `adapter` merged in (None: no adapter), to `target`.
 
-    Merges in float32 and casts once to `dtype` (`float32`, `bfloat16`; `auto`: the base model's). Uses the adapter's
-    tokenizer if it has one, and copies the pruning record. Raises ArtifactError if the adapter is not mergeable, does
-    not match the base model, or contains NaN or infinity.
+    Merges in float32, a weight at a time, and casts once to `dtype` (`float32`, `bfloat16`; `auto`: the base model's).
+    Uses the adapter's tokenizer if it has one, and copies the pruning record. Raises ArtifactError if the adapter is
+    not mergeable, does not match the base model, or contains NaN or infinity.
     """
     with quiet():
-        with track_loading(progress):
-            model: Any = load_model(base, "float32", trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
-        if adapter is not None:
-            model = _attach_and_merge(model, adapter, progress)
         config = load_config(base, trust_remote_code=trust_remote_code)
-        model.to((config.dtype or torch.float32) if dtype == "auto" else getattr(torch, dtype))
-        with track_writing(target, sum(parameter.nbytes for parameter in model.parameters()), progress):
-            model.save_pretrained(target)
+        written_dtype = (config.dtype or torch.float32) if dtype == "auto" else getattr(torch, dtype)
+        lazy = load_lazy_model(
+            base, "float32", trust_remote_code=trust_remote_code, rope_scaling=rope_scaling, progress=progress
+        )
+        if lazy.has_lazy_weights:
+            _write_streamed(lazy, adapter, target, written_dtype, progress)
+        else:
+            _write_whole(lazy.model, adapter, target, written_dtype, progress)
         tokenizer_from = adapter if adapter is not None and (adapter / "tokenizer_config.json").is_file() else base
         save_tokenizer(load_tokenizer(tokenizer_from, chat=False, trust_remote_code=trust_remote_code), target)
     if processor := ImageProcessor.find(base):  # an imported adapter may have a tokenizer only
@@ -72,17 +91,97 @@ def write_merged(
         shutil.copy(base / PRUNING_FILE, target)
 
 
-def _attach_and_merge(model: Any, adapter: Path, progress: ProgressCallback) -> Any:
+def _write_whole(
+    model: Any, adapter: Path | None, target: Path, dtype: torch.dtype, progress: ProgressCallback
+) -> None:
+    if adapter is not None:
+        with _blame(adapter), track_merging(attached := _attach(model, adapter), progress):
+            model = merge_and_verify(attached)
+    model.to(dtype)
+    with track_writing(target, sum(parameter.nbytes for parameter in model.parameters()), progress):
+        model.save_pretrained(target)
+
+
+def _write_streamed(
+    lazy: LazyModel, adapter: Path | None, target: Path, dtype: torch.dtype, progress: ProgressCallback
+) -> None:
+    if adapter is not None:
+        with _blame(adapter):
+            _merge_lazily(lazy, adapter, progress)
+    weights = lazy.model.state_dict()
+    target.mkdir(parents=True, exist_ok=True)
+    with lazy.report_reads("writing weights", progress):
+        ModelWriter(lazy.model, dtype).write(target, lambda name, _rank: lazy.read(weights[name]))
+
+
+def _merge_lazily(lazy: LazyModel, adapter: Path, progress: ProgressCallback) -> None:
+    """`merge_and_verify`, after which `lazy` merges each weight as it is read. The check reads the model twice."""
+    with lazy.activate():
+        attached = _attach(lazy.model, adapter)
+    layers = (module for module in get_language_model(lazy.model).modules() if isinstance(module, LoraLinear))
+    if not all(lazy.is_lazy(layer.weight) for layer in layers):
+        logger.warning("the initialization of adapter %s rewrites base weights, which stay in host memory", adapter)
+    with lazy.activate(), lazy.report_reads("running the unmerged model", progress):
+        expected = compute_probe_logits(attached.eval())
+    if has_tied_weights(lazy.model):
+        untie_embeddings(lazy.model, lambda weight: lazy.make_weight(weight, lazy.get_reader(weight)))
+    shared = {id(weight): weight for weight in attached.parameters()}
+    for layer in _unload_layers(lazy.model):
+        weights = [layer.get_param()] if isinstance(layer, ParamWrapper) else layer.get_base_layer().parameters()
+        readers = {weight: lazy.get_reader(weight) for weight in weights}
+        for weight in readers:
+            lazy.set_reader(weight, partial(_read_merged, weight, layer, readers, shared, adapter))
+    with lazy.activate(), lazy.report_reads("checking the merged model", progress):
+        check_probe_logits(merge_adapter(attached), expected)
+
+
+def _unload_layers(parent: torch.nn.Module) -> Iterator[Any]:
+    """Replaces PEFT's layers below `parent` by their base layers, and yields them in the order in which PEFT merges.
+    Leaves to PEFT the layers that it unloads in another way, such as `modules_to_save`."""
+    for name, module in list(parent.named_children()):
+        layer: Any = module.token_adapter if isinstance(module, TrainableTokensWrapper) else module
+        while isinstance(layer, ParamWrapper):  # there is one for each stacked matrix
+            yield layer
+            layer = layer.base_layer
+        is_plain = isinstance(layer, BaseTunerLayer) and not hasattr(layer, "unload_and_optionally_merge_module")
+        if is_plain and not isinstance(layer.base_layer, PEFT_WRAPPERS):
+            yield layer
+            layer = layer.base_layer
+        if not isinstance(layer, PEFT_WRAPPERS):
+            setattr(parent, name, layer)
+            yield from _unload_layers(layer)
+
+
+@torch.no_grad()
+def _read_merged(
+    weight: torch.Tensor, layer: Any, readers: Mapping[Any, Reader], shared: dict[int, Any], adapter: Path
+) -> torch.Tensor:
+    """The merged values of `weight`: PEFT merges a copy of `layer` that has the values of `readers`, and shares the
+    other parameters."""
+    loaded = {id(key): torch.nn.Parameter(read().to(key.dtype), requires_grad=False) for key, read in readers.items()}
+    with _blame(adapter):
+        deepcopy(layer, shared | loaded).merge()  # `safe_merge` would need two more copies of the weight
+        if not all(bound.isfinite() for bound in loaded[id(weight)].aminmax()):
+            raise ValueError("its merged weights contain NaN or infinity")
+    return loaded[id(weight)].data
+
+
+def _attach(model: Any, adapter: Path) -> Any:
+    attached = PeftModel.from_pretrained(model, str(match_adapter_keys(adapter, model)), torch_device="cpu")
+    if attached.active_peft_config.is_prompt_learning:
+        found = "cannot be merged: its virtual tokens are not weights of the model"
+        raise ArtifactError(str(adapter), found, hint="`--format peft` exports it unmerged")
+    return attached
+
+
+@contextmanager
+def _blame(adapter: Path) -> Iterator[None]:
+    """Turns what PEFT raises within the block into an ArtifactError that names `adapter`."""
     try:
-        attached = PeftModel.from_pretrained(model, str(match_adapter_keys(adapter, model)), torch_device="cpu")
-        if not attached.active_peft_config.is_prompt_learning:
-            with track_merging(attached, progress):
-                return merge_and_verify(attached)
+        yield
     except (SafetensorError, ValueError, TypeError, KeyError, RuntimeError) as error:
         if is_out_of_memory(error):
             raise
         first = (str(error).strip().splitlines() or [type(error).__name__])[0]
         hint = "train it again, or serve another version"
         raise ArtifactError(str(adapter), f"cannot be merged: {first[:200]}", hint=hint) from None
-    found = "cannot be merged: its virtual tokens are not weights of the model"
-    raise ArtifactError(str(adapter), found, hint="`--format peft` exports it unmerged")

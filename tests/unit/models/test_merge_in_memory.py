@@ -8,8 +8,9 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoModelForCausalLM
 
 from lmray.errors import ArtifactError
-from lmray.models import merge_in_memory as module
+from lmray.models import merge_in_memory
 from lmray.models.exporting.gguf_writer import write_gguf
+from lmray.models.loading import merge_to_disk
 from lmray.models.loading.merge_to_disk import write_merged
 
 ENDS = ["embed_tokens", "lm_head"]
@@ -65,7 +66,8 @@ def test_gguf_file_contains_the_untied_head(tiny_model, tmp_path):
 
 def test_merge_that_changes_logits_is_rejected(tiny_model, tmp_path, monkeypatch):
     adapter_of(tiny_model, tmp_path / "adapter", target_modules=ENDS)
-    monkeypatch.setattr(module, "_untie", lambda model: None)
+    for module in (merge_in_memory, merge_to_disk):
+        monkeypatch.setattr(module, "untie_embeddings", lambda *args: None)
     with pytest.raises(ArtifactError, match=r"cannot be merged: its logits differ by .*%"):
         write_merged(tiny_model, tmp_path / "adapter", tmp_path / "whole")
     assert not (tmp_path / "whole").exists()

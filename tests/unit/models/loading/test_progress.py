@@ -10,6 +10,8 @@ from lmray.models.loading.source import find_model
 from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder
 
+MERGING = ["running the unmerged model", "checking the merged model", "writing weights"]
+
 
 @pytest.fixture
 def artifacts(tiny_model, tmp_path):
@@ -24,8 +26,8 @@ def artifacts(tiny_model, tmp_path):
 @pytest.mark.parametrize(
     ("format", "told"),
     [
-        ("hf", ["reading weights", "merging layers", "writing MiB"]),
-        ("gguf", ["reading weights", "merging layers", "writing MiB", "writing tensors"]),
+        ("hf", MERGING),
+        ("gguf", [*MERGING, "writing tensors"]),
         ("peft", ["writing MiB"]),
     ],
 )

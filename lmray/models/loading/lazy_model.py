@@ -1,0 +1,190 @@
+"""Runs a model that does not fit in memory: each weight is read when an operator needs it, and freed afterwards.
+
+A lazy weight is a placeholder, one NaN expanded to its shape, with a function that returns its values. Within
+`LazyModel.activate`, operators get those values, so model code and PEFT run unchanged. Outside it they get NaN.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import SafetensorError
+from torch.overrides import TorchFunctionMode
+from torch.utils import swap_tensors
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from lmray.heartbeat import HEARTBEAT
+from lmray.logs import get_logger
+from lmray.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.models.loading.hub_models import fetch_weights
+from lmray.models.loading.load import load_empty_model, load_model, make_load_error
+from lmray.models.loading.progress import track_loading
+from lmray.models.loading.quantization import check_not_prequantized
+from lmray.models.loading.sharded_load import DeferredModel, find_full_load_reason
+from lmray.models.rope import RopeScaling
+from lmray.units import human_bytes
+
+Reader = Callable[[], torch.Tensor]
+"""Returns a weight's values in a new tensor, of any floating-point dtype."""
+CHUNK_ELEMENTS = 2**21
+"""Elements of a matrix that are converted to another dtype at a time."""
+_ALIASING = (torch.ops.aten.detach, torch.ops.aten.alias, torch.ops.aten.set_)
+"""Operators that only pass a tensor's storage on, as in `state_dict` and parametrizations."""
+logger = get_logger(__name__)
+
+
+class LazyModel:
+    """A `model` on the CPU, some of whose weights are lazy."""
+
+    def __init__(self, model: Any):
+        self.model = model
+        self._readers: dict[torch.UntypedStorage, Reader] = {}
+        self._on_read: Callable[[torch.Tensor], None] = lambda weight: None
+
+    @property
+    def has_lazy_weights(self) -> bool:
+        return bool(self._readers)
+
+    def is_lazy(self, value: object) -> bool:
+        is_dense = isinstance(value, torch.Tensor) and value.layout == torch.strided
+        return is_dense and value.untyped_storage() in self._readers
+
+    def make_weight(self, like: torch.Tensor, reader: Reader) -> torch.nn.Parameter:
+        """A new lazy weight with the shape and dtype of `like`."""
+        placeholder = torch.full((), torch.nan, dtype=like.dtype).expand(like.shape)
+        self._readers[placeholder.untyped_storage()] = reader
+        return torch.nn.Parameter(placeholder, requires_grad=False)
+
+    def get_reader(self, weight: torch.Tensor) -> Reader:
+        return self._readers.get(weight.untyped_storage()) or weight.data.clone
+
+    def set_reader(self, weight: torch.Tensor, reader: Reader) -> None:
+        """Makes `weight` lazy, with the values of `reader`."""
+        if self.is_lazy(weight):
+            self._readers[weight.untyped_storage()] = reader
+        else:
+            weight.data = self.make_weight(weight, reader).data
+
+    def read(self, weight: torch.Tensor) -> torch.Tensor:
+        """The values of `weight`, not yet cast to its dtype."""
+        if not self.is_lazy(weight):
+            return weight.detach()
+        HEARTBEAT.beat("reading weights")
+        self._on_read(weight)
+        return self.get_reader(weight)()
+
+    @contextmanager
+    def activate(self) -> Iterator[None]:
+        """Lets the block compute with lazy weights, without gradients."""
+        with torch.no_grad(), _ReadOnUse(self), _UpcastInChunks(self):
+            yield
+
+    @contextmanager
+    def report_reads(self, task: str, progress: ProgressCallback) -> Iterator[None]:
+        """Reports how many of the model's lazy weights the block has read, as `task`."""
+        pending = {weight.untyped_storage() for weight in self.model.parameters() if self.is_lazy(weight)}
+        total = max(len(pending), 1)
+
+        def report(weight: torch.Tensor) -> None:
+            pending.discard(weight.untyped_storage())
+            progress(task, total - len(pending), total)
+
+        previous = self._on_read
+        self._on_read = report
+        try:
+            yield
+        finally:
+            self._on_read = previous
+        progress(task, total, total)
+
+
+class _ReadOnUse(TorchDispatchMode):
+    """Replaces lazy weights among the arguments of each operator by their values."""
+
+    def __init__(self, lazy: LazyModel):
+        super().__init__()
+        self._lazy = lazy
+        self._recent: dict[Reader, torch.Tensor] = {}
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func.overloadpacket in _ALIASING:
+            return func(*args, **(kwargs or {}))
+        values = self._substitute(args, func)
+        result = func(*values, **{key: self._substitute(value, func) for key, value in (kwargs or {}).items()})
+        if func._schema.is_mutable and self._lazy.is_lazy(args[0]):  # what is written stays in memory
+            self._lazy.set_reader(args[0], values[0].clone)
+            return args[0]
+        return result
+
+    def _substitute(self, value: Any, func: Any) -> Any:
+        if type(value) in (list, tuple):
+            return [self._substitute(item, func) for item in value]
+        if not self._lazy.is_lazy(value):
+            return value
+        reader = self._lazy.get_reader(value)
+        if reader not in self._recent:
+            if func is not torch.ops.aten.select.int:  # a loop over experts takes turns between its stacked matrices
+                self._recent.clear()
+            self._recent[reader] = self._lazy.read(value).to(value.dtype)
+        return self._recent[reader]
+
+
+class _UpcastInChunks(TorchFunctionMode):
+    """Runs embeddings and linear layers without a float32 copy of their matrix, which can be a third of a model."""
+
+    def __init__(self, lazy: LazyModel):
+        super().__init__()
+        self._lazy = lazy
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        is_known = func in (torch.nn.functional.embedding, torch.nn.functional.linear) and len(args) > 1
+        if not is_known or not self._lazy.is_lazy(args[1]):
+            return func(*args, **(kwargs or {}))
+        inputs, weight, *rest = args
+        if func is torch.nn.functional.embedding:
+            return func(inputs, self._lazy.read(weight), *rest, **(kwargs or {})).to(weight.dtype)
+        outputs = torch.cat([func(inputs, rows.to(weight.dtype)) for rows in split_rows(self._lazy.read(weight))], -1)
+        bias = rest[0] if rest else (kwargs or {}).get("bias")
+        return outputs if bias is None else outputs + bias
+
+
+def split_rows(tensor: torch.Tensor) -> tuple[torch.Tensor, ...]:
+    """Views of about CHUNK_ELEMENTS each; a vector stays whole."""
+    return tensor.split(max(CHUNK_ELEMENTS // tensor[0].numel(), 1)) if tensor.dim() > 1 else (tensor,)
+
+
+def load_lazy_model(
+    folder: Path,
+    dtype: str,
+    *,
+    trust_remote_code: bool = False,
+    rope_scaling: RopeScaling | None = None,
+    progress: ProgressCallback = ignore_progress,
+) -> LazyModel:
+    """The model of `load_model`, with lazy weights. If they cannot be read one by one, warns and loads them all, with
+    `progress`. Raises what `load_model` raises, as does reading a weight."""
+    options: dict[str, Any] = {"trust_remote_code": trust_remote_code, "rope_scaling": rope_scaling}
+    empty = load_empty_model(fetch_weights(folder), dtype=dtype, **options)
+    check_not_prequantized(empty.config, folder)
+    if reason := find_full_load_reason(empty, folder):
+        size = human_bytes(sum(weight.nbytes for weight in empty.parameters()))
+        logger.warning("the model in %s is loaded whole, into %s of host memory: %s", folder, size, reason)
+        with track_loading(progress):
+            return LazyModel(load_model(folder, dtype, **options))
+    deferred = DeferredModel(folder, dtype, **options)
+    lazy = LazyModel(deferred.model)
+    for name, weight in deferred.model.named_parameters():
+        swap_tensors(weight, lazy.make_weight(weight, partial(_read_stored, deferred, name)))
+    return lazy
+
+
+def _read_stored(deferred: DeferredModel, name: str) -> torch.Tensor:
+    try:
+        return deferred.stored.read(name)
+    except (SafetensorError, OSError) as error:
+        raise make_load_error(deferred.folder, error) from None
