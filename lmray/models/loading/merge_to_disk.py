@@ -18,7 +18,7 @@ from safetensors import SafetensorError, safe_open
 from lmray.errors import ArtifactError
 from lmray.logs import get_logger
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
-from lmray.models.layers import get_language_model
+from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.adapter_keys import match_adapter_keys
 from lmray.models.loading.lazy_model import LazyModel, Reader, load_lazy_model
 from lmray.models.loading.load import load_config, load_tokenizer, save_tokenizer
@@ -33,7 +33,7 @@ from lmray.models.merge_in_memory import (
     merge_and_verify,
     untie_embeddings,
 )
-from lmray.models.peft_internals import BaseTunerLayer, LoraLinear, ParamWrapper, TrainableTokensWrapper
+from lmray.models.peft_internals import BaseTunerLayer, ParamWrapper, TrainableTokensWrapper
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 from lmray.models.vision.processor import ImageProcessor
@@ -116,23 +116,32 @@ def _write_streamed(
 
 def _merge_lazily(lazy: LazyModel, adapter: Path, progress: ProgressCallback) -> None:
     """`merge_and_verify`, after which `lazy` merges each weight as it is read. The check reads the model twice."""
+    matrices = (
+        weight for layer in find_decoder_layers(lazy.model) for weight in layer.parameters() if weight.dim() > 1
+    )
+    stored = {weight: lazy.get_reader(weight) for weight in matrices}
     with lazy.activate():
         attached = _attach(lazy.model, adapter)
-    layers = (module for module in get_language_model(lazy.model).modules() if isinstance(module, LoraLinear))
-    if not all(lazy.is_lazy(layer.weight) for layer in layers):
-        logger.warning("the initialization of adapter %s rewrites base weights, which stay in host memory", adapter)
+    if any(lazy.get_reader(weight) is not reader for weight, reader in stored.items()):
+        logger.warning("adapter %s rewrites base weights when it is loaded, so they stay in host memory", adapter)
     with lazy.activate(), lazy.report_reads("running the unmerged model", progress):
         expected = compute_probe_logits(attached.eval())
-    if has_tied_weights(lazy.model):
-        untie_embeddings(lazy.model, lambda weight: lazy.make_weight(weight, lazy.get_reader(weight)))
-    shared = {id(weight): weight for weight in attached.parameters()}
-    for layer in _unload_layers(lazy.model):
-        weights = [layer.get_param()] if isinstance(layer, ParamWrapper) else layer.get_base_layer().parameters()
-        readers = {weight: lazy.get_reader(weight) for weight in weights}
-        for weight in readers:
-            lazy.set_reader(weight, partial(_read_merged, weight, layer, readers, shared, adapter))
+    _defer_merges(lazy, adapter)
     with lazy.activate(), lazy.report_reads("checking the merged model", progress):
         check_probe_logits(merge_adapter(attached), expected)
+
+
+def _defer_merges(lazy: LazyModel, adapter: Path) -> None:
+    """Takes the adapter's layers out of the model, and makes each the reader of the weights that it changes."""
+    if has_tied_weights(lazy.model):
+        untie_embeddings(lazy.model, lambda weight: lazy.make_weight(weight, lazy.get_reader(weight)))
+    shared = {id(weight): weight for weight in lazy.model.parameters()}
+    for layer in _unload_layers(lazy.model):
+        base = layer.get_base_layer()
+        names = [layer.parameter_name] if isinstance(layer, ParamWrapper) else dict(base.named_parameters())
+        readers = {name: lazy.get_reader(base.get_parameter(name)) for name in names}
+        for name in names:
+            lazy.set_reader(base.get_parameter(name), partial(_read_merged, name, layer, readers, shared, adapter))
 
 
 def _unload_layers(parent: torch.nn.Module) -> Iterator[Any]:
@@ -154,16 +163,21 @@ def _unload_layers(parent: torch.nn.Module) -> Iterator[Any]:
 
 @torch.no_grad()
 def _read_merged(
-    weight: torch.Tensor, layer: Any, readers: Mapping[Any, Reader], shared: dict[int, Any], adapter: Path
+    name: str, layer: Any, readers: Mapping[str, Reader], shared: dict[int, Any], adapter: Path
 ) -> torch.Tensor:
-    """The merged values of `weight`: PEFT merges a copy of `layer` that has the values of `readers`, and shares the
-    other parameters."""
-    loaded = {id(key): torch.nn.Parameter(read().to(key.dtype), requires_grad=False) for key, read in readers.items()}
+    """The merged weight `name` of the base layer of `layer`. PEFT merges a copy of `layer`, which has the values of
+    `readers` and shares all other parameters."""
+    parameters = dict(shared)
+    for key, read in readers.items():
+        weight = layer.get_base_layer().get_parameter(key)
+        parameters[id(weight)] = torch.nn.Parameter(read().to(weight.dtype), requires_grad=False)
+    copy = deepcopy(layer, parameters)
     with _blame(adapter):
-        deepcopy(layer, shared | loaded).merge()  # `safe_merge` would need two more copies of the weight
-        if not all(bound.isfinite() for bound in loaded[id(weight)].aminmax()):
+        copy.merge()  # `safe_merge` would need two more copies of the weight
+        merged = copy.get_base_layer().get_parameter(name).data
+        if not all(bound.isfinite() for bound in merged.aminmax()):
             raise ValueError("its merged weights contain NaN or infinity")
-    return loaded[id(weight)].data
+    return merged
 
 
 def _attach(model: Any, adapter: Path) -> Any:
