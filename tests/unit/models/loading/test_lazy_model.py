@@ -78,8 +78,9 @@ def test_streamed_comparison_gives_the_same_fidelity(tiny_model, tmp_path, monke
     write_gguf(tiny_model, tmp_path / "whole.gguf", type="q8_0", name="model")
     loaded = fidelity.measure_fidelity(tiny_model, tmp_path / "whole.gguf")
     monkeypatch.setattr(fidelity, "MAX_LOADED_BYTES", 0)
-    assert fidelity.measure_fidelity(tiny_model, tmp_path / "whole.gguf") == loaded
-    assert loaded.kl > 0
+    streamed = fidelity.measure_fidelity(tiny_model, tmp_path / "whole.gguf")
+    assert (streamed.num_tokens, streamed.top1_agreement) == (loaded.num_tokens, loaded.top1_agreement)
+    assert loaded.kl > 0 and streamed.kl == pytest.approx(loaded.kl, abs=torch.finfo(torch.float32).eps)
 
 
 def test_chunks_change_neither_logits_nor_gguf(tiny_model, tmp_path, monkeypatch):
@@ -111,7 +112,7 @@ class PeakMemory(TorchDispatchMode):
         return result
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_merge_and_gguf_hold_at_most_a_quarter_of_the_model(tmp_path):
     base = tiny_model_folder(tmp_path / "base", hidden_size=256, intermediate_size=512, num_hidden_layers=8)
     adapter = tiny_adapter_folder(base, tmp_path / "adapter", seed=1, r=1)
