@@ -50,9 +50,10 @@ class LazyModel:
     def has_lazy_weights(self) -> bool:
         return bool(self._readers)
 
-    def is_lazy(self, value: object) -> bool:
-        is_dense = isinstance(value, torch.Tensor) and value.layout == torch.strided
-        return is_dense and value.untyped_storage() in self._readers
+    def is_lazy(self, value: Any) -> bool:
+        if not isinstance(value, torch.Tensor) or value.layout != torch.strided:
+            return False
+        return value.untyped_storage() in self._readers
 
     def make_weight(self, like: torch.Tensor, reader: Reader) -> torch.nn.Parameter:
         """A new lazy weight with the shape and dtype of `like`."""

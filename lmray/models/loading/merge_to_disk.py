@@ -152,10 +152,11 @@ def _unload_layers(parent: torch.nn.Module) -> Iterator[Any]:
         while isinstance(layer, ParamWrapper):  # there is one for each stacked matrix
             yield layer
             layer = layer.base_layer
+        inner = getattr(layer, "base_layer", None)
         is_plain = isinstance(layer, BaseTunerLayer) and not hasattr(layer, "unload_and_optionally_merge_module")
-        if is_plain and not isinstance(layer.base_layer, PEFT_WRAPPERS):
+        if is_plain and inner is not None and not isinstance(inner, PEFT_WRAPPERS):
             yield layer
-            layer = layer.base_layer
+            layer = inner
         if not isinstance(layer, PEFT_WRAPPERS):
             setattr(parent, name, layer)
             yield from _unload_layers(layer)
