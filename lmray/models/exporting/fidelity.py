@@ -8,6 +8,7 @@ Shapes: B prompts, T sampled tokens, V the vocabulary.
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -62,7 +63,7 @@ def measure_fidelity(folder: Path, file: Path, *, progress: ProgressCallback = i
     is_small = 4 * load_empty_model(folder).num_parameters() <= MAX_LOADED_BYTES
     with quiet():
         lazy = LazyModel(load_model(folder, "float32")) if is_small else load_lazy_model(folder, "float32")
-        with lazy.activate():
+        with lazy.activate() if lazy.has_lazy_weights else nullcontext():  # it slows every operator down
             samples = _sample(lazy.model, load_tokenizer(folder, chat=False), progress)
     load_dequantized(lazy.model, file, lazy=None if is_small else lazy)
     with lazy.activate(), lazy.report_reads(_STAGE, progress):
