@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
+from functools import partial
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Union, get_args, get_origin
@@ -34,15 +35,22 @@ def check(
     cluster: Annotated[
         bool, typer.Option("--cluster", help="Plan for a cluster's nodes even if RAY_ADDRESS is not set.")
     ] = False,
+    full: Annotated[
+        bool, typer.Option("--full", help="Prepare all of large training data, as a run does, instead of a sample.")
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Validate a job and print its plan. Trains nothing and writes no run."""
     from lmray.cli.preflight import CHECKS, wants_cluster
+    from lmray.data.parallel import use_pool
+    from lmray.data.sampling import sample_large_data
     from lmray.job import load
+    from lmray.launcher.kinds import open_data_pool
 
     with clean_stdout(as_json):
         job = load(config, *(overrides or ()))
-        report = CHECKS[job.kind](job, cluster=wants_cluster(cluster), examples=examples)
+        with use_pool(partial(open_data_pool, job) if full else None), sample_large_data(enabled=not full):
+            report = CHECKS[job.kind](job, cluster=wants_cluster(cluster), examples=examples)
     emit(report.value, "\n".join(report.lines), as_json=as_json)
     if not as_json:
         _print_examples(report.examples)

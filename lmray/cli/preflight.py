@@ -157,6 +157,7 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
 
 def check_federate(job: FederateJob, *, cluster: bool, examples: int) -> CheckReport:
     """Each site's work per round, and the resource that limits it."""
+    from lmray.data.sampling import sample_large_data
     from lmray.federate.jobs import check_federation
     from lmray.federate.plan import format_plans, plan_sites
     from lmray.federate.prepare import check_aggregator, prepare_federation
@@ -169,7 +170,8 @@ def check_federate(job: FederateJob, *, cluster: bool, examples: int) -> CheckRe
         check_aggregator(job)
         lines = [head, f"sites      {names}: planned once they connect to {job.superlink.address}"]
         return CheckReport({"sites": [site.name for site in job.sites], "rounds": job.rounds}, lines)
-    setup = prepare_federation(job, find_machines(on_gpu=on_gpu, cluster=cluster, speed_in=job.job.model.dtype))
+    with sample_large_data(enabled=False):  # the sites' plans need their true sizes
+        setup = prepare_federation(job, find_machines(on_gpu=on_gpu, cluster=cluster, speed_in=job.job.model.dtype))
     plans = plan_sites(job, setup.capacities)
     slowest, sent = max(plan.seconds for plan in plans.values()), sum(plan.num_bytes for plan in plans.values())
     per_round, total = human_seconds(slowest), human_seconds(job.rounds * slowest)

@@ -58,6 +58,16 @@ class BadRowCollector:
         if len(self.errors) < MAX_LISTED:
             self.errors.append(error)
 
+    def export(self) -> dict[str, Any]:
+        """The bad rows as JSON, for `merge`."""
+        fields = [[error.where, error.found, error.allowed, error.hint] for error in self.errors]
+        return {"count": self.count, "errors": fields}
+
+    def merge(self, exported: Mapping[str, Any]) -> None:
+        self.count += exported["count"]
+        for where, found, allowed, hint in exported["errors"][: MAX_LISTED - len(self.errors)]:
+            self.errors.append(DataError(where, found, allowed=allowed, hint=hint))
+
     def check_head(self) -> None:
         """Fails early under the `error` policy. Called when no good row has been seen after the first few."""
         if self.policy == "error":

@@ -1,11 +1,13 @@
 """Builds a job's dataset: reads every source, maps rows to examples, splits off the validation set, applies weights.
 
-Sources are streamed once into a cache entry; about forty bytes per row stay in memory.
+Sources are streamed once into a cache entry; about forty bytes per row stay in memory. Large ones are mapped in
+shards: see `lmray.data.parallel`.
 """
 
 from __future__ import annotations
 
-from array import array
+import hashlib
+import pickle
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -16,31 +18,32 @@ from typing import Any
 import numpy as np
 
 from lmray.config import dump
+from lmray.data import parallel
 from lmray.data.bad_rows import BadRowCollector, SkippedRows
-from lmray.data.base import DataRow, Example, check_pair_differs
-from lmray.data.base import Mapping as RowMapping
+from lmray.data.base import DataRow, Example
 from lmray.data.caching.digests import hash_splits
-from lmray.data.caching.entries import load_or_build, map_arrays, save_arrays
-from lmray.data.caching.examples import ExampleStore, ExampleStoreWriter, StoredExamples, set_loss_mask
-from lmray.data.chat.template import TOOL_CALLS, TOOL_RESULT, TOOLS, find_features
-from lmray.data.chat.turn_weights import find_label_columns, has_false_label
-from lmray.data.detect import HEAD_ROWS, DetectedFormat, check_format, find_format
+from lmray.data.caching.entries import get_shard_folder, load_or_build, map_arrays, save_arrays
+from lmray.data.caching.examples import ExampleStore, ExampleStoreWriter, StoredExamples
+from lmray.data.chat.template import find_features
+from lmray.data.chat.turn_weights import find_label_columns
+from lmray.data.detect import HEAD_ROWS, DetectedFormat, find_format
 from lmray.data.group_ids import hash_prompt
 from lmray.data.images.files import ImageFiles, check_unchanged
 from lmray.data.images.reader import ImageReader, list_key_inputs
 from lmray.data.provenance import COLUMN as PROVENANCE
-from lmray.data.provenance import read_parents
+from lmray.data.readers.blocks import Piece, ReadFailure, iter_batches, measure_piece, parse_pieces
 from lmray.data.readers.folder_splits import Split
 from lmray.data.readers.sources import OpenedSource, open_source
+from lmray.data.row_mapper import RowMapper, RowOptions, SourceState, SourceStats, map_shard
+from lmray.data.sampling import draw_sample, is_sampling
 from lmray.data.spec import DataSource, DataSpec
-from lmray.data.split import apply_weight, find_relatives, get_group_id, select_fraction, select_real_validation
+from lmray.data.split import apply_weight, find_relatives, select_fraction, select_real_validation
 from lmray.data.unused_columns import UnusedColumns
 from lmray.errors import DataError
 from lmray.metrics.counter import ProgressCounter
 from lmray.storage.files import sha256_file, sha256_json
 
 SPLITS_FILE = "parts.safetensors"
-MAX_LISTED = 3
 
 
 @dataclass(frozen=True)
@@ -74,6 +77,8 @@ class DatasetSplits:
     findings: Mapping[str, Any] = field(default_factory=dict)
     """`unused_columns` by source, `empty_rows`, `notes` on unread files, `commits` of Hub datasets by source,
     `overlap`: the number of validation rows whose prompt also occurs in training, and that of `generated` rows."""
+    samples: Sequence[Mapping[str, Any]] = ()
+    """Empty unless the rows are a sample. For each `source`: its `rows`, those `sampled`, and its `files`."""
 
     @property
     def digest(self) -> str:
@@ -123,7 +128,7 @@ def read_examples(
         takes_images=takes_images,
         max_rows=max_rows,
     )
-    return load_or_build("examples", reader.key(), make=reader.make, read=_load_splits)
+    return load_or_build(*reader.entry, make=reader.make, read=_load_splits)
 
 
 def _load_splits(folder: Path, metadata: Mapping[str, Any]) -> DatasetSplits:
@@ -135,7 +140,7 @@ def _load_splits(folder: Path, metadata: Mapping[str, Any]) -> DatasetSplits:
         metadata["digest"], metadata["has_chats"], frozenset(metadata["held"]), metadata["has_images"]
     )
     skipped_rows = SkippedRows.from_dict(metadata["bad_rows"]) if metadata["bad_rows"]["count"] else None
-    accounting = metadata["read"], metadata["dropped"], metadata["findings"]
+    accounting = metadata["read"], metadata["dropped"], metadata["findings"], metadata["samples"]
     return DatasetSplits(train, validation, tuple(metadata["formats"]), mixture, summary, skipped_rows, *accounting)
 
 
@@ -153,20 +158,20 @@ class _DatasetReader:
     ):
         self.train, self.eval_sources = spec.train, spec.eval.sources if spec.eval is not None else ()
         self.split = spec.eval if spec.eval is not None and spec.eval.split is not None else None
-        self.preferences, self.require_completion = preferences, require_completion
+        self.options = RowOptions(preferences, require_completion, spec.eval)
+        self.shard_rows = parallel.IMAGE_SHARD_ROWS if takes_images else parallel.SHARD_ROWS
+        self.reads_pieces, self.unreadable = parallel.has_pool() or is_sampling(), list[DataError]()
+        self.num_shards, self.samples = 0, list[dict[str, Any]]()
         self.fraction, self.seed, self.max_rows = spec.train_fraction, spec.seed, max_rows
         self.bad_rows, self.image_files = BadRowCollector(spec.bad_rows), ImageFiles() if takes_images else None
         parts: dict[Split, Sequence[DataSource]] = {"train": self.train, "validation": self.eval_sources}
-        open_rows = partial(open_source, bad_row=self.bad_rows.add)
+        open_rows = partial(open_source, bad_row=self.unreadable.append if self.reads_pieces else self.bad_rows.add)
         self.opened = [
             open_rows(source.source, source.mapping, encoding=source.encoding, sheet=source.sheet, split=part)
             for part, sources in parts.items()
             for source in sources
         ]
-        self.groups, self.has_chats, self.features = array("Q"), False, set[str]()
-        self.prompts, self.empty, self.empty_rows = array("q"), array("q"), list[str]()
-        self.parents = dict[int, tuple[int, ...]]()
-        """The parents of each model-generated example, by its index."""
+        self.entry = "samples" if is_sampling() else "examples", self.key()
 
     def key(self) -> str:
         """The cache key: a digest of everything that determines the result."""
@@ -174,8 +179,8 @@ class _DatasetReader:
         split = dump(self.split) if self.split else None
         inputs = [opened.inputs for opened in self.opened]
         options = (
-            self.preferences,
-            self.require_completion,
+            self.options.preferences,
+            self.options.require_completion,
             self.bad_rows.policy,
             self.fraction,
             self.seed,
@@ -187,8 +192,9 @@ class _DatasetReader:
     def make(self, folder: Path) -> dict[str, Any]:
         """Fills `folder` and returns the metadata that `_load_splits` needs."""
         with ProgressCounter("read", None, unit="rows") as self.counter, ExampleStoreWriter(folder) as writer:
+            self.mapper = RowMapper(self.options, writer, self.bad_rows)
             sources = zip(self.opened, (*self.train, *self.eval_sources), strict=True)
-            counts = [self._read_source(opened, source, writer) for opened, source in sources]
+            counts = [self._read_source(opened, source) for opened, source in sources]
             self.counter.update(len(writer))
             self.bad_rows.check(num_good=len(writer))
             metadata = writer.finish()
@@ -196,61 +202,90 @@ class _DatasetReader:
             summary |= self._account_for_rows(counts, parts)
             digest = writer.digest(parts.values())
         save_arrays(parts, folder / SPLITS_FILE)
-        content = {"digest": digest, "has_chats": self.has_chats, "held": sorted(self.features)}
+        content = {"digest": digest, "has_chats": self.mapper.has_chats, "held": sorted(self.mapper.features)}
         content["has_images"] = any(stats.images.num_images for stats in counts)
         if self.image_files is not None:
             self.image_files.save(folder)
-        return metadata | summary | content | {"bad_rows": self.bad_rows.to_dict()}
+        return metadata | summary | content | {"bad_rows": self.bad_rows.to_dict(), "samples": self.samples}
 
-    def _read_source(self, opened: OpenedSource, source: DataSource, writer: ExampleStoreWriter) -> SourceStats:
-        num_bad_before = self.bad_rows.count
-        rows = islice(islice(opened.rows, self.max_rows), source.max_rows)
-        head = list(islice(rows, HEAD_ROWS))
-        if not head:
-            self.bad_rows.check(num_good=0)
-            raise DataError(f"data source `{source.source}`", "is empty: it has no rows")
-        detected = opened.mapping and DetectedFormat(opened.mapping)
-        detected = detected or find_format(head, require_completion=self.require_completion)
-        mapping = detected.mapping
-        stats = SourceStats(detected, ImageReader(mapping, head, source=source, opened=opened, files=self.image_files))
-        stats.unread = next(filter(None, map(mapping.describe_unused, head)), None)
-        writer.begin_source(
-            mapping, assistant_only_loss=source.assistant_only_loss, require_completion=self.require_completion
+    def _read_source(self, opened: OpenedSource, source: DataSource) -> SourceStats:
+        num_bad_before, max_rows = (
+            self.bad_rows.count,
+            min(filter(None, (self.max_rows, source.max_rows)), default=None),
         )
-        read = mapping.to_example if self.require_completion else mapping.to_prompt_example
-        used = [*find_label_columns(head[0].value), *filter(None, [self.split and self.split.by])]
-        columns = UnusedColumns(read, used=used)
-        for row, example in self._map_rows(chain(head, rows), stats, is_detected=opened.mapping is None):
-            example = set_loss_mask(example, assistant_only_loss=source.assistant_only_loss)
-            stats.accepted += 1
-            columns.add(row)
-            self._track_example(example, len(writer), stats)
-            features = find_features(example.messages, example.tools)
-            stats.has_tools = stats.has_tools or not features.isdisjoint((TOOLS, TOOL_CALLS, TOOL_RESULT))
-            self.has_chats = self.has_chats or example.text is None
-            self.features |= features
-            writer.add(row, example)
-            self.counter.update(len(writer))
+        rows = islice(opened.rows, max_rows)
+        if not self.reads_pieces:
+            state = self._map_rows(rows, opened, source)
+        else:
+            pieces = _iter_pieces(rows if max_rows or opened.pieces is None else opened.pieces, self.unreadable)
+            state = (self._map_sample if is_sampling() else self._map_shards)(pieces, opened, source)
+        stats = state.stats
         stats.images.check_column_seen()
         stats.unreadable = self.bad_rows.count - num_bad_before
         used = [*stats.images.used_columns, *([PROVENANCE] if stats.generated else [])]
-        stats.unused_columns = [name for name in columns.names if name not in used]
+        stats.unused_columns = [name for name in state.columns.names if name not in used]
         if stats.accepted == stats.empty:
             self.bad_rows.check(num_good=0)
             raise make_no_examples_error(source, stats)
         return stats
 
-    def _track_example(self, example: Example, index: int, stats: SourceStats) -> None:
-        if self.split or self.eval_sources:
-            prompt = (example.text, *((turn["content"] or "").strip() for turn in example.messages[:-1]))
-            self.prompts.append(hash((*prompt, *example.images)))
-        if (parents := read_parents(example.columns)) is not None:
-            stats.generated += 1
-            self.parents[index] = parents
-        if self.require_completion and example.has_empty_completion:
-            stats.empty += 1
-            self.empty.append(index)
-            self.empty_rows += [example.where][: MAX_LISTED - len(self.empty_rows)]
+    def _map_rows(self, rows: Iterator[DataRow], opened: OpenedSource, source: DataSource) -> SourceState:
+        """Finds the format of the source from the first of `rows`, and maps all of them in this process."""
+        head, require_completion = list(islice(rows, HEAD_ROWS)), self.options.require_completion
+        if not head:
+            self.bad_rows.check(num_good=0)
+            raise DataError(f"data source `{source.source}`", "is empty: it has no rows")
+        detected = opened.mapping and DetectedFormat(opened.mapping)
+        detected = detected or find_format(head, require_completion=require_completion)
+        mapping = detected.mapping
+        stats = SourceStats(detected, ImageReader(mapping, head, source=source, opened=opened, files=self.image_files))
+        stats.unread = next(filter(None, map(mapping.describe_unused, head)), None)
+        self.mapper.writer.begin_source(
+            mapping, assistant_only_loss=source.assistant_only_loss, require_completion=require_completion
+        )
+        read = mapping.to_example if require_completion else mapping.to_prompt_example
+        used = [*find_label_columns(head[0].value), *filter(None, [self.split and self.split.by])]
+        state = SourceState(source, stats, UnusedColumns(read, used=used), is_detected=opened.mapping is None)
+        self._add_rows(chain(head, rows), state)
+        return state
+
+    def _add_rows(self, rows: Iterable[DataRow], state: SourceState) -> None:
+        for row in rows:
+            self.mapper.add(row, state)
+            self.counter.update(len(self.mapper.writer))
+
+    def _map_shards(self, pieces: Iterator[Piece], opened: OpenedSource, source: DataSource) -> SourceState:
+        """Maps the start of the source in this process, and the rest in the pool once the data proves large."""
+        shards = iter_batches(pieces, measure_piece, max_rows=self.shard_rows, max_bytes=parallel.SHARD_BYTES)
+        ahead = list(islice(shards, max(2, parallel.MAX_SMALL_SHARDS + 1 - self.num_shards)))
+        self.num_shards += len(ahead)
+        is_large = len(ahead) > 1 and self.num_shards > parallel.MAX_SMALL_SHARDS
+        shards, first = chain(iter(ahead), shards), len(self.mapper.writer)
+        del ahead
+
+        def iter_start() -> Iterator[DataRow]:
+            for shard in shards:
+                yield from parse_pieces(shard, self.bad_rows.add)
+                if is_large and len(self.mapper.writer) - first >= HEAD_ROWS:
+                    return
+
+        state = self._map_rows(iter_start(), opened, source)
+        folder = get_shard_folder(*self.entry)
+
+        def locate(shard: list[Piece]) -> Path:
+            return folder / f"{first}-{hashlib.sha256(pickle.dumps(shard)).hexdigest()}"
+
+        for shard, result in parallel.map_shards(partial(map_shard, self.options, state.fork()), shards, locate):
+            if not self.mapper.merge(result, state):
+                self._add_rows(parse_pieces(shard, self.bad_rows.add), state)
+            self.counter.update(len(self.mapper.writer))
+        return state
+
+    def _map_sample(self, pieces: Iterator[Piece], opened: OpenedSource, source: DataSource) -> SourceState:
+        sample, num_rows = draw_sample(pieces, shard_rows=self.shard_rows)
+        files = sorted({row.where.rpartition(":")[0] for row in sample if isinstance(row, DataRow)})
+        self.samples.append({"source": source.source, "rows": num_rows, "sampled": len(sample), "files": files})
+        return self._map_rows(parse_pieces(sample, self.bad_rows.add), opened, source)
 
     def _account_for_rows(self, counts: Sequence[SourceStats], parts: Mapping[str, np.ndarray]) -> dict[str, Any]:
         """Accounts for every row read. The reasons are keys in `plan.json`."""
@@ -259,52 +294,23 @@ class _DatasetReader:
         num_accepted = sum(stats.accepted for stats in counts)
         num_used = len(np.unique(parts["train"])) + len(parts["eval"])
         read = num_accepted + sum(dropped.values())
-        dropped["empty completion"] = len(self.empty)
+        dropped["empty completion"] = len(self.mapper.empty)
         if excluded := sum(stats.excluded for stats in counts):
             dropped["model-generated, of the validation set"] = excluded
         if omitted := sum(stats.omitted for stats in counts):
             dropped["by `train_fraction`"] = omitted
-        dropped["by a weight below 1"] = num_accepted - len(self.empty) - excluded - omitted - num_used
-        prompts, names = np.array(self.prompts), [item.source for item in (*self.train, *self.eval_sources)]
+        dropped["by a weight below 1"] = num_accepted - len(self.mapper.empty) - excluded - omitted - num_used
+        prompts, names = np.array(self.mapper.prompts), [item.source for item in (*self.train, *self.eval_sources)]
         unused = {name: item.unused_columns for name, item in zip(names, counts, strict=True) if item.unused_columns}
         findings = {
             "unused_columns": unused,
-            "empty_rows": self.empty_rows,
+            "empty_rows": self.mapper.empty_rows,
             "notes": list(dict.fromkeys(note for item in self.opened for note in item.notes)),
             "commits": {name: item.commit for name, item in zip(names, self.opened, strict=True) if item.commit},
             "overlap": int(np.isin(prompts[parts["eval"]], prompts[parts["train"]]).sum()) if len(prompts) else 0,
         }
-        findings |= {"generated": len(self.parents)} if self.parents else {}
+        findings |= {"generated": len(self.mapper.parents)} if self.mapper.parents else {}
         return {"read": read, "dropped": dropped, "findings": findings}
-
-    def _map_rows(
-        self, rows: Iterable[DataRow], stats: SourceStats, *, is_detected: bool
-    ) -> Iterator[tuple[DataRow, Example]]:
-        """Yields the rows that become examples, and counts the others."""
-        mapping = stats.detected.mapping
-        for number, row in enumerate(rows, start=1):
-            if not mapping.accepts(row):
-                stats.skipped += 1
-                continue
-            try:
-                if is_detected and number <= HEAD_ROWS:
-                    check_format(row, mapping, require_completion=self.require_completion)
-                example = _map_row(row, mapping, is_detected=is_detected, require_completion=self.require_completion)
-                example = stats.images.attach(row, example)
-                if not self.preferences and has_false_label(example, mapping):
-                    stats.undesirable += 1
-                    continue
-                if self.preferences:
-                    check_pair_differs(example)
-                else:
-                    _check_supervised(example)
-                self.groups.append(get_group_id(example, self.split) if self.split else 0)
-            except DataError as error:
-                self.bad_rows.add(error)
-                if number >= HEAD_ROWS and not stats.accepted:
-                    self.bad_rows.check_head()
-            else:
-                yield row, example
 
     def _split(
         self, counts: Sequence[SourceStats], open_store: Callable[[], ExampleStore]
@@ -313,14 +319,14 @@ class _DatasetReader:
         ends = np.cumsum([stats.accepted for stats in counts])
         num_eval = sum(stats.accepted for stats in counts[len(self.train) :])
         is_eval = np.zeros(ends[-1] - num_eval, dtype=bool)
-        generated, empty = np.array([*self.parents], dtype=np.int64), np.array(self.empty, dtype=np.int64)
-        groups = np.array(self.groups, dtype=np.uint64)
+        generated, empty = np.array([*self.mapper.parents], dtype=np.int64), np.array(self.mapper.empty, dtype=np.int64)
+        groups = np.array(self.mapper.groups, dtype=np.uint64)
         if self.split:
             is_eval = select_real_validation(groups[: len(is_eval)], generated, self.split)
         held_out = np.concatenate([np.flatnonzero(is_eval), np.arange(len(is_eval), ends[-1])])
         eval_indices, unused = np.setdiff1d(held_out, np.union1d(empty, generated)), empty
-        if self.parents:
-            relatives = find_relatives(self.parents, eval_indices, open_store().__getitem__)
+        if self.mapper.parents:
+            relatives = find_relatives(self.mapper.parents, eval_indices, open_store().__getitem__)
             in_group = generated[np.isin(groups[generated], groups[eval_indices])] if self.split else relatives
             excluded = np.setdiff1d(np.concatenate([relatives, in_group, np.intersect1d(generated, held_out)]), empty)
             for stats, end in zip(counts, ends, strict=True):
@@ -356,10 +362,10 @@ class _DatasetReader:
         store, by = open_store(), self.split.by if self.split else None
         groups = np.fromiter((hash_prompt(store[index], by) for index in indices.tolist()), np.uint64, len(indices))
         is_selected = select_fraction(groups, self.fraction, self.seed)
-        if not self.parents:
+        if not self.mapper.parents:
             return indices[is_selected]
-        omitted = np.setdiff1d(indices[~is_selected], [*self.parents])
-        return np.setdiff1d(indices[is_selected], find_relatives(self.parents, omitted, store.__getitem__))
+        omitted = np.setdiff1d(indices[~is_selected], [*self.mapper.parents])
+        return np.setdiff1d(indices[is_selected], find_relatives(self.mapper.parents, omitted, store.__getitem__))
 
 
 @cache
@@ -369,58 +375,18 @@ def code_digest() -> str:
     return sha256_json([sha256_file(file) for file in files])
 
 
-def _map_row(row: DataRow, mapping: RowMapping, *, is_detected: bool, require_completion: bool) -> Example:
+def _iter_pieces(rows: Iterable[Piece], unreadable: list[DataError]) -> Iterator[Piece]:
+    """`rows`, with the errors that their reader adds to `unreadable` in their places, and its fatal error last."""
+    last: list[Piece] = []
     try:
-        return mapping.to_example(row) if require_completion else mapping.to_prompt_example(row)
-    except DataError:
-        if is_detected:
-            check_format(row, mapping, require_completion=require_completion)
-        raise
-
-
-def _check_supervised(example: Example) -> None:
-    if example.is_preference:
-        hint = "use `method: dpo` for pairs, or train on the chosen ones: `mapping: {name: preference, use: chosen}`"
-        label_note = "" if example.label is None else f" (`label: {str(example.label).lower()}`)"
-        found = f"is a preference row{label_note}, which supervised training cannot use"
-        raise DataError(example.where, found, allowed="conversations or text for supervised training", hint=hint)
-
-
-@dataclass
-class SourceStats:
-    """Row counts and findings of one source."""
-
-    detected: DetectedFormat
-    images: ImageReader
-    accepted: int = 0
-    skipped: int = 0
-    """Rows that the mapping does not accept."""
-    undesirable: int = 0
-    """Rows labeled as undesirable."""
-    unreadable: int = 0
-    empty: int = 0
-    """Accepted rows with an empty completion. They are dropped after the split, so that they do not shift it."""
-    generated: int = 0
-    """Accepted rows that are model-generated."""
-    excluded: int = 0
-    """Model-generated rows that are dropped, because they or their parents are in the validation set."""
-    omitted: int = 0
-    """Training rows outside `train_fraction`."""
-    unused_columns: Sequence[str] = ()
-    has_tools: bool = False
-    unread: str | None = None
-    """A note on content that the mapping ignores."""
-
-    @property
-    def usable(self) -> int:
-        return self.accepted - self.empty - self.excluded - self.omitted
-
-    @property
-    def format(self) -> str:
-        """For example `messages with tools, could also be read as text`."""
-        tools = " with tools" if self.has_tools else ""
-        also = f", could also be read as {', '.join(self.detected.alternatives)}" if self.detected.alternatives else ""
-        return f"{self.detected.mapping.name}{tools}{self.images.describe()}{also}"
+        for row in rows:
+            yield from unreadable
+            unreadable.clear()
+            yield row
+    except DataError as error:
+        last.append(ReadFailure(error))
+    yield from (*unreadable, *last)
+    unreadable.clear()
 
 
 def make_no_examples_error(source: DataSource, stats: SourceStats) -> DataError:

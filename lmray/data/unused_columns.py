@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from lmray.data.base import DataRow
@@ -26,6 +26,14 @@ class UnusedColumns:
     def names(self) -> list[str]:
         return list(self._unused)
 
+    def fork(self) -> UnusedColumns:
+        """A tracker for a shard, whose `names` are the non-empty columns that this one has not seen."""
+        return UnusedColumns(_read_nothing, used=self._known)
+
+    def knows(self, names: Sequence[str]) -> bool:
+        """Whether the rows in which a fork found `names` would change nothing here."""
+        return len(self._unused) >= MAX_COLUMNS or (len(names) < MAX_COLUMNS and self._known.issuperset(names))
+
     def add(self, row: DataRow) -> None:
         """`row` must be valid for `read`."""
         if row.value.keys() <= self._known or len(self._unused) >= MAX_COLUMNS:
@@ -35,6 +43,10 @@ class UnusedColumns:
             self._read(DataRow(row.where, _AccessRecorder(row.value, self._used)))
             self._unused |= dict.fromkeys(name for name in new if name not in self._used)
             self._known.update(new)
+
+
+def _read_nothing(row: DataRow) -> None:
+    pass
 
 
 class _AccessRecorder(dict[str, Any]):

@@ -5,7 +5,9 @@ Entries import on demand: the command reads this table before it forks, and a si
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
 Launcher = Callable[..., Any]
@@ -70,6 +72,15 @@ def _load_pipeline() -> Launcher:
     from lmray.on_ray.pipeline import pipeline
 
     return pipeline
+
+
+def open_data_pool(job: Any) -> AbstractContextManager[Any]:
+    """The pool that prepares the large data of `job`; see `lmray.data.parallel`. One core needs no Ray."""
+    if os.cpu_count() == 1 and not os.environ.get("RAY_ADDRESS"):
+        return nullcontext(map)
+    from lmray.on_ray.data_pool import open_pool
+
+    return open_pool(job)
 
 
 def _list_run_outputs(job: Any) -> list[Any]:

@@ -7,12 +7,14 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from typing import Any
 
 from lmray.context import Result
+from lmray.data.parallel import use_pool
 from lmray.job import Job
 from lmray.launcher.failures import unwrap_errors
-from lmray.launcher.kinds import JOB_KINDS
+from lmray.launcher.kinds import JOB_KINDS, open_data_pool
 from lmray.launcher.select import load_launcher
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.logs import get_logger
@@ -48,7 +50,8 @@ def run(
             launch = load_launcher(job)
             if SupervisedProcess.current is not None:
                 SupervisedProcess.current.finish_imports()
-            return launch(job, progress=progress)
+            with use_pool(partial(open_data_pool, job)):
+                return launch(job, progress=progress)
 
 
 def treat_sigterm_as_interrupt() -> AbstractContextManager[None]:

@@ -7,7 +7,6 @@ Prompts and completions go through files. Ray Data retries the shard of a dead w
 from __future__ import annotations
 
 import json
-import logging
 import os
 import secrets
 from collections.abc import Iterator, Sequence
@@ -30,6 +29,7 @@ from lmray.job import BatchJob
 from lmray.launcher.preamble import GeneratePreamble, lock_run
 from lmray.metrics.display import make_display
 from lmray.on_ray.cluster import connect_ray
+from lmray.on_ray.data_pool import make_data_context
 from lmray.on_ray.placement import to_options
 from lmray.on_ray.reservation import reserve_workers
 from lmray.on_ray.workdir import call_in_workdir
@@ -60,7 +60,7 @@ def generate(job: BatchJob, *, progress: bool = True) -> Result:
 def _run_shards(job: BatchJob, plan: GeneratePlan, shards: Sequence[int], *, attempt: str) -> Iterator[ShardRecord]:
     """Yields each shard's record as it finishes. `attempt`: an id shared by the processes that write the run."""
     resources = job.resources
-    with DataContext.current(_make_data_context()):
+    with DataContext.current(make_data_context()):
         indices = ray.data.from_items([{"shard": index} for index in shards], override_num_blocks=len(shards))
         records = indices.map_batches(
             _GenerateActor,
@@ -79,19 +79,6 @@ def _run_shards(job: BatchJob, plan: GeneratePlan, shards: Sequence[int], *, att
                     raise getattr(errors, reply["error"], LmrayError)(**reply["fields"])
                 yield ShardRecord(**reply["record"])
     open_run_storage(job).refresh()  # with a bucket, the last shards are not on this node yet
-
-
-def _make_data_context() -> DataContext:
-    """Ray Data's settings for shards that may take hours, and whose progress lmray displays itself."""
-    context = DataContext.get_current().copy()
-    context.enable_progress_bars = False
-    context.print_on_execution_start = False
-    context.execution_no_progress_timeout_s = -1
-    context.autoscaling_config.actor_pool_util_upscaling_threshold = 1.0  # an actor has one shard at a time
-    for handler in logging.getLogger("ray.data").handlers:
-        if handler.name == "console":  # Ray Data's own
-            handler.setLevel(logging.CRITICAL)  # failures are raised
-    return context
 
 
 class _GenerateActor:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import tempfile
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
-from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,8 @@ from lmray.data.chat.template import REASONING, TOOL_CALLS, TOOLS, find_features
 from lmray.data.chat.turn_weights import strip_weights
 
 DIGEST_BYTES = 16
+READ_EXAMPLES = 64
+"""Examples that are read from the spool at once."""
 RENDERING_VERSION = 2
 """Increment when tools, tool calls or reasoning render to different tokens, to invalidate cached tokens."""
 _dump_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=get_digest).encode
@@ -68,24 +70,34 @@ class ContentSpool:
     def add(self, example: Example) -> None:
         self._starts.append(self._starts[-1] + self._file.write(serialize_content(example) + b","))
 
+    def export(self) -> dict[str, np.ndarray]:
+        """All examples, for `extend`."""
+        self._file.seek(0)
+        return {"contents": np.frombuffer(self._file.read(), np.uint8), "content_ends": np.array(self._starts[1:])}
+
+    def extend(self, arrays: Mapping[str, np.ndarray]) -> None:
+        self._file.write(arrays["contents"].data)
+        self._starts.extend((arrays["content_ends"] + self._starts[-1]).tolist())
+
     def digest(self, parts: Iterable[np.ndarray]) -> str:
         """Equals `hash_splits` of the examples at these indices."""
         self._file.flush()
-        with mmap(self._file.fileno(), 0, access=ACCESS_READ) as mapped, memoryview(mapped) as texts:
-            return _hash_json_arrays(self._iter_slices(texts, part) for part in parts)
+        return _hash_json_arrays(map(self._read_runs, parts))
 
-    def _iter_slices(self, texts: memoryview, part: np.ndarray) -> Iterator[memoryview]:
-        """Yields the JSON at the indices `part`, one slice per run of consecutive indices."""
+    def _read_runs(self, part: np.ndarray) -> Iterator[bytes]:
+        """Yields the JSON at the indices `part`, by runs of consecutive ones. A mapped file would become resident."""
         is_last = np.diff(part, append=-1) != 1
+        is_last[::READ_EXAMPLES] = True
         is_first = np.roll(is_last, 1)
-        for first, last in zip(part[is_first].tolist(), part[is_last].tolist(), strict=True):
-            yield texts[self._starts[first] : self._starts[last + 1] - 1]
+        for first, last in zip(part[is_first], part[is_last], strict=True):
+            start, stop = self._starts[first], self._starts[last + 1] - 1
+            yield os.pread(self._file.fileno(), stop - start, start)
 
     def close(self) -> None:
         self._file.close()
 
 
-def _hash_json_arrays(parts: Iterable[Iterable[bytes | memoryview]]) -> str:
+def _hash_json_arrays(parts: Iterable[Iterable[bytes]]) -> str:
     digest = hashlib.sha256(b"[")
     for number, part in enumerate(parts):
         digest.update(b",[" if number else b"[")

@@ -49,16 +49,25 @@ def load_or_build(
     return result
 
 
+def get_shard_folder(kind: str, key: str) -> Path:
+    """Where `make` may keep finished work. It outlives a kill, and is removed once the entry is built."""
+    return cache_root() / kind / f".{key}.shards"
+
+
 def _write(folder: Path, make: Callable[[Path], Mapping[str, Any]]) -> None:
     for stale in folder.parent.glob(f".{folder.name}.*.tmp"):  # left by a killed process; we hold the lock
         shutil.rmtree(stale, ignore_errors=True)
-    temporary = make_temporary_path(folder)
+    temporary, shards = make_temporary_path(folder), get_shard_folder(folder.parent.name, folder.name)
     temporary.mkdir()
     try:
         write_manifest(temporary, **make(temporary))
         shutil.rmtree(folder, ignore_errors=True)
         os.replace(temporary, folder)
         fsync(folder.parent)
+        shutil.rmtree(shards, ignore_errors=True)
+    except DataError:  # the data will be changed, and with it the key
+        shutil.rmtree(shards, ignore_errors=True)
+        raise
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
 

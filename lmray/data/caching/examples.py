@@ -26,6 +26,7 @@ from lmray.data.caching.row_locations import RowLocations, RowLocationsBuilder
 from lmray.data.chat.contents import list_images
 from lmray.data.images.files import drop_embedded, dump_turns, load_turns
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
+from lmray.data.parallel import decode_json, encode_json
 
 ROWS_FILE, INDEX_FILE = "rows.jsonl", "numbers.safetensors"
 _dump_json = json.JSONEncoder(
@@ -41,21 +42,37 @@ class ExampleStore:
         arrays = map_arrays(folder / INDEX_FILE)
         self._starts, self.digests = arrays["starts"], arrays["digests"]
         self.locations = RowLocations(tuple(metadata["names"]), arrays["files"], arrays["rows"])
-        self._source_starts = [source["first"] for source in metadata["sources"]]
-        self._mappings = [_load_mapping(source["mapping"]) for source in metadata["sources"]]
-        self._require_completion = [source.get("answered", True) for source in metadata["sources"]]
-        self._assistant_only_loss = [source["assistant_only_loss"] for source in metadata["sources"]]
+        self.decoder = RowDecoder(metadata["sources"])
 
     def __getitem__(self, index: int) -> Example:
-        start, stop = map(int, self._starts[index : index + 2])
-        value = json.loads(os.pread(self._file.fileno(), stop - start, start))
+        return self.decoder.decode(self.read_line(index), index, self.locations[index])
+
+    def read_line(self, index: int) -> bytes:
+        start, stop = self._starts[index : index + 2].tolist()
+        return os.pread(self._file.fileno(), stop - start, start)
+
+    def measure_lines(self, indices: np.ndarray) -> np.ndarray:
+        """The bytes of each row at `indices`."""
+        return self._starts[indices + 1] - self._starts[indices]
+
+
+class RowDecoder:
+    """Turns the lines of a store into examples. It can be pickled."""
+
+    def __init__(self, sources: Sequence[Mapping[str, Any]]):
+        self._source_starts = [source["first"] for source in sources]
+        self._mappings = [_load_mapping(source["mapping"]) for source in sources]
+        self._require_completion = [source.get("answered", True) for source in sources]
+        self._assistant_only_loss = [source["assistant_only_loss"] for source in sources]
+
+    def decode(self, line: bytes, index: int, where: str) -> Example:
+        value = json.loads(line)
         if isinstance(value, list):
-            return _load_example(value, self.locations[index])
+            return _load_example(value, where)
         source = bisect_right(self._source_starts, index) - 1
         mapping = self._mappings[source]
         make = mapping.to_example if self._require_completion[source] else mapping.to_prompt_example
-        example = make(DataRow(self.locations[index], value))
-        return set_loss_mask(example, assistant_only_loss=self._assistant_only_loss[source])
+        return set_loss_mask(make(DataRow(where, value)), assistant_only_loss=self._assistant_only_loss[source])
 
 
 def _dump_example(example: Example) -> list[Any]:
@@ -94,6 +111,27 @@ class StoredExamples(LazySequence[Example]):
             return self, None
         distinct, order = np.unique(self.indices, return_inverse=True)
         return StoredExamples(self.store, distinct), order
+
+
+class CopiedExamples(LazySequence[Example]):
+    """Examples with their lines in memory, for a process that cannot open the store."""
+
+    def __init__(self, store: ExampleStore, indices: np.ndarray):
+        self._decoder, self._indices, self._locations = store.decoder, indices.tolist(), store.locations.select(indices)
+        self._lines = [store.read_line(index) for index in self._indices]
+
+    def __len__(self) -> int:
+        return len(self._lines)
+
+    def item(self, index: int) -> Example:
+        return self._decoder.decode(self._lines[index], self._indices[index], self._locations[index])
+
+
+def copy_examples(examples: Sequence[Example], start: int, stop: int) -> Sequence[Example]:
+    """A slice of `examples` that can be pickled."""
+    if isinstance(examples, StoredExamples):
+        return CopiedExamples(examples.store, examples.indices[start:stop])
+    return examples[start:stop]
 
 
 def deduplicate(examples: Sequence[Example]) -> tuple[Sequence[Example], np.ndarray | None]:
@@ -162,6 +200,27 @@ class ExampleStoreWriter:
         self._locations.add(row.where)
         self._digests += hash_tokenizer_input(example)
         self._contents.add(example)
+
+    def export(self) -> dict[str, np.ndarray]:
+        """All examples, for `extend`."""
+        self._file.flush()
+        locations = self._locations.build()
+        return self._contents.export() | {
+            "lines": np.fromfile(self.folder / ROWS_FILE, dtype=np.uint8),
+            "line_ends": np.array(self._starts[1:]),
+            "digests": np.array(self._digests, dtype=np.uint8),
+            "names": encode_json(locations.names),
+            "files": locations.files_M,
+            "rows": locations.rows_M,
+        }
+
+    def extend(self, arrays: Mapping[str, np.ndarray]) -> None:
+        """Adds the examples that another writer exported."""
+        self._file.write(arrays["lines"].data)
+        self._starts.extend((arrays["line_ends"] + self._starts[-1]).tolist())
+        self._locations.extend(RowLocations(decode_json(arrays["names"]), arrays["files"], arrays["rows"]))
+        self._digests += arrays["digests"].tobytes()
+        self._contents.extend(arrays)
 
     def digest(self, parts: Iterable[np.ndarray]) -> str:
         """Content digest of the examples at these indices, in order."""

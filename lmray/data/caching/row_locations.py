@@ -52,6 +52,11 @@ class RowLocationsBuilder:
         self._files.append(self.names.setdefault(name, len(self.names)))
         self._rows.append(int(row))
 
+    def extend(self, locations: RowLocations) -> None:
+        files = np.array([self.names.setdefault(name, len(self.names)) for name in locations.names], dtype=np.int32)
+        self._files.extend(files[locations.files_M].tolist())
+        self._rows.extend(locations.rows_M.tolist())
+
     def build(self) -> RowLocations:
         files, rows = np.array(self._files, dtype=np.int32), np.array(self._rows, dtype=np.int64)
         return RowLocations(tuple(self.names), files, rows)

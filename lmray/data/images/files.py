@@ -9,7 +9,7 @@ import base64
 import hashlib
 import json
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -55,6 +55,17 @@ class ImageFiles:
             with open(folder / STATS_FILE, "w", encoding="utf-8") as file:
                 file.writelines(f"{json.dumps(item)}\n" for item in self._stats.items())
 
+    def export(self) -> dict[str, list[int] | None]:
+        return self._stats
+
+    def merge(self, stats: Mapping[str, list[int] | None]) -> bool:
+        """Adds what another process exported. False, and nothing is added, if it saw other files than this one does."""
+        if not all(_is_unchanged(path, recorded) for path, recorded in stats.items()):
+            return False
+        for path, recorded in stats.items():
+            self._stats.setdefault(path, recorded)
+        return True
+
     def _find(self, path: Path, folders: Sequence[Path], where: str) -> Path:
         candidates = [path] if path.is_absolute() else [folder / path for folder in folders]
         if not candidates:
@@ -91,9 +102,13 @@ def check_unchanged(folder: Path) -> None:
         return
     with open(folder / STATS_FILE, encoding="utf-8") as file:
         for path, recorded in map(json.loads, file):
-            current = _stat(path)
-            if (current[: len(recorded)] if current and recorded else current) != recorded:
+            if not _is_unchanged(path, recorded):
                 raise ValueError(f"{path} has changed")
+
+
+def _is_unchanged(path: str, recorded: list[int] | None) -> bool:
+    current = _stat(path)
+    return (current[: len(recorded)] if current and recorded else current) == recorded
 
 
 def _stat(path: Path | str) -> list[int] | None:

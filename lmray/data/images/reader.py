@@ -7,6 +7,7 @@ they go before the first user turn.
 
 from __future__ import annotations
 
+import copy
 import os
 import re
 from collections.abc import Sequence
@@ -79,6 +80,27 @@ class ImageReader:
         self._has_parts = files is not None and {_find_style(mapping, row) for row in head} - {None} == {"parts"}
         """The source places images by parts alone, so `<image>` in a text-only row is no mark."""
         self._first, self._is_column_seen = head[0], any(self._column in row.value for row in head)
+
+    def fork(self) -> ImageReader:
+        """A reader for a shard of the same source, which has read nothing yet."""
+        fork = copy.copy(self)
+        fork.files = None if self.files is None else ImageFiles()
+        fork.num_images, fork.used_columns = 0, {}
+        return fork
+
+    def export(self) -> dict[str, Any]:
+        """What a fork has read, as JSON."""
+        counts = {"num_images": self.num_images, "columns": self.used_columns, "is_column_seen": self._is_column_seen}
+        return counts | {"files": {} if self.files is None else self.files.export()}
+
+    def merge(self, exported: dict[str, Any]) -> bool:
+        """Adds what a fork has read. False, and nothing is added, if its image files are not those of this process."""
+        if self.files is not None and not self.files.merge(exported["files"]):
+            return False
+        self.num_images += exported["num_images"]
+        self.used_columns |= exported["columns"]
+        self._is_column_seen = self._is_column_seen or exported["is_column_seen"]
+        return True
 
     def describe(self) -> str:
         """Where the images were, as part of the source's line in the plan."""

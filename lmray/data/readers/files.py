@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -16,11 +17,12 @@ import pyarrow.parquet as pq
 
 from lmray.data.base import DataRow
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
+from lmray.data.readers.blocks import RowBlock, parse_pieces
 from lmray.data.readers.csv_files import CsvDialect, read_csv, sniff_dialect
 from lmray.data.readers.data_file import KNOWN_COLUMNS, DataFile, raise_error
 from lmray.data.readers.encodings import DECOMPRESSION_ERRORS, detect_encoding, iter_lines
 from lmray.data.readers.excel import read_excel
-from lmray.data.readers.json_files import read_json_rows
+from lmray.data.readers.json_files import read_json_pieces, read_json_rows
 from lmray.data.values import drop_nulls
 from lmray.errors import DataError
 
@@ -53,20 +55,31 @@ def read_rows(
     streamed. Raises DataError; errors of single rows go to `bad_row`.
     """
     file = DataFile(path, display_name or str(path), encoding, (*KNOWN_COLUMNS, *columns), bad_row, sheet, note)
-    if sheet is not None and file.kind != ".xlsx":
-        raise DataError(file.name, f"has no sheet `{sheet}`: it is not an .xlsx file", hint="remove `sheet`")
+    return parse_pieces(read_pieces(file), bad_row)
+
+
+def read_pieces(file: DataFile) -> Iterator[DataRow | RowBlock]:
+    """Like `read_rows`, but JSON lines, Parquet and Arrow stay unparsed."""
+    if file.sheet is not None and file.kind != ".xlsx":
+        raise DataError(file.name, f"has no sheet `{file.sheet}`: it is not an .xlsx file", hint="remove `sheet`")
     read = _READERS.get(file.kind)
     if read is None:
         hint = SPREADSHEET_HINT if file.kind in SPREADSHEETS else "extract it" if file.kind in ARCHIVES else None
         raise DataError(file.name, f"unknown file type `{file.kind}`", allowed=" ".join(SUFFIXES), hint=hint)
-    try:
+    with _explain_file_errors(file.name):
         yield from read(file)
+
+
+@contextmanager
+def _explain_file_errors(name: str) -> Iterator[None]:
+    try:
+        yield
     except DECOMPRESSION_ERRORS as error:
-        raise DataError(file.name, f"cannot be decompressed: {error}", hint="copy or compress it again") from None
+        raise DataError(name, f"cannot be decompressed: {error}", hint="copy or compress it again") from None
     except UnicodeError as error:
-        raise DataError(file.name, f"does not match its declared encoding: {error}", hint="save it as UTF-8") from None
+        raise DataError(name, f"does not match its declared encoding: {error}", hint="save it as UTF-8") from None
     except OSError as error:
-        raise DataError(file.name, f"cannot be read: {error.strerror or error}") from None
+        raise DataError(name, f"cannot be read: {error.strerror or error}") from None
 
 
 def _read_text(file: DataFile) -> Iterator[DataRow]:
@@ -104,7 +117,7 @@ def _sniff_table(file: DataFile) -> CsvDialect | None:
     return dialect if dialect.num_known_columns > 1 or is_sheet else None
 
 
-def _read_parquet(file: DataFile) -> Iterator[DataRow]:
+def _read_parquet(file: DataFile) -> Iterator[RowBlock]:
     def read_batches() -> Iterator[pa.RecordBatch]:
         batch_rows = _choose_batch_rows(pq.read_schema(file.path))
         options: Any = {} if batch_rows == BATCH_ROWS else {"buffer_size": 2**20, "pre_buffer": False}  # page by page
@@ -117,7 +130,7 @@ def _choose_batch_rows(schema: pa.Schema) -> int:
     return BINARY_BATCH_ROWS if any("binary" in str(field.type) for field in schema) else BATCH_ROWS
 
 
-def _read_arrow(file: DataFile) -> Iterator[DataRow]:
+def _read_arrow(file: DataFile) -> Iterator[RowBlock]:
     """`datasets` writes Arrow's stream format, pandas and Polars its file format."""
 
     def read_batches() -> Iterator[pa.RecordBatch]:
@@ -135,20 +148,65 @@ def _read_arrow(file: DataFile) -> Iterator[DataRow]:
     return _read_batches(file, "Arrow", read_batches)
 
 
-def _read_batches(file: DataFile, kind: str, read_batches: Callable[[], Iterator[pa.RecordBatch]]) -> Iterator[DataRow]:
-    number, name = 0, file.name
+def _read_batches(
+    file: DataFile, kind: str, read_batches: Callable[[], Iterator[pa.RecordBatch]]
+) -> Iterator[RowBlock]:
+    first = 0
     try:
         for batch in read_batches():
             for row in range(len(batch)) if batch.nbytes > MAX_ROW_BYTES else ():
                 if batch.slice(row, 1).nbytes > MAX_ROW_BYTES:
-                    raise make_size_error(f"{name}:{number + row + 1}")
-            nested = any(pa.types.is_nested(field.type) for field in batch.schema)
-            for value in batch.to_pylist():
-                number += 1
-                yield DataRow(f"{name}:{number}", drop_nested_nulls(value) if nested else value)
+                    raise make_size_error(f"{file.name}:{first + row + 1}")
+            yield ArrowRows(file.name, kind, first, batch)
+            first += len(batch)
     except (pa.ArrowException, OSError) as error:
-        found = f"is not a readable {kind} file: {error}" if number == 0 else f"is corrupt after row {number}: {error}"
-        raise DataError(name, found, hint="write the file again; it may have been truncated during a copy") from None
+        raise _make_corrupt_error(file.name, kind, first, error) from None
+
+
+def _make_corrupt_error(name: str, kind: str, num_rows: int, error: Exception) -> DataError:
+    found = f"is corrupt after row {num_rows}: {error}" if num_rows else f"is not a readable {kind} file: {error}"
+    return DataError(name, found, hint="write the file again; it may have been truncated during a copy")
+
+
+@dataclass(frozen=True)
+class ArrowRows:
+    """A `RowBlock` of the Parquet or Arrow file `name`, after its `first` rows."""
+
+    name: str
+    kind: str
+    first: int
+    batch: pa.RecordBatch
+
+    @property
+    def num_bytes(self) -> int:
+        return self.batch.nbytes
+
+    def __len__(self) -> int:
+        return len(self.batch)
+
+    def select(self, index: int) -> ArrowRows:
+        return ArrowRows(self.name, self.kind, self.first + index, self.batch.slice(index, 1))
+
+    def parse(self, bad_row: Callable[[DataError], None]) -> Iterator[DataRow]:
+        with _explain_file_errors(self.name):
+            try:
+                values = self.batch.to_pylist()
+            except pa.ArrowException as error:
+                raise _make_corrupt_error(self.name, self.kind, self.first, error) from None
+        nested = any(pa.types.is_nested(field.type) for field in self.batch.schema)
+        for number, value in enumerate(values, start=self.first + 1):
+            yield DataRow(f"{self.name}:{number}", drop_nested_nulls(value) if nested else value)
+
+    def __reduce__(self) -> Any:
+        """In Arrow's stream format: a pickled slice would hold the whole batch that it was cut from."""
+        stream = pa.BufferOutputStream()
+        with pa.ipc.new_stream(stream, self.batch.schema) as writer:
+            writer.write_batch(self.batch)
+        return _load_arrow_rows, (self.name, self.kind, self.first, stream.getvalue().to_pybytes())
+
+
+def _load_arrow_rows(name: str, kind: str, first: int, stream: bytes) -> ArrowRows:
+    return ArrowRows(name, kind, first, pa.ipc.open_stream(stream).read_next_batch())
 
 
 def drop_nested_nulls(value: dict[str, Any]) -> dict[str, Any]:
@@ -157,7 +215,7 @@ def drop_nested_nulls(value: dict[str, Any]) -> dict[str, Any]:
 
 
 _READERS = {
-    **dict.fromkeys((".jsonl", ".ndjson", ".json"), read_json_rows),
+    **dict.fromkeys((".jsonl", ".ndjson", ".json"), read_json_pieces),
     **dict.fromkeys((".csv", ".tsv"), read_csv),
     ".parquet": _read_parquet,
     ".arrow": _read_arrow,

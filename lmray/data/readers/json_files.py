@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 from lmray.data.base import DataRow
 from lmray.data.limits import MAX_DEPTH, check_depth, read_lines
+from lmray.data.readers.blocks import RowBlock, iter_batches, parse_pieces
 from lmray.data.readers.data_file import DataFile
 from lmray.data.readers.encodings import BLANK, decode_file, decode_line
 from lmray.errors import DataError
@@ -22,17 +25,51 @@ _SPACE = re.compile(r"\s*")
 PANDAS_HINT = 'pandas writes rows with `to_json(path, orient="records", lines=True)`'
 _CELL_KEYS = {"role", "from", "content", "value", "text", "type"}
 """Keys that mark an object as a cell of one row rather than a column of a table."""
+BLOCK_LINES, BLOCK_BYTES = 250, 2**16
+
+
+@dataclass(frozen=True)
+class JsonLines:
+    """A `RowBlock` of numbered lines of the file `name`."""
+
+    name: str
+    lines: list[tuple[int, bytes]]
+
+    @property
+    def num_bytes(self) -> int:
+        return sum(len(line) for _, line in self.lines)
+
+    def __len__(self) -> int:
+        return len(self.lines)
+
+    def select(self, index: int) -> JsonLines:
+        return replace(self, lines=[self.lines[index]])
+
+    def parse(self, bad_row: Callable[[DataError], None]) -> Iterator[DataRow]:
+        return _parse_lines(DataFile(Path(self.name), self.name, bad_row=bad_row), self.lines, is_single_line=False)
 
 
 def read_json_rows(file: DataFile) -> Iterator[DataRow]:
     """Yields the rows of `file`, located by line for JSON lines and by position otherwise."""
+    return parse_pieces(read_json_pieces(file), file.bad_row)
+
+
+def read_json_pieces(file: DataFile) -> Iterator[DataRow | RowBlock]:
+    """Like `read_json_rows`, but JSON lines stay unparsed."""
     first, second, *_ = [*file.read_first_lines(2), b"", b""]
     if first.startswith(b"["):
         yield from _number_rows(file, _parse(decode_file(file.read_all(), file.name), f"{file.name}:1"))
     elif second and _is_multiline(file, first):
         yield from _read_objects(file)
     else:
-        yield from _read_json_lines(file, is_single_line=not second)
+        with file.open() as opened:
+            lines = read_lines(opened, file.name)
+            yield from _split_lines(file, lines) if second else _parse_lines(file, lines, is_single_line=True)
+
+
+def _split_lines(file: DataFile, lines: Iterable[tuple[int, bytes]]) -> Iterator[JsonLines]:
+    for batch in iter_batches(lines, lambda line: (1, len(line[1])), max_rows=BLOCK_LINES, max_bytes=BLOCK_BYTES):
+        yield JsonLines(file.name, batch)
 
 
 def _is_multiline(file: DataFile, first: bytes) -> bool:
@@ -46,28 +83,27 @@ def _is_multiline(file: DataFile, first: bytes) -> bool:
     return False
 
 
-def _read_json_lines(file: DataFile, *, is_single_line: bool) -> Iterator[DataRow]:
-    """Reads JSON lines. A file's only line may hold a table, and any line may hold LMFlow instances."""
+def _parse_lines(file: DataFile, lines: Iterable[tuple[int, bytes]], *, is_single_line: bool) -> Iterator[DataRow]:
+    """Parses JSON lines. A file's only line may hold a table, and any line may hold LMFlow instances."""
     name = file.name
-    with file.open() as opened:
-        for number, line in read_lines(opened, name):
-            if not line.strip(BLANK):
-                continue
-            where = f"{name}:{number}"
-            try:
-                may_be_deep = line.count(b"[") + line.count(b"{") > MAX_DEPTH
-                row = _make_row(where, _parse(decode_line(line, where), where), may_be_deep=may_be_deep)
-                is_table = is_single_line or (len(row.value) == 2 and is_lmflow(row.value))
-                rows = extract_rows(row.value, file, name if is_single_line else where) if is_table else None
-            except DataError as error:
-                file.bad_row(error)
-                continue
-            if rows is None:
-                yield row
-            elif is_single_line:
-                yield from _number_rows(file, rows)
-            else:
-                yield from (DataRow(where, value) for value in rows)
+    for number, line in lines:
+        if not line.strip(BLANK):
+            continue
+        where = f"{name}:{number}"
+        try:
+            may_be_deep = line.count(b"[") + line.count(b"{") > MAX_DEPTH
+            row = _make_row(where, _parse(decode_line(line, where), where), may_be_deep=may_be_deep)
+            is_table = is_single_line or (len(row.value) == 2 and is_lmflow(row.value))
+            rows = extract_rows(row.value, file, name if is_single_line else where) if is_table else None
+        except DataError as error:
+            file.bad_row(error)
+            continue
+        if rows is None:
+            yield row
+        elif is_single_line:
+            yield from _number_rows(file, rows)
+        else:
+            yield from (DataRow(where, value) for value in rows)
 
 
 def _read_objects(file: DataFile) -> Iterator[DataRow]:

@@ -18,11 +18,12 @@ from lmray.config import dump
 from lmray.config.paths import JOB_FOLDER, glob_files, is_relative
 from lmray.data.base import DataRow, Mapping
 from lmray.data.readers import digits
-from lmray.data.readers.data_file import raise_error
+from lmray.data.readers.blocks import RowBlock
+from lmray.data.readers.data_file import KNOWN_COLUMNS, DataFile, raise_error
 from lmray.data.readers.dataset_info import is_entry, read_entry
 from lmray.data.readers.downloads import download, is_url
 from lmray.data.readers.encodings import get_file_type
-from lmray.data.readers.files import SUFFIXES, TABLES, TEXTS, read_rows
+from lmray.data.readers.files import SUFFIXES, TABLES, TEXTS, read_pieces, read_rows
 from lmray.data.readers.folder_splits import Split, select_split
 from lmray.errors import ArtifactError, DataError, did_you_mean
 from lmray.storage.files import sha256_file
@@ -49,6 +50,8 @@ class OpenedSource:
     """The commit of a Hub dataset."""
     folder: Path | None = None
     """The data folder of a LLaMA-Factory entry, which its image paths start from."""
+    pieces: Iterator[DataRow | RowBlock] | None = None
+    """To read instead of `rows`: the same, but unparsed where the format allows it."""
 
 
 def open_source(
@@ -90,14 +93,20 @@ def open_source(
     input_files = mapping.list_input_files(files) if mapping else files
     inputs = tuple((urls.get(path) or str(path), _hash_file(path, urls.get(path))) for path in input_files)
 
-    options = {"encoding": encoding, "columns": (*columns, *_list_columns(mapping)), "bad_row": bad_row}
+    columns = (*columns, *_list_columns(mapping))
+    options = {"encoding": encoding, "bad_row": bad_row, "sheet": sheet, "note": notes.append}
 
     def read(path: Path) -> Iterator[DataRow]:
         assert path in input_files, f"the mapping's input files omit {path}"
-        return read_rows(path, urls.get(path), **options, sheet=sheet, note=notes.append)
+        return read_rows(path, urls.get(path), columns=columns, **options)
+
+    def split_file(path: Path) -> Iterator[DataRow | RowBlock]:
+        return read_pieces(DataFile(path, urls.get(path) or str(path), columns=(*KNOWN_COLUMNS, *columns), **options))
 
     rows = mapping.read_rows(files, read) if mapping else chain.from_iterable(map(read, files))
-    return OpenedSource(iter(rows), mapping, (*inputs, *notes), notes)
+    joins_files = mapping is not None and type(mapping).read_rows is not Mapping.read_rows
+    pieces = None if joins_files else chain.from_iterable(map(split_file, files))
+    return OpenedSource(iter(rows), mapping, (*inputs, *notes), notes, pieces=pieces)
 
 
 def _format_files(files: list[Path], folder: Path) -> str:

@@ -8,20 +8,27 @@ from __future__ import annotations
 
 import hashlib
 import tempfile
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import numpy as np
 import tokenizers
 import transformers
 
+from lmray.data import parallel
 from lmray.data.base import Example
-from lmray.data.caching.entries import load_or_build, map_arrays, save_arrays
-from lmray.data.caching.examples import deduplicate, get_locations, hash_examples
+from lmray.data.caching.entries import get_shard_folder, load_or_build, map_arrays, save_arrays
+from lmray.data.caching.examples import StoredExamples, copy_examples, deduplicate, get_locations, hash_examples
 from lmray.data.chat.control_tokens import get_control_tokens
+from lmray.data.tokenization.image_spans import PlaceholderCheck
 from lmray.data.tokenization.options import TokenizeOptions
 from lmray.data.tokenization.table import TokenShard, TokenTable
-from lmray.data.tokenization.tokenize import TokenizedData, tokenize_shards
+from lmray.data.tokenization.tokenize import TokenizedData, tokenize_chunks, tokenize_shards
+from lmray.metrics.counter import ProgressCounter
 from lmray.models.vision.processor import get_image_processor
 from lmray.storage.files import folder_digests, sha256_json
 
@@ -43,10 +50,15 @@ def tokenize_cached(
     distinct, order = deduplicate(examples)
     digests = [hash_tokenizer(tokenizer), hash_examples(distinct), sorted(get_control_tokens(tokenizer).texts)]
     digests += [processor.digest] if (processor := get_image_processor(tokenizer)) else []
-    key = sha256_json([VERSION, transformers.__version__, tokenizers.__version__, *digests, vars(options)])
+    key = sha256_json([VERSION, *_get_versions(), *digests, vars(options)])
 
     def make(folder: Path) -> dict[str, int]:
-        return {"parts": _write_shards(folder, tokenize_shards(tokenizer, distinct, options))}
+        bounds = _find_bounds(distinct, parallel.IMAGE_SHARD_ROWS if processor else parallel.SHARD_ROWS)
+        if parallel.has_pool() and len(bounds) - 1 > parallel.MAX_SMALL_SHARDS:
+            parts = _tokenize_in_pool(tokenizer, distinct, options, bounds, get_shard_folder("tokenised", key))
+        else:
+            parts = tokenize_shards(tokenizer, distinct, options, set(bounds))  # the same chunks give the same files
+        return {"parts": _write_shards(folder, parts)}
 
     shards = load_or_build("tokenised", key, make=make, read=_load_shards)
     return TokenizedData.from_shards(
@@ -64,6 +76,64 @@ def hash_tokenizer(tokenizer: PreTrainedTokenizerBase) -> str:
             tokenizer.save_pretrained(scratch)
             backend_digest = sha256_json(folder_digests(Path(scratch)))
     return sha256_json([*settings, backend_digest])
+
+
+def _get_versions() -> list[str]:
+    return [transformers.__version__, tokenizers.__version__]
+
+
+def _find_bounds(examples: Sequence[Example], max_rows: int) -> list[int]:
+    """The index at which each of a pool's shards starts, and the end."""
+    if not isinstance(examples, StoredExamples):
+        return [*range(0, len(examples), max_rows), len(examples)]
+    bounds = [0]
+    while (start := bounds[-1]) < len(examples):
+        ends = np.cumsum(examples.store.measure_lines(examples.indices[start : start + max_rows]))
+        bounds.append(start + min(len(ends), int(np.searchsorted(ends, parallel.SHARD_BYTES)) + 1))
+    return bounds
+
+
+def _tokenize_in_pool(
+    tokenizer: PreTrainedTokenizerBase,
+    examples: Sequence[Example],
+    options: TokenizeOptions,
+    bounds: Sequence[int],
+    folder: Path,
+) -> Iterator[TokenShard]:
+    """Like `tokenize_shards`, with the ranges between `bounds` tokenized by the pool and saved in `folder`."""
+    check, function = PlaceholderCheck(tokenizer), partial(_tokenize_range, tokenizer, options, _get_versions())
+    ranges = ((start, copy_examples(examples, start, stop)) for start, stop in pairwise(bounds))
+    results = parallel.map_shards(function, ranges, lambda shard: folder / f"{shard[0]}+{len(shard[1])}")
+    with ProgressCounter("tokenize", len(examples), unit="examples") as counter:
+        for (first, part), result in results:
+            if result and not (result.pop("seen") & ~check.seen).any():
+                yield from _split_result(result)
+            else:  # also where `check` has something to learn, as it spans all ranges
+                yield from (shard for _, shard in tokenize_chunks(tokenizer, part, options, check, first=first))
+            counter.update(first + len(part))
+
+
+def _tokenize_range(
+    tokenizer: PreTrainedTokenizerBase,
+    options: TokenizeOptions,
+    versions: list[str],
+    part: tuple[int, Sequence[Example]],
+) -> parallel.Arrays:
+    """A worker's part. Empty if it lacks the driver's libraries or processor, and so might give other tokens."""
+    processor, check = get_image_processor(tokenizer), PlaceholderCheck(tokenizer)
+    if versions != _get_versions() or (processor is not None and not processor.folder.is_dir()):
+        return {}
+    chunks = tokenize_chunks(tokenizer, part[1], options, check, first=part[0])
+    arrays = {f"{stop}.{name}": array for stop, shard in chunks for name, array in vars(shard).items()}
+    return arrays | {"seen": check.seen}
+
+
+def _split_result(arrays: parallel.Arrays) -> list[TokenShard]:
+    chunks = defaultdict[int, parallel.Arrays](dict)
+    for key, array in arrays.items():
+        stop, name = key.split(".")
+        chunks[int(stop)][name] = array
+    return [TokenShard(**chunks[stop]) for stop in sorted(chunks)]
 
 
 def _write_shards(folder: Path, shards: Iterator[TokenShard]) -> int:

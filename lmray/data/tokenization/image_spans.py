@@ -97,6 +97,11 @@ class PlaceholderCheck:
         self.tokenizer, self.has_images = tokenizer, False
         self._error: DataError | None = None
 
+    @property
+    def seen(self) -> np.ndarray:
+        """Whether an image has been seen, and whether a placeholder has."""
+        return np.array([self.has_images, self._error is not None])
+
     def add(self, example: Example) -> None:
         """Raises DataError once both have been seen."""
         if (processor := get_image_processor(self.tokenizer)) is None:

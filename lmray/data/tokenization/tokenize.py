@@ -6,7 +6,7 @@ come only from the chat template.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
@@ -149,19 +149,36 @@ def tokenize_all(
 
 
 def tokenize_shards(
-    tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], options: TokenizeOptions
+    tokenizer: PreTrainedTokenizerBase,
+    examples: Sequence[Example],
+    options: TokenizeOptions,
+    breaks: Container[int] = (),
 ) -> Iterator[TokenShard]:
-    """Yields one shard per chunk, encoding a chunk while the next is rendered. Raises DataError for an example that
-    cannot be tokenized exactly or that violates the options."""
+    """Yields one shard per chunk; one starts at each index in `breaks`. Raises DataError for an example that cannot be
+    tokenized exactly or that violates the options."""
+    with ProgressCounter("tokenize", len(examples), unit="examples") as counter:
+        for stop, shard in tokenize_chunks(tokenizer, examples, options, PlaceholderCheck(tokenizer), breaks=breaks):
+            yield shard
+            counter.update(stop)
+
+
+def tokenize_chunks(
+    tokenizer: PreTrainedTokenizerBase,
+    examples: Sequence[Example],
+    options: TokenizeOptions,
+    check: PlaceholderCheck,
+    *,
+    first: int = 0,
+    breaks: Container[int] = (),
+) -> Iterator[tuple[int, TokenShard]]:
+    """Yields each chunk's end and shard, encoding a chunk while the next is rendered. Indices start at `first`."""
     conventions = TokenConventions.probe(tokenizer, options.stop_token_ids)
     conventions = replace(conventions, mask_after_eos=options.mask_after_eos)
     render_chunk = partial(_render_chunk, mask_history=options.mask_history, max_length=options.max_length)
-    chunks = _iter_chunks(examples, PlaceholderCheck(tokenizer))
-    texts = (render_chunk(tokenizer, first, chunk, conventions) for first, chunk in chunks)
-    with ProgressCounter("tokenize", len(examples), unit="examples") as counter:
-        for chunk in map_in_background(texts, partial(_encode_chunk, tokenizer, max_length=options.max_length)):
-            yield apply_max_length(chunk, options, bos=tokenizer.bos_token_id)
-            counter.update(chunk.first + len(chunk.examples))
+    chunks = _iter_chunks(examples, check, first, breaks)
+    texts = (render_chunk(tokenizer, start, chunk, conventions) for start, chunk in chunks)
+    for chunk in map_in_background(texts, partial(_encode_chunk, tokenizer, max_length=options.max_length)):
+        yield chunk.first + len(chunk.examples), apply_max_length(chunk, options, bos=tokenizer.bos_token_id)
 
 
 def map_in_background(items: Iterable[_Item], work: Callable[[_Item], _Result]) -> Iterator[_Result]:
@@ -182,15 +199,17 @@ def map_in_background(items: Iterable[_Item], work: Callable[[_Item], _Result]) 
         yield from (future.result() for future in pending)
 
 
-def _iter_chunks(examples: Sequence[Example], check: PlaceholderCheck) -> Iterator[tuple[int, list[Example]]]:
+def _iter_chunks(
+    examples: Sequence[Example], check: PlaceholderCheck, first: int, breaks: Container[int]
+) -> Iterator[tuple[int, list[Example]]]:
     """Yields chunks of `examples`, each with the index of its first example."""
     chunk: list[Example] = []
-    first = size = 0
+    size = 0
     for example in examples:
         check.add(example)
         chunk.append(example)
         size += example.num_chars + IMAGE_CHARS * len(example.images)
-        if len(chunk) >= CHUNK_EXAMPLES or size >= CHUNK_CHARS:
+        if len(chunk) >= CHUNK_EXAMPLES or size >= CHUNK_CHARS or first + len(chunk) in breaks:
             yield first, chunk
             chunk, first, size = [], first + len(chunk), 0
     if chunk:

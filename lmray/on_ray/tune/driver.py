@@ -39,6 +39,7 @@ from lmray.sweep.record import Trial, read_trials
 from lmray.sweep.search import Propose, SearchState
 from lmray.sweep.trials import TrialStore
 from lmray.train.planning.plan import make_plan
+from lmray.train.planning.prepare import prepare_training
 
 
 @dataclass(frozen=True)
@@ -77,6 +78,8 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
     machines = () if joins_existing_cluster() else (get_local_machine(),)
     if machines:
         make_plan(get_train_job(job), machines=machines)
+    else:
+        prepare_training(get_train_job(job))  # while no core is reserved; the plan and the trials find it cached
     check_writable(storage.folder)
     with connect_ray(job):
         resources = job.job.resources

@@ -16,6 +16,7 @@ from lmray.config.plugins import get_plugin
 from lmray.data.bad_rows import SkippedRows
 from lmray.data.chat.template import drops_speaker_names
 from lmray.data.replay import ReplaySample, describe_replay
+from lmray.data.sampling import SAMPLE_HINT
 from lmray.data.spec import ConcatMode
 from lmray.data.tokenization.image_spans import ImageSpan, find_image_spans
 from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
@@ -29,6 +30,7 @@ PERCENTILES = {"tokens_median": 50, "tokens_p90": 90, "tokens_p95": 95, "tokens_
 MAX_DROPPED_FRACTION = 0.05
 """Fraction of dropped or truncated examples above which the plan warns."""
 MIN_SUPERVISED_FRACTION = 0.01
+_TRAIN_COUNTS = ("train_examples", "train_tokens", "supervised_tokens", "rows", "dropped", "truncated")
 
 
 class DataFacts(TypedDict):
@@ -69,6 +71,8 @@ class DataFacts(TypedDict):
     stop: dict[str, Any]
     """The EOS token."""
     bos: dict[str, Any]
+    sample: NotRequired[dict[str, Any]]
+    """Only from `lmray check`: the rows sampled of its `sources`, and the sample's `warnings`. Counts are estimates."""
 
 
 def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
@@ -104,7 +108,51 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
         "stop": _count_eos(prepared.tokenizer, examples),
         "bos": _count_bos(prepared.tokenizer, examples),
     }
-    return cast(DataFacts, facts)
+    return cast(DataFacts, _extrapolate(facts, prepared) if prepared.examples.samples else facts)
+
+
+def count_sequences(prepared: PreparedTraining) -> int:
+    """Sequences per epoch; an estimate if the data is a sample."""
+    return round(len(prepared.sequences) * _find_scale(prepared, prepared.train.examples))
+
+
+def _weigh_examples(prepared: PreparedTraining, table: TokenTable) -> np.ndarray:
+    """For each example of `table`, the number of examples that it stands for."""
+    by_file = {file: item["rows"] / item["sampled"] for item in prepared.examples.samples for file in item["files"]}
+    weights = np.array([by_file.get(name, 1.0) for name in table.locations.names])
+    return weights[table.locations.files_M[table.sources]]
+
+
+def _find_scale(prepared: PreparedTraining, table: TokenTable) -> float:
+    """The tokens of the whole data for each token of `table`. Replay keeps its fraction, so it does not count."""
+    if not prepared.examples.samples or not len(table):
+        return 1.0
+    own = slice(
+        len(table) - len(prepared.replay.table) if prepared.replay and table is prepared.train.examples else None
+    )
+    return float(np.average(_weigh_examples(prepared, table)[own], weights=table.lengths[own]))
+
+
+def _extrapolate(facts: dict[str, Any], prepared: PreparedTraining) -> dict[str, Any]:
+    """The `facts` of a sample, with its counts scaled to the whole data."""
+    train, validation = (_find_scale(prepared, part.examples) for part in (prepared.train, prepared.eval))
+    scaled = {key: round(facts[key] * train) for key in _TRAIN_COUNTS}
+    scaled |= {key: round(facts[key] * validation) for key in ("eval_examples", "eval_tokens")}
+    sources = [{key: item[key] for key in ("source", "rows", "sampled")} for item in prepared.examples.samples]
+    warnings = [f"in the sample, {warning}" for warning in find_data_warnings(cast(DataFacts, facts))]
+    return facts | scaled | {"mixture": {}, "sample": {"sources": sources, "warnings": warnings}}
+
+
+def describe_sample(facts: DataFacts) -> list[str]:
+    """The plan's lines about sampling, if the data is a sample."""
+    if "sample" not in facts:
+        return []
+    sources = (f"{item['source']}: {item['sampled']} of {item['rows']} rows" for item in facts["sample"]["sources"])
+    return [
+        *(f"sampled    {source}" for source in sources),
+        "           steps, examples to train on, tokens and time are extrapolated; other figures are the sample's,",
+        f"           so bad rows and longer examples may be missed; {SAMPLE_HINT}",
+    ]
 
 
 def _summarize_replay(tokenizer: Any, replay: ReplaySample) -> dict[str, Any]:
@@ -125,6 +173,8 @@ def describe_images(facts: Mapping[str, Any]) -> list[str]:
     counts = f"{images['train']} per epoch, {images['eval']} held out, {images['distinct']} distinct"
     tokens = f"{human_count(images['train_tokens'])} image tokens per epoch"
     each, share = images["train_tokens"] / max(1, images["train"]), images["train_tokens"] / facts["train_tokens"]
+    if "sample" in facts:
+        return [f"images     in the sample, {counts}; {each:.0f} tokens per image"]
     return [f"images     {counts}; {tokens} ({each:.0f} per image, {share:.0%} of all tokens)"]
 
 
@@ -161,6 +211,8 @@ def _count_bos(tokenizer: Any, examples: TokenTable) -> dict[str, Any]:
 
 def find_data_warnings(facts: DataFacts) -> list[str]:
     """Warnings about data that would train a bad model while the loss looks fine."""
+    if "sample" in facts:
+        return facts["sample"]["warnings"]
     count, warnings = facts["train_examples"], []
     if "held_out_too" in facts:
         warnings.append(f"{facts['held_out_too']} training rows are also in the validation set and are not trained on")

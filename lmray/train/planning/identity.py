@@ -13,7 +13,7 @@ from lmray.runs.archive import RESTART_HINT
 from lmray.runs.resume_check import check_same_plan
 from lmray.storage.files import read_json, sha256_json
 from lmray.train.planning.judges import hash_judges
-from lmray.train.planning.prepare import PreparedTraining
+from lmray.train.planning.prepare import UNKNOWN, PreparedTraining
 
 PLACEMENT_FIELDS = ("name", "storage", "sharding", "resources", "output", "report_to")
 """Job fields that do not affect the computation."""
@@ -25,8 +25,9 @@ INHERITED_FIELDS = ("run_key", "fields", "rows_per_step", "samples", "steps", "d
 """Plan fields that a resumed run inherits, so that its loss curve is the same on any machines and world size."""
 
 
-def compute_identity(job: TrainJob, prepared: PreparedTraining) -> dict[str, Any]:
-    """The input of `check_same_plan`: `name`, `run_key`, `fields`, and the digests of `model` and `data`."""
+def compute_identity(job: TrainJob, prepared: PreparedTraining, *, data_digest: str | None = None) -> dict[str, Any]:
+    """The input of `check_same_plan`: `name`, `run_key`, `fields`, and the digests of `model` and `data`.
+    `data_digest` replaces that of `prepared`."""
     job = job.model_copy(update={"adapter": job.adapter.with_tokens(prepared.model.token_ids)})
     fields = _flatten({key: value for key, value in dump_for_run_key(job).items() if key not in PLACEMENT_FIELDS})
     changeable = tuple(f"{name}." for name in (*FAILURE_FIELDS, *SPEED_FIELDS))
@@ -34,9 +35,10 @@ def compute_identity(job: TrainJob, prepared: PreparedTraining) -> dict[str, Any
     if prepared.teacher is not None:
         fields["method.teacher.digest"] = prepared.teacher.digest
     fields |= hash_judges(job)
-    model, data = prepared.model.digest, prepared.digest
+    model, data = prepared.model.digest, data_digest or prepared.digest
     digests = {"model": {"digest": model}, "data": {"digest": data}}
-    return {"name": job.name, "run_key": sha256_json([fields, model, data]), "fields": fields, **digests}
+    run_key = UNKNOWN if data == UNKNOWN else sha256_json([fields, model, data])
+    return {"name": job.name, "run_key": run_key, "fields": fields, **digests}
 
 
 def load_stored_plan(job: TrainJob, prepared: PreparedTraining, folder: Path) -> Mapping[str, Any] | None:
@@ -49,6 +51,9 @@ def load_stored_plan(job: TrainJob, prepared: PreparedTraining, folder: Path) ->
     stored = read_json(path, hint=hint)
     if not isinstance(stored, dict) or not {"model", "data", *INHERITED_FIELDS} <= stored.keys():
         raise ArtifactError(str(path), "is corrupt: not a valid plan", hint=hint)
+    if prepared.examples.samples:  # all but the data can be compared
+        check_same_plan(stored, compute_identity(job, prepared, data_digest=stored["data"]["digest"]), folder)
+        return stored | {"run_key": UNKNOWN}
     check_same_plan(stored, compute_identity(job, prepared), folder)
     return stored
 

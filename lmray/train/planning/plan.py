@@ -20,7 +20,9 @@ from lmray.resources.hardware import Machine, describe_machines, get_local_machi
 from lmray.sharding.base import Sharding
 from lmray.train.planning.data_facts import (
     DataFacts,
+    count_sequences,
     describe_images,
+    describe_sample,
     describe_unread,
     find_data_warnings,
     find_unused_columns,
@@ -158,6 +160,7 @@ class TrainPlan:
         parts = ", ".join(f"{part} {human_bytes(size)}" for part, size in memory.items() if part != "total")
         empty = f"{data['empty']} without a completion token dropped: {', '.join(data['empty_rows'])}"
         return [
+            *describe_sample(data),
             *self._describe_run(),
             f"precision  {self.dtype}: {self.reasons['dtype']}",
             *([f"weights    {quantization}"] if (quantization := self.reasons.get("quantization")) else []),
@@ -285,7 +288,7 @@ def _build_plan(
     )
     for check in (check_virtual_tokens, check_reference, check_pruning):
         check(job)
-    rows_per_step, samples, steps = _compute_schedule(job, len(prepared.sequences), previous)
+    rows_per_step, samples, steps = _compute_schedule(job, count_sequences(prepared), previous)
     shape = compute_shape(job, prepared, steps, dtype=dtype, attention=attention)
     check_layers(job.train, shape)
     job.train.optim.check(shape.trained_shapes, device=device)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
@@ -26,8 +26,10 @@ from lmray.data.chat.template import add_template_shims
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.group_ids import hash_prompt
 from lmray.data.images.reader import has_image_processor
+from lmray.data.parallel import share_pool
 from lmray.data.prompt_completion import apply_plain_template
 from lmray.data.replay import ReplaySample, append_replay, read_replay_rows, sample_replay
+from lmray.data.sampling import call_or_sample
 from lmray.data.split import select_search_examples
 from lmray.data.tokenization.cache import hash_tokenizer, tokenize_cached
 from lmray.data.tokenization.options import TokenizeOptions
@@ -51,6 +53,9 @@ from lmray.train.planning.teacher import PreparedTeacher, prepare_teacher
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
+
+UNKNOWN = "unknown"
+"""In place of the digest and the run key, if the data is a sample."""
 
 
 @dataclass(frozen=True)
@@ -84,6 +89,8 @@ class PreparedTraining:
     def digest(self) -> str:
         """Digest of the examples, replayed ones included, tokenizer and chat template; with images, also of those and
         the processor. Part of the run key."""
+        if self.examples.samples:
+            return UNKNOWN
         processor = get_image_processor(self.tokenizer) if self.has_images else None
         digests = [self.examples.digest, hash_tokenizer(self.tokenizer), *([processor.digest] if processor else [])]
         return sha256_json([*digests, *([self.replay.facts["digest"]] if self.replay else [])])
@@ -107,6 +114,11 @@ def hash_preparation_inputs(job: TrainJob) -> str:
 def prepare_training(job: TrainJob) -> PreparedTraining:
     """Resolves the model and reads the data. Raises ArtifactError or DataError for missing or malformed input, and
     ConfigError if `max_length` exceeds the model's context length."""
+    with share_pool():
+        return call_or_sample(partial(_prepare, job))
+
+
+def _prepare(job: TrainJob) -> PreparedTraining:
     _check_replay(job)
     spec, model = job.model, find_job_model(job)
     config = load_config(model.folder, trust_remote_code=job.model.trust_remote_code, rope_scaling=spec.rope_scaling)
@@ -177,7 +189,7 @@ def read_job_examples(job: TrainJob, *, takes_images: bool = False) -> DatasetSp
     """Reads the job's data in the form that its method needs."""
     kind = get_data_kind(job.method)
     options = {"preferences": kind in ("pairs", "unpaired"), "require_completion": kind != "prompts"}
-    return read_examples(job.data, **options, takes_images=takes_images)
+    return call_or_sample(partial(read_examples, job.data, **options, takes_images=takes_images))
 
 
 def _encode_pairs(

@@ -34,9 +34,9 @@ def calls(monkeypatch) -> list[int]:
     """One item per tokenization run."""
     counted, tokenised_parts = [], cache.tokenize_shards
 
-    def counting(tokenizer, examples, rules):
+    def counting(tokenizer, examples, *rest):
         counted.append(len(examples))
-        return tokenised_parts(tokenizer, examples, rules)
+        return tokenised_parts(tokenizer, examples, *rest)
 
     monkeypatch.setattr(cache, "tokenize_shards", counting)
     return counted

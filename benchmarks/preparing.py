@@ -1,0 +1,134 @@
+"""Preparing many short conversations: in one process, and with Ray Data on one and on two nodes of one core.
+
+    lmray bench preparing [--rows 100000 1000000] [--nodes 0 1 2] [--model HuggingFaceTB/SmolLM2-135M-Instruct]
+
+`--nodes 0` is one process on one core. A node is a local Ray node whose processes are pinned to one core; the driver
+shares the head's. Every figure is from a new process with an empty cache, from the job to its plan. Needs Linux.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import random
+import resource
+import secrets
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from lmray.config import Document, decode
+from lmray.data.parallel import use_pool
+from lmray.job import TrainJob
+from lmray.launcher.kinds import open_data_pool
+from lmray.models.loading.source import find_model
+from lmray.testing.listening import free_port
+from lmray.train.planning.plan import make_plan
+
+WORDS = "the a river stone light moves slowly over under green market winter asks why how many small city".split()  # noqa: SIM905
+
+
+def write_conversations(path: Path, rows: int) -> None:
+    chance = random.Random(0)
+    with open(path, "w", encoding="utf-8") as file:
+        for _ in range(rows):
+            texts = {role: " ".join(chance.choices(WORDS, k=chance.randint(4, 16))) for role in ("user", "assistant")}
+            turns = [{"role": role, "content": text} for role, text in texts.items()]
+            file.write(json.dumps({"messages": turns}) + "\n")
+
+
+def prepare(data: str, model: str) -> None:
+    """The driver: prints its figures as JSON."""
+    tree = {"kind": "train", "name": "bench", "model": {"source": model}}
+    tree["data"] = {"train": [{"source": data}], "eval": {"split": 0.01}}
+    job, started = decode(TrainJob, Document("bench", tree)), time.perf_counter()
+    with use_pool(partial(open_data_pool, job) if "RAY_ADDRESS" in os.environ else None):
+        plan = make_plan(job)
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+    print(json.dumps({"seconds": time.perf_counter() - started, "peak_bytes": peak, "run_key": plan.run_key}))
+
+
+def pin(core: int) -> list[str]:
+    return ["taskset", "--cpu-list", str(sorted(os.sched_getaffinity(0))[core])]
+
+
+@contextmanager
+def start_node(core: int, options: list[str], environment: dict[str, str]) -> Iterator[None]:
+    command = [*pin(core), str(Path(sys.executable).with_name("ray")), "start", "--block", "--num-cpus=1", *options]
+    command.append(f"--object-store-memory={2**29}")
+    process = psutil.Popen(command, env=environment | {"PYTHONUNBUFFERED": "1"}, stdout=subprocess.PIPE, text=True)
+    try:
+        if not any("Ray runtime started" in line for line in process.stdout):
+            raise SystemExit("a Ray node did not start")
+        yield
+    finally:
+        for one in [*process.children(recursive=True), process]:
+            with suppress(psutil.NoSuchProcess):
+                one.kill()
+        process.wait()
+
+
+def measure(data: Path, model: str, nodes: int) -> dict[str, Any]:
+    with tempfile.TemporaryDirectory(prefix="lmray-") as folder, ExitStack() as stack:
+        Path(folder, "ray_bootstrap_config.yaml").write_text("{}", encoding="utf-8")  # or a head asks for its cloud
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
+        environment |= {"HOME": folder, "LMRAY_CACHE": f"{folder}/cache", "RAY_USAGE_STATS_ENABLED": "0"}
+        environment |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
+        environment |= {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}  # Ray's switch for loopback
+        port = free_port()
+        head = ["--head", f"--port={port}", "--include-dashboard=false", f"--temp-dir={folder}/ray"]
+        for core in range(nodes):
+            stack.enter_context(start_node(core, [f"--address=127.0.0.1:{port}"] if core else head, environment))
+        environment |= {"RAY_ADDRESS": f"127.0.0.1:{port}"} if nodes else {}
+        command = [*pin(0), sys.executable, __file__, "--model", model, "--driver", str(data)]
+        output = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
+    return json.loads(output.splitlines()[-1])
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--rows", type=int, nargs="+", default=[100_000, 1_000_000])
+    parser.add_argument("--nodes", type=int, nargs="+", default=[0, 1, 2])
+    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
+    parser.add_argument("--driver", help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    if args.driver:
+        prepare(args.driver, args.model)
+        return
+    model = str(find_model(args.model).folder)
+    print(
+        "| rows | nodes | seconds | rows/s | driver's peak, MB | bytes per added row | run key |"
+        + "\n"
+        + "|---" * 7
+        + "|"
+    )
+    first: dict[int, tuple[int, int]] = {}
+    with tempfile.TemporaryDirectory() as folder:
+        for rows in args.rows:
+            write_conversations(data := Path(folder, "conversations.jsonl"), rows)
+            for nodes in args.nodes:
+                seconds, peak, key = measure(data, model, nodes).values()
+                first_rows, first_peak = first.setdefault(nodes, (rows, peak))
+                added = f"{(peak - first_peak) / (rows - first_rows):.0f}" if rows != first_rows else ""
+                cells = [
+                    rows,
+                    nodes or "one process",
+                    f"{seconds:.1f}",
+                    round(rows / seconds),
+                    round(peak / 1e6),
+                    added,
+                ]
+                print("|", " | ".join(map(str, [*cells, key[:12]])), "|", flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,236 @@
+"""Maps the rows of a source to examples and counts the others: row by row, or by merging shards from workers."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from array import array
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+
+from lmray.config.places import cache_root
+from lmray.data.bad_rows import BadRowCollector
+from lmray.data.base import DataRow, Example, check_pair_differs
+from lmray.data.base import Mapping as RowMapping
+from lmray.data.caching.examples import ExampleStoreWriter, set_loss_mask
+from lmray.data.chat.template import TOOL_CALLS, TOOL_RESULT, TOOLS, find_features
+from lmray.data.chat.turn_weights import has_false_label
+from lmray.data.detect import HEAD_ROWS, DetectedFormat, check_format
+from lmray.data.group_ids import hash64
+from lmray.data.images.reader import ImageReader
+from lmray.data.parallel import Arrays, decode_json, encode_json
+from lmray.data.provenance import read_parents
+from lmray.data.readers.blocks import Piece, parse_pieces
+from lmray.data.spec import DataSource, EvalData
+from lmray.data.split import get_group_id
+from lmray.data.unused_columns import UnusedColumns
+from lmray.errors import DataError
+
+MAX_LISTED = 3
+_COUNTS = ("accepted", "skipped", "undesirable", "empty", "generated")
+"""The fields of `SourceStats` that are sums over its shards."""
+
+
+@dataclass(frozen=True)
+class RowOptions:
+    """What the job needs of every row."""
+
+    preferences: bool
+    require_completion: bool
+    eval: EvalData | None
+
+
+@dataclass(frozen=True)
+class SourceState:
+    """A source whose first rows have been read, with what is known of it so far."""
+
+    source: DataSource
+    stats: SourceStats
+    columns: UnusedColumns
+    is_detected: bool
+    """The mapping was detected, not named."""
+
+    def fork(self) -> SourceState:
+        """The state from which a shard of the source starts. It can be pickled."""
+        stats = SourceStats(self.stats.detected, self.stats.images.fork(), num_rows=HEAD_ROWS)
+        return replace(self, stats=stats, columns=self.columns.fork())
+
+
+class RowMapper:
+    """Writes the examples of rows to `writer`, and keeps a few bytes of each for the split."""
+
+    def __init__(self, options: RowOptions, writer: ExampleStoreWriter, bad_rows: BadRowCollector):
+        self.options, self.writer, self.bad_rows = options, writer, bad_rows
+        self.split = options.eval if options.eval is not None and options.eval.split is not None else None
+        self.groups, self.prompts, self.empty = array("Q"), array("Q"), array("q")
+        self.has_chats, self.features, self.empty_rows = False, set[str](), list[str]()
+        self.parents = dict[int, tuple[int, ...]]()
+        """The parents of each model-generated example, by its index."""
+
+    def add(self, row: DataRow, state: SourceState) -> None:
+        stats = state.stats
+        stats.num_rows += 1
+        if not stats.detected.mapping.accepts(row):
+            stats.skipped += 1
+            return
+        try:
+            example = self._to_example(row, state)
+        except DataError as error:
+            self.bad_rows.add(error)
+            if stats.num_rows >= HEAD_ROWS and not stats.accepted:
+                self.bad_rows.check_head()
+            return
+        if example is None:
+            stats.undesirable += 1
+            return
+        example = set_loss_mask(example, assistant_only_loss=state.source.assistant_only_loss)
+        state.columns.add(row)
+        self._track_example(example, stats)
+        self.writer.add(row, example)
+
+    def _to_example(self, row: DataRow, state: SourceState) -> Example | None:
+        """None for a row that is labeled as undesirable."""
+        mapping, require_completion = state.stats.detected.mapping, self.options.require_completion
+        if state.is_detected and state.stats.num_rows <= HEAD_ROWS:
+            check_format(row, mapping, require_completion=require_completion)
+        example = _map_row(row, mapping, is_detected=state.is_detected, require_completion=require_completion)
+        example = state.stats.images.attach(row, example)
+        if self.options.preferences:
+            check_pair_differs(example)
+        elif has_false_label(example, mapping):
+            return None
+        else:
+            _check_supervised(example)
+        self.groups.append(get_group_id(example, self.split) if self.split else 0)
+        return example
+
+    def _track_example(self, example: Example, stats: SourceStats) -> None:
+        index, features = len(self.writer), find_features(example.messages, example.tools)
+        stats.accepted += 1
+        stats.has_tools = stats.has_tools or not features.isdisjoint((TOOLS, TOOL_CALLS, TOOL_RESULT))
+        self.has_chats = self.has_chats or example.text is None
+        self.features |= features
+        if self.options.eval is not None:
+            prompt = (example.text, *((turn["content"] or "").strip() for turn in example.messages[:-1]))
+            self.prompts.append(hash64(repr((*prompt, *example.images))))  # `hash` differs between processes
+        if (parents := read_parents(example.columns)) is not None:
+            stats.generated += 1
+            self.parents[index] = parents
+        if self.options.require_completion and example.has_empty_completion:
+            stats.empty += 1
+            self.empty.append(index)
+            self.empty_rows += [example.where][: MAX_LISTED - len(self.empty_rows)]
+
+    def export(self, state: SourceState) -> Arrays:
+        """All that was found in one shard, for `merge`."""
+        facts = {
+            "counts": {name: getattr(state.stats, name) for name in _COUNTS},
+            "has_tools": state.stats.has_tools,
+            "has_chats": self.has_chats,
+            "features": sorted(self.features),
+            "empty_rows": self.empty_rows,
+            "parents": list(self.parents.items()),
+            "bad_rows": self.bad_rows.export(),
+            "columns": state.columns.names,
+            "images": state.stats.images.export(),
+            "folders": _list_folders(state.source),
+        }
+        arrays = {"groups": np.array(self.groups), "prompts": np.array(self.prompts), "empty": np.array(self.empty)}
+        return self.writer.export() | arrays | {"facts": encode_json(facts)}
+
+    def merge(self, shard: Arrays, state: SourceState) -> bool:
+        """Adds the next `shard` of the source. False, and nothing is added, if its rows must be mapped here: the worker
+        failed, met a new column, or did not see the image files that this process sees."""
+        if not shard:
+            return False
+        facts, stats, first = decode_json(shard["facts"]), state.stats, len(self.writer)
+        has_other_paths = facts["images"]["files"] and facts["folders"] != _list_folders(state.source)
+        if has_other_paths or not state.columns.knows(facts["columns"]) or not stats.images.merge(facts["images"]):
+            return False
+        for name, count in facts["counts"].items():
+            setattr(stats, name, getattr(stats, name) + count)
+        stats.has_tools = stats.has_tools or facts["has_tools"]
+        self.has_chats = self.has_chats or facts["has_chats"]
+        self.features.update(facts["features"])
+        self.empty_rows += facts["empty_rows"][: MAX_LISTED - len(self.empty_rows)]
+        self.parents |= {first + index: tuple(parents) for index, parents in facts["parents"]}
+        self.bad_rows.merge(facts["bad_rows"])
+        self.groups.extend(shard["groups"].tolist())
+        self.prompts.extend(shard["prompts"].tolist())
+        self.empty.extend((first + shard["empty"]).tolist())
+        self.writer.extend(shard)
+        return True
+
+
+def map_shard(options: RowOptions, start: SourceState, pieces: Iterable[Piece]) -> Arrays:
+    """A worker's part: parses and maps one shard. `start` is a fork of the source's state."""
+    state, bad_rows = start.fork(), BadRowCollector("skip")
+    with tempfile.TemporaryDirectory() as folder, ExampleStoreWriter(Path(folder)) as writer:
+        mapper = RowMapper(options, writer, bad_rows)
+        for row in parse_pieces(pieces, bad_rows.add):
+            mapper.add(row, state)
+        return mapper.export(state)
+
+
+def _list_folders(source: DataSource) -> list[str]:
+    """What the paths of image files start from in this process."""
+    return [os.path.abspath(source.source), os.path.expanduser("~"), str(cache_root())]
+
+
+def _map_row(row: DataRow, mapping: RowMapping, *, is_detected: bool, require_completion: bool) -> Example:
+    try:
+        return mapping.to_example(row) if require_completion else mapping.to_prompt_example(row)
+    except DataError:
+        if is_detected:
+            check_format(row, mapping, require_completion=require_completion)
+        raise
+
+
+def _check_supervised(example: Example) -> None:
+    if example.is_preference:
+        hint = "use `method: dpo` for pairs, or train on the chosen ones: `mapping: {name: preference, use: chosen}`"
+        label_note = "" if example.label is None else f" (`label: {str(example.label).lower()}`)"
+        found = f"is a preference row{label_note}, which supervised training cannot use"
+        raise DataError(example.where, found, allowed="conversations or text for supervised training", hint=hint)
+
+
+@dataclass
+class SourceStats:
+    """Row counts and findings of one source."""
+
+    detected: DetectedFormat
+    images: ImageReader
+    num_rows: int = 0
+    """Rows that this process has parsed, which tells whether the next is among the first."""
+    accepted: int = 0
+    skipped: int = 0
+    """Rows that the mapping does not accept."""
+    undesirable: int = 0
+    """Rows labeled as undesirable."""
+    unreadable: int = 0
+    empty: int = 0
+    """Accepted rows with an empty completion. They are dropped after the split, so that they do not shift it."""
+    generated: int = 0
+    """Accepted rows that are model-generated."""
+    excluded: int = 0
+    """Model-generated rows that are dropped, because they or their parents are in the validation set."""
+    omitted: int = 0
+    """Training rows outside `train_fraction`."""
+    unused_columns: Sequence[str] = ()
+    has_tools: bool = False
+    unread: str | None = None
+    """A note on content that the mapping ignores."""
+
+    @property
+    def usable(self) -> int:
+        return self.accepted - self.empty - self.excluded - self.omitted
+
+    @property
+    def format(self) -> str:
+        """For example `messages with tools, could also be read as text`."""
+        tools = " with tools" if self.has_tools else ""
+        also = f", could also be read as {', '.join(self.detected.alternatives)}" if self.detected.alternatives else ""
+        return f"{self.detected.mapping.name}{tools}{self.images.describe()}{also}"

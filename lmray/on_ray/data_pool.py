@@ -1,0 +1,120 @@
+"""Prepares large data on Ray Data: one task for each shard, on the cores that are free.
+
+Shards and results go through the object store, so a worker needs neither the data's files nor the driver's cache.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from functools import lru_cache, partial
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import ray
+import ray.data
+from ray.data import DataContext, ExecutionResources, TaskPoolStrategy
+
+from lmray.data.parallel import Pool
+from lmray.logs import get_logger
+from lmray.on_ray.cluster import connect_ray, read_cluster
+from lmray.on_ray.environment import restore_variables
+from lmray.on_ray.reservation import reserve
+from lmray.on_ray.workdir import call_in_workdir
+from lmray.scheduling.queue import to_request
+
+logger = get_logger(__name__)
+
+MAX_WORKERS = 32
+"""About as many as one driver can supply with shards."""
+SHARDS_PER_WORKER = 10
+"""In one dataset. The driver holds its shards, and workers idle while the last ones finish."""
+
+
+@contextmanager
+def open_pool(job: Any) -> Iterator[Pool]:
+    """The free cores of the cluster, or of a local Ray; this process alone if there is none."""
+    with connect_ray(job):
+        if not (num_workers := _count_free_cores()) and read_cluster().is_autoscaled:
+            num_workers = _add_job_nodes(job)
+        num_workers = min(num_workers, MAX_WORKERS)
+        if not num_workers:
+            logger.info("the data is large, and the cluster has no free core: preparing it in one process")
+            yield map
+            return
+        logger.info(f"the data is large: preparing it with Ray Data on {num_workers} core(s)")
+        yield partial(_map, num_workers=num_workers)
+
+
+def _count_free_cores() -> int:
+    return int(ray.available_resources().get("CPU", 0))
+
+
+def _add_job_nodes(job: Any) -> int:
+    """Waits for the nodes that a training job or a sweep needs anyway, and returns their cores."""
+    if job.kind not in ("train", "sweep"):
+        return 0
+    request = to_request(getattr(job, "job", job).resources)
+    with reserve(request, check=lambda: None):
+        return max(_count_free_cores(), int(request.workers * (request.cpus or 1)))
+
+
+def _map(function: Callable[[Any], bytes], shards: Iterable[Any], *, num_workers: int) -> Iterator[bytes]:
+    """A dataset cannot grow while it runs, so each one takes the next few shards."""
+    remaining, function_ref = iter(shards), ray.put(function)
+    context = make_data_context()
+    context.execution_options.preserve_order = True
+    context.execution_options.resource_limits = ExecutionResources.for_limits(cpu=num_workers)  # adds no nodes
+    while refs := [ray.put(shard) for shard in islice(remaining, SHARDS_PER_WORKER * num_workers)]:
+        with DataContext.current(context):
+            indices = ray.data.from_items(
+                [{"shard": index} for index in range(len(refs))], override_num_blocks=len(refs)
+            )
+            results = indices.map_batches(
+                _run_shard,
+                batch_size=None,
+                compute=TaskPoolStrategy(size=num_workers),
+                num_cpus=1,
+                fn_kwargs={"function_ref": function_ref, "shard_refs": refs, "folder": os.getcwd()},
+            )
+            for number, row in enumerate(results.iter_batches(batch_size=None, prefetch_batches=0)):
+                assert row["shard"].tolist() == [number], "Ray Data changed the order of the shards"
+                yield row["result"][0].tobytes()
+
+
+def _run_shard(batch: dict[str, Any], *, function_ref: Any, shard_refs: list[Any], folder: str) -> dict[str, Any]:
+    (index,) = batch["shard"].tolist()
+    with restore_variables("TOKENIZERS_PARALLELISM"):
+        os.environ["TOKENIZERS_PARALLELISM"] = "false"  # a task has one core
+        result = call_in_workdir(folder, _call, function_ref, shard_refs[index])
+    return {"shard": batch["shard"], "result": np.frombuffer(result, dtype=np.uint8)[None]}
+
+
+def _call(function_ref: Any, shard_ref: Any) -> bytes:
+    function = _get_function(function_ref)
+    return b"" if function is None else function(ray.get(shard_ref))
+
+
+@lru_cache(maxsize=1)
+def _get_function(ref: Any) -> Callable[[Any], bytes] | None:
+    """Once in a worker, as it may hold a tokenizer. None if its code is not here, like a tokenizer's remote code."""
+    try:
+        return ray.get(ref)
+    except ray.exceptions.RaySystemError:
+        return None
+
+
+def make_data_context() -> DataContext:
+    """Ray Data's settings for shards that may take hours, and whose progress lmray displays itself."""
+    context = DataContext.get_current().copy()
+    context.enable_progress_bars = False
+    context.print_on_execution_start = False
+    context.execution_no_progress_timeout_s = -1
+    context.autoscaling_config.actor_pool_util_upscaling_threshold = 1.0  # an actor has one shard at a time
+    for handler in logging.getLogger("ray.data").handlers:
+        if handler.name == "console":  # Ray Data's own
+            handler.setLevel(logging.CRITICAL)  # failures are raised
+    return context
