@@ -19,19 +19,18 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import psutil
+from ray.cluster_utils import Cluster
 
 from lmray.config import Document, decode
 from lmray.data.parallel import use_pool
 from lmray.job import TrainJob
 from lmray.launcher.kinds import open_data_pool
 from lmray.models.loading.source import find_model
-from lmray.testing.listening import free_port
 from lmray.train.planning.plan import make_plan
 
 WORDS = "the a river stone light moves slowly over under green market winter asks why how many small city".split()  # noqa: SIM905
@@ -49,6 +48,7 @@ def write_conversations(path: Path, rows: int) -> None:
 def prepare(data: str, model: str) -> None:
     """The driver: prints its figures as JSON."""
     tree = {"kind": "train", "name": "bench", "model": {"source": model}}
+    tree |= {"method": "sft", "adapter": "lora", "sharding": "auto"}
     tree["data"] = {"train": [{"source": data}], "eval": {"split": 0.01}}
     job, started = decode(TrainJob, Document("bench", tree)), time.perf_counter()
     with use_pool(partial(open_data_pool, job) if "RAY_ADDRESS" in os.environ else None):
@@ -57,39 +57,30 @@ def prepare(data: str, model: str) -> None:
     print(json.dumps({"seconds": time.perf_counter() - started, "peak_bytes": peak, "run_key": plan.run_key}))
 
 
-def pin(core: int) -> list[str]:
-    return ["taskset", "--cpu-list", str(sorted(os.sched_getaffinity(0))[core])]
-
-
 @contextmanager
-def start_node(core: int, options: list[str], environment: dict[str, str]) -> Iterator[None]:
-    command = [*pin(core), str(Path(sys.executable).with_name("ray")), "start", "--block", "--num-cpus=1", *options]
-    command.append(f"--object-store-memory={2**29}")
-    process = psutil.Popen(command, env=environment | {"PYTHONUNBUFFERED": "1"}, stdout=subprocess.PIPE, text=True)
+def start_nodes(count: int) -> Iterator[None]:
+    """Nodes on a core each, which they inherit from this process. It stays on the first."""
+    cores, cluster = sorted(os.sched_getaffinity(0)), Cluster()
     try:
-        if not any("Ray runtime started" in line for line in process.stdout):
-            raise SystemExit("a Ray node did not start")
+        for core in cores[:count]:
+            os.sched_setaffinity(0, {core})
+            cluster.add_node(num_cpus=1, object_store_memory=2**29, include_dashboard=False)
+            os.environ["RAY_ADDRESS"] = cluster.address
+        os.sched_setaffinity(0, cores[:1])
         yield
     finally:
-        for one in [*process.children(recursive=True), process]:
-            with suppress(psutil.NoSuchProcess):
-                one.kill()
-        process.wait()
+        cluster.shutdown()
 
 
 def measure(data: Path, model: str, nodes: int) -> dict[str, Any]:
-    with tempfile.TemporaryDirectory(prefix="lmray-") as folder, ExitStack() as stack:
+    with tempfile.TemporaryDirectory(prefix="lmray-") as folder:
         Path(folder, "ray_bootstrap_config.yaml").write_text("{}", encoding="utf-8")  # or a head asks for its cloud
         environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
-        environment |= {"HOME": folder, "LMRAY_CACHE": f"{folder}/cache", "RAY_USAGE_STATS_ENABLED": "0"}
+        environment |= {"HOME": folder, "LMRAY_CACHE": f"{folder}/cache", "RAY_TMPDIR": folder}
         environment |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
-        environment |= {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}  # Ray's switch for loopback
-        port = free_port()
-        head = ["--head", f"--port={port}", "--include-dashboard=false", f"--temp-dir={folder}/ray"]
-        for core in range(nodes):
-            stack.enter_context(start_node(core, [f"--address=127.0.0.1:{port}"] if core else head, environment))
-        environment |= {"RAY_ADDRESS": f"127.0.0.1:{port}"} if nodes else {}
-        command = [*pin(0), sys.executable, __file__, "--model", model, "--driver", str(data)]
+        environment |= {"RAY_USAGE_STATS_ENABLED": "0", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}  # on loopback
+        environment |= {"RAY_worker_niceness": "0"}  # the priority of the one process
+        command = [sys.executable, __file__, "--model", model, "--nodes", str(nodes), "--driver", str(data)]
         output = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
     return json.loads(output.splitlines()[-1])
 
@@ -102,7 +93,8 @@ def main() -> None:
     parser.add_argument("--driver", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.driver:
-        prepare(args.driver, args.model)
+        with start_nodes(args.nodes[0]):
+            prepare(args.driver, args.model)
         return
     model = str(find_model(args.model).folder)
     print(

@@ -1,0 +1,34 @@
+"""Large data on Ray Data."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from lmray.data import parallel
+from lmray.on_ray import data_pool
+from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
+from lmray.train.planning.plan import make_plan
+
+
+@pytest.mark.slow
+def test_workers_give_the_plan_and_the_cache_of_one_process(ray_cluster, tiny_model, tmp_path, monkeypatch):
+    monkeypatch.setattr(parallel, "SHARD_ROWS", 100)
+    monkeypatch.setattr(parallel, "MAX_SMALL_SHARDS", 2)
+    monkeypatch.setattr(data_pool, "MAX_WORKERS", 2)
+    monkeypatch.setattr(data_pool, "SHARDS_PER_WORKER", 2)
+    data = write_jsonl(tmp_path / "x.jsonl", [*tiny_rows(800), {"prompt": "alone"}, *tiny_rows(800)])
+    job = tiny_job(tiny_model, data, tmp_path / "store", data__bad_rows="skip")
+    results, to_arrays = [], parallel._to_arrays
+    monkeypatch.setattr(parallel, "_to_arrays", lambda result: results.append(result) or to_arrays(result))
+
+    def prepare(cache, open_pool):
+        monkeypatch.setenv("LMRAY_CACHE", str(cache))
+        with parallel.use_pool(open_pool):
+            plan = make_plan(job)
+        kinds = ("examples", "tokenised")
+        return plan, sorted(path.read_bytes() for kind in kinds for path in cache.glob(f"{kind}/*/manifest.json"))
+
+    assert prepare(tmp_path / "ray", partial(data_pool.open_pool, job)) == prepare(tmp_path / "alone", None)
+    assert len(results) > 8 and all(results)
