@@ -17,6 +17,7 @@ import numpy as np
 import ray
 import ray.data
 from ray.data import DataContext, ExecutionResources, TaskPoolStrategy
+from ray.exceptions import RaySystemError
 
 from lmray.data.parallel import Pool
 from lmray.logs import get_logger
@@ -74,18 +75,17 @@ def _map(function: Callable[[Any], bytes], shards: Iterable[Any], *, num_workers
                 [{"shard": index} for index in range(len(refs))], override_num_blocks=len(refs)
             )
             results = indices.map_batches(
-                _run_shard,
+                partial(_run_shard, function_ref, refs, os.getcwd()),
                 batch_size=None,
                 compute=TaskPoolStrategy(size=num_workers),
                 num_cpus=1,
-                fn_kwargs={"function_ref": function_ref, "shard_refs": refs, "folder": os.getcwd()},
             )
             for number, row in enumerate(results.iter_batches(batch_size=None, prefetch_batches=0)):
                 assert row["shard"].tolist() == [number], "Ray Data changed the order of the shards"
                 yield row["result"][0].tobytes()
 
 
-def _run_shard(batch: dict[str, Any], *, function_ref: Any, shard_refs: list[Any], folder: str) -> dict[str, Any]:
+def _run_shard(function_ref: Any, shard_refs: list[Any], folder: str, batch: Any) -> dict[str, Any]:
     (index,) = batch["shard"].tolist()
     with restore_variables("TOKENIZERS_PARALLELISM"):
         os.environ["TOKENIZERS_PARALLELISM"] = "false"  # a task has one core
@@ -103,7 +103,7 @@ def _get_function(ref: Any) -> Callable[[Any], bytes] | None:
     """Once in a worker, as it may hold a tokenizer. None if its code is not here, like a tokenizer's remote code."""
     try:
         return ray.get(ref)
-    except ray.exceptions.RaySystemError:
+    except RaySystemError:
         return None
 
 

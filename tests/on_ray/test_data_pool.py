@@ -28,7 +28,8 @@ def test_workers_give_the_plan_and_the_cache_of_one_process(ray_cluster, tiny_mo
         with parallel.use_pool(open_pool):
             plan = make_plan(job)
         kinds = ("examples", "tokenised")
-        return plan, sorted(path.read_bytes() for kind in kinds for path in cache.glob(f"{kind}/*/manifest.json"))
+        manifests = sorted(path.read_bytes() for kind in kinds for path in cache.glob(f"{kind}/*/manifest.json"))
+        return plan.run_key, plan.data, manifests
 
     assert prepare(tmp_path / "ray", partial(data_pool.open_pool, job)) == prepare(tmp_path / "alone", None)
     assert len(results) > 8 and all(results)
