@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
 from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.load import load_empty_model, save_tokenizer
+from lmray.tasks.base import Task
 from lmray.train.interrupts import layer_abort_points, throttle
 from lmray.train.model import TrainedModel, free_memory, load_base_model, must_reload_base
 from lmray.train.out_of_memory import EVALUATING, SAVING, catch_oom, describe_saved_model
@@ -84,48 +86,63 @@ def _write(ctx: RunContext, write: Callable[[], object], *, action: str = "writi
 
 
 def _evaluate_targets(trainer: Trainer, trained: TrainedModel) -> dict[str, TargetResult]:
-    """Losses are computed with the micro-batch size and the attention of training. For the base model the adapter is
-    disabled; if that does not restore it, it is reloaded once the trained model is freed."""
+    """Tasks that need the whole model on this device come first. It is freed before `evaluate.engine` starts, and the
+    other tasks find their losses in the result caches."""
     job, plan, prepared, ctx = trainer.job, trainer.plan, trainer.prepared, trainer.ctx
-    held_out = get_held_out(prepared)
-    if any(task.needs in ("answers", "choices") for task in job.evaluate.tasks):
-        _write(ctx, partial(save_thumbnails, sample_evenly(held_out.examples, job.evaluate.max_examples), ctx.folder))
+    tasks, examples = job.evaluate.tasks, prepared.examples.eval
+    if any(task.needs in ("answers", "choices") for task in tasks):
+        _write(ctx, partial(save_thumbnails, sample_evenly(examples, job.evaluate.max_examples), ctx.folder))
+    unsharded = list_unsharded_tasks(job, plan.loading)
+    if unsharded and job.evaluate.engine is None:
+        return _evaluate_loaded(trainer, trained, tasks)
+    loaded = _evaluate_loaded(trainer, trained, unsharded) if unsharded else {}
+    trained.release(ctx.folder / job.kept)
+    empty = load_empty_model(prepared.model.folder, dtype=plan.dtype, **_get_model_options(job))
+    results = {}
+    for label in ("base", "tuned") if job.evaluate.base else ("tuned",):
+        result = _evaluate(trainer, label, empty, [task for task in tasks if task.needs != "model"])
+        results[label] = replace(result, metrics=loaded.get(label, result).metrics | result.metrics)
+    return results
 
-    def evaluate(label: str, model: Any, adapter: str | None, **options: Any) -> TargetResult:
-        def progress(activity: str, done: int, total: int) -> None:
-            ctx.report_progress(f"{label}: {activity}", done, total)
-            check_stop(ctx)
 
-        model.eval()
-        with layer_abort_points(find_decoder_layers(model), throttle(lambda: check_stop(ctx))):
-            return evaluate_model(
-                model,
-                prepared.tokenizer,
-                held_out,
-                job.evaluate,
-                adapter=adapter,
-                loss_batch_size=trainer.micro_batch,
-                device=ctx.device,
-                threads=ctx.threads,
-                progress=progress,
-                cache=open_result_cache(trainer, label),
-                engine=_make_engine(trainer, label),
-                **options,
-            )
-
-    handle = None if job.kept == "model" else "default"
-    if not list_unsharded_tasks(job, plan.loading):  # nothing runs on this model
+def _evaluate_loaded(trainer: Trainer, trained: TrainedModel, tasks: Sequence[Task]) -> dict[str, TargetResult]:
+    """For the base model the adapter is disabled; if that does not restore it, it is reloaded once the trained model is
+    freed."""
+    job, ctx = trainer.job, trainer.ctx
+    if must_reload_base(job):
+        tuned = _evaluate(trainer, "tuned", trained.load(), tasks)
         trained.release(ctx.folder / job.kept)
-        model = load_empty_model(prepared.model.folder, dtype=plan.dtype, **_get_model_options(job))
-    elif must_reload_base(job):
-        tuned = evaluate("tuned", trained.load(), handle)
-        trained.release(ctx.folder / job.kept)
-        base_model = load_base_model(job, plan, prepared, ctx.device).to(ctx.device)
-        return {"base": evaluate("base", base_model, None, prefix="base"), "tuned": tuned}
-    else:
-        model = trained.load()
-    results = {"base": evaluate("base", model, None, prefix="base")} if job.evaluate.base else {}
-    return results | {"tuned": evaluate("tuned", model, handle)}
+        base_model = load_base_model(job, trainer.plan, trainer.prepared, ctx.device).to(ctx.device)
+        return {"base": _evaluate(trainer, "base", base_model, tasks), "tuned": tuned}
+    model = trained.load()
+    results = {"base": _evaluate(trainer, "base", model, tasks)} if job.evaluate.base else {}
+    return results | {"tuned": _evaluate(trainer, "tuned", model, tasks)}
+
+
+def _evaluate(trainer: Trainer, label: str, model: Any, tasks: Sequence[Task]) -> TargetResult:
+    """Losses are computed with the micro-batch size and the attention of training."""
+    job, ctx = trainer.job, trainer.ctx
+
+    def progress(activity: str, done: int, total: int) -> None:
+        ctx.report_progress(f"{label}: {activity}", done, total)
+        check_stop(ctx)
+
+    model.eval()
+    with layer_abort_points(find_decoder_layers(model), throttle(lambda: check_stop(ctx))):
+        return evaluate_model(
+            model,
+            trainer.prepared.tokenizer,
+            get_held_out(trainer.prepared),
+            job.evaluate.model_copy(update={"tasks": tuple(tasks)}),
+            adapter="default" if (label, job.kept) == ("tuned", "adapter") else None,
+            prefix="base" if label == "base" else "eval",
+            loss_batch_size=trainer.micro_batch,
+            device=ctx.device,
+            threads=ctx.threads,
+            progress=progress,
+            cache=open_result_cache(trainer, label),
+            engine=_make_engine(trainer, label),
+        )
 
 
 def _get_model_options(job: TrainJob) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import Counter
 from pathlib import Path
@@ -9,22 +10,25 @@ from pathlib import Path
 import pytest
 import torch
 from torch.distributed.checkpoint.filesystem import FileSystemWriter
-from transformers import AutoModelForCausalLM
+from transformers import AutoConfig, AutoModelForCausalLM
 
-from lmray.errors import CheckpointError
+from lmray.artifacts.artifact import Artifacts
+from lmray.errors import CheckpointError, ConfigError
 from lmray.evaluate.completions import read_completions
 from lmray.models.loading import weight_files
 from lmray.runs.checkpoints import list_committed
 from lmray.storage import files
 from lmray.storage.retry import Retry
-from lmray.storage.store import run_folder
+from lmray.storage.store import open_store, run_folder
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.matrix import ADAPTERS, sharding, split_over_workers
 from lmray.testing.ranks import collect_outcomes, run_ranks, train_ranks
+from lmray.testing.tiny import tiny_model_folder
 from lmray.train import model as models
 from lmray.train import trainer as trainers
 from lmray.train.group import torchrun_context
+from lmray.train.planning.plan import make_plan
 from lmray.train.program import train
 
 
@@ -75,8 +79,12 @@ def _resume_counting_bytes(rank: int, job) -> tuple[Counter[str], int]:
     return hashed, read[0]
 
 
-def test_a_checkpoint_is_written_beside_the_steps_and_read_by_its_own_ranks(job, tiny_model, tmp_path):
-    one = job("one", resources__async_checkpoints=True)
+@pytest.mark.slow
+def test_a_checkpoint_is_written_beside_the_steps_and_read_by_its_own_ranks(job, tmp_path):
+    config = AutoConfig.from_pretrained(folder := tiny_model_folder(tmp_path / "wide"))
+    config.intermediate_size = 16384  # so that weights outweigh metadata
+    AutoModelForCausalLM.from_config(config).save_pretrained(folder)
+    one = job("one", model=folder, resources__async_checkpoints=True)
     run_ranks(2, _train_with_a_held_disk, one)
     losses, (first, last) = curve(one), list_committed(run_folder(one))
     with (last / "shards/__1_0.distcp").open("r+b") as file:  # only rank 1 can notice
@@ -90,6 +98,11 @@ def test_a_checkpoint_is_written_beside_the_steps_and_read_by_its_own_ranks(job,
         assert hashed[f"__{rank}_0.distcp"] == 2 * size, "once in each of the two checkpoints"
         assert f"__{1 - rank}_0.distcp" not in hashed
     assert "progress.json" in found[0][0] and "progress.json" not in found[1][0]
+
+    (run_folder(one) / "result.json").unlink()
+    for rank, (_, read) in enumerate(run_ranks(2, _resume_counting_bytes, one)):
+        size = (last / f"shards/__{rank}_0.distcp").stat().st_size
+        assert 2 * size * 0.9 < read < 2.2 * size, "hashed and loaded; the rest is metadata and read-ahead"
 
 
 def _train_in_parts(rank: int, job, full_disk: bool = False):
@@ -144,7 +157,30 @@ def test_the_best_step_is_evaluated_on_the_shards_and_generates_on_an_engine(job
     expected, (found, _) = run_here(alone, tmp_path / "scratch"), run_ranks(2, _train_in_parts, both)[0]
     assert found.metrics["train.best_step"] == expected.metrics["train.best_step"] < 4
     assert found.metrics["base.loss"] == pytest.approx(expected.metrics["base.loss"], abs=1e-5)
-    assert found.metrics["eval.perplexity"] == pytest.approx(
-        torch.tensor(min(curve(both, "eval.loss"))).exp(), rel=1e-4
-    )
+    assert found.metrics["eval.perplexity"] == pytest.approx(math.exp(min(curve(both, "eval.loss"))), rel=1e-4)
     assert read_completions(run_folder(both)) == read_completions(run_folder(alone))
+
+
+def test_an_engine_generates_what_the_trained_model_does(job, tmp_path):
+    evaluate = {"tasks": ["loss", "exact_match"], "max_new_tokens": 6}
+    plain = job("plain", 1, adapter="lora", evaluate=evaluate)
+    other = job("other", 1, adapter="lora", evaluate=evaluate | {"engine": {"name": "native", "max_length": 128}})
+    expected, found = (run_here(one, tmp_path / "scratch").metrics for one in (plain, other))
+    names = [name for name in expected if name.startswith(("eval.", "base."))]
+    assert [found[name] for name in names] == [expected[name] for name in names]
+    assert read_completions(run_folder(other)) == read_completions(run_folder(plain))
+    with pytest.raises(ConfigError, match=r"set `evaluate.engine.max_length=\d+`"):
+        make_plan(other.changed({"evaluate.engine.max_length": 16}))
+
+
+def test_a_large_result_is_linked_into_its_artifact_and_never_overwritten(job, tmp_path, monkeypatch):
+    monkeypatch.setattr(files, "LARGE_BYTES", 100_000)
+    one = job("one", 1, output={"artifact": "kept"})
+    run_here(one, tmp_path / "scratch")
+    weights = run_folder(one) / "model" / "model.safetensors"
+    assert weights.stat().st_nlink == 2 and not weights.stat().st_mode & 0o222
+    (run_folder(one) / "result.json").unlink()
+    run_here(one, tmp_path / "scratch")
+    assert weights.stat().st_nlink == 1, "saved again, as another file"
+    artifacts = Artifacts(open_store(one.storage))
+    artifacts.verify(artifacts.find("kept"))
