@@ -65,7 +65,7 @@ def start_nodes(count: int) -> Iterator[None]:
         for core in cores[:count]:
             os.sched_setaffinity(0, {core})
             cluster.add_node(num_cpus=1, object_store_memory=2**29, include_dashboard=False)
-            os.environ["RAY_ADDRESS"] = cluster.address
+            os.environ["RAY_ADDRESS"] = str(cluster.address)
         os.sched_setaffinity(0, cores[:1])
         yield
     finally:

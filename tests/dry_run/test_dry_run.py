@@ -46,7 +46,7 @@ CASES = {
     "qlora-70b": Case("train/qlora-70b", 13, 150, num_layers=80),
     "full-70b": Case("train/full-70b", 16, 72, num_layers=80),
     "qlora-70b-24gb": Case("train/qlora-70b-24gb", 13, 170, num_layers=80),
-    "long-8b": Case("train/long-8b", 5200, 200, arguments=("--lengths", "130000", "131000")),
+    "long-8b": Case("train/long-8b", 5700, 185, arguments=("--lengths", "130000", "131000")),
     "full-30b-a3b": Case("train/full-30b-a3b", 5, 200, num_layers=48),
     "gpt-oss-20b": Case("train/gpt-oss-20b", 12, 350, num_layers=24, micro_batches=2),
     "vision-8b": Case("train/vision-8b", 5, 400, micro_batches=2, syncs=105 * 8),  # its tower's, for each new image

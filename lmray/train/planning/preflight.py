@@ -176,7 +176,7 @@ def _check_state(job: TrainJob, plan: TrainPlan, memory_bytes: int) -> None:
     """Raises CapacityError if weights, gradients and optimizer state alone exceed a GPU's memory."""
     if plan.device != "cuda" or plan.sharding.get("config") or job.train.optim.name.startswith("paged"):
         return
-    parts = ("weights", "gradients", "optimizer", "masters", "averaged")
+    parts = ("weights", "gradients", "optimizer", "masters", "averaged", "gathered")
     state = sum(plan.memory_bytes.get(part, 0) for part in parts)
     if state > memory_bytes:
         found = f"weights, gradients and optimizer state take {human_bytes(state)} per worker at any batch size"

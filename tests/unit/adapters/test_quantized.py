@@ -152,20 +152,21 @@ def test_widths_not_divisible_by_the_block_size_are_rejected(job, tiny_model):
 
 
 @pytest.mark.usefixtures("_as_if_installed")
-@pytest.mark.parametrize("sharding", ["fsdp2", {"name": "deepspeed", "stage": 3}])
-def test_sharding_is_rejected(job, sharding):
+@pytest.mark.parametrize(("sharding", "kind"), [("fsdp2", "int8"), ({"name": "deepspeed", "stage": 3}, "nf4")])
+def test_sharding_is_rejected(job, sharding, kind):
     with pytest.raises(ConfigError, match="quantized weights cannot be sharded") as caught:
-        make_plan(job(sharding=sharding, resources={"workers": 2}))
+        make_plan(job(sharding=sharding, resources={"workers": 2}).changed({"model.quantization": kind}))
     assert "ddp" in caught.value.problems[0].allowed
 
 
 @pytest.mark.usefixtures("_as_if_installed")
-def test_auto_sharding_never_shards_quantized_weights(job, monkeypatch):
+def test_auto_shards_nf4_that_does_not_fit_and_replicates_int8(job, monkeypatch):
     small = replace(get_local_machine(), memory_bytes=2**20)
     monkeypatch.setattr(plan, "get_local_machine", lambda: small)
-    assert "ddp: quantized weights cannot be sharded" in "\n".join(
-        make_plan(job(sharding="auto", resources={"workers": 2})).lines()
-    )
+    nf4 = job(sharding="auto", resources={"workers": 2})
+    assert make_plan(nf4).sharding["name"] == "fsdp2"
+    lines = make_plan(nf4.changed({"model.quantization": "int8"})).lines()
+    assert "ddp: quantized weights cannot be sharded" in "\n".join(lines)
 
 
 def test_missing_bitsandbytes_is_rejected(job, monkeypatch):

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from lmray.adapters.lora import Lora
-from lmray.errors import CapacityError, ConfigError
+from lmray.errors import CapacityError, ConfigError, LmrayError
 from lmray.models.shape import read_shape
 from lmray.resources.hardware import get_local_machine
 from lmray.sharding.auto import Auto
@@ -147,3 +147,20 @@ def test_strategy_that_cannot_resume_rejects_jobs_that_need_to(job, resources, f
     assert "a failure ends the run" in warning
     with pytest.raises(ConfigError, match=f"{found}: .* resumes from a checkpoint.*NVMe"):
         make_plan(job(sharding=disk, resources=resources))
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"resources.workers": 3}, "2 does not divide the job's 3 worker"),
+        ({"resources.workers": 4, "sharding.context_parallel": 4}, "4 does not divide 2 key-value heads"),
+        ({"resources.workers": {"min": 1, "max": 2}}, "fixed number of workers"),
+        ({"model.attn_implementation": "eager"}, "model.attn_implementation=sdpa"),
+    ],
+)
+@pytest.mark.integration
+def test_context_parallelism_is_refused_where_it_cannot_run(tiny_model, tiny_data, tmp_path, changes, message):
+    sharding = {"name": "auto", "context_parallel": 2}
+    job = tiny_job(tiny_model, tiny_data, tmp_path, sharding=sharding, resources={"workers": 2})
+    with pytest.raises(LmrayError, match=message):
+        make_plan(job.changed(changes))

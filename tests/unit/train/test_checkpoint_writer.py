@@ -77,12 +77,12 @@ class Store:
             self.log.append(f"step {step}")
             if step == held + 1:
                 assert self.begun.wait(LONG_S), "the copy goes on beside the step"
-
-        def snapshot(folder, progress, *rest, **how) -> None:
-            save(folder, progress, *rest, **how)
-            self.log.append(f"snapshot {progress.step}")
-            if progress.step == held + 2:
+            if step == held + 2:
                 self.let.set()
+
+        def snapshot(folder, progress, *rest, **how):
+            self.log.append(f"snapshot {progress.step}")
+            return save(folder, progress, *rest, **how)
 
         monkeypatch.setattr(checkpoints, "replace_folder", slow)
         monkeypatch.setattr(LocalContext, "report", reported)
@@ -93,7 +93,7 @@ def test_slow_storage_delays_the_next_checkpoint_but_no_step(job, tmp_path, monk
     store, one = Store(monkeypatch, held=2), job()
     assert run_here(one, tmp_path / "scratch").status == "succeeded"
     order = {what: place for place, what in enumerate(store.log)}
-    assert order["copy 2"] < order["step 4"] < order["snapshot 4"] < order["copied 2"] < order["copy 4"]
+    assert order["copy 2"] < order["step 4"] < order["copied 2"] < order["snapshot 4"] < order["copy 4"]
     assert order["step 3"] < order["copied 2"] and order["copied 4"] < order["copy 6"]
     assert saved(one) == [4, 6]
     for checkpoint in list_committed(run_folder(one)):

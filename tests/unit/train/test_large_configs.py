@@ -113,7 +113,7 @@ def test_a_training_config_fits_its_hardware(load, name, nodes, gpus, parameters
     ("name", "gpu", "nodes", "gpus", "problem"),
     [
         ("sft-8b", "T4", 1, 1, "the weights alone"),
-        ("qlora-70b", "T4", 1, 4, "the weights alone"),
+        ("qlora-70b", "T4", 1, 4, "at any batch size"),
         ("full-70b", "L4", 4, 8, "weights, gradients and optimizer state"),
         ("full-70b", "H100", 2, 8, "capacity for 16"),
     ],
