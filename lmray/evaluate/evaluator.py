@@ -155,7 +155,7 @@ def evaluate_model(
     threads: int = 1,
     progress: ProgressCallback = ignore_progress,
     cache: ResultCache | None = None,
-    losses_fn: LossesFn = example_losses,
+    losses_fn: LossesFn | None = None,
     engine: EngineFn | None = None,
 ) -> TargetResult:
     """Run the tasks of `args`. With `adapter=None`, evaluates the base model even if an adapter is attached.
@@ -165,7 +165,17 @@ def evaluate_model(
     """
     size = loss_batch_size or min(args.batch_size, MAX_LOSS_BATCH_SIZE)
     evaluator = ModelEvaluator(
-        model, tokenizer, adapter, shots, device, threads, progress, cache or ResultCache(), size, losses_fn, engine
+        model,
+        tokenizer,
+        adapter,
+        shots,
+        device,
+        threads,
+        progress,
+        cache or ResultCache(),
+        size,
+        losses_fn or example_losses,
+        engine,
     )
     tasks = [task.for_examples(held_out.examples) for task in args.tasks]
     scores: list[tuple[Task, tuple[ScoredExample, ...]]] = []

@@ -20,7 +20,7 @@ from tests.dry_run.fake_gpu import write_sparse_weights
 from tests.large_models import MODELS
 
 COMMIT = "0" * 40
-TENSORS_PER_SHARD = 240
+NUM_SHARDS = 32
 MXFP4_BLOCK_SIZE = 32
 
 
@@ -51,8 +51,9 @@ def publish(cache: Path, repo: str, *, num_layers: int | None = None) -> None:
 def _write_shards(folder: Path, blobs: Path, tensors: dict) -> None:
     """A blob's name counts as its digest, so nothing is hashed."""
     names, files = list(tensors), {}
-    for start in range(0, len(names), TENSORS_PER_SHARD):
-        shard = {name: tensors[name] for name in names[start : start + TENSORS_PER_SHARD]}
+    per_shard = -(-len(names) // NUM_SHARDS)
+    for start in range(0, len(names), per_shard):
+        shard = {name: tensors[name] for name in names[start : start + per_shard]}
         file = f"model-{start:05d}.safetensors"
         write_sparse_weights(blob := blobs / hashlib.sha256(file.encode()).hexdigest(), shard)
         (folder / file).symlink_to(blob)

@@ -47,7 +47,7 @@ CASES = {
     "full-70b": Case("train/full-70b", 16, 72, num_layers=80),
     "qlora-70b-24gb": Case("train/qlora-70b-24gb", 13, 170, num_layers=80),
     "long-8b": Case("train/long-8b", 5700, 185, arguments=("--lengths", "130000", "131000")),
-    "full-30b-a3b": Case("train/full-30b-a3b", 5, 200, num_layers=48),
+    "full-30b-a3b": Case("train/full-30b-a3b", 6, 300, num_layers=48, syncs=2),
     "gpt-oss-20b": Case("train/gpt-oss-20b", 12, 350, num_layers=24, micro_batches=2),
     "vision-8b": Case("train/vision-8b", 5, 400, micro_batches=2, syncs=105 * 8),  # its tower's, for each new image
     "dpo-8b": Case("train/dpo-8b", 90, 175, micro_batches=2, arguments=LONG),

@@ -76,7 +76,7 @@ CASES = {
     "data.over_long=drop train.per_device_train_batch_size=1 train.lr_scheduler_type.name=cosine "
     "train.warmup_ratio=0.03 train.num_train_epochs=1 data.mask_after_eos=true",
     ALPACA + "adapter: qlora\nload_in_4bit: true\nlora_r: 4\nlora_target_linear: true\nfsdp: [full_shard]": (
-        "model.quantization=nf4 adapter.target_modules=all-linear sharding.name=ddp"
+        "model.quantization=nf4 adapter.target_modules=all-linear sharding.name=fsdp2"
     ),
     ALPACA + "optimizer: adamw_bnb_8bit\ndp_shard_size: 4\ndp_replicate_size: 2\n"
     "fsdp_config: {fsdp_offload_params: true, reshard_after_forward: false, activation_checkpointing: true}": (

@@ -109,7 +109,9 @@ def test_recurrent_layers_and_images_turn_it_off(tiny_data, tmp_path, family, re
 
 
 def test_completions_of_a_prompt_stay_together_on_the_ranks():
-    policy: Any = SimpleNamespace(prefix_sharing=PrefixSharing(keeps_groups=True))
+    policy: Any = SimpleNamespace(
+        prefix_sharing=PrefixSharing(keeps_groups=True), parallel=SimpleNamespace(context_parallel=1)
+    )
     ranks: list[Any] = [SimpleNamespace(rank=rank, world_size=3) for rank in range(3)]
     collators = [MicroBatchCollator(policy, ctx, pad_token_id=0, micro_batch=2) for ctx in ranks]
     assert [each.select_local([9, 0, 4, 8, 1, 5, 2]) for each in collators] == [[0, 1, 2], [4, 5], [8, 9]]

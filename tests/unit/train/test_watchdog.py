@@ -220,6 +220,7 @@ def test_micro_batches_evaluation_and_checkpoint_files_send_heartbeats(job, tmp_
         seen.append((self.step, doing))
 
     monkeypatch.setattr(Heartbeat, "beat", heard)
+    monkeypatch.setattr(HEARTBEAT, "step", 0)  # an earlier run in this process left its own
     changes = {"train__per_device_train_batch_size": 1, "train__gradient_accumulation_steps": 2}
     changes |= {"train__max_steps": 2, "train__save_steps": 1, "train__eval_steps": 1}
     run_here(job(**changes), tmp_path / "scratch")
