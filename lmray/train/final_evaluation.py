@@ -37,6 +37,13 @@ class EvaluationStoppedError(Exception):
     """The run was asked to stop after its last step."""
 
 
+def cache_final_losses(trainer: Trainer) -> None:
+    """Keeps the last step's per-example losses, which a comparison needs for its confidence interval. Pruning changes
+    them."""
+    if trainer.job.evaluate.tasks and trainer.final_losses and not trainer.job.method.prunes:
+        open_result_cache(trainer, "tuned").get_or_compute(LOSSES, lambda: trainer.final_losses)
+
+
 def save_final_model(trained: TrainedModel, ctx: RunContext) -> None:
     """Saves the model into the run folder, so that no failure of its evaluation can lose it."""
     free_memory()
@@ -190,8 +197,4 @@ def open_result_cache(trainer: Trainer, label: str) -> ResultCache:
     key = [trainer.plan.run_key, dump_for_run_key(trainer.job.evaluate), weights]
     key += make_processor_key(trainer.prepared.tokenizer)
     hint = f"once {path} can be written, the same command resumes"
-    cache = ResultCache(path, key, write=lambda write: trainer.ctx.retry(f"writing {path}", write, hint=hint))
-    # A comparison needs per-example losses, not just their mean, for its confidence interval. Pruning changes them.
-    if label == "tuned" and trainer.final_losses and not trainer.job.method.prunes:
-        cache.get_or_compute(LOSSES, lambda: trainer.final_losses)
-    return cache
+    return ResultCache(path, key, write=lambda write: trainer.ctx.retry(f"writing {path}", write, hint=hint))

@@ -46,6 +46,7 @@ from lmray.train.callbacks.tracking import TrackingCallback
 from lmray.train.callbacks.weight_averaging import WeightAveragingCallback
 from lmray.train.final_evaluation import (
     EvaluationStoppedError,
+    cache_final_losses,
     check_stop,
     evaluate_final_model,
     naming_saved_model,
@@ -281,6 +282,7 @@ def _finish_together(trainer: Trainer, trained: TrainedModel) -> bool:
     """Evaluates a sharded model as far as its shards can, after saving it, and frees the optimizer and the shards.
     Returns whether the model is saved. Collective."""
     job, ctx = trainer.job, trainer.ctx
+    ctx.broadcast_from_rank0(partial(cache_final_losses, trainer))
     on_shards = evaluates_on_shards(job, trainer.plan.loading)
     if on_shards:
         if ctx.broadcast_from_rank0(ctx.is_stop_requested):
