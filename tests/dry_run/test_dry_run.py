@@ -45,7 +45,7 @@ CASES = {
     "sft-8b": Case("train/sft-8b", 13, 125, arguments=('evaluate.tasks=["loss", "exact_match"]',)),
     "qlora-70b": Case("train/qlora-70b", 13, 150, num_layers=80),
     "full-70b": Case("train/full-70b", 16, 72, num_layers=80),
-    "qlora-70b-24gb": Case("train/qlora-70b-24gb", 13, 170, num_layers=80),
+    "qlora-70b-24gb": Case("train/qlora-70b-24gb", 17, 165, num_layers=80),
     "long-8b": Case("train/long-8b", 5700, 185, arguments=("--lengths", "130000", "131000")),
     "full-30b-a3b": Case("train/full-30b-a3b", 6, 300, num_layers=48, syncs=2),
     "gpt-oss-20b": Case("train/gpt-oss-20b", 12, 350, num_layers=24, micro_batches=2),
