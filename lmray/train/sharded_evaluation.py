@@ -70,7 +70,8 @@ def _list_trained(trainer: Trainer) -> dict[str, torch.nn.Parameter]:
 
 
 def _defer(trainer: Trainer, folder: Path) -> DeferredModel:
-    return DeferredModel(folder, trainer.plan.dtype, trust_remote_code=trainer.job.model.trust_remote_code)
+    job = trainer.job
+    return DeferredModel(folder, trainer.plan.dtype, trust_remote_code=job.model.trust_remote_code)
 
 
 def _load_model(trainer: Trainer, folder: Path) -> None:

@@ -23,6 +23,7 @@ HUB = {
     "gpus": {"Qwen/Qwen3-8B"},
     "20b": {"openai/gpt-oss-20b"},
     "a3b": {"Qwen/Qwen3-30B-A3B"},
+    "24gb": {"meta-llama/Llama-3.3-70B-Instruct"},
     "70b": {"meta-llama/Llama-3.3-70B-Instruct"},
     "vision": {"HuggingFaceTB/SmolVLM-256M-Instruct"},
 }

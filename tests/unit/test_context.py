@@ -173,7 +173,7 @@ def test_lasting_outage_ends_the_run_and_names_the_last_checkpoint(store):
 def test_full_disk_leaves_no_partial_checkpoint(store, monkeypatch):
     save(store.ctx, 1)
 
-    def full(source, target):
+    def full(source, target, **_):
         target.mkdir()
         (target / "weights").write_bytes(b"half")
         raise shutil.Error([(source, target, "[Errno 28] No space left on device")])

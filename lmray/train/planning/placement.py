@@ -4,7 +4,7 @@ cheapest change for a job that does not fit."""
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -60,7 +60,7 @@ class Planner:
         shape, device = self.shape, "cuda" if job.resources.gpus_per_worker else "cpu"
         batch = find_largest_batch(job, self.prepared, shape, self.dtype, padding_free=self.attention in PADDING_FREE)
         settings = make_memory_settings(job, shape, self.dtype, device)
-        sharding, why_sharding = self._choose_sharding(job, batch, settings)
+        sharding, why_sharding = choose_sharding(job, shape, batch, settings, self.machines)
         loading, reasons = steps.choose_loading(job, shape, sharding)
         self._check(job, sharding, loading, is_eager=batch.eager)
         kernels, why_kernels = choose_kernels(job, shape, self.machines, device=device, sharding=sharding)
@@ -71,41 +71,9 @@ class Planner:
         host = self._estimate_host_memory(job, sharding, batch, settings, loading)
         free = self._get_free_host_memory(job) - (memory["total"] if device == "cpu" else 0)
         staged, why_staged = self._plan_checkpoints(job, sharding, settings, free - sum(host.values()))
-        fits = self._fits(job, memory["total"]) and sum(host.values()) <= max(0, free)
+        fits = _fits(job, self.machines, memory["total"]) and sum(host.values()) <= max(0, free)
         reasons |= {"sharding": why_sharding, "kernels": why_kernels, **why_staged}
         return Placement(sharding, kernels, loading, reasons, batch, memory, host | staged, fits)
-
-    def _fits(self, job: TrainJob, total: int) -> bool:
-        resources = job.resources
-        capacity = get_worker_memory(self.machines, workers=resources.workers.max, on_gpu=resources.gpus_per_worker > 0)
-        return capacity is None or total <= USABLE_FRACTION * capacity
-
-    def _choose_sharding(self, job: TrainJob, batch: PlannedBatch, settings: dict[str, Any]) -> tuple[Sharding, str]:
-        workers = job.resources.workers.max  # a strategy for several workers also runs on one
-        job.sharding.check(dump(job.train), workers=workers, dtype=self.dtype)
-
-        def fits(sharding: Sharding | None) -> bool:
-            return self._fits(job, estimate_memory(self.shape, batch, **settings, sharding=sharding)["total"])
-
-        per_node = self._count_workers_per_node(job)
-        fits_node = per_node is not None and fits(Fsdp2(dp_shard_size=per_node))
-        need = ModelNeeds(job.adapter.artifact_kind == "adapter", fits(None), per_node if fits_node else None)
-        chosen, reason = job.sharding.resolve(workers=workers, need=need)
-        may_replicate = job.sharding.name == "auto" and chosen.sharded_state and chosen.context_parallel_size == 1
-        if may_replicate and job.model.quantization:
-            why_not = steps.find_quantized_sharding_obstacle(job, self.shape)
-            return (Ddp(), why_not) if why_not else (chosen, reason)
-        return chosen, reason
-
-    def _count_workers_per_node(self, job: TrainJob) -> int | None:
-        """The GPU workers of each node, if the job fills several nodes of one size."""
-        resources = job.resources
-        if resources.workers.elastic or not resources.gpus_per_worker:
-            return None
-        counts = {count for _, count in distribute_workers(self.machines, workers=resources.workers.max, gpus=1)}
-        count = min(counts)
-        is_even = len(counts) == 1 and resources.workers.max % count == 0
-        return count if is_even and 1 < count < resources.workers.max else None
 
     def _check(self, job: TrainJob, sharding: Sharding, loading: str, *, is_eager: bool) -> None:
         steps.check_sharding(job, sharding)
@@ -168,6 +136,47 @@ class Planner:
         placed = place(changes)
         assert placed is not None
         return f"`{text}` ({human_bytes(placed.memory['total'])} planned)"
+
+
+def choose_sharding(
+    job: TrainJob,
+    shape: ModelShape,
+    micro_batch: PlannedBatch,
+    settings: Mapping[str, Any],
+    machines: Sequence[Machine],
+) -> tuple[Sharding, str]:
+    """The sharding strategy for `machines`, and the reason."""
+    workers = job.resources.workers.max  # a strategy for several workers also runs on one
+    job.sharding.check(dump(job.train), workers=workers, dtype=settings["dtype"])
+
+    def fits(sharding: Sharding | None) -> bool:
+        return _fits(job, machines, estimate_memory(shape, micro_batch, **settings, sharding=sharding)["total"])
+
+    per_node = _count_workers_per_node(job, machines)
+    fits_node = per_node is not None and fits(Fsdp2(dp_shard_size=per_node))
+    need = ModelNeeds(job.adapter.artifact_kind == "adapter", fits(None), per_node if fits_node else None)
+    chosen, reason = job.sharding.resolve(workers=workers, need=need)
+    may_replicate = job.sharding.name == "auto" and chosen.sharded_state and chosen.context_parallel_size == 1
+    if may_replicate and job.model.quantization and (why_not := steps.find_quantized_sharding_obstacle(job, shape)):
+        return Ddp(), why_not
+    return chosen, reason
+
+
+def _fits(job: TrainJob, machines: Sequence[Machine], total: int) -> bool:
+    resources = job.resources
+    capacity = get_worker_memory(machines, workers=resources.workers.max, on_gpu=resources.gpus_per_worker > 0)
+    return capacity is None or total <= USABLE_FRACTION * capacity
+
+
+def _count_workers_per_node(job: TrainJob, machines: Sequence[Machine]) -> int | None:
+    """The GPU workers of each node, if the job fills several nodes of one size."""
+    resources = job.resources
+    if resources.workers.elastic or not resources.gpus_per_worker:
+        return None
+    counts = {count for _, count in distribute_workers(machines, workers=resources.workers.max, gpus=1)}
+    count = min(counts)
+    is_even = len(counts) == 1 and resources.workers.max % count == 0
+    return count if is_even and 1 < count < resources.workers.max else None
 
 
 def get_host_memory(job: TrainJob, machines: Sequence[Machine]) -> tuple[int, int]:

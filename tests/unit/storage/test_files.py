@@ -90,7 +90,7 @@ def test_failed_folder_copy_keeps_old_folder(tmp_path, monkeypatch):
     target.mkdir()
     (target / "old").write_bytes(b"")
 
-    def fail(source, target):
+    def fail(source, target, **_):
         os.mkdir(target)
         raise OSError("disk full")
 
