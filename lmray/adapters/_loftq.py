@@ -9,6 +9,7 @@ Shapes: E outputs, I inputs, r rank.
 
 from __future__ import annotations
 
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ import torch
 
 from lmray.adapters._peft import ADAPTER_NAME
 from lmray.errors import ConfigError
-from lmray.models.loading.stored_weights import open_weights
+from lmray.models.loading.stored_weights import StoredWeights
 from lmray.models.peft_internals import LoraLayer, dequantize_bnb_weight
 
 
@@ -25,7 +26,8 @@ def init_loftq(adapted: Any) -> None:
     """Sets A and B of every 4-bit weight W so that (alpha / r) B A is the best rank-r approximation of W - NF4(W). W is
     read from the model folder, one weight at a time. Raises ConfigError if no layer is quantized."""
     base = adapted.get_base_model()
-    files = open_weights(Path(base.name_or_path))
+    with torch.device("meta"):  # the names and shapes from before the adapter and the quantization
+        stored = StoredWeights(type(base)(deepcopy(base.config)), Path(base.name_or_path))
     layers = {name: module for name, module in base.named_modules() if isinstance(module, LoraLayer)}
     quantized = {name: lora for name, lora in layers.items() if hasattr(lora.get_base_layer().weight, "quant_state")}
     if not quantized:
@@ -33,7 +35,7 @@ def init_loftq(adapted: Any) -> None:
         raise ConfigError("adapter.init_lora_weights", found, hint="`init_lora_weights: true` works with any weights")
     for name, layer in quantized.items():
         weight: Any = layer.get_base_layer().weight
-        original_EI = files[f"{name}.weight"].get_tensor(f"{name}.weight").to(weight.device, torch.float32)
+        original_EI = stored.read(f"{name}.weight").to(weight.device, torch.float32)
         _set_factors_from_svd(layer, original_EI - dequantize_bnb_weight(weight).float())
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import shutil
 from typing import Any
 
 import pytest
 import torch
 from peft import PeftModel
 from pydantic import ValidationError
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
 from lmray.adapters.lora import Lora
@@ -234,7 +235,7 @@ def test_plan_counts_the_trained_rank(job):
 def test_weights_that_need_a_full_load_are_rejected(job, monkeypatch):
     real = steps.check_loftq
     monkeypatch.setattr(
-        "lmray.train.planning.plan.check_loftq",
+        "lmray.train.planning.steps.check_loftq",
         lambda one, shape: real(
             one, shape.__class__(**shape.__dict__ | {"full_load_reason": "`transformers` converts"})
         ),
@@ -254,3 +255,15 @@ def test_sharding_is_rejected(job, sharding):
 def test_incompatible_settings_are_rejected(fields):
     with pytest.raises(ValidationError, match="init_lora_weights: true"):
         Lora(init_lora_weights="loftq", **fields)
+
+
+def test_weights_under_other_names_give_the_same_initialization(wide_model, tmp_path):
+    renamed = shutil.copytree(wide_model, tmp_path / "renamed")
+    tensors = {name.removeprefix("model."): one for name, one in load_file(wide_model / "model.safetensors").items()}
+    save_file(tensors, renamed / "model.safetensors", metadata={"format": "pt"})
+    adapter = Lora(r=2, init_lora_weights="loftq")
+    expected, found = (
+        adapter.trainable_parameters(adapter.attach(load_model(folder, "float32", quantization="nf4"), seed=0))
+        for folder in (wide_model, renamed)
+    )
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)

@@ -80,6 +80,7 @@ def test_adapters_merge_on_top_of_each_other(artifacts, tiny_model, tmp_path):
 
 
 def test_killed_merge_leaves_no_partial_model(artifacts, tmp_path):
+    find_model("artifact:calls").folder.rename(tmp_path / "first")  # only the first merge creates the cache's folders
     operations = file_operations(tmp_path / "cache" / "models", lambda: find_model("artifact:calls"))
     (folder,) = (tmp_path / "cache" / "models").glob("*/[0-9a-f]*")
     whole = sorted(path.name for path in folder.iterdir())
