@@ -155,7 +155,6 @@ def read_shape(
             loaded_bytes = sum(parameter.nbytes for parameter in model.parameters()) - saved
             model = model if attach is None else attach(model)
     text_config, head = config.get_text_config(), find_linear_head(model)
-    heads, query_width, key_value_width = _get_attention_sizes(text_config)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     base, experts = sum(counts.values()), read_expert_shape(model)
     return ModelShape(
@@ -168,13 +167,10 @@ def read_shape(
         layers=text_config.num_hidden_layers,
         hidden=text_config.hidden_size,
         intermediate=_get_mlp_width(text_config) if experts is None else dense_width,
-        heads=heads,
-        key_value_heads=heads * key_value_width // max(1, query_width),
+        **_describe_attention(text_config),
         model_type=config.model_type,
         loaded_bytes=loaded_bytes,
         is_quantized=quantization is not None,
-        query_width=query_width,
-        key_value_width=key_value_width,
         vocabulary=text_config.vocab_size,
         attention=model.config._attn_implementation or "eager",
         num_checkpointable_layers=len(find_decoder_layers(model)),
@@ -207,6 +203,16 @@ def _group_adapted(model: Any, embeddings: Container[int]) -> dict[str, Any]:
         "adapted": tuple(layer for layer in layers if parts.find_part(layer.name) == "language"),
         "adapted_outside": tuple(layer for layer in layers if parts.find_part(layer.name) != "language"),
         "adapted_parameters": tuple(name for name, module in model.named_modules() if isinstance(module, ParamWrapper)),
+    }
+
+
+def _describe_attention(text_config: Any) -> dict[str, Any]:
+    heads, query_width, key_value_width = _get_attention_sizes(text_config)
+    return {
+        "heads": heads,
+        "key_value_heads": heads * key_value_width // max(1, query_width),
+        "query_width": query_width,
+        "key_value_width": key_value_width,
     }
 
 

@@ -1,5 +1,5 @@
-"""The model of a run: loaded with its adapter and parallelized on every rank; after training, saved and evaluated by
-rank 0 alone, which holds at most one full model at a time."""
+"""The model of a run: loaded with its adapter and parallelized on every rank; after training, what rank 0 saves and
+evaluates of it. Rank 0 holds at most one full model at a time; see `sharded_evaluation` for what needs none."""
 
 from __future__ import annotations
 
