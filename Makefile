@@ -146,7 +146,7 @@ $(DRY_RUN)/liger_kernel: | $(READY)
 
 # LMRAY_VLLM_PYTHON names the interpreter of another vLLM, such as the official build on a GPU.
 test-vllm: $(READY) $(if $(LMRAY_VLLM_PYTHON),,$(VLLM)/.ready) .venv/ollama/bin/ollama  ## against a real vLLM and Ollama
-	@$(GROUP)vllm
+	@$(GROUP)vllm --numprocesses 2
 
 # Only vLLM itself is pinned by its hash. PyPI's torchvision does not import beside PyTorch's CPU build.
 $(VLLM)/.ready: tests/vllm/requirements.txt | $(READY)

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import secrets
+
 import pytest
 import ray
 from ray.cluster_utils import Cluster
@@ -11,12 +13,14 @@ from tests.vllm.program import VARIABLES, find_vllm
 RAY_VARIABLES = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.2", "RAY_worker_niceness": "0"}
 NODE = {"num_cpus": 1, "object_store_memory": OBJECT_STORE_BYTES}
 """Room for one worker, so that two cannot share a node."""
+TOKEN = secrets.token_hex(32)
+"""For all clusters: after a local Ray, a process requires a token, and keeps the first that it read."""
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _contact_nobody():
     with pytest.MonkeyPatch.context() as patch:
-        for name, value in VARIABLES.items():
+        for name, value in (VARIABLES | {"RAY_AUTH_TOKEN": TOKEN}).items():
             patch.setenv(name, value)
         yield
 
