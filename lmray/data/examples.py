@@ -36,7 +36,7 @@ from lmray.data.readers.folder_splits import Split
 from lmray.data.readers.sources import OpenedSource, open_source
 from lmray.data.row_mapper import RowMapper, RowOptions, SourceState, SourceStats, map_shard
 from lmray.data.sampling import draw_sample, is_sampling
-from lmray.data.spec import DataSource, DataSpec
+from lmray.data.spec import READER_FIELDS, DataSource, DataSpec
 from lmray.data.split import apply_weight, find_relatives, select_fraction, select_real_validation
 from lmray.data.unused_columns import UnusedColumns
 from lmray.errors import DataError
@@ -167,7 +167,7 @@ class _DatasetReader:
         parts: dict[Split, Sequence[DataSource]] = {"train": self.train, "validation": self.eval_sources}
         open_rows = partial(open_source, bad_row=self.unreadable.append if self.reads_pieces else self.bad_rows.add)
         self.opened = [
-            open_rows(source.source, source.mapping, encoding=source.encoding, sheet=source.sheet, split=part)
+            open_rows(source.source, source.mapping, **source.model_dump(include=READER_FIELDS), split=part)
             for part, sources in parts.items()
             for source in sources
         ]

@@ -18,7 +18,7 @@ from lmray.data.mappings.messages import Messages
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.sharegpt import Sharegpt
 from lmray.data.mappings.text import Text
-from lmray.data.readers.sources import open_source
+from lmray.data.readers.sources import OpenedSource, open_source
 from lmray.data.spec import DataSource, PromptSource
 from lmray.errors import DataError
 
@@ -34,17 +34,44 @@ COMPLETION_WORDS = """
     antwort respuesta réponse risposta resposta ответ 回答 答え 答案 答复 답변
 """
 """Words in column names, most indicative first."""
+BATCH_COLUMNS = ("body", "params", "request", "modelInput", "response", "result")
+"""Of the batch APIs of OpenAI, Anthropic, Gemini and Bedrock."""
 IMAGE_SEARCH_ROWS = 1000
 """Number of rows in which an image is looked for."""
 
 
-def has_images(source: str) -> bool:
+def read_head(source: str, **options: Any) -> tuple[OpenedSource, list[DataRow]]:
+    """`source`, opened with `options`, and its first rows. Bad rows are left to the reading of the whole data. Raises
+    DataError if there is no other."""
+    errors: list[DataError] = []
+    opened = open_source(source, None, **options, bad_row=errors.append)
+    if not (head := list(islice(opened.rows, HEAD_ROWS))):
+        raise errors[0] if errors else DataError(f"data source `{source}`", "is empty: it has no rows")
+    return opened, head
+
+
+def check_not_batch_file(row: DataRow) -> None:
+    """Raises DataError for a row of a batch API's requests or results, in which a guess would find two texts."""
+    nested = [name for name in BATCH_COLUMNS if isinstance(row.value.get(name), dict)]
+    if nested and row.value.keys() & {"custom_id", "recordId", "key"} and _try_detect([row]) is None:
+        found = f"is from a batch job, not an example to train on: it has the columns {', '.join(row.value)}"
+        hint = "join each request's messages with its answer"
+        raise DataError(row.where, found, allowed="`messages`, or a prompt and a completion", hint=hint)
+
+
+def describe_columns(mapping: Mapping, row: DataRow) -> str:
+    """The mapping's name, and the role of each column of `row` that it reads."""
+    fields = sorted(mapping, key=lambda field: field[0] == "image")
+    columns = [f"{role} `{name}`" for role, name in fields if isinstance(name, str) and name in row.value]
+    return f"{mapping.name}{': ' if columns else ''}{', '.join(columns)}"
+
+
+def has_images(source: str, **options: Any) -> bool:
     """Whether the first rows of `source` have images. Raises DataError if they cannot be read."""
-    opened = open_source(source, None, split="train")
-    head = list(islice(opened.rows, HEAD_ROWS))
+    opened, head = read_head(source, **options, split="train")
     if _find_image_column(head) or getattr(opened.mapping, "image", None):
         return True
-    mapping = opened.mapping or ((_try_detect(head) or guess_mapping(head)) if head else None)
+    mapping = opened.mapping or _try_detect(head) or guess_mapping(head)
     for row in chain(head, islice(opened.rows, IMAGE_SEARCH_ROWS)) if mapping else ():
         with suppress(DataError):  # reported when the data is read
             if _find_named_column([row]) or (mapping and mapping.to_example(row).images):
@@ -61,14 +88,12 @@ def _find_image_column(head: Sequence[DataRow]) -> str | None:
     return _find_named_column(head) or guess_image_column(head)
 
 
-def guess_source(source: str, *, takes_images: bool = False) -> tuple[DataSource, str]:
+def guess_source(source: str, *, takes_images: bool = False, **options: Any) -> tuple[DataSource, str]:
     """A source for supervised training, with a `mapping` if the format is not detected, and a description of the
-    columns used. If the model `takes_images`, one of them may hold images. Raises DataError if there is nothing to
-    train on."""
-    opened = open_source(source, None, split="train")
-    head = list(islice(opened.rows, HEAD_ROWS))
-    if not head:
-        raise DataError(f"data source `{source}`", "is empty: it has no rows")
+    columns used. If the model `takes_images`, one of them may hold images. `options` are the source's reader fields.
+    Raises DataError if there is nothing to train on."""
+    opened, head = read_head(source, **options, split="train")
+    check_not_batch_file(head[0])
     detected = opened.mapping or _try_detect(head)
     image = _find_image_column(head) if takes_images else None
     texts = [DataRow(row.where, {name: cell for name, cell in row.value.items() if name != image}) for row in head]
@@ -80,18 +105,14 @@ def guess_source(source: str, *, takes_images: bool = False) -> tuple[DataSource
     is_detected = mapping is detected
     if image is not None and isinstance(mapping, ChatMapping):
         mapping = mapping.model_copy(update={"image": image})
-    data_source = DataSource(source=source, mapping=None if is_detected else mapping)
-    fields = sorted(mapping, key=lambda field: field[0] == "image")
-    columns = [f"{role} `{name}`" for role, name in fields if isinstance(name, str) and name in head[0].value]
-    return data_source, f"{mapping.name}{': ' if columns else ''}{', '.join(columns)}"
+    data_source = DataSource(source=source, mapping=None if is_detected else mapping, **options)
+    return data_source, describe_columns(mapping, head[0])
 
 
 def guess_prompt_source(source: str, known: Iterable[Mapping | None] = ()) -> PromptSource:
     """A source of unlabeled prompts: read by the first of the `known` mappings that fits, else by its detected format,
     else from its likeliest column. Raises DataError if it has no text."""
-    opened = open_source(source, None)
-    if not (head := list(islice(opened.rows, HEAD_ROWS))):
-        raise DataError(f"data source `{source}`", "is empty: it has no rows")
+    opened, head = read_head(source)
     for mapping in () if opened.mapping else filter(None, known):
         with suppress(DataError):
             if mapping.to_prompt(head[0]).text is None:

@@ -32,7 +32,8 @@ from lmray.data.images.columns import find_named_columns
 from lmray.data.images.files import ImageFiles, check_unchanged, dump_turns, load_turns
 from lmray.data.images.reader import ImageReader, list_key_inputs
 from lmray.data.readers.sources import OpenedSource, open_source
-from lmray.data.spec import PromptSource, PromptSpec
+from lmray.data.spec import READER_FIELDS, PromptSource, PromptSpec
+from lmray.data.unused_columns import UnusedColumns
 from lmray.errors import DataError
 from lmray.metrics.counter import ProgressCounter
 from lmray.storage.files import sha256_json
@@ -86,7 +87,7 @@ class PromptDataset(LazySequence[PromptRow]):
 def read_prompts(spec: PromptSpec, *, takes_images: bool = False) -> PromptDataset:
     """Reads the prompts of `spec`. Raises DataError for missing, malformed or empty data, with the file, row and
     column, and for an image unless the model `takes_images`; CapacityError if the cache cannot be written."""
-    opened = [open_source(item.source, item.mapping, encoding=item.encoding, sheet=item.sheet) for item in spec.sources]
+    opened = [open_source(item.source, item.mapping, **item.model_dump(include=READER_FIELDS)) for item in spec.sources]
     images = list_key_inputs(spec.sources, takes_images=takes_images)
     key = sha256_json([code_digest(), dump(spec), [source.inputs for source in opened], images])
     reader = _PromptReader(spec, opened, ImageFiles() if takes_images else None)
@@ -121,19 +122,24 @@ class _PromptReader:
         mapping = opened.mapping or detect(head, require_completion=False).mapping
         images = ImageReader(mapping, head, source=source, opened=opened, files=self.image_files)
         named = dict[str, None]()
+        columns = UnusedColumns(mapping.to_prompt, used=filter(None, (self.spec.id, self.spec.adapter)))
         for row in chain(head, opened.rows):
             if self._is_full():
                 break
             if mapping.accepts(row):
                 named |= {column: None for column in find_named_columns(row) if row.value[column]}
                 self._add(row, _map_row(row, mapping, is_detected=opened.mapping is None), images)
+                columns.add(row)
         images.check_column_seen()
         self.bad_rows.check(num_good=len(self.starts) - 1)
         count = len(self.starts) - before
         if not count and not self._is_full():
             found = f"has no row that the mapping `{mapping.name}` accepts"
             raise DataError(where, found, hint="check whether the rows are blank")
-        return f"{source.source}: {mapping.name}{images.describe()}; {count} rows{self._describe_unread(images, named)}"
+        line = f"{source.source}: {mapping.name}{images.describe()}; {count} rows{self._describe_unread(images, named)}"
+        known = {*named, *images.used_columns, *(value for _, value in mapping if isinstance(value, str))}
+        unused = [f"column `{name}`" for name in columns.names if name not in known] + opened.notes
+        return f"{line}; unused: {', '.join(unused)}" if unused else line
 
     def _describe_unread(self, images: ImageReader, columns: Iterable[str]) -> str:
         """A note on the image `columns` that are not read."""

@@ -26,6 +26,9 @@ def _check_encoding(encoding: str) -> str:
 
 
 Encoding = Annotated[str, AfterValidator(_check_encoding)]
+RowNumber = Annotated[int, Field(ge=1)]
+READER_FIELDS = {"encoding", "sheet", "header_row"}
+"""The fields of a source that are options of `open_source`."""
 
 
 class DataSource(Config):
@@ -49,6 +52,8 @@ class DataSource(Config):
     rejected with a list of likely encodings."""
     sheet: Annotated[str | None, OmitDefaultFromRunKey()] = None
     """Sheet of an `.xlsx` file. Default: the first visible one."""
+    header_row: Annotated[RowNumber | None, OmitDefaultFromRunKey()] = None
+    """Number of the row with the column names, in a sheet or a CSV file. Default: found below titles and notes."""
     image_folder: Annotated[str | None, HoldsPath(), OmitDefaultFromRunKey()] = None
     """Folder that relative image paths start from. Default: the folder of the data file."""
     image_files: Annotated[bool, OmitDefaultFromRunKey()] = True
@@ -141,6 +146,8 @@ class PromptSource(Config):
     """Encoding of files that are not UTF-8 and do not declare one, like `cp1252`. If unset, they are rejected."""
     sheet: Annotated[str | None, OmitDefaultFromRunKey()] = None
     """Sheet of an `.xlsx` file. Default: the first visible one."""
+    header_row: Annotated[RowNumber | None, OmitDefaultFromRunKey()] = None
+    """Number of the row with the column names, in a sheet or a CSV file. Default: found below titles and notes."""
     image_folder: Annotated[str | None, HoldsPath(), OmitDefaultFromRunKey()] = None
     """Folder that relative image paths start from. Default: the folder of the data file."""
 

@@ -5,6 +5,7 @@ The same model and data read from another location count as unchanged.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -37,6 +38,8 @@ def check_same_plan(
     changed = [f"{key}: {old.get(key)} -> {new.get(key)}" for key in keys if old.get(key) != new.get(key)]
     changed += [f"{part} digest" for part in DIGESTED_PARTS if stored[part]["digest"] != current[part]["digest"]]
     changed += [key for key in extra_keys if stored[key] != current[key]]
+    if changed == ["data digest"] and re.search(r"\.(xlsx|[ct]sv)\b", str(new), re.IGNORECASE):
+        changed = ["data digest; the file changed, or its cells or header are now read as a spreadsheet shows them"]
     only_longer = all(change.startswith(DURATION_FIELDS) for change in changed)
     hint = (only_longer and _further_training_hint(current["name"], folder)) or RESTART_HINT
     problem = "already exists with different settings: " + "; ".join(changed)

@@ -48,6 +48,8 @@ class DataFile:
     """The sheet to read from a workbook."""
     note: Callable[[str], None] = lambda text: None
     """Called with a note about content that is not read."""
+    header_row: int | None = None
+    """The row or line number of a table's header. Default: found by the table's shape."""
 
     @property
     def kind(self) -> str:

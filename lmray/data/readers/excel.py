@@ -1,21 +1,30 @@
-"""Reads one sheet of an Excel workbook with openpyxl; formulas give their last saved values."""
+"""Reads one sheet of an Excel workbook with openpyxl, as it is shown; formulas give their last saved values."""
 
 from __future__ import annotations
 
+import re
 import warnings
 import zipfile
 from collections.abc import Iterator
 from contextlib import closing
-from datetime import datetime, time
+from dataclasses import dataclass, field
+from datetime import datetime
 from importlib import import_module
 from typing import Any
 
 from lmray.data.base import DataRow
 from lmray.data.limits import MAX_ROW_BYTES, MAX_UNPACKED_BYTES, LimitError
-from lmray.data.readers.csv_files import Record, convert_records
 from lmray.data.readers.data_file import DataFile
+from lmray.data.readers.number_formats import format_value
+from lmray.data.readers.tables import Record, convert_records
 from lmray.errors import DataError, LmrayError, did_you_mean
 from lmray.units import human_bytes
+
+MAX_LISTED = 10
+_LAYOUT_TAG = re.compile(rb"<(?:\w+:)?(mergeCell|(?:row|col)(?=[^>]*\shidden=.(?:1|true)))\s([^>]*)")
+_ATTRIBUTE = re.compile(r"""(\w+)=["']([^"']*)""")
+_EAST_ASIAN_DATES = frozenset((*range(27, 37), *range(50, 59)))
+"""Built-in number formats that openpyxl takes for plain numbers."""
 
 
 def read_excel(file: DataFile) -> Iterator[DataRow]:
@@ -25,7 +34,9 @@ def read_excel(file: DataFile) -> Iterator[DataRow]:
         with warnings.catch_warnings(action="ignore"):  # about unused styles and extensions
             book = import_module("openpyxl").load_workbook(file.path, read_only=True, data_only=True)
         with closing(book):
-            yield from convert_records(_read_records(_choose_sheet(book, file), file.name), file, ",")
+            sheet = _choose_sheet(book, file)
+            layout = _read_layout(sheet)
+            yield from convert_records(_read_records(sheet, layout, file), file, None, hidden=layout.hidden_columns)
     except (LmrayError, FileNotFoundError, PermissionError):
         raise
     except Exception as error:  # a corrupt file can raise anything
@@ -55,19 +66,68 @@ def _choose_sheet(book: Any, file: DataFile) -> Any:
     return sheets[first]
 
 
-def _read_records(sheet: Any, name: str) -> Iterator[Record]:
+@dataclass
+class _Layout:
+    """What a sheet's XML says beside its values. Rows count from 1, columns from 0."""
+
+    hidden_rows: set[int] = field(default_factory=set)
+    hidden_columns: set[int] = field(default_factory=set)
+    last_rows: dict[tuple[int, int], int] = field(default_factory=dict)
+    """By the row and column of the first of some merged cells, their last row."""
+
+
+def _read_layout(sheet: Any) -> _Layout:
+    """Merged cells are listed after all rows, and openpyxl reads them only if it holds the whole workbook in memory."""
+    layout, rest = _Layout(), b""
+    with sheet._get_source() as source:
+        while chunk := source.read(2**22):
+            tags, _, rest = (rest + chunk).rpartition(b">")
+            for tag, text in _LAYOUT_TAG.findall(tags):
+                attributes = dict(_ATTRIBUTE.findall(text.decode()))
+                if tag == b"mergeCell":
+                    column, row, _, last_row = import_module("openpyxl.utils").range_boundaries(attributes["ref"])
+                    layout.last_rows[row or 1, (column or 1) - 1] = last_row or 1
+                elif tag == b"col":
+                    layout.hidden_columns.update(range(int(attributes["min"]) - 1, min(int(attributes["max"]), 2**14)))
+                elif "r" in attributes:
+                    layout.hidden_rows.add(int(attributes["r"]))
+    return layout
+
+
+def _read_records(sheet: Any, layout: _Layout, file: DataFile) -> Iterator[Record]:
+    """The visible rows. Merged cells have their text in each of their rows, in their first column."""
     sheet.reset_dimensions()  # some programs write dimensions that are too small
-    width = 0
-    for number, values in enumerate(sheet.iter_rows(values_only=True), start=1):
-        cells = [_format_cell(value) for value in values]
-        if any(map(str.strip, cells)):
-            width = max(width, len(cells))
-            yield f"{name}:{number}", cells + [""] * (width - len(cells))
+    merged: dict[int, tuple[int, str, bool]] = {}  # by column: the last row, the text, and whether it is an error
+    follows_blank, has_noted = False, False
+    for number, row in enumerate(sheet.iter_rows(), start=1):
+        cells = ["" if cell.value is None else _format_cell(cell, sheet.parent.epoch) for cell in row]
+        errors = [column for column, cell in enumerate(row) if cell.data_type == "e"]
+        is_blank = not any(map(str.strip, cells))
+        merged = {column: entry for column, entry in merged.items() if entry[0] >= number}
+        for column, (_, text, is_error) in merged.items():
+            cells += [""] * (column + 1 - len(cells))
+            cells[column] = text
+            errors += [column] * is_error
+        for column in (column for column in range(len(row)) if (number, column) in layout.last_rows):
+            merged[column] = layout.last_rows[number, column], cells[column], column in errors
+        if not is_blank and number not in layout.hidden_rows:
+            yield Record(number, cells, follows_blank, errors)
+        elif not is_blank and not has_noted:
+            has_noted = True
+            file.note(f"{file.name}: hidden row {_list_numbers(layout.hidden_rows)}; unhide it, or clear the filter")
+        follows_blank = is_blank and not merged
 
 
-def _format_cell(value: Any) -> str:
-    if isinstance(value, datetime):
-        return value.date().isoformat() if value.time() == time() else value.isoformat(sep=" ")
-    if isinstance(value, float):
-        return f"{value:.15g}"  # as many digits as a spreadsheet shows
-    return "" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
+def _list_numbers(numbers: set[int]) -> str:
+    more = f" and {len(numbers) - MAX_LISTED} more" if len(numbers) > MAX_LISTED else ""
+    return ", ".join(map(str, sorted(numbers)[:MAX_LISTED])) + more
+
+
+def _format_cell(cell: Any, epoch: datetime) -> str:
+    value = cell.value
+    if isinstance(value, str) and "_x" in value:  # UTF-16 code units that XML cannot hold
+        units = import_module("openpyxl.utils.escape").unescape(value).encode("utf-16", "surrogatepass")
+        value = units.decode("utf-16", "replace").replace("\r\n", "\n")
+    elif type(value) in (int, float) and cell.style_array.numFmtId in _EAST_ASIAN_DATES:
+        value = import_module("openpyxl.utils.datetime").from_excel(value, epoch)
+    return format_value(value, cell.number_format)

@@ -28,6 +28,7 @@ from lmray.errors import DataError
 
 TABLES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet", ".arrow", ".xlsx")
 TEXTS = (".txt", ".text", ".md")
+WITH_HEADER = (".csv", ".tsv", ".xlsx", ".txt", ".text")
 SPREADSHEETS, SPREADSHEET_HINT = (".xls", ".ods", ".numbers"), "save the sheet as .xlsx or CSV UTF-8"
 ARCHIVES = (".zip", ".tar", ".tgz", ".7z", ".rar")
 SUFFIXES = (*TABLES, *TEXTS)
@@ -47,6 +48,7 @@ def read_rows(
     bad_row: Callable[[DataError], None] = raise_error,
     sheet: str | None = None,
     note: Callable[[str], None] = lambda text: None,
+    header_row: int | None = None,
 ) -> Iterator[DataRow]:
     """Yields the records of `path` with their locations: `file:line` for JSON lines, text and CSV, else `file:row`.
 
@@ -54,7 +56,8 @@ def read_rows(
     the column `text`, or several if it is longer than TEXT_CHUNK_CHARS, so that a single-file corpus can be split and
     streamed. Raises DataError; errors of single rows go to `bad_row`.
     """
-    file = DataFile(path, display_name or str(path), encoding, (*KNOWN_COLUMNS, *columns), bad_row, sheet, note)
+    columns = (*KNOWN_COLUMNS, *columns)
+    file = DataFile(path, display_name or str(path), encoding, columns, bad_row, sheet, note, header_row)
     return parse_pieces(read_pieces(file), bad_row)
 
 
@@ -62,6 +65,9 @@ def read_pieces(file: DataFile) -> Iterator[DataRow | RowBlock]:
     """Like `read_rows`, but JSON lines, Parquet and Arrow stay unparsed."""
     if file.sheet is not None and file.kind != ".xlsx":
         raise DataError(file.name, f"has no sheet `{file.sheet}`: it is not an .xlsx file", hint="remove `sheet`")
+    if file.header_row is not None and file.kind not in WITH_HEADER:
+        allowed = " ".join(WITH_HEADER)
+        raise DataError(file.name, "has no header row", allowed=allowed, hint="remove `header_row`")
     read = _READERS.get(file.kind)
     if read is None:
         hint = SPREADSHEET_HINT if file.kind in SPREADSHEETS else "extract it" if file.kind in ARCHIVES else None
@@ -101,6 +107,8 @@ def _read_text(file: DataFile) -> Iterator[DataRow]:
 
 def _try_read_table(file: DataFile) -> Iterator[DataRow] | None:
     """The rows of a JSON or CSV file that has a text suffix; None for actual text."""
+    if file.header_row is not None:
+        return read_csv(file)
     first = next(iter(file.read_first_lines()), b"")
     if first.startswith(b"{"):
         with suppress(ValueError, RecursionError):

@@ -63,13 +63,14 @@ def open_source(
     bad_row: Callable[[DataError], None] = raise_error,
     sheet: str | None = None,
     split: Split | None = None,
+    header_row: int | None = None,
 ) -> OpenedSource:
     """Opens `source` with the job's `mapping`. `split` selects files in a folder that has several splits; the other
     options are those of `read_rows`. Raises DataError if nothing is found."""
     if is_entry(source):
         entry = read_entry(source, mapping)
         options = {"encoding": encoding, "columns": _list_columns(entry.mapping, entry.definition), "bad_row": bad_row}
-        inner = open_source(entry.source, None, **options, sheet=sheet, split=split)
+        inner = open_source(entry.source, None, **options, sheet=sheet, split=split, header_row=header_row)
         inputs = (*inner.inputs, entry.definition, dump(entry.mapping))
         rows = map(entry.adapt, inner.rows)
         return OpenedSource(rows, entry.mapping, inputs, inner.notes, inner.commit, entry.folder)
@@ -94,7 +95,7 @@ def open_source(
     inputs = tuple((urls.get(path) or str(path), _hash_file(path, urls.get(path))) for path in input_files)
 
     columns = (*columns, *_list_columns(mapping))
-    options = {"encoding": encoding, "bad_row": bad_row, "sheet": sheet, "note": notes.append}
+    options = {"encoding": encoding, "bad_row": bad_row, "sheet": sheet, "header_row": header_row, "note": notes.append}
 
     def read(path: Path) -> Iterator[DataRow]:
         assert path in input_files, f"the mapping's input files omit {path}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
-from datetime import datetime
+from datetime import date
 
 import datasets
 import openpyxl
@@ -146,7 +146,7 @@ def test_a_workbook_is_read_by_sheet(tmp_path):
         ["Our FAQ"],
         [],
         ["prompt", "completion"],
-        ["When?", datetime(2026, 3, 1)],
+        ["When?", date(2026, 3, 1)],
         ["Sum?", 0.1 + 0.2],
         ["Gym?"],
     ):

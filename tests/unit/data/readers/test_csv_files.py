@@ -58,10 +58,10 @@ def test_line_numbers_are_correct_below_a_title(tmp_path):
     assert [row.where.rpartition(":")[2] for row in read_rows(tmp_path / "x.csv")] == ["4", "7"]
 
 
-def test_header_is_found_by_the_jobs_columns(tmp_path):
+def test_header_is_found_with_and_without_the_jobs_columns(tmp_path):
     content = b"Our FAQ,\nFrage,Antwort\na,b\n"
     assert read(tmp_path / "x.csv", content, columns=("Frage",)) == [{"Frage": "a", "Antwort": "b"}]
-    assert read(tmp_path / "x.csv", content) == [{"Our FAQ": "Frage", "": "Antwort"}, {"Our FAQ": "a", "": "b"}]
+    assert read(tmp_path / "x.csv", content) == [{"Frage": "a", "Antwort": "b"}]
 
 
 def test_unnamed_columns_may_be_empty_or_hold_notes(tmp_path):

@@ -1,0 +1,177 @@
+"""Turns the records of a CSV file or a sheet into rows: finds the header, and names each cell's column."""
+
+from __future__ import annotations
+
+import json
+import re
+from ast import literal_eval
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import chain, dropwhile, islice
+from string import ascii_uppercase
+
+from lmray.data.base import DataRow
+from lmray.data.readers.data_file import DataFile
+from lmray.data.unused_columns import LIKELY_INPUT
+from lmray.errors import DataError
+
+MAX_HEADER_SEARCH = 20
+"""Maximum number of records searched for the header."""
+SEPARATOR_LINE = "sep="
+"""Excel's delimiter declaration, on a line above the header."""
+_NUMBER = re.compile(r"[^\w]*\d[\d\W]*")
+"""Also a date or an amount."""
+
+
+@dataclass(frozen=True)
+class Record:
+    """A line of a table that is not blank."""
+
+    number: int
+    cells: list[str]
+    follows_blank: bool = False
+    errors: Sequence[int] = ()
+    """The columns that hold a spreadsheet's error value."""
+
+    @property
+    def filled(self) -> list[str]:
+        return [text for cell in self.cells if (text := cell.strip())]
+
+
+def convert_records(
+    records: Iterator[Record], file: DataFile, delimiter: str | None, *, hidden: Collection[int] = ()
+) -> Iterator[DataRow]:
+    """The rows below the header. `delimiter` is None for a sheet, whose rows may have any length. Of the `hidden`
+    columns, only those in `file.columns` are read. An error value makes a bad row, unless no mapping reads it."""
+    header, records = _split_header(records, file)
+    if header is None:
+        return
+    names = _read_column_names(header, file)
+    omitted = {column for column in hidden if not file.count_known(names[column : column + 1])}
+    if shown := [f"`{names[column]}`" for column in sorted(omitted) if any(names[column : column + 1])]:
+        file.note(f"{file.name}: hidden column {', '.join(shown)}; unhide it, or name it in `mapping`")
+    used = ["" if column in omitted else name for column, name in enumerate(names)]
+    read = {name.casefold() for name in (*file.columns, *LIKELY_INPUT)} if file.count_known(names) else None
+    for record in _convert_literals(records):
+        where = f"{file.name}:{record.number}"
+        try:
+            if delimiter is not None:
+                _check_length(names, record.cells, where, delimiter)
+            for column in record.errors:
+                name = _get_name(names, column)
+                if column not in omitted and (read is None or name.casefold() in read):
+                    found = f"column `{name}` holds the error value {record.cells[column]}"
+                    raise DataError(where, found, hint="correct the cell's formula")
+        except DataError as error:
+            file.bad_row(error)
+        else:
+            cells = ["" if column in omitted else cell for column, cell in enumerate(record.cells)]
+            yield DataRow(where, _zip_cells(used, cells))
+
+
+def _split_header(records: Iterator[Record], file: DataFile) -> tuple[Record | None, Iterator[Record]]:
+    """The header and the records below it."""
+    if (number := file.header_row) is not None:
+        records = dropwhile(lambda record: record.number < number, records)
+        if (header := next(records, None)) is None or header.number != number:
+            hint = f"the next row with text: `header_row: {header.number}`" if header else "remove `header_row`"
+            raise DataError(f"{file.name}:{number}", "is `header_row`, but is empty", hint=hint)
+        return header, records
+    if (first := next(records, None)) is None or file.count_known(first.cells):
+        return first, records
+    head = [first, *islice(records, 2 * MAX_HEADER_SEARCH)]
+    index = find_header(head, file)
+    if index and not head[index - 1].cells[0].lower().startswith(SEPARATOR_LINE):
+        found = f"row {head[index].number} is the header, and the rows above it are not read"
+        file.note(f"{file.name}: {found}; choose another with `header_row: NUMBER`")
+    return head[index], chain(head[index + 1 :], records)
+
+
+def find_header(records: Sequence[Record], file: DataFile) -> int:
+    """The index of the header among the first `records`: the first with a known column below shorter ones, else the
+    last that has only titles and notes above it. In doubt, the first."""
+    candidates = range(min(len(records), MAX_HEADER_SEARCH))
+    for index in candidates:
+        if file.count_known(records[index].cells):
+            width, is_set_apart = len(records[index].filled), records[index].follows_blank
+            if all(len(above.filled) < width + (is_set_apart and width == 1) for above in records[:index]):
+                return index
+    return next((index for index in reversed(candidates) if _is_header(records, index)), 0)
+
+
+def _is_header(records: Sequence[Record], index: int) -> bool:
+    header, below = records[index], records[index + 1 :]
+    is_table = header.follows_blank or 2 * sum(len(record.filled) > 1 for record in below) > len(below)
+    if not (below and is_table) or _NUMBER.fullmatch(header.filled[0]):
+        return False
+    gaps = [record.follows_blank for record in records[: index + 1]]
+    return all(_is_note(records[above], header, is_set_apart=any(gaps[above + 1 :])) for above in range(index))
+
+
+def _is_note(record: Record, header: Record, *, is_set_apart: bool) -> bool:
+    """Whether `record` is a title, a note or a row of group names, if `header` is below it."""
+    texts, width = record.filled, len(header.filled)
+    is_labeled = len(texts) == 2 and not texts[1].endswith(":")
+    is_labeled = is_labeled and (texts[0].endswith(":") or _NUMBER.fullmatch(texts[1]) is not None)
+    if len(texts) >= width:
+        is_sentence = len(record.cells) > len(header.cells) and all(cell.startswith(" ") for cell in record.cells[1:])
+        return is_set_apart and (is_labeled or is_sentence)
+    is_merged = any(cell and cell == name for cell, name in zip(record.cells, header.cells, strict=False))
+    return is_set_apart or is_labeled or is_merged or len(texts) == 1 or 2 * len(texts) < width
+
+
+def _convert_literals(records: Iterator[Record]) -> Iterator[Record]:
+    """Converts Python literals like `[{'role': 'user', ...}]`, which pandas writes, to JSON."""
+    first = next(records, None)
+    if first is None:
+        return
+    literal_columns = [column for column, cell in enumerate(first.cells) if cell.startswith("[{'")]
+    for record in chain([first], records):
+        for column in literal_columns:
+            if column < len(record.cells):
+                record.cells[column] = _literal_to_json(record.cells[column])
+        yield record
+
+
+def _literal_to_json(cell: str) -> str:
+    """`cell` as JSON, or unchanged if it is not a Python literal."""
+    try:
+        return json.dumps(literal_eval(cell.replace("}\n {", "}, {")), ensure_ascii=False)  # numpy writes no commas
+    except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
+        return cell
+
+
+def _read_column_names(header: Record, file: DataFile) -> list[str]:
+    names = [name if name in file.columns else name.strip() for name in header.cells]
+    if duplicates := sorted({name for name in names if name and names.count(name) > 1}):
+        hint = "rename one; if the header is another row, name it with `header_row: NUMBER`"
+        raise DataError(
+            f"{file.name}:{header.number}", f"the header names a column twice: {', '.join(duplicates)}", hint=hint
+        )
+    return names
+
+
+def _check_length(names: list[str], cells: list[str], where: str, delimiter: str) -> None:
+    """Trailing unnamed columns may be missing."""
+    if len(cells) != len(names) and (any(cells[len(names) :]) or any(names[len(cells) :])):
+        sign = {",": "comma", ";": "semicolon", "\t": "tab"}.get(delimiter, delimiter)
+        too_long_hint = f"quote cells that contain a {sign}; if the header is another row, set `header_row: NUMBER`"
+        hint = too_long_hint if len(cells) > len(names) else "check for a missing quote"
+        raise DataError(where, f"has {len(cells)} fields, the header {len(names)}: {', '.join(names)}", hint=hint)
+
+
+def _zip_cells(names: list[str], cells: list[str]) -> dict[str, str]:
+    """A column without a name is there only where it has text."""
+    if len(names) == len(cells) and all(names):
+        return dict(zip(names, cells, strict=True))
+    row = dict.fromkeys(filter(None, names), "")
+    return row | {_get_name(names, column): cell for column, cell in enumerate(cells) if cell}
+
+
+def _get_name(names: list[str], column: int) -> str:
+    return names[column] if column < len(names) and names[column] else f"unnamed {to_letters(column)}"
+
+
+def to_letters(column: int) -> str:
+    """A spreadsheet's name of the column with this index: A, ..., Z, AA, ..."""
+    return (to_letters(column // 26 - 1) if column >= 26 else "") + ascii_uppercase[column % 26]
