@@ -14,6 +14,7 @@ from lmray.storage.store import Store
 API_HINTS = {
     SKIP_OPTION: '`"lmray": {"bad_rows": "skip"}`',
     "`sheet: NAME`": '`"lmray": {"sheet": "NAME"}`',
+    "`header_row: NUMBER`": '`"lmray": {"header_row": NUMBER}`',
     "`method: dpo`": '`"method": {"type": "dpo"}`',
     "`method: sft`": '`"method": {"type": "supervised"}`',
 }

@@ -2,30 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from itertools import islice
 from typing import Any
 
 from lmray.config import dump
 from lmray.data.base import ChatMapping, DataRow, Mapping
-from lmray.data.detect import HEAD_ROWS, find_format
-from lmray.data.guess import COMPLETION_WORDS, guess_mapping
+from lmray.data.detect import find_format
+from lmray.data.guess import COMPLETION_WORDS, check_not_batch_file, describe_columns, guess_mapping, read_head
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.messages import Messages
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.text import Text
-from lmray.data.readers.sources import open_source
+from lmray.data.spec import READER_FIELDS
 from lmray.errors import DataError
 from lmray.serve.fine_tuning.request import DataColumns, FineTuningRequest
 
+COLUMNS_HINT = 'name them: `"lmray": {"columns": {"prompt": "COLUMN", "completion": "COLUMN"}}`'
 
-def make_source(location: str, request: FineTuningRequest) -> dict[str, Any]:
-    """An entry of `data.train`, whose rows may embed images but not name files. Raises DataError."""
-    options, columns = request.lmray, request.lmray.columns or DataColumns()
-    reading: dict[str, Any] = {"encoding": options.encoding, "sheet": options.sheet}
-    mapping = _map_columns(columns) or _guess(location, reading, has_completions=request.method.type != "reinforcement")
+
+def make_source(
+    location: str, request: FineTuningRequest, warn: Callable[[str], None] = lambda text: None
+) -> dict[str, Any]:
+    """An entry of `data.train`, whose rows may embed images but not name files. `warn` is told of guessed columns.
+    Raises DataError."""
+    columns, reading = request.lmray.columns or DataColumns(), request.lmray.model_dump(include=READER_FIELDS)
+    if (mapping := _map_columns(columns)) is None:
+        head = read_head(location, **reading)[1]
+        mapping = _guess(head, warn, has_completions=request.method.type != "reinforcement")
     if isinstance(mapping, ChatMapping):  # by default, whether a cell counts as an image depends on which files exist
         mapping = mapping.model_copy(update={"image": columns.image or False})
     return {"source": location, "mapping": dump(mapping), **reading, "image_files": False}
@@ -43,22 +48,19 @@ def _map_columns(columns: DataColumns) -> Mapping | None:
     return Columns(prompt=prompt, completion=completion, system=system) if columns.prompt else None
 
 
-def _guess(location: str, reading: dict[str, Any], *, has_completions: bool) -> Mapping:
-    """The detected format, else the likeliest columns, as `lmray new train` reads a file. Skips unreadable rows, which
-    the check lists."""
-    errors: list[DataError] = []
-    head = list(islice(open_source(location, None, **reading, bad_row=errors.append).rows, HEAD_ROWS))
-    if not head:
-        raise errors[0] if errors else DataError(location, "has no rows")
+def _guess(head: Sequence[DataRow], warn: Callable[[str], None], *, has_completions: bool) -> Mapping:
+    """The detected format, else the likeliest columns, as `lmray new train` reads a file."""
+    check_not_batch_file(head[0])
     guessed = guess_mapping(head)
     with suppress(DataError):
         detected = find_format(head, require_completion=has_completions).mapping
         if not isinstance(detected, Text) or (has_completions and not _has_named_completion(guessed)):
             return detected
     if isinstance(guessed, Text) and not has_completions:
-        return Columns(prompt=guessed.column)
+        guessed = Columns(prompt=guessed.column)
     if guessed is None:
         raise _make_columns_error(head)
+    warn(f"the format is a guess, {describe_columns(guessed, head[0])}; if it is wrong, {COLUMNS_HINT}")
     return guessed
 
 
@@ -70,6 +72,5 @@ def _has_named_completion(mapping: Mapping | None) -> bool:
 
 
 def _make_columns_error(head: Sequence[DataRow]) -> DataError:
-    hint = 'name them: `"lmray": {"columns": {"prompt": "COLUMN", "completion": "COLUMN"}}`'
     found = f"no text to train on in the columns {', '.join(head[0].value) or 'none'}"
-    return DataError(head[0].where, found, allowed="`messages`, or a prompt and a completion", hint=hint)
+    return DataError(head[0].where, found, allowed="`messages`, or a prompt and a completion", hint=COLUMNS_HINT)

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import AfterValidator, Field, model_validator
 
 from lmray.config.search import Seed
-from lmray.data.spec import Encoding
+from lmray.data.spec import Encoding, RowNumber
 from lmray.job.fine_tuning import MethodType
 from lmray.rewards._grader import check_reads_sample, check_template
 from lmray.serve.protocol.failures import RequestError
@@ -127,6 +127,7 @@ class DataOptions(RequestSection):
     columns: DataColumns | None = None
     """Default: detected, else guessed from their names."""
     sheet: Column = None
+    header_row: RowNumber | None = None
     encoding: Annotated[Encoding, Field(pattern=r"^[A-Za-z0-9_-]{1,32}$")] | None = None
     bad_rows: Literal["error", "skip"] | None = None
 

@@ -1,4 +1,4 @@
-"""Prints a file's columns, first rows and likely column roles as JSON. Reads `[PATH, NAME, SHEET]` from stdin.
+"""Prints a file's columns, first rows and likely column roles as JSON. Reads `[PATH, NAME, OPTIONS]` from stdin.
 
 Runs in a child process of the gateway, because an uploaded file may take any amount of time and memory to parse.
 """
@@ -18,7 +18,7 @@ from typing import Any
 
 from lmray.data.base import DataRow, Mapping
 from lmray.data.detect import HEAD_ROWS, find_format
-from lmray.data.guess import guess_mapping
+from lmray.data.guess import check_not_batch_file, guess_mapping
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.text import Text
@@ -30,19 +30,23 @@ MAX_COUNTED_ROWS = 20_000
 MAX_MEMORY_BYTES = 4 * 2**30
 
 
-def preview_file(path: Path, name: str, sheet: str | None = None) -> dict[str, Any]:
+def preview_file(path: Path, name: str, sheet: str | None = None, **options: Any) -> dict[str, Any]:
     """`columns`, `rows` of text, `num_rows` (a lower bound unless `is_counted`), `sheets`, the detected `format`, and
-    the `guess` of each role's column; or `error` and `sheets`. `name` stands for the file in messages."""
+    the `guess` of each role's column, and `notes` on what is not read; or `error` and `sheets`. `name` stands for the
+    file in messages; `options` are `encoding` and `header_row`."""
     errors: list[DataError] = []
     sheets: list[str] = []
+    notes: list[str] = []
+    options |= {"sheet": sheet, "note": notes.append, "bad_row": lambda error: None if errors else errors.append(error)}
     try:
-        rows = read_rows(path, name, sheet=sheet, bad_row=lambda error: None if errors else errors.append(error))
+        rows = read_rows(path, name, **options)
         head = list(islice(rows, HEAD_ROWS))
         sheets = _list_sheets(path)  # after the reader has checked the workbook's size
         num_rows = len(head) + sum(1 for _ in islice(rows, MAX_COUNTED_ROWS + 1 - len(head)))
         if not head:
             hint = "it needs a row of column names, and below it one example in each row"
             raise errors[0] if errors else DataError(name, "has no rows", hint=hint)
+        check_not_batch_file(head[0])
     except DataError as error:
         return {"error": str(error), "sheets": sheets}
     columns = list(dict.fromkeys(column for row in head for column in row.value))
@@ -57,6 +61,7 @@ def preview_file(path: Path, name: str, sheet: str | None = None) -> dict[str, A
         "sheets": sheets,
         "format": detected and detected.name,
         "guess": guess,
+        "notes": [note.removeprefix(f"{name}: ").rpartition("; ")[0] for note in notes],
     }
 
 
@@ -96,11 +101,11 @@ def _format_cell(value: Any) -> str:
 
 
 def main() -> None:
-    path, name, sheet = json.load(sys.stdin)
+    path, name, options = json.load(sys.stdin)
     _, hard = resource.getrlimit(resource.RLIMIT_DATA)
     if hard == resource.RLIM_INFINITY or hard > MAX_MEMORY_BYTES:
         resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, hard))
-    print(json.dumps(preview_file(Path(path), name, sheet)))
+    print(json.dumps(preview_file(Path(path), name, **options)))
 
 
 if __name__ == "__main__":

@@ -14,16 +14,19 @@ from pathlib import Path, PurePath
 from typing import Any
 
 from fastapi import Request
+from pydantic import ValidationError
 
 from lmray.config import dump, is_name
 from lmray.config.endpoint import HttpLimits
 from lmray.config.tree import to_yaml_names
 from lmray.config.writer import to_inline_yaml
+from lmray.data.spec import READER_FIELDS
 from lmray.job import ModelSpec
 from lmray.metrics.page import render_heading
 from lmray.serve.fine_tuning.jobs import FineTuningJobs
 from lmray.serve.fine_tuning.plan import FineTuningPlan
 from lmray.serve.fine_tuning.record import Validation
+from lmray.serve.fine_tuning.request import DataOptions
 from lmray.serve.http.audit import get_actor
 from lmray.serve.http.body import parse_body, read_body
 from lmray.serve.http.console.store_routes import read_report
@@ -37,7 +40,6 @@ PREVIEW_PROGRAM = "lmray.serve.http.console.preview"
 PREVIEW_TIMEOUT_S = 60.0
 MAX_PREVIEWS = 2
 """Child processes that read files at the same time."""
-MAX_SHEET_CHARS = 256
 MAX_INLINE_CHARS = 90
 _SHOWN_ELSEWHERE = re.compile(r"bad rows skipped: |\d+ rows have an empty completion|unused: ")
 """Warnings that the summary has as `bad_rows` and `unused_columns`."""
@@ -66,12 +68,10 @@ class TeamRoutes:
     async def preview_file(self, http: Request, id: str) -> dict[str, Any]:
         team, _ = self._teams.authorize(http)
         file = await self._teams.call(self._teams.files.get, team, id)
-        sheet = http.query_params.get("sheet")
-        if sheet is not None and len(sheet) > MAX_SHEET_CHARS:
-            raise RequestError("sheet", f"has {len(sheet)} characters", allowed=f"up to {MAX_SHEET_CHARS}")
+        options = _parse_reader_options(http.query_params)
         path = await self._teams.call(self._teams.files.localize, file)
         async with self._previews:
-            return await asyncio.to_thread(_preview_in_child, path, file.filename, sheet)
+            return await asyncio.to_thread(_preview_in_child, path, file.filename, options)
 
     async def run_preflight(self, http: Request) -> dict[str, Any]:
         """Checks the body of a request to create a job. A client that leaves ends the check."""
@@ -141,15 +141,26 @@ class TeamRoutes:
         return model
 
 
-def _preview_in_child(path: Path, name: str, sheet: str | None) -> dict[str, Any]:
+def _parse_reader_options(query: Mapping[str, str]) -> dict[str, Any]:
+    try:
+        options = DataOptions.model_validate(
+            {name: query[name] for name in READER_FIELDS if name in query}, strict=False
+        )
+    except ValidationError as error:
+        problem = error.errors()[0]
+        raise RequestError(str(problem["loc"][0]), problem["msg"].removeprefix("Value error, ")) from None
+    return options.model_dump(include=READER_FIELDS)
+
+
+def _preview_in_child(path: Path, name: str, options: Mapping[str, Any]) -> dict[str, Any]:
     """The result of `lmray.serve.http.console.preview`, or an `error` if it exceeds its time or its memory."""
-    arguments = json.dumps([str(path), name, sheet]).encode()
+    arguments = json.dumps([str(path), name, options]).encode()
     # A thread pool for every core would count toward the child's memory limit.
     variables = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "OMP_NUM_THREADS": "1"}
-    options: dict[str, Any] = {"env": variables, "capture_output": True}
+    settings: dict[str, Any] = {"env": variables, "capture_output": True}
     try:
         command = [sys.executable, "-m", PREVIEW_PROGRAM]
-        child = subprocess.run(command, input=arguments, timeout=PREVIEW_TIMEOUT_S, check=False, **options)
+        child = subprocess.run(command, input=arguments, timeout=PREVIEW_TIMEOUT_S, check=False, **settings)
         return json.loads(child.stdout)
     except subprocess.TimeoutExpired:
         problem = f"its first rows were not read within {PREVIEW_TIMEOUT_S:g} s"

@@ -11,6 +11,13 @@ const ROLES = {
   context: ["Extra input", "Optional. Follows the input."],
   system: ["System prompt", "Optional. Precedes the input."],
 };
+const ENCODINGS = [
+  ["", "UTF-8"], ["cp1252", "Western European (cp1252)"], ["cp1250", "Central European (cp1250)"],
+  ["cp1251", "Cyrillic (cp1251)"], ["cp1253", "Greek (cp1253)"], ["cp1254", "Turkish (cp1254)"],
+  ["cp1255", "Hebrew (cp1255)"], ["cp1256", "Arabic (cp1256)"], ["cp874", "Thai (cp874)"],
+  ["gb18030", "Simplified Chinese (gb18030)"], ["big5", "Traditional Chinese (big5)"], ["cp932", "Japanese (cp932)"],
+  ["cp949", "Korean (cp949)"], ["mac_roman", "Western European on a Mac (mac_roman)"],
+];
 const METHODS = [["dpo", "Chosen and rejected answers (DPO)"], ["supervised", "Chosen answers only"]];
 
 function findProblem(columns) {
@@ -29,7 +36,7 @@ function rowsTable(preview, columns) {
   return table(head, preview.rows.map((row) => row.map(cell)), "table.rows");
 }
 
-function columnsForm(file, preview, sheetField) {
+function columnsForm(file, preview, fields) {
   const draft = loadDraft(file.id), rows = h("div"), errors = h("div");
   const isFixed = preview.format !== null && !preview.guess.prompt;  // conversations or pairs
   const columns = { ...(draft.columns ?? preview.guess) };
@@ -60,28 +67,47 @@ function columnsForm(file, preview, sheetField) {
   return h("form.stack", { onsubmit },
     h("section.card.stack",
       isFixed && h("p", "The format ", h("strong", preview.format), " was recognized: there are no columns to choose."),
-      h("div.fields", sheetField, !isFixed && Object.entries(ROLES).map(roleField),
-        preview.format === "preference" && field("Learn from", methods)),
+      h("div.fields", !isFixed && Object.entries(ROLES).map(roleField),
+        preview.format === "preference" && field("Learn from", methods), fields),
+      preview.notes.length > 0 && h("div.notice.warn", h("strong", "Not everything in the file is read"),
+        h("ul", preview.notes.map((note) => h("li.text", { dir: "auto" }, note)))),
       errors,
       h("div.actions", h("button.primary", "Confirm the columns"))),
     h("h2", preview.rows.length < preview.num_rows ? `The first ${preview.rows.length} of ${total}` : `All ${total}`),
     fill(rows, rowsTable(preview, columns)));
 }
 
+/** The choices of how the file is read. `change` is called with those that changed; undefined is automatic. */
+function readerFields(file, preview, reading, change) {
+  const choose = (name) => ({ onchange: ({ target }) => change({ [name]: target.value || undefined }) });
+  const sheets = select(preview.sheets.map((name) => [name, name]), reading.sheet ?? preview.sheets[0], {
+    onchange: ({ target }) => change({ sheet: target.value, header_row: undefined }),
+  });
+  const headerRow = h("input", {
+    type: "number", min: 1, step: 1, placeholder: "Automatic", value: reading.header_row,
+    onchange: ({ target }) => target.reportValidity() && change({ header_row: target.valueAsNumber || undefined }),
+  });
+  return [
+    preview.sheets.length > 1 && field("Sheet", sheets, "Only this one is read."),
+    /\.(xlsx|[ct]sv)$/i.test(file.filename) && field("Header row", headerRow, "The row with the column names."),
+    Boolean(reading.encoding || preview.error?.includes("is not UTF-8"))
+      && field("Encoding", select(ENCODINGS, reading.encoding ?? "", choose("encoding")), "The one that reads right."),
+  ];
+}
+
 export async function columnsView({ path: [id], signal }) {
   const file = await getFile(id, signal), body = h("div.stack");
   async function show() {
-    const { sheet } = loadDraft(id), query = sheet ? `?${new URLSearchParams({ sheet })}` : "";
+    const { reading = {} } = loadDraft(id);
+    const query = new URLSearchParams(Object.entries(reading).filter(([, value]) => value !== undefined));
+    const change = (changes) => { updateDraft(id, { reading: { ...reading, ...changes }, columns: null }); show(); };
     fill(body, waiting("Reading the file…"));
     try {
-      const preview = await get(`api/files/${file.id}/preview${query}`, signal);
-      const onchange = ({ target }) => { updateDraft(id, { sheet: target.value, columns: null }); show(); };
-      const sheets = select(preview.sheets.map((name) => [name, name]), sheet ?? preview.sheets[0], { onchange });
-      const sheetField = preview.sheets.length > 1 && field("Sheet", sheets, "Only this one is read.");
-      const back = h("a", { href: "#/new" }, "Add another file");
+      const preview = await get(`api/files/${file.id}/preview?${query}`, signal);
+      const fields = readerFields(file, preview, reading, change), back = h("a", { href: "#/new" }, "Add another file");
       fill(body, preview.error
-        ? [h("div.actions", sheetField), failure("This file cannot be read", preview.error), back]
-        : columnsForm(file, preview, sheetField));
+        ? [h("div.fields", fields), failure("This file cannot be read", preview.error), back]
+        : columnsForm(file, preview, fields));
     } catch (error) {
       fill(body, failure("The file could not be read", error.message, show));
     }

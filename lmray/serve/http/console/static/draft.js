@@ -12,7 +12,7 @@ export function steps(current, file) {
     : h("li", { "aria-current": index === current && "step" }, label)));
 }
 
-/** `{sheet, columns, method, base, name, epochs}`, each missing until it is chosen. */
+/** `{reading, columns, method, base, name, epochs}`, each missing until it is chosen. */
 export function loadDraft(file) {
   return load(`draft.${file}`) ?? {};
 }
@@ -35,12 +35,12 @@ export function getFile(id, signal) {
 }
 
 /** The body that creates the job, and that the preflight checks. */
-export function toRequest(file, { sheet, columns, method = "supervised", base, name, epochs }) {
+export function toRequest(file, { reading, columns, method = "supervised", base, name, epochs }) {
   return {
     model: base,
     training_file: file,
     suffix: name,
     method: { type: method, [method]: { hyperparameters: { n_epochs: epochs || "auto" } } },
-    lmray: { columns: columns ?? undefined, sheet, bad_rows: "skip" },
+    lmray: { columns: columns ?? undefined, ...reading, bad_rows: "skip" },
   };
 }

@@ -213,6 +213,24 @@ def test_from_an_excel_file_to_a_promoted_model_and_its_answer(browser, tiny_mod
             check_view(page, section.lower().replace(" ", "-"))
 
 
+def test_the_encoding_and_the_header_row_can_be_picked(browser, tiny_model, tmp_path):  # noqa: F811
+    check_in_this_process(app := build_console_app(tiny_model, tmp_path / "store", InlineQueue()))
+    rows = "".join(f"Wo ist die Fußmatte {number}?;Rückgabe {number % 2}\r\n" for number in range(12))
+    content = f"Hilfe;\r\nKunde;Intern\r\nFrage;Antwort\r\n{rows}".encode("cp1252")
+    with serving(app, "/team-a") as url, visiting(browser, f"{url}/console", **LAPTOP) as page:
+        page.locator("input[type=file]").set_input_files({"name": "faq.csv", "mimeType": "text/csv", "buffer": content})
+        see(page, "is not UTF-8")
+        check_view(page, "encoding")
+        page.get_by_label("Encoding").select_option("cp1252")
+        see(page, "row 2 is the header")
+        check_view(page, "header-row")
+        page.get_by_label("Header row").fill("3")
+        page.keyboard.press("Tab")
+        expect(page.get_by_label("Answer")).to_have_value("Antwort")
+        press(page, "button", "Confirm the columns")
+        expect(page.locator("pre mark").last).to_contain_text("Rückgabe")
+
+
 def sign_in(page, key: str) -> None:
     expect(page.get_by_label("API key")).to_be_focused()
     page.keyboard.type(key)

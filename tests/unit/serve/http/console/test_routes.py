@@ -121,6 +121,8 @@ def test_preview_reads_the_uploaded_file(keyed):
     address = f"{API}/files/{keyed.file}/preview"
     assert keyed.ann.get(address).json()["guess"] == {"prompt": "Ticket", "completion": "Team"}
     assert keyed.ann.get(address, params={"sheet": "x" * 300}).json()["error"]["param"] == "sheet"
+    assert keyed.ann.get(address, params={"encoding": "zip"}).json()["error"]["param"] == "encoding"
+    assert keyed.ann.get(address, params={"header_row": "3"}).json()["columns"] == ["2", "Parcel 2 is late", "shipping"]
 
 
 def test_findings_account_for_every_row_and_mark_the_answer(keyed):
