@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +16,11 @@ from lmray.artifacts.artifact import KINDS, Artifacts
 from lmray.config import Document, decode, dump, set_value
 from lmray.config.plugins import allow_plugins
 from lmray.config.reader import parse_value
-from lmray.errors import ArtifactError, ConfigError
+from lmray.data.guess import describe_columns, read_head
+from lmray.data.spec import DataSource
+from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import EvaluateJob
+from lmray.logs import get_logger
 from lmray.models.chat import ChatSettings
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.models.rope import RopeScaling
@@ -24,6 +29,7 @@ from lmray.storage.store import open_store
 
 BASE = "base"
 """The target name of the base model."""
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -39,7 +45,8 @@ class EvaluateCommand:
     model: str | None = None
     """Default: the base model of the first artifact or adapter; or a full model itself, unless `base` is a target."""
     mapping: str | None = None
-    """A mapping's name, or columns: `prompt=question,completion=answer`."""
+    """A mapping's name, or columns: `prompt=question,completion=answer`. Default: that of an artifact's training data
+    if it fits, else detected."""
     split: float | None = None
     """Held-out fraction. Default: evaluate on all data."""
     by: str | None = None
@@ -63,8 +70,10 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
     targets = [target.removeprefix(ARTIFACT_PREFIX) for target in args.targets]
     labels = _make_labels(targets)
     model = {"source": args.model} if args.model else _infer_base_model(targets)
-    mapping = {"mapping": _parse_mapping(args.mapping)} if args.mapping else {}
-    sources = [{"source": source, **mapping} for source in args.data]
+    if args.mapping:
+        sources = [{"source": source, "mapping": _parse_mapping(args.mapping)} for source in args.data]
+    else:
+        sources = [_read_as_trained(source, targets) for source in args.data]
     held_out: dict[str, Any] = {"split": args.split, "by": args.by} if args.split is not None else {"sources": sources}
     held_out |= {"by_prompt": True} if args.by_prompt else {}
     limits = {"max_examples": args.max_examples, "max_new_tokens": args.max_new_tokens}
@@ -86,6 +95,34 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
     if args.gpus is None and job.engine is not None and job.engine.spans_gpus:
         return job.changed({"resources.gpus_per_worker": torch.cuda.device_count()})
     return job
+
+
+def _read_as_trained(source: str, targets: Sequence[str]) -> dict[str, Any]:
+    """`source`, with the first mapping of a target's training data that reads its first rows."""
+    for target in (target for target in targets if target != BASE):
+        for fields in _list_mappings(target):
+            with suppress(ConfigError, DataError):  # a plug-in's, or one of other columns
+                mapping = decode(DataSource, Document(target, {"source": source, "mapping": fields})).mapping
+                opened, head = read_head(source, split="validation")
+                if mapping and not opened.mapping and not mapping.to_example(head[0]).is_preference:
+                    logger.info(
+                        f"{source}: read like the training data of {target}, {describe_columns(mapping, head[0])}"
+                    )
+                    return {"source": source, "mapping": fields}
+    return {"source": source}
+
+
+def _list_mappings(target: str) -> list[Any]:
+    """The mappings of the data that `target` was trained on; for a merged or exported model, those of its parents."""
+    folder = Path(target).expanduser()
+    if _is_adapter(folder) or _is_model(folder):
+        path = folder.resolve().with_name("result.json")
+        result = read_json(path, hint="add `--mapping`") if folder.name in KINDS and path.is_file() else {}
+        return result.get("details", {}).get("origin", {}).get("mappings", [])
+    with suppress(ArtifactError):  # a parent may have been removed
+        artifact = Artifacts(open_store()).find(target)
+        return artifact.origin.get("mappings") or [*chain.from_iterable(map(_list_mappings, artifact.parents))]
+    return []
 
 
 def _make_labels(targets: Sequence[str]) -> list[str]:

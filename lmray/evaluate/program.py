@@ -87,7 +87,7 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     base, examples = find_job_model(job, adapters), DatasetSplits((), (), ())
     if job.data:
         examples = read_examples(job.data, takes_images=has_image_processor(base.folder))
-        _warn_of_unused_images(examples, base)
+        _warn_of_unread(job, examples, base)
     base = apply_plain_template(base, examples, trust_remote_code=job.model.trust_remote_code)
     models = {target.label: _resolve_model(job, target, base) for target in job.targets}
     packs = True
@@ -174,10 +174,22 @@ def _resolve_engine(job: EvaluateJob) -> EngineConfig:
     return engine if engine.draft is None else engine.with_draft(find_model(engine.draft, storage=job.storage).folder)
 
 
-def _warn_of_unused_images(examples: DatasetSplits, model: ResolvedModel) -> None:
-    for source, columns in () if has_image_processor(model.folder) else examples.findings["unused_columns"].items():
-        for column in (name for name in columns if name.casefold() in IMAGE_COLUMNS):
+def _warn_of_unread(job: EvaluateJob, examples: DatasetSplits, model: ResolvedModel) -> None:
+    """Names the columns, rows and sheets that neither the model nor a task gets."""
+    read = {value for task in job.evaluate.tasks for value in dump(task).values() if isinstance(value, str)}
+    for source, columns in examples.findings["unused_columns"].items():
+        images = [
+            name for name in columns if name.casefold() in IMAGE_COLUMNS and not has_image_processor(model.folder)
+        ]
+        for column in images:
             logger.warning(f"{source}: column `{column}` is unused, because `{model.source}` takes only text")
+        if unused := ", ".join(f"`{name}`" for name in columns if name not in (*read, *images)):
+            hint = "`--mapping prompt=COLUMN,completion=COLUMN`, or `mapping` in a job, names those to read"
+            logger.warning(f"{source}: column {unused} is unused; {hint}")
+    for note in examples.findings["notes"]:
+        logger.warning(f"unused: {note}")
+    if examples.skipped_rows:
+        logger.warning(str(examples.skipped_rows))
 
 
 def _tokenize_held_out(
@@ -188,6 +200,9 @@ def _tokenize_held_out(
         return EvalData((), ())
     options = TokenizeOptions.from_spec(job.data, model.folder, trust_remote_code=job.model.trust_remote_code)
     tokens = tokenize_cached(tokenizer, examples, options)
+    if tokens.num_dropped and any(task.needs == "loss" for task in job.evaluate.tasks):
+        found = f"{tokens.num_dropped} of {len(examples)} examples are over {job.data.max_length} tokens"
+        logger.warning(f"{found}, and are not in the loss; an evaluation job can raise `data.max_length`")
     rows = pack(tokens.examples, max_length=job.data.max_length) if packs else make_unpacked(tokens.examples)
     return EvalData(examples, rows)
 

@@ -178,6 +178,7 @@ def _register(job: SweepJob, best: Trial) -> str | None:
         base=best.details["base"],
         parents=tuple(best.details["parents"]),
         run_key=best.details["run_key"],
+        origin=best.details.get("origin"),
     )
     return artifact.ref
 

@@ -381,15 +381,16 @@ def _save_result(
         metrics["run.cost"] = round(cost, 6)
     base = {name: value for name, value in plan.model.items() if name in BASE_MODEL_FIELDS}
     origin = {"kind": kind, "base": base, "parents": trainer.prepared.model.parents, "run_key": plan.run_key}
-    commits = trainer.prepared.examples.findings.get("commits")
+    mappings = [dump(source.mapping) for source in job.data.train if source.mapping is not None]
+    data = {"datasets": trainer.prepared.examples.findings.get("commits"), "mappings": mappings}
     details: dict[str, Any] = {kind: str(folder / kind), **origin, "micro_batch": trainer.micro_batch}
+    details["origin"] = {name: value for name, value in data.items() if value}
     details["peak_memory_bytes_by_worker"] = list(peaks)
     details["deltas"] = deltas_json({label: entry.task_scores for label, entry in evaluations.items()})
     ref, metrics["model.bytes"] = None, sum(entry.stat().st_size for entry in (folder / kind).iterdir())
     if job.output is not None:
-        artifacts, datasets = Artifacts(open_store(job.storage)), {"datasets": commits} if commits else None
-        artifact = artifacts.register(
-            job.output.artifact, folder / kind, metrics=metrics, origin=datasets, link=True, **origin
+        artifact = Artifacts(open_store(job.storage)).register(
+            job.output.artifact, folder / kind, metrics=metrics, origin=details["origin"], link=True, **origin
         )
         ref, metrics["model.bytes"] = artifact.ref, artifact.num_bytes
     result = Result("succeeded", str(folder), ref, metrics, time.time() - started, details)

@@ -159,3 +159,16 @@ def test_an_engine_that_splits_the_model_gets_this_machines_gpus(monkeypatch):
     assert build(command("base", model="m")).resources.gpus_per_worker == 0
     with pytest.raises(ConfigError, match="--engine vllm"):
         build(command("base", model="m", engine="vllm:4096"))
+
+
+def test_a_file_is_read_like_the_training_data_if_its_columns_fit(adapter, tiny_model, tmp_path):
+    artifacts, base = Artifacts(open_store()), {"source": str(tiny_model), "digest": "d"}
+    origin = {"mappings": [{"name": "columns", "prompt": "text", "completion": "intent"}]}
+    trained = artifacts.register("intents", adapter, kind="adapter", base=base, origin=origin)
+    artifacts.register("derived", adapter, kind="adapter", base=base, parents=(trained.ref,))
+    (fitting := tmp_path / "test.csv").write_text("text,intent\nwhere is it,track\n")
+    (other := tmp_path / "other.csv").write_text("prompt,completion\nwhere is it,track\n")
+    for target in ("intents", "derived"):
+        first, second = build(command("base", target, data=[str(fitting), str(other)])).data.eval.sources
+        assert (first.mapping.prompt, first.mapping.completion, second.mapping) == ("text", "intent", None)
+    assert build(command("intents", data=[str(fitting)], mapping="text")).data.eval.sources[0].mapping.name == "text"
