@@ -6,7 +6,7 @@ from __future__ import annotations
 import json
 import math
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from lmray.config.tree import get_value, merge
 from lmray.data.batching.preference_pairs import ChosenRejected
 from lmray.data.images.reader import has_image_processor
 from lmray.data.prompt_completion import apply_plain_template
+from lmray.errors import CapacityError
 from lmray.job import TrainJob, load
 from lmray.job.hyperparameters import BATCH_SIZE, Hyperparameters, choose_hyperparameters
 from lmray.models.loading.load import load_config
@@ -49,13 +50,24 @@ class JobDraft:
 def draft_job(record: FineTuningRecord, sources: Mapping[str, str], *, storage: str, cluster: bool) -> JobDraft:
     """`sources`: the locations of the request's files. Raises what `lmray check` raises."""
     requested = {name: value for name, value in record.request.requested.items() if value not in ("auto", "default")}
-    tree = _add_data_settings(_make_first_tree(record, sources, storage), requested)
-    first = _load(merge({"train": {"per_device_train_batch_size": 1}}, tree))
-    report = check_train(first, cluster=cluster, examples=0, trial=True).value
+    warnings: list[str] = []
+    tree, scoring = _add_data_settings(_make_first_tree(record, sources, storage, warnings.append), requested)
+
+    def check(tree: Tree) -> tuple[Tree, TrainJob, Tree]:
+        job = _load(merge({"train": {"per_device_train_batch_size": 1}}, tree))
+        return tree, job, check_train(job, cluster=cluster, examples=0, trial=True).value
+
+    try:
+        tree, first, report = check(merge(tree, {"evaluate": scoring}))
+    except CapacityError:
+        if not scoring:
+            raise
+        tree, first, report = check(tree)
+        warnings.append("only the validation loss is evaluated: generating completions does not fit in memory")
     tree, batch_size = _add_batch(tree, first, requested.get("batch_size"), report["preflight"]["max_micro_batch"])
     chosen = choose_hyperparameters(report["data"]["rows"], report["data"]["eval_examples"], batch_size=batch_size)
     tree, notes = _add_schedule(tree, chosen, requested)
-    job, warnings = _load(tree), list[str]()
+    job = _load(tree)
     epochs = (job.train.max_steps or 0) * batch_size / report["data"]["rows"] or job.train.num_train_epochs
     resolved: Tree = {"n_epochs": math.ceil(epochs), "batch_size": batch_size}
     resolved["learning_rate_multiplier"] = requested.get("learning_rate_multiplier", 1)
@@ -69,7 +81,7 @@ def draft_job(record: FineTuningRecord, sources: Mapping[str, str], *, storage: 
         warnings.append(f"batch_size is {batch_size}, so that the workers get equal shares")
     if job.method.name == "pretrain":
         warnings.append("the rows are plain text, not prompts with completions: the model learns to continue it")
-    return JobDraft(tree, job, resolved, notes, warnings)
+    return JobDraft(tree, job, resolved, notes, list(dict.fromkeys(warnings)))
 
 
 def _load(tree: Tree) -> TrainJob:
@@ -79,12 +91,14 @@ def _load(tree: Tree) -> TrainJob:
         return load(path)
 
 
-def _make_first_tree(record: FineTuningRecord, sources: Mapping[str, str], storage: str) -> Tree:
+def _make_first_tree(
+    record: FineTuningRecord, sources: Mapping[str, str], storage: str, warn: Callable[[str], None]
+) -> Tree:
     """The template with the names, the files and the method's settings."""
     request, requested = record.request, record.request.requested
-    data: Tree = {"train": [make_source(sources["training_file"], request)], "eval": {"split": 0.5}}
+    data: Tree = {"train": [make_source(sources["training_file"], request, warn)], "eval": {"split": 0.5}}
     if "validation_file" in sources:
-        data["eval"] = {"sources": [make_source(sources["validation_file"], request)]}
+        data["eval"] = {"sources": [make_source(sources["validation_file"], request, warn)]}
     data |= {"bad_rows": request.lmray.bad_rows} if request.lmray.bad_rows else {}
     method: Tree = {"beta": requested["beta"]} if requested.get("beta", "auto") != "auto" else {}
     if (settings := request.method.reinforcement) is not None:
@@ -95,15 +109,17 @@ def _make_first_tree(record: FineTuningRecord, sources: Mapping[str, str], stora
     return names | merge(record.template, changes) | {"output": {"artifact": record.model_ref.artifact}}
 
 
-def _add_data_settings(tree: Tree, requested: Tree) -> Tree:
-    """Adds the validation split, the sequence length, packing, and the evaluation."""
+def _add_data_settings(tree: Tree, requested: Tree) -> tuple[Tree, Tree]:
+    """Adds the validation split, the sequence length, packing, and the validation loss. Also returns the fields of
+    `evaluate` that would score completions, other than those that the template sets."""
     job = _load(tree)
     model, rollouts, has_split = find_job_model(job), job.method.rollout_config, "split" in tree["data"]["eval"]
     whole = job.model_copy(update={"data": job.data.model_copy(update={"eval": None})}) if has_split else job
     examples = read_job_examples(whole, takes_images=has_image_processor(model.folder))
     sides = ChosenRejected(examples.train) if job.method.data_kind == "pairs" else None
     settings = choose_data_settings(examples, apply_plain_template(model, examples), measured=sides)
-    data, defaults = dict(tree["data"]), {"data": {"max_length": settings["max_length"]}}
+    data = dict(tree["data"])
+    defaults: Tree = {"data": {"max_length": settings["max_length"]}}
     if has_split:
         data["eval"] = settings["split"] and {"split": settings["split"], "by_prompt": settings["by_prompt"]}
     if "batch_size" in requested:  # it counts examples
@@ -112,13 +128,18 @@ def _add_data_settings(tree: Tree, requested: Tree) -> Tree:
         defaults["data"]["packing"] = settings["packing"]
         tree = tree if examples.has_chats else tree | {"method": {"name": "pretrain"}}
     if rollouts is None:
-        return merge(defaults | {"evaluate": {"tasks": ["loss"] if data["eval"] else []}}, tree | {"data": data})
+        own = tree.get("evaluate", {})
+        is_scored = job.method.name == "sft" and examples.has_chats and data["eval"] and "tasks" not in own
+        scoring = {name: value for name, value in settings["evaluate"].items() if is_scored and name not in own}
+        defaults["evaluate"] = {"tasks": ["loss"] if data["eval"] else []}
+        return merge(defaults, tree | {"data": data}), scoring
     length = settings["max_length"] + rollouts.max_tokens
     defaults["data"]["max_length"] = min(length, get_max_positions(load_config(model.folder)) or length)
     count = max(2, round(rollouts.num_generations * requested.get("compute_multiplier", 1)))
     changes: Tree = {"method": {"num_generations": count}}
     changes |= {"evaluate": {"max_examples": requested["eval_samples"]}} if "eval_samples" in requested else {}
-    return merge(merge(defaults | {"evaluate": {"max_examples": MAX_EVAL_PROMPTS}}, tree | {"data": data}), changes)
+    defaults["evaluate"] = {"max_examples": MAX_EVAL_PROMPTS}
+    return merge(merge(defaults, tree | {"data": data}), changes), {}
 
 
 def _add_batch(tree: Tree, job: TrainJob, batch_size: int | None, max_micro_batch: int | None) -> tuple[Tree, int]:

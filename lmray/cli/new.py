@@ -46,6 +46,11 @@ def train(
         typer.Option("--unlabeled", "--unlabelled", metavar="FILE", help="Prompts that a teacher completes."),
     ] = None,
     teacher: Annotated[str | None, typer.Option(help=TEACHER_HELP)] = None,
+    sheet: Annotated[str | None, typer.Option(help="Sheet of DATA. Default: the first visible one.")] = None,
+    header_row: Annotated[
+        int | None, typer.Option(min=1, help="Row of DATA with the column names. Default: found below titles.")
+    ] = None,
+    encoding: Annotated[str | None, typer.Option(help="Encoding of DATA, if not UTF-8: cp1252, gb18030, ...")] = None,
 ) -> None:
     """Generate a training job for your data; with --documents or --unlabeled, a pipeline from synthesis to promotion.
 
@@ -59,17 +64,21 @@ def train(
     if teacher is not None and not (documents or unlabeled):
         raise ConfigError("--teacher", "has nothing to work on", hint="add `--documents FOLDER` or `--unlabeled FILE`")
     with clean_stdout(True):
+        from lmray.config import Document, decode
+        from lmray.data.spec import DataSource
         from lmray.train.scaffold import derive_name, scaffold_train_job
 
+        options = {"sheet": sheet, "header_row": header_row, "encoding": encoding}
+        decode(DataSource, Document("command line", {"source": "DATA", **options}))  # refuses an unknown encoding
         name = name or derive_name([*data, *documents, *unlabeled][0])
         if documents or unlabeled:
             from lmray.pipeline.scaffold import PipelineInputs, scaffold_pipeline
 
             models = {"model": model or DEFAULT_MODEL, "teacher": teacher or model or DEFAULT_TEACHER}
-            scaffold = scaffold_pipeline(PipelineInputs(data, documents, unlabeled), **models, name=name)
+            scaffold = scaffold_pipeline(PipelineInputs(data, documents, unlabeled, options), **models, name=name)
         else:
             models = {"model": model or DEFAULT_MODEL, "vision_model": model or DEFAULT_VISION_MODEL}
-            scaffold = scaffold_train_job(data, **models, name=name)
+            scaffold = scaffold_train_job(data, **models, name=name, **options)
     _print_scaffold(scaffold, "job.yaml")
 
 

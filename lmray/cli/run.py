@@ -149,7 +149,20 @@ def _format_result(result: Result) -> list[str]:
     width = max(map(len, result.metrics), default=0)
     changes = {name: _format_delta(delta) for name, delta in deltas.get("tuned", {}).items()}
     values = {name: _format_number(value) + changes.get(name, "") for name, value in result.metrics.items()}
-    return lines + [f"{name:<{width}}  {value}" for name, value in values.items()]
+    lines += [f"{name:<{width}}  {value}" for name, value in values.items()]
+    return [*lines, *_format_base_vs_tuned(result.metrics, deltas.get("tuned", {}))]
+
+
+def _format_base_vs_tuned(metrics: Mapping[str, float], deltas: Mapping[str, Any]) -> list[str]:
+    """The table that a training run ends with, if it scored more than its loss."""
+    names = [name for name in deltas if name in metrics and name.replace("eval.", "base.", 1) in metrics]
+    if set(names) <= {"eval.loss", "eval.perplexity"}:
+        return []
+    from lmray.evaluate.comparison import comparison_rows
+
+    base = {name: metrics[name.replace("eval.", "base.", 1)] for name in names}
+    targets = {"base": base, "tuned": {name: metrics[name] for name in names}}
+    return ["", format_table(*comparison_rows({"targets": targets, "reference": "base", "deltas": {"tuned": deltas}}))]
 
 
 def _format_steps(steps: Mapping[str, Any]) -> str:

@@ -16,6 +16,7 @@ from lmray.evaluate.page import (
     format_name,
     get_change_style,
     render_completions,
+    render_confusions,
     select_table_metrics,
 )
 from lmray.metrics.names import get_metric
@@ -34,7 +35,7 @@ def write_comparison(
     num_targets = len(result.details["targets"])
     summary = render_paragraph(f"{num_targets} target(s) in {human_seconds(result.seconds)}", "quiet")
     body = [render_heading(name, 1), summary, *_render_metrics(result.details), *render_judge_section(path.parent)]
-    body += _render_completions(completions, Path(result.run))
+    body += [*render_confusions(completions), *_render_completions(completions, Path(result.run))]
     write_atomic(path, render_page(name, body))
 
 

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from html import escape
 from pathlib import Path
 
+from lmray.data.reasoning import split_reasoning
 from lmray.evaluate.completions import CompletionRecord
 from lmray.evaluate.thumbnails import render_thumbnails
 from lmray.metrics.names import get_metric
-from lmray.metrics.page import render_preformatted
+from lmray.metrics.page import number_cell, render_heading, render_preformatted, render_table
+from lmray.tasks.accuracy import Accuracy
 
 INTERVALS = "95 % confidence interval from a paired bootstrap over the examples"
+MAX_CONFUSIONS = 5
 MAX_SHOWN_IMAGES = 8
 """Per prompt; it bounds the size of a report."""
 
@@ -65,6 +69,31 @@ def render_completions(
     if example.images:
         body = f"<dt>images</dt><dd>{render_thumbnails(example.images, run, max_images=MAX_SHOWN_IMAGES)}</dd>{body}"
     return f'<dl class="answer">{body}</dl>'
+
+
+def render_confusions(completions: Mapping[str, Sequence[CompletionRecord]]) -> Iterator[str]:
+    """Each target's most frequent wrong labels, if a task scored labels."""
+    rows = []
+    for target, records in completions.items():
+        totals = Counter(record.expected.strip() for record in records)
+        for (expected, predicted), count in count_confusions(records).most_common(MAX_CONFUSIONS):
+            rows.append((target, expected, predicted, number_cell(f"{count} of {totals[expected]}")))
+    if rows:
+        yield render_heading("Most frequent confusions")
+        yield render_table(rows, ("model", "expected", "predicted", number_cell("examples")))
+
+
+def count_confusions(records: Sequence[CompletionRecord]) -> Counter[tuple[str, str]]:
+    """The wrong completions by expected and predicted label. A short completion counts as a label of its own."""
+    task = Accuracy.model_construct(labels=tuple({record.expected.strip(): None for record in records}))
+    confusions = Counter[tuple[str, str]]()
+    for record in records:
+        if record.scores.get("accuracy", record.scores.get("macro_f1")) == 0.0:
+            answer = split_reasoning(record.answer)[1].strip()
+            is_short = 0 < len(answer) <= max(map(len, task.labels))
+            label = answer if is_short else task.extract_label(answer)
+            confusions[record.expected.strip(), label or "(no label)"] += 1
+    return confusions
 
 
 def _list_judge_replies(label: str, completion: CompletionRecord) -> list[tuple[str, str, str]]:

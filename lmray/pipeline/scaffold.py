@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from lmray.config import Document
@@ -115,6 +115,8 @@ class PipelineInputs:
     labeled: Sequence[str]
     documents: Sequence[str]
     unlabeled: Sequence[str]
+    options: dict[str, Any] = field(default_factory=dict)
+    """The reader fields of the labeled sources."""
 
 
 @dataclass(frozen=True)
@@ -133,7 +135,7 @@ def scaffold_pipeline(inputs: PipelineInputs, *, model: str, teacher: str, name:
     """A pipeline file that trains `model` on the labeled rows and on those that `teacher` writes. If there are real
     rows to validate on, it promotes the adapter to production behind a gate, else to staging. Raises DataError for
     unusable data and ArtifactError for an unusable model."""
-    real, resolved = _draft_labeled(inputs.labeled, model), _find_teacher(teacher)
+    real, resolved = _draft_labeled(inputs.labeled, model, inputs.options), _find_teacher(teacher)
     values: dict[str, Any] = real.values if real else _make_default_values(model)
     values = {**values, **BATCH, "name": name, "packing": False}
     num_train, num_eval = _count_rows(real)
@@ -144,7 +146,8 @@ def scaffold_pipeline(inputs: PipelineInputs, *, model: str, teacher: str, name:
     if inputs.unlabeled:
         drafts["labels"] = _draft_labels(inputs.unlabeled, real, resolved, shared)
     if inputs.unlabeled and real:
-        tuning = draft_data(inputs.labeled, teacher).values | BATCH | {"name": f"{name[:56]}-teacher", "packing": False}
+        tuning = draft_data(inputs.labeled, teacher, **inputs.options).values | BATCH
+        tuning |= {"name": f"{name[:56]}-teacher", "packing": False}
         job = render_train_job(tuning, choose_hyperparameters(num_train, num_eval), evaluates=False)
         steps.append(_render_step("teacher:  # learns the task from your labeled rows", "train", job))
     for step, draft in drafts.items():
@@ -179,11 +182,11 @@ def _render_step(heading: str, kind: str, job: str) -> str:
     return f"  {heading}\n    job:\n" + "".join(f"      {line}\n" for line in lines if line)
 
 
-def _draft_labeled(sources: Sequence[str], model: str) -> DataDraft | None:
+def _draft_labeled(sources: Sequence[str], model: str, options: dict[str, Any]) -> DataDraft | None:
     hint = "train on it without `--documents` and `--unlabeled`"
-    for source in filter(has_images, sources):
+    for source in (source for source in sources if has_images(source, **options)):
         raise DataError(f"data source `{source}`", "has images, and a teacher writes text only", hint=hint)
-    draft = draft_data(sources, model) if sources else None
+    draft = draft_data(sources, model, **options) if sources else None
     if draft is not None and not draft.examples.has_chats:
         hint = "pass it as `--documents` or `--unlabeled`"
         raise DataError(f"data source `{sources[0]}`", "is plain text, not prompts with completions", hint=hint)

@@ -27,9 +27,10 @@ from lmray.data.provenance import read_parents
 from lmray.data.readers.files import SUFFIXES
 from lmray.data.readers.folder_splits import select_split
 from lmray.data.readers.sources import find_files
-from lmray.data.spec import DataSource, DataSpec, PromptSource
+from lmray.data.spec import READER_FIELDS, DataSource, DataSpec, PromptSource
 from lmray.data.tokenization.tokenize import tokenize_all
 from lmray.errors import ConfigError
+from lmray.evaluate.task_choice import choose_tasks
 from lmray.job import TrainJob, decode_job
 from lmray.job.hyperparameters import BATCH_SIZE, Hyperparameters, choose_eval_split, choose_hyperparameters
 from lmray.models.chat import ChatSettings
@@ -77,7 +78,7 @@ train:
   gradient_accumulation_steps: $accumulation
 """
 EVALUATE = """\
-evaluate: {tasks: [loss]}  # `lmray show tasks` lists others, which score completions
+evaluate: $evaluate  # base against tuned; see `lmray show tasks`
 """
 TAIL = """\
 resources: {gpus_per_worker: $gpus}
@@ -87,6 +88,8 @@ SAMPLE_SIZE = 1000
 """Number of examples tokenized to choose `max_length`."""
 MIN_PACKED_EXAMPLES = 1000
 """Minimum examples for packing; a smaller dataset would give too few steps."""
+MAX_SCORED, SHORT_TOKENS = 100, 32
+"""Validation examples whose completions are generated; five times as many if they are at most this long."""
 FILE_SUFFIXES = (*SUFFIXES, ".gz")
 TEMPLATE = "chatml"
 """The chat template for a model that has none."""
@@ -105,13 +108,15 @@ class DataDraft:
     notes: tuple[str, ...]
 
 
-def scaffold_train_job(sources: Sequence[str], *, model: str, name: str, vision_model: str | None = None) -> Scaffold:
+def scaffold_train_job(
+    sources: Sequence[str], *, model: str, name: str, vision_model: str | None = None, **options: Any
+) -> Scaffold:
     """A job file that trains `model` on `sources`, or `vision_model` if they have images. It is named `name`, with a
-    number appended if another run has that name. Raises DataError for unusable data and ArtifactError for an unusable
-    model."""
-    if vision_model is not None and any(map(has_images, sources)):
+    number appended if another run has that name. `options` are the sources' reader fields. Raises DataError for
+    unusable data and ArtifactError for an unusable model."""
+    if vision_model is not None and any(has_images(source, **options) for source in sources):
         model = vision_model
-    draft, machine = draft_data(sources, model), get_local_machine()
+    draft, machine = draft_data(sources, model, **options), get_local_machine()
     values = draft.values | {"name": name, "rows": BATCH_SIZE, "accumulation": 1}
     first = _decode(values, None)
     prepared = prepare_training(first)
@@ -124,11 +129,11 @@ def scaffold_train_job(sources: Sequence[str], *, model: str, name: str, vision_
     return Scaffold(_render_file(values | {"name": final_plan.name}, chosen), (*draft.notes, *summary))
 
 
-def draft_data(sources: Sequence[str], model: str) -> DataDraft:
+def draft_data(sources: Sequence[str], model: str, **options: Any) -> DataDraft:
     """Reads `sources`, and chooses how `model` is trained on them. Raises like `scaffold_train_job`."""
     found, on_gpu = find_model(model, weights=False), get_local_machine().gpus > 0
     takes_images = has_image_processor(found.folder)
-    guesses = [guess_source(source, takes_images=takes_images) for source in sources]
+    guesses = [guess_source(source, takes_images=takes_images, **options) for source in sources]
     specs = tuple(source for source, _ in guesses)
     examples = read_examples(DataSpec(train=specs), takes_images=takes_images)
     notes = [
@@ -147,11 +152,20 @@ def draft_data(sources: Sequence[str], model: str) -> DataDraft:
 def choose_data_settings(
     examples: DatasetSplits, model: ResolvedModel, *, measured: Sequence[Example] | None = None
 ) -> dict[str, Any]:
-    """`max_length`, `packing`, and the validation set's `split` and `by_prompt`. `measured`: the conversations whose
-    lengths count, if not the training examples."""
+    """`max_length`, `packing`, the validation set's `split` and `by_prompt`, and the section `evaluate`. `measured`:
+    the conversations whose lengths count, if not the training examples."""
+    max_length, max_new_tokens = _measure_lengths(
+        examples if measured is None else replace(examples, train=measured), model
+    )
+    tasks = choose_tasks(examples.train) if examples.has_chats else []
+    limits = {
+        "max_examples": MAX_SCORED if max_new_tokens > SHORT_TOKENS else 5 * MAX_SCORED,
+        "max_new_tokens": max_new_tokens,
+    }
     real = (example for example in examples.train if read_parents(example.columns) is None)
     return {
-        "max_length": measure_max_length(examples if measured is None else replace(examples, train=measured), model),
+        "max_length": max_length,
+        "evaluate": {"tasks": ["loss", *tasks], **(limits if tasks else {})},
         "packing": len(examples.train) >= MIN_PACKED_EXAMPLES,
         "split": choose_eval_split(len(examples.train) - examples.findings.get("generated", 0)),
         "by_prompt": len({hash_prompt(example, None) for example in islice(real, SAMPLE_SIZE)}) > 1,
@@ -206,17 +220,23 @@ def _splits_images(model: ResolvedModel) -> bool:
 
 def measure_max_length(examples: DatasetSplits, model: ResolvedModel) -> int:
     """`choose_max_length` for a sample of the training examples."""
+    return _measure_lengths(examples, model)[0]
+
+
+def _measure_lengths(examples: DatasetSplits, model: ResolvedModel) -> tuple[int, int]:
+    """`max_length`, and a `max_new_tokens` that covers nearly all completions."""
     folder = model.folder
     positions = get_max_positions(load_config(folder))
     if not examples.has_chats:  # documents are concatenated and chunked
-        return min(512, positions or 512)
+        return min(512, positions or 512), 0
     sample = examples.train[:: math.ceil(len(examples.train) / SAMPLE_SIZE)]
     tokenizer = load_tokenizer(folder)
     add_template_shims(tokenizer, examples.features)
     tokenized = tokenize_all(
         tokenizer, sample, max_length=2**31, over_long="drop", stop_token_ids=read_stop_token_ids(folder)
     )
-    return choose_max_length(tokenized.examples.lengths, positions)
+    completion = int(np.quantile(tokenized.examples.supervised, 0.99, method="higher"))
+    return choose_max_length(tokenized.examples.lengths, positions), math.ceil(completion / SHORT_TOKENS) * SHORT_TOKENS
 
 
 def render_eval(values: Mapping[str, Any]) -> str:
@@ -236,7 +256,7 @@ def render_train_job(values: Mapping[str, Any], chosen: Hyperparameters | None, 
         eval_section + GROUPED * is_grouped,
         fill_template(TRAIN, **values),
         *(f"  {name}: {to_inline_yaml(getattr(chosen, name))}  # {reason}\n" for name, reason in reasons),
-        EVALUATE * (evaluates and bool(eval_section)),
+        fill_template(EVALUATE, **values) if evaluates and eval_section else "",
         fill_template(TAIL, **values),
     ]
     return "".join(parts)
@@ -254,14 +274,15 @@ def _has_splits(source: DataSource) -> bool:
 
 def format_source(source: DataSource | PromptSource) -> dict[str, Any]:
     """The source as a person would write it, without defaults."""
+    options = source.model_dump(include=READER_FIELDS, exclude_none=True)
     if source.mapping is None:
-        return {"source": source.source}
+        return {"source": source.source, **options}
     fields = source.mapping.model_dump(mode="json", exclude_defaults=True)
     if "image" in fields:
         fields["image"] = fields.pop("image")  # last
     if source.mapping.name == "columns" and len(fields) > 1:
         del fields["name"]
-    return {"source": source.source, "mapping": fields}
+    return {"source": source.source, "mapping": fields, **options}
 
 
 def _decode(values: Mapping[str, Any], chosen: Hyperparameters | None) -> TrainJob:

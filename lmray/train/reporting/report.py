@@ -18,6 +18,7 @@ from lmray.evaluate.page import (
     format_name,
     get_change_style,
     render_completions,
+    render_confusions,
     select_table_metrics,
 )
 from lmray.metrics.events import read_events
@@ -66,6 +67,7 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
         *_oom_section(run),
         *_headline_section(run),
         *render_base_vs_tuned(run.metrics, run.deltas),
+        *render_confusions(dict(reversed([*run.completions.items()]))),  # `tuned` first
         *render_judge_section(folder),
         render_heading("Training curves"),
         render_image(losses.read_bytes(), "Loss over steps"),

@@ -9,7 +9,9 @@ import openpyxl
 import pytest
 
 from lmray.api_jobs.validate import validate
+from lmray.cli.preflight import check_train
 from lmray.config import Document, dump
+from lmray.errors import CapacityError
 from lmray.job import decode_job, load
 from lmray.serve.fine_tuning.record import Validation
 from lmray.testing.families import make_image_bytes, tiny_family_folder
@@ -91,7 +93,7 @@ def test_tables_are_read_by_named_or_guessed_columns(endpoint):
         check(endpoint, text, "faq.csv", lmray={"encoding": "cp1252"}),
     ]
     for validation, name in zip(results, ("faq.xlsx", "faq.csv"), strict=True):
-        assert validation.error is None and validation.warnings == [f"unused: {name}: column note"]
+        assert validation.error is None and validation.warnings[-1] == f"unused: {name}: column note"
         row = validation.held_out[0]
         assert row["where"].startswith(f"{name}:") and row["messages"][0]["content"] == f"café {row['expected'][4:]}?"
         assert str(endpoint.app.state.teams.store.root) not in str(validation.report)
@@ -150,3 +152,30 @@ def test_rows_may_embed_images_but_not_name_them(tmp_path):
     assert all("names an image by a path or URL" in one.error.message for one in refused)
     assert refused[0].error == refused[1].error, "nor does the message tell whether a file exists"
     assert "images" not in ignored.report["data"] and "unused: train.jsonl: column image" in ignored.warnings
+
+
+def test_a_file_of_batch_requests_is_refused(endpoint):
+    rows = [{"custom_id": f"r{n}", "method": "POST", "url": "/v1/x", "body": {"messages": []}} for n in range(12)]
+    error = check(endpoint, to_jsonl(rows)).error
+    assert error is not None and "train.jsonl:1: is from a batch job" in error.message
+
+
+def test_labels_are_scored_and_guessed_columns_are_a_warning(endpoint):
+    rows = "".join(f"Paket {n};{('spät', 'weg')[n % 2]}\n" for n in range(12))
+    options = {"encoding": "cp1252", "header_row": 2}
+    validation = check(endpoint, f"Kunde;Intern\nAnliegen;Grund\n{rows}".encode("cp1252"), "t.csv", lmray=options)
+    assert [task.name for task in get_job(validation).evaluate.tasks] == ["loss", "accuracy", "macro_f1"]
+    assert any("prompt `Anliegen`, completion `Grund`" in warning for warning in validation.warnings)
+
+
+@pytest.mark.slow
+def test_only_the_loss_is_evaluated_if_generating_does_not_fit(endpoint, monkeypatch):
+    def refuse_generating(job, *args, **options):
+        if any(task.needs == "answers" for task in job.evaluate.tasks):
+            raise CapacityError("evaluate.tasks", "too large")
+        return check_train(job, *args, **options)
+
+    monkeypatch.setattr("lmray.api_jobs.draft.check_train", refuse_generating)
+    validation = check(endpoint, to_jsonl(chat_rows(13)))
+    assert [task.name for task in get_job(validation).evaluate.tasks] == ["loss"]
+    assert any("only the validation loss" in warning for warning in validation.warnings)

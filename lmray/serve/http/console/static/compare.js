@@ -6,6 +6,10 @@ import { actionButton, badge, empty, figures, fill, h, table } from "./dom.js";
 import { count, metric } from "./format.js";
 
 const ROWS_AT_A_TIME = 5;
+const SCORES = {
+  accuracy: "Accuracy", macro_f1: "Macro F1", json_match: "Correct JSON", exact_match: "Correct answers",
+  rougeL: "Word overlap (ROUGE-L)",
+};
 
 const matches = (answer, row) => answer?.text?.trim() === row.expected.trim();
 
@@ -23,11 +27,13 @@ function summary(metrics, rows, answers, models) {
   const done = rows.filter((_, index) => models.every((model) => answers[`${index} ${model}`]));
   const numSame = (model) => done.filter((row) => matches(answers[`${rows.indexOf(row)} ${model}`], row)).length;
   const [base, tuned] = models.map((model) => `${numSame(model)} of ${done.length}`);
-  return figures(
+  const scores = Object.entries(SCORES).filter(([name]) => `eval.${name}` in metrics).map(([name, label]) => [
+    `${label}, tuned`, metric(metrics[`eval.${name}`]), `base model: ${metric(metrics[`base.${name}`])}; 1 is best`]);
+  return [scores.length > 0 && figures(...scores), figures(
     ["Validation loss, base", metric(metrics["base.loss"]), "on all held-out rows"],
     ["Validation loss, tuned", metric(metrics["eval.loss"]), "lower is better"],
     ["Exact matches, base", base, "of the rows below"],
-    ["Exact matches, tuned", tuned, "other wording may be right too"]);
+    ["Exact matches, tuned", tuned, "other wording may be right too"])];
 }
 
 export async function compareTab(job, { signal }) {
@@ -35,7 +41,8 @@ export async function compareTab(job, { signal }) {
   const { rows, num_rows: numRows } = heldOut, models = [job.model, job.fine_tuned_model];
   if (!rows.length) return empty("No held-out rows to ask", "Compare the two models in the Chat tab.");
   const metrics = data.flatMap((model) => model.versions).find(({ name }) => name === models[1])?.metrics ?? {};
-  const key = `answers.${job.id}`, answers = load(key) ?? {}, top = h("div"), footer = h("div.row"), errors = h("div");
+  const key = `answers.${job.id}`, answers = load(key) ?? {};
+  const top = h("div.stack"), footer = h("div.row"), errors = h("div");
   const grid = table(["Input", "Expected", "Base model", "Tuned model"], [], "table.comparison");
   const body = grid.querySelector("tbody");
 

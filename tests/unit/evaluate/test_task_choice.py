@@ -1,0 +1,43 @@
+"""The tasks that are chosen from the data, and the confusions of labels."""
+
+from __future__ import annotations
+
+import pytest
+
+from lmray.data.base import Example
+from lmray.evaluate.completions import CompletionRecord
+from lmray.evaluate.page import count_confusions, render_confusions
+from lmray.evaluate.task_choice import choose_tasks
+
+NESTED = ["not spam", "spam"]
+
+
+@pytest.mark.parametrize(
+    ("answers", "tasks"),
+    [
+        (["track", "refund", "other"] * 4, ["accuracy", "macro_f1"]),
+        (NESTED * 4, [{"name": "accuracy", "labels": NESTED}, {"name": "macro_f1", "labels": NESTED}]),
+        ([f'{{"id": {number}}}' for number in range(8)], ["json_match"]),
+        ([str(number) for number in range(8)], ["exact_match"]),
+        ([f"city {number % 101}" for number in range(404)], ["exact_match"]),
+        ([f"Parcel {number} left the depot and will reach you on Monday." for number in range(8)], ["rouge"]),
+        (["荷物は月曜日に倉庫を出て水曜日に届きます", "返品は十四日以内であれば無料で承ります"] * 4, ["rouge"]),
+    ],
+)
+def test_tasks_follow_the_kind_of_answers(answers, tasks):
+    turns = (({"role": "user", "content": "q"}, {"role": "assistant", "content": text}) for text in answers)
+    assert choose_tasks([Example(messages, "t:1") for messages in turns]) == tasks
+
+
+def test_confusions_count_wrong_labels_only():
+    pairs = [
+        ("track", "track"),
+        *[("<refund>", "track")] * 2,
+        ("<refund>", "I would say: track."),
+        ("track", "Hello there!"),
+    ]
+    records = [CompletionRecord("q", want, got, {"accuracy": float(want == got)}) for want, got in pairs]
+    assert count_confusions(records) == {("<refund>", "track"): 3, ("track", "(no label)"): 1}
+    html = "".join(render_confusions({"tuned": records}))
+    assert "&lt;refund&gt;" in html and "3 of 3" in html
+    assert not list(render_confusions({"tuned": [CompletionRecord("q", "a", "b", {"rouge1": 0.0})]}))
