@@ -6,6 +6,7 @@ An entry that does not match its manifest is rebuilt. All processes of a node sh
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from collections.abc import Callable, Mapping
@@ -88,3 +89,12 @@ def map_arrays(path: Path) -> dict[str, np.ndarray]:
     """Memory-maps the arrays in `path`, so that only the pages in use are resident."""
     with safe_open(path, framework="pt") as file:  # the tensors are views of the mapped file
         return {name: file.get_tensor(name).numpy() for name in file.keys()}  # noqa: SIM118
+
+
+def read_offsets(path: Path) -> dict[str, int]:
+    """The position in `path` of each array's first byte."""
+    with open(path, "rb") as file:
+        header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
+        return {
+            name: file.tell() + entry["data_offsets"][0] for name, entry in header.items() if name != "__metadata__"
+        }

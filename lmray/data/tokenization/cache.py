@@ -1,15 +1,18 @@
 """The tokenization cache, so that a second run of the same job does not tokenize again.
 
 An entry, `tokenised/KEY`, holds shards in safetensors. KEY covers every input, so an entry is never updated. Shards are
-written incrementally and memory-mapped, so that only the examples in use are resident.
+written incrementally and memory-mapped, so that only a few numbers per example are resident.
 """
 
 from __future__ import annotations
 
 import hashlib
+import os
 import tempfile
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -21,7 +24,7 @@ import transformers
 
 from lmray.data import parallel
 from lmray.data.base import Example
-from lmray.data.caching.entries import get_shard_folder, load_or_build, map_arrays, save_arrays
+from lmray.data.caching.entries import get_shard_folder, load_or_build, map_arrays, read_offsets, save_arrays
 from lmray.data.caching.examples import StoredExamples, copy_examples, deduplicate, get_locations, hash_examples
 from lmray.data.chat.control_tokens import get_control_tokens
 from lmray.data.tokenization.image_spans import PlaceholderCheck
@@ -150,7 +153,26 @@ def _write_shards(folder: Path, shards: Iterator[TokenShard]) -> int:
 
 
 def _load_shards(folder: Path, metadata: Mapping[str, int]) -> list[TokenShard]:
-    return [TokenShard(**map_arrays(_get_shard_path(folder, number))) for number in range(metadata["parts"])]
+    paths = (_get_shard_path(folder, number) for number in range(metadata["parts"]))
+    return [_StoredShard(**map_arrays(path), path=path, file_offsets=read_offsets(path)) for path in paths]
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class _StoredShard(TokenShard):
+    """Reads an example's tokens from the file. Through the mapping, each would make up to 4 MB resident, as Linux maps
+    a whole huge page of its cache."""
+
+    path: Path
+    file_offsets: Mapping[str, int]
+
+    def read_tokens(self, start: int, stop: int) -> tuple[np.ndarray, np.ndarray]:
+        ids, labels = np.empty((2, stop - start), dtype=np.int32)
+        with suppress(OSError), open(self.path, "rb", buffering=0) as file:
+            num_bytes = os.preadv(file.fileno(), [ids.data], self.file_offsets["ids_N"] + start * ids.itemsize)
+            num_bytes += os.preadv(file.fileno(), [labels.data], self.file_offsets["labels_N"] + start * ids.itemsize)
+            if num_bytes == ids.nbytes + labels.nbytes:
+                return ids, labels
+        return super().read_tokens(start, stop)  # the mapping outlives a removed cache
 
 
 def _get_shard_path(folder: Path, number: int) -> Path:

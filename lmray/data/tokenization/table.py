@@ -154,6 +154,10 @@ class TokenShard:
     def __len__(self) -> int:
         return len(self.offsets_M) - 1
 
+    def read_tokens(self, start: int, stop: int) -> tuple[np.ndarray, np.ndarray]:
+        """The ids and the labels in this range."""
+        return self.ids_N[start:stop], self.labels_N[start:stop]
+
 
 class TokenTable(LazySequence[TokenizedExample]):
     """The examples of all `shards` in order, or those at `indices`, which may repeat or omit some. `locations` holds
@@ -239,12 +243,12 @@ class TokenTable(LazySequence[TokenizedExample]):
         position = index if self.indices is None else int(self.indices[index])
         shard_index = bisect_right(self._starts, position) - 1
         shard, row = self.shards[shard_index], position - self._starts[shard_index]
-        start, stop = shard.offsets_M[row : row + 2]
+        start, stop = shard.offsets_M[row : row + 2].tolist()
         source = int(shard.sources_M[row])
         where = self.locations[source] if self.locations else ""
         is_desirable = self.is_desirable is None or bool(self.is_desirable[source])
         images = self.images[source][:count] if (count := int(shard.images_M[row])) else ()
-        return TokenizedExample(shard.ids_N[start:stop], shard.labels_N[start:stop], where, is_desirable, images=images)
+        return TokenizedExample(*shard.read_tokens(start, stop), where, is_desirable, images=images)
 
 
 def count_images(tables: Sequence[TokenTable]) -> ImageCounts:

@@ -1,8 +1,10 @@
 """The tokenization cache is keyed by all its inputs, and corrupt entries are rebuilt."""
 
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
+import numpy as np
 import pytest
 from transformers import ByT5Tokenizer
 
@@ -228,3 +230,12 @@ def test_second_run_of_a_job_does_not_tokenize(tiny_model, tiny_data, tmp_path, 
     write_jsonl(tiny_data, [*tiny_rows()[:-1], {"prompt": "new", "completion": "row", "topic": "t0"}])
     prepare_training(job)
     assert len(calls) > 2
+
+
+def test_tokens_are_read_without_the_mapping_until_the_cache_is_removed():
+    tokenizer = tiny_tokenizer()
+    expected = list(tokenize_all(tokenizer, EXAMPLES, max_length=100, over_long="drop").examples)
+    table = tokenize_cached(tokenizer, EXAMPLES, RULES).examples
+    assert list(table) == expected and not np.shares_memory(table[1].input_ids, table.shards[0].ids_N)
+    shutil.rmtree(cache_root() / "tokenised")
+    assert list(table) == expected
