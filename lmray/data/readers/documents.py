@@ -1,12 +1,14 @@
-"""Reads Markdown, text, HTML, PDF and Word files as passages of plain text."""
+"""Reads Markdown, text, HTML, PDF and Word files as passages of text."""
 
 from __future__ import annotations
 
 import logging
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from importlib import import_module
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +17,20 @@ from lmray.data.readers.encodings import decode_file, open_utf8
 from lmray.data.readers.files import TEXTS
 from lmray.errors import ConfigError, DataError, LmrayError
 
-HIDDEN_TAGS = ("head", "script", "style", "template", "noscript", "svg")
-BLOCK_TAGS = re.compile(r"^(p|div|section|article|header|footer|nav|aside|h[1-6]|[uod]l|table|pre|blockquote|hr)$")
-LINE_TAGS = ("br", "li", "dt", "dd", "tr")
 SEPARATORS = (r"(?<=\n\n)", r"(?<=[.!?]\s)|(?<=[。！？])", r"(?<=\n)", r"(?<=\s)", r"")
 """Where a text that is too long is split, best first: paragraphs, sentences, lines, words, characters."""
+MIN_SCAN_COVERAGE, MIN_PAGE_CHARS, MAX_STAMP_CHARS = 0.5, 60, 400
+"""A page is a scan if pictures cover this much of it, and its text is shorter than a line, or short and repeated."""
+_TABLE = re.compile(r"^(?P<header>.*\|.*\n *\|?(?: *:?-+:? *\|)+(?: *:?-+:?)?\n)(?P<rows>(?:.*\|.*\n)+)", re.MULTILINE)
+_EMBEDDED = re.compile(
+    r"data:[\w/+.;=-]*;base64,(?:[\w+/=%-]{40,}\n(?=[\w+/=]{40,}|[\w+/=]+[)>\"']))*[\w+/=%-]*"  # also if wrapped
+    r"|data:image/svg\+xml[\w;=-]*,(?:<svg.{0,100000}?</svg>|[^\s)>\"']*)"
+    r"|(?:^[A-Za-z0-9+/]{60,}\n){3,}(?:[A-Za-z0-9+/]*={0,2}$)?|[A-Za-z0-9+/]{400,}={0,2}",
+    re.MULTILINE | re.DOTALL | re.ASCII,
+)
+_EMPTY_PICTURE = re.compile(
+    r"!\[[^\]\n]*\]\(<?>?\)|^\[[^\]\n]*\]: *<?>?$|<img [^<>]*src=(\"\"|'')[^<>]*>", re.MULTILINE
+)
 
 
 @dataclass(frozen=True)
@@ -46,8 +57,8 @@ def find_documents(source: str) -> tuple[list[Path], list[Path]]:
 
 
 def read_passages(path: Path, *, max_chars: int, encoding: str | None = None) -> tuple[list[Passage], list[str]]:
-    """The passages of a document, and the locations of its pages without text. `encoding` applies to text that is not
-    UTF-8. Raises DataError if it cannot be read or has no text, and ConfigError if its parser is not installed."""
+    """The passages of a document, and the locations of its blank or scanned pages. `encoding` applies to text that is
+    not UTF-8. Raises DataError if it cannot be read or has no text, and ConfigError if its parser is not installed."""
     suffix = path.suffix.lower()
     try:
         pages = _READERS[suffix](path, encoding)
@@ -59,7 +70,8 @@ def read_passages(path: Path, *, max_chars: int, encoding: str | None = None) ->
     passages, blank = list[Passage](), list[str]()
     for number, page in enumerate(pages, start=1):
         where = f"{path}, page {number}" if suffix == ".pdf" else str(path)
-        texts = [text.strip() for text in split_text(_clean(page), max_chars) if text.strip()]
+        pieces = split_text(_split_tables(_clean(page), max_chars), max_chars)
+        texts = [text.strip() for text in pieces if text.strip()]
         passages += [Passage(text, f"{where}, passage {index}") for index, text in enumerate(texts, start=1)]
         blank += [] if texts else [where]
     if not passages:
@@ -83,17 +95,47 @@ def split_text(text: str, max_chars: int, level: int = 0) -> Iterator[str]:
     yield piece
 
 
+def _split_tables(text: str, max_chars: int) -> str:
+    """`text` with each Markdown table as paragraphs that fit a passage, each under the table's header."""
+
+    def split(table: re.Match[str]) -> str:
+        header, parts = table["header"], [table["header"]]
+        for row in table["rows"].splitlines(keepends=True):
+            if len(header + row) >= max_chars:
+                parts += [_name_cells(header.partition("\n")[0], row), header]
+            elif len(parts[-1] + row) >= max_chars:
+                parts.append(header + row)
+            else:
+                parts[-1] += row
+        return "\n" + "".join(f"{part}\n" for part in parts if part != header)
+
+    def isolate(paragraph: str) -> str:
+        if len(paragraph) + 2 <= max_chars:
+            return paragraph
+        return _TABLE.sub(split, f"{paragraph}\n").strip("\n")
+
+    return "\n\n".join(map(isolate, text.split("\n\n")))
+
+
+def _name_cells(header: str, row: str) -> str:
+    """A row that no passage holds with the header, as one line for each cell."""
+    names, cells = (re.split(r"(?<!\\)\|", line.strip().removeprefix("|").removesuffix("|")) for line in (header, row))
+    pairs = zip_longest(map(str.strip, names), map(str.strip, cells), fillvalue="")
+    return "".join(f"{name}: {cell}\n" if name else f"{cell}\n" for name, cell in pairs if name or cell)
+
+
 def _clean(text: str) -> str:
-    """Without trailing spaces, runs of blank lines, and the lone surrogates that some PDF fonts decode to."""
+    """Without embedded data, trailing spaces, runs of blank lines, and the lone surrogates of some PDF fonts."""
     lines = (line.rstrip() for line in text.encode("utf-8", "replace").decode().splitlines())
-    return re.sub(r"\n{3,}", "\n\n", "\n".join(lines))
+    text, num_embedded = _EMBEDDED.subn("", "\n".join(lines))
+    return re.sub(r"\n{3,}", "\n\n", _EMPTY_PICTURE.sub("", text) if num_embedded else text)
 
 
 def _import_parser(name: str, path: Path) -> Any:
     try:
         return import_module(name)
-    except ImportError:
-        found, hint = f"needs the package `{name}`, which is not installed", "install `lmray[documents]`"
+    except ImportError as error:
+        found, hint = f"needs the package `{error.name}`, which is not installed", "install `lmray[documents]`"
         raise ConfigError(str(path), found, hint=hint) from None
 
 
@@ -103,41 +145,37 @@ def _read_text(path: Path, encoding: str | None) -> list[str]:
 
 
 def _read_html(path: Path, encoding: str | None) -> list[str]:
-    bs4, content = _import_parser("bs4", path), path.read_bytes()
-    declared = bs4.dammit.EncodingDetector.find_declared_encoding(content, is_html=True)
-    soup = bs4.BeautifulSoup(_read_text(path, encoding or declared)[0], "lxml")
-    for tag in soup(HIDDEN_TAGS):
-        tag.extract()
-    for text in soup(string=True):
-        if type(text) is bs4.NavigableString and text.find_parent("pre") is None:
-            text.replace_with(re.sub(r"\s+", " ", text))
-    for tags, gap in ((BLOCK_TAGS, "\n\n"), (LINE_TAGS, "\n")):
-        for tag in soup(tags):
-            tag.insert_before(gap)
-    for tag in soup(BLOCK_TAGS):
-        tag.insert_after("\n\n")
-    for tag in soup(("td", "th")):
-        if tag.find_previous_sibling(("td", "th")) is not None:
-            tag.insert_before(" | ")
-    return [soup.get_text()]
-
-
-def _read_pdf(path: Path, encoding: str | None) -> list[str]:
-    logging.getLogger("pypdf").setLevel(logging.ERROR)  # it warns of every flaw that it repairs
-    return [page.extract_text() for page in _import_parser("pypdf", path).PdfReader(path).pages]
+    markup = _import_parser("lmray.data.readers.markup", path)
+    return [markup.convert_html(_read_text(path, encoding or markup.read_declared_encoding(path.read_bytes()))[0])]
 
 
 def _read_docx(path: Path, encoding: str | None) -> list[str]:
-    return ["\n\n".join(_list_blocks(_import_parser("docx", path).Document(str(path))))]
+    return [_import_parser("lmray.data.readers.markup", path).convert_docx(path)]
 
 
-def _list_blocks(container: Any) -> Iterator[str]:
-    """The paragraphs and tables of a Word document or of a cell, in order."""
-    for block in container.iter_inner_content():
-        if hasattr(block, "rows"):
-            yield "\n".join(" | ".join(" ".join(_list_blocks(cell)) for cell in row.cells) for row in block.rows)
-        else:
-            yield block.text
+def _read_pdf(path: Path, encoding: str | None) -> list[str]:
+    """The text of each page. That of a scan is empty, even if the scanner has stamped it."""
+    logging.getLogger("pypdf").setLevel(logging.ERROR)  # it warns of every flaw that it repairs
+    pages = [_read_page(page) for page in _import_parser("pypdf", path).PdfReader(path).pages]
+    stamps = [re.sub(r"[\d\s]+", " ", text).strip() for text, _ in pages]
+    counts = Counter(stamps)
+    texts = []
+    for (text, coverage), stamp in zip(pages, stamps, strict=True):
+        is_stamp = len(text) < MIN_PAGE_CHARS or (len(text) < MAX_STAMP_CHARS and counts[stamp] > 1)
+        texts.append("" if is_stamp and coverage >= MIN_SCAN_COVERAGE else text)
+    return texts
+
+
+def _read_page(page: Any) -> tuple[str, float]:
+    """The text of a PDF's page, and the fraction of its area that pictures cover."""
+    areas = list[float]()
+
+    def visit(operator: bytes, operands: Any, matrix: list[float], text_matrix: Any) -> None:
+        if operator in (b"Do", b"INLINE IMAGE"):  # a picture is drawn into the unit square
+            areas.append(abs(matrix[0] * matrix[3] - matrix[1] * matrix[2]))
+
+    text = page.extract_text(visitor_operand_before=visit)
+    return text, sum(areas) / max(1.0, abs(float(page.mediabox.width * page.mediabox.height)))
 
 
 _READERS: dict[str, Callable[[Path, str | None], list[str]]] = {

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import base64
+import random
 import sys
 
 import docx
 import pypdf
 import pytest
+from docx.oxml import parse_xml
+from docx.oxml.ns import nsdecls
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from PIL import Image
@@ -53,7 +57,9 @@ def test_html_is_its_visible_text(tmp_path):
     body = "<h1>Café</h1><p>Op<b>en</b>\n  daily.<!-- no --></p><script>x()</script><ul><li>a<li>b</ul>"
     body += "<table><tr><td>1<td>2<tr><td>3<td>4</table><pre>if x:\n  y</pre>"
     (tmp_path / "a.html").write_text(head + body, encoding="cp1252")
-    assert read(tmp_path / "a.html") == ["Café\n\nOpen daily.\n\na\nb\n\n1 | 2\n3 | 4\n\nif x:\n  y"]
+    assert read(tmp_path / "a.html") == [
+        "# Café\n\nOpen daily.\n\n- a\n- b\n\n| 1 | 2 |\n| --- | --- |\n| 3 | 4 |\n\n```\nif x:\n  y\n```"
+    ]
 
 
 def test_docx_has_paragraphs_and_tables_in_order(tmp_path):
@@ -63,7 +69,117 @@ def test_docx_has_paragraphs_and_tables_in_order(tmp_path):
     left.text, right.text = "days", "30"
     document.add_paragraph("Ask first.")
     document.save(tmp_path / "a.docx")
-    assert read(tmp_path / "a.docx") == ["休暇\n\ndays | 30\n\nAsk first."]
+    assert read(tmp_path / "a.docx") == ["# 休暇\n\n| days | 30 |\n| --- | --- |\n\nAsk first."]
+
+
+@pytest.mark.parametrize(
+    ("html", "expected"),
+    [
+        (
+            "10<sup>5</sup> H<sub>2</sub>O <s>40</s> 2<span style='vertical-align: super'>3</span>",
+            "10^(5) H_(2)O ~~40~~ 2^(3)",
+        ),
+        ("<p hidden>a</p><p style='display: none'>b</p><a href=x>a_b*c</a><img alt=d src=e>", "a_b*c"),
+        ("<header>a</header><nav>b</nav><input type=checkbox checked>c", "a\n\nb\n\n[x] c"),
+        ("<table><tr><td><h1>a</h1><td><p>b</table>", "# a\n\nb"),
+        (
+            "<table><caption>T</caption><tr><th rowspan=2>A<th colspan=2>B<tr><th>x<th>y"
+            "<tr><td rowspan=2>1<td><p>2</p><p>a|b</p><td>3<tr><td><table><tr><td>4<td>5</table></table>",
+            "T\n\n| A | B x | B y |\n| --- | --- | --- |\n| 1 | 2 a\\|b | 3 |\n| 1 | (4, 5) |  |",
+        ),
+    ],
+)
+def test_html_keeps_what_its_format_means(tmp_path, html, expected):
+    (tmp_path / "a.html").write_text(html)
+    assert read(tmp_path / "a.html") == [expected]
+
+
+def run(text, properties=""):
+    return f'<w:r><w:rPr>{properties}</w:rPr><w:t xml:space="preserve">{text}</w:t></w:r>'
+
+
+def cell(text, properties=""):
+    return f"<w:tc><w:tcPr>{properties}</w:tcPr><w:p>{run(text)}</w:p></w:tc>"
+
+
+def control(xml):
+    return f"<w:sdt><w:sdtPr/><w:sdtContent>{xml}</w:sdtContent></w:sdt>"
+
+
+SUPERSCRIPT = '<w:vertAlign w:val="superscript"/>'
+FRACTION = "<m:f><m:num><m:r><m:t>1</m:t></m:r></m:num><m:den><m:r><m:t>2</m:t></m:r></m:den></m:f>"
+
+
+@pytest.mark.parametrize(
+    ("tag", "content", "expected"),
+    [
+        (
+            "p",
+            f"{run('in ')}{control(run('three'))}<w:fldSimple w:instr='x'>{run(' days')}</w:fldSimple>",
+            "in three days",
+        ),
+        ("p", run("10") + run("5", SUPERSCRIPT) + run("0", "<w:vanish/>") + run("7", "<w:dstrike/>"), "10^(5)~~7~~"),
+        ("p", f"<w:ins>{run('new')}</w:ins><w:del>{run('old')}</w:del>", "new"),
+        ("p", f"{run('x =')}<m:oMath>{FRACTION}</m:oMath>", "x = (1)/(2)"),
+        (
+            "tbl",
+            f"<w:tr>{cell('A')}{cell('B')}</w:tr><w:tr>{control(cell('1'))}{cell('2')}</w:tr>"
+            f"<w:tr>{cell('', '<w:vMerge/>')}{cell('3')}</w:tr>"
+            f"<w:tr><w:trPr><w:gridBefore w:val='1'/></w:trPr>{cell('4')}</w:tr>",
+            "| A | B |\n| --- | --- |\n| 1 | 2 |\n| 1 | 3 |\n|  | 4 |",
+        ),
+    ],
+)
+def test_docx_is_read_as_word_shows_it(tmp_path, tag, content, expected):
+    document = docx.Document()
+    document.element.body.insert(0, parse_xml(f"<w:{tag} {nsdecls('w', 'm')}>{content}</w:{tag}>"))
+    document.save(tmp_path / "a.docx")
+    assert read(tmp_path / "a.docx") == [expected]
+
+
+def test_every_passage_of_a_table_has_its_header(tmp_path):
+    rows = [f"| Stop {number} | {number} |" for number in range(100)]
+    lines = [
+        "Fares",
+        "| Station | Fare |",
+        "|---|--:|",
+        *rows,
+        f"| Depot | {'free ' * 120}|",
+        "| End | 0 |",
+        "",
+        "Bye.",
+    ]
+    (tmp_path / "a.md").write_text("\n".join(lines))
+    passages = read(tmp_path / "a.md")
+    for row in (*rows, "| End | 0 |"):
+        (passage,) = (passage for passage in passages if row in passage)
+        assert "| Station | Fare |" in passage.partition(row)[0]
+    text = "\n".join(passages)
+    assert "Station: Depot\nFare: free" in text and text.count("free") == 120 and max(map(len, passages)) <= 500
+
+
+@pytest.mark.parametrize(
+    "form",
+    ["![a](data:image/png;base64,{})", "[a]: <data:image/png;base64,{}>", '<img src="data:image/png;base64,{}">', "{}"],
+)
+@pytest.mark.parametrize("encode", [base64.b64encode, base64.encodebytes])
+def test_embedded_data_is_no_passage(tmp_path, form, encode):
+    data = encode(random.Random(0).randbytes(3000)).decode().strip()
+    (tmp_path / "a.md").write_text(f"Press.\n\n{form.format(data)}\n\nWait.")
+    assert read(tmp_path / "a.md") == ["Press.\n\nWait."]
+
+
+def test_a_stamp_does_not_hide_a_scan(tmp_path):
+    Image.new("L", (60, 80)).save(tmp_path / "scan.pdf")
+    stamp = "Scanned on 1 May with PhoneScan, for personal use only; do not pass on. Page {}"
+    recognized = "The text that an OCR program has found on this page, which is longer than a stamp."
+    texts = write_pdf(tmp_path / "texts.pdf", stamp.format(1), stamp.format(2), "Copy", recognized, "Short.")
+    writer = pypdf.PdfWriter(clone_from=texts)
+    for page in writer.pages[:4]:
+        page.merge_transformed_page(pypdf.PdfReader(tmp_path / "scan.pdf").pages[0], (3, 0, 0, 2.5, 0, 0))
+    writer.write(tmp_path / "a.pdf")
+    passages, scans = read_passages(tmp_path / "a.pdf", max_chars=500)
+    assert [passage.text for passage in passages] == [recognized, "Short."] and len(scans) == 3
 
 
 def test_unreadable_files_are_named(tmp_path, monkeypatch):
