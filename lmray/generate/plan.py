@@ -24,6 +24,8 @@ from lmray.models.loading.load import load_empty_model, load_tokenizer
 from lmray.models.loading.quantization import check_not_prequantized, check_quantizable
 from lmray.models.loading.source import ResolvedModel, find_job_model, find_model
 from lmray.models.vision.processor import require_image_processor
+from lmray.recipes._pairs import SCHEMA as PAIR_SCHEMA
+from lmray.recipes._pairs import PairRecipe
 from lmray.runs.archive import RESTART_HINT
 from lmray.runs.resume_check import check_same_plan, is_same_plan
 from lmray.storage.files import check_writable, read_json, sha256_json
@@ -102,7 +104,7 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     if plan is not None:
         job = job.model_copy(update={"model": job.model.model_copy(update={"source": plan.model["source"]})})
     model = find_job_model(job, [job.adapter] if job.adapter else ())
-    prompts = _read_input(job, model)
+    prompts = _read_input(job, model, plan)
     tokenizer = load_tokenizer(model.folder, chat=prompts.has_chats, trust_remote_code=job.model.trust_remote_code)
     add_template_shims(tokenizer, prompts.features)
     pinned = {text: adapter["name"] for text, adapter in plan.adapters.items()} if plan else {}
@@ -117,7 +119,7 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     if prompts.first_image is not None:
         _check_takes_images(job, meta_model, tokenizer, prompts.first_image)
     make_sampling_params(job, 0, 0)
-    _check_schema(job, tokenizer)
+    _check_schema(job, tokenizer, get_json_schema(job, prompts))
     return PreparedGeneration(model, tokenizer, prompts, adapters)
 
 
@@ -127,9 +129,34 @@ def resolve_engine(job: BatchJob) -> EngineConfig:
     return job.engine if draft is None else job.engine.with_draft(find_model(draft, storage=job.storage).folder)
 
 
-def _read_input(job: BatchJob, model: ResolvedModel) -> Prompts:
+def _asks_for_json(job: SynthesizeJob, model: ResolvedModel, plan: GeneratePlan | None) -> bool:
+    """Whether the teacher writes its pairs by JSON schema. A run that has begun keeps its choice."""
+    recipe, stored = job.recipe, run_folder(job) / PLAN
+    if not isinstance(recipe, PairRecipe):
+        return False
+    if recipe.structured_output is not None:
+        return recipe.structured_output
+    begun = plan.to_json() if plan else read_json(stored, hint=RESTART_HINT) if stored.is_file() else None
+    if _is_plan(begun):
+        return "structured_output" in begun["data"].get("synthesis", {})
+    is_default = recipe.prompt == type(recipe).model_fields["prompt"].default
+    is_free = job.sampling.json_schema is None and not job.sampling.stop
+    is_installed = find_spec("llguidance") is not None and (model.folder / "tokenizer.json").is_file()
+    return (
+        is_default and is_free and is_installed and job.engine.loads_job_model and job.engine.supports_structured_output
+    )
+
+
+def get_json_schema(job: BatchJob, prompts: Prompts | None) -> dict[str, Any] | None:
+    """The schema that constrains the completions: the job's, else the recipe's."""
+    if job.sampling.json_schema is None and isinstance(prompts, TeacherPrompts) and prompts.asks_for_json:
+        return PAIR_SCHEMA
+    return job.sampling.json_schema
+
+
+def _read_input(job: BatchJob, model: ResolvedModel, plan: GeneratePlan | None) -> Prompts:
     if isinstance(job, SynthesizeJob):
-        return TeacherPrompts(job)
+        return TeacherPrompts(job, asks_for_json=_asks_for_json(job, model, plan))
     if job.requests is not None:
         for text_filter in job.requests.filters:
             text_filter.check()
@@ -218,9 +245,10 @@ def _is_plan(value: Any) -> TypeGuard[dict[str, Any]]:
     return isinstance(value, dict) and {"run_key", "fields", "model", "adapters", "data"} <= value.keys()
 
 
-def make_sampling_params(job: BatchJob, row: int, index: int) -> SamplingParams:
+def make_sampling_params(job: BatchJob, row: int, index: int, *, prompts: Prompts | None = None) -> SamplingParams:
     """Sampling parameters, with a distinct seed, for completion `index` of `row`. Raises DataError if invalid."""
     args = job.sampling
+    schema = get_json_schema(job, prompts)
     return SamplingParams(
         max_tokens=args.max_tokens,
         temperature=args.temperature,
@@ -232,7 +260,7 @@ def make_sampling_params(job: BatchJob, row: int, index: int) -> SamplingParams:
         presence_penalty=args.presence_penalty,
         seed=int(sha256_json([args.seed, row, index])[:12], 16),
         logprobs=0 if isinstance(job, SynthesizeJob) and job.recipe.needs_logprobs else None,
-        grammar=None if args.json_schema is None else json_grammar(args.json_schema),
+        grammar=None if schema is None else json_grammar(schema),
     )
 
 
@@ -267,10 +295,10 @@ def _check_takes_images(job: BatchJob, model: Any, tokenizer: Any, where: str) -
         raise ConfigError("engine", problem, hint="set `engine.tokens: ids`, or `engine: {name: native}`")
 
 
-def _check_schema(job: BatchJob, tokenizer: Any) -> None:
+def _check_schema(job: BatchJob, tokenizer: Any, schema: dict[str, Any] | None) -> None:
     """Raise ConfigError for a JSON schema that cannot be enforced."""
-    where = "sampling.json_schema"
-    if job.sampling.json_schema is None:
+    where = "recipe.structured_output" if job.sampling.json_schema is None else "sampling.json_schema"
+    if schema is None:
         return
     if not job.engine.supports_structured_output:
         problem = f"engine `{job.engine.name}` does not support structured output as configured"
@@ -279,6 +307,6 @@ def _check_schema(job: BatchJob, tokenizer: Any) -> None:
         raise ConfigError(where, "structured output is not installed", hint="install `lmray[guided]`")
     if not getattr(tokenizer, "is_fast", False):
         raise ConfigError(where, "needs a fast tokenizer, which this model lacks", hint="use another model")
-    error = find_grammar_error(json_grammar(job.sampling.json_schema))
+    error = find_grammar_error(json_grammar(schema))
     if error is not None:
         raise ConfigError(where, error, hint="use a simpler schema")

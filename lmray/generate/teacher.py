@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from lmray.data.spec import DataSpec
 from lmray.errors import ConfigError, DataError
 from lmray.job import SynthesizeJob
 from lmray.models.precision import resolve_dtype
+from lmray.recipes._pairs import PairRecipe
 from lmray.recipes.base import RecipeInput
 from lmray.storage.files import sha256_file, sha256_json
 from lmray.tasks._judge.plan import find_judges, hash_judge, hide_credentials, plan_judge
@@ -34,12 +36,15 @@ class TeacherPrompts(LazySequence[PromptRow]):
     has_chats, has_images = True, False
     first_image: str | None = None
 
-    def __init__(self, job: SynthesizeJob):
+    def __init__(self, job: SynthesizeJob, *, asks_for_json: bool = False):
         _check_rewards(job)
         self.train, self.held_out, lines = _read_real_data(job)
         ids = frozenset(hash_prompt(example, None) for example in self.held_out)
         data = RecipeInput(self.train, ids, job.data.bad_rows, job.sampling.seed, lines)
         requests = job.recipe.make_requests(data)
+        self.asks_for_json = asks_for_json
+        if asks_for_json and isinstance(job.recipe, PairRecipe):
+            requests = [replace(request, prompt=job.recipe.ask_for_json(request.prompt)) for request in requests]
         self.requests = requests[: job.recipe.max_prompts]
         for request in requests[len(self.requests) :]:
             data.skip(request.prompt.where, "over `recipe.max_prompts`")
@@ -69,6 +74,7 @@ class TeacherPrompts(LazySequence[PromptRow]):
         urls = [getattr(reward, "url", None) for reward in job.filters.rewards]
         return {
             "recipe": job.recipe.name,
+            **({"structured_output": True} if self.asks_for_json else {}),
             "samples": len(self) * job.sampling.n,
             "max_completion_tokens": len(self) * job.sampling.n * job.sampling.max_tokens,
             "held_out": len(self.held_out),
@@ -87,9 +93,11 @@ class TeacherPrompts(LazySequence[PromptRow]):
 def describe_synthesis(facts: Mapping[str, Any]) -> list[str]:
     """The plan's lines for the result of `TeacherPrompts.summarize`."""
     compared = f"near-duplicates of {facts['held_out']} held-out rows are dropped"
+    form = ", by JSON schema" if facts.get("structured_output") else ""
     lines = [
         *(f"skipped    {line}" for line in facts["skipped_lines"]),
-        f"recipe     {facts['recipe']}: {facts['samples']} samples, at most {facts['max_completion_tokens']} tokens",
+        f"recipe     {facts['recipe']}{form}: {facts['samples']} samples, "
+        f"at most {facts['max_completion_tokens']} tokens",
         f"held out   {compared if facts['held_out'] else 'nothing: set `data.eval` to keep new rows away from it'}",
         *(f"judge      on the driver, {summary}" for summary in facts.get("judges", ())),
     ]

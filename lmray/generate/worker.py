@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Any
 
 from transformers import PreTrainedTokenizerBase
@@ -109,8 +110,9 @@ class GenerateWorker:
         try:
             if isinstance(ids, DataError):
                 raise ids
+            make_params = partial(make_sampling_params, self._job, row, prompts=self._prepared.prompts)
             requests = [
-                Request(f"{row}-{index}", ids, make_sampling_params(self._job, row, index), adapter, salt, images)
+                Request(f"{row}-{index}", ids, make_params(index), adapter, salt, images)
                 for index in range(self._job.sampling.n)
             ]
             results = await gather_or_cancel(self._complete_with_retry(request) for request in requests)

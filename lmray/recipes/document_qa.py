@@ -16,8 +16,8 @@ from lmray.data.base import Example
 from lmray.data.readers.documents import Passage, find_documents, read_passages
 from lmray.data.spec import DocumentSource
 from lmray.errors import DataError
-from lmray.recipes._pairs import parse_pairs
-from lmray.recipes.base import Candidate, Recipe, RecipeInput, TeacherRequest, list_parents
+from lmray.recipes._pairs import PairRecipe, parse_pairs
+from lmray.recipes.base import Candidate, RecipeInput, TeacherRequest, list_parents
 
 PROMPT = """{passage}
 
@@ -37,7 +37,7 @@ DEMONSTRATIONS = (
 )
 
 
-class DocumentQa(Recipe):
+class DocumentQa(PairRecipe):
     """Splits documents into passages, and asks for questions with answers about each."""
 
     documents: Annotated[tuple[DocumentSource, ...], Field(min_length=1)]
@@ -74,7 +74,7 @@ class DocumentQa(Recipe):
                 data.skip(f"{error.where}: {error.found}", "unreadable document")
                 continue
             for where in blank:
-                data.skip(where, "page without text")
+                data.skip(where, "blank or scanned page")
             count += len(passages)
             yield from passages
         data.lines.append(f"{source.source}: {len(files)} document(s), {count} passages")

@@ -12,8 +12,8 @@ from typing import Annotated, ClassVar
 from pydantic import Field
 
 from lmray.data.base import Example
-from lmray.recipes._pairs import format_pair, parse_pairs
-from lmray.recipes.base import Candidate, Recipe, RecipeInput, TeacherRequest, find_user_text, list_parents
+from lmray.recipes._pairs import PairRecipe, format_pair, parse_pairs
+from lmray.recipes.base import Candidate, RecipeInput, TeacherRequest, find_user_text, list_parents
 
 PROMPT = """Here are examples of a task.
 
@@ -24,7 +24,7 @@ Question: ...
 Answer: ..."""
 
 
-class SelfInstruct(Recipe):
+class SelfInstruct(PairRecipe):
     """Shows random rows of `data.train` that have the same system message, and asks for a new one."""
 
     num_prompts: Annotated[int, Field(ge=1)] = 100

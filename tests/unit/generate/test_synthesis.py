@@ -22,10 +22,11 @@ from lmray.data.spec import DataSpec
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.errors import CapacityError, ConfigError, DataError, RemoteError
 from lmray.generate.filters import SimilarityIndex
-from lmray.generate.plan import make_plan, output_folder, prepare_generation
+from lmray.generate.plan import make_plan, make_sampling_params, output_folder, prepare_generation
 from lmray.job import PipelineJob
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.programs import run_in_process
+from lmray.storage.files import write_json
 from lmray.storage.store import run_folder
 from lmray.tasks.rouge import Rouge
 from lmray.testing.jobs import tiny_job, write_jsonl
@@ -253,3 +254,29 @@ def test_a_training_step_reads_the_rows_of_a_document(synthesis, teacher, tiny_m
     assert "2 rows, 2 of them model-generated" in plan and "5 held out" in plan
     first = json.loads((runs / "docs.write" / "data" / "train.jsonl").read_bytes().splitlines()[0])
     assert first["provenance"]["passage"] == "The gate opens at six."
+
+
+def test_pairs_are_asked_for_by_schema_where_the_engine_can(synthesis, tmp_path, monkeypatch):
+    (tmp_path / "a.md").write_text("Leave is ten days.")
+    recipe = {"name": "document_qa", "documents": [{"source": str(tmp_path / "a.md")}]}
+
+    def prepare(*, remote=False, **fields):
+        job = synthesis(remote=remote, recipe=recipe | fields)
+        prepared = prepare_generation(job)
+        has_grammar = make_sampling_params(job, 0, 0, prompts=prepared.prompts).grammar is not None
+        return job, prepared, has_grammar
+
+    job, prepared, has_grammar = prepare()
+    *_, reply, last = (turn["content"] for turn in prepared.prompts[0].prompt.messages)
+    assert has_grammar and list(json.loads(reply)) == ["question", "answer"] and last.endswith('"answer": "..."}')
+    assert "by JSON schema" in "\n".join(make_plan(job, prepared).lines())
+    assert not any(
+        prepare(**case)[2] for case in ({"remote": True}, {"prompt": "{passage}"}, {"structured_output": False})
+    )
+    with pytest.raises(ConfigError, match=r"recipe\.structured_output"):
+        prepare(remote=True, structured_output=True)
+    with monkeypatch.context() as patch:  # a run that began without the schema resumes without it
+        patch.setattr("lmray.generate.plan.find_spec", lambda name: None)
+        begun = make_plan(job, prepare()[1])
+    write_json(run_folder(job) / "plan.json", begun.to_json())
+    assert make_plan(job, prepare()[1]).run_key == begun.run_key != make_plan(job, prepared).run_key
