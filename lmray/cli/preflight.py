@@ -225,11 +225,10 @@ def _describe_stopping(job: SweepJob) -> str:
 def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckReport:
     """The targets, the held-out data and the memory for generation."""
     from lmray.data.examples import read_examples
-    from lmray.data.images.reader import has_image_processor
     from lmray.evaluate.program import prepare_evaluation
 
     prepared = prepare_evaluation(job)
-    takes_images = has_image_processor(prepared.model.folder)
+    takes_images = prepared.model.image_processor
     dataset = read_examples(job.data, takes_images=takes_images) if job.data else None  # from the cache
     skipped, empty = dataset and dataset.skipped_rows, dataset and dataset.findings["empty_rows"]
     check_run_writable(job)

@@ -28,8 +28,8 @@ from lmray.data.chat.template import find_features
 from lmray.data.chat.turn_weights import find_label_columns
 from lmray.data.detect import HEAD_ROWS, DetectedFormat, find_format
 from lmray.data.group_ids import hash_prompt
-from lmray.data.images.files import ImageFiles, check_unchanged
-from lmray.data.images.reader import ImageReader, list_key_inputs
+from lmray.data.images.files import check_unchanged
+from lmray.data.images.reader import ImageReader, TakesImages, list_key_inputs, make_image_files
 from lmray.data.provenance import COLUMN as PROVENANCE
 from lmray.data.readers.blocks import Piece, ReadFailure, iter_batches, measure_piece, parse_pieces
 from lmray.data.readers.folder_splits import Split
@@ -76,7 +76,8 @@ class DatasetSplits:
     """Number of rows that are in neither split, by reason."""
     findings: Mapping[str, Any] = field(default_factory=dict)
     """`unused_columns` by source, `empty_rows`, `notes` on unread files, `commits` of Hub datasets by source,
-    `overlap`: the number of validation rows whose prompt also occurs in training, and that of `generated` rows."""
+    `overlap`: the number of validation rows whose prompt also occurs in training, and that of `generated` rows;
+    warnings of `unseen_images`."""
     samples: Sequence[Mapping[str, Any]] = ()
     """Empty unless the rows are a sample. For each `source`: its `rows`, those `sampled`, and its `files`."""
 
@@ -112,7 +113,7 @@ def read_examples(
     *,
     preferences: bool = False,
     require_completion: bool = True,
-    takes_images: bool = False,
+    takes_images: TakesImages = False,
     max_rows: int | None = None,
 ) -> DatasetSplits:
     """Reads all examples of `spec`. `preferences` allows preference rows; without `require_completion`, rows may be
@@ -153,7 +154,7 @@ class _DatasetReader:
         *,
         preferences: bool,
         require_completion: bool,
-        takes_images: bool = False,
+        takes_images: TakesImages = False,
         max_rows: int | None = None,
     ):
         self.train, self.eval_sources = spec.train, spec.eval.sources if spec.eval is not None else ()
@@ -163,7 +164,8 @@ class _DatasetReader:
         self.reads_pieces, self.unreadable = parallel.has_pool() or is_sampling(), list[DataError]()
         self.num_shards, self.samples = 0, list[dict[str, Any]]()
         self.fraction, self.seed, self.max_rows = spec.train_fraction, spec.seed, max_rows
-        self.bad_rows, self.image_files = BadRowCollector(spec.bad_rows), ImageFiles() if takes_images else None
+        self.bad_rows, self.image_files = BadRowCollector(spec.bad_rows), make_image_files(takes_images)
+        self.takes_images = takes_images
         parts: dict[Split, Sequence[DataSource]] = {"train": self.train, "validation": self.eval_sources}
         open_rows = partial(open_source, bad_row=self.unreadable.append if self.reads_pieces else self.bad_rows.add)
         self.opened = [
@@ -186,7 +188,7 @@ class _DatasetReader:
             self.seed,
             self.max_rows,
         )
-        images = list_key_inputs((*self.train, *self.eval_sources), takes_images=self.image_files is not None)
+        images = list_key_inputs((*self.train, *self.eval_sources), takes_images=self.takes_images)
         return sha256_json([code_digest(), sources, inputs, split, *options, images])
 
     def make(self, folder: Path) -> dict[str, Any]:
@@ -309,6 +311,12 @@ class _DatasetReader:
             "commits": {name: item.commit for name, item in zip(names, self.opened, strict=True) if item.commit},
             "overlap": _count_among(prompts[parts["eval"]], prompts[parts["train"]]) if len(prompts) else 0,
         }
+        warnings = (
+            f"{name}: {text}"
+            for name, item in zip(names, counts, strict=True)
+            for text in item.images.describe_unseen()
+        )
+        findings |= {"unseen_images": unseen} if (unseen := list(warnings)) else {}
         findings |= {"generated": len(self.mapper.parents)} if self.mapper.parents else {}
         return {"read": read, "dropped": dropped, "findings": findings}
 

@@ -139,6 +139,7 @@ class _PromptReader:
         line = f"{source.source}: {mapping.name}{images.describe()}; {count} rows{self._describe_unread(images, named)}"
         known = {*named, *images.used_columns, *(value for _, value in mapping if isinstance(value, str))}
         unused = [f"column `{name}`" for name in columns.names if name not in known] + opened.notes
+        line = "; ".join([line, *images.describe_unseen()])
         return f"{line}; unused: {', '.join(unused)}" if unused else line
 
     def _describe_unread(self, images: ImageReader, columns: Iterable[str]) -> str:

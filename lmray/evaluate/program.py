@@ -86,7 +86,7 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     adapters = [target.adapter for target in job.targets if target.adapter and target.model is None]
     base, examples = find_job_model(job, adapters), DatasetSplits((), (), ())
     if job.data:
-        examples = read_examples(job.data, takes_images=has_image_processor(base.folder))
+        examples = read_examples(job.data, takes_images=base.image_processor)
         _warn_of_unread(job, examples, base)
     base = apply_plain_template(base, examples, trust_remote_code=job.model.trust_remote_code)
     models = {target.label: _resolve_model(job, target, base) for target in job.targets}
@@ -186,6 +186,8 @@ def _warn_of_unread(job: EvaluateJob, examples: DatasetSplits, model: ResolvedMo
         if unused := ", ".join(f"`{name}`" for name in columns if name not in (*read, *images)):
             hint = "`--mapping prompt=COLUMN,completion=COLUMN`, or `mapping` in a job, names those to read"
             logger.warning(f"{source}: column {unused} is unused; {hint}")
+    for warning in examples.findings.get("unseen_images", ()):
+        logger.warning(warning)
     for note in examples.findings["notes"]:
         logger.warning(f"unused: {note}")
     if examples.skipped_rows:

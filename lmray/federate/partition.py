@@ -10,7 +10,6 @@ from lmray.data.base import Example
 from lmray.data.examples import read_examples
 from lmray.data.group_ids import hash_prompt
 from lmray.data.images.files import to_rows
-from lmray.data.images.reader import has_image_processor
 from lmray.errors import DataError
 from lmray.federate.jobs import get_partition_file
 from lmray.job import FederateJob
@@ -25,7 +24,7 @@ def partition_dataset(job: FederateJob) -> None:
     if all(path.is_file() for path in files.values()):
         return
     lines: dict[str, list[str]] = {name: [] for name in files}
-    takes_images = has_image_processor(find_job_model(job.job).folder)
+    takes_images = find_job_model(job.job).image_processor
     rows: Sequence[Example] = read_examples(job.job.data, takes_images=takes_images).train
     site_of_group: dict[int, str] = {}
     for row in rows:

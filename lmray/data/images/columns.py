@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -16,6 +17,10 @@ from lmray.data.readers.sources import HUB_PREFIX
 
 IMAGE_COLUMNS = ("images", "image", "image_paths", "image_path")
 """Names that are read without a mapping, in any letter case."""
+PATH_TAG = re.compile(r"<img>([^<>\n]+)</img>")
+"""Qwen-VL's way to put an image into a text."""
+_PICTURE_LINK = re.compile(r"<img>([^<>\n]+)</img>|<img\s[^<>]*?src=[\"']([^\"']+)|!\[[^\]\n]*\]\(([^)\s]+)")
+_NUMBERED = re.compile(r"(?:image|img)(?:_path)?[ _-]?(\d+)(?:_path|_file_name)?", re.IGNORECASE)
 _SUFFIXES = (".png", ".jpg", ".jpeg", ".webp", ".gif", ".bmp", ".tif", ".tiff", ".heic", ".avif", ".svg")
 _SIGNATURES = (b"\x89PNG", b"\xff\xd8\xff", b"GIF8", b"BM")
 
@@ -63,9 +68,27 @@ def is_description(reference: Any, row: DataRow) -> bool:
 
 def guess_image_column(head: Sequence[DataRow], *, exclude: Collection[Any] = ()) -> str | None:
     """The only column, whatever its name, that holds embedded images or paths of image files that exist."""
-    columns = [column for column in dict.fromkeys(name for row in head for name in row.value) if column not in exclude]
-    found = [column for column in columns if _holds_images(head, column)]
+    found = find_image_columns(head, exclude=exclude)
     return found[0] if len(found) == 1 else None
+
+
+def find_image_columns(head: Sequence[DataRow], *, exclude: Collection[Any] = ()) -> list[str]:
+    columns = [column for column in dict.fromkeys(name for row in head for name in row.value) if column not in exclude]
+    return [column for column in columns if _holds_images(head, column)]
+
+
+def find_numbered_columns(row: DataRow) -> list[str]:
+    """Columns such as `image_1` and `image_2`, in the order of their numbers."""
+    numbers = {column: int(match[1]) for column in row.value if (match := _NUMBERED.fullmatch(column))}
+    return sorted(numbers, key=numbers.__getitem__)
+
+
+def links_to_image(text: str, row: DataRow) -> bool:
+    """Whether `text` has an `<img>` tag or a Markdown picture whose image is embedded or beside the data."""
+    if "<img" not in text and "![" not in text:
+        return False
+    sources = (unwrap_reference("".join(groups)) for groups in _PICTURE_LINK.findall(text))
+    return any(is_image_like(source) and (is_data_url(source) or _exists(source, row)) for source in sources)
 
 
 def _holds_images(head: Sequence[DataRow], column: str) -> bool:

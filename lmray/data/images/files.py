@@ -9,35 +9,52 @@ import base64
 import hashlib
 import json
 import os
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 
 from lmray.config.places import cache_root
 from lmray.data.readers.downloads import is_url
 from lmray.data.values import describe_type
 from lmray.errors import DataError
 from lmray.models.vision.image import Image, read_image
+from lmray.models.vision.processor import ImageProcessor
 from lmray.storage.files import make_temporary_path
 
 STATS_FILE = "image_files.jsonl"
 ALLOWED = "a path, a `data:` URL, or `{bytes, path}`"
 _MAX_SHOWN_CHARS, _MAX_PATH_CHARS = 100, 4096
 _MAX_KEPT_BYTES = 1024
+_MIN_USUAL_SIDE, _MAX_USUAL_ASPECT = 64, 8
+_FILE_URL = re.compile(r"file://(?:localhost)?(?=/)", re.IGNORECASE)
 Turns = Sequence[dict[str, Any]]
 
 
 class ImageFiles:
     """Loads the images of one cache entry, and records the state of every file that it looks for."""
 
-    def __init__(self) -> None:
+    def __init__(self, processor: ImageProcessor | None = None) -> None:
+        self.processor = processor
         self._stats: dict[str, list[int] | None] = {}
         self._images: dict[Path, Image] = {}
 
     def load(self, reference: Any, folders: Sequence[Path], where: str) -> Image:
         """The image that a cell or part refers to. A relative path is looked up in `folders`. Raises DataError if the
-        image is remote, missing, too large or damaged."""
+        image is remote, missing, too large or damaged, or if the processor rejects it."""
+        image = self._read(reference, folders, where)
+        short, long = sorted((image.width, image.height))
+        # Processors reject only tiny or thin images, and asking about each would double the work of tokenizing.
+        if self.processor is not None and short < max(_MIN_USUAL_SIDE, long / _MAX_USUAL_ASPECT):
+            try:
+                self.processor.expand_image(image)
+            except DataError as error:
+                raise DataError(where, f"{error.where} {error.found}", hint="pad or crop the image") from None
+        return image
+
+    def _read(self, reference: Any, folders: Sequence[Path], where: str) -> Image:
         source = unwrap_reference(reference)
         if isinstance(source, str) and is_data_url(source):
             source = _decode_data_url(source, where)
@@ -120,12 +137,15 @@ def _stat(path: Path | str) -> list[int] | None:
 
 
 def unwrap_reference(reference: Any) -> Any:
-    """The bytes, else the path or URL, of an object such as `datasets`' `{bytes, path}`; any other value as it is."""
-    if not isinstance(reference, dict):
-        return reference
-    if data := reference.get("bytes"):
-        return f"data:;base64,{data}" if isinstance(data, str) else data
-    return reference.get("path") or reference.get("url") or reference
+    """The bytes, else the path or URL, of an object such as `datasets`' `{bytes, path}`; the path of a `file://` URL;
+    any other value as it is."""
+    if isinstance(reference, dict):
+        if data := reference.get("bytes"):
+            return f"data:;base64,{data}" if isinstance(data, str) else data
+        reference = reference.get("path") or reference.get("url") or reference
+    if isinstance(reference, str) and (scheme := _FILE_URL.match(reference)):
+        return unquote(reference[scheme.end() :])
+    return reference
 
 
 def is_data_url(text: str) -> bool:

@@ -81,8 +81,8 @@ class TokenShard:
     """int64, M + 1: the start of each example, and the end."""
     supervised_M: np.ndarray
     """int64: number of supervised tokens."""
-    borders_M3: np.ndarray
-    """int32: first id, second id (-1 if none) and last label, available without paging in the tokens."""
+    borders_M4: np.ndarray
+    """int32: first id, second id (-1 if none) and the last two labels, available without paging in the tokens."""
     sources_M: np.ndarray
     """int64, ascending: the source index of each example."""
     dropped_S: np.ndarray
@@ -138,7 +138,8 @@ class TokenShard:
         has_loss[starts] = False  # the first token is never predicted
         cumulative = np.concatenate([np.zeros(1, dtype=np.int64), np.cumsum(has_loss)])
         second = np.where(ends - starts > 1, ids_N[np.minimum(starts + 1, ends - 1)], -1)
-        borders = np.stack([ids_N[starts], second, labels_N[ends - 1]], axis=1).astype(np.int32)
+        last_but_one = labels_N[np.maximum(starts, ends - 2)]
+        borders = np.stack([ids_N[starts], second, last_but_one, labels_N[ends - 1]], axis=1).astype(np.int32)
         supervised = np.diff(cumulative[offsets_M])
         return cls(
             ids_N, labels_N, offsets_M, supervised, borders, sources_M, dropped_S, truncated_S, empty_S, escaped_S

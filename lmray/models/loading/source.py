@@ -10,9 +10,9 @@ import json
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from filelock import FileLock
 from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntryNotFoundError
@@ -30,6 +30,9 @@ from lmray.models.spec import ModelSpec
 from lmray.storage.files import build_once, sha256_file, sha256_json, write_atomic
 from lmray.storage.store import open_store
 from lmray.storage.wheels import fetch_wheel
+
+if TYPE_CHECKING:
+    from lmray.models.vision.processor import ImageProcessor
 
 WEIGHTS = (".gguf", ".safetensors")
 PICKLES = ("*.bin", "*.pt", "*.pth", "*.pkl", "*.ckpt")
@@ -64,6 +67,14 @@ class ResolvedModel:
     """Tokens whose input and output embeddings are trained."""
     origin: Path | None = None
     """The source's own folder, if `folder` is a derived copy."""
+    trust_remote_code: bool = field(default=False, compare=False)
+
+    @property
+    def image_processor(self) -> ImageProcessor | None:
+        """None for a text-only model."""
+        from lmray.models.vision.processor import ImageProcessor
+
+        return ImageProcessor.find(self.folder, trust_remote_code=self.trust_remote_code)
 
     def with_chat(self, chat: ChatSettings, *, trust_remote_code: bool = False) -> ResolvedModel:
         """The same weights with `chat` applied. Raises what `build_chat_folder` raises."""
@@ -98,7 +109,7 @@ def find_job_model(job: HasModel, adapters: Iterable[str] = ()) -> ResolvedModel
     if not chat.to_record():
         adapters_chat = _infer_chat(model, adapters, job.storage, trust_remote_code=trust_remote_code)
         chat = replace(adapters_chat, split_special_tokens=spec.split_special_tokens)
-    return model.with_chat(chat, trust_remote_code=trust_remote_code)
+    return replace(model.with_chat(chat, trust_remote_code=trust_remote_code), trust_remote_code=trust_remote_code)
 
 
 def _infer_chat(

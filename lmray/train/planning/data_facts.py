@@ -194,9 +194,9 @@ def _count_mixture(prepared: PreparedTraining) -> dict[str, int]:
 
 
 def _count_eos(tokenizer: Any, examples: TokenTable) -> dict[str, Any]:
-    """The EOS token, and the number of examples whose last label it is."""
+    """The EOS token, and the number of examples that end with it, or with it and the template's line break."""
     stop = tokenizer.eos_token_id
-    ending = int(np.count_nonzero(examples.column(lambda part: part.borders_M3[:, 2]) == stop))
+    ending = int(np.count_nonzero(examples.column(lambda part: (part.borders_M4[:, 2:] == stop).any(axis=1))))
     return {"token": tokenizer.eos_token, "id": stop, "examples": ending, "share": round(ending / len(examples), 4)}
 
 
@@ -204,7 +204,7 @@ def _count_bos(tokenizer: Any, examples: TokenTable) -> dict[str, Any]:
     """The BOS token, and the number of examples that start with one or two of them."""
     bos, counts = tokenizer.bos_token_id, (0, 0)
     if bos is not None:
-        first, second = (examples.column(lambda shard, i=i: shard.borders_M3[:, i]) == bos for i in (0, 1))
+        first, second = (examples.column(lambda shard, i=i: shard.borders_M4[:, i]) == bos for i in (0, 1))
         counts = int(first.sum()), int((first & second).sum())
     return {"token": tokenizer.bos_token, "id": bos, "examples": counts[0], "doubled": counts[1]}
 
@@ -226,7 +226,7 @@ def find_data_warnings(facts: DataFacts) -> list[str]:
     if facts["bos"]["doubled"]:
         warnings.append(f"{facts['bos']['doubled']} of {count} examples begin with two {facts['bos']['token']} tokens")
     lost = facts["dropped"] + facts["truncated"]
-    seen = count + facts["eval_examples"] + facts["dropped"]
+    seen = count + facts["eval_examples"] + facts["dropped"] + facts["empty"]
     if lost > MAX_DROPPED_FRACTION * seen:
         warnings.append(f"{lost} of {seen} examples are over {facts['max_length']} tokens: raise `data.max_length`")
     if facts["supervised_share"] < MIN_SUPERVISED_FRACTION:
@@ -243,6 +243,7 @@ def _describe_findings(findings: dict[str, Any], counts: dict[str, Any]) -> Iter
     if counts["escaped"]:
         hint = "`model.split_special_tokens: false` encodes them as tokens"
         yield f"{counts['escaped']} rows hold special tokens in a message, which are encoded as text; {hint}"
+    yield from findings.get("unseen_images", ())
     for source, names in findings["unused_columns"].items():
         if likely := [f"`{name}`" for name in names if name.casefold() in LIKELY_INPUT]:
             hint = " (images are read in conversations, by a vision-language model)" * any(

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any
 
-from lmray.data.images.reader import has_image_processor
+from lmray.data.images.reader import TakesImages
 from lmray.errors import CapacityError, ConfigError, LmrayError, Problem
 from lmray.job import Resources, TrainJob
 from lmray.models.loading.source import find_job_model
@@ -221,9 +221,9 @@ def check_sections(job: TrainJob, machines: Sequence[Machine] | None) -> None:
     run_checks(checks)
 
 
-def _may_take_images(job: TrainJob) -> bool:
+def _may_take_images(job: TrainJob) -> TakesImages:
     try:
-        return has_image_processor(find_job_model(job).folder)
+        return find_job_model(job).image_processor
     except LmrayError:  # reported by its own check
         return True
 

@@ -25,7 +25,7 @@ from lmray.data.caching.examples import deduplicate, find_duplicates
 from lmray.data.chat.template import add_template_shims
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.group_ids import hash_prompt
-from lmray.data.images.reader import has_image_processor
+from lmray.data.images.reader import TakesImages
 from lmray.data.parallel import share_pool
 from lmray.data.prompt_completion import apply_plain_template
 from lmray.data.replay import ReplaySample, append_replay, read_replay_rows, sample_replay
@@ -128,7 +128,7 @@ def _prepare(job: TrainJob) -> PreparedTraining:
         found = f"`dynamic` scaling would follow the padded length, as `{job.adapter.name}` makes its own position ids"
         raise ConfigError("model.rope_scaling", found, hint="use `yarn`, or an adapter without virtual tokens")
     data_kind = get_data_kind(job.method)
-    examples = read_job_examples(job, takes_images=has_image_processor(model.folder))
+    examples = read_job_examples(job, takes_images=model.image_processor)
     check_tasks(job.evaluate.tasks, examples.eval)
     for reward in job.method.rollout_config.rewards if job.method.rollout_config else ():
         reward.check(storage=job.storage)
@@ -185,7 +185,7 @@ def _load_tokenizer(job: TrainJob, model: ResolvedModel, datasets: Sequence[Data
     return tokenizer
 
 
-def read_job_examples(job: TrainJob, *, takes_images: bool = False) -> DatasetSplits:
+def read_job_examples(job: TrainJob, *, takes_images: TakesImages = False) -> DatasetSplits:
     """Reads the job's data in the form that its method needs."""
     kind = get_data_kind(job.method)
     options = {"preferences": kind in ("pairs", "unpaired"), "require_completion": kind != "prompts"}

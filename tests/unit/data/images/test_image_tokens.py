@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 from copy import copy
+from functools import partial
 
 import numpy as np
+import PIL.Image
 import pytest
 
 from lmray.data.base import Example
@@ -201,3 +203,14 @@ def test_new_job_for_images_has_a_vision_model_without_tiles(tiny_model, tmp_pat
     job = load(str(tmp_path / "job.yaml"))
     assert job.model.source == str(folder) and job.model.vision.processor_kwargs == {"do_image_splitting": False}
     assert prepare_training(job).image_counts == ImageCounts(5, 1, 35)
+
+
+def test_an_image_that_the_processor_rejects_is_a_bad_row(folders, tmp_path):
+    for name, size in (("a.png", (40, 24)), ("strip.png", (900, 4))):
+        PIL.Image.new("RGB", size).save(tmp_path / name)
+    rows = [{"prompt": "What?", "completion": f"{n}.", "image": "a.png" if n else "strip.png"} for n in range(30)]
+    path = write_jsonl(tmp_path / "rows.jsonl", rows)
+    job = partial(tiny_job, folders["qwen3_vl"], path, tmp_path / "store", data__eval=None, data__max_length=1000)
+    with pytest.raises(DataError, match=r"(?s)rows\.jsonl:1.*900 x 4"):
+        prepare_training(job())
+    assert len(prepare_training(job(data__bad_rows="skip")).train.examples) == 29

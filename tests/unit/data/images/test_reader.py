@@ -286,3 +286,43 @@ def test_rows_that_differ_only_in_their_image_are_different(read_rows):
     assert find_duplicates([first], [second, third]).tolist() == [False, True]
     dataset = read_rows(*rows, data={"eval": {"split": 0.5, "by_prompt": True}})
     assert len(dataset.train) == len(dataset.eval) == 2 and dataset.findings["overlap"] == 0
+
+
+@pytest.mark.parametrize(
+    ("row", "expected"),
+    [
+        (PAIR | {"image_2": "a.png", "image_1": "b.png", "image_3": None}, [B, A]),
+        (PAIR | {"prompt": "<img>b.png</img> or <img>a.png</img>?"}, [B, A]),
+        (PAIR | {"prompt": "Is <img>x</img> valid?"}, []),
+        (PAIR | {"file_name": "a.png"}, [A]),
+    ],
+)
+def test_more_layouts_are_read(read_rows, row, expected):
+    found = read_rows(row)
+    assert [image.read_bytes() for image in found.train[0].images] == expected
+    assert "unseen_images" not in found.findings
+
+
+def test_file_urls_are_paths(read_rows, folder):
+    (folder / "a b.png").write_bytes(A)
+    row = chat({"type": "image", "image": (folder / "a b.png").as_uri()}, TEXT)
+    assert read_rows(row).train[0].images[0].read_bytes() == A
+    with pytest.raises(DataError, match="by a path or URL"):
+        read_rows(row, image_files=False)
+
+
+@pytest.mark.parametrize(
+    ("row", "options", "named"),
+    [
+        (PAIR | {"before": "a.png", "after": "b.png"}, {}, "`before`, `after`"),
+        (PAIR | {"image": "a.png", "mask": "b.png"}, {}, "`mask`"),
+        (PAIR | {"file_name": "a.png"}, {"mapping": {"prompt": "prompt", "completion": "completion"}}, "`file_name`"),
+        (PAIR | {"photo": "a.png"}, {"takes_images": False}, "`photo`"),
+        (PAIR | {"prompt": "<img>a.png</img>"}, {"takes_images": False}, "1 rows"),
+        (PAIR | {"prompt": 'See <img alt="" src="a.png">'}, {}, "1 rows"),
+        (PAIR | {"prompt": "See ![](a.png)"}, {}, "1 rows"),
+    ],
+)
+def test_images_that_the_model_does_not_see_are_named(read_rows, row, options, named):
+    (warning,) = read_rows(row, **options).findings["unseen_images"]
+    assert named in warning
