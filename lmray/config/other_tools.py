@@ -10,12 +10,12 @@ from lmray.errors import ConfigError
 
 LLAMA_FACTORY, AXOLOTL, TRL, LMFLOW = TOOLS = ("LLaMA-Factory", "axolotl", "TRL", "LMFlow")
 COMMANDS = {
-    LLAMA_FACTORY: r"(?:llamafactory-cli|lmf) train",
+    LLAMA_FACTORY: r"(?:llamafactory[-.]cli|lmf)(?:\.exe)? train|src/train(?:_bash)?\.py|llamafactory/launcher\.py",
     AXOLOTL: r"axolotl train|axolotl\.cli\.train",
     TRL: r"trl (?P<method>sft|dpo|kto|reward|grpo|rloo)",
     LMFLOW: r"(?P<method>\w*finetune\w*|reward_modeling|dpo_train|dpov2_train|iterative_dpo_train|raft_align)\.py",
 }
-"""The words that start each tool's training, without their folder."""
+"""The words that start each tool's training."""
 _KEYS = (
     (AXOLOTL, "base_model", "base_model"),
     (LMFLOW, "model_name_or_path", "dataset_path dataset_path_list conversation_template"),

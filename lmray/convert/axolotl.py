@@ -32,7 +32,7 @@ TABLES = Tables(
     },
     no_effect={
         "wandb_* *swanlab* comet_* use_comet mlflow_* use_wandb use_mlflow use_tensorboard *otel_metrics* include_tkps "
-        "profiler_steps* loss_watchdog_* eval_table_size generate_samples generation_*": "logging",
+        "profiler_steps* loss_watchdog_* eval_table_* generate_samples generation_*": "logging",
         "saves_per_epoch save_first_step auto_resume_from_checkpoints dynamic_checkpoint": "lmray saves and resumes",
         "evals_per_epoch eval_batch_size eval_sample_packing eval_sequence_len eval_max_new_tokens *causal_lm_eval "
         "eval_causal_lm_metrics": "a validation set is evaluated at the end, and every `train.eval_steps`",
@@ -89,6 +89,10 @@ PLUGINS = ("cut_cross_entropy", "liger", "kernels", "swanlab", "lm_eval", "exper
 
 def translate(c: Conversion) -> None:
     args.translate_model(c)
+    if c.get("model_quantization_config") == "Mxfp4Config" and c.get("model_quantization_config_kwargs") == {
+        "dequantize": True
+    }:
+        c.ignore("model_quantization_config", "lmray dequantizes MXFP4 weights too")
     _translate_method(c)
     translate_data(c)
     _translate_tokens(c)

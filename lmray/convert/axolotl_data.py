@@ -12,6 +12,7 @@ from lmray.convert.sources import locate_datasets
 from lmray.data.chat.turns import REASONING_KEYS
 from lmray.models.templates.alpaca import INPUT_SEPARATOR
 
+FALLBACK = "tokenizer_default_fallback_"
 PAIR_PROMPTS = {"intel": "question", "icr": "input", "prompt_pairs": "prompt", "ultra": "prompt"}
 """The prompt's column in the preference types `chatml.NAME` and `llama3.NAME`."""
 CHAT_TYPES = {
@@ -57,13 +58,14 @@ def translate_data(c: Conversion) -> None:
         c.config.values[train] = [{"path": c.get(train)}]
     for key, field in ((train, "data.train"), ("test_datasets", "data.eval.sources")):
         sources, keys = list[dict[str, Any]](), ["train_on_inputs"]
+        role = "train" if key == train else "validation"
         for item in c.open(key):
             c.open(item)
             location = [f"{item}.{name}" for name in ("path", "name", "split", "data_files")]
             mapping, used = _translate_type(c, item, templates)
             options = {"mapping": mapping} if mapping else {}
             options |= {"assistant_only_loss": False} if trains_on_inputs else {}
-            sources += [{"source": source, **options} for source in locate_datasets(c, *location)]
+            sources += [{"source": source, **options} for source in locate_datasets(c, *location, role=role)]
             keys += [*location, *(f"{item}.{name}" for name in ("revision", "type", *used))]
         if sources:
             c.put(field, sources, *keys)
@@ -170,7 +172,10 @@ def _translate_template(c: Conversion, item: str, templates: dict[str, str | Non
     c.ignore(" ".join(other for other in keys[:2] if other != key), "overridden by another key")
     if key.endswith("_jinja"):
         templates[key] = (None if "{" in name else c.config.find_path(name)) or name
-    elif name == "tokenizer_default":
+    elif name == "tokenizer_default" or name.startswith(FALLBACK):
+        if name.startswith(FALLBACK):
+            fallback = _find_template_file(c, name.removeprefix(FALLBACK)) if name != f"{FALLBACK}chatml" else "chatml"
+            c.note(f"if the model has no chat template, set `model.chat_template` to {fallback or 'a `.jinja` file'}")
         templates[key] = None
         c.ignore(" ".join(keys), "the model's own template is lmray's default")
     elif name in ("chatml", "llama3", "gemma"):

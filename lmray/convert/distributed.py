@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,8 @@ TABLES = Tables(
         "launcher.compute_environment launcher.debug launcher.downcast_bf16 launcher.main_training_function "
         "launcher.tpu_* launcher.gpu_ids launcher.num_machines launcher.enable_cpu_affinity launcher.standalone "
         "launcher.multi_gpu launcher.distributed_type launcher.hostfile launcher.CUDA_VISIBLE_DEVICES "
-        "launcher.config_file accelerate_config main_process_port num_machines": "Ray starts and connects the workers",
+        "launcher.config_file launcher.max_restarts launcher.tee launcher accelerate_config main_process_port "
+        "num_machines": "Ray starts and connects the workers",
         "fsdp_* launcher.fsdp_config.* launcher.deepspeed_config.zero3_* "
         "launcher.deepspeed_config.deepspeed_multinode_launcher": "lmray wraps, loads and saves shards in its own way",
     },
@@ -47,11 +49,13 @@ WORKER_KEYS = (
     ("launcher.num_processes",),
     ("ray_num_workers",),
     *DATA_PARALLEL_KEYS,
-    ("launcher.nproc_per_node", "launcher.nnodes"),
-    ("launcher.NPROC_PER_NODE", "launcher.NNODES"),
-    ("launcher.num_gpus", "launcher.num_nodes"),
 )
-"""Keys whose product is the number of processes, if the first is set."""
+"""Keys whose product is the number of processes on all nodes, if the first is set."""
+PER_NODE_KEYS = ("launcher.nproc_per_node", "launcher.NPROC_PER_NODE", "launcher.num_gpus")
+DEVICE_KEYS = ("launcher.include", "launcher.CUDA_VISIBLE_DEVICES", "env.CUDA_VISIBLE_DEVICES")
+NODE_KEYS = tuple(
+    f"launcher.{name}" for name in ("nnodes", "MAX_NNODES", "NNODES", "num_nodes", "num_machines", "hostfile")
+)
 
 
 def read_launcher(c: Conversion) -> None:
@@ -71,24 +75,37 @@ def read_launcher(c: Conversion) -> None:
 def translate_workers(c: Conversion, workers: int | None) -> None:
     """`workers`: the user's count of GPUs, which overrides the config's."""
     counted = [keys for keys in WORKER_KEYS if c.has(keys[0]) and str(c.get(keys[0])).isdecimal()]
-    listed = next(filter(c.has, ("launcher.include", "launcher.CUDA_VISIBLE_DEVICES", "env.CUDA_VISIBLE_DEVICES")), "")
-    devices = re.findall(r"(?:^|[:,])(\d+)(?=$|[,@])", str(c.get(listed, "")))
     if workers is not None:
         c.put("resources.workers", workers, comment="--workers")
     elif counted:
         c.put("resources.workers", math.prod(c.get_number(key, 1) for key in counted[0]), *counted[0])
-    elif devices:
-        c.put("resources.workers", len(devices), listed)
     else:
-        c.put("resources.workers", 1, comment="the config does not say")
-        c.note(f"the job has 1 worker; if {c.config.tool} ran on N GPUs, `--workers N` keeps the effective batch size")
+        _count_gpus(c)
     _translate_model_parallelism(
         c, is_data_parallel=workers is None and any(keys in DATA_PARALLEL_KEYS for keys in counted[:1])
     )
-    c.ignore(" ".join(key for keys in WORKER_KEYS for key in keys) + " launcher.include", "another count is used")
+    c.ignore(" ".join(chain(*WORKER_KEYS, PER_NODE_KEYS, NODE_KEYS, DEVICE_KEYS[:1])), "another count is used")
     on_cpu = [key for key in ("use_cpu", "no_cuda", "launcher.use_cpu", "launcher.cpu") if c.has(key)]
     gpus = int(not any(map(c.is_on, on_cpu)))
     c.put("resources.gpus_per_worker", gpus, *on_cpu, comment="0 trains on the CPU" if gpus else "")
+
+
+def _count_gpus(c: Conversion) -> None:
+    """The workers as nodes times GPUs per node. A factor that only the running script knows is a listed difference."""
+    hint = f"if {c.config.tool} ran on N GPUs in all, `--workers N` keeps the effective batch size"
+    if key := next((key for key in PER_NODE_KEYS if str(c.get(key)).isdecimal()), ""):
+        gpus = c.get_number(key)
+    else:
+        key = next(filter(c.has, DEVICE_KEYS), "")
+        gpus = len(re.findall(r"(?:^|[:,]) ?(\d+)(?=$|[,@])", str(c.get(key, ""))))
+    nodes = next((name for name in NODE_KEYS if name in c.config.values and key != "launcher.include"), "")
+    is_known = not nodes or (str(c.get(nodes)).isdecimal() and nodes != "launcher.MAX_NNODES")
+    workers = max(gpus, 1) * (c.get_number(nodes, 1) if is_known else 1)
+    c.put("resources.workers", workers, key, nodes, comment="" if gpus else "the config does not say")
+    if not gpus:
+        c.note(f"the job has 1 worker{' per node' if workers > 1 else ''}; {hint}")
+    if not is_known:
+        c.note(f"the job has the workers of one node, as `{nodes.removeprefix('launcher.')}` gives no number; {hint}")
 
 
 def _translate_model_parallelism(c: Conversion, *, is_data_parallel: bool) -> None:

@@ -301,7 +301,9 @@ def _translate_vision(c: Conversion) -> None:
         size = {"shortest_edge": min(largest, max(smallest, c.get_number("image_min_pixels"))), "longest_edge": largest}
         c.put("model.vision.processor_kwargs", {"size": size}, "image_max_pixels", "image_min_pixels")
     else:
-        c.refuse("image_max_pixels", "the processor's own size settings, in `model.vision.processor_kwargs`")
+        c.ignore("image_m??_pixels", "the model's processor chooses the size")
+        shrunk = f"LLaMA-Factory first shrinks them to {c.get_number('image_max_pixels')} pixels"
+        c.note(f"images have the size that the processor gives them (`model.vision.processor_kwargs`); {shrunk}")
     if c.get("stage") == "sft":
         c.note(
             "the loss is the mean over a step's tokens; with images, LLaMA-Factory averages its micro-batches' means"

@@ -51,9 +51,17 @@ class Command:
 def read_commands(text: str, source: str) -> list[Command]:
     """The commands of the script `text`. Raises ConfigError at `source` for an unclosed quote."""
     shell = _Shell()
-    for words, is_conditional in _split_statements(re.sub("[\0\1]", "", text), source):
+    for words, is_conditional in _split_statements(_from_windows(re.sub("[\0\1]", "", text)), source):
         shell.read(words, is_conditional=is_conditional)
     return shell.commands
+
+
+def _from_windows(text: str) -> str:
+    """A command for PowerShell or `cmd` in the syntax of `sh`; any other text as it is."""
+    line_end, assignment = r" [`^][ \t]*\r?\n", r"(?im)^(?:\$env:|set )(\w+) *= *"
+    if not (re.search(line_end, text) or re.search(assignment, text)):
+        return text
+    return re.sub(assignment, r"\1=", re.sub(line_end, " \\\\\n", text.replace("\\", "/")))
 
 
 def _split_statements(text: str, source: str) -> Iterator[tuple[list[Word], bool]]:

@@ -16,7 +16,7 @@ from lmray.config.reader import MAX_BYTES, parse_document, parse_value, read_con
 from lmray.convert.shell import UNRESOLVED, Command, Word, read_commands
 from lmray.errors import ConfigError, Problem
 
-LAUNCHER_VARIABLES = ("CUDA_VISIBLE_DEVICES", "NPROC_PER_NODE", "NNODES")
+LAUNCHER_VARIABLES = ("CUDA_VISIBLE_DEVICES", "NPROC_PER_NODE", "NNODES", "MAX_NNODES")
 _MAY_BE_UNRESOLVED = re.compile(
     r"(output|logging|cache)_dir|run_name|\w*hub_token|token|hub_model_id|launcher\.(?!conf).*"
 )
@@ -90,17 +90,21 @@ def _read_script(config: ToolConfig, text: str) -> ToolConfig:
         found = f"has {len(starts)} training commands of {config.tool}{lines}"
         raise ConfigError(config.source, found, allowed="one", hint="copy one, with its variables, into a new file")
     command, first, last, config.command = starts[0]
-    options = {f"launcher.{key}": words for key, words in _group_options(command.words[:first]).items() if key}
+    end = next((index for index, word in enumerate(command.words) if index >= last and word.text == "--"), None)
+    launcher = [*command.words[:first], *(command.words[end:] if end else ())]  # axolotl passes on what follows `--`
+    options = {f"launcher.{key}": words for key, words in _group_options(launcher).items() if key}
     for name in command.variables.keys() & set(LAUNCHER_VARIABLES):
         options[f"launcher.{name}"] = [Word(command.variables[name], command.words[0].line)] * 2
-    options |= _group_options(command.words[last:])
+    options |= _group_options(command.words[last:end])
     positional = options.pop("")[1:] + options.pop("config", [])[1:]
     _check_resolved(options | {"": positional}, config.source)
     files = [word for word in positional if "=" not in word.text]
     for word in (word for word in positional if "=" in word.text):
         options[word.text.partition("=")[0]] = [word, Word(word.text.partition("=")[2], word.line)]
-    for key, (option, *words) in options.items():
-        values = [_parse(word.text) for word in words] or [True]
+    for name, (option, *words) in options.items():
+        is_negated = name.startswith("no_") and name != "no_cuda" and not words
+        key = name.removeprefix("no_") if is_negated else name
+        values = [_parse(word.text) for word in words] or [not is_negated]
         is_known = not any(UNRESOLVED.search(word.text) for word in words)
         config.values[key] = (values[0] if len(values) == 1 else values) if is_known else None
         config.lines[key] = f"{config.source}:{option.line}"
@@ -112,12 +116,12 @@ def _read_script(config: ToolConfig, text: str) -> ToolConfig:
 
 def _find_start(command: Command, tool: str) -> Iterator[tuple[Command, int, int, str | None]]:
     """`command`, the range of the words that start `tool`, and the TRL command or LMFlow script; at most once."""
-    names = [word.text.rpartition("/")[2] for word in command.words]
+    names = [word.text for word in command.words]
     if names[:1] in (["echo"], ["printf"], ["cp"], ["cat"]):
         return
     for first in range(len(names)):
         for last in (first + 1, first + 2):
-            if match := re.fullmatch(COMMANDS[tool], " ".join(names[first:last])):
+            if match := re.fullmatch(rf"(?:[^ ]*/)?(?:{COMMANDS[tool]})", " ".join(names[first:last])):
                 yield command, first, last, match.groupdict().get("method")
                 return
 

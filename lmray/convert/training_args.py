@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import re
 
 from lmray.config.other_tools import TRL
 from lmray.convert.conversion import Conversion, Tables
+from lmray.convert.sources import count_rows
 
 TABLES = Tables(
     defaults={
@@ -58,6 +60,8 @@ SCHEDULES = {
 SCHEDULE_SETTINGS = {"cosine_with_min_lr": "min_lr_rate", "inverse_sqrt": "timescale", "polynomial": "power lr_end"}
 TRACKERS = ("tensorboard", "mlflow", "wandb")
 NO_CLIPPING = 1e9
+FALLBACK_SPLIT = 0.05
+_BNB_4BIT = re.compile(r"(?i)(?<![a-z\d])(bnb[-_]?4bit|nf4)(?![a-z\d])")
 CONTINUE_ADAPTER = "`lmray artifacts add` for that adapter, then `model.source: artifact:NAME`"
 KTO_DIFFERENCE = "KTO's KL estimate is taken over the whole step, not over each micro-batch"
 LISA_DIFFERENCE = "LISA resets a layer's optimizer state each time that the layer is sampled"
@@ -147,9 +151,13 @@ def _translate_evaluation(c: Conversion) -> None:
             c.put(f"train.{key}", key == "load_best_model_at_end" or c.get(key), key)
 
 
+def _get_model_name(c: Conversion) -> str:
+    return str(c.get("model_name_or_path")).rstrip("/").rpartition("/")[2]
+
+
 def translate_model(c: Conversion) -> None:
     c.put("model.source", c.require("model_name_or_path"), "model_name_or_path")
-    if _PREQUANTIZED.search(str(c.get("model_name_or_path")).rstrip("/").rpartition("/")[2]):
+    if _PREQUANTIZED.search(_get_model_name(c)) and not _BNB_4BIT.search(_get_model_name(c)):
         instead = "the original model with `model.quantization: nf4`; by its name, this one is stored quantized"
         c.refuse("model_name_or_path", instead)
     if c.get("model_revision", "main") != "main":
@@ -181,6 +189,9 @@ def translate_pure_bfloat16(c: Conversion, *keys: str) -> None:
 
 def translate_quantization(c: Conversion, bits: int, *keys: str, kind: str = "", is_double: bool = True) -> None:
     """bitsandbytes with `bits`, if not 0. `kind`: the key that holds `nf4` or `fp4`."""
+    if not bits and c.fields.get("adapter.name") == "lora" and _BNB_4BIT.search(_get_model_name(c)):
+        c.put("model.quantization", "nf4", *keys, kind, comment="by its name, the model is stored in 4 bits")
+        return
     if not bits:
         c.ignore(" ".join((*keys, kind)), "the model is not quantized")
         return
@@ -240,9 +251,15 @@ def translate_unfrozen_tower(c: Conversion, is_trained: bool, *keys: str) -> Non
 
 
 def translate_split(c: Conversion, key: str) -> None:
-    """A validation set that is split off."""
+    """A validation set that is split off: a fraction, or a number of rows. The sources must be translated first."""
     if (size := c.get_number(key)) >= 1:
-        c.refuse(key, "`data.eval.split`, a fraction of the rows")
+        counts = [(count_rows(item["source"]), item.get("max_rows")) for item in c.fields.get("data.train", ())]
+        total = sum(min(count or 0, limit or math.inf) for count, limit in counts)
+        if all(count for count, _ in counts) and total > size:  # a split is rounded up to whole rows
+            c.put("data.eval.split", float(f"{(size - 0.5) / total:.6g}"), key, comment=f"{size} of {total} rows")
+        else:
+            c.put("data.eval.split", FALLBACK_SPLIT, key)
+            c.note(f"{FALLBACK_SPLIT:.0%} of the rows are held out instead of {size}, since no more were found here")
     elif size > 0:
         c.put("data.eval.split", size, key)
     c.ignore(key, "off, or at its default")

@@ -210,15 +210,16 @@ def _translate_data(c: Conversion, method: str) -> None:
         sources += locate_datasets(c, *(f"{item}.{key}" for key in ("path", "name", "split", "data_files")))
         keys += [f"{item}.{key}" for key in ("path", "name", "split", "data_files")]
     is_evaluated = c.is_on("eval_strategy") or c.is_on("evaluation_strategy")
-    if sources:
-        args.translate_split(c, "test_split_size")
-    else:
+    is_mixture = bool(sources)
+    if not is_mixture:
         sources = locate_datasets(c, *keys)
-        held_out = locate_datasets(c, keys[0], keys[1], "dataset_test_split") if is_evaluated else []
+        held_out = locate_datasets(c, keys[0], keys[1], "dataset_test_split", role="validation") if is_evaluated else []
     row = read_first_row(c, sources[0])
     options = _translate_sft(c, row) if method == "sft" else {}
     keys += OWN_KEYS["sft"].split()[1:] if method == "sft" else []
     c.put("data.train", [{"source": source, **options} for source in sources], *keys)
+    if is_mixture:
+        args.translate_split(c, "test_split_size")
     if held_out:
         c.put("data.eval.sources", [{"source": source, **options} for source in held_out], "dataset_test_split")
     _translate_template(c, row)

@@ -18,7 +18,7 @@ _SPLITS = {
 def select_split(folder: Path, files: Sequence[Path], split: Split) -> list[Path]:
     """The files of `split`. `validation` falls back to `test`, and files without a split name belong to `train`.
     Returns all files unless the folder has both training and held-out files."""
-    splits = {file: _find_split(file.relative_to(folder)) for file in files}
+    splits = {file: find_split(file.relative_to(folder)) for file in files}
     present = set(splits.values())
     if "train" not in present or not present & {"validation", "test"}:
         return list(files)
@@ -26,7 +26,7 @@ def select_split(folder: Path, files: Sequence[Path], split: Split) -> list[Path
     return [file for file in files if splits[file] in wanted]
 
 
-def _find_split(path: Path) -> str | None:
+def find_split(path: Path) -> str | None:
     """The last split name in the path wins: `training-data/test.jsonl` is a test file."""
     words = re.findall(r"[a-z]+", path.as_posix().lower())
     return next((_SPLITS[word] for word in reversed(words) if word in _SPLITS), None)

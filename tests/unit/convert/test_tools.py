@@ -133,7 +133,6 @@ REFUSED = {
     FACTORY + "stage: dpo\npref_ftx: 0.1": "pref_ftx",
     FACTORY + "finetuning_type: oft": "finetuning_type",
     FACTORY + "ignore_pad_token_for_loss: false": "ignore_pad_token_for_loss",
-    FACTORY + "val_size: 100": "val_size",
     FACTORY + "deepspeed: missing.json": "deepspeed",
     FACTORY + "optim: sgd\nadam_beta1: 0.8": "adam_beta1",
     FACTORY + "early_stopping_steps: 3": "early_stopping_steps",
