@@ -14,7 +14,8 @@ import torch
 from peft import PeftConfig, get_peft_model, get_peft_model_state_dict, set_peft_model_state_dict
 from safetensors.torch import load_file
 
-from lmray.adapters._targets import TargetResolver
+from lmray.adapters._targets import ALL_LINEAR, TargetResolver
+from lmray.adapters._unmatched import describe_unmatched
 from lmray.adapters.base import Adapter
 from lmray.errors import ConfigError
 from lmray.models.precision import upcast_to_float32
@@ -55,11 +56,16 @@ class PeftAdapter(Adapter):
                 is_resolved = targets != getattr(self.config(), "target_modules", None)
                 adapted = get_peft_model(model, config)  # type: ignore[arg-type]
             except ValueError as error:
-                raise ConfigError("adapter.target_modules", str(error), hint="`all-linear` always works") from None
+                is_all_linear = getattr(self, "target_modules", None) == ALL_LINEAR
+                hint = "name the layers, such as `[q_proj, v_proj]`" if is_all_linear else "`all-linear` needs no names"
+                raise ConfigError("adapter.target_modules", str(error), hint=hint) from None
         if is_resolved:  # PEFT shortens them to suffixes, which it would take for experts when it loads the adapter
             get_attached_config(adapted).target_modules = targets  # type: ignore[attr-defined]
         upcast_to_float32(self.trainable_parameters(adapted).values())
         return adapted
+
+    def find_warnings(self, adapted: torch.nn.Module) -> list[str]:
+        return list(describe_unmatched(self, adapted))
 
     def save(self, model: torch.nn.Module, folder: Path, *, state: Mapping[str, torch.Tensor] | None = None) -> None:
         folder.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""Resolves a PEFT config's targets on a model with a vision tower or with routed experts.
+"""Resolves a PEFT config's targets on a model with a vision tower, routed experts or Mamba layers.
 
 PEFT matches names in the tower too, and finds experts for some architectures only. Here the targets become full names,
 which select the same weights wherever the saved adapter is loaded. The configs of other models are left as they are.
@@ -19,7 +19,7 @@ from lmray.adapters.base import TargetRule
 from lmray.errors import ConfigError, did_you_mean
 from lmray.models.experts import ExpertLayer, find_expert_layers
 from lmray.models.kinds import ModelParts, find_parts
-from lmray.models.peft_internals import check_target_module_exists
+from lmray.models.peft_internals import check_mamba_target, check_target_module_exists
 
 ALL_LINEAR = "all-linear"
 
@@ -69,13 +69,17 @@ class TargetResolver:
         must not take a name such as `up_proj` for the experts."""
         if self.rule == "peft" and not has_parameters:
             return
-        if not (self.parts.non_language or (self.experts and (has_parameters or config.target_modules == ALL_LINEAR))):
+        is_all_linear = config.target_modules == ALL_LINEAR
+        has_exceptions = (self.experts and (has_parameters or is_all_linear)) or (
+            is_all_linear and self._is_forbidden(config, "out_proj")
+        )
+        if not (self.parts.non_language or has_exceptions):
             return
         self._resolve_modules_to_save(config)
         selected = self._match(config, config.target_modules)
         if config.target_modules and not selected:
             found = f"{config.target_modules} match no layer of the model"
-            raise ConfigError("adapter.target_modules", found, hint="`all-linear` always works")
+            raise ConfigError("adapter.target_modules", found, hint="`all-linear` needs no names")
         for part in self.trained_parts:
             if not any(self.parts.find_part(name) == part for name in selected):
                 selected |= {name for name in self._list_linears(config) if self.parts.find_part(name) == part}
@@ -128,14 +132,23 @@ class TargetResolver:
         return lambda name: check_target_module_exists(narrowed if find_part(name) == "language" else outside, name)
 
     def _list_linears(self, config: Any) -> list[str]:
-        """All linear layers but the output head, routers and `modules_to_save`."""
+        """All linear layers but the output head, routers, `modules_to_save`, and those that PEFT forbids."""
         head, routers = self.model.get_output_embeddings(), tuple(f"{layer.router}." for layer in self.experts)
         return [
             name
             for name, module in self.model.named_modules()
             if isinstance(module, (torch.nn.Linear, Conv1D))
             and not (module is head or f"{name}.".startswith(routers) or _is_saved(config, name))
+            and not self._is_forbidden(config, name)
         ]
+
+    def _is_forbidden(self, config: Any, name: str) -> bool:
+        """Mamba's kernels read the weight of `out_proj` without calling the layer, so they would skip an adapter."""
+        try:
+            check_mamba_target(config, self.model, name.rpartition(".")[2])
+        except ValueError:
+            return True
+        return False
 
     def _resolve_modules_to_save(self, config: Any) -> None:
         """Spells out the `modules_to_save` that also match in a frozen part."""

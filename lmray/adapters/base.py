@@ -45,6 +45,10 @@ class Adapter(ComponentConfig):
         """Loads the trainable weights from `folder`. Raises CheckpointError if names or shapes differ."""
         raise NotImplementedError
 
+    def find_warnings(self, adapted: torch.nn.Module) -> list[str]:
+        """Warnings of settings that had no effect on `adapted`, the result of `attach`."""
+        return []
+
     def for_steps(self, steps: int) -> Adapter:
         """This adapter for a run of `steps` optimizer steps. Raises ConfigError if it needs more."""
         return self

@@ -86,6 +86,7 @@ class ImageTextToText(CausalLm):
         known = (decoder, tower, model.get_output_embeddings())
         rest = [names[part] for part in body.children() if part not in known and _has_weights(part)]
         other = tuple(name for name in rest if "audio" in name)
+        tower = model if tower is None else tower  # a Gemma 4 may have none
         mergers = [names[part] for name, part in tower.named_children() if "merger" in name]
         projector = (*(name for name in rest if name not in other), *mergers)
         return ModelParts(names[decoder], () if tower is model else (names[tower],), projector, other)

@@ -15,6 +15,7 @@ from peft.tuners import adalora, ia3, lora
 from peft.tuners.lora.layer import Linear as LoraLinear
 from peft.tuners.lora.layer import LoraLayer, ParamWrapper
 from peft.tuners.tuners_utils import BaseTunerLayer, check_target_module_exists
+from peft.tuners.tuners_utils import _check_lora_target_modules_mamba as check_mamba_target
 from peft.tuners.tuners_utils import _maybe_include_all_linear_layers as expand_all_linear
 from peft.utils import (
     TRANSFORMERS_MODELS_TO_IA3_FEEDFORWARD_MODULES_MAPPING,
@@ -24,6 +25,7 @@ from peft.utils import (
 )
 from peft.utils.integrations import dequantize_bnb_weight
 from peft.utils.other import AuxiliaryTrainingWrapper, TrainableTokensWrapper, get_pattern_key
+from peft.utils.transformers_weight_conversion import convert_peft_adapter_state_dict_for_transformers as convert_keys
 
 # To test a layer's type, PEFT imports bitsandbytes and Accelerate imports DeepSpeed wherever they are installed. That
 # takes seconds and prints warnings. No layer has a type from a library that nothing has imported.

@@ -99,6 +99,7 @@ class ModelShape:
     loaded_bytes: int = 0
     """Size of the base model as it is loaded."""
     is_quantized: bool = False
+    adapter_warnings: tuple[str, ...] = ()
 
     @property
     def language(self) -> int:

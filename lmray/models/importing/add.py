@@ -21,6 +21,7 @@ from lmray.errors import ArtifactError, ConfigError, LmrayError
 from lmray.models.chat import ChatSettings
 from lmray.models.importing.adapter import ExternalAdapter, read_adapter_config
 from lmray.models.importing.base import find_adapter_base, find_named_base, list_known_bases
+from lmray.models.importing.experts import stack_expert_factors
 from lmray.models.importing.folder import FolderContent, ImportRequest, find_content, list_source_files
 from lmray.models.loading.adapter_keys import match_adapter_to_base
 from lmray.models.loading.adapter_vocabulary import read_vocabulary
@@ -65,6 +66,8 @@ def import_artifact(artifacts: Artifacts, request: ImportRequest, *, check_serve
         base, notes = _find_base(artifacts, folder, request)
         if (matched := match_adapter_to_base(folder, base.folder)) != folder:
             folder, notes = matched, [*notes, "its weights were renamed to those of the whole multimodal model"]
+        if (stacked := stack_expert_factors(folder, base.folder)) != folder:
+            folder, notes = stacked, [*notes, "the factors of its experts were stacked, as `peft` does on loading"]
         notes += _describe_uses(ExternalAdapter(folder, base), request.name, check_served)
         record = _make_base_record(base) | _read_base_changes(folder, base) | base.chat.to_record()
         if base.chat.vocabulary is not None:
@@ -119,7 +122,8 @@ def _find_base(artifacts: Artifacts, folder: Path, request: ImportRequest) -> tu
         base = base.with_chat(ChatSettings(vocabulary=read_vocabulary(folder, base.folder)))
     except ConfigError:
         notes = [*notes, f"its tokenizer renames base model tokens, so use it only merged: `artifact:{request.name}`"]
-    ExternalAdapter(match_adapter_to_base(folder, base.folder), base).check(request, suggest_base=suggest_base)
+    converted = stack_expert_factors(match_adapter_to_base(folder, base.folder), base.folder)
+    ExternalAdapter(converted, base).check(request, suggest_base=suggest_base)
     return base, [*notes]
 
 

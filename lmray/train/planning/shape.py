@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from lmray.adapters.base import Adapter
@@ -31,22 +32,25 @@ def compute_shape(
         [prepared.model.digest, config, str(prepared.model.folder), steps, options, *sections, job.adapter.target_rule]
     )
     if key not in _SHAPES:
-        _SHAPES[key] = read_shape(
+        warnings = list[str]()
+        shape = read_shape(
             prepared.model.folder,
-            lambda model: _attach(job, model, steps),
+            lambda model: _attach(job, model, steps, warnings),
             with_head=job.method.with_head,
             trust_remote_code=job.model.trust_remote_code,
             rope_scaling=job.model.rope_scaling,
             **options,
         )
+        _SHAPES[key] = replace(shape, adapter_warnings=tuple(warnings))
     return _SHAPES[key]
 
 
-def _attach(job: TrainJob, model: Any, steps: int) -> Any:
+def _attach(job: TrainJob, model: Any, steps: int, warnings: list[str]) -> Any:
     if job.model.vision != VisionSpec() and not get_model_kind(model.config).takes_images:
         found = f"is set, but `{job.model.source}` has no vision tower"
         raise ConfigError("model.vision", found, hint="remove it")
     adapted = resolve_adapter(job, steps).attach(model, seed=0)
+    warnings += job.adapter.find_warnings(adapted)
     job.method.check(adapted, steps=steps)
     return adapted
 

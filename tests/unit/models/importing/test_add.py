@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import json
 import shutil
+from itertools import product
 
 import pytest
-from peft import IA3Config, LoraConfig, PolyConfig, PromptTuningConfig, get_peft_model
+import torch
+from peft import IA3Config, LoraConfig, PeftModel, PolyConfig, PromptTuningConfig, get_peft_model
 from safetensors.torch import load_file, save_file
+from transformers import AutoConfig, AutoModelForCausalLM
 
 from lmray.errors import ArtifactError
 from lmray.models.importing import adapter as module
+from lmray.models.loading.adapter_folder import read_adapter_folder
 from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.loading.source import find_model
+from lmray.testing.families import tiny_family_folder
 from lmray.testing.tiny import tiny_model_folder, tiny_tokenizer
 
 WEIGHTS = "adapter_model.safetensors"
@@ -206,3 +211,29 @@ def test_source_without_adapter_or_model_is_rejected(adding, tmp_path):
     assert "lmray artifacts add hf:someone/adapter --name outside" in caught.value.hint
     with pytest.raises(ArtifactError, match="names a version"):
         adding(tmp_path, "name@production")
+
+
+@pytest.mark.parametrize(
+    ("family", "layer", "names"),
+    [("qwen3_moe", "mlp", ("gate_proj", "up_proj", "down_proj")), ("mixtral", "block_sparse_moe", ("w1", "w3", "w2"))],
+)
+def test_factors_per_expert_are_merged_as_peft_loads_them(adding, artifacts, tmp_path, family, layer, names):
+    base, tensors = tiny_family_folder(tmp_path / "base", "qwen3_moe"), {}
+    if family == "mixtral":
+        sizes = {"hidden_size": 32, "intermediate_size": 16, "num_hidden_layers": 2, "num_attention_heads": 8}
+        AutoModelForCausalLM.from_config(AutoConfig.for_model(family, vocab_size=320, **sizes)).save_pretrained(base)
+    model = AutoModelForCausalLM.from_pretrained(base)
+    num_experts, hidden, inner = model.model.layers[0].mlp.experts.down_proj.shape
+    for index, expert, name in product(range(2), range(num_experts), names):
+        key = f"base_model.model.model.layers.{index}.{layer}.experts.{expert}.{name}"
+        inputs, outputs = (inner, hidden) if name == names[2] else (hidden, inner)
+        tensors |= {f"{key}.lora_A.weight": torch.randn(4, inputs), f"{key}.lora_B.weight": torch.randn(outputs, 4)}
+    LoraConfig(r=4, target_modules=list(names), base_model_name_or_path=str(base)).save_pretrained(tmp_path / "old")
+    save_file(tensors, tmp_path / "old" / "adapter_model.safetensors")
+    ids = torch.arange(5, 25)[None]
+    before, expected = model(ids).logits, PeftModel.from_pretrained(model, tmp_path / "old")(ids).logits
+    stored = artifacts.checkout(adding(tmp_path / "old").artifact)
+    assert read_adapter_folder(stored, AutoModelForCausalLM.from_pretrained(base)).tensors
+    write_merged(base, stored, tmp_path / "merged")
+    torch.testing.assert_close(AutoModelForCausalLM.from_pretrained(tmp_path / "merged")(ids).logits, expected)
+    assert not torch.allclose(before, expected, atol=1e-2)
