@@ -74,6 +74,7 @@ def finalize_federation(
     artifact = None
     if job.job.output is not None:
         artifacts = Artifacts(open_store(get_storage(job)))
+        lineage["base"] = job.job.output.extend_base(setup.base)
         artifact = artifacts.register(job.job.output.artifact, adapter, metrics=metrics, **lineage).ref
     result = Result("succeeded", str(folder), artifact, metrics, seconds, details)
     write_report(folder, job, rounds, result)

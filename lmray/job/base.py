@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated, Any
 
 from pydantic import Field, field_validator, model_validator
@@ -10,6 +11,7 @@ from lmray.components import ENGINES, TASKS
 from lmray.config import Component, Config, Document, HoldsPath, Name, OmitDefaultFromRunKey, decode, dump, set_value
 from lmray.config.plugins import Plugin, allow_plugins, find_plugins, get_plugin
 from lmray.engines.base import EngineConfig
+from lmray.models.spec import MODEL_PATH
 from lmray.tasks.base import Task
 
 
@@ -59,6 +61,13 @@ class EvaluateArgs(Config):
 class Output(Config):
     artifact: Name
     """The name under which the result is registered in the model registry."""
+    merge_base: Annotated[str | None, MODEL_PATH, OmitDefaultFromRunKey()] = None
+    """The model that an adapter is merged into, such as the original of a `-bnb-4bit` checkpoint. Default:
+    `model.source`, dequantized."""
+
+    def extend_base(self, base: Mapping[str, Any]) -> dict[str, Any]:
+        """The artifact's record of its `base` model."""
+        return dict(base) | ({"merge_base": self.merge_base} if self.merge_base else {})
 
 
 class Job(Config):

@@ -65,7 +65,8 @@ def format_csv(job: SweepJob, trials: Sequence[Trial]) -> str:
     metrics = [*dict.fromkeys([*job.objectives, *job.constraints, *logged])]
     sheet = io.StringIO()
     writer = csv.writer(sheet, lineterminator="\n")
-    writer.writerow(["trial", "state", "step", "seconds", "front", *job.space, *metrics, "error"])
+    columns = ["trial", "state", "step", "seconds", "front", *job.space]
+    writer.writerow([*columns, *(f"last {name}" if name in (*columns, "error") else name for name in metrics), "error"])
     on_front = {trial.id for trial in find_pareto_front(job, trials)}
     for trial in trials:
         values = [_to_cell(trial.values.get(key)) for key in job.space]

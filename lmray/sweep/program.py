@@ -175,7 +175,7 @@ def _register(job: SweepJob, best: Trial) -> str | None:
         Path(best.details[best.details["kind"]]),
         metrics={name: value for name, value in best.metrics.items() if not name.startswith("run.")},
         kind=best.details["kind"],
-        base=best.details["base"],
+        base=job.job.output.extend_base(best.details["base"]),
         parents=tuple(best.details["parents"]),
         run_key=best.details["run_key"],
         origin=best.details.get("origin"),

@@ -389,6 +389,7 @@ def _save_result(
     details["deltas"] = deltas_json({label: entry.task_scores for label, entry in evaluations.items()})
     ref, metrics["model.bytes"] = None, sum(entry.stat().st_size for entry in (folder / kind).iterdir())
     if job.output is not None:
+        origin["base"] = job.output.extend_base(base)
         artifact = Artifacts(open_store(job.storage)).register(
             job.output.artifact, folder / kind, metrics=metrics, origin=details["origin"], link=True, **origin
         )

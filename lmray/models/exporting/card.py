@@ -61,7 +61,8 @@ class ModelCard:
 
     @cached_property
     def base(self) -> PublicModel:
-        return find_public_model(self.artifact.base.get("source"), self.artifacts)
+        merge_base = self.artifact.base.get("merge_base") if self.format in ("hf", "gguf") else None
+        return find_public_model(merge_base or self.artifact.base.get("source"), self.artifacts)
 
     def _make_front_matter(self) -> dict[str, Any]:
         relation = "adapter" if self.format in ADAPTER_FORMATS else "finetune"

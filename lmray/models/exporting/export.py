@@ -19,7 +19,7 @@ from lmray.models.loading.adapter_keys import match_adapter_to_base
 from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.merge_to_disk import PRUNING_FILE, write_merged
 from lmray.models.loading.progress import track_writing
-from lmray.models.loading.source import find_base
+from lmray.models.loading.source import find_base, find_merge_base
 from lmray.models.rope import RopeScaling
 from lmray.storage.files import move_folder, write_json
 
@@ -109,7 +109,7 @@ def _write_full_model(
     """Writes a full model in `dtype`; an adapter is merged into its base model."""
     folder = artifacts.checkout(artifact)
     is_full = artifact.kind == "model"
-    base, adapter = (folder, None) if is_full else (find_base(artifacts, artifact).folder, folder)
+    base, adapter = (folder, None) if is_full else (find_merge_base(artifacts, artifact).folder, folder)
     scaling = None if is_full else RopeScaling.from_record(artifact.base)
     write_merged(base, adapter, target, dtype=dtype, rope_scaling=scaling, progress=progress)
 

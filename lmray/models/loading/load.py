@@ -24,6 +24,8 @@ from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.quantization import (
     check_not_prequantized,
     disable_cpu_repacking,
+    get_bnb_type,
+    keep_stored_quantization,
     make_quantization_config,
     request_dequantization,
 )
@@ -58,8 +60,11 @@ def load_model(
     check_not_prequantized(config, folder, quantization=quantization)
     request_dequantization(config)
     fetch_weights(Path(folder))
-    kwargs: dict[str, Any] = {"device_map": {"": device}} if quantization or device != "cpu" else {}
-    if quantization:
+    is_bnb = get_bnb_type(config) is not None
+    kwargs: dict[str, Any] = {"device_map": {"": device}} if quantization or is_bnb or device != "cpu" else {}
+    if is_bnb:
+        keep_stored_quantization(config, dtype)
+    elif quantization:
         kwargs["quantization_config"] = make_quantization_config(quantization, dtype, config)
     with quiet():
         try:
@@ -85,6 +90,8 @@ def load_model(
                 raise _make_attention_error(attn_implementation, error) from None
             raise make_load_error(folder, error) from None
     disable_cpu_repacking(model)
+    if is_bnb and not quantization:
+        model = model.dequantize().eval()
     return _prepare(model, trust_remote_code=trust_remote_code)
 
 

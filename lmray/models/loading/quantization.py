@@ -20,6 +20,7 @@ from transformers import BitsAndBytesConfig, PreTrainedModel
 from lmray.errors import ConfigError
 from lmray.libraries import import_bitsandbytes, is_installed
 from lmray.models.kinds import find_parts, get_model_kind
+from lmray.models.loading.hub_models import list_shards, read_headers
 from lmray.models.quiet import quiet
 
 NF4_BLOCK_SIZE = 64
@@ -84,16 +85,38 @@ def check_not_prequantized(
 ) -> None:
     """Raises ConfigError for pre-quantized weights that stay quantized: the planner would misjudge their size, and most
     have no backward pass. Also for those that are dequantized, if `quantization` asks to quantize them again."""
-    settings = get_stored_settings(config)
-    method = settings.get("quant_method", "unknown")
-    if method in DEQUANTIZED_METHODS and quantization:
+    settings, bnb_type = get_stored_settings(config), get_bnb_type(config)
+    method = f"bitsandbytes {bnb_type}" if bnb_type else settings.get("quant_method", "unknown")
+    is_dequantized = method in DEQUANTIZED_METHODS or (bnb_type is not None and not _has_bnb_experts(folder))
+    if is_dequantized and quantization not in (None, bnb_type):
         found = f"the weights in {folder} are pre-quantized ({method}), and cannot be quantized again to {quantization}"
         raise ConfigError(setting, found, hint=f"with `{setting}: null` they are dequantized on loading")
-    if not settings or method in DEQUANTIZED_METHODS:
+    if bnb_type:
+        check_bitsandbytes(where)
+    if not settings or is_dequantized:
         return
-    found = f"the weights in {folder} are pre-quantized ({method})"
+    found = f"the weights in {folder} are pre-quantized ({method}{', with routed experts' if bnb_type else ''})"
     hint = f"use the original model; `{setting}: nf4` quantizes it during loading"
     raise ConfigError(where, found, hint=f"{hint}; `engine: vllm` serves it as it is")
+
+
+def get_bnb_type(config: Any) -> str | None:
+    """`nf4` or `fp4`, if the weights are stored in bitsandbytes' 4 bits."""
+    settings = get_stored_settings(config)
+    is_4bit = settings.get("quant_method") == "bitsandbytes" and settings.get("load_in_4bit")
+    return settings.get("bnb_4bit_quant_type", "fp4") if is_4bit else None
+
+
+def _has_bnb_experts(folder: Path) -> bool:
+    """`transformers` stacks the experts' matrices on loading, which it cannot do with packed ones."""
+    headers = read_headers(Path(folder), list_shards(Path(folder))).values()
+    return any(".experts." in key and key.endswith(".absmax") for tensors in headers for key in tensors)
+
+
+def keep_stored_quantization(config: Any, dtype: str) -> None:
+    """Makes `from_pretrained` load the 4-bit weights of `config` as they are, to compute in `dtype`."""
+    import_bitsandbytes()
+    config.quantization_config = get_stored_settings(config) | {"bnb_4bit_compute_dtype": dtype}
 
 
 def request_dequantization(config: Any) -> None:

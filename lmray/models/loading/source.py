@@ -178,6 +178,14 @@ def find_base(artifacts: Artifacts, artifact: Artifact, *, trust_remote_code: bo
     return model.with_chat(ChatSettings.from_record(base), trust_remote_code=trust_remote_code)
 
 
+def find_merge_base(artifacts: Artifacts, artifact: Artifact, *, trust_remote_code: bool = False) -> ResolvedModel:
+    """The model that the adapter `artifact` is merged into: the one that its job named, else as `find_base`."""
+    if (source := artifact.base.get("merge_base")) is None:
+        return find_base(artifacts, artifact, trust_remote_code=trust_remote_code)
+    model = find_model(source, storage=artifacts.store.location, trust_remote_code=trust_remote_code, weights=False)
+    return model.with_chat(ChatSettings.from_record(artifact.base), trust_remote_code=trust_remote_code)
+
+
 def _from_registry(artifacts: Artifacts, source: str, *, trust_remote_code: bool) -> ResolvedModel:
     """A registered full model, or an adapter merged into its base model and cached. A merged model's digest is computed
     from its inputs, because machines round differently."""
@@ -190,7 +198,7 @@ def _from_registry(artifacts: Artifacts, source: str, *, trust_remote_code: bool
         return ResolvedModel(pinned, None, folder, _compute_weights_digest(folder, known), (artifact.ref,))
     from lmray.models.loading.merge_to_disk import changes_tied_embeddings, write_merged
 
-    base = find_base(artifacts, artifact, trust_remote_code=trust_remote_code)
+    base = find_merge_base(artifacts, artifact, trust_remote_code=trust_remote_code)
     adapter, scaling = artifacts.checkout(artifact), RopeScaling.from_record(artifact.base)
     version = MERGED_UNTIED if changes_tied_embeddings(base.folder, adapter) else MERGED
     digest = sha256_json([version, base.digest, artifact.files])

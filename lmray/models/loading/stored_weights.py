@@ -19,6 +19,7 @@ import torch
 from safetensors import safe_open
 from transformers import Concatenate, MergeModulelist, WeightConverter
 
+from lmray.libraries import import_bitsandbytes
 from lmray.models import transformers_internals
 from lmray.models.loading.hub_models import fetch_weights, list_shards, read_headers
 
@@ -65,7 +66,7 @@ class StoredWeights:
 
     def find_mismatch(self, name: str) -> str | None:
         """Why `read` cannot give the model's weight or buffer `name`, or None."""
-        if self._is_mxfp4(name):
+        if self._is_mxfp4(name) or self._find_bnb_key(name):
             return None
         if name not in self._sources:
             return f"`{name}` is not in its files under this name"
@@ -81,6 +82,8 @@ class StoredWeights:
         if self._is_mxfp4(name):
             packed = (self._read_stored(name + suffix, rows) for suffix in MXFP4_SUFFIXES)
             return transformers_internals.convert_moe_packed_tensors(*packed, dtype=torch.bfloat16)
+        if key := self._find_bnb_key(name):
+            return self._dequantize_bnb(key)[rows]
         source = self._sources[name]
         if source.converter is None or _keeps_rows_apart(source.converter):
             return self._convert(source, self._read_stored, rows)[name]
@@ -117,6 +120,18 @@ class StoredWeights:
 
     def _is_mxfp4(self, name: str) -> bool:
         return all(name + suffix in self._headers for suffix in MXFP4_SUFFIXES)
+
+    def _find_bnb_key(self, name: str) -> str | None:
+        """The stored name of the weight `name`, if it is packed in bitsandbytes' 4 bits."""
+        source = self._sources.get(name)
+        key = next(iter(source.keys)) if source is not None and source.converter is None else None
+        return key if f"{key}.absmax" in self._headers else None
+
+    def _dequantize_bnb(self, key: str) -> torch.Tensor:
+        functional, prefix = import_bitsandbytes().functional, f"{key}."
+        parts = {name: self._read_stored(name, ALL_ROWS) for name in self._headers if name.startswith(prefix)}
+        state = functional.QuantState.from_dict(parts, device=torch.device("cpu"))
+        return functional.dequantize_4bit(self._read_stored(key, ALL_ROWS), state)
 
     def _find_sources(self, conversions: list[Any], prefix: str) -> dict[str, _Source]:
         converters = [item for item in conversions if isinstance(item, WeightConverter)]

@@ -41,9 +41,9 @@ from lmray.evaluate.retention import check_retention
 from lmray.job import TrainJob
 from lmray.methods.base import DataKind, get_data_kind
 from lmray.models.kernels.packing_support import PackingSupport, probe_packing_support
-from lmray.models.loading.load import load_config, load_tokenizer
+from lmray.models.loading.load import load_config, load_empty_model, load_tokenizer
 from lmray.models.loading.quantization import check_not_prequantized
-from lmray.models.loading.source import ResolvedModel, find_job_model
+from lmray.models.loading.source import ResolvedModel, find_job_model, find_model
 from lmray.models.rope import check_positions, uses_dynamic_rope
 from lmray.models.vision.processor import get_image_processor
 from lmray.storage.files import sha256_json
@@ -123,6 +123,7 @@ def _prepare(job: TrainJob) -> PreparedTraining:
     spec, model = job.model, find_job_model(job)
     config = load_config(model.folder, trust_remote_code=job.model.trust_remote_code, rope_scaling=spec.rope_scaling)
     check_not_prequantized(config, model.folder, quantization=spec.quantization)
+    _check_merge_base(job, model)
     check_positions(config, job.data.max_length, spec.rope_scaling)
     if job.adapter.virtual_tokens and uses_dynamic_rope(config):
         found = f"`dynamic` scaling would follow the padded length, as `{job.adapter.name}` makes its own position ids"
@@ -183,6 +184,24 @@ def _load_tokenizer(job: TrainJob, model: ResolvedModel, datasets: Sequence[Data
     tokenizer = load_tokenizer(model.folder, chat=has_chats, trust_remote_code=job.model.trust_remote_code)
     add_template_shims(tokenizer, frozenset[str]().union(*(dataset.features for dataset in datasets)))
     return tokenizer
+
+
+def _check_merge_base(job: TrainJob, model: ResolvedModel) -> None:
+    """Raises ConfigError unless the result is an adapter that can be merged into `output.merge_base`."""
+    if job.output is None or (source := job.output.merge_base) is None:
+        return
+    where, options = "output.merge_base", {"trust_remote_code": job.model.trust_remote_code}
+    if job.kept != "adapter":
+        raise ConfigError(where, "is set, but the result is a full model", hint="remove it")
+    other = find_model(source, storage=job.storage, weights=False, **options).with_chat(model.chat, **options)
+    check_not_prequantized(load_config(other.folder, **options), other.folder, where=where)
+    trained, merged = (
+        {name: weight.shape for name, weight in load_empty_model(item.folder, **options).named_parameters()}
+        for item in (model, other)
+    )
+    if differing := sorted(trained.items() ^ merged.items()):
+        found = f"`{source}` differs from `{job.model.source}` in `{differing[0][0]}`"
+        raise ConfigError(where, found, allowed="the model from which `model.source` was quantized")
 
 
 def read_job_examples(job: TrainJob, *, takes_images: TakesImages = False) -> DatasetSplits:

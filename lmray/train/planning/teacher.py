@@ -104,8 +104,8 @@ def prepare_teacher(job: TrainJob, tokenizer: Any, student: Any, *, has_images: 
 
 
 def _check_vocabulary(job: TrainJob, source: str, teacher: Mapping[str, int], student: Mapping[str, int]) -> None:
-    """Raises ConfigError unless both tokenizers give every token the same id."""
-    differing = teacher.items() ^ student.items()
+    """Raises ConfigError unless the teacher's tokenizer gives each of the student's tokens the same id."""
+    differing = student.items() - teacher.items()
     if not differing:
         return
     first = min(token_id for _, token_id in differing)

@@ -242,9 +242,10 @@ def test_another_vocabulary_is_an_error_in_the_plan(job, teacher, tmp_path):
         make_plan(job(model__add_tokens=["<x>"]))
 
 
-def test_a_teacher_with_more_padding_or_another_template_is_accepted(job, tmp_path):
+def test_a_teacher_with_more_tokens_more_padding_or_another_template_is_accepted(job, tmp_path):
     folder, tokenizer = tiny_model_folder(tmp_path / "padded", seed=3, vocab_size=320), tiny_tokenizer()
     tokenizer.chat_template = "{{ messages }}"
+    tokenizer.add_tokens(["<think>", "</think>"])
     tokenizer.save_pretrained(folder)
     one = job(method__teacher__source=str(folder))
     assert any("another chat template" in line for line in make_plan(one).warnings)

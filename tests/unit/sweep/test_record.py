@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import io
 import json
+from dataclasses import replace
 
 import pytest
 
@@ -89,3 +90,11 @@ def test_user_text_is_escaped_in_csv_and_html(make, tmp_path):
     assert lines[0]["eval.loss"] == "1.0" and lines[0]["front"] == "1"
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert "&lt;b&gt;" in page and "<b>b" not in page and "target_modules: <b>" not in page
+
+
+def test_a_logged_metric_does_not_shadow_a_searched_field(make, tmp_path):
+    rate = "train.learning_rate"
+    stopped = replace(trial("a", **{rate: 0.5}), metrics={"eval.loss": 1.0, rate: 0.25})
+    write_outcome(tmp_path, make(space={rate: {"choice": [0.5, 1]}}), [stopped], status="succeeded", artifact=None)
+    (line,) = csv.DictReader(io.StringIO((tmp_path / "trials.csv").read_text(encoding="utf-8")))
+    assert (line[rate], line[f"last {rate}"]) == ("0.5", "0.25")

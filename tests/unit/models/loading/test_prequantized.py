@@ -1,20 +1,33 @@
-"""MXFP4 weights are dequantized on request; a quantizer without a backward pass never trains."""
+"""Pre-quantized checkpoints train, serve and merge as the docs' table says."""
 
 from __future__ import annotations
 
+import re
+import shutil
+from functools import partial
+from pathlib import Path
+
 import pytest
 import torch
-from safetensors.torch import load_file
+from peft import PeftModel
+from safetensors.torch import load_file, save_file
 from transformers.quantizers import quantizer_mxfp4
 
+from lmray.config import Document, decode
 from lmray.errors import ConfigError
+from lmray.generate.plan import prepare_generation
+from lmray.job import GenerateJob
 from lmray.models.loading.load import load_model
+from lmray.models.loading.source import find_model
+from lmray.programs import run_in_process
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
+from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.planning.plan import make_plan
 from tests.gpu.mxfp4 import set_quantization, write_mxfp4_model
 
 pytestmark = pytest.mark.integration
+ENGINES = ("native", "vllm", "llama_cpp")
 
 
 @pytest.fixture
@@ -39,13 +52,84 @@ def test_mxfp4_trains_its_experts(mxfp4, tiny_data, tmp_path):
     assert factors and all(tensor.abs().max() > 0 for tensor in factors) and curve(job)[-1] < curve(job)[0]
 
 
-def test_the_plan_refuses_to_quantize_it_again(mxfp4, tiny_data, tmp_path):
-    with pytest.raises(ConfigError, match=r"mxfp4(.|\n)*model.quantization: null"):
-        make_plan(tiny_job(mxfp4[0], tiny_data, tmp_path / "store", model__quantization="nf4"))
+def write_bnb_model(original, folder):
+    load_model(original, "float32", quantization="nf4").save_pretrained(folder)
+    tiny_tokenizer().save_pretrained(folder)
+    return folder
 
 
-@pytest.mark.parametrize("method", ["awq", "gptq", "compressed-tensors", "fbgemm_fp8"])
-def test_the_plan_refuses_other_quantizers(tiny_data, tmp_path, method):
-    set_quantization(tiny_family_folder(tmp_path / "model", "llama"), {"quant_method": method})
-    with pytest.raises(ConfigError, match=rf"pre-quantized \({method}\)"):
-        make_plan(tiny_job(tmp_path / "model", tiny_data, tmp_path / "store"))
+def write_model(method, original, folder):
+    if method == "bitsandbytes":
+        return write_bnb_model(original, folder)
+    if method == "mxfp4":
+        write_mxfp4_model(folder)
+        return folder
+    tensors, settings = load_file(shutil.copytree(original, folder) / "model.safetensors"), {"quant_method": method}
+    for name in [name for name in tensors if name.endswith("_proj.weight") and method == "fp8"]:
+        tensors[f"{name}_scale_inv"] = torch.full([size // 32 for size in tensors[name].shape], 0.01)
+        tensors[name] = (tensors[name] * 100).to(torch.float8_e4m3fn)
+        settings |= {"activation_scheme": "dynamic", "weight_block_size": [32, 32]}
+    save_file(tensors, folder / "model.safetensors", {"format": "pt"})
+    set_quantization(folder, settings)
+    return folder
+
+
+TABLE = re.findall(
+    r"(?m)^\| `([\w-]+)`[^|]* \| ((?:(?:yes|no) \| ?){5})$",
+    (Path(__file__).parents[4] / "docs" / "models.md").read_text(),
+)
+
+
+def test_the_table_is_found():
+    assert {"bitsandbytes", "fp8", "mxfp4", "gptq", "awq", "compressed-tensors"} <= dict(TABLE).keys()
+
+
+@pytest.mark.parametrize(("method", "cells"), TABLE, ids=dict(TABLE))
+def test_the_docs_table_holds(wide_model, tiny_data, tmp_path, method, cells):
+    """What passes its check also runs; vLLM is only checked."""
+    folder = write_model(method, wide_model, tmp_path / "model")
+
+    def train(quantization):
+        job = tiny_job(
+            folder, tiny_data, tmp_path / f"{quantization}", model__quantization=quantization, train__max_steps=1
+        )
+        make_plan(job)
+        return partial(run_here, job, tmp_path / "scratch")
+
+    def generate(engine):
+        tree = {"kind": "generate", "name": engine, "model": {"source": str(folder)}, "sampling": {"max_tokens": 2}}
+        tree |= {"data": {"sources": [{"source": str(tiny_data)}], "max_rows": 1}}
+        job = decode(GenerateJob, Document("job", tree | {"engine": {"name": engine, "max_length": 200}}))
+        prepare_generation(job)
+        return partial(run_in_process, job) if engine == "native" else None
+
+    checks = [partial(train, None), partial(train, "nf4"), *(partial(generate, name) for name in ENGINES)]
+    for check, cell in zip(checks, re.findall("yes|no", cells), strict=True):
+        if cell == "no":
+            with pytest.raises(ConfigError, match=r"pre-quantized|cannot convert"):
+                check()
+        elif run := check():
+            assert run().status == "succeeded"
+
+
+def test_a_4_bit_checkpoint_trains_like_its_original_and_merges_into_either(wide_model, tiny_data, tmp_path):
+    packed, ids = write_bnb_model(wide_model, tmp_path / "packed"), torch.arange(5, 25)[None]
+    cases = {"original": (wide_model, None), "packed": (packed, None), "named": (packed, str(wide_model))}
+    jobs, merged = {}, {}
+    for name, (folder, merge_base) in cases.items():
+        output = {"artifact": name, "merge_base": merge_base}
+        changes = {"name": name, "model__quantization": "nf4", "train__max_steps": 2, "output": output}
+        jobs[name] = tiny_job(folder, tiny_data, tmp_path / "store", **changes)
+        adapter = run_here(jobs[name], tmp_path / "scratch").details["adapter"]
+        merged[name] = load_model(find_model(f"artifact:{name}", storage=jobs[name].storage).folder, "float32")(
+            ids
+        ).logits
+    assert curve(jobs["packed"]) == curve(jobs["original"]) and torch.equal(merged["named"], merged["original"])
+    for quantization in (None, "nf4"):
+        attached = PeftModel.from_pretrained(load_model(packed, "float32", quantization=quantization), adapter)
+        error = (merged["packed"] - attached(ids).logits).abs().max()
+        assert error < 1e-3 * (merged["packed"] - merged["named"]).abs().max()
+    assert any("nf4" in warning for warning in make_plan(tiny_job(packed, tiny_data, tmp_path / "store")).warnings)
+    other = tiny_family_folder(tmp_path / "other", "llama")
+    with pytest.raises(ConfigError, match=r"output\.merge_base.*differs"):
+        make_plan(jobs["named"].changed({"output.merge_base": str(other)}))
