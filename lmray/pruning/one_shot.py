@@ -24,17 +24,17 @@ class OneShot(MaskScheduler):
 
     def __init__(self, budget: PruningBudget, criterion: Criterion, ranks: SearchCollectives, *, calibration_rows: int):
         self.budget, self.criterion, self.ranks, self.calibration_rows = budget, criterion, ranks, calibration_rows
-        self._calibration: Calibration | None = None
+        self.calibration: Calibration | None = None
 
     def calibrate(self, gates: MaskGates, gradients_of: GradientFn) -> None:
         wanted = {"with_influence": self.budget.layer_fraction < 1, "with_saliency": self.criterion == "taylor"}
-        self._calibration = calibrate(gates, gradients_of, self.ranks.all_reduce_tensor, **wanted)
+        self.calibration = calibrate(gates, gradients_of, self.ranks.all_reduce_tensor, **wanted)
 
     def decide(self, step: int, gates: MaskGates, gradients_of: GradientFn) -> MaskDecision:
         scores, budget = self._compute_scores(gates), self.budget
         if budget.layers is not None and budget.layer_fraction < 1:
-            assert self._calibration is not None
-            retained = most_influential(self._calibration.influence_L.tolist(), budget.layers)
+            assert self.calibration is not None
+            retained = most_influential(self.calibration.influence_L.tolist(), budget.layers)
             dropped = sorted(set(range(budget.sizes.layers)) - set(retained))
             for kind in UNIT_KINDS:
                 scores[kind][dropped] = -math.inf
@@ -45,7 +45,7 @@ class OneShot(MaskScheduler):
             return make_full_masks(self.budget.sizes)
         if self.criterion == "magnitude":
             return magnitude(gates.model, gates.structure)
-        assert self._calibration is not None
+        assert self.calibration is not None
         if self.criterion == "taylor":
-            return compute_taylor_scores(gates.structure, self._calibration.columns)
-        return compute_scores(gates.model, gates.structure, self._calibration.columns)
+            return compute_taylor_scores(gates.structure, self.calibration.columns)
+        return compute_scores(gates.model, gates.structure, self.calibration.columns)

@@ -35,6 +35,7 @@ from lmray.models.quiet import quiet
 from lmray.resources.hardware import release_heap, set_mmap_threshold
 from lmray.sharding.base import ParallelModel
 from lmray.storage.files import replace_folder
+from lmray.train import shared
 from lmray.train.planning.kernels import folds_lora
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
@@ -66,7 +67,9 @@ def make_policy(
             if job.model.quantization:
                 deferred.quantize_to_nf4(ctx.device)
         else:
-            base = load_base_model(job, plan, prepared, _load_device(job, sharding, ctx.device))
+            device = _load_device(job, sharding, ctx.device)
+            is_unchanged = job.adapter.is_pure_lora and sharding.name == "single" and not base_deltas
+            base = load_base_model(job, plan, prepared, device, may_share=is_unchanged)
             apply_deltas(base, base_deltas)
             adapted = attach_adapter(job, plan, base)
             del base
@@ -153,9 +156,15 @@ def _load_device(job: TrainJob, sharding: Any, device: str) -> str:
     return "cpu" if "weights" in sharding.sharded_state else device
 
 
-def load_base_model(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, device: str) -> torch.nn.Module:
-    options = _load_options(job, plan)
-    model = load_model(prepared.model.folder, plan.dtype, quantization=job.model.quantization, device=device, **options)
+def load_base_model(
+    job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, device: str, *, may_share: bool = False
+) -> torch.nn.Module:
+    """`may_share`: its weights stay as they are, so that the trials of a sweep need not load them again."""
+    folder = prepared.model.folder
+    options = _load_options(job, plan) | {"quantization": job.model.quantization, "device": device}
+    may_share = may_share and prepared.model.image_processor is None  # image inputs are bound to their model
+    key = repr([folder, prepared.model.digest, plan.dtype, plan.kernels, options]) if may_share else None
+    model = shared.get_or_load_model(key, lambda: load_model(folder, plan.dtype, **options))
     _configure(job, plan, model)
     return model
 
@@ -208,6 +217,7 @@ class TrainedModel:
     def _finalize(self) -> Any:
         assert self.finalizer is not None
         if not self.is_finalized:
+            shared.release_model()
             model = self.finalizer.finalize(self._load_trained(), self._save_dtype())
             set_packed_attention(model, self.plan.packed_attention)
             self.weights = model
@@ -219,6 +229,8 @@ class TrainedModel:
     def release(self, saved: Path) -> None:
         """Frees the model, which has been `saved` and is not loaded again."""
         self.weights = saved
+        if self.job.evaluate.engine is not None:  # which needs the memory
+            shared.release_model()
         free_memory()
 
     def _save_dtype(self) -> torch.dtype:

@@ -17,6 +17,8 @@ from lmray.train.planning.plan import TrainPlan
 
 RESULT, PLAN, JOB, DATA, DIVERGED = "result.json", "plan.json", "job.yaml", "data.json", "diverged.json"
 MEMORY = "memory.json"
+EXAMPLE_LOSSES = "losses.json"
+"""The summed validation loss and the tokens of each example, at the step whose weights are the result."""
 ROUNDS = "rounds"
 
 

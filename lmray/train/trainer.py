@@ -6,6 +6,7 @@ is checked for divergence before it is logged or saved, so no checkpoint holds a
 
 from __future__ import annotations
 
+import json
 import shutil
 import time
 from collections import Counter
@@ -23,6 +24,7 @@ from lmray.job import TrainJob
 from lmray.metrics.names import get_metric
 from lmray.resources.peak_flops import get_peak_flops
 from lmray.schedules.base import compute_learning_rate
+from lmray.storage.files import write_atomic
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.checkpoint import (
     RetryingWrite,
@@ -44,6 +46,7 @@ from lmray.train.planning.plan import TrainPlan, count_epoch_samples
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.policy import MicroBatches, StepReport
 from lmray.train.prefetch import Prefetcher
+from lmray.train.record import EXAMPLE_LOSSES
 
 
 class Trainer:
@@ -242,6 +245,7 @@ class Trainer:
                 step, value, self.job.train, is_comparable=self.control.is_loss_comparable
             )
             self._check_divergence(problem, metrics)
+            self._save_example_losses()
         self.state = replace(self.state, monitor=self.monitor.to_json(), pending_metrics=None)
         for callback in self.callbacks if evaluates else ():
             callback.on_evaluate(self.state, metrics, self.control)
@@ -254,6 +258,14 @@ class Trainer:
             self._save()
         else:
             self._writer.poll()
+
+    def _save_example_losses(self) -> None:
+        step, path = self.state.step, self.ctx.folder / EXAMPLE_LOSSES
+        is_result = self.monitor.best_step == step if self.job.train.load_best_model_at_end else True
+        if self.ctx.rank == 0 and self._example_losses and is_result:
+            text = json.dumps({"step": step, "losses": self._example_losses})
+            hint = f"once {path} can be written, the same command resumes"
+            self.ctx.retry(f"writing {path}", partial(write_atomic, path, text), hint=hint)
 
     def _should_evaluate(self, step: int) -> bool:
         every = self.job.train.eval_steps

@@ -1,7 +1,7 @@
 """Ray Tune Trainables: one for the trials of a sweep, one for a user's own Tuner. They run in Tune's workers.
 
-With `reuse_actors`, a worker keeps its imports and tokenized data between trials. A multi-worker trial reserves almost
-nothing itself and starts a Ray Train run, which reserves all its workers together.
+With `reuse_actors`, a worker keeps its imports, tokenized data and base model between trials. A multi-worker trial
+reserves almost nothing itself and starts a Ray Train run, which reserves all its workers together.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from _thread import interrupt_main
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -39,6 +39,7 @@ from lmray.storage.store import open_store
 from lmray.sweep.step import advance_trial
 from lmray.train.model import free_memory
 from lmray.train.planning.prepare import PreparedTraining, hash_preparation_inputs, prepare_training
+from lmray.train.shared import sharing
 
 TRIAL_KEY = "trial"
 """Key of a sweep trial's config that holds the name of its folder."""
@@ -54,6 +55,10 @@ class _Training(tune.Trainable):
     program: ClassVar[Program | None] = None
     has_report: ClassVar[bool] = False
     _prepared: tuple[str, PreparedTraining] | None = None
+
+    @cached_property
+    def _shared(self) -> dict[str, tuple[str, Any]]:
+        return {}
 
     def reset_config(self, new_config: dict[str, Any]) -> bool:
         self.setup(new_config)
@@ -74,7 +79,10 @@ class _Training(tune.Trainable):
             options["prepared"] = self._prepare(job)
         cpus = max(1, int(self.trial_resources.required_resources.get("CPU", 1)))  # type: ignore[union-attr]
         # A worker of a driver that was killed may outlive it by seconds.
-        with open_local_context(job, place, cpus=cpus, has_report=self.has_report, as_worker=True) as context:
+        with (
+            open_local_context(job, place, cpus=cpus, has_report=self.has_report, as_worker=True) as context,
+            sharing(self._shared),
+        ):
             return (program or run_program)(job, context, **options)
 
     def _prepare(self, job: TrainJob) -> PreparedTraining:

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from lmray.config import dump
 from lmray.data.batching.sampler import ShuffleSampler
 from lmray.errors import DivergenceError
 from lmray.heartbeat import HEARTBEAT
@@ -16,6 +17,8 @@ from lmray.job import TrainJob
 from lmray.methods._masking import Masking
 from lmray.methods.base import MethodCallback
 from lmray.optim.base import use_averaged_weights
+from lmray.pruning.one_shot import OneShot
+from lmray.train import shared
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.loss_monitor import raise_divergence
 from lmray.train.micro_batches import MicroBatchCollator, Rows
@@ -50,6 +53,12 @@ class PruningCallback(TrainerCallback):
         self._sampler = ShuffleSampler(len(self._rows), self._seed)
         self._before_step: dict[str, torch.Tensor] | None = None
         self._was_frozen = False
+        is_inert = job.adapter.is_pure_lora and not (
+            getattr(job.adapter, "lora_dropout", 0) or job.train.neftune_noise_alpha
+        )
+        inputs = [plan.model["digest"], plan.data["digest"], plan.dtype, plan.kernels, dump(job.model), dump(job.data)]
+        self._calibration_key = inputs if is_inert else None
+        """What the calibration depends on, if a new adapter does not change it."""
 
     @property
     def state_name(self) -> str:
@@ -79,8 +88,18 @@ class PruningCallback(TrainerCallback):
         rows = self._train_rows
         indices = ShuffleSampler(len(rows), self._seed).get_indices(0, min(masking.decider.calibration_rows, len(rows)))
         micro_batches = self._collator.split(rows, indices, 1).to(self._ctx.device)
-        with self._naming_divergent_rows(1, rows, lambda: indices):
-            masking.calibrate(lambda leaves: self._compute_gradients(micro_batches, leaves))
+        decider = masking.decider
+
+        def calibrate() -> Any:
+            with self._naming_divergent_rows(1, rows, lambda: indices):
+                masking.calibrate(lambda leaves: self._compute_gradients(micro_batches, leaves))
+            return getattr(decider, "calibration", None)
+
+        if isinstance(decider, OneShot) and self._calibration_key is not None:
+            key = repr([self._calibration_key, list(indices), decider.criterion, decider.budget.layer_fraction < 1])
+            decider.calibration = shared.get_or_make("calibration", key, calibrate)
+        else:
+            calibrate()
 
     @contextmanager
     def _naming_divergent_rows(self, step: int, rows: Rows, get_indices: Callable[[], Sequence[int]]) -> Iterator[None]:

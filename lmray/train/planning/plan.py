@@ -357,6 +357,11 @@ def _add_prefix_sharing(plan: TrainPlan, job: TrainJob, prepared: PreparedTraini
     )
 
 
+def count_steps(job: TrainJob) -> int:
+    """The optimizer steps of `job`, on any machine. Reads its data unless `train.max_steps` is set."""
+    return job.train.max_steps or _compute_schedule(job, count_sequences(prepare_training(job)), None)[2]
+
+
 def _compute_schedule(job: TrainJob, num_rows: int, previous: Mapping[str, Any] | None) -> tuple[int, int, int]:
     """Global batch size, total sequences and steps. A resumed run keeps them at any world size."""
     if previous is not None:
