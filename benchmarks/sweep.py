@@ -1,11 +1,14 @@
-"""What a sweep saves: against a separate command per trial, and with ASHA against the full grid.
+"""What a sweep finds and saves: by searcher, against a command per trial, and with ASHA against the full grid.
 
-    lmray bench sweep [--trials 16] [--steps 10] [--parts warm,halving] [--out FILE]
+    lmray bench sweep [--parts published,recorded,coverage,front,warm,halving] [--trials 16] [--steps 10] [--out FILE]
 
-SmolLM2-135M, one example per step, two workers of one core each; on E2E rows if `LMRAY_BENCH_DATA` names a folder with
-them, else on the demo's data. `warm`: worker-seconds of one sweep without early stopping, against one `lmray run` per
-trial, two at a time. `halving`: worker-seconds and best validation loss of a grid of ranks and learning rates, searched
-in full and by ASHA.
+`published` and `recorded` replay the searchers on grids, and `coverage` simulates the intervals; see `sweep_replay`.
+`front`: the hypervolume over loss and size by worker-seconds, of `staged` with early stopping and of `optuna` without.
+
+The others, too, train SmolLM2-135M, one example per step, two workers of one core each; on E2E rows if
+`LMRAY_BENCH_DATA` names a folder with them, else on the demo's data. `warm`: worker-seconds of one sweep without early
+stopping, against one `lmray run` per trial, two at a time. `halving`: worker-seconds and best validation loss of a grid
+of ranks and learning rates, searched in full and by ASHA.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -28,10 +32,12 @@ from lmray.config import dump
 from lmray.job import load
 from lmray.storage.files import write_atomic
 from lmray.sweep.jobs import make_best_job
-from lmray.sweep.record import read_trials
+from lmray.sweep.record import Trial, read_trials
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))
+import sweep_grids  # noqa: E402
+import sweep_replay  # noqa: E402
 from machine import describe  # noqa: E402
 
 WORKERS = 2
@@ -129,16 +135,68 @@ def halving(steps: int) -> str:
     return head + "|---|---|---|---|\n" + "\n".join(lines) + f"\n\nRatio {ratio:.2f}.\n"
 
 
+def measure_hypervolume(trials: Sequence[Trial], worst: tuple[float, float]) -> float:
+    """The area that the finished `trials` dominate, up to the parameters and the loss `worst`."""
+    done = (trial.metrics for trial in trials if trial.state == "finished")
+    area, ceiling = 0.0, worst[1]
+    for size, loss in sorted((metrics["model.parameters"], metrics["eval.loss"]) for metrics in done):
+        area += (worst[0] - size) * max(0.0, ceiling - loss)
+        ceiling = min(ceiling, loss)
+    return area
+
+
+def front(store: Path | None, num_trials: int = 8) -> str:
+    """Rank, alpha, rate and pruning ratio on E2E."""
+    job = sweep_grids.make_job("e2e") | {"method": {"name": "prune", "remaining": 0.8, "calibration_rows": 16}}
+    job["train"] |= {"max_steps": 12, "eval_steps": None}
+    space = {
+        "train.learning_rate": {"loguniform": [1e-4, 4e-3]},
+        "adapter.r": {"choice": [4, 16, 64]},
+        "adapter.lora_alpha": {"choice": [16, 32, 64]},
+        "method.remaining": {"choice": [0.6, 0.7, 0.8, 0.9]},
+    }
+    tree = {"job": job, "space": space, "objectives": {"eval.loss": "min", "model.parameters": "min"}}
+    with tempfile.TemporaryDirectory() as scratch:
+        (root := store or Path(scratch)).mkdir(exist_ok=True)
+        sweeps = {
+            name: sweep_grids.run_sweep(
+                root, tree | {"name": name, "search": {"name": name, "num_trials": num_trials}, "scheduler": scheduler}
+            )
+            for name, scheduler in (("staged", {"grace_steps": 6}), ("optuna", "none"))
+        }
+    done = [trial.metrics for trials in sweeps.values() for trial in trials if trial.state == "finished"]
+    size, loss = (1.05 * max(metrics[name] for metrics in done) for name in ("model.parameters", "eval.loss"))
+    goal, lines = measure_hypervolume(sweeps["optuna"], (size, loss)), []
+    for name, trials in sweeps.items():
+        for count in range(1, len(trials) + 1):
+            seconds, area = (
+                sum(trial.seconds for trial in trials[:count]),
+                measure_hypervolume(trials[:count], (size, loss)),
+            )
+            lines.append(f"| `{name}` | {count} | {seconds:.0f} | {area / goal:.2f} |")
+    return "| search | trials | worker-seconds | hypervolume |\n|---|---|---|---|\n" + "\n".join(lines) + "\n"
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="lmray bench sweep", description=__doc__)
     parser.add_argument("--trials", type=int, default=16)
     parser.add_argument("--steps", type=int, default=10, help="of a trial in `warm`; in `halving` five times as many")
-    parser.add_argument("--parts", default="warm,halving")
+    parser.add_argument("--parts", default="published,recorded,coverage")
+    parser.add_argument("--store", type=Path, help="of `front`, which then resumes")
     parser.add_argument("--out", type=Path, help="Markdown file to append the tables to")
     arguments = parser.parse_args()
     parts = arguments.parts.split(",")
-    tables = [warm(arguments.trials, arguments.steps)] if "warm" in parts else []
-    tables += [halving(5 * arguments.steps)] if "halving" in parts else []
+    known = {
+        "published": sweep_replay.compare_on_published,
+        "recorded": sweep_replay.compare_on_recorded,
+        "coverage": sweep_replay.simulate_equal_trials,
+        "front": lambda: front(arguments.store),
+        "warm": lambda: warm(arguments.trials, arguments.steps),
+        "halving": lambda: halving(5 * arguments.steps),
+    }
+    if unknown := [part for part in parts if part not in known]:
+        parser.error(f"unknown part {unknown[0]}; choose from {', '.join(known)}")
+    tables = [known[part]() for part in parts]
     command = shlex.join(["lmray", "bench", "sweep", *sys.argv[1:]])
     text = f"\n## Sweeps, {time.strftime('%Y-%m-%d')}\n\n`{command}`\n\n{describe(1)}\n\n" + "\n".join(tables)
     print(text)

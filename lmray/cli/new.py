@@ -103,6 +103,38 @@ def serve(
     _print_scaffold(scaffold, "serve.yaml")
 
 
+@app.command()
+def sweep(
+    file: Annotated[Path, typer.Argument(metavar="JOB", help="A training job.")],
+    name: Annotated[str | None, typer.Option("--name", help="Name of the sweep. Default: after the job.")] = None,
+    *,
+    prune: Annotated[bool, typer.Option("--prune", help="Also search the pruning ratio, for a Pareto front.")] = False,
+    budget: Annotated[
+        str | None, typer.Option(help="A number of trials, or a time on this machine, such as 90m or 2h.")
+    ] = None,
+) -> None:
+    """Generate a sweep over the learning rate, rank and alpha of a training job.
+
+    Example: lmray new sweep job.yaml > sweep.yaml
+    """
+    with clean_stdout(True):
+        from lmray.cli.preflight import check_train
+        from lmray.job import TrainJob, load
+        from lmray.sweep.scaffold import scaffold_sweep
+
+        def estimate_seconds(job: TrainJob) -> float:
+            """Two trials on a CPU share its cores."""
+            seconds = check_train(job, cluster=False, examples=0, trial=True).value["preflight"]["total_seconds"][1]
+            return seconds if job.resources.gpus_per_worker else 2 * seconds
+
+        if not isinstance(job := load(file), TrainJob):
+            raise ConfigError(str(file), f"is of kind `{job.kind}`", allowed="a job of kind `train`")
+        target = Path("/proc/self/fd/1").resolve()  # `extends` starts from the folder of the file that is written
+        path = os.path.relpath(file.resolve(), target.parent) if target.is_file() else str(file.resolve())
+        scaffold = scaffold_sweep(job, path, name=name, prune=prune, budget=budget, time=estimate_seconds)
+    _print_scaffold(scaffold, "sweep.yaml")
+
+
 @app.command("from")
 def from_config(
     file: Annotated[

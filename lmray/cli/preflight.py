@@ -147,7 +147,7 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     from lmray.sweep.jobs import get_train_job
 
     check_folder(job, pull_run_folder(job))
-    if job.search.name not in BUILT_IN:
+    if job.search.name not in BUILT_IN or job.search.start_from:
         from lmray.on_ray.tune.searchers import check_searcher
 
         check_searcher(job)
@@ -169,6 +169,8 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
         f"           about {human_seconds(expected)}{early}: {hours:.2g} worker-hours",
         f"largest    {', '.join(f'{key}={format_value(value)}' for key, value in values.items())}; its plan follows",
     ]
+    if job.confirm_seeds:
+        lines.insert(3, f"           then up to {3 * job.confirm_seeds} whole runs for `confirm_seeds`")
     if job.time_budget_s is not None:
         lines.insert(3, f"           at most {human_seconds(job.time_budget_s)} by `time_budget_s`")
     needed, available = concurrent * largest.value["memory_bytes"]["total"], preflight["worker_memory_bytes"]
@@ -219,7 +221,7 @@ def _describe_objectives(job: SweepJob) -> str:
 def _describe_stopping(job: SweepJob) -> str:
     if job.stops_early or job.scheduler.name == "none":
         return job.scheduler.name
-    return "none: it needs eval.loss as the only objective"
+    return "none: it needs eval.loss as an objective, alone or beside sizes"
 
 
 def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckReport:

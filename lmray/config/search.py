@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, field_validator, model_validator
 
 from lmray.config.annotations import OmitDefaultFromRunKey
-from lmray.config.base import Config
+from lmray.config.base import Config, Name
 from lmray.errors import did_you_mean
 
 Seed = Annotated[int, Field(ge=0, lt=2**32)]
@@ -17,7 +17,7 @@ Seed = Annotated[int, Field(ge=0, lt=2**32)]
 RANGES = ("uniform", "loguniform", "integer", "loginteger")
 MAX_ENUMERATED = 10_000
 """Maximum number of values that are enumerated."""
-BUILT_IN = ("optuna", "random")
+BUILT_IN = ("optuna", "random", "staged")
 SEARCHERS = {
     "ax": ("ray.tune.search.ax.AxSearch", "ax-platform"),
     "bayesopt": ("ray.tune.search.bayesopt.BayesOptSearch", "bayesian-optimization==1.4.3"),
@@ -146,8 +146,9 @@ class _Named(Config):
 
 class SearchConfig(_Named):
     name: Annotated[str, Field(examples=[*BUILT_IN, *SEARCHERS])] = "optuna"
-    """`optuna` (a tree-structured Parzen estimator), `random`, or a Searcher of Ray Tune: by its short name, such as
-    `hyperopt`, or by its import path, such as `ray.tune.search.hyperopt.HyperOptSearch`."""
+    """`staged` (LoRA's rate, rank and alpha in turn), `optuna` (a tree-structured Parzen estimator), `random`, or a
+    Searcher of Ray Tune: by its short name, such as `hyperopt`, or by its import path, such as
+    `ray.tune.search.hyperopt.HyperOptSearch`."""
     args: Annotated[dict[str, Any], OmitDefaultFromRunKey()] = Field(default_factory=dict)
     """Keyword arguments of that Searcher, other than `space`, `metric` and `mode`."""
     num_trials: Annotated[int, Field(ge=1)] = 8
@@ -155,6 +156,8 @@ class SearchConfig(_Named):
     seed: Seed = 0
     plateau: Annotated[Plateau | None, OmitDefaultFromRunKey()] = None
     """Stops the search once its best trials plateau. Empty: all `num_trials` run."""
+    start_from: Annotated[Name | None, OmitDefaultFromRunKey()] = None
+    """The name of an earlier sweep in the same store, whose best values are tried first."""
 
     @field_validator("name")
     @classmethod
@@ -191,18 +194,22 @@ class Pick(Config):
     """Of the trials whose first objective is within this fraction of the best, select the best in the second."""
     weights: dict[str, Annotated[float, Field(ge=0.0)]] = Field(default_factory=dict)
     """Weight of each objective's normalized range."""
+    tied: Annotated[bool, OmitDefaultFromRunKey()] = False
+    """Of the trials that are not significantly worse than the best, select the cheapest. Written as `pick: tied`."""
 
     @classmethod
     def __get_pydantic_json_schema__(cls, schema: Any, handler: Any) -> dict[str, Any]:
-        return {"anyOf": [{"const": "knee"}, super().__get_pydantic_json_schema__(schema, handler)]}
+        return {"anyOf": [{"enum": ["knee", "tied"]}, super().__get_pydantic_json_schema__(schema, handler)]}
 
     @model_validator(mode="before")
     @classmethod
     def _expand_knee(cls, value: Any):
-        return {} if value == "knee" else value
+        return {} if value == "knee" else {"tied": True} if value == "tied" else value
 
     @model_validator(mode="after")
     def _check_exclusive(self):
         if self.within is not None and self.weights:
             raise ValueError("takes `within` or `weights`, not both")
+        if self.tied and (self.within is not None or self.weights):
+            raise ValueError("`tied` takes neither `within` nor `weights`")
         return self

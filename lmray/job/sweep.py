@@ -22,6 +22,8 @@ from lmray.metrics.names import METRICS, is_metric
 
 EARLY_STOPPING_METRIC = "eval.loss"
 """The metric by which schedulers stop trials early: the only one known before a trial ends."""
+SIZE_METRICS = ("model.parameters", "model.trainable_parameters", "model.bytes")
+"""Objectives that follow from a trial's values."""
 FRACTION_KEY, SEED_KEY = "data.train_fraction", "train.seed"
 CURVE_FRACTIONS = (0.125, 0.25, 0.5, 1.0)
 """The sizes of a learning curve, as fractions of the job's own training set."""
@@ -39,6 +41,8 @@ class SweepJob(Job):
     constraints: Annotated[dict[str, str], OmitDefaultFromRunKey()] = Field(default_factory=dict)
     """By metric, a bound that the selected trial must meet: `model.bytes: "<= 60e6"`."""
     pick: Annotated[Pick, OmitDefaultFromRunKey()] = Pick()
+    confirm_seeds: Annotated[int, Field(ge=0, le=20), OmitDefaultFromRunKey()] = 0
+    """Further seeds with which the winner, the runner-up and the baseline are trained before one of them is picked."""
     search: SearchConfig = SearchConfig()
     scheduler: SchedulerConfig = SchedulerConfig()
     max_concurrent_trials: Annotated[int, Field(ge=1)] = 2
@@ -53,8 +57,18 @@ class SweepJob(Job):
 
     @property
     def stops_early(self) -> bool:
-        """Whether trials may be stopped early: only if the single objective is known before they end."""
-        return self.scheduler.name != "none" and [*self.objectives] == [EARLY_STOPPING_METRIC]
+        """Whether trials may be stopped early: only if all objectives are known before they end."""
+        others = [name for name in self.objectives if name not in self.size_metrics]
+        return self.scheduler.name != "none" and others == [EARLY_STOPPING_METRIC]
+
+    @property
+    def size_metrics(self) -> tuple[str, ...]:
+        return tuple(name for name in SIZE_METRICS if self.objectives.get(name) == "min")
+
+    @property
+    def quality_metric(self) -> str:
+        """The objective that is measured on validation examples; without one, the first."""
+        return next((name for name in self.objectives if name.startswith("eval.")), next(iter(self.objectives)))
 
     halves = stops_early  # its name in earlier releases
 
@@ -97,6 +111,8 @@ class SweepJob(Job):
                 yield f'`constraints`: `{name}: {text}` is not a comparison; hint: write it like `{name}: "<= 60e6"`'
         if self.search.plateau is not None and len(self.objectives) > 1:
             yield "`search.plateau` needs a single objective; hint: remove it, or end the sweep by `time_budget_s`"
+        if self.confirm_seeds and SEED_KEY in self.space:
+            yield f"`confirm_seeds` sets `{SEED_KEY}`, which `space` varies; hint: remove one of them"
         for name in self.pick.weights.keys() - self.objectives.keys():
             yield f"`pick` weighs `{name}`, which is not an objective; hint: one of {', '.join(self.objectives)}"
 

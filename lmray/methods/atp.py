@@ -21,7 +21,14 @@ from lmray.errors import ConfigError
 from lmray.methods._pruning import DEFAULT_CALIBRATION_ROWS, PruningMethod
 from lmray.methods.base import Collectives
 from lmray.pruning.masks import PruningBudget
-from lmray.pruning.search import MaskScheduler, MaskSearch, SearchArgs, count_stages
+from lmray.pruning.search import (
+    CALIBRATION_FRACTION,
+    RAMP_FRACTION,
+    MaskScheduler,
+    MaskSearch,
+    SearchArgs,
+    count_stages,
+)
 
 
 class Atp(PruningMethod):
@@ -55,6 +62,13 @@ class Atp(PruningMethod):
 
     def num_search_steps(self, steps: int) -> int:
         return math.floor(self.freeze_after * steps)
+
+    def count_steps_to_budget(self, steps: int) -> int:
+        """The first step whose masks meet `remaining`, or a later one of the search."""
+        search, ramp = self.num_search_steps(steps), CALIBRATION_FRACTION + (1 - CALIBRATION_FRACTION) * RAMP_FRACTION
+        return {"warm_start": 0, "progressive": search, "at once": min(search, math.ceil(ramp * search) + 1)}[
+            self.schedule
+        ]
 
     def describe_schedule(self, steps: int) -> str:
         start = "starting from Wanda-sp's, " if self.schedule == "warm_start" else ""

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from lmray.job import SweepJob
 from lmray.job.space import is_varied, value_of
 from lmray.sweep.formatting import format_value
-from lmray.sweep.pareto import pick_best
+from lmray.sweep.pareto import get_mean_metrics, pick_best
 from lmray.sweep.record import Trial
 
 
@@ -33,8 +33,9 @@ def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
         listed = ", ".join(f"{key}={format_value(value)}" for key, value in outside.items())
         return f"No baseline: the job's own {listed} is outside the search space." if outside else None
     if baseline.id == best.id:
-        return f"No trial beat the job's own values (trial {baseline.id})."
-    changes = [_describe_change(name, baseline.metrics.get(name), best.metrics[name]) for name in job.objectives]
+        return f"No trial {'clearly ' * job.pick.tied}beat the job's own values (trial {baseline.id})."
+    before, after = (get_mean_metrics(job, trial) for trial in (baseline, best))
+    changes = [_describe_change(name, before.get(name), after[name]) for name in job.objectives]
     return f"From the job's own values (trial {baseline.id}) to trial {best.id}: {', '.join(changes)}."
 
 

@@ -17,7 +17,7 @@ COLORS = {"finished": "#1f4e8c", "stopped": "#9aa5b1", "failed": "#b03a2e", "oom
 """By trial state."""
 BEST_COLOR = "#c8502d"
 WIDTH, LEFT, RIGHT, TOP, BOTTOM = 900, 74, 24, 30, 44
-CHAR_WIDTH = 7.2
+CHAR_WIDTH, ROW_HEIGHT = 7.2, 40
 
 
 @dataclass(frozen=True)
@@ -88,8 +88,16 @@ class Axis:
         return [(place, _format_tick(value)) for place, value in places if place is not None and 0 <= place <= 1]
 
 
-def draw_scatter(x: Axis, y: Axis, points: Sequence[tuple[TrialMark, Any, Any]], *, front: bool = False) -> str:
-    """A scatter plot with one point per trial. `front`: connect the Pareto front with a step line."""
+def draw_scatter(
+    x: Axis,
+    y: Axis,
+    points: Sequence[tuple[TrialMark, Any, Any]],
+    *,
+    front: bool = False,
+    bars: Mapping[str, tuple[float, float]] | None = None,
+) -> str:
+    """A scatter plot with one point per trial. `front`: connect the Pareto front with a step line. `bars`: intervals
+    of `y`, by trial."""
     height, parts = 380, []
     marked = [(across, up) for mark, across, up in points if mark.is_on_front]
     on_front = sorted(place for across, up in marked if (place := _to_pixels(x, y, across, up, height)))
@@ -103,8 +111,33 @@ def draw_scatter(x: Axis, y: Axis, points: Sequence[tuple[TrialMark, Any, Any]],
             center = f'cx="{place[0]:.1f}" cy="{place[1]:.1f}"'
             ring = f'<circle {center} r="11" fill="none" stroke="{BEST_COLOR}" stroke-width="2"/>'
             dot = f'<circle {center} r="6" fill="{mark.color}"/>'
+            ends = [
+                end for value in (bars or {}).get(mark.trial, ()) if (end := _to_pixels(x, y, across, value, height))
+            ]
+            if len(ends) == 2:
+                dot += f'<path d="M{place[0]:.1f} {ends[0][1]:.1f} V{ends[1][1]:.1f}" stroke="{mark.color}"/>'
             parts.append(_draw_trial(mark, (ring if mark.is_best else "") + dot))
     return _wrap_svg(height, f"{y.name} against {x.name}", [_draw_axes(x, y, height), *parts])
+
+
+def draw_heat_map(
+    cells: Mapping[tuple[float, float], tuple[TrialMark, float | None]], *, x: str, y: str, is_lower_better: bool
+) -> str:
+    """A trial and its score for each (x, y); darker is better. A trial without a score shows its state."""
+    axes = [Axis(name, choices=[*map(format_value, sorted({at[n] for at in cells}))]) for n, name in enumerate((x, y))]
+    scores = sorted({score for _, score in cells.values() if score is not None}, reverse=is_lower_better)
+    height, parts = TOP + BOTTOM + ROW_HEIGHT * len(axes[1].choices), []
+    width = (WIDTH - LEFT - RIGHT) / len(axes[0].choices)
+    for at, (mark, score) in cells.items():
+        right, down = _to_pixels(axes[0], axes[1], *at, height) or (0.0, 0.0)
+        shade = 0.25 if score is None else 0.08 + 0.5 * (scores.index(score) + 1) / len(scores)
+        box = f'x="{right - width / 2 + 2:.1f}" y="{down - ROW_HEIGHT / 2 + 2:.1f}" width="{width - 4:.1f}"'
+        paint = f'fill="{COLORS[mark.state]}" fill-opacity="{shade:.2f}"' + f' stroke="{BEST_COLOR}"' * mark.is_best
+        text = _draw_text(right, down + 4, mark.state if score is None else format_value(score), "middle")
+        parts.append(
+            _draw_trial(mark, f'<rect {box} height="{ROW_HEIGHT - 4}" rx="4" stroke-width="3" {paint}/>{text}')
+        )
+    return _wrap_svg(height, f"scores by {y} and {x}", [_draw_axes(axes[0], axes[1], height, has_grid=False), *parts])
 
 
 def draw_curves(lines: Sequence[tuple[TrialMark, Mapping[int, float]]], *, label: str) -> str:
@@ -168,15 +201,16 @@ def _to_pixels(x: Axis, y: Axis, across: Any, up: Any, height: int) -> tuple[flo
     return LEFT + right * (WIDTH - LEFT - RIGHT), height - BOTTOM - high * (height - TOP - BOTTOM)
 
 
-def _draw_axes(x: Axis, y: Axis, height: int) -> str:
+def _draw_axes(x: Axis, y: Axis, height: int, *, has_grid: bool = True) -> str:
     parts, wide, high = [], WIDTH - LEFT - RIGHT, height - TOP - BOTTOM
+    stroke = "#e6eaef" if has_grid else "none"
     for at, text in x.ticks():
         right = LEFT + at * wide
-        parts.append(f'<line x1="{right:.1f}" x2="{right:.1f}" y1="{TOP}" y2="{height - BOTTOM}" stroke="#e6eaef"/>')
+        parts.append(f'<line x1="{right:.1f}" x2="{right:.1f}" y1="{TOP}" y2="{height - BOTTOM}" stroke="{stroke}"/>')
         parts.append(_draw_text(right, height - BOTTOM + 17, text, "middle"))
     for at, text in y.ticks():
         up = height - BOTTOM - at * high
-        parts.append(f'<line x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{up:.1f}" y2="{up:.1f}" stroke="#e6eaef"/>')
+        parts.append(f'<line x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{up:.1f}" y2="{up:.1f}" stroke="{stroke}"/>')
         parts.append(_draw_text(LEFT - 8, up + 4, text, "end"))
     parts.append(_draw_text(LEFT + wide / 2, height - 6, x.name, "middle", weight=600))
     return "".join(parts) + _draw_text(4, 16, y.name, "start", weight=600)

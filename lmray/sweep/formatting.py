@@ -6,27 +6,32 @@ from collections.abc import Sequence
 from typing import Any
 
 from lmray.job import SweepJob
-from lmray.sweep.pareto import find_pareto_front
+from lmray.sweep.pareto import find_pareto_front, get_mean_metrics
 from lmray.sweep.record import Trial
 
 
 def tabulate_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[list[str], list[list[str]]]:
-    """Header and rows of the table of `trials`. An asterisk marks the Pareto front."""
+    """Header and rows of the table of `trials`. An asterisk marks the Pareto front, and `=` a tie with the winner."""
     keys = list(dict.fromkeys(key for trial in trials for key in trial.values))
     head = ["#", "trial", "state", "step", *job.objectives, *job.constraints, *keys]
     on_front = {trial.id for trial in find_pareto_front(job, trials)} if len(job.objectives) > 1 else set()
     body = [
         [
             str(rank),
-            trial.id + "*" * (trial.id in on_front),
+            trial.id + "*" * (trial.id in on_front) + "=" * is_tied_with_winner(trial),
             trial.state,
             str(trial.step),
-            *(format_value(trial.metrics.get(name)) for name in (*job.objectives, *job.constraints)),
+            *(format_value(get_mean_metrics(job, trial).get(name)) for name in (*job.objectives, *job.constraints)),
             *(format_value(trial.values.get(key)) for key in keys),
         ]
         for rank, trial in enumerate(trials, 1)
     ]
     return head, body
+
+
+def is_tied_with_winner(trial: Trial) -> bool:
+    """False for the winner itself, whose interval is a point."""
+    return trial.interval is not None and trial.interval[0] <= 0 <= trial.interval[1] and any(trial.interval)
 
 
 def format_value(value: Any) -> str:

@@ -21,7 +21,7 @@ PLACEMENT_FIELDS = (
     *("job.name", "job.storage", "job.resources", "job.output", "job.report_to"),
 )
 """Fields of a sweep that do not change what its trials compute."""
-MUTABLE_FIELDS = ("space", "search", "scheduler", "constraints", "pick", "time_budget_s")
+MUTABLE_FIELDS = ("space", "search", "scheduler", "constraints", "pick", "confirm_seeds", "time_budget_s")
 """Fields that may change when a sweep resumes, because its stored trials remain valid."""
 
 

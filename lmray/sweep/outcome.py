@@ -33,6 +33,7 @@ from lmray.sweep.report import write_report
 logger = get_logger(__name__)
 BLUE, RED = "#1f4e8c", "#b03a2e"
 MAX_COLUMNS = 3
+INTERVAL_COLUMNS = ("minus winner, low", "minus winner, high")
 
 
 def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, status: str, artifact: str | None) -> None:
@@ -66,13 +67,20 @@ def format_csv(job: SweepJob, trials: Sequence[Trial]) -> str:
     sheet = io.StringIO()
     writer = csv.writer(sheet, lineterminator="\n")
     columns = ["trial", "state", "step", "seconds", "front", *job.space]
-    writer.writerow([*columns, *(f"last {name}" if name in (*columns, "error") else name for name in metrics), "error"])
+    writer.writerow(
+        [
+            *columns,
+            *(f"last {name}" if name in (*columns, "error") else name for name in metrics),
+            "error",
+            *INTERVAL_COLUMNS,
+        ]
+    )
     on_front = {trial.id for trial in find_pareto_front(job, trials)}
     for trial in trials:
         values = [_to_cell(trial.values.get(key)) for key in job.space]
         scores = [trial.metrics.get(name, "") for name in metrics]
         facts = [trial.id, trial.state, trial.step, trial.seconds, int(trial.id in on_front)]
-        writer.writerow([*facts, *values, *scores, _to_cell(trial.error)])
+        writer.writerow([*facts, *values, *scores, _to_cell(trial.error), *(trial.interval or ("", ""))])
     return sheet.getvalue()
 
 

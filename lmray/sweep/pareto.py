@@ -3,19 +3,31 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from statistics import fmean
 
 from lmray.job import SweepJob
 from lmray.sweep.record import Trial
 
 
+def get_mean_metrics(job: SweepJob, trial: Trial) -> Mapping[str, float]:
+    """The trial's metrics, with the mean over its seeds as the quality metric."""
+    return {**trial.metrics, job.quality_metric: fmean(trial.seed_scores)} if trial.seed_scores else trial.metrics
+
+
 def get_costs(job: SweepJob, trial: Trial) -> tuple[float, ...] | None:
     """The trial's objectives in order, signed so that lower is better; None if one is missing or not finite."""
-    values = [trial.metrics.get(name) for name in job.objectives]
+    values = [get_mean_metrics(job, trial).get(name) for name in job.objectives]
     if any(value is None or not math.isfinite(value) for value in values):
         return None
     signs = [1.0 if mode == "min" else -1.0 for mode in job.objectives.values()]
     return tuple(sign * float(value or 0.0) for sign, value in zip(signs, values, strict=True))
+
+
+def get_score(job: SweepJob, trial: Trial) -> float | None:
+    """The trial's quality metric, signed so that lower is better; None if it is missing or not finite."""
+    value = get_mean_metrics(job, trial).get(job.quality_metric, math.nan)
+    return (value if job.objectives[job.quality_metric] == "min" else -value) if math.isfinite(value) else None
 
 
 def compute_violation(job: SweepJob, trial: Trial) -> float:
@@ -57,8 +69,13 @@ def find_pareto_front(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
 
 
 def pick_best(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
-    """The trial of the Pareto front that `job.pick` selects; None if no trial is eligible."""
-    optimal = find_pareto_front(job, trials)
+    """The trial of the Pareto front that `job.pick` selects, among the finalists if they were confirmed; None if no
+    trial is eligible."""
+    eligible = filter_eligible(job, trials)
+    eligible = [trial for trial in eligible if trial.seed_scores] or eligible
+    if job.pick.tied:
+        return _pick_cheapest_tied(job, eligible)
+    optimal = find_pareto_front(job, eligible)
     if len(optimal) < 2:
         return optimal[0] if optimal else None
     by_id: dict[str, tuple[float, ...]] = {trial.id: get_costs(job, trial) or () for trial in optimal}
@@ -78,6 +95,19 @@ def pick_best(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
         return sum(weight * part for weight, part in zip(weights, parts, strict=True))
 
     return min(optimal, key=distance)
+
+
+def _pick_cheapest_tied(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
+    """Cheapest by the other objectives, then by the trained parameters. The best, as long as no ties are known."""
+    position = [*job.objectives].index(job.quality_metric)
+
+    def get_price(trial: Trial) -> tuple[float, ...]:
+        others = [cost for index, cost in enumerate(get_costs(job, trial) or ()) if index != position]
+        return *others, trial.metrics.get("model.trainable_parameters", 0.0), get_score(job, trial) or 0.0
+
+    if tied := [trial for trial in trials if trial.is_tied]:
+        return min(tied, key=get_price)
+    return min(trials, key=lambda trial: (get_score(job, trial), get_price(trial)), default=None)
 
 
 def rank_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[Trial, ...]:

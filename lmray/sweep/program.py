@@ -34,7 +34,8 @@ from lmray.runs.storage import open_run_storage
 from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.storage.retry import Retry
 from lmray.storage.store import open_store
-from lmray.sweep.baseline import describe_gain, find_baseline
+from lmray.sweep.answer import describe_answer, list_caveats
+from lmray.sweep.baseline import find_baseline
 from lmray.sweep.curve.analysis import read_curve
 from lmray.sweep.curve.report import write_curve
 from lmray.sweep.formatting import format_value, tabulate_trials
@@ -44,9 +45,13 @@ from lmray.sweep.pareto import pick_best, rank_trials
 from lmray.sweep.record import RESULT_FILE, TIMED_METRICS_FILE, Trial, read_trials
 from lmray.sweep.search import Propose, SearchState, StopReason
 from lmray.sweep.trials import TrialStore
+from lmray.sweep.uncertainty import compare_trials
 
 logger = get_logger(__name__)
-SEARCH_FIELDS, PICK_FIELDS = ("space", "search", "time_budget_s"), ("constraints", "pick", "objectives")
+SEARCH_FIELDS, PICK_FIELDS = (
+    ("space", "search", "confirm_seeds", "time_budget_s"),
+    ("constraints", "pick", "objectives"),
+)
 """Fields that reopen a finished sweep: for more trials, or only to pick the best one again."""
 MAX_ROWS = 12
 """Maximum rows of the table: running trials first, then the best."""
@@ -93,7 +98,8 @@ def run_sweep(
     """
     started, folder = time.monotonic(), open_run_storage(job).folder
     TrialStore(job).pull()
-    only_picks, log = _is_done(job, folder, SEARCH_FIELDS), logger.info if progress else lambda text: None
+    only_picks = _is_done(job, folder, SEARCH_FIELDS) and not job.confirm_seeds  # else there may be new finalists
+    log = logger.info if progress else lambda text: None
     (folder / RESULT_FILE).unlink(missing_ok=True)
     write_atomic(folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
     search = SearchState(job, engine.make_proposer(log), log=log, on_change=on_change)
@@ -126,15 +132,16 @@ def _measure_speed(job: SweepJob, engine: SweepEngine, folder: Path) -> None:
 
 def _finalize(job: SweepJob, folder: Path, stop_reason: StopReason | None, started: float, *, progress: bool) -> Result:
     """Ranks the trials and writes the outcome; registers the best one unless the sweep was interrupted."""
-    trials, is_complete = rank_trials(job, read_trials(folder)), stop_reason != "interrupt"
+    trials = rank_trials(job, compare_trials(job, folder, read_trials(folder)))
+    is_complete = stop_reason != "interrupt"
     best = pick_best(job, trials)
     status = "stopped" if not is_complete else "succeeded" if best else "failed"
     artifact = _register(job, best) if is_complete and best else None
     write_outcome(folder, job, trials, status=status, artifact=artifact)
     if progress:
         log_table(job, trials)
-        if (gain := describe_gain(job, trials)) is not None:
-            logger.info(gain)
+        for line in (*describe_answer(job, trials), *list_caveats(job, trials)):
+            logger.info(line)
     if stop_reason == "time budget" and not any(trial.state == "finished" for trial in trials):
         problem = f"no trial finished within `time_budget_s` of {job.time_budget_s:g} s"
         raise LmrayError(f"sweep `{job.name}`", problem, hint="the same command resumes the trials, with a new budget")

@@ -21,6 +21,7 @@ TrialStatus = Literal["finished", "stopped", "failed", "oom", "unfinished"]
 TRIAL_FILE, STOPPED_FILE, ERROR_FILE, RESULT_FILE = "trial.json", "stopped.json", "error.json", "result.json"
 TIMED_METRICS_FILE = "measured.json"
 """Metrics of a finished trial that were evaluated after all trials had ended."""
+REPEAT_INFIX = "-seed"
 
 
 @dataclass(frozen=True)
@@ -47,6 +48,13 @@ class Trial:
     """Held-out losses by step."""
     details: Mapping[str, Any] | None = None
     """For a finished trial: `kind`, the output folder under that key, `base` and `run_key`."""
+    seed_scores: tuple[float, ...] = ()
+    """For a finalist of `confirm_seeds`, the quality metric with each seed. See `lmray.sweep.uncertainty`."""
+    is_tied: bool = False
+    """Whether its quality metric does not differ significantly from the leading trial's."""
+    interval: tuple[float, float] | None = None
+    """The confidence interval of its quality metric minus the winner's, over `num_examples` examples."""
+    num_examples: int = 0
 
     @property
     def is_open(self) -> bool:
@@ -79,8 +87,23 @@ def mark_failed(folder: Path, error: str, *, state: TrialStatus = "failed", is_f
 
 
 def read_trials(folder: Path) -> tuple[Trial, ...]:
-    """All trials in a sweep's run folder, in the order they started."""
-    return tuple(read_trial(path.parent) for path in sorted((folder / "trials").glob(f"*/{TRIAL_FILE}")))
+    """All trials in a sweep's run folder, in the order they started, without their repeats."""
+    paths = sorted((folder / "trials").glob(f"*/{TRIAL_FILE}"))
+    return tuple(read_trial(path.parent) for path in paths if not is_repeat(path.parent.name))
+
+
+def name_repeat(trial_id: str, number: int) -> str:
+    """The id of a trial's run with its seed plus `number`."""
+    return f"{trial_id}{REPEAT_INFIX}{number:02d}"
+
+
+def is_repeat(trial_id: str) -> bool:
+    return REPEAT_INFIX in trial_id
+
+
+def read_repeats(folder: Path, trial_id: str) -> tuple[Trial, ...]:
+    paths = sorted((folder / "trials").glob(f"{trial_id}{REPEAT_INFIX}*/{TRIAL_FILE}"))
+    return tuple(read_trial(path.parent) for path in paths)
 
 
 def read_trial(folder: Path) -> Trial:

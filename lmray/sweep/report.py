@@ -1,8 +1,9 @@
-"""`report.html` of a sweep: Pareto front, parallel coordinates, hyperparameter importance and loss curves."""
+"""`report.html` of a sweep: the answer, heat map, Pareto front, parallel coordinates, importance and loss curves."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 
 from lmray.job import SweepJob
@@ -12,12 +13,22 @@ from lmray.metrics.names import get_metric
 from lmray.metrics.page import Cell, number_cell
 from lmray.metrics.plots import extract_series, smooth
 from lmray.storage.files import write_atomic
-from lmray.sweep.baseline import describe_gain
-from lmray.sweep.charts import COLORS, Axis, TrialMark, draw_bars, draw_curves, draw_parallel_coordinates, draw_scatter
+from lmray.sweep.answer import describe_answer, list_caveats
+from lmray.sweep.charts import (
+    COLORS,
+    Axis,
+    TrialMark,
+    draw_bars,
+    draw_curves,
+    draw_heat_map,
+    draw_parallel_coordinates,
+    draw_scatter,
+)
 from lmray.sweep.formatting import format_value, tabulate_trials
-from lmray.sweep.pareto import find_pareto_front, pick_best
+from lmray.sweep.pareto import find_pareto_front, get_mean_metrics, pick_best
 from lmray.sweep.record import Trial
 from lmray.sweep.sampler import compute_importances
+from lmray.sweep.staged import RANK, RATE, SIZE
 from lmray.units import human_seconds
 
 STYLE = """
@@ -48,16 +59,14 @@ def write_report(path: Path, job: SweepJob, trials: Sequence[Trial]) -> None:
 def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial]) -> Iterator[str]:
     best, marks = pick_best(job, trials), _make_marks(job, trials)
     yield page.render_heading(job.name, 1)
-    seconds = sum(trial.seconds for trial in trials) * job.job.resources.workers.max
-    yield page.render_paragraph(f"{len(trials)} trials, {human_seconds(seconds)} of worker time", "quiet")
+    yield from map(page.render_paragraph, describe_answer(job, trials))
     if best is not None:
         wanted = (*job.objectives, *job.constraints)
-        yield page.render_cards((format_value(best.metrics.get(name)), name) for name in wanted)
-        settings = ", ".join(f"{key} {format_value(value)}" for key, value in best.values.items())
-        repeat = "To repeat it, run best.yaml from this folder."
-        yield page.render_paragraph(f"Best: trial {best.id} with {settings}. {repeat}")
-    if (gain := describe_gain(job, trials)) is not None:
-        yield page.render_paragraph(gain)
+        yield page.render_cards((format_value(get_mean_metrics(job, best).get(name)), name) for name in wanted)
+    seconds = sum(trial.seconds for trial in trials) * job.job.resources.workers.max
+    totals = f"{len(trials)} trials, {human_seconds(seconds)} of worker time."
+    yield page.render_paragraph(" ".join([*list_caveats(job, trials), totals]), "quiet")
+    yield from _render_heat_map(job, trials, marks)
     yield _render_legend(trials)
     yield from _render_objectives(job, trials, marks)
     yield page.render_heading("Parallel coordinates")
@@ -80,6 +89,22 @@ def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial]) -> Iterat
     yield SCRIPT
 
 
+def _render_heat_map(job: SweepJob, trials: Sequence[Trial], marks: Sequence[TrialMark]) -> Iterator[str]:
+    """The best trial for each rank and rate, among those of the winner's size. `trials` must be ranked."""
+    if not {RANK, RATE} <= job.space.keys() or not trials:
+        return
+    size, cells = trials[0].values.get(SIZE), dict[tuple[float, float], tuple[TrialMark, float | None]]()
+    for mark, trial in zip(marks, trials, strict=True):
+        if {RANK, RATE} <= trial.values.keys() and trial.values.get(SIZE) == size:
+            score = get_mean_metrics(job, trial).get(job.quality_metric) if trial.state == "finished" else None
+            cells.setdefault((float(f"{trial.values[RATE]:.2g}"), trial.values[RANK]), (mark, score))
+    if cells:
+        yield page.render_heading(
+            f"{job.quality_metric} by rank and learning rate" + f", at {SIZE} {size}" * bool(size)
+        )
+        yield draw_heat_map(cells, x=RATE, y=RANK, is_lower_better=job.objectives[job.quality_metric] == "min")
+
+
 def _read_loss_curves(folder: Path, trials: Sequence[Trial]) -> tuple[str, list[Mapping[int, float]]]:
     """The metric's name and each trial's loss curve: held-out, or training loss if trials were evaluated only once."""
     if any(len(trial.losses) > 1 for trial in trials):
@@ -92,21 +117,29 @@ def _read_loss_curves(folder: Path, trials: Sequence[Trial]) -> tuple[str, list[
 
 
 def _render_objectives(job: SweepJob, trials: Sequence[Trial], marks: Sequence[TrialMark]) -> Iterator[str]:
-    """Plots the first objective against each other one, or against the trial number if it is the only one."""
-    first, *others = job.objectives
+    """Plots the quality metric against each other one, or against the trial number if it is the only one."""
+    first = job.quality_metric
+    others = [name for name in job.objectives if name != first]
     done = [(mark, trial) for mark, trial in zip(marks, trials, strict=True) if trial.state == "finished"]
     if not done:
         return
-    up = _make_metric_axis(first, trials, _label_with_unit(first))
+    scores = {trial.id: get_mean_metrics(job, trial).get(first) for _, trial in done}
+    winner = scores[done[0][1].id] or 0.0
+    bars = {trial.id: (winner + trial.interval[0], winner + trial.interval[1]) for _, trial in done if trial.interval}
+    up = Axis.from_values(_label_with_unit(first), [*filter(None, scores.values()), *chain(*bars.values())])
     yield page.render_heading(f"{first} and {' and '.join(others)}" if others else first)
+    if bars:
+        yield page.render_paragraph(
+            "A bar that reaches the winner's level is tied with it (`=` in the table).", "quiet"
+        )
     for name in others:
         across = _make_metric_axis(name, trials, _label_with_unit(name))
-        points = [(mark, trial.metrics.get(name), trial.metrics.get(first)) for mark, trial in done]
-        yield draw_scatter(across, up, points, front=len(others) == 1)
+        points = [(mark, trial.metrics.get(name), scores[trial.id]) for mark, trial in done]
+        yield draw_scatter(across, up, points, front=len(others) == 1, bars=bars)
     if not others:
         order = sorted(trial.id for trial in trials)
-        points = [(mark, order.index(trial.id) + 1, trial.metrics.get(first)) for mark, trial in done]
-        yield draw_scatter(Axis.from_values("trial", range(1, len(order) + 1)), up, points)
+        points = [(mark, order.index(trial.id) + 1, scores[trial.id]) for mark, trial in done]
+        yield draw_scatter(Axis.from_values("trial", range(1, len(order) + 1)), up, points, bars=bars)
 
 
 def _make_metric_axis(name: str, trials: Sequence[Trial], label: str) -> Axis:

@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 from lmray.config.search import SchedulerConfig
+from lmray.errors import LmrayError
+from lmray.job import TrainJob
+from lmray.job.space import value_of, with_values
+from lmray.train.planning.plan import count_steps
 
 
 def get_next_rung(scheduler: SchedulerConfig, step: int) -> int:
@@ -14,3 +21,15 @@ def get_next_rung(scheduler: SchedulerConfig, step: int) -> int:
 
 def is_rung(scheduler: SchedulerConfig, step: int) -> bool:
     return get_next_rung(scheduler, step - 1) == step
+
+
+def count_steps_to_size(job: TrainJob, values: Mapping[str, Any]) -> int:
+    """The steps after which the trial with `values` has its final size. Before, its loss is a larger model's."""
+    if not job.method.prunes and value_of(job, "method.name", values) == job.method.name:
+        return 0
+    try:
+        trial = with_values(job, values)
+        count = getattr(trial.method, "count_steps_to_budget", None)
+        return count(count_steps(trial)) if count else 0
+    except LmrayError:  # the trial fails with it
+        return 0

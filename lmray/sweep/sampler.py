@@ -23,6 +23,7 @@ from lmray.job import SweepJob
 from lmray.job.space import enumerate_combinations, is_varied, list_combinations, value_of
 from lmray.sweep.pareto import compute_violation, get_costs
 from lmray.sweep.record import Trial
+from lmray.sweep.staged import find_nearest, is_numeric, propose_staged
 
 MAX_SAMPLES = 32
 """Number of samples drawn before the sampler gives up on finding an untried point."""
@@ -30,14 +31,21 @@ METRIC_FIELDS = ("objectives", "constraints")
 MIN_FOR_IMPORTANCE = 4
 
 
-def sample_next_values(job: SweepJob, trials: Sequence[Trial]) -> dict[str, Any] | None:
-    """Values that no trial has tried; None if the search space is exhausted."""
+def sample_next_values(job: SweepJob, trials: Sequence[Trial], *, num_seeded: int = 1) -> dict[str, Any] | None:
+    """Values that no trial has tried; None if the search space is exhausted. The first `num_seeded` trials are the
+    starting points of `staged`."""
     if not trials:
-        return _get_first_values(job)
+        return get_first_values(job)
     fixed = get_next_grid_point(job, trials)
     if fixed is None or len(fixed) == len(job.space):
         return fixed
     job = _drop_late_metrics(job, trials)
+    if job.search.name == "staged":
+        start = get_first_values(job, fixed)
+        if not any(all(trial.values.get(key) == value for key, value in fixed.items()) for trial in trials):
+            return start
+        if (values := propose_staged(job, trials, start, num_seeded=num_seeded)) is not None:
+            return values
     tried, history = [dict(trial.values) for trial in trials], _to_optuna_trials(job, trials)
     is_startup = job.search.name == "optuna" and len(trials) < _count_startup_trials(job)
     for attempt in range(MAX_SAMPLES):
@@ -82,13 +90,20 @@ def get_next_grid_point(job: SweepJob, trials: Sequence[Trial]) -> dict[str, Any
     return None if least_tried in tried and len(grid) == len(job.space) else least_tried
 
 
-def _get_first_values(job: SweepJob) -> dict[str, Any]:
-    """The job's own value for each key whose search space contains it, and a quasi-random one for the others."""
+def get_first_values(job: SweepJob, fixed: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """The job's own value for each key that is not `fixed`. For one outside the search space, `staged` takes the
+    nearest number, and the other searchers a quasi-random value."""
     points, values = Halton(len(job.space), scramble=True, rng=job.search.seed).random(1)[0], dict[str, Any]()
     for (key, space), point in zip(job.space.items(), points, strict=True):
-        if is_varied(job.job, space, values):
-            default = value_of(job.job, key, {})
-            values[key] = space.nearest(default) if space.contains(default) else _get_quantile(space, float(point))
+        if not is_varied(job.job, space, values):
+            continue
+        own = value_of(job.job, key, fixed or {})
+        if space.contains(own):
+            values[key] = space.nearest(own)
+        elif job.search.name == "staged" and is_numeric(space) and isinstance(own, int | float) and own > 0:
+            values[key] = find_nearest(space, own)
+        else:
+            values[key] = _get_quantile(space, float(point))
     return values
 
 
@@ -167,7 +182,7 @@ def _to_optuna_trials(job: SweepJob, trials: Sequence[Trial]) -> list[FrozenTria
     history = []
     for trial in trials:
         cost = get_costs(job, trial) if trial.state == "finished" else None
-        if job.stops_early and trial.state == "stopped":
+        if job.stops_early and trial.state == "stopped" and len(job.objectives) == 1:
             history.append(_to_optuna_trial(job, trial, [*job.space], None))
         elif cost is not None and not compute_violation(job, trial):
             history.append(_to_optuna_trial(job, trial, [*job.space], cost))

@@ -11,14 +11,26 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
 from lmray.job import SweepJob
+from lmray.job.sweep import SEED_KEY
 from lmray.runs.storage import open_run_storage
 from lmray.storage.retry import Retry
 from lmray.sweep.baseline import is_baseline
 from lmray.sweep.formatting import format_value
 from lmray.sweep.pareto import get_costs
-from lmray.sweep.record import Trial, add_seconds, mark_failed, mark_stopped, open_trial, read_trial, read_trials
+from lmray.sweep.record import (
+    Trial,
+    add_seconds,
+    mark_failed,
+    mark_stopped,
+    name_repeat,
+    open_trial,
+    read_repeats,
+    read_trial,
+    read_trials,
+)
 from lmray.sweep.step import TuneReport, is_awaiting_promotion
 from lmray.sweep.trials import TrialStore
+from lmray.sweep.uncertainty import list_finalists
 
 Propose = Callable[[Sequence[Trial]], Mapping[str, Any] | None]
 """Returns a new trial's values, given all trials so far; None if there are none until another trial ends."""
@@ -42,7 +54,7 @@ class SearchState:
         self._running: dict[str, float] = {}
         """Start time of each running trial's current step."""
         self._exempt: set[str] = set()
-        self._is_waiting = False
+        self._is_waiting = self._has_repeated = False
         self.stop_reason: StopReason | None = None
 
     @property
@@ -57,7 +69,7 @@ class SearchState:
         """The trial that Tune runs next. None if there is none until a running trial ends, or none at all when idle."""
         if self.stop_reason is not None or self._is_waiting:
             return None
-        trial = self._stored.pop(0) if self._stored else self._make_trial() or self._revive_best()
+        trial = self._stored.pop(0) if self._stored else self._make_trial() or self._revive_best() or self._repeat()
         if trial is None:
             self._is_waiting = True
             return None
@@ -144,6 +156,20 @@ class SearchState:
         best = min(stopped, key=self._rank_stopped)
         self._exempt.add(best.id)
         return Trial(best.id, best.values, "unfinished")
+
+    def _repeat(self) -> Trial | None:
+        """Once all trials have ended, queues the finalists' runs with other seeds that are missing or unfinished."""
+        if not self.is_idle or self._has_repeated:
+            return None
+        self._has_repeated = True
+        for finalist in list_finalists(self.job, self._folder, read_trials(self._folder)):
+            ended = [run.id for run in read_repeats(self._folder, finalist.id) if not run.is_open]
+            for number in range(1, self.job.confirm_seeds + 1):
+                values = {**finalist.values, SEED_KEY: (self.job.job.train.seed + number) % 2**32}
+                if (name := name_repeat(finalist.id, number)) not in ended:
+                    self.log(f"trial {name}: repeats trial {finalist.id} with another seed")
+                    self._stored.append(Trial(name, values, "unfinished"))
+        return self._stored.pop(0) if self._stored else None
 
     def _order_replay(self, trial: Trial) -> tuple[Any, ...]:
         """Ended trials come first, so that the scheduler knows them when it decides on the others."""

@@ -13,9 +13,9 @@ from typing import Any, Protocol
 from lmray.errors import LmrayError, OutOfMemoryError
 from lmray.job import SweepJob, TrainJob
 from lmray.storage.retry import Retry
-from lmray.sweep.jobs import make_trial_job
-from lmray.sweep.record import Trial, mark_failed, open_trial, read_trial
-from lmray.sweep.rungs import get_next_rung, is_rung
+from lmray.sweep.jobs import get_train_job, make_trial_job
+from lmray.sweep.record import Trial, is_repeat, mark_failed, open_trial, read_trial
+from lmray.sweep.rungs import count_steps_to_size, get_next_rung, is_rung
 from lmray.sweep.trials import TrialStore
 
 TuneReport = dict[str, Any]
@@ -39,7 +39,10 @@ def advance_trial(job: SweepJob, trial_id: str, reported_step: int, train: Train
         if report["step"] > reported_step or report["done"]:
             return report
     # A step is logged before its checkpoint is committed, so the last logged rung is requested again.
-    until = get_next_rung(job.scheduler, max(reported_step, trial.step - 1)) if job.stops_early else None
+    until = None
+    if job.stops_early and not is_repeat(trial_id):
+        first = count_steps_to_size(get_train_job(job), trial.values)
+        until = get_next_rung(job.scheduler, max(reported_step, trial.step - 1, first - 1))
     with storage.syncing_up(Retry()):
         open_trial(storage.folder, trial.values, until=until)
     try:
@@ -61,7 +64,7 @@ def advance_trial(job: SweepJob, trial_id: str, reported_step: int, train: Train
 def replay_reports(job: SweepJob, trial: Trial) -> list[TuneReport]:
     """The reports stored in the trial's folder. The last one is `done` unless the trial can train further."""
     rungs = [step for step in sorted(trial.losses) if step < trial.step and is_rung(job.scheduler, step)]
-    reports = [_report_rung(trial, step) for step in rungs if job.stops_early]
+    reports = [_report_rung(trial, step) for step in rungs if job.stops_early and not is_repeat(trial.id)]
     if is_awaiting_promotion(job, trial):
         return [*reports, report_outcome(job, trial) | {"done": False}]
     return reports if trial.is_open else [*reports, report_outcome(job, trial)]

@@ -26,6 +26,7 @@ from lmray.sweep.pareto import compute_violation, filter_eligible, get_costs
 from lmray.sweep.record import Trial
 from lmray.sweep.sampler import MAX_SAMPLES, get_next_grid_point, sample_next_values
 from lmray.sweep.search import Propose
+from lmray.sweep.warm_start import read_start_points
 
 SEED_ARGUMENTS = ("seed", "random_state_seed", "random_state")
 POINTS_ARGUMENT = "points_to_evaluate"
@@ -33,7 +34,9 @@ Values = dict[str, Any]
 
 
 def check_searcher(job: SweepJob) -> None:
-    """Raises ConfigError for a searcher that is unknown, not installed, or unsuited to the space or objectives."""
+    """Raises ConfigError for a searcher that is unknown, not installed, or unsuited to the space or objectives, or
+    for a `start_from` that is not there."""
+    read_start_points(job)
     if job.search.name in BUILT_IN:
         return
     where = f"search `{job.search.name}`"
@@ -48,6 +51,7 @@ def check_searcher(job: SweepJob) -> None:
 def make_proposer(job: SweepJob, log: Callable[[str], None]) -> Propose:
     """The job's search algorithm, which stops proposing trials once the objective has plateaued."""
     external, logged = None if job.search.name in BUILT_IN else _TuneSearcher(job, log), list[bool]()
+    points = read_start_points(job)
 
     def propose(trials: Sequence[Trial]) -> Values | None:
         if _has_plateaued(job, trials):
@@ -55,7 +59,12 @@ def make_proposer(job: SweepJob, log: Callable[[str], None]) -> Propose:
                 log("plateau: the best trials are alike, so no more are started; `search.plateau=null` disables this")
                 logged.append(True)
             return None
-        return external.propose(trials) if external and trials else sample_next_values(job, trials)
+        tried = [trial.values for trial in trials]
+        if trials and (point := next((point for point in points if point not in tried), None)) is not None:
+            return point
+        if external and trials:
+            return external.propose(trials)
+        return sample_next_values(job, trials, num_seeded=1 + len(points))
 
     return propose
 

@@ -7,7 +7,6 @@ Tune's own files are in a private temporary folder that lives as long as the Res
 from __future__ import annotations
 
 import logging
-import math
 import os
 import shutil
 import tempfile
@@ -22,22 +21,23 @@ from typing import Any
 from ray import tune
 from ray.tune.experiment import Trial as TuneTrial
 from ray.tune.logger import JsonLoggerCallback
-from ray.tune.schedulers import ASHAScheduler, FIFOScheduler, MedianStoppingRule, TrialScheduler
+from ray.tune.schedulers import FIFOScheduler, TrialScheduler
 from ray.tune.search import Searcher
 from ray.tune.stopper import Stopper, TimeoutStopper
 from ray.util.placement_group import placement_group_table
 
 from lmray.job import SweepJob
+from lmray.job.sweep import EARLY_STOPPING_METRIC
 from lmray.on_ray.placement import remove_leaked_groups
 from lmray.on_ray.private import OUT_OF_MEMORY_TEXTS
+from lmray.on_ray.tune.schedulers import SizeScheduler
 from lmray.on_ray.tune.trainable import TRIAL_KEY, request_driver_node
-from lmray.sweep.record import Trial
+from lmray.sweep.jobs import get_train_job
+from lmray.sweep.record import Trial, is_repeat
 from lmray.sweep.search import SearchState
 from lmray.sweep.step import replay_reports, report_outcome
 
 POLL_S = 0.2
-MAX_STEPS = 2**40
-"""ASHA needs a last rung; trials end by themselves."""
 TUNE_VARIABLES = {"RAY_AIR_NEW_OUTPUT": "0", "RAY_CHDIR_TO_TRIAL_DIR": "0", "TUNE_DISABLE_AUTO_CALLBACK_LOGGERS": "1"}
 """The sweep prints its own table, trials keep the working directory, and `report_to` feeds the trackers."""
 
@@ -96,20 +96,15 @@ class ReplayScheduler(_NotSaved, FIFOScheduler):
 
     def on_trial_complete(self, tune_controller: Any, trial: TuneTrial, result: dict[str, Any]) -> None:
         is_new = result.get("step", 0) > self._seen_steps.get(trial.trial_id, 0)
-        if is_new and result["state"] in ("finished", "stopped"):
+        if is_new and not is_repeat(trial.config[TRIAL_KEY]) and result["state"] in ("finished", "stopped"):
             self._inner.on_trial_complete(tune_controller, trial, result)
 
 
 def _make_scheduler(job: SweepJob) -> TrialScheduler:
     if not job.stops_early:
         return FIFOScheduler()
-    (metric, mode), settings = next(iter(job.objectives.items())), job.scheduler
-    shared: dict[str, Any] = {"time_attr": "step", "metric": metric, "mode": mode, "grace_period": settings.grace_steps}
-    if settings.name == "asha":
-        return ASHAScheduler(**shared, max_t=MAX_STEPS, reduction_factor=settings.reduction_factor)
-    # With `hard_stop` it rejects reports after an overruled decision; without `min_time_slice` it pauses trials.
-    never: Any = math.inf
-    return MedianStoppingRule(**shared, hard_stop=False, min_time_slice=never)
+    mode = job.objectives[EARLY_STOPPING_METRIC]
+    return SizeScheduler(get_train_job(job), sizes=job.size_metrics, mode=mode, **dict(job.scheduler))
 
 
 class SearchCallback(_NotSaved, tune.Callback):

@@ -1,0 +1,77 @@
+"""lmray's searchers as a Ray Tune Searcher, for a user's own Tuner."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from ray.tune.search import Searcher
+from ray.tune.search.sample import Categorical, Float, Integer, LogUniform, Quantized
+
+from lmray.config import Document, decode, dump
+from lmray.errors import ConfigError
+from lmray.job import SweepJob, TrainJob
+from lmray.sweep.record import Trial
+from lmray.sweep.sampler import sample_next_values
+
+
+class StagedSearcher(Searcher):
+    """`search.name: staged` over the Tuner's `param_space`, whose keys are dotted fields of `job`.
+
+    `objectives` default to the Tuner's `metric` and `mode`. `search` takes the fields of a sweep's `search`; give it
+    the Tuner's `num_samples` as `num_trials`. Raises ConfigError for what a sweep would refuse.
+    """
+
+    def __init__(self, job: TrainJob, *, objectives: dict[str, str] | None = None, **search: Any):
+        metric, mode = next(iter(objectives.items())) if objectives else (None, None)
+        super().__init__(metric=metric, mode=mode)
+        self._tree = {"name": job.name, "job": dump(job), "objectives": objectives}
+        self._tree["search"] = {"name": "staged", **search}
+        self._sweep: SweepJob | None = None
+        self._trials: dict[str, Trial] = {}
+
+    def set_search_properties(self, metric: str | None, mode: str | None, config: dict, **spec: Any) -> bool:
+        objectives = self._tree["objectives"] or {metric: mode}
+        self._metric, self._mode = next(iter(objectives.items()))
+        space = {key: _to_space(key, domain) for key, domain in config.items()}
+        self._sweep = decode(SweepJob, Document("Tuner", self._tree | {"objectives": objectives, "space": space}))
+        return True
+
+    def suggest(self, trial_id: str) -> Any:
+        if self._sweep is None:
+            raise ConfigError("StagedSearcher", "has no search space", hint="give the Tuner a `param_space`")
+        if (values := sample_next_values(self._sweep, list(self._trials.values()))) is None:
+            return Searcher.FINISHED
+        self._trials[trial_id] = Trial(trial_id, values, "unfinished")
+        return dict(values)
+
+    def on_trial_result(self, trial_id: str, result: dict) -> None:
+        trial = self._trials[trial_id]
+        if "eval.loss" in result:
+            self._trials[trial_id] = replace(trial, losses={**trial.losses, result["step"]: result["eval.loss"]})
+
+    def on_trial_complete(self, trial_id: str, result: dict | None = None, error: bool = False) -> None:
+        """Only a trial that reached its end reports its size; a scheduler stopped any other."""
+        metrics = {name: value for name, value in (result or {}).items() if isinstance(value, int | float)}
+        state = "failed" if error or not result else "finished" if "model.parameters" in metrics else "stopped"
+        self._trials[trial_id] = replace(self._trials[trial_id], state=state, metrics=metrics)
+
+    def get_state(self) -> dict:
+        return dict(vars(self))
+
+    def set_state(self, state: dict) -> None:
+        vars(self).update(state)
+
+
+def _to_space(key: str, domain: Any) -> dict[str, Any]:
+    if isinstance(domain, Categorical):
+        return {"choice": list(domain.categories)}
+    if isinstance(domain, Float | Integer) and not isinstance(domain.sampler, Quantized):
+        prefix = "log" if isinstance(domain.sampler, LogUniform) else ""
+        if isinstance(domain, Integer):  # Tune's upper end is exclusive
+            return {f"{prefix}integer": [domain.lower, domain.upper - 1]}
+        return {f"{prefix}uniform": [domain.lower, domain.upper]}
+    if isinstance(domain, str | int | float | list):
+        return {"choice": [domain]}
+    allowed = "a constant, `tune.choice`, `uniform`, `loguniform`, `randint` or `lograndint`"
+    raise ConfigError(f"param_space `{key}`", f"is a {type(domain).__name__}", allowed=allowed)

@@ -1,0 +1,113 @@
+"""`lmray new sweep`: a sweep for a training job, with the reason for each line."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any
+
+from lmray.config.writer import Scaffold, to_inline_yaml
+from lmray.errors import ConfigError
+from lmray.job import TrainJob
+from lmray.resources.hardware import get_local_machine
+from lmray.sweep.staged import ALPHA, RANK, RATE, SIZE
+from lmray.train.planning.plan import count_steps
+from lmray.units import human_seconds
+
+NUM_TRIALS, NUM_PRUNING_TRIALS, MAX_TRIALS = 8, 12, 64
+LORA_RATES, RANKS = (1e-4, 4e-3), (4, 8, 16, 32, 64, 128)
+STEP_FRACTION = 0.7
+"""The fraction of all steps that a sweep with early stopping is expected to take."""
+Line = tuple[str, Any, str]
+"""A key with its indentation, its value (None for a section), and the reason."""
+
+
+def scaffold_sweep(
+    job: TrainJob, path: str, *, name: str | None, prune: bool, budget: str | None, time: Callable[[TrainJob], float]
+) -> Scaffold:
+    """The sweep over `job`, which it finds at `path`. `time` estimates a job's seconds. Raises ConfigError."""
+    changes = _list_changes(job, prune=prune)
+    job = job.changed({key.strip(): value for key, value, _ in changes if key.strip() != "data"})
+    if job.data.eval is None:
+        job = job.changed({"data.eval": {"split": 0.1}})
+    workers = _count_workers(job)
+    count, seconds = _parse_budget(budget, NUM_PRUNING_TRIALS if prune else NUM_TRIALS)
+    findings = []
+    if seconds is not None:
+        per_trial = time(job)
+        count = min(MAX_TRIALS, int(seconds * workers / (STEP_FRACTION * per_trial)))
+        if count < 2:
+            found = f"{budget} is too short for two trials of about {human_seconds(per_trial)} each"
+            raise ConfigError("--budget", found, hint="raise it, or lower the job's `train.max_steps`")
+        findings.append(f"budget     {count} trials of about {human_seconds(per_trial)} here, {workers} at a time")
+    objectives = {"eval.loss": "min"} | ({"model.parameters": "min"} if prune else {})
+    lines: list[Line] = [
+        ("kind", "sweep", ""),
+        ("name", name or f"{job.name[:57]}-{'sizes' if prune else 'sweep'}", "the same name resumes or extends it"),
+        *([("storage", job.storage, "that of the job")] if job.storage else []),
+        ("job", None, ""),
+        ("  extends", path, "its own values are the first trial, the baseline"),
+        *changes,
+        ("space", None, ""),
+        *_list_space(job, prune=prune),
+        ("objectives", objectives, "known at every rung, so that weak trials stop early"),
+        ("pick", "knee" if prune else "tied", _describe_pick(prune=prune)),
+        ("search", {"name": "staged", "num_trials": count}, "the rate, then the rank" + ", then the sizes" * prune),
+        ("scheduler", {"name": "asha", "grace_steps": max(2, count_steps(job) // 4)}, "at 1/4 and 1/2 of the steps"),
+        ("max_concurrent_trials", workers, "what this machine holds; raise it on a cluster"),
+        ("confirm_seeds", 0, "2 repeats the finalists with two more seeds: up to six more runs"),
+        *([("time_budget_s", seconds, "then running trials are saved, and the best is picked")] if seconds else []),
+    ]
+    texts = [f"{key}:" if value is None else f"{key}: {to_inline_yaml(value)}" for key, value, _ in lines]
+    rows = (f"{text:<60} # {why}" if why else text for text, (_, _, why) in zip(texts, lines, strict=True))
+    return Scaffold("\n".join(rows) + "\n", tuple(findings))
+
+
+def _describe_pick(*, prune: bool) -> str:
+    return "the best compromise; `tied`: the smallest without a loss" if prune else "the cheapest within the noise"
+
+
+def _list_changes(job: TrainJob, *, prune: bool) -> list[Line]:
+    changes: list[Line] = []
+    if job.data.eval is None:
+        changes.append(("  data", {"eval": {"split": 0.1}}, "trials are compared on a validation set"))
+    if prune and not job.method.prunes:
+        if (job.method.name, job.adapter.name, job.model.quantization) != ("sft", "lora", None):
+            found = "needs `method: sft` with `adapter: lora` on an unquantized model, or a method that prunes"
+            raise ConfigError("--prune", found, hint="leave it out, or change the job")
+        changes.append(("  method", {"name": "prune", "remaining": 0.8}, "prunes first, then recovers by fine-tuning"))
+    return changes
+
+
+def _list_space(job: TrainJob, *, prune: bool) -> list[Line]:
+    rate, adapter = job.train.learning_rate, job.adapter
+    rank, alpha = getattr(adapter, "r", None), getattr(adapter, "lora_alpha", None)
+    rates = (rate / 8, rate * 8)
+    if rank and job.method.rollout_config is None:
+        rates = (min(rate / 4, LORA_RATES[0]), max(rate * 4, LORA_RATES[1]))
+    space: list[Line] = [(f"  {RATE}", {"loguniform": list(rates)}, "matters most; bracketed in factors of two")]
+    if rank and alpha:
+        space.append((f"  {RANK}", {"choice": sorted({*RANKS, rank})}, "at a fixed alpha, the best rate stays"))
+        space.append((f"  {ALPHA}", {"choice": [alpha / 2, alpha, alpha * 2]}, "scales the update; tried last"))
+    if prune:
+        sizes = sorted({0.5, 0.6, 0.7, 0.8, 0.9, 1.0, getattr(job.method, "remaining", 1.0)})
+        space.append((f"  {SIZE}", {"choice": sizes}, "1 minus the pruning ratio"))
+    return space
+
+
+def _count_workers(job: TrainJob) -> int:
+    machine, resources = get_local_machine(), job.resources
+    if resources.gpus_per_worker:
+        return max(1, int(machine.gpus / resources.gpus_per_worker / resources.workers.max))
+    return 2
+
+
+def _parse_budget(budget: str | None, default: int) -> tuple[int, float | None]:
+    """The number of trials, and the seconds if `budget` is a time."""
+    if budget is None:
+        return default, None
+    if budget.isdecimal() and int(budget) > 1:
+        return int(budget), None
+    if not (match := re.fullmatch(r"(\d+(?:\.\d+)?) ?(s|m|min|h|d)", budget)):
+        raise ConfigError("--budget", f"is `{budget}`", allowed="2 or more trials, or a time such as 90m, 2h or 1d")
+    return default, float(match[1]) * {"s": 1, "m": 60, "h": 3600, "d": 86400}[match[2][0]]

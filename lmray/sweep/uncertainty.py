@@ -1,0 +1,120 @@
+"""Paired confidence intervals between a sweep's winner and its other trials, from their per-example scores.
+
+The standard error of a difference comes from a bootstrap over the validation examples, with the same resamples for all
+trials, and from the seeds if trials were repeated. The winner is selected among all trials, so the intervals hold for
+all its comparisons at once (Bonferroni); one for a single comparison would often mistake noise for a gain.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from statistics import fmean, variance
+
+import numpy as np
+from scipy.stats import t as student_t
+
+from lmray.evaluate.confidence import CONFIDENCE_LEVEL, NUM_RESAMPLES
+from lmray.evaluate.scores import SCORES_FILE, read_scores
+from lmray.job import SweepJob
+from lmray.sweep.baseline import find_baseline
+from lmray.sweep.pareto import filter_eligible, get_score, pick_best
+from lmray.sweep.record import Trial, read_repeats
+from lmray.train.record import EXAMPLE_LOSSES
+
+RESAMPLE_BATCH = 100
+
+
+@dataclass(frozen=True)
+class Resampled:
+    """A trial's score on each bootstrap resample, and its scores with several seeds."""
+
+    draws: np.ndarray
+    num_examples: int
+    seeds: tuple[float, ...]
+
+
+def resample_losses(losses_N2: np.ndarray) -> Resampled:
+    """`losses_N2`: each example's summed loss and its number of tokens."""
+    count, generator = len(losses_N2), np.random.default_rng(0)
+    batches = (generator.integers(0, count, (RESAMPLE_BATCH, count)) for _ in range(NUM_RESAMPLES // RESAMPLE_BATCH))
+    sums = np.concatenate([losses_N2[indices].sum(1) for indices in batches])
+    return Resampled(sums[:, 0] / sums[:, 1].clip(1), count, (float(np.divide(*losses_N2.sum(0))),))
+
+
+def compute_interval(trial: Resampled, other: Resampled, *, num_trials: int) -> tuple[float, float] | None:
+    """The interval of `trial` minus `other`, one of which is the best of `num_trials`; None if they do not pair."""
+    count = trial.num_examples
+    if count != other.num_examples or count < 2:
+        return None
+    parts = [(float(np.nanvar(trial.draws - other.draws)) * count / (count - 1), count - 1)]
+    if len(trial.seeds) > 1 and len(other.seeds) > 1:
+        parts += [(variance(side.seeds) / len(side.seeds), len(side.seeds) - 1) for side in (trial, other)]
+    total, delta = sum(part for part, _ in parts), fmean(trial.seeds) - fmean(other.seeds)
+    freedom = total**2 / sum(part**2 / degrees for part, degrees in parts) if total else 1.0  # Welch-Satterthwaite
+    half = math.sqrt(total) * float(student_t.isf((1 - CONFIDENCE_LEVEL) / 2 / max(1, num_trials - 1), freedom))
+    return delta - half, delta + half
+
+
+def compare_trials(job: SweepJob, folder: Path, trials: Sequence[Trial], *, with_seeds: bool = True) -> list[Trial]:
+    """`trials`, those of the sweep in `folder`, with their `seed_scores`, `is_tied` and `interval`."""
+    metric, resampled, compared = job.quality_metric, dict[str, Resampled](), list[Trial]()
+    finalists = [trial.id for trial in list_finalists(job, folder, trials)] if with_seeds else []
+    for trial in trials:
+        repeats = read_repeats(folder, trial.id)[: job.confirm_seeds] if trial.id in finalists else ()
+        runs = [run for run in (trial, *repeats) if run.state == "finished" and metric in run.metrics]
+        parts = [part for run in runs if (part := _resample(folder / "trials" / run.id, metric, run.metrics[metric]))]
+        scores = tuple(run.metrics[metric] for run in runs)
+        if parts and len(parts) == len(runs):
+            resampled[trial.id] = Resampled(np.mean([part.draws for part in parts], 0), parts[0].num_examples, scores)
+        seconds = trial.seconds + sum(run.seconds for run in repeats)
+        compared.append(replace(trial, seconds=seconds, seed_scores=scores if len(scores) > 1 else ()))
+    compared = [
+        replace(trial, is_tied=trial.interval is not None and trial.interval[0] <= 0 <= trial.interval[1])
+        for trial in _add_intervals(compared, resampled, pick_best(job, compared))
+    ]
+    return _add_intervals(compared, resampled, pick_best(job, compared))
+
+
+def _add_intervals(trials: Sequence[Trial], resampled: Mapping[str, Resampled], best: Trial | None) -> list[Trial]:
+    if best is None or (reference := resampled.get(best.id)) is None:
+        return list(trials)
+    intervals = {name: compute_interval(own, reference, num_trials=len(trials)) for name, own in resampled.items()}
+    return [replace(trial, interval=intervals.get(trial.id), num_examples=reference.num_examples) for trial in trials]
+
+
+def find_runner_up(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
+    """With `pick: tied`, the best-scoring other trial; else the one that would be selected without the winner."""
+    best = pick_best(job, trials)
+    others = [trial for trial in filter_eligible(job, trials) if best is not None and trial.id != best.id]
+    if job.pick.tied:
+        others = [trial for trial in others if trial.seed_scores] or others
+        return min(others, key=lambda trial: get_score(job, trial) or 0.0, default=None)
+    return pick_best(job, others)
+
+
+def list_finalists(job: SweepJob, folder: Path, trials: Sequence[Trial]) -> list[Trial]:
+    """The trials that `confirm_seeds` repeats: the winner, the runner-up and the baseline, by their first seed."""
+    if not job.confirm_seeds:
+        return []
+    compared = compare_trials(job, folder, trials, with_seeds=False)
+    found = (pick_best(job, compared), find_runner_up(job, compared), find_baseline(job, compared))
+    return list({trial.id: trial for trial in found if trial is not None}.values())
+
+
+def _resample(run: Path, metric: str, value: float) -> Resampled | None:
+    """None if the run has no per-example scores behind its `value` of `metric`."""
+    if metric == "eval.loss" and (run / EXAMPLE_LOSSES).is_file():
+        found = resample_losses(np.array(json.loads((run / EXAMPLE_LOSSES).read_bytes())["losses"], dtype=float))
+        if math.isclose(found.seeds[0], value, rel_tol=1e-2):
+            return found
+    name = metric.removeprefix("eval.")
+    for task, scored in read_scores(run) if (run / SCORES_FILE).is_file() else ():
+        if scored and name in task.aggregate(scored):
+            indices = np.random.default_rng(0).integers(0, len(scored), (NUM_RESAMPLES, len(scored))).tolist()
+            draws = [task.aggregate([scored[index] for index in row]).get(name, math.nan) for row in indices]
+            return Resampled(np.array(draws), len(scored), (value,))
+    return None

@@ -1,0 +1,48 @@
+"""`lmray new sweep` writes a sweep that loads, has the job as its baseline, and fits the budget."""
+
+from __future__ import annotations
+
+import pytest
+import yaml
+
+from lmray.config import dump
+from lmray.errors import ConfigError
+from lmray.job import load
+from lmray.sweep.baseline import is_baseline
+from lmray.sweep.record import Trial
+from lmray.sweep.sampler import sample_next_values
+from lmray.sweep.scaffold import scaffold_sweep
+from lmray.testing.jobs import tiny_job
+
+
+@pytest.fixture
+def scaffold(tiny_model, tiny_data, tmp_path):
+    def write(changes=None, *, prune=False, budget=None):
+        job = tiny_job(tiny_model, tiny_data, tmp_path / "store", **changes or {})
+        (tmp_path / "my: job.yaml").write_text(yaml.safe_dump(dump(job)))
+        text = scaffold_sweep(job, "my: job.yaml", name=None, prune=prune, budget=budget, time=lambda _: 1200).text
+        (tmp_path / "sweep.yaml").write_text(text)
+        return load(tmp_path / "sweep.yaml")
+
+    return write
+
+
+@pytest.mark.parametrize(
+    ("changes", "prune", "num_keys"), [({}, False, 3), ({"data__eval": None}, True, 4), ({"adapter": "full"}, False, 1)]
+)
+def test_the_job_is_the_baseline(scaffold, changes, prune, num_keys):
+    sweep = scaffold(changes, prune=prune)
+    assert (
+        len(sweep.space) == num_keys and sweep.stops_early and sweep.job.data.eval and sweep.job.method.prunes == prune
+    )
+    assert is_baseline(sweep, Trial("001", sample_next_values(sweep, []), "unfinished"))
+
+
+def test_the_budget_is_trials_or_time(scaffold):
+    timed = scaffold(budget="2h")
+    assert (timed.search.num_trials, timed.time_budget_s, scaffold(budget="5").search.num_trials) == (17, 7200, 5)
+    for budget in ("soon", "1", "5m"):
+        with pytest.raises(ConfigError, match="--budget"):
+            scaffold(budget=budget)
+    with pytest.raises(ConfigError, match="--prune"):
+        scaffold({"adapter": "full"}, prune=True)
