@@ -205,7 +205,9 @@ def translate_quantization(c: Conversion, bits: int, *keys: str, kind: str = "",
 def translate_lora(c: Conversion, *keys: str) -> None:
     """LoRA, switched on by `keys`, under TRL's names. The method must be translated first."""
     c.put("adapter.name", "lora", *keys)
-    c.copy({"lora_r": "adapter.r", "lora_alpha": "adapter.lora_alpha", "lora_dropout": "adapter.lora_dropout"})
+    for key, field in {"lora_r": "r", "lora_alpha": "lora_alpha", "lora_dropout": "lora_dropout"}.items():
+        if c.get(key) is not None:
+            c.put(f"adapter.{field}", c.get_number(key), key)
     if c.is_on("lora_dropout") and c.is_on("disable_dropout"):
         c.put("adapter.lora_dropout", 0.0, "disable_dropout", comment="its trainer disables dropout")
     c.copy_flags({"use_rslora": "adapter.use_rslora", "use_dora": "adapter.use_dora"})

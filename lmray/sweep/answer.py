@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from lmray.job import SweepJob
 from lmray.sweep.baseline import describe_gain, find_baseline
 from lmray.sweep.formatting import format_value
-from lmray.sweep.pareto import pick_best
+from lmray.sweep.pareto import filter_eligible, get_score, pick_best
 from lmray.sweep.record import Trial
 from lmray.sweep.staged import SIZE, is_numeric, shift
 from lmray.sweep.uncertainty import find_runner_up
@@ -24,7 +24,10 @@ def describe_answer(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
     gain = (describe_gain(job, trials) or "The trial with the job's own values did not finish.").removesuffix(".")
     if (baseline := find_baseline(job, trials)) is not None and baseline.id != best.id:
         gain += f"; {_describe_difference(job, baseline)}"
-    return [f"Use {values} (trial {best.id}{why}), as best.yaml does.", f"{gain}.", _describe_edges(job, best)]
+    leader = best
+    if job.pick.tied:  # the cheapest is at the lower end by design
+        leader = min(filter_eligible(job, trials), key=lambda trial: get_score(job, trial) or 0.0)
+    return [f"Use {values} (trial {best.id}{why}), as best.yaml does.", f"{gain}.", _describe_edges(job, leader)]
 
 
 def list_caveats(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
@@ -65,4 +68,4 @@ def _describe_edges(job: SweepJob, best: Trial) -> str:
                 edges.append(f"{key} at its {side} end")
     if not edges:
         return "No value lies at an edge of the search space."
-    return f"The winner has {' and '.join(edges)}: widen `space` and raise `search.num_trials` to look beyond."
+    return f"Trial {best.id} has {' and '.join(edges)}: widen `space` and raise `search.num_trials` to look beyond."

@@ -40,5 +40,7 @@ def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
 
 
 def _describe_change(name: str, before: float | None, after: float) -> str:
+    if before == after:
+        return f"{name} stays {format_value(after)}"
     change = f" ({(after - before) / abs(before):+.1%})" if before else ""
     return f"{name} {format_value(before)} to {format_value(after)}{change}"

@@ -62,7 +62,7 @@ def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial]) -> Iterat
     yield from map(page.render_paragraph, describe_answer(job, trials))
     if best is not None:
         wanted = (*job.objectives, *job.constraints)
-        yield page.render_cards((format_value(get_mean_metrics(job, best).get(name)), name) for name in wanted)
+        yield page.render_cards((name, format_value(get_mean_metrics(job, best).get(name))) for name in wanted)
     seconds = sum(trial.seconds for trial in trials) * job.job.resources.workers.max
     totals = f"{len(trials)} trials, {human_seconds(seconds)} of worker time."
     yield page.render_paragraph(" ".join([*list_caveats(job, trials), totals]), "quiet")
@@ -129,9 +129,7 @@ def _render_objectives(job: SweepJob, trials: Sequence[Trial], marks: Sequence[T
     up = Axis.from_values(_label_with_unit(first), [*filter(None, scores.values()), *chain(*bars.values())])
     yield page.render_heading(f"{first} and {' and '.join(others)}" if others else first)
     if bars:
-        yield page.render_paragraph(
-            "A bar that reaches the winner's level is tied with it (`=` in the table).", "quiet"
-        )
+        yield page.render_paragraph("A bar that reaches the winner's level is tied with it (= in the table).", "quiet")
     for name in others:
         across = _make_metric_axis(name, trials, _label_with_unit(name))
         points = [(mark, trial.metrics.get(name), scores[trial.id]) for mark, trial in done]

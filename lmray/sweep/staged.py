@@ -106,9 +106,9 @@ class _Search:
             yield from self._iter_rate_then_rank()
         known = [size for size, group in by_size.items() if any(trial.state == "finished" for trial in group)]
         new = []
-        for size in self._list_new_sizes(by_size):
-            neighbor = min(known, key=lambda other: abs(other - size), default=None)
-            new.append((self.start if neighbor is None else best[neighbor]) | {SIZE: size})
+        for new_size in self._list_new_sizes(by_size):
+            neighbor = min(known, key=lambda other: abs(other - new_size), default=None)
+            new.append((self.start if neighbor is None else best[neighbor]) | {SIZE: new_size})
         yield from new if len(by_size) < max(MIN_SIZES, budget // 2) else ()
         if not self.has_other_keys or 4 * len(self.trials) < 3 * budget:
             for size in sorted(by_size, key=lambda size: (len(by_size[size]), size)):

@@ -11,6 +11,7 @@ import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from statistics import fmean, variance
 
@@ -45,14 +46,18 @@ def resample_losses(losses_N2: np.ndarray) -> Resampled:
     return Resampled(sums[:, 0] / sums[:, 1].clip(1), count, (float(np.divide(*losses_N2.sum(0))),))
 
 
-def compute_interval(trial: Resampled, other: Resampled, *, num_trials: int) -> tuple[float, float] | None:
-    """The interval of `trial` minus `other`, one of which is the best of `num_trials`; None if they do not pair."""
+def compute_interval(
+    trial: Resampled, other: Resampled, *, num_trials: int, repeated: Sequence[Sequence[float]] = ()
+) -> tuple[float, float] | None:
+    """The interval of `trial` minus `other`, one of which is the best of `num_trials`; None if they do not pair.
+    The variance between seeds is pooled over `repeated`, the scores of each trial that has several."""
     count = trial.num_examples
     if count != other.num_examples or count < 2:
         return None
     parts = [(float(np.nanvar(trial.draws - other.draws)) * count / (count - 1), count - 1)]
-    if len(trial.seeds) > 1 and len(other.seeds) > 1:
-        parts += [(variance(side.seeds) / len(side.seeds), len(side.seeds) - 1) for side in (trial, other)]
+    if num_repeats := sum(len(scores) - 1 for scores in repeated):
+        pooled = sum(variance(scores) * (len(scores) - 1) for scores in repeated) / num_repeats
+        parts.append((pooled * (1 / len(trial.seeds) + 1 / len(other.seeds)), num_repeats))
     total, delta = sum(part for part, _ in parts), fmean(trial.seeds) - fmean(other.seeds)
     freedom = total**2 / sum(part**2 / degrees for part, degrees in parts) if total else 1.0  # Welch-Satterthwaite
     half = math.sqrt(total) * float(student_t.isf((1 - CONFIDENCE_LEVEL) / 2 / max(1, num_trials - 1), freedom))
@@ -82,7 +87,9 @@ def compare_trials(job: SweepJob, folder: Path, trials: Sequence[Trial], *, with
 def _add_intervals(trials: Sequence[Trial], resampled: Mapping[str, Resampled], best: Trial | None) -> list[Trial]:
     if best is None or (reference := resampled.get(best.id)) is None:
         return list(trials)
-    intervals = {name: compute_interval(own, reference, num_trials=len(trials)) for name, own in resampled.items()}
+    repeated = [trial.seed_scores for trial in trials if trial.seed_scores]
+    compare = partial(compute_interval, other=reference, num_trials=len(trials), repeated=repeated)
+    intervals = {name: (0.0, 0.0) if name == best.id else compare(own) for name, own in resampled.items()}
     return [replace(trial, interval=intervals.get(trial.id), num_examples=reference.num_examples) for trial in trials]
 
 

@@ -96,7 +96,8 @@ class _Converter(MarkdownConverter):
         return [[row.get(column, "") for column in range(width)] for row in grid]
 
     def _convert_cell(self, cell: Any) -> str:
-        text = "".join(self.process_element(child, parent_tags={"td", "_inline"}) for child in cell.children)
+        process = self.process_element  # pyright: ignore[reportAttributeAccessIssue]  # its stub omits it
+        text = "".join(process(child, parent_tags={"td", "_inline"}) for child in cell.children)
         return re.sub(r"(?<!\\)\|", r"\\|", " ".join(text.split()))
 
 

@@ -190,7 +190,8 @@ def _check_merge_base(job: TrainJob, model: ResolvedModel) -> None:
     """Raises ConfigError unless the result is an adapter that can be merged into `output.merge_base`."""
     if job.output is None or (source := job.output.merge_base) is None:
         return
-    where, options = "output.merge_base", {"trust_remote_code": job.model.trust_remote_code}
+    where = "output.merge_base"
+    options: dict[str, Any] = {"trust_remote_code": job.model.trust_remote_code}
     if job.kept != "adapter":
         raise ConfigError(where, "is set, but the result is a full model", hint="remove it")
     other = find_model(source, storage=job.storage, weights=False, **options).with_chat(model.chat, **options)

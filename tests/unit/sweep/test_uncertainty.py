@@ -42,9 +42,8 @@ def test_the_best_of_equal_trials_is_rarely_called_better():
 
 def test_seeds_widen_an_interval():
     def interval(*seeds):
-        return compute_interval(
-            Resampled(np.zeros(9), COUNT, seeds), Resampled(np.zeros(9), COUNT, (2.0, 2.0)), num_trials=2
-        )
+        sides = (Resampled(np.zeros(9), COUNT, scores) for scores in (seeds, (2.0, 2.0)))
+        return compute_interval(*sides, num_trials=2, repeated=[seeds, (2.0, 2.0)])
 
     assert interval(1.0, 1.0)[1] < 0 < interval(0.5, 1.5)[1]
 
