@@ -114,7 +114,7 @@ def _add_data_settings(tree: Tree, requested: Tree) -> tuple[Tree, Tree]:
     job = _load(tree)
     model, rollouts, has_split = find_job_model(job), job.method.rollout_config, "split" in tree["data"]["eval"]
     whole = job.model_copy(update={"data": job.data.model_copy(update={"eval": None})}) if has_split else job
-    examples = read_job_examples(whole, takes_images=model.image_processor)
+    examples = read_job_examples(whole, takes_images=model.find_image_processor())
     sides = ChosenRejected(examples.train) if job.method.data_kind == "pairs" else None
     settings = choose_data_settings(examples, apply_plain_template(model, examples), measured=sides)
     data = dict(tree["data"])

@@ -230,7 +230,7 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
     from lmray.evaluate.program import prepare_evaluation
 
     prepared = prepare_evaluation(job)
-    takes_images = prepared.model.image_processor
+    takes_images = prepared.model.find_image_processor(trust_remote_code=job.model.trust_remote_code)
     dataset = read_examples(job.data, takes_images=takes_images) if job.data else None  # from the cache
     skipped, empty = dataset and dataset.skipped_rows, dataset and dataset.findings["empty_rows"]
     check_run_writable(job)

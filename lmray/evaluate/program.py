@@ -86,7 +86,9 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     adapters = [target.adapter for target in job.targets if target.adapter and target.model is None]
     base, examples = find_job_model(job, adapters), DatasetSplits((), (), ())
     if job.data:
-        examples = read_examples(job.data, takes_images=base.image_processor)
+        examples = read_examples(
+            job.data, takes_images=base.find_image_processor(trust_remote_code=job.model.trust_remote_code)
+        )
         _warn_of_unread(job, examples, base)
     base = apply_plain_template(base, examples, trust_remote_code=job.model.trust_remote_code)
     models = {target.label: _resolve_model(job, target, base) for target in job.targets}

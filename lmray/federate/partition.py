@@ -24,7 +24,8 @@ def partition_dataset(job: FederateJob) -> None:
     if all(path.is_file() for path in files.values()):
         return
     lines: dict[str, list[str]] = {name: [] for name in files}
-    takes_images = find_job_model(job.job).image_processor
+    trust_remote_code = job.job.model.trust_remote_code
+    takes_images = find_job_model(job.job).find_image_processor(trust_remote_code=trust_remote_code)
     rows: Sequence[Example] = read_examples(job.job.data, takes_images=takes_images).train
     site_of_group: dict[int, str] = {}
     for row in rows:

@@ -162,7 +162,7 @@ def load_base_model(
     """`may_share`: its weights stay as they are, so that the trials of a sweep need not load them again."""
     folder = prepared.model.folder
     options = _load_options(job, plan) | {"quantization": job.model.quantization, "device": device}
-    may_share = may_share and prepared.model.image_processor is None  # image inputs are bound to their model
+    may_share = may_share and prepared.model.find_image_processor() is None  # image inputs are bound to their model
     key = repr([folder, prepared.model.digest, plan.dtype, plan.kernels, options]) if may_share else None
     model = shared.get_or_load_model(key, lambda: load_model(folder, plan.dtype, **options))
     _configure(job, plan, model)

@@ -29,7 +29,7 @@ ALLOWED = "a path, a `data:` URL, or `{bytes, path}`"
 _MAX_SHOWN_CHARS, _MAX_PATH_CHARS = 100, 4096
 _MAX_KEPT_BYTES = 1024
 _MIN_USUAL_SIDE, _MAX_USUAL_ASPECT = 64, 8
-_FILE_URL = re.compile(r"file://(?:localhost)?(?=/)", re.IGNORECASE)
+_FILE_URL = re.compile(r"file:(?:/{2}(?:localhost)?)?(?=/)", re.IGNORECASE)
 Turns = Sequence[dict[str, Any]]
 
 
@@ -137,7 +137,7 @@ def _stat(path: Path | str) -> list[int] | None:
 
 
 def unwrap_reference(reference: Any) -> Any:
-    """The bytes, else the path or URL, of an object such as `datasets`' `{bytes, path}`; the path of a `file://` URL;
+    """The bytes, else the path or URL, of an object such as `datasets`' `{bytes, path}`; the path of a `file:` URL;
     any other value as it is."""
     if isinstance(reference, dict):
         if data := reference.get("bytes"):

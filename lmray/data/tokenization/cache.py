@@ -153,8 +153,14 @@ def _write_shards(folder: Path, shards: Iterator[TokenShard]) -> int:
 
 
 def _load_shards(folder: Path, metadata: Mapping[str, int]) -> list[TokenShard]:
-    paths = (_get_shard_path(folder, number) for number in range(metadata["parts"]))
-    return [_StoredShard(**map_arrays(path), path=path, file_offsets=read_offsets(path)) for path in paths]
+    return [_load_shard(_get_shard_path(folder, number)) for number in range(metadata["parts"])]
+
+
+def _load_shard(path: Path) -> TokenShard:
+    offsets = read_offsets(path)
+    return _StoredShard(
+        **map_arrays(path), path=str(path), ids_offset=offsets["ids_N"], labels_offset=offsets["labels_N"]
+    )
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -162,14 +168,15 @@ class _StoredShard(TokenShard):
     """Reads an example's tokens from the file. Through the mapping, each would make up to 4 MB resident, as Linux maps
     a whole huge page of its cache."""
 
-    path: Path
-    file_offsets: Mapping[str, int]
+    path: str
+    ids_offset: int
+    labels_offset: int
 
     def read_tokens(self, start: int, stop: int) -> tuple[np.ndarray, np.ndarray]:
         ids, labels = np.empty((2, stop - start), dtype=np.int32)
         with suppress(OSError), open(self.path, "rb", buffering=0) as file:
-            num_bytes = os.preadv(file.fileno(), [ids.data], self.file_offsets["ids_N"] + start * ids.itemsize)
-            num_bytes += os.preadv(file.fileno(), [labels.data], self.file_offsets["labels_N"] + start * ids.itemsize)
+            num_bytes = os.preadv(file.fileno(), [ids.data], self.ids_offset + start * ids.itemsize)
+            num_bytes += os.preadv(file.fileno(), [labels.data], self.labels_offset + start * ids.itemsize)
             if num_bytes == ids.nbytes + labels.nbytes:
                 return ids, labels
         return super().read_tokens(start, stop)  # the mapping outlives a removed cache

@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -67,14 +67,12 @@ class ResolvedModel:
     """Tokens whose input and output embeddings are trained."""
     origin: Path | None = None
     """The source's own folder, if `folder` is a derived copy."""
-    trust_remote_code: bool = field(default=False, compare=False)
 
-    @property
-    def image_processor(self) -> ImageProcessor | None:
+    def find_image_processor(self, *, trust_remote_code: bool = False) -> ImageProcessor | None:
         """None for a text-only model."""
         from lmray.models.vision.processor import ImageProcessor
 
-        return ImageProcessor.find(self.folder, trust_remote_code=self.trust_remote_code)
+        return ImageProcessor.find(self.folder, trust_remote_code=trust_remote_code)
 
     def with_chat(self, chat: ChatSettings, *, trust_remote_code: bool = False) -> ResolvedModel:
         """The same weights with `chat` applied. Raises what `build_chat_folder` raises."""
@@ -109,7 +107,7 @@ def find_job_model(job: HasModel, adapters: Iterable[str] = ()) -> ResolvedModel
     if not chat.to_record():
         adapters_chat = _infer_chat(model, adapters, job.storage, trust_remote_code=trust_remote_code)
         chat = replace(adapters_chat, split_special_tokens=spec.split_special_tokens)
-    return replace(model.with_chat(chat, trust_remote_code=trust_remote_code), trust_remote_code=trust_remote_code)
+    return model.with_chat(chat, trust_remote_code=trust_remote_code)
 
 
 def _infer_chat(

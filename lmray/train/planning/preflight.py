@@ -223,7 +223,7 @@ def check_sections(job: TrainJob, machines: Sequence[Machine] | None) -> None:
 
 def _may_take_images(job: TrainJob) -> TakesImages:
     try:
-        return find_job_model(job).image_processor
+        return find_job_model(job).find_image_processor(trust_remote_code=job.model.trust_remote_code)
     except LmrayError:  # reported by its own check
         return True
 

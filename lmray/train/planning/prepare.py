@@ -129,7 +129,9 @@ def _prepare(job: TrainJob) -> PreparedTraining:
         found = f"`dynamic` scaling would follow the padded length, as `{job.adapter.name}` makes its own position ids"
         raise ConfigError("model.rope_scaling", found, hint="use `yarn`, or an adapter without virtual tokens")
     data_kind = get_data_kind(job.method)
-    examples = read_job_examples(job, takes_images=model.image_processor)
+    examples = read_job_examples(
+        job, takes_images=model.find_image_processor(trust_remote_code=job.model.trust_remote_code)
+    )
     check_tasks(job.evaluate.tasks, examples.eval)
     for reward in job.method.rollout_config.rewards if job.method.rollout_config else ():
         reward.check(storage=job.storage)
