@@ -24,6 +24,7 @@ from lmray.generate.plan import (
     GeneratePlan,
     PreparedGeneration,
     check_worker_plan,
+    get_json_schema,
     make_plan,
     make_sampling_params,
     output_folder,
@@ -160,7 +161,7 @@ def _start_engine(job: BatchJob, prepared: PreparedGeneration, *, device: str, t
     if job.engine.needs_weights:
         enable_feature_cache(model, prepared.model.digest, dtype, job.model.quantization)
     stops = get_stop_token_ids(model, prepared.tokenizer)
-    has_grammars = job.sampling.json_schema is not None or isinstance(prepared.prompts, RequestFile)
+    has_grammars = get_json_schema(job, prepared.prompts) is not None or isinstance(prepared.prompts, RequestFile)
     tokenizer = prepared.tokenizer if has_grammars or not job.engine.needs_weights else None
     placement = Placement(job.resources.gpus_per_worker)
     return resolve_engine(job).start_on(placement, model, stop_token_ids=stops, threads=threads, tokenizer=tokenizer)

@@ -280,3 +280,12 @@ def test_pairs_are_asked_for_by_schema_where_the_engine_can(synthesis, tmp_path,
         begun = make_plan(job, prepare()[1])
     write_json(run_folder(job) / "plan.json", begun.to_json())
     assert make_plan(job, prepare()[1]).run_key == begun.run_key != make_plan(job, prepared).run_key
+
+
+def test_the_native_engine_follows_the_schema(synthesis, tmp_path):
+    (tmp_path / "a.md").write_text("Leave is ten days.")
+    recipe = {"name": "document_qa", "documents": [{"source": str(tmp_path / "a.md")}], "prompt": "{passage}"}
+    job = synthesis(remote=False, recipe=recipe | {"structured_output": True}, sampling={"max_tokens": 24})
+    with pytest.raises(DataError, match="1 truncated"):
+        run_in_process(job)
+    assert json.loads((output_folder(job) / "dropped.jsonl").read_bytes())["detail"].startswith("{")
