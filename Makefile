@@ -35,6 +35,7 @@ OLLAMA := ollama=0.24.0=cpu*
 
 # vLLM's CPU build needs PyTorch's, which PyPI does not have.
 VLLM := .venv/vllm
+QUANTIZER := .venv/llm-compressor
 VLLM_TORCH := torch==2.13.0+cpu
 
 IN_TWO := --numprocesses 2 --dist loadscope --no-loadscope-reorder
@@ -145,8 +146,13 @@ $(DRY_RUN)/liger_kernel: | $(READY)
 	  --target $(DRY_RUN) liger-kernel $(TRITON)
 
 # LMRAY_VLLM_PYTHON names the interpreter of another vLLM, such as the official build on a GPU.
-test-vllm: $(READY) $(if $(LMRAY_VLLM_PYTHON),,$(VLLM)/.ready) .venv/ollama/bin/ollama  ## against a real vLLM and Ollama
-	@$(GROUP)vllm --numprocesses 2
+test-vllm: $(READY) $(if $(LMRAY_VLLM_PYTHON),,$(VLLM)/.ready) .venv/ollama/bin/ollama $(QUANTIZER)/.ready  ## against a real vLLM, llm-compressor and Ollama
+	@LMRAY_QUANTIZER_PYTHON=$(CURDIR)/$(QUANTIZER)/bin/python $(GROUP)vllm --numprocesses 2
+
+$(QUANTIZER)/.ready: | $(READY)
+	@$(BIN)/python -m venv --clear $(QUANTIZER)
+	@$(QUANTIZER)/bin/pip --disable-pip-version-check install --quiet $(VLLM_TORCH) llmcompressor==0.15.0
+	@touch $@
 
 # Only vLLM itself is pinned by its hash. PyPI's torchvision does not import beside PyTorch's CPU build.
 $(VLLM)/.ready: tests/vllm/requirements.txt | $(READY)

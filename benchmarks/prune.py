@@ -1,269 +1,285 @@
-"""Structured pruning methods for one task, compared at the same LoRA token budget, data and seeds.
+"""Structured pruning at equal CPU seconds, on tasks that the dense model learns, and quantized exports.
 
-    LMRAY_BENCH_DATA=FOLDER lmray bench prune [--data pubmedqa] [--remaining 0.8,0.6] [--seeds 0] [--steps 200]
-        [--methods base,dense,taylor,...] [--rows FILE] [--out FILE] [--quick]
+    LMRAY_BENCH_DATA=FOLDER lmray bench prune [--data e2e,banking77] [--remaining 0.8,0.6] [--seeds 0,1,2]
+        [--methods dense,wanda_sp,prune,atp] [--parts quality,time,quantize] [--rows FILE] [--out FILE] [--quick]
 
-`base`: the base model. `dense`: LoRA without pruning. `atp`: pruned during fine-tuning, with masks searched on a tenth
-of the training rows. `magnitude`, `wanda_sp`, `taylor`, `depth`: `method: prune` with that criterion.
-`atp:gate=gumbel:distill=1` sets fields of either method. `optipfair`: that package's width pruning of the MLP, then
-LoRA. Two-stage methods calibrate on training rows only. All are merged and measured from a plain folder: per-example
-validation loss, task scores, and single-thread tokens per CPU second in stock `transformers`, interleaved with the
-dense model, each in its own process. `training CPU seconds` span the whole job, from reading the data to saving.
-`relative to dense` is the mean ratio to `dense` over the task scores and the perplexity.
+`quality`: every run gets the same CPU seconds on one thread, from loading the model to its last step, so what a method
+spends on calibration, search and reconstruction it loses in steps. The learning rate falls linearly with that time.
+`wanda_sp` is `prune` without reconstruction; METHODS has the others. The interval is paired over the validation
+examples, and includes the spread between seeds. `time`: whole runs of the same steps, dense and pruned. `quantize`: one
+tuned model in each scheme, evaluated as saved; it needs llm-compressor (docs/quantization.md).
 
-With `--rows`, each model's measurements are saved as a JSON line, and the same command resumes after an interruption;
-training resumes from its last checkpoint.
+With `--rows`, each measurement is appended to that file, and the same command resumes. Several processes may share it.
 """
 
 from __future__ import annotations
 
 import argparse
+import csv
 import json
 import os
-import re
+import random
 import shlex
 import shutil
-import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
+from statistics import fmean
 from typing import Any
+from unittest.mock import patch
 
-from lmray.config.places import cache_root
-from lmray.metrics.page import render_heading, render_image, render_page, render_paragraph, render_preformatted
-from lmray.metrics.page import render_table as page_table
-from lmray.metrics.pruning_plots import plot_pareto
-from lmray.models.loading.source import find_model
-from lmray.models.precision import resolve_dtype
-from lmray.storage.files import build_once, sha256_json, write_atomic
+import numpy as np
 
-HERE = Path(__file__).resolve().parent
-sys.path.insert(0, str(HERE))
-from machine import describe  # noqa: E402
-from prune_data import DATA, QUESTIONS, majority, read_rows, write_data  # noqa: E402
-from prune_rows import METHODS, Cell, Rows, cells, columns, points, table  # noqa: E402
+from lmray.config import Document, decode
+from lmray.context import LocalContext, Result
+from lmray.job import TrainJob
+from lmray.storage.files import write_atomic
+from lmray.storage.store import run_folder
+from lmray.sweep.uncertainty import Resampled, compute_interval, resample_losses
+from lmray.train.callbacks.base import TrainerCallback
+from lmray.train.planning.plan import make_plan
+from lmray.train.program import train
 
-QUICK = {"steps": 4, "batch_size": 4, "max_examples": 12, "pairs": 1, "calibration_rows": 4}
-"""Shows that every column is filled; the numbers say nothing."""
-KEY = ("data", "model", "dtype", "steps", "batch_size", "learning_rate", "r", "max_length")
-KEY += ("max_examples", "calibration_rows", "multiple_of", "quick")
-"""Options that measurements belong to; threads do not change what is learnt beyond rounding."""
-VERSION = 2
-"""Part of the key; raise it when a method's name comes to mean another job."""
+sys.path.insert(0, str(Path(__file__).resolve().parent))
+from machine import describe
 
-
-class FailedError(Exception):
-    """A process of one cell failed; the others go on without it."""
-
-
-class Bench:
-    """The settings of one run, and the folder of what it makes."""
-
-    def __init__(self, arguments: argparse.Namespace, data: Path):
-        model = find_model(arguments.model)
-        arguments.dtype = resolve_dtype(arguments.dtype, "cpu")[0]
-        self.arguments = arguments
-        self.key = {name: getattr(arguments, name) for name in KEY} | {"model_digest": model.digest[:16]}
-        self.key["version"] = VERSION
-        self.model = model.folder
-        self.work = arguments.work / sha256_json(self.key)[:16]
-        source = data / DATA[arguments.data].folder
-        if not source.is_dir():
-            raise SystemExit(f"set LMRAY_BENCH_DATA to the folder that holds {source.name}/")
-        limit = arguments.max_examples
-        made = build_once(self.work / "data", lambda to: write_data(arguments.data, source, to, limit=limit))
-        self.data_folder = made
-
-    def settings(self, cell: Cell) -> dict[str, Any]:
-        """What the processes of `cell` are told."""
-        name = name_of(cell)
-        return {
-            **{key: value for key, value in vars(self.arguments).items() if isinstance(value, (str, int, float))},
-            **vars(cell),
-            "name": f"{name}-{cell.seed}",
-            "model": str(self.model),
-            "work": str(self.work),
-            "data_folder": str(self.data_folder),
-            "cut": str(self.work / "cut" / name) if cell.method == "optipfair" else "",
-            "tuned": str(self.work / "tuned" / f"{name}-{cell.seed}") if cell.method != "base" else "",
-        }
-
-    def made(self, cell: Cell) -> dict[str, Any]:
-        """Cuts, tunes and merges `cell`, where that was not done before."""
-        settings, found = self.settings(cell), {}
-        if settings["cut"]:
-            step("cut", settings)
-        if settings["tuned"]:
-            found = step("tune", settings)
-        return found
-
-    def quality(self, cell: Cell) -> dict[str, Any]:
-        tuned = self.made(cell)
-        return tuned | step("measure", self.settings(cell))
-
-    def speed(self, cell: Cell) -> dict[str, Any]:
-        """Pairs of measurements, `own` and `dense`, in turns; both are in memory all the time, one of them computes."""
-        settings = self.settings(cell)
-        if settings["tuned"] and not Path(settings["tuned"]).is_dir():
-            self.made(cell)
-        with tempfile.TemporaryFile("w+") as log:
-            own, dense = (self._speaker(one, log) for one in (settings["tuned"] or self.model, self.model))
-            try:
-                pairs, peak = [], 0
-                for pair in range(self.arguments.pairs):
-                    order = [("own", own), ("dense", dense)]
-                    taken = {side: ask(one, log) for side, one in (order if pair % 2 == 0 else order[::-1])}
-                    peak, _ = (one.pop("peak_bytes") for one in (taken["own"], taken["dense"]))
-                    pairs.append(taken)
-            finally:
-                for one in (own, dense):
-                    one.kill()
-                    one.wait()
-        return {"pairs": pairs, "peak_bytes": peak}
-
-    def _speaker(self, folder: Any, log: Any) -> subprocess.Popen[str]:
-        command = [sys.executable, str(HERE / "contenders" / "prune_speed.py"), str(folder), self.arguments.dtype]
-        command += ["1", str(int(self.arguments.quick))]
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log}
-        return subprocess.Popen(command, env=_environment(1), text=True, **pipes)
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+BATCH_SIZE, NUM_WARMUP_STEPS, NUM_SEARCH_STEPS, MAX_STEPS = 4, 2, 4, 1000
+ATP = {"name": "atp", "freeze_after": NUM_SEARCH_STEPS / MAX_STEPS}
+METHODS: dict[str, dict[str, Any]] = {
+    "dense": {"name": "sft"},
+    "wanda_sp": {"name": "prune", "reconstruct": False},
+    "prune": {"name": "prune"},
+    "atp": ATP,
+    "atp-all-tokens": ATP | {"search_loss": "all_tokens"},
+    "atp-teacher": ATP | {"teacher": {}},
+    "atp-joint": ATP | {"search": "joint", "schedule": "warm_start"},
+    "atp-masked": ATP | {"search": "joint", "schedule": "warm_start", "recovery": "masked"},
+}
+SCHEMES = (None, "fp8", "w8a8", "w4a16")
+Row = dict[str, Any]
 
 
-def name_of(cell: Cell) -> str:
-    """Of a cell's runs and folders, without its seed."""
-    return re.sub(r"[^\w.]+", "-", f"{cell.method}-{cell.remaining:g}")
+@dataclass(frozen=True)
+class Data:
+    files: tuple[str, str]
+    """Training and validation data."""
+    columns: tuple[str, str]
+    seconds: float
+    num_validation_rows: int
+    calibration_rows: int
 
 
-def ask(process: subprocess.Popen[str], log: Any) -> dict[str, Any]:
-    """What `process` answers to a line."""
-    assert process.stdin is not None and process.stdout is not None
-    try:
-        print("measure", file=process.stdin, flush=True)
-        return json.loads(process.stdout.readline())
-    except (BrokenPipeError, ValueError):
-        log.seek(0)
-        raise FailedError(f"measuring speed failed:\n{log.read()[-3000:]}") from None
+DATA = {
+    "e2e": Data(("e2e_nlg/dev.jsonl", "e2e_nlg/test.jsonl"), ("mr", "ref"), 75, 24, 16),
+    "banking77": Data(("banking77/train.csv", "banking77/test.csv"), ("text", "category"), 50, 48, 32),
+}
 
 
-def step(name: str, settings: dict[str, Any]) -> dict[str, Any]:
-    """What one step of a cell gives, in a process of its own: peaks of memory are its own then."""
-    with tempfile.NamedTemporaryFile("w", suffix=".json", encoding="utf-8") as file:
-        json.dump(settings, file)
-        file.flush()
-        command = [sys.executable, str(HERE / "contenders" / "prune_cell.py"), name, file.name]
-        done = subprocess.run(
-            command, env=_environment(settings["threads"]), capture_output=True, text=True, check=False
-        )
-    if done.returncode:
-        raise FailedError(f"{name} of {settings['name']} failed:\n{done.stderr[-3000:]}")
-    return json.loads(done.stdout.strip().splitlines()[-1]) or {}
+class Clock(TrainerCallback):
+    """Ends the run when its CPU seconds are spent, and decays the learning rate over those that the first step left."""
+
+    def __init__(self, seconds: float):
+        self.started, self.seconds = time.process_time(), seconds
+        self.first_step_s: float | None = None
+        self.spent = 0.0
+
+    def compute_learning_rate(self, schedule: Any, step: int, *, peak: float, **_: Any) -> float:
+        self.spent = time.process_time() - self.started
+        self.first_step_s = self.first_step_s or self.spent
+        left = (self.seconds - self.spent) / max(1e-9, self.seconds - self.first_step_s)
+        return peak * min(step / NUM_WARMUP_STEPS, max(0.05, left))
+
+    def on_step_end(self, state: Any, metrics: dict[str, float], control: Any) -> None:
+        before, self.spent = self.spent, time.process_time() - self.started
+        control.should_stop = self.spent + (self.spent - before) / 2 >= self.seconds and control.is_loss_comparable
 
 
-def _environment(threads: int) -> dict[str, str]:
-    env = {key: value for key, value in os.environ.items() if key != "LMRAY_BENCH_DATA"}
-    env |= {"OMP_NUM_THREADS": str(threads), "CUDA_VISIBLE_DEVICES": "", "HF_HUB_OFFLINE": "1"}
-    return env | {"TOKENIZERS_PARALLELISM": "false", "PYTHONPATH": str(HERE.parent)}
+def write_data(name: str, store: Path) -> dict[str, Any]:
+    """The `data` of a job. Validation rows are a fixed sample with distinct prompts."""
+    data, paths = DATA[name], [store / f"{name}-{split}.jsonl" for split in ("train", "eval")]
+    for file, path, limit in zip(data.files, paths, (None, data.num_validation_rows), strict=True):
+        with Path(os.environ["LMRAY_BENCH_DATA"], file).open(encoding="utf-8") as lines:
+            rows = list(csv.DictReader(lines)) if file.endswith(".csv") else [json.loads(line) for line in lines]
+        pairs = [(row[data.columns[0]], row[data.columns[1]]) for row in rows]
+        pairs = random.Random(0).sample(list(dict(pairs).items()), limit) if limit else pairs
+        write_atomic(path, "".join(json.dumps({"prompt": one, "completion": other}) + "\n" for one, other in pairs))
+    training, validation = ([{"source": str(path)}] for path in paths)
+    return {"train": training, "eval": {"sources": validation}, "max_length": 256}
 
 
-def run(bench: Bench, rows: Rows, wanted: Sequence[Cell]) -> int:
-    """Measures what of `wanted` is not there yet; returns how many failed. Speed hangs on a model's shape alone: that
-    of the first seed."""
-    first, failed = min((cell.seed for cell in wanted if cell.method != "base"), default=0), 0
-    for cell in wanted:
-        name, started = f"{cell.method} {cell.remaining:g} seed {cell.seed}", time.monotonic()
-        try:
-            rows.once(cell, "quality", lambda cell=cell: bench.quality(cell))
-            if bench.arguments.pairs and (cell.method == "base" or cell.seed == first):
-                rows.once(cell, "speed", lambda cell=cell: bench.speed(cell))
-            print(f"{name}: {time.monotonic() - started:.0f} s", file=sys.stderr, flush=True)
-        except FailedError as error:
-            failed += 1
-            print(f"{name}: {error}", file=sys.stderr, flush=True)
-        if not bench.arguments.keep:
-            shutil.rmtree(bench.work / "tuned" / f"{name_of(cell)}-{cell.seed}", ignore_errors=True)
-    return failed
+def make_job(store: Path, data: str, name: str, changes: dict[str, Any]) -> TrainJob:
+    tree = {
+        "name": f"{data}-{name}",
+        "storage": str(store),
+        "model": {"source": MODEL, "chat_template": "chatml", "dtype": "float32"},
+        "data": write_data(data, store),
+        "method": "sft",
+        "adapter": {"name": "lora", "r": 16, "lora_alpha": 32},
+        "sharding": "single",
+        "train": {"per_device_train_batch_size": BATCH_SIZE, "learning_rate": 1e-3, "save_steps": MAX_STEPS},
+    }
+    return decode(TrainJob, Document(name, tree)).changed(changes)
+
+
+def run(job: TrainJob, *callbacks: TrainerCallback) -> Result:
+    with tempfile.TemporaryDirectory() as scratch:
+        return train(job, LocalContext(run_folder(job), scratch=Path(scratch), has_report=False), callbacks=callbacks)
+
+
+def measure_quality(store: Path, data: str, method: str, remaining: float, seed: int, seconds: float) -> Row:
+    fields = METHODS[method]
+    if "teacher" in fields:
+        run(make_job(store, data, "teacher", {"train.max_steps": 40, "output": {"artifact": f"teacher-{data}"}}))
+        fields = fields | {"teacher": {"source": f"artifact:teacher-{data}"}}
+    if method != "dense":
+        fields = fields | {"remaining": remaining, "calibration_rows": DATA[data].calibration_rows}
+    changes = {"method": fields, "train.seed": seed, "train.max_steps": MAX_STEPS}
+    job = make_job(store, data, f"{method}-{round(100 * remaining)}-{seed}", changes)
+    shutil.rmtree(run_folder(job), ignore_errors=True)  # an interrupted run has lost its clock
+    make_plan(job)  # fills the caches of tokens and shapes, which the first run alone would pay for
+    clock = Clock(seconds)
+    with patch("lmray.train.trainer.compute_learning_rate", clock.compute_learning_rate):
+        metrics = run(job, clock).metrics
+    losses = json.loads((run_folder(job) / "losses.json").read_text(encoding="utf-8"))["losses"]
+    shutil.rmtree(run_folder(job))
+    return {"seconds": clock.spent, "setup_s": clock.first_step_s, "steps": metrics["train.steps"], "losses": losses}
+
+
+def measure_time(store: Path, method: str, steps: int) -> Row:
+    fields = METHODS[method] | ({} if method == "dense" else {"remaining": 0.6})
+    job = make_job(store, "e2e", f"time-{method}", {"method": fields, "train.max_steps": steps})
+    shutil.rmtree(run_folder(job), ignore_errors=True)
+    make_plan(job)
+    started = time.process_time()
+    metrics = run(job).metrics
+    return {
+        "seconds": time.process_time() - started,
+        "train_s": metrics["run.train_seconds"],
+        "loss": metrics["eval.loss"],
+    }
+
+
+def measure_scheme(store: Path, scheme: str | None, steps: int) -> Row:
+    """The schemes share one training, as they are no part of its run key."""
+    evaluate = {"tasks": ["loss", "rouge"], "base": False, "max_new_tokens": 48}
+    output = {"artifact": "quantized", "quantize": scheme, "calibration_rows": 32}
+    metrics = run(
+        make_job(store, "e2e", "quantize", {"train.max_steps": steps, "evaluate": evaluate, "output": output})
+    ).metrics
+    return {name: metrics[name] for name in ("eval.loss", "eval.rougeL", "model.bytes")}
+
+
+class Measurements:
+    """Rows by key, in a JSONL file."""
+
+    def __init__(self, path: Path):
+        self._path = path
+
+    def get(self, key: Sequence[Any], measure: Callable[[], Row]) -> Row:
+        lines = self._path.read_text(encoding="utf-8").splitlines() if self._path.is_file() else []
+        if stored := [row for row in map(json.loads, lines) if row["key"] == list(key)]:
+            return stored[0]
+        row = {"key": list(key), **measure()}
+        with self._path.open("a", encoding="utf-8") as file:
+            file.write(json.dumps(row) + "\n")
+        print("measured", *key, file=sys.stderr, flush=True)
+        return row
+
+
+def combine_seeds(rows: Sequence[Row]) -> Resampled:
+    parts = [resample_losses(np.array(row["losses"])) for row in rows]
+    draws = np.mean([part.draws for part in parts], 0)
+    return Resampled(draws, parts[0].num_examples, tuple(part.seeds[0] for part in parts))
+
+
+def describe_difference(own: Resampled, other: Resampled | None) -> str:
+    if other is None or other is own:
+        return ""
+    repeated = [part.seeds for part in (own, other) if len(part.seeds) > 1]
+    low, high = compute_interval(own, other, num_trials=2, repeated=repeated) or (0.0, 0.0)
+    return f"{low:+.2f} to {high:+.2f}"
+
+
+def compare_quality(store: Path, rows: Measurements, arguments: argparse.Namespace) -> Iterator[str]:
+    yield "| data | remaining | method | CPU s | before step 1 | steps | loss | to `wanda_sp` | to `prune` |"
+    yield "|---|---|---|---|---|---|---|---|---|"
+    for data in arguments.data:
+        seconds = arguments.seconds or DATA[data].seconds
+        for remaining in (1.0, *arguments.remaining):
+            scores: dict[str, Resampled] = {}
+            for method in (name for name in arguments.methods if (name == "dense") == (remaining == 1)):
+                keys = [(data, method, remaining, seed, seconds) for seed in arguments.seeds]
+                found = [rows.get(key, lambda key=key: measure_quality(store, *key)) for key in keys]
+                own = scores[method] = combine_seeds(found)
+                means = [f"{fmean(row[name] for row in found):.0f}" for name in ("seconds", "setup_s", "steps")]
+                gaps = [describe_difference(own, scores.get(other)) for other in ("wanda_sp", "prune")]
+                cells = [data, f"{remaining:g}", f"`{method}`", *means, f"{fmean(own.seeds):.3f}", *gaps]
+                yield f"| {' | '.join(cells)} |"
+
+
+def compare_time(store: Path, rows: Measurements, arguments: argparse.Namespace) -> Iterator[str]:
+    steps, found = arguments.steps, []
+    yield f"| E2E, {steps} steps | CPU s | of dense | in steps | loss |\n|---|---|---|---|---|"
+    for method in ("dense", "prune"):
+        found.append(row := rows.get(("time", method, steps), lambda name=method: measure_time(store, name, steps)))
+        ratio = row["seconds"] / found[0]["seconds"]
+        yield f"| `{method}` | {row['seconds']:.0f} | {ratio:.2f} | {row['train_s']:.0f} | {row['loss']:.3f} |"
+
+
+def compare_schemes(store: Path, rows: Measurements, arguments: argparse.Namespace) -> Iterator[str]:
+    steps = arguments.steps // 4
+    yield f"| E2E, {steps} steps | MB | loss | ROUGE-L |\n|---|---|---|---|"
+    for scheme in SCHEMES:
+        row = rows.get(("quantize", scheme, steps), lambda scheme=scheme: measure_scheme(store, scheme, steps))
+        size = f"{row['model.bytes'] / 1e6:.0f}" if scheme else "an adapter"
+        yield f"| {scheme or 'unquantized'} | {size} | {row['eval.loss']:.4f} | {row['eval.rougeL']:.4f} |"
+
+
+PARTS = {"quality": compare_quality, "time": compare_time, "quantize": compare_schemes}
 
 
 def main() -> None:
-    arguments = _arguments()
-    bench = Bench(arguments, Path(os.environ.get("LMRAY_BENCH_DATA", "")))
-    rows = Rows(arguments.rows, bench.key)
-    wanted = cells(arguments.methods, arguments.remaining, arguments.seeds)
-    failed = run(bench, rows, wanted)
-    answers = [row["completion"] for row in read_rows(bench.data_folder / QUESTIONS)]
+    arguments = _parse_arguments()
+    with tempfile.TemporaryDirectory() as scratch:
+        store = arguments.work or Path(scratch)
+        rows = Measurements(arguments.rows or Path(scratch, "rows.jsonl"))
+        tables = ["\n".join(PARTS[part](store, rows, arguments)) + "\n" for part in arguments.parts]
     command = shlex.join(["lmray", "bench", "prune", *sys.argv[1:]])
-    text = f"\n## Structured pruning, {time.strftime('%Y-%m-%d')}\n\n`{command}`\n\n"
-    text += f"{arguments.model}, {arguments.data}, {len(answers)} questions; {describe(arguments.threads)}\n"
-    if arguments.data == "pubmedqa":
-        text += "Majority-class baseline: accuracy {:.4f}, macro-F1 {:.4f}.\n".format(*majority(answers))
-    text += f"\n{table(rows, arguments.remaining, DATA[arguments.data].scores)}"
+    text = f"\n## Structured pruning, {time.strftime('%Y-%m-%d')}\n\n`{command}`\n\n{describe(1)}\n\n" + "\n".join(
+        tables
+    )
     print(text)
     if arguments.out:
         before = arguments.out.read_text(encoding="utf-8") if arguments.out.is_file() else "# Results\n"
         write_atomic(arguments.out, before + text)
-    write_report(arguments, rows, command)
-    if failed:
-        raise SystemExit(f"{failed} of {len(wanted)} failed; the same command tries them again")
 
 
-def write_report(arguments: argparse.Namespace, rows: Rows, command: str) -> None:
-    """The table and quality against size and time, as a page that needs no other file, and as a PNG."""
-    report = arguments.report or (arguments.rows and arguments.rows.with_suffix(".html"))
-    if not (arguments.plot or report) or not (shown := points(rows)):
-        return
-    title = f"{arguments.model}, {arguments.data}"
-    drawn = plot_pareto(shown, title=title)
-    if arguments.plot:
-        write_atomic(arguments.plot, drawn)
-    if report:
-        head, *lines = columns(rows, arguments.remaining, DATA[arguments.data].scores)
-        about = "Filled points are Pareto-optimal; throughput is in tokens per CPU second, on one thread."
-        body = [
-            render_heading(f"Structured pruning: {title}", 1),
-            render_preformatted(command),
-            render_paragraph(about, "quiet"),
-        ]
-        body += [render_image(drawn, "Validation loss against size and against time"), page_table(lines, head)]
-        write_atomic(report, render_page(title, body))
-        print(f"report: {report}", file=sys.stderr)
-
-
-def _arguments() -> argparse.Namespace:
+def _parse_arguments() -> argparse.Namespace:
     kind = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(prog="lmray bench prune", description=__doc__, formatter_class=kind)
-    parser.add_argument("--data", choices=DATA, default="pubmedqa")
-    parser.add_argument(
-        "--remaining", type=_list(float), default=[0.8, 0.6], help="fractions of the prunable weights to keep"
-    )
-    parser.add_argument("--seeds", type=_list(int), default=[0])
-    parser.add_argument("--methods", type=_list(str), default=list(METHODS), help=f"of: {', '.join(METHODS)}")
-    parser.add_argument("--steps", type=int, default=200, help="optimizer steps of LoRA, whatever the method")
-    parser.add_argument("--batch-size", type=int, default=8)
-    parser.add_argument("--per-device-batch-size", type=int, default=4)
-    parser.add_argument("--learning-rate", type=float, default=5e-4)
-    parser.add_argument("--r", type=int, default=16)
-    parser.add_argument("--max-length", type=int, default=1024)
-    parser.add_argument("--max-examples", type=int, help="validation examples, and as many task prompts; default: all")
-    parser.add_argument("--calibration-rows", type=int, default=32)
-    parser.add_argument("--multiple-of", type=int, default=64, help="of the MLP's width")
-    parser.add_argument("--pairs", type=int, default=5, help="measurements of speed; 0: none")
-    parser.add_argument("--model", default="smollm2-135m")
-    parser.add_argument("--dtype", choices=("auto", "float32", "bfloat16"), default="auto")
-    parser.add_argument("--threads", type=int, default=os.cpu_count())
+    parser.add_argument("--data", type=_list(str), default=list(DATA))
+    parser.add_argument("--remaining", type=_list(float), default=[0.8, 0.6], help="fractions of the prunable weights")
+    parser.add_argument("--seeds", type=_list(int), default=[0, 1, 2])
+    parser.add_argument("--methods", type=_list(str), default=list(METHODS)[:4], help=f"of: {', '.join(METHODS)}")
+    parser.add_argument("--parts", type=_list(str), default=["quality", "time"], help=f"of: {', '.join(PARTS)}")
+    parser.add_argument("--seconds", type=float, help="CPU seconds of a run in `quality`; default: by data")
+    parser.add_argument("--steps", type=int, default=64, help="of a run in `time`; a quarter of them in `quantize`")
     parser.add_argument("--rows", type=Path, help="JSON lines to append each measurement to, and to resume from")
-    parser.add_argument("--out", type=Path, help="Markdown file to append the table to")
-    parser.add_argument("--report", type=Path, help="HTML page with the table and plots; default: beside --rows")
-    parser.add_argument("--plot", type=Path, help="the plot alone, as PNG")
-    parser.add_argument("--work", type=Path, default=cache_root() / "bench" / "prune", help="runs and models")
-    parser.add_argument("--keep", action="store_true", help="keep the merged models")
-    parser.add_argument("--quick", action="store_true", help=f"smoke test: {QUICK}")
+    parser.add_argument("--out", type=Path, help="Markdown file to append the tables to")
+    parser.add_argument("--work", type=Path, help="store for the runs; default: a temporary one")
+    parser.add_argument("--quick", action="store_true", help="smoke test: one seed, size and task, a few steps")
     arguments = parser.parse_args()
     if arguments.quick:
-        vars(arguments).update(QUICK)
-    unknown = {one.partition(":")[0] for one in arguments.methods} - {*METHODS}
-    if unknown or not all(0 < one < 1 for one in arguments.remaining):
-        parser.error(f"methods are {', '.join(METHODS)}; fractions are between 0 and 1")
+        vars(arguments).update(data=arguments.data[:1], remaining=[0.6], seeds=[0], seconds=10, steps=4)
+    for name, known in (("data", DATA), ("methods", METHODS), ("parts", PARTS)):
+        if unknown := [item for item in getattr(arguments, name) if item not in known]:
+            parser.error(f"--{name}: `{unknown[0]}` is not one of {', '.join(known)}")
+    if "LMRAY_BENCH_DATA" not in os.environ:
+        parser.error("set LMRAY_BENCH_DATA to the folder that holds e2e_nlg/ and banking77/")
     return arguments
 
 

@@ -15,6 +15,7 @@ from typing import Any
 OPTIONAL = (
     "apollo_torch",
     "bitsandbytes",
+    "compressed_tensors",
     "deepspeed",
     "flash_attn",
     "galore_torch",

@@ -29,7 +29,7 @@ from lmray.storage.store import Store
 
 KINDS = {"adapter": ("adapter_config.json",), "model": ("config.json", "*.safetensors", "tokenizer_config.json")}
 """Required files by artifact kind: an adapter in PEFT's layout, or a full model and tokenizer in Hugging Face's."""
-ALLOWED_FILES = (".safetensors", ".json", ".jinja", ".txt", ".model")
+ALLOWED_FILES = (".safetensors", ".json", ".jinja", ".txt", ".model", ".gguf")
 """Allowed file extensions: tensors, JSON and tokenizer files. Never pickles."""
 OBJECTS = "objects"
 """Folder of the store that holds the files of all artifacts, each once, under its SHA-256."""
@@ -91,6 +91,11 @@ class Artifact:
     def num_bytes(self) -> int:
         return sum(entry["bytes"] for entry in self.files.values())
 
+    @property
+    def gguf_file(self) -> str | None:
+        """The file that holds a model's weights in place of safetensors, if there is one."""
+        return next((path for path in self.files if path.endswith(".gguf")), None)
+
     def to_record(self) -> dict[str, Any]:
         """The version's record, as JSON types."""
         fields = asdict(self)
@@ -125,7 +130,7 @@ class Artifacts:
         if kind not in KINDS:
             raise ArtifactError(f"kind `{kind}`", "unknown", allowed=", ".join(KINDS), hint=did_you_mean(kind, KINDS))
         for pattern in KINDS[kind]:
-            if not fnmatch.filter(files, pattern):
+            if not fnmatch.filter([path.replace(".gguf", ".safetensors") for path in files], pattern):
                 problem = f"is not a valid {kind}: it has no {pattern}"
                 raise ArtifactError(str(folder), problem, allowed=", ".join(KINDS[kind]))
         for path in files:
@@ -254,6 +259,11 @@ class Artifacts:
         if key != record_key(artifact.name, artifact.id) or not _ID.fullmatch(str(artifact.id)):
             raise make_corrupt_error(self.store, key, "not the record of the version it is named after")
         return artifact
+
+
+def name_unquantized(name: str) -> str:
+    """The name of the adapter or model from which the artifact `name` was quantized."""
+    return f"{name[:52]}-unquantized"
 
 
 def record_key(name: str, version: str) -> str:

@@ -179,9 +179,15 @@ def export(
     gguf_type: Annotated[
         str, typer.Option(help="Weight type of a GGUF file: auto (unchanged), f32, f16, bf16, q8_0 or q4_k_m.")
     ] = "auto",
+    quantize: Annotated[
+        str | None, typer.Option(help="fp8, w8a8 or w4a16: compressed-tensors, for vLLM. Or a GGUF type, like q4_k_m.")
+    ] = None,
+    job: Annotated[
+        Path | None, typer.Option(help="The job on whose data --quantize calibrates. Default: the artifact's own.")
+    ] = None,
     compare: Annotated[
         bool,
-        typer.Option(help="Report the KL divergence and top-1 agreement of a quantized file against the original."),
+        typer.Option(help="Compare a quantized model with the original: by validation loss, GGUF by KL divergence."),
     ] = True,
     push: Annotated[
         str | None,
@@ -199,6 +205,16 @@ def export(
         raise ConfigError("--private", "applies only with --push", hint="add `--push hf:OWNER/NAME`")
     registry = _open_registry(store)
     version = registry.find(artifact)
+    if quantize is not None or job is not None:
+        from lmray.cli.quantize import check_quantize_options, export_compressed
+
+        others = {"--format": format, "--dtype": dtype, "--gguf-type": gguf_type}
+        if check_quantize_options(quantize, job, push, others):
+            assert quantize is not None and target is not None
+            value = export_compressed(registry, version, target, quantize, job_file=job, compare=compare)
+            emit(value, str(target), as_json=as_json)
+            return
+        format, gguf_type = "gguf", str(quantize)
     options: dict[str, Any] = {"dtype": dtype, "gguf_type": gguf_type, "compare": compare}
     if push is not None:
         url = _publish(registry, version, push, format, private=private, **options)

@@ -109,6 +109,10 @@ def sweep(
     name: Annotated[str | None, typer.Option("--name", help="Name of the sweep. Default: after the job.")] = None,
     *,
     prune: Annotated[bool, typer.Option("--prune", help="Also search the pruning ratio, for a Pareto front.")] = False,
+    compress: Annotated[
+        bool, typer.Option("--compress", help="Search for the smallest model instead: quantization, base and pruning.")
+    ] = False,
+    base: Annotated[list[str] | None, typer.Option(help="With --compress: another base model to try.")] = None,
     budget: Annotated[
         str | None, typer.Option(help="A number of trials, or a time on this machine, such as 90m or 2h.")
     ] = None,
@@ -120,7 +124,7 @@ def sweep(
     with clean_stdout(True):
         from lmray.cli.preflight import check_train
         from lmray.job import TrainJob, load
-        from lmray.sweep.scaffold import scaffold_sweep
+        from lmray.sweep.scaffold import scaffold_compression, scaffold_sweep
 
         def estimate_seconds(job: TrainJob) -> float:
             """Two trials on a CPU share its cores."""
@@ -131,7 +135,14 @@ def sweep(
             raise ConfigError(str(file), f"is of kind `{job.kind}`", allowed="a job of kind `train`")
         target = Path("/proc/self/fd/1").resolve()  # `extends` starts from the folder of the file that is written
         path = os.path.relpath(file.resolve(), target.parent) if target.is_file() else str(file.resolve())
-        scaffold = scaffold_sweep(job, path, name=name, prune=prune, budget=budget, time=estimate_seconds)
+        if compress and budget:
+            raise ConfigError("--budget", "does not apply to the grid of `--compress`", hint="leave it out")
+        if base and not compress:
+            raise ConfigError("--base", "applies only with `--compress`", hint="add `--compress`")
+        if compress:
+            scaffold = scaffold_compression(job, path, name=name, bases=base or ())
+        else:
+            scaffold = scaffold_sweep(job, path, name=name, prune=prune, budget=budget, time=estimate_seconds)
     _print_scaffold(scaffold, "sweep.yaml")
 
 

@@ -49,7 +49,7 @@ from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
 from lmray.models.loading.load import get_stop_token_ids, load_config, load_empty_model, load_model, load_tokenizer
-from lmray.models.loading.quantization import check_not_prequantized
+from lmray.models.loading.quantization import check_compressed_tensors, check_not_prequantized, is_compressed
 from lmray.models.loading.source import ResolvedModel, find_job_model, find_model
 from lmray.models.precision import resolve_dtype
 from lmray.models.rope import check_positions, get_max_positions
@@ -96,7 +96,9 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     for resolved in {model.folder: model for model in (base, *models.values())}.values():
         options = _get_model_options(job, resolved, base)
         config = load_config(resolved.folder, **options)
-        if job.engine is None or job.engine.needs_weights:
+        if job.engine is None and is_compressed(config) and not job.model.quantization:
+            check_compressed_tensors("model.source")
+        elif job.engine is None or job.engine.needs_weights:
             check_not_prequantized(config, resolved.folder, quantization=job.model.quantization)
         if job.data:
             check_positions(config, job.data.max_length, options["rope_scaling"])

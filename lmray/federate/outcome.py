@@ -72,7 +72,7 @@ def finalize_federation(
     lineage = {"kind": "adapter", "base": dict(setup.base), "parents": (), "run_key": run_key}
     details: dict[str, Any] = {"adapter": str(adapter), "round": best_round, "rounds": len(rounds), **lineage}
     artifact = None
-    if job.job.output is not None:
+    if job.job.output is not None and job.job.output.registry:
         artifacts = Artifacts(open_store(get_storage(job)))
         lineage["base"] = job.job.output.extend_base(setup.base)
         artifact = artifacts.register(job.job.output.artifact, adapter, metrics=metrics, **lineage).ref

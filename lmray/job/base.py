@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
@@ -13,6 +13,9 @@ from lmray.config.plugins import Plugin, allow_plugins, find_plugins, get_plugin
 from lmray.engines.base import EngineConfig
 from lmray.models.spec import MODEL_PATH
 from lmray.tasks.base import Task
+
+GgufType = Literal["q8_0", "q4_k_m", "f32", "f16", "bf16"]
+Quantization = Literal["fp8", "w8a8", "w4a16", "merged", GgufType]
 
 
 class EvaluateArgs(Config):
@@ -64,6 +67,15 @@ class Output(Config):
     merge_base: Annotated[str | None, MODEL_PATH, OmitDefaultFromRunKey()] = None
     """The model that an adapter is merged into, such as the original of a `-bnb-4bit` checkpoint. Default:
     `model.source`, dequantized."""
+
+    quantize: Annotated[Quantization | None, OmitDefaultFromRunKey()] = None
+    """Makes the result a quantized full model, which is evaluated as saved. `fp8`, `w8a8` and `w4a16` are in the
+    compressed-tensors format, for vLLM; `merged` is not quantized; the others are GGUF types. What was trained is
+    registered as well, with the suffix `-unquantized`."""
+    calibration_rows: Annotated[int, Field(ge=1), OmitDefaultFromRunKey()] = 256
+    """Training sequences on which `w8a8` and `w4a16` are calibrated, at most all."""
+    registry: Annotated[bool, OmitDefaultFromRunKey()] = True
+    """False: a training run leaves its result in the run folder, as the trials of a sweep do."""
 
     def extend_base(self, base: Mapping[str, Any]) -> dict[str, Any]:
         """The artifact's record of its `base` model."""

@@ -179,6 +179,8 @@ class FederateJob(Job):
             )
         if job.method.teacher_config is not None or job.method.needs_reference:
             raise ValueError("sites train without a teacher or `kl_to_base`; hint: `job.method: sft`")
+        if job.quantize:
+            raise ValueError("`job.output.quantize` needs the sites' data; hint: `lmray artifacts export --quantize`")
         if job.train.weight_averaging is not None:
             raise ValueError("sites send their last weights, not an average; hint: `job.train.weight_averaging: null`")
         if job.callbacks:

@@ -25,6 +25,7 @@ EARLY_STOPPING_METRIC = "eval.loss"
 SIZE_METRICS = ("model.parameters", "model.trainable_parameters", "model.bytes")
 """Objectives that follow from a trial's values."""
 FRACTION_KEY, SEED_KEY = "data.train_fraction", "train.seed"
+QUANTIZE_KEY, SPEED_METRIC = "output.quantize", "eval.decode_tokens_per_s"
 CURVE_FRACTIONS = (0.125, 0.25, 0.5, 1.0)
 """The sizes of a learning curve, as fractions of the job's own training set."""
 
@@ -109,6 +110,9 @@ class SweepJob(Job):
                 wrong = text
             if wrong:
                 yield f'`constraints`: `{name}: {text}` is not a comparison; hint: write it like `{name}: "<= 60e6"`'
+        if SPEED_METRIC in (*self.objectives, *self.constraints) and (QUANTIZE_KEY in self.space or self.job.quantize):
+            found = f"`{SPEED_METRIC}` would time an emulation of the quantized kernels"
+            yield f"{found}; hint: remove it; with the task `decode_speed`, the report plots it for unquantized trials"
         if self.search.plateau is not None and len(self.objectives) > 1:
             yield "`search.plateau` needs a single objective; hint: remove it, or end the sweep by `time_budget_s`"
         if self.confirm_seeds and SEED_KEY in self.space:

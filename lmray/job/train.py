@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal, cast
+from typing import Annotated, Any, Literal, cast, get_args
 
 from pydantic import BeforeValidator, Field, field_validator, model_validator
 
@@ -11,7 +11,7 @@ from lmray.components import ADAPTERS, CALLBACKS, METHODS, OPTIMIZERS, SCHEDULES
 from lmray.config import Component, ComponentConfig, Config, OmitDefaultFromRunKey
 from lmray.config.search import Seed
 from lmray.data.spec import DataSpec
-from lmray.job.base import EvaluateArgs, Job, Output
+from lmray.job.base import EvaluateArgs, GgufType, Job, Output
 from lmray.methods.base import Method
 from lmray.models.spec import ModelSpec
 from lmray.optim.base import OptimizerConfig
@@ -21,6 +21,7 @@ from lmray.sharding.base import Sharding
 from lmray.trackers.base import Tracker
 
 Fraction = Annotated[float, Field(ge=0.0, le=1.0)]
+QUANTIZATION_FIELDS = {"quantize", "calibration_rows", "merge_base"}
 
 
 def _name_switch(value: Any) -> Any:
@@ -140,6 +141,25 @@ class TrainJob(Job):
         return "model" if self.method.prunes or not self.method.is_generative else self.adapter.artifact_kind
 
     @property
+    def quantize(self) -> str | None:
+        return self.output and self.output.quantize
+
+    @property
+    def quantization_settings(self) -> dict[str, Any] | None:
+        """All that a quantized result depends on, beyond the run key."""
+        return self.output.model_dump(include=QUANTIZATION_FIELDS) if self.output and self.quantize else None
+
+    @property
+    def result_folder(self) -> str:
+        """The name of the result in the run folder."""
+        return "quantized" if self.quantize else self.kept
+
+    @property
+    def unregistered_output(self) -> Output | None:
+        """The `output` of a trial: the same result, without an artifact."""
+        return self.output.model_copy(update={"registry": False}) if self.output and self.quantize else None
+
+    @property
     def can_shard_quantized(self) -> bool:
         """Whether the job is QLoRA in the form that its strategy, if it is `fsdp2` or `auto`, can shard."""
         adapter = self.adapter
@@ -182,7 +202,12 @@ class TrainJob(Job):
         adapter, optim = self.adapter, self.train.optim
         changes_weights = type(adapter).after_step is not Adapter.after_step
         for applies, name, reason, instead in (
-            (self.method.prunes, self.method.name, "an average would restore pruned weights", "method: sft"),
+            (
+                self.method.trains_under_masks,
+                self.method.name,
+                "an average would restore pruned weights",
+                "method: sft",
+            ),
             (changes_weights, adapter.name, "it changes which weights are trained", "adapter: lora"),
             (optim.is_schedule_free, optim.name, "it averages the weights itself", "train.optim: adamw_torch"),
             (self.sharding.has_master_weights, self.sharding.name, "its engine owns the weights", "sharding: fsdp2"),
@@ -197,6 +222,15 @@ class TrainJob(Job):
         if self.train.activation_offloading and (self.train.torch_compile or not self.train.gradient_checkpointing):
             found = "`train.activation_offloading` moves what gradient checkpointing saves of uncompiled layers"
             raise ValueError(f"{found}; hint: set `train.gradient_checkpointing=true train.torch_compile=false`")
+        return self
+
+    @model_validator(mode="after")
+    def _check_quantize(self):
+        if self.quantize and (self.adapter.virtual_tokens or not self.method.is_generative):
+            name = self.adapter.name if self.adapter.virtual_tokens else self.method.name
+            raise ValueError(f"`{name}` leaves no language model to quantize; hint: `output.quantize: null`")
+        if self.quantize in get_args(GgufType) and self.evaluate.engine is not None:
+            raise ValueError("`evaluate.engine` does not load a GGUF result; hint: `evaluate.engine: null`")
         return self
 
     @model_validator(mode="after")

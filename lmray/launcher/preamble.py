@@ -30,7 +30,7 @@ class TrainPreamble:
         self.storage.pull()
         self.prepared = prepare_training(job)
         self._earlier_plan = load_stored_plan(job, self.prepared, self.storage.folder)
-        self.result = read_finished_result(self.storage.folder)
+        self.result = read_finished_result(self.storage.folder, job)
         if self.result is None:
             check_writable(self.storage.folder)
 

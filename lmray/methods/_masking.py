@@ -82,6 +82,10 @@ class Masking(MethodCallback):
             apply_group_lasso(self.gates, float("inf"))
         self._metrics = {**self._budget_metrics(), **(decision.metrics or {})}
 
+    def freeze(self) -> None:
+        """Ends the search with its final masks."""
+        self.before_step(self.search_steps + 1, lambda leaves: (0.0, []))
+
     def after_step(self, step: int, learning_rate: float) -> None:
         strength = float("inf") if self.masks_frozen else self.decider.proximal_strength(step) * learning_rate
         norm = apply_group_lasso(self.gates, strength)  # only the optimizer's momentum can have moved a zero

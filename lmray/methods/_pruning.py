@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar, Literal
 
 import torch
 from pydantic import Field, model_validator
@@ -34,7 +34,7 @@ WIDTH_HINT = "`criterion: wanda_sp` prunes heads and MLP channels instead"
 
 
 class PruningMethod(Method):
-    """Structured pruning: fine-tunes LoRA weights under masks, then saves the model without the masked units."""
+    """Structured pruning: chooses units, removes them, and recovers by fine-tuning."""
 
     prunes: ClassVar[bool] = True
     GRADUAL_HINT: ClassVar[str] = "set `schedule: progressive`"
@@ -53,9 +53,17 @@ class PruningMethod(Method):
     are removed first (block influence, arXiv 2403.03853); width pruning meets the rest of the budget."""
     tensor_parallel: Annotated[int, Field(ge=1)] = 1
     """Tensor-parallel size for serving. The remaining key-value heads and the MLP width will be divisible by it."""
+    calibration_rows: Annotated[int, Field(ge=1), OmitDefaultFromRunKey()] = DEFAULT_CALIBRATION_ROWS
+    """Training sequences on which importance is measured and layers are reconstructed, at most all. They are trained on
+    as well."""
+    reconstruct: Annotated[bool, OmitDefaultFromRunKey()] = True
+    """After slicing, refit each layer's `o_proj` and `down_proj` to the dense model by ridge regression."""
+    recovery: Annotated[Literal["sliced", "masked"], OmitDefaultFromRunKey()] = "sliced"
+    """The model that is fine-tuned once the masks are final. `sliced`: the smaller one. `masked`: the dense one with
+    LoRA under its masks, without reconstruction, which is slower. A run that began that way resumes that way."""
     distill: Annotated[float, Field(ge=0.0)] = 0.0
     """Self-distillation weight: the coefficient of the KL divergence (nats/token) from the same weights without masks.
-    0 turns it off, which takes a third less time."""
+    Implies `recovery: masked`. 0 turns it off."""
     teacher: Annotated[PruningTeacher | None, OmitDefaultFromRunKey()] = None
     """A frozen model to distill from, usually the dense model after fine-tuning: `{source: "artifact:NAME"}`. Also
     takes `alpha`, `divergence`, `temperature`, `beta` and `top_k`, as `method: distill` does."""
@@ -82,6 +90,10 @@ class PruningMethod(Method):
         raise NotImplementedError
 
     @property
+    def slices(self) -> bool:
+        return self.recovery == "sliced" and not self.distill
+
+    @property
     def distills(self) -> bool:
         return self.distill > 0 or self.teacher is not None
 
@@ -95,6 +107,10 @@ class PruningMethod(Method):
     def is_progressive(self) -> bool:
         """Whether the budget is tightened in stages."""
         return False
+
+    def with_masks(self) -> PruningMethod:
+        """The method whose callback chooses this one's masks."""
+        return self.model_copy(update={"recovery": "masked"})
 
     def objective(self) -> Objective:
         distillation_loss = self.teacher and self.teacher.make_loss()
@@ -118,10 +134,11 @@ class PruningMethod(Method):
 
     def check(self, model: Any, *, steps: int) -> None:
         structure = find_structure(model, block=1)
-        if not any(isinstance(module, LoraLayer) for module in model.modules()):
-            problem = "adds no LoRA to a linear layer, which pruning needs"
-            raise ConfigError("adapter.name", problem, allowed="lora", hint="`adapter: {name: lora}`")
-        check_adapted(structure.layers(model), structure)
+        if self.trains_under_masks:
+            if not any(isinstance(module, LoraLayer) for module in model.modules()):
+                problem = "adds no LoRA to a linear layer, which training under masks needs"
+                raise ConfigError("adapter.name", problem, allowed="lora", hint="`adapter: {name: lora}`")
+            check_adapted(structure.layers(model), structure)
         sizes = structure.sizes
         if self.shape != "padded" and self.multiple_of > sizes.channels:
             problem, allowed = f"is {self.multiple_of}", f"1 to {sizes.channels}, the width of the MLP"
@@ -182,21 +199,34 @@ class PruningMethod(Method):
     def describe_pruning(self, steps: int) -> str:
         layers = f"in {self.layers} layers, " if self.layers is not None else ""
         summary = f"at most {self.remaining:.1%} of the attention and MLP weights remain, {layers}`{self.shape}`"
-        return f"{summary}; {self.describe_schedule(steps)}"
+        recovery = "the dense model is trained under its masks"
+        if self.slices:
+            rows = f", reconstructed on up to {self.calibration_rows} training sequences" if self.reconstruct else ""
+            recovery = f"sliced{rows}, then trained; memory is planned for the dense model, which is loaded first"
+        return f"{summary}; {self.describe_schedule(steps)}; {recovery}"
 
+    @abstractmethod
     def describe_schedule(self, steps: int) -> str:
         """A description of how the masks are chosen in a run of `steps` steps."""
-        return f"masks are searched in {self.num_search_steps(steps)} of {steps} steps, then frozen"
+        raise NotImplementedError
 
     def estimate_step_cost(self, steps: int) -> float:
         """A search step costs one more gradient; the teacher's forward pass costs half an adapter step."""
-        return (steps + self.num_search_steps(steps)) * (1.5 if self.distill else 1.0)
+        sliced = steps - self.count_joint_steps(steps) if self.slices else 0
+        dense = steps - sliced + self.num_search_steps(steps)
+        return (dense + sliced * self.remaining) * (1.5 if self.distill else 1.0)
+
+    def count_joint_steps(self, steps: int) -> int:
+        """The number of the `steps` that train the weights while the masks are searched."""
+        return self.num_search_steps(steps) if self.trains_under_masks else 0
 
     def num_search_steps(self, steps: int) -> int:
-        """The number of the `steps` that may compute gradients on the search rows."""
+        """The number of steps that compute gradients on the search rows, in a run of `steps`."""
         return 0
 
-    def make_callback(self, ranks: Collectives, *, steps: int, seed: int) -> MethodCallback:
+    def make_callback(self, ranks: Collectives, *, steps: int, seed: int) -> MethodCallback | None:
+        if self.slices:
+            return None
         structure = find_structure(ranks.model, block=1)
         budget = self.make_budget(ranks.model, structure)
         decider = self.make_decider(budget, ranks, steps=steps, seed=seed)

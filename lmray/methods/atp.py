@@ -15,10 +15,11 @@ from __future__ import annotations
 import math
 from typing import Annotated, Any, Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
+from lmray.config import OmitDefaultFromRunKey
 from lmray.errors import ConfigError
-from lmray.methods._pruning import DEFAULT_CALIBRATION_ROWS, PruningMethod
+from lmray.methods._pruning import PruningMethod
 from lmray.methods.base import Collectives
 from lmray.pruning.masks import PruningBudget
 from lmray.pruning.search import (
@@ -34,14 +35,19 @@ from lmray.pruning.search import (
 class Atp(PruningMethod):
     """Joint fine-tuning and structured pruning. The result is a smaller full model."""
 
+    search: Annotated[Literal["first", "joint"], OmitDefaultFromRunKey()] = "first"
+    """When the masks are searched. `first`: on the frozen weights, before the first optimizer step. `joint`: while LoRA
+    is trained, as in the paper; `recovery: masked` implies it."""
+    search_loss: Annotated[Literal["completion", "all_tokens"], OmitDefaultFromRunKey()] = "completion"
+    """The tokens whose loss the search minimizes: those that are trained on, or the prompt's too."""
     search_fraction: Annotated[float, Field(gt=0.0, lt=1.0)] = 0.1
     """Fraction of the training examples that is reserved for the mask search, and not used to train weights."""
     freeze_after: Annotated[float, Field(gt=0.0, lt=1.0)] = 0.5
-    """Fraction of the steps after which the masks are frozen."""
+    """Length of the search, as a fraction of the run's steps. With `search: first`, its steps come on top of those."""
     schedule: Literal["at once", "progressive", "warm_start"] = "at once"
-    """Pruning schedule. `at once` starts dense, and reaches the budget after about a third of the search. `progressive`
-    removes units in stages, each taking at most a third of what is left. `warm_start` begins at the budget, from the
-    Wanda-sp masks of 32 training sequences."""
+    """Pruning schedule. `warm_start` begins at the budget, from the Wanda-sp masks of `calibration_rows` training
+    sequences. `at once` is the same on frozen weights; in a joint search it starts dense, and reaches the budget after
+    about a third of it. `progressive` removes units in stages, each taking at most a third of what is left."""
     gate: Literal["deterministic", "gumbel"] = "deterministic"
     """Mask sampling. `deterministic`: no noise (arXiv 2603.08065). `gumbel`: Gumbel noise as in the paper, which
     explores other masks; with one seed it was worse (`docs/benchmarks.md`)."""
@@ -51,6 +57,21 @@ class Atp(PruningMethod):
     proximal: Annotated[float, Field(ge=0.0)] = 5e4
     """Strength of the proximal step. At the end of the search, LoRA slices of masked units shrink by this times the
     learning rate, divided among the layers; exponentially less before."""
+
+    @model_validator(mode="after")
+    def _check_search_loss(self):
+        if self.search_loss == "all_tokens" and self.trains_under_masks and self.distills:
+            raise ValueError("a joint search distills on the completions only; hint: `search_loss: completion`")
+        return self
+
+    @property
+    def trains_under_masks(self) -> bool:
+        return self.search == "joint" or not self.slices
+
+    def with_masks(self) -> PruningMethod:
+        """Frozen weights have nothing to adapt to a budget that falls slowly, so their search begins at the target."""
+        is_ramp_needless = self.schedule == "at once" and not self.trains_under_masks
+        return super().with_masks().model_copy(update={"schedule": "warm_start"} if is_ramp_needless else {})
 
     @property
     def reserved_fraction(self) -> float:
@@ -65,14 +86,21 @@ class Atp(PruningMethod):
 
     def count_steps_to_budget(self, steps: int) -> int:
         """The first step whose masks meet `remaining`, or a later one of the search."""
-        search, ramp = self.num_search_steps(steps), CALIBRATION_FRACTION + (1 - CALIBRATION_FRACTION) * RAMP_FRACTION
+        search, ramp = self.count_joint_steps(steps), CALIBRATION_FRACTION + (1 - CALIBRATION_FRACTION) * RAMP_FRACTION
         return {"warm_start": 0, "progressive": search, "at once": min(search, math.ceil(ramp * search) + 1)}[
             self.schedule
         ]
 
     def describe_schedule(self, steps: int) -> str:
         start = "starting from Wanda-sp's, " if self.schedule == "warm_start" else ""
-        return start + super().describe_schedule(steps)
+        count = self.num_search_steps(steps)
+        if self.trains_under_masks:
+            return f"{start}masks are searched in {count} of {steps} steps, then frozen"
+        return f"{start}masks are searched in {count} steps on frozen weights"
+
+    def warnings(self) -> tuple[str, ...]:
+        is_ignored = not self.trains_under_masks and self.proximal != type(self).model_fields["proximal"].default
+        return *super().warnings(), *(["method.proximal: only `search: joint` uses it"] if is_ignored else [])
 
     def check(self, model: Any, *, steps: int) -> None:
         super().check(model, steps=steps)
@@ -90,6 +118,6 @@ class Atp(PruningMethod):
             proximal=self.proximal,
             stages=count_stages(self.remaining) if self.is_progressive else 1,
             seed=seed,
-            warm_start_rows=DEFAULT_CALIBRATION_ROWS if self.schedule == "warm_start" else 0,
+            warm_start_rows=self.calibration_rows if self.schedule == "warm_start" else 0,
         )
         return MaskSearch(budget, args, ranks)

@@ -197,7 +197,7 @@ class Method(ComponentConfig):
     """Base of `lmray/methods/*.py`."""
 
     prunes: ClassVar[bool] = False
-    """Whether the model is trained under masks and saved as a smaller model."""
+    """Whether the result is a smaller model."""
 
     data_kind: ClassVar[DataKind] = "answers"
     """The training data: `answers` (conversations and texts), `pairs` (chosen and rejected completions), `unpaired`
@@ -212,6 +212,16 @@ class Method(ComponentConfig):
         """The mode in which examples are concatenated and chunked into full rows. None: examples stay separate, and
         `data.packing` decides whether several share a row."""
         return None
+
+    @property
+    def slices(self) -> bool:
+        """Whether pruned units are removed as soon as they are chosen, and the smaller model is trained."""
+        return False
+
+    @property
+    def trains_under_masks(self) -> bool:
+        """Whether some steps train the dense model, with its pruned units masked."""
+        return self.prunes and not self.slices
 
     @property
     def distills(self) -> bool:
@@ -253,6 +263,10 @@ class Method(ComponentConfig):
     def describe_pruning(self, steps: int) -> str | None:
         """A description of the pruning in a run of `steps` steps, for the plan; None if the method does not prune."""
         return None
+
+    def count_steps_to_budget(self, steps: int) -> int:
+        """The step of a run of `steps` from which the model has its final size; 0 if it has from the start."""
+        return 0
 
     def estimate_step_cost(self, steps: int) -> float:
         """The compute of a run of `steps` steps, in units of one plain forward and backward step."""

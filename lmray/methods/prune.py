@@ -2,8 +2,8 @@
 
 Ma et al., "LLM-Pruner", arXiv 2305.11627. `lmray.pruning.importance` and `lmray.pruning.depth` have the criteria and
 their papers. Runs on every rank.
-Differs from the paper in: calibration and recovery use the task's data; whole key-value groups are removed; pruned
-units are masked during the recovery, and removed from the weights after it.
+Differs from the paper in: calibration and recovery use the task's data; whole key-value groups are removed; the
+pruned layers are reconstructed before the recovery (`lmray.pruning.reconstruction`).
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ class Prune(PruningMethod):
     `taylor`: those with the least first-order effect on the loss. `magnitude`: those with the smallest weights, a
     baseline. `depth`: whole layers, those that change the hidden state least."""
     calibration_rows: Annotated[int, Field(ge=1)] = DEFAULT_CALIBRATION_ROWS
-    """Training sequences on which importance is measured, at most all. They are trained on as well."""
+    """Training sequences on which importance is measured and layers are reconstructed, at most all. They are trained on
+    as well."""
 
     @model_validator(mode="after")
     def _check_depth(self):
@@ -47,13 +48,13 @@ class Prune(PruningMethod):
 
     def warnings(self) -> tuple[str, ...]:
         unused = ["shape", "multiple_of"] if self.criterion == "depth" else []
-        unused += [] if self._is_calibrated else ["calibration_rows"]
+        unused += [] if self._is_calibrated or (self.slices and self.reconstruct) else ["calibration_rows"]
         changed = [name for name in unused if getattr(self, name) != type(self).model_fields[name].default]
         return *super().warnings(), *(f"method.{name}: `criterion: {self.criterion}` ignores it" for name in changed)
 
     def describe_schedule(self, steps: int) -> str:
         rows = f" on up to {self.calibration_rows} training sequences" if self._is_calibrated else ""
-        return f"pruned by `{self.criterion}`{rows}, then recovered in {steps} steps"
+        return f"pruned by `{self.criterion}`{rows}"
 
     def make_decider(self, budget: PruningBudget, ranks: Collectives, *, steps: int, seed: int) -> MaskScheduler:
         rows = self.calibration_rows if self._is_calibrated else 0

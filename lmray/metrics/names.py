@@ -37,6 +37,7 @@ METRICS = {
     "train.compile_seconds": Metric("s", "Time of each attempt's first step, which compiles the layers.", "min"),
     "train.steps": Metric("steps", "Optimizer steps completed."),
     "train.best_step": Metric("", "Optimizer step with the lowest validation loss."),
+    "train.unquantized_loss": Metric("nats/token", "The last validation loss before `output.quantize`.", "min"),
     "train.averaged_steps": Metric("steps", "Optimizer steps whose weights are in the evaluated or saved average."),
     "train.samples": Metric("rows", "Training examples seen so far."),
     "train.epoch": Metric("epochs", "Passes over the training data so far."),

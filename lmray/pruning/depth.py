@@ -88,7 +88,7 @@ def drop_layers(model: Any, kept: Sequence[int]) -> Any:
     names = {id(module): name for name, module in model.named_modules()}
     prefixes = {names[id(layer)] + ".": index for index, layer in enumerate(layers)}
     with torch.device("meta"):
-        pruned = AutoModelForCausalLM.from_config(_pruned_config(model.config, kept), dtype=model.dtype)
+        pruned = AutoModelForCausalLM.from_config(keep_layers_in_config(model.config, kept), dtype=model.dtype)
     pruned = pruned.to_empty(device="cpu")
 
     def renamed(name: str) -> str | None:
@@ -111,7 +111,7 @@ def drop_layers(model: Any, kept: Sequence[int]) -> Any:
     return pruned.eval()
 
 
-def _pruned_config(config: Any, kept: Sequence[int]) -> Any:
+def keep_layers_in_config(config: Any, kept: Sequence[int]) -> Any:
     fields = config.to_dict() | {"num_hidden_layers": len(kept)}
     for name in PER_LAYER_FIELDS:
         if fields.get(name):

@@ -8,7 +8,7 @@ window: it has the same tensors and forward pass.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
@@ -92,14 +92,27 @@ def _prune_state_dict(
     state = model.state_dict()
     names = {id(module): name for name, module in model.named_modules()}
     for index, layer in enumerate(structure.layers(model)):
-        for kind in UNIT_KINDS:
-            for part in structure.layout[kind].parts:
-                slicer = _Slicer(part, structure, kept[kind][index], _padded_size(part, structure, sizes, index))
-                for tensor in ("weight", "bias"):
-                    name = f"{names[id(get_linear(layer, part.linear))]}.{tensor}"
-                    if name in state:
-                        state[name] = slicer(state[name]).cpu()
+        units = {kind: kept[kind][index] for kind in UNIT_KINDS}
+        sliced = slice_layer(layer.state_dict(), structure, units, sizes, index)
+        state |= {f"{names[id(layer)]}.{name}": tensor.cpu() for name, tensor in sliced.items()}
     return {name: tensor.cpu() for name, tensor in state.items()}
+
+
+def slice_layer(
+    state: Mapping[str, torch.Tensor],
+    structure: PrunableStructure,
+    units: Mapping[Any, Sequence[int]],
+    sizes: PrunedSizes,
+    index: int,
+) -> dict[str, torch.Tensor]:
+    """The `state` of a decoder layer with only `units`, by kind, padded to the sizes of layer `index`."""
+    sliced = dict(state)
+    for kind in UNIT_KINDS:
+        for part in structure.layout[kind].parts:
+            slicer = _Slicer(part, structure, units[kind], _padded_size(part, structure, sizes, index))
+            for name in state.keys() & {f"{part.linear}.weight", f"{part.linear}.bias"}:
+                sliced[name] = slicer(state[name])
+    return sliced
 
 
 def _padded_size(part: LinearSlice, structure: PrunableStructure, sizes: PrunedSizes, index: int) -> int:

@@ -10,9 +10,9 @@ from typing import Any
 from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import EvaluateJob, SweepJob, Target, TrainJob
-from lmray.job.space import check_space, with_values
+from lmray.job.space import check_space, value_of, with_values
 from lmray.job.stored import check_same, load_stored_job
-from lmray.job.sweep import SEED_KEY
+from lmray.job.sweep import QUANTIZE_KEY, SEED_KEY, SPEED_METRIC
 from lmray.resources.spec import ONE_WORKER
 from lmray.sweep.record import Trial
 
@@ -32,6 +32,8 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
         raise ConfigError("job.data.eval", "is missing, so trials cannot be compared", hint="add `eval: {split: 0.1}`")
     check_space(sweep.job, sweep.space)
     stored, ignore = read_sweep(folder), [*PLACEMENT_FIELDS, *MUTABLE_FIELDS]
+    if stored is not None and stored.job.quantization_settings != sweep.job.quantization_settings:
+        ignore.remove("job.output")
     if stored is not None and stored.is_learning_curve != sweep.is_learning_curve:
         ignore.remove("space")  # their trials differ in tasks and subsets
     elif sweep.is_learning_curve:
@@ -55,13 +57,19 @@ def make_trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) ->
     wanted = {*sweep.objectives, *sweep.constraints}
     relevant = [task for task in sweep.job.evaluate.tasks if _produces_any(task, wanted)]
     tasks = [dump(task) for task in relevant if not task.needs_idle_machine]
-    changes = {"name": f"trial-{trial_id}", "output": None, "evaluate.tasks": tasks, "evaluate.base": False}
+    changes = {"name": f"trial-{trial_id}", "evaluate.tasks": tasks, "evaluate.base": False}
     if sweep.is_learning_curve:
         del changes["evaluate.tasks"]
         changes["evaluate.base"] = any(task.needs_base for task in sweep.job.evaluate.tasks)
         changes["data.seed"] = sweep.job.data.seed + values[SEED_KEY] - sweep.job.train.seed
-    job = with_values(get_train_job(sweep), values).changed(changes)
-    return job.model_copy(update={"report_to": tuple(tracker.with_group(sweep.name) for tracker in job.report_to)})
+    job = with_values(get_train_job(sweep), values)
+    if QUANTIZE_KEY in sweep.space and job.output is not None and job.result_folder == "adapter":
+        changes[QUANTIZE_KEY] = "merged"  # its size is compared with that of full models
+    if job.quantize and job.evaluate.engine is not None and "eval.loss" in wanted:
+        changes["evaluate.tasks"] = ["loss", *tasks]
+    job = job.changed(changes)
+    trackers = tuple(tracker.with_group(sweep.name) for tracker in job.report_to)
+    return job.model_copy(update={"report_to": trackers, "output": job.unregistered_output})
 
 
 def get_timed_metrics(sweep: SweepJob) -> set[str]:
@@ -84,9 +92,9 @@ def make_best_job(sweep: SweepJob, trial: Trial) -> TrainJob:
 
 def make_timing_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
     """The job that evaluates a finished trial's load-dependent metrics; None if the sweep needs none."""
-    wanted = {*sweep.objectives, *sweep.constraints}
+    wanted = {*sweep.objectives, *sweep.constraints, *([SPEED_METRIC] if QUANTIZE_KEY in sweep.space else [])}
     tasks = tuple(task for task in sweep.job.evaluate.tasks if task.needs_idle_machine and _produces_any(task, wanted))
-    if not tasks or trial.details is None:
+    if not tasks or trial.details is None or value_of(sweep.job, QUANTIZE_KEY, trial.values) not in (None, "merged"):
         return None
     kind, job = trial.details["kind"], get_train_job(sweep)
     model = job.model

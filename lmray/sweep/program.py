@@ -175,7 +175,7 @@ def _finalize_curve(job: SweepJob, folder: Path, stop_reason: StopReason | None,
 
 
 def _register(job: SweepJob, best: Trial) -> str | None:
-    if job.job.output is None or best.details is None:
+    if job.job.output is None or not job.job.output.registry or best.details is None:
         return None
     artifact = Artifacts(open_store(job.storage)).register(
         job.job.output.artifact,

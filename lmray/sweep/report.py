@@ -7,6 +7,7 @@ from itertools import chain
 from pathlib import Path
 
 from lmray.job import SweepJob
+from lmray.job.sweep import SPEED_METRIC
 from lmray.metrics import page
 from lmray.metrics.events import read_events
 from lmray.metrics.names import get_metric
@@ -29,6 +30,7 @@ from lmray.sweep.pareto import find_pareto_front, get_mean_metrics, pick_best
 from lmray.sweep.record import Trial
 from lmray.sweep.sampler import compute_importances
 from lmray.sweep.staged import RANK, RATE, SIZE
+from lmray.train.record import read_record
 from lmray.units import human_seconds
 
 STYLE = """
@@ -68,7 +70,7 @@ def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial]) -> Iterat
     yield page.render_paragraph(" ".join([*list_caveats(job, trials), totals]), "quiet")
     yield from _render_heat_map(job, trials, marks)
     yield _render_legend(trials)
-    yield from _render_objectives(job, trials, marks)
+    yield from _render_objectives(folder, job, trials, marks)
     yield page.render_heading("Parallel coordinates")
     axes = [
         Axis.from_space(key, space, [trial.values[key] for trial in trials if key in trial.values])
@@ -116,13 +118,18 @@ def _read_loss_curves(folder: Path, trials: Sequence[Trial]) -> tuple[str, list[
     return "train.loss, smoothed", lines
 
 
-def _render_objectives(job: SweepJob, trials: Sequence[Trial], marks: Sequence[TrialMark]) -> Iterator[str]:
+def _render_objectives(
+    folder: Path, job: SweepJob, trials: Sequence[Trial], marks: Sequence[TrialMark]
+) -> Iterator[str]:
     """Plots the quality metric against each other one, or against the trial number if it is the only one."""
     first = job.quality_metric
     others = [name for name in job.objectives if name != first]
     done = [(mark, trial) for mark, trial in zip(marks, trials, strict=True) if trial.state == "finished"]
     if not done:
         return
+    is_front = len(others) == 1
+    timed = [trial for _, trial in done if SPEED_METRIC in trial.metrics]
+    others += [SPEED_METRIC] if timed and SPEED_METRIC not in job.objectives else []
     scores = {trial.id: get_mean_metrics(job, trial).get(first) for _, trial in done}
     winner = scores[done[0][1].id] or 0.0
     bars = {trial.id: (winner + trial.interval[0], winner + trial.interval[1]) for _, trial in done if trial.interval}
@@ -131,13 +138,19 @@ def _render_objectives(job: SweepJob, trials: Sequence[Trial], marks: Sequence[T
     if bars:
         yield page.render_paragraph("A bar that reaches the winner's level is tied with it (= in the table).", "quiet")
     for name in others:
-        across = _make_metric_axis(name, trials, _label_with_unit(name))
+        device = f", on {_describe_device(folder, timed[0])}" if name == SPEED_METRIC and timed else ""
+        across = _make_metric_axis(name, trials, _label_with_unit(name) + device)
         points = [(mark, trial.metrics.get(name), scores[trial.id]) for mark, trial in done]
-        yield draw_scatter(across, up, points, front=len(others) == 1, bars=bars)
+        yield draw_scatter(across, up, points, front=is_front and name in job.objectives, bars=bars)
     if not others:
         order = sorted(trial.id for trial in trials)
         points = [(mark, order.index(trial.id) + 1, scores[trial.id]) for mark, trial in done]
         yield draw_scatter(Axis.from_values("trial", range(1, len(order) + 1)), up, points, bars=bars)
+
+
+def _describe_device(folder: Path, trial: Trial) -> str:
+    plan = read_record(folder / "trials" / trial.id).plan
+    return f"the {'CPU' if plan.device == 'cpu' else 'GPU'} of {' or '.join(plan.machines)}"
 
 
 def _make_metric_axis(name: str, trials: Sequence[Trial], label: str) -> Axis:

@@ -29,7 +29,6 @@ def count_steps_to_size(job: TrainJob, values: Mapping[str, Any]) -> int:
         return 0
     try:
         trial = with_values(job, values)
-        count = getattr(trial.method, "count_steps_to_budget", None)
-        return count(count_steps(trial)) if count else 0
+        return trial.method.count_steps_to_budget(count_steps(trial)) if trial.method.trains_under_masks else 0
     except LmrayError:  # the trial fails with it
         return 0

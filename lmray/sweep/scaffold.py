@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
+from lmray.config import dump
 from lmray.config.writer import Scaffold, to_inline_yaml
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
+from lmray.job.graph import list_metrics
+from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC
+from lmray.metrics.names import get_metric
 from lmray.resources.hardware import get_local_machine
 from lmray.sweep.staged import ALPHA, RANK, RATE, SIZE
 from lmray.train.planning.plan import count_steps
@@ -16,6 +20,7 @@ from lmray.units import human_seconds
 
 NUM_TRIALS, NUM_PRUNING_TRIALS, MAX_TRIALS = 8, 12, 64
 LORA_RATES, RANKS = (1e-4, 4e-3), (4, 8, 16, 32, 64, 128)
+SCHEMES = (None, "w8a8", "w4a16")
 STEP_FRACTION = 0.7
 """The fraction of all steps that a sweep with early stopping is expected to take."""
 Line = tuple[str, Any, str]
@@ -58,24 +63,66 @@ def scaffold_sweep(
         ("confirm_seeds", 0, "2 repeats the finalists with two more seeds: up to six more runs"),
         *([("time_budget_s", seconds, "then running trials are saved, and the best is picked")] if seconds else []),
     ]
+    return Scaffold(_render(lines), tuple(findings))
+
+
+def scaffold_compression(job: TrainJob, path: str, *, name: str | None, bases: Sequence[str]) -> Scaffold:
+    """The grid over quantization, the smaller base models `bases` and the pruning ratio of `job`, at `path`."""
+    prunes = job.method.prunes or _can_prune(job)
+    changes = _list_changes(job, prune=prunes, remaining=1.0)
+    if job.output is None:
+        changes.append(("  output", {"artifact": f"{job.name[:58]}-small"}, "the winner is registered under this name"))
+    space: list[Line] = [(f"  {QUANTIZE_KEY}", _grid(SCHEMES), "these share one training; fp8 suits Hopper and newer")]
+    if bases:
+        space.append(("  model.source", _grid([job.model.source, *bases]), "a smaller base often beats a pruned one"))
+    if prunes:
+        space.append((f"  {SIZE}", _grid([1.0, 0.8, 0.6]), "1 minus the pruning ratio"))
+    scores = [metric for metric in list_metrics(dump(job)) if metric.startswith("eval.") and "*" not in metric]
+    metric = next((name for name in scores if get_metric(name).better == "max" and name != SPEED_METRIC), "eval.loss")
+    lines: list[Line] = [
+        ("kind", "sweep", ""),
+        ("name", name or f"{job.name[:55]}-compress", "the same name resumes or extends it"),
+        *([("storage", job.storage, "that of the job")] if job.storage else []),
+        ("job", None, ""),
+        ("  extends", path, "tune its rate and rank first, with `lmray new sweep`"),
+        *changes,
+        ("space", None, ""),
+        *space,
+        ("objectives", {metric: get_metric(metric).better, "model.bytes": "min"}, "of each model as it is saved"),
+        ("pick", "tied", "the smallest that is as good as the best; or bound the score in `constraints`"),
+        ("scheduler", "none", "quantization shows only at the end"),
+        ("max_concurrent_trials", _count_workers(job), "what this machine holds; raise it on a cluster"),
+    ]
+    return Scaffold(_render(lines), () if prunes else ("pruning    left out: it needs `method: sft`, unquantized",))
+
+
+def _grid(values: Sequence[Any]) -> dict[str, Any]:
+    return {"choice": list(values), "grid": True}
+
+
+def _render(lines: Sequence[Line]) -> str:
     texts = [f"{key}:" if value is None else f"{key}: {to_inline_yaml(value)}" for key, value, _ in lines]
     rows = (f"{text:<60} # {why}" if why else text for text, (_, _, why) in zip(texts, lines, strict=True))
-    return Scaffold("\n".join(rows) + "\n", tuple(findings))
+    return "\n".join(rows) + "\n"
+
+
+def _can_prune(job: TrainJob) -> bool:
+    return job.method.name == "sft" and job.model.quantization is None and not job.adapter.virtual_tokens
 
 
 def _describe_pick(*, prune: bool) -> str:
     return "the best compromise; `tied`: the smallest without a loss" if prune else "the cheapest within the noise"
 
 
-def _list_changes(job: TrainJob, *, prune: bool) -> list[Line]:
+def _list_changes(job: TrainJob, *, prune: bool, remaining: float = 0.8) -> list[Line]:
     changes: list[Line] = []
     if job.data.eval is None:
         changes.append(("  data", {"eval": {"split": 0.1}}, "trials are compared on a validation set"))
     if prune and not job.method.prunes:
-        if (job.method.name, job.adapter.name, job.model.quantization) != ("sft", "lora", None):
-            found = "needs `method: sft` with `adapter: lora` on an unquantized model, or a method that prunes"
+        if not _can_prune(job):
+            found = "needs `method: sft` with a mergeable adapter on an unquantized model, or a method that prunes"
             raise ConfigError("--prune", found, hint="leave it out, or change the job")
-        changes.append(("  method", {"name": "prune", "remaining": 0.8}, "prunes first, then recovers by fine-tuning"))
+        changes.append(("  method", {"name": "prune", "remaining": remaining}, "prunes first, then fine-tunes"))
     return changes
 
 

@@ -28,6 +28,7 @@ from lmray.sweep.record import (
     read_trial,
     read_trials,
 )
+from lmray.sweep.shared_training import is_same_training
 from lmray.sweep.step import TuneReport, is_awaiting_promotion
 from lmray.sweep.trials import TrialStore
 from lmray.sweep.uncertainty import list_finalists
@@ -69,7 +70,7 @@ class SearchState:
         """The trial that Tune runs next. None if there is none until a running trial ends, or none at all when idle."""
         if self.stop_reason is not None or self._is_waiting:
             return None
-        trial = self._stored.pop(0) if self._stored else self._make_trial() or self._revive_best() or self._repeat()
+        trial = self._find_ready_trial() or self._revive_best() or self._repeat()
         if trial is None:
             self._is_waiting = True
             return None
@@ -133,6 +134,23 @@ class SearchState:
             self.log(f"trial {trial.id}: {_describe_ending(self.job, trial)}")
         if is_new or not self._stored:
             self._on_change(read_trials(self._folder))
+
+    def _find_ready_trial(self) -> Trial | None:
+        """A stored trial or else a new one, whose training no running trial does. Others wait for that."""
+        running = [read_trial(self._trials.get_storage(trial_id).folder).values for trial_id in self._running]
+
+        def is_ready(trial: Trial) -> bool:
+            return not any(is_same_training(trial.values, values) for values in running)
+
+        if (trial := next(filter(is_ready, self._stored), None)) is not None:
+            self._stored.remove(trial)
+            return trial
+        while (trial := self._make_trial()) is not None and not is_ready(trial):
+            storage = self._trials.get_storage(trial.id)
+            with storage.syncing_up(Retry()):
+                open_trial(storage.folder, trial.values)
+            self._stored.append(trial)
+        return trial
 
     def _make_trial(self) -> Trial | None:
         trials = read_trials(self._folder)

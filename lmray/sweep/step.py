@@ -16,6 +16,7 @@ from lmray.storage.retry import Retry
 from lmray.sweep.jobs import get_train_job, make_trial_job
 from lmray.sweep.record import Trial, is_repeat, mark_failed, open_trial, read_trial
 from lmray.sweep.rungs import count_steps_to_size, get_next_rung, is_rung
+from lmray.sweep.shared_training import adopt_training
 from lmray.sweep.trials import TrialStore
 
 TuneReport = dict[str, Any]
@@ -34,6 +35,7 @@ def advance_trial(job: SweepJob, trial_id: str, reported_step: int, train: Train
     trials = TrialStore(job)
     storage = trials.get_storage(trial_id)
     storage.pull()
+    adopt_training(trials, read_trial(storage.folder))
     trial = read_trial(storage.folder)
     for report in replay_reports(job, trial):
         if report["step"] > reported_step or report["done"]:

@@ -10,6 +10,7 @@ TINY_ATP: dict[str, Any] = {
     "name": "atp",
     "remaining": 0.6,
     "multiple_of": 8,
+    "recovery": "masked",
     "search_fraction": 0.25,
     "gate": "gumbel",  # the harder case for resume: each step's noise must be reproduced
     "generator_learning_rate": 0.03,

@@ -127,14 +127,17 @@ def load_checkpoint(
     ctx: RunContext,
     *,
     callbacks: Sequence[TrainerCallback] = (),
+    num_dense_steps: int = 0,
 ) -> TrainerState:
     """Restores model, optimizer, callbacks and RNG state from the `folder` that `resume_from` has verified. Collective.
     Falls back to the previous checkpoint if a file in a bucket turns out to be corrupt. Raises CheckpointError if the
-    checkpoint is from another run or another sharding strategy."""
+    checkpoint is from another run or another sharding strategy. That of one of the first `num_dense_steps` restores
+    neither weights nor optimizer: they belong to the model before it was pruned."""
     folder = _fetch_required(folder, run_key, parallel, ctx)
     state = TrainerState.from_json(json.loads((folder / "progress.json").read_text(encoding="utf-8")))
-    parallel.load(folder)
-    adapter.resume(parallel.model, load_file(folder / ADAPTER), step=state.step)
+    if not 0 < state.step <= num_dense_steps:
+        parallel.load(folder)
+        adapter.resume(parallel.model, load_file(folder / ADAPTER), step=state.step)
     for name, callback in _by_state_name(callbacks):
         if state_dict := _load_callback_state(folder, name):
             callback.load_state_dict(state_dict)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -24,12 +25,15 @@ from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
 from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.load import load_empty_model, save_tokenizer
+from lmray.models.loading.merge_to_disk import PRUNING_FILE
 from lmray.tasks.base import Task
 from lmray.train.interrupts import layer_abort_points, throttle
 from lmray.train.model import TrainedModel, free_memory, load_base_model, must_reload_base
 from lmray.train.out_of_memory import EVALUATING, SAVING, catch_oom, describe_saved_model
 from lmray.train.planning.evaluation import list_unsharded_tasks
 from lmray.train.planning.prepare import PreparedTraining
+from lmray.train.quantization import QuantizedResult
+from lmray.train.record import EXAMPLE_LOSSES
 from lmray.train.trainer import Trainer
 
 
@@ -38,9 +42,10 @@ class EvaluationStoppedError(Exception):
 
 
 def cache_final_losses(trainer: Trainer) -> None:
-    """Keeps the last step's per-example losses, which a comparison needs for its confidence interval. Pruning changes
-    them."""
-    if trainer.job.evaluate.tasks and trainer.final_losses and not trainer.job.method.prunes:
+    """Keeps the last step's per-example losses, which a comparison needs for its confidence interval. Pruning and
+    quantization change them."""
+    job = trainer.job
+    if job.evaluate.tasks and trainer.final_losses and not (job.method.prunes or job.quantize):
         open_result_cache(trainer, "tuned").get_or_compute(LOSSES, lambda: trainer.final_losses)
 
 
@@ -51,6 +56,22 @@ def save_final_model(trained: TrainedModel, ctx: RunContext) -> None:
         _write(ctx, partial(_save_model, trained, ctx.folder), action="saving the result of")
 
 
+def quantize_final_model(trainer: Trainer, trained: TrainedModel) -> None:
+    """Frees the saved model, and makes its quantized copy the one that is evaluated."""
+    job, ctx = trainer.job, trainer.ctx
+
+    def progress(activity: str, done: int, total: int) -> None:
+        ctx.report_progress(activity, done, total)
+        check_stop(ctx)
+
+    trained.release(ctx.folder / job.kept)
+    ctx.flush()
+    result = QuantizedResult(job, trainer.prepared, ctx, trainer.plan.dtype, progress)
+    with naming_saved_model(job, ctx):
+        _write(ctx, partial(result.write, trainer.state.step))
+    trained.load_quantized = result.load
+
+
 def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str, TargetResult]:
     """Evaluates the saved `tuned` model and, if the job asks, the `base` model."""
     job, ctx = trainer.job, trainer.ctx
@@ -59,6 +80,8 @@ def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str
     with naming_saved_model(job, ctx), catch_oom(None, activity=EVALUATING):
         results = _judge(trainer, _evaluate_targets(trainer, trained))
     _write(ctx, partial(save_scores, ctx.folder, results["tuned"].task_scores))
+    if job.quantize:  # it has the losses of the unquantized model, which a sweep would prefer to these scores
+        (ctx.folder / EXAMPLE_LOSSES).unlink(missing_ok=True)
     return results
 
 
@@ -84,6 +107,8 @@ def _save_model(trained: TrainedModel, run_folder: Path) -> None:
             older.unlink()
         trained.save(folder)
     save_tokenizer(trained.prepared.tokenizer, folder)
+    if job.method.slices:
+        shutil.copy(trained.prepared.model.folder / PRUNING_FILE, folder)
     if job.model.rope_scaling is not None and job.kept == "adapter":  # a full model has it in its config
         job.model.rope_scaling.save(folder)
 
@@ -141,7 +166,7 @@ def _evaluate(trainer: Trainer, label: str, model: Any, tasks: Sequence[Task]) -
             trainer.prepared.tokenizer,
             get_held_out(trainer.prepared),
             job.evaluate.model_copy(update={"tasks": tuple(tasks)}),
-            adapter="default" if (label, job.kept) == ("tuned", "adapter") else None,
+            adapter="default" if (label, job.result_folder) == ("tuned", "adapter") else None,
             prefix="base" if label == "base" else "eval",
             loss_batch_size=trainer.micro_batch,
             device=ctx.device,
@@ -162,12 +187,13 @@ def _make_engine(trainer: Trainer, label: str) -> EngineFn | None:
     if (engine := job.evaluate.engine) is None:
         return None
     folder, adapter, options = trainer.prepared.model.folder, None, _get_model_options(job)
-    if label == "tuned" and job.kept == "model":
-        folder = ctx.folder / job.kept
+    quantization = None if label == "tuned" and job.quantize else job.model.quantization
+    if label == "tuned" and job.result_folder != "adapter":
+        folder = ctx.folder / job.result_folder
         options["rope_scaling"] = None  # it is in the config
     elif label == "tuned":
         adapter = ctx.folder / job.kept
-    options |= {"dtype": trainer.plan.dtype, "device": ctx.device, "quantization": job.model.quantization}
+    options |= {"dtype": trainer.plan.dtype, "device": ctx.device, "quantization": quantization}
     return partial(generate_on_engine, engine, partial(load_model_for_engine, engine, folder, **options), adapter)
 
 
@@ -195,6 +221,7 @@ def open_result_cache(trainer: Trainer, label: str) -> ResultCache:
     path = result_cache_path(trainer.ctx.folder, label)
     weights = [trainer.state.step, trainer.monitor.best_step] if label == "tuned" else []
     key = [trainer.plan.run_key, dump_for_run_key(trainer.job.evaluate), weights]
+    key += [trainer.job.quantization_settings] if label == "tuned" and trainer.job.quantize else []
     key += make_processor_key(trainer.prepared.tokenizer)
     hint = f"once {path} can be written, the same command resumes"
     return ResultCache(path, key, write=lambda write: trainer.ctx.retry(f"writing {path}", write, hint=hint))

@@ -3,7 +3,7 @@ evaluates of it. Rank 0 holds at most one full model at a time; see `sharded_eva
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass
 from gc import collect
@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from peft import PeftModel
 
 from lmray.components import SHARDINGS
 from lmray.config import Component
@@ -27,15 +28,18 @@ from lmray.models.kernels.neftune import add_embedding_noise
 from lmray.models.kernels.packing_support import FLASH
 from lmray.models.kinds import enable_feature_cache, get_image_inputs
 from lmray.models.layers import CompiledLayers, enable_activation_offloading, enable_gradient_checkpointing
-from lmray.models.loading.load import load_config, load_model
+from lmray.models.loading.load import load_config, load_empty_model, load_model
+from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.loading.sharded_load import DeferredModel
 from lmray.models.lora_delta import LoraDeltas, apply_deltas
+from lmray.models.merge_in_memory import merge_and_round
 from lmray.models.precision import cast_weights, disable_input_casts, get_stored_dtype
 from lmray.models.quiet import quiet
 from lmray.resources.hardware import release_heap, set_mmap_threshold
 from lmray.sharding.base import ParallelModel
 from lmray.storage.files import replace_folder
 from lmray.train import shared
+from lmray.train.planning.evaluation import merges_on_disk
 from lmray.train.planning.kernels import folds_lora
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
@@ -206,10 +210,14 @@ class TrainedModel:
     finalizer: ModelFinalizer | None = None
     is_finalized: bool = False
     """Whether `finalizer` has been applied to `weights`."""
+    load_quantized: Callable[[], torch.nn.Module] | None = None
+    """Loads the result, once that is a quantized model."""
     _num_finalized: int | None = None
 
     def load(self) -> torch.nn.Module:
         """The model to evaluate, in the form in which it is saved."""
+        if self.load_quantized is not None:
+            return self.load_quantized()
         if self.finalizer is None:
             return self._load_trained()
         return self._finalize().to(self.device)
@@ -218,7 +226,7 @@ class TrainedModel:
         assert self.finalizer is not None
         if not self.is_finalized:
             shared.release_model()
-            model = self.finalizer.finalize(self._load_trained(), self._save_dtype())
+            model = self.finalizer.finalize(self._load_trained(), self._save_dtype)
             set_packed_attention(model, self.plan.packed_attention)
             self.weights = model
             self.is_finalized = True
@@ -229,21 +237,18 @@ class TrainedModel:
     def release(self, saved: Path) -> None:
         """Frees the model, which has been `saved` and is not loaded again."""
         self.weights = saved
-        if self.job.evaluate.engine is not None:  # which needs the memory
+        if self.job.evaluate.engine is not None or self.job.quantize:  # which need the memory
             shared.release_model()
         free_memory()
 
+    @property
     def _save_dtype(self) -> torch.dtype:
-        """The training dtype, or that of the base model's files if narrower: else a pruned model is no smaller."""
-        job = self.job
-        config = load_config(self.prepared.model.folder, trust_remote_code=job.model.trust_remote_code)
-        trained, stored = getattr(torch, self.plan.dtype), get_stored_dtype(config)
-        return stored if stored.itemsize < trained.itemsize else trained
+        return choose_save_dtype(self.job, self.plan, self.prepared)
 
     def _load_trained(self) -> torch.nn.Module:
         if isinstance(self.weights, torch.nn.Module):
             return self.weights
-        if self.job.adapter.artifact_kind == "model":  # its config already has the RoPE scaling
+        if self.job.adapter.artifact_kind == "model" or self.is_finalized:  # its config already has the RoPE scaling
             options = _load_options(self.job, self.plan) | {"rope_scaling": None, "device": self.device}
             model = load_model(self.weights, self.plan.dtype, **options)
             _configure(self.job, self.plan, model)
@@ -258,11 +263,13 @@ class TrainedModel:
         return self._num_finalized or self.plan.model["parameters"]
 
     def save(self, folder: Path) -> None:
-        if self.finalizer is not None:
+        if merges_on_disk(self.job, self.plan.loading):
+            self._merge_on_disk(folder)
+        elif self.finalizer is not None:
             model = self._finalize()
             compute_dtype = model.dtype
             with quiet():
-                cast_weights(model, self._save_dtype()).save_pretrained(folder)
+                cast_weights(model, self._save_dtype).save_pretrained(folder)
             cast_weights(model, compute_dtype)
             parent = {name: value for name, value in self.plan.model.items() if name not in SIZE_FACTS}
             self.finalizer.write_metadata(folder, model, parent)
@@ -271,11 +278,37 @@ class TrainedModel:
         else:
             replace_folder(self.weights, folder, link=True)
 
+    def _merge_on_disk(self, folder: Path) -> None:
+        assert isinstance(self.weights, Path)
+        write_merged(self.prepared.model.folder, self.weights, folder)
+        self.weights, self.finalizer, self.is_finalized = folder, None, True
+        self._num_finalized = load_empty_model(folder).num_parameters()
+
+
+class RecoveryFinalizer:
+    """The `ModelFinalizer` of a model that was pruned before it was trained: merges its adapter, if it has one."""
+
+    def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
+        compute_dtype = adapted.dtype
+        merged = merge_and_round(adapted, dtype) if isinstance(adapted, PeftModel) else cast_weights(adapted, dtype)
+        return cast_weights(merged, compute_dtype)
+
+    def write_metadata(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
+        """None of its own: the record of the pruning is that of the base model."""
+
+
+def choose_save_dtype(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining) -> torch.dtype:
+    """The training dtype, or that of the base model's files if narrower: else a pruned model is no smaller."""
+    config = load_config(prepared.model.folder, trust_remote_code=job.model.trust_remote_code)
+    trained, stored = getattr(torch, plan.dtype), get_stored_dtype(config)
+    return stored if stored.itemsize < trained.itemsize else trained
+
 
 def must_reload_base(job: TrainJob) -> bool:
     """Whether the base model must be reloaded for evaluation, because disabling the adapter does not restore it. It
     then replaces the trained model in memory."""
-    return (job.method.prunes or job.adapter.changes_base) and job.evaluate.base and bool(job.evaluate.tasks)
+    is_replaced = job.method.prunes or job.adapter.changes_base or job.quantize is not None
+    return is_replaced and job.evaluate.base and bool(job.evaluate.tasks)
 
 
 def free_memory() -> None:

@@ -2,8 +2,8 @@
 
 The run folder holds `job.yaml`, `plan.json`, `data.json`, `events.jsonl`, `progress.json`, `attempts.json`,
 checkpoints, `adapter/` or `model/`, `answers-*.jsonl`, `loss.png`, `report.html` and, written last, `result.json`.
-Images add `thumbnails/`, pruning `masks.jsonl`, an OOM `memory.json`, a hang `stacks-RANK.txt`, and profiling
-`trace-RANK.json.gz`. A run with a `result.json` is finished and is not run again.
+Quantization adds `quantized/`. Images add `thumbnails/`, pruning `masks.jsonl` and `pruned/`, an OOM
+`memory.json`, a hang `stacks-RANK.txt`, and profiling `trace-RANK.json.gz`. A run with a `result.json` is finished.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any, cast
 import torch
 import yaml
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.artifacts.artifact import Artifacts, name_unquantized
 from lmray.config import dump
 from lmray.context import Result, RunContext
 from lmray.errors import CapacityError, DataError, DivergenceError
@@ -34,7 +34,7 @@ from lmray.models.chat import RECORDED_FIELDS
 from lmray.models.loading.load import get_pad_token_id
 from lmray.models.precision import allow_tf32
 from lmray.resources.hardware import Machine, limit_onednn_cache
-from lmray.storage.files import read_json, write_atomic, write_json
+from lmray.storage.files import MANIFEST, read_json, write_atomic, write_json
 from lmray.storage.store import open_store
 from lmray.trackers.base import TrackedRun
 from lmray.train.callbacks.base import Callback, TrainerCallback
@@ -50,21 +50,24 @@ from lmray.train.final_evaluation import (
     check_stop,
     evaluate_final_model,
     naming_saved_model,
+    quantize_final_model,
     save_final_model,
 )
 from lmray.train.kernel_check import check_kernels
 from lmray.train.local_round import LocalRound
 from lmray.train.micro_batches import MicroBatchCollator, SamplerBatchSource
-from lmray.train.model import TrainedModel, make_policy
+from lmray.train.model import RecoveryFinalizer, TrainedModel, make_policy
 from lmray.train.out_of_memory import EVALUATING, StepOutOfMemoryError, catch_oom, choose_micro_batch_size, handle_oom
 from lmray.train.planning.disk import check_worker_disk
 from lmray.train.planning.evaluation import evaluates_on_shards
-from lmray.train.planning.identity import load_stored_plan
+from lmray.train.planning.identity import load_stored_plan, resume_recovery
 from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.preflight import compute_cost
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
+from lmray.train.planning.quantization import add_quantized_loss, check_quantizer
 from lmray.train.planning.statistics import compute_statistics
 from lmray.train.record import DATA, DIVERGED, JOB, PLAN, RESULT
+from lmray.train.recovery import Recovery, prepare_recovery
 from lmray.train.reference_cache import ReferenceCache
 from lmray.train.reporting.report import write_report
 from lmray.train.rollouts.buffer import RolloutBuffer
@@ -76,12 +79,15 @@ BASE_MODEL_FIELDS = ("source", "revision", "digest", "rope_scaling", *RECORDED_F
 """The plan's facts about the base model that an artifact records."""
 
 
-def read_finished_result(folder: Path) -> Result | None:
-    """The result of the run in `folder`, with status `already-done`; None if it is not finished."""
+def read_finished_result(folder: Path, job: TrainJob | None = None) -> Result | None:
+    """The result of the run in `folder`, with status `already-done`; None if it is not finished, or is not quantized as
+    `job` asks."""
     path = folder / RESULT
     if not path.is_file():
         return None
     fields = read_json(path, hint="remove it, and the same command evaluates and saves the run's result again")
+    if job is not None and fields.get("details", {}).get("quantize") != job.quantization_settings:
+        return None
     return Result(**{"details": {}, **fields, "status": "already-done"}).seen_in(folder)
 
 
@@ -118,6 +124,7 @@ def train(
         _check_same_data(planned, prepared, ctx)
         if part is None:  # a federated round saves no final result
             check_worker_disk(job, planned, ctx)
+    job = add_quantized_loss(resume_recovery(job, planned.model))
     planned = _check_kernels(job, planned, prepared, ctx)
     options = {"until": part.end_step if part else until, "part": part, "callbacks": callbacks}
     while True:
@@ -141,20 +148,21 @@ def _attempt(
     **options: Any,
 ) -> Result:
     """One attempt: resumes from the last checkpoint, trains, then saves and evaluates the model."""
+    recovery = None
+    if job.method.slices:
+        search = partial(_train_jointly, prepared=prepared, ctx=ctx, **options)
+        recovery = prepare_recovery(job, plan, prepared, ctx, micro_batch=options["micro_batch"], train_jointly=search)
+        if recovery is None:
+            return Result("stopped", str(ctx.folder), seconds=time.time() - started)
     with catch_oom(step=None):
-        trainer = _make_trainer(job, plan, prepared, ctx, part=part, **options)
+        trainer = _make_trainer(job, plan, prepared, ctx, part=part, recovery=recovery, **options)
     if part is not None:
         part.begin(trainer)
     ctx.begin_attempt(trainer.last_logged_step)
     prepare_s, result = time.time() - started, None
     try:
         with watch_for_hangs(ctx, job.resources.step_timeout_s):
-            try:
-                is_done = trainer.train()
-            except DivergenceError:
-                if ctx.rank == 0:
-                    write_report(ctx.folder)
-                raise
+            is_done = _run_trainer(trainer)
             if part is not None:
                 part.end(trainer)
             if not is_done:
@@ -162,7 +170,7 @@ def _attempt(
             peaks = trainer.gather_peak_memory()
             eval_started = time.time()
             with catch_oom(None, activity="gathering the trained weights"):
-                trained = _make_trained_model(trainer)
+                trained = _make_trained_model(trainer, recovery)
             is_saved = _finish_together(trainer, trained)
         if ctx.rank != 0:  # rank 0 continues alone, so no rank waits for it in a collective
             return (result := Result("succeeded", str(ctx.folder)))
@@ -178,6 +186,34 @@ def _attempt(
             callback.on_run_end(result)
 
 
+def _run_trainer(trainer: Trainer) -> bool:
+    try:
+        return trainer.train()
+    except DivergenceError:
+        if trainer.ctx.rank == 0:
+            write_report(trainer.ctx.folder)
+        raise
+
+
+def _train_jointly(
+    job: TrainJob, plan: TrainPlan, end: int, *, prepared: PreparedTraining, ctx: RunContext, **options: Any
+) -> Trainer:
+    """The steps up to `end`, which train the dense model while its masks are searched: an attempt of their own."""
+    options["until"] = min(end, options["until"] or end)
+    with catch_oom(step=None):
+        trainer = _make_trainer(job, plan, prepared, ctx, part=None, **options)
+    ctx.begin_attempt(trainer.last_logged_step)
+    result = None
+    try:
+        with watch_for_hangs(ctx, job.resources.step_timeout_s):
+            _run_trainer(trainer)
+        result = Result("stopped", str(ctx.folder))
+        return trainer
+    finally:
+        for callback in trainer.callbacks:
+            callback.on_run_end(result)
+
+
 def _make_trainer(
     job: TrainJob,
     plan: TrainPlan,
@@ -188,9 +224,14 @@ def _make_trainer(
     until: int | None,
     part: LocalRound | None,
     callbacks: Sequence[TrainerCallback],
+    recovery: Recovery | None = None,
 ) -> Trainer:
     """Loads the model, and assembles the batch source and the callbacks that `job` needs."""
-    policy = make_policy(job, plan, prepared, ctx, base_deltas=part.base_deltas if part else {})
+    if recovery is not None:
+        plan = recovery.plan
+        policy = make_policy(recovery.job, plan, recovery.prepared, ctx)
+    else:
+        policy = make_policy(job, plan, prepared, ctx, base_deltas=part.base_deltas if part else {})
     pad_token_id = get_pad_token_id(prepared.tokenizer)
     collator = MicroBatchCollator(policy, ctx, pad_token_id=pad_token_id, micro_batch=micro_batch)
     rollouts = RolloutBuffer(job, plan, prepared, collator) if job.method.rollout_config else None
@@ -200,6 +241,8 @@ def _make_trainer(
         built_in.append(ReferenceCache(collator, source, num_rows=plan.data["rows"], rows_per_step=plan.rows_per_step))
     if policy.method_callback is not None:
         built_in.append(PruningCallback(policy.method_callback, job, plan, prepared, collator=collator))
+    if recovery is not None:
+        built_in.append(recovery)
     if policy.scaler.is_enabled():
         built_in.append(LossScaleCallback(policy.scaler))
     if job.train.profile:
@@ -214,8 +257,9 @@ def _make_trainer(
     plugins = [cast(Callback, callback.model_copy(deep=True)) for callback in job.callbacks]
     for plugin in plugins:
         plugin.setup(policy.model, ctx)
+    options: dict[str, Any] = {"until": until, "num_dense_steps": recovery.num_dense_steps if recovery else 0}
     callbacks = [*built_in, *plugins, *callbacks]
-    return Trainer(job, plan, prepared, collator=collator, source=source, callbacks=callbacks, until=until)
+    return Trainer(job, plan, prepared, collator=collator, source=source, callbacks=callbacks, **options)
 
 
 def _plan_run(
@@ -223,8 +267,9 @@ def _plan_run(
 ) -> TrainPlan | Result:
     """Writes the plan for all ranks into the run folder and returns it, or returns the result of a finished run."""
     before = load_stored_plan(job, prepared, ctx.folder)
-    if (done := read_finished_result(ctx.folder)) is not None:
+    if (done := read_finished_result(ctx.folder, job)) is not None:
         return done
+    check_quantizer(job)
     final_plan = plan or make_plan(job, prepared, machines=machines, previous=before)
     write = partial(_init_run_folder, job, final_plan, prepared, ctx.folder)
     ctx.retry(f"writing {ctx.folder}/plan.json", write, hint=_resume_hint(ctx))
@@ -270,12 +315,16 @@ def _resume_hint(ctx: RunContext) -> str:
     return f"once {ctx.folder} can be written, the same command resumes"
 
 
-def _make_trained_model(trainer: Trainer) -> TrainedModel:
+def _make_trained_model(trainer: Trainer, recovery: Recovery | None) -> TrainedModel:
     """Collective."""
-    job, policy = trainer.job, trainer.policy
-    finalizer = policy.method_callback.finalizer() if policy.method_callback else job.method.finalizer()
+    job, policy, device = trainer.job, trainer.policy, trainer.ctx.device
     weights = trainer.gather_weights() or policy.model
-    return TrainedModel(job, trainer.plan, trainer.prepared, trainer.ctx.device, weights, finalizer)
+    if recovery is not None:
+        is_saved = weights == trainer.ctx.folder / job.kept
+        finalizer = None if is_saved else RecoveryFinalizer()
+        return TrainedModel(recovery.job, recovery.plan, recovery.prepared, device, weights, finalizer)
+    finalizer = policy.method_callback.finalizer() if policy.method_callback else job.method.finalizer()
+    return TrainedModel(job, trainer.plan, trainer.prepared, device, weights, finalizer)
 
 
 def _finish_together(trainer: Trainer, trained: TrainedModel) -> bool:
@@ -310,6 +359,8 @@ def _evaluate_and_register(
     """Rank 0's work after the model is saved."""
     ctx = trainer.ctx
     times = {"run.prepare_seconds": prepare_s, "run.train_seconds": trainer.state.seconds}
+    if trainer.job.quantize:
+        quantize_final_model(trainer, trained)
     evaluations = evaluate_final_model(trainer, trained)
     held_out_s = sum(event.get("eval.seconds", 0.0) for event in EventLog(ctx.folder / "events.jsonl").read())
     times["run.evaluate_seconds"] = held_out_s + time.time() - eval_started
@@ -323,6 +374,7 @@ def _to_yaml(job: TrainJob) -> str:
 
 def _init_run_folder(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, folder: Path) -> None:
     (folder / DIVERGED).unlink(missing_ok=True)  # left by an earlier attempt
+    (folder / RESULT).unlink(missing_ok=True)  # of another quantization
     archive_stack_dumps(folder)
     write_json(folder / PLAN, plan.to_json())
     write_json(folder / DATA, compute_statistics(prepared))
@@ -369,9 +421,12 @@ def _save_result(
     for label, entry in evaluations.items():
         if entry.completions:
             save_completions(entry.completions, completions_path(folder, label))
-    kind = job.kept
+    kind, result_folder = "model" if job.quantize else job.kept, folder / job.result_folder
     metrics: dict[str, float] = {"model.parameters": trained.num_parameters}
     metrics |= {"model.trainable_parameters": plan.model["trainable_parameters"], **_train_metrics(trainer)}
+    if job.quantize:
+        loss = {"train.unquantized_loss": metrics["eval.loss"]} if "eval.loss" in metrics else {}
+        metrics = {name: value for name, value in metrics.items() if not name.startswith("eval.")} | loss
     metrics |= {name: value for entry in evaluations.values() for name, value in entry.metrics.items()}
     metrics["train.peak_memory_bytes"] = max(peaks)
     metrics |= {name: round(seconds, 3) for name, seconds in times.items()}
@@ -383,16 +438,20 @@ def _save_result(
     origin = {"kind": kind, "base": base, "parents": trainer.prepared.model.parents, "run_key": plan.run_key}
     mappings = [dump(source.mapping) for source in job.data.train if source.mapping is not None]
     data = {"datasets": trainer.prepared.examples.findings.get("commits"), "mappings": mappings}
-    details: dict[str, Any] = {kind: str(folder / kind), **origin, "micro_batch": trainer.micro_batch}
+    details: dict[str, Any] = {kind: str(result_folder), **origin, "micro_batch": trainer.micro_batch}
+    details |= {"quantize": job.quantization_settings} if job.quantize else {}
     details["origin"] = {name: value for name, value in data.items() if value}
     details["peak_memory_bytes_by_worker"] = list(peaks)
     details["deltas"] = deltas_json({label: entry.task_scores for label, entry in evaluations.items()})
-    ref, metrics["model.bytes"] = None, sum(entry.stat().st_size for entry in (folder / kind).iterdir())
-    if job.output is not None:
-        origin["base"] = job.output.extend_base(base)
-        artifact = Artifacts(open_store(job.storage)).register(
-            job.output.artifact, folder / kind, metrics=metrics, origin=details["origin"], link=True, **origin
-        )
+    files = (path for path in result_folder.iterdir() if path.name != MANIFEST)
+    ref, metrics["model.bytes"] = None, sum(path.stat().st_size for path in files)
+    if job.output is not None and job.output.registry:
+        origin |= {"base": job.output.extend_base(base), "origin": details["origin"], "link": True}
+        artifacts, name = Artifacts(open_store(job.storage)), job.output.artifact
+        if job.quantize:
+            parent = artifacts.register(name_unquantized(name), folder / job.kept, **origin | {"kind": job.kept})
+            origin["parents"] = (parent.ref,)
+        artifact = artifacts.register(name, result_folder, metrics=metrics, **origin)
         ref, metrics["model.bytes"] = artifact.ref, artifact.num_bytes
     result = Result("succeeded", str(folder), ref, metrics, time.time() - started, details)
     if trainer.ctx.has_report:

@@ -51,7 +51,8 @@ from lmray.train.record import EXAMPLE_LOSSES
 
 class Trainer:
     """Trains the policy of `collator`, resuming from the run's last checkpoint if there is one. `until`: a step after
-    which training stops as if it had been asked to."""
+    which training stops as if it had been asked to. `num_dense_steps`: steps that trained another model, before it was
+    pruned to this one."""
 
     def __init__(
         self,
@@ -63,6 +64,7 @@ class Trainer:
         source: BatchSource,
         callbacks: Sequence[TrainerCallback] = (),
         until: int | None = None,
+        num_dense_steps: int = 0,
     ):
         policy, ctx = collator.policy, collator.ctx
         self.job, self.plan, self.prepared, self.policy, self.ctx = job, plan, prepared, policy, ctx
@@ -75,7 +77,7 @@ class Trainer:
             raise ConfigError("method", f"selects by `{self.metric_for_best}`, whose direction is unknown", hint=hint)
         self.metric_sign = -1.0 if get_metric(self.metric_for_best).better == "max" else 1.0
         """Factor on `metric_for_best` that makes lower values better."""
-        self.state = self._saved_state = self._resume()
+        self.state = self._saved_state = self._resume(num_dense_steps)
         self.monitor = LossMonitor(**self.state.monitor)
         self._interrupts = InterruptCheck(
             ctx, has_unsaved_step=lambda: self._has_unsaved_step, can_retry_step=policy.parallel.can_retry_step
@@ -360,12 +362,13 @@ class Trainer:
         hint = f"{self.ctx.scratch} needs space for one more checkpoint; the same command resumes from the last one"
         return lambda write: self.ctx.retry(f"writing {folder}", write, hint=hint)
 
-    def _resume(self) -> TrainerState:
+    def _resume(self, num_dense_steps: int) -> TrainerState:
         folder, run_key = self.ctx.resume_from(), self.plan.run_key
         if folder is None:
             return TrainerState(run_key, 0, 0, 0.0)
         parallel, adapter = self.policy.parallel, self.job.adapter
-        return load_checkpoint(folder, run_key, parallel, adapter, self.ctx, callbacks=self.callbacks)
+        options: dict[str, Any] = {"callbacks": self.callbacks, "num_dense_steps": num_dense_steps}
+        return load_checkpoint(folder, run_key, parallel, adapter, self.ctx, **options)
 
     @property
     def best_folder(self) -> Path | None:

@@ -13,9 +13,13 @@ from tests.distributed.test_atp import atp_job, same
 
 PRUNE = {"name": "prune", "remaining": 0.6, "multiple_of": 8, "calibration_rows": 7}
 """An odd number of rows gives the second rank a dummy micro-batch."""
+SLICED_ATP = {**TINY_ATP, "recovery": "sliced", "calibration_rows": 7}
 CASES = [
     pytest.param("ddp", PRUNE, id="wanda_sp"),
     pytest.param("fsdp2", {**PRUNE, "criterion": "taylor", "layers": 1, "remaining": 0.4}, id="taylor"),
+    pytest.param("fsdp2", {**SLICED_ATP, "search": "joint"}, id="joint", marks=pytest.mark.slow),
+    pytest.param("fsdp2", SLICED_ATP, id="search first", marks=pytest.mark.slow),
+    pytest.param("ddp", {**PRUNE, "recovery": "masked"}, id="masked", marks=pytest.mark.slow),
     pytest.param("ddp", {**PRUNE, "criterion": "depth"}, id="depth", marks=pytest.mark.slow),
     pytest.param("fsdp2", {**PRUNE, "criterion": "magnitude"}, id="magnitude", marks=pytest.mark.slow),
     pytest.param("ddp", {**TINY_ATP, "search_fraction": 0.1}, id="atp", marks=pytest.mark.slow),
@@ -34,5 +38,7 @@ def test_two_ranks_with_a_teacher_resume_and_match_one(tiny_model, tmp_path, str
     shared = atp_job(tiny_model, rows, tmp_path, strategy, 2, **changes, **one_by_one)
     run_here(alone, tmp_path / "scratch")
     assert train_ranks(shared, stop_at=2).status == "stopped"
+    if shared.method.slices:  # that was before the slice
+        assert train_ranks(shared, stop_at=5).status == "stopped"
     assert train_ranks(shared).status == "succeeded"
     same(shared, alone)

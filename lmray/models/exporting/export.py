@@ -7,7 +7,7 @@ import tempfile
 from dataclasses import asdict
 from pathlib import Path
 
-from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.artifacts.artifact import Artifact, Artifacts, name_unquantized
 from lmray.errors import ArtifactError, LmrayError
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.exporting.fidelity import Fidelity, measure_fidelity
@@ -53,12 +53,13 @@ def export(
     missing or has changed since training; CapacityError if `gguf_type` needs `llama-quantize` and there is none.
     """
     check_export_options(artifact, format, dtype, gguf_type)
-    if target.exists() and (not target.is_dir() or any(target.iterdir())):
-        raise ArtifactError(str(target), "already exists and is not empty", hint="choose a new folder")
-    target.absolute().parent.mkdir(parents=True, exist_ok=True)
+    check_new_folder(target)
     with tempfile.TemporaryDirectory(dir=target.absolute().parent, prefix=".export-") as scratch:
         written, fidelity = Path(scratch, format), None
-        if format == "gguf":
+        if artifact.gguf_file is not None:
+            shutil.copytree(artifacts.checkout(artifact), written)
+            (written / MODELFILE).write_text(render_modelfile(written, artifact.gguf_file), encoding="utf-8")
+        elif format == "gguf":
             fidelity = _write_gguf(artifacts, artifact, written, type=gguf_type, compare=compare, progress=progress)
         elif format == "gguf-lora":
             _write_gguf_adapter(artifacts, artifact, written, gguf_type)
@@ -70,6 +71,13 @@ def export(
             _write_full_model(artifacts, artifact, written, dtype, progress)
         move_folder(written, target)
     return fidelity
+
+
+def check_new_folder(target: Path) -> None:
+    """Raises ArtifactError unless `target` is missing or empty. Creates its parent."""
+    if target.exists() and (not target.is_dir() or any(target.iterdir())):
+        raise ArtifactError(str(target), "already exists and is not empty", hint="choose a new folder")
+    target.absolute().parent.mkdir(parents=True, exist_ok=True)
 
 
 def _checkout_adapter(artifacts: Artifacts, artifact: Artifact) -> Path:
@@ -88,6 +96,9 @@ def check_export_options(artifact: Artifact, format: str, dtype: str, gguf_type:
     for option, value, allowed in options:
         if value not in allowed:
             raise ArtifactError(f"{option} `{value}`", "unknown", allowed=", ".join(allowed))
+    if artifact.gguf_file is not None and (format, gguf_type) != ("gguf", "auto"):
+        hint = f"other formats come from `{name_unquantized(artifact.name)}`"
+        raise ArtifactError(f"artifact `{artifact.ref}`", "is a GGUF file", allowed="--format gguf", hint=hint)
     if format.startswith("gguf") and dtype != "auto":
         hint = f"use `--gguf-type`: {', '.join(GGUF_TYPES)}"
         raise ArtifactError(f"dtype `{dtype}`", "applies only to `hf`", hint=hint)

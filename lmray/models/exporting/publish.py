@@ -51,7 +51,7 @@ def publish(
     location = HubLocation.parse(target)
     if not target.startswith(HUB_PREFIX) or location.folder or location.revision:
         raise ArtifactError(f"--push {target}", "is not a repository", allowed=f"{HUB_PREFIX}OWNER/NAME")
-    format = format or ("peft" if artifact.kind == "adapter" else "hf")
+    format = format or ("peft" if artifact.kind == "adapter" else "gguf" if artifact.gguf_file else "hf")
     check_export_options(artifact, format, dtype, gguf_type)
     with translate_hub_errors(location):
         if get_token() is None:

@@ -22,9 +22,11 @@ from lmray.models.kinds import get_model_kind
 from lmray.models.loading.hub import parse_cached_repo_id
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.quantization import (
+    check_compressed_tensors,
     check_not_prequantized,
     disable_cpu_repacking,
     get_bnb_type,
+    is_compressed,
     keep_stored_quantization,
     make_quantization_config,
     request_dequantization,
@@ -57,7 +59,10 @@ def load_model(
     RoPE scaling, pre-quantized weights, or an unavailable attention implementation.
     """
     config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
-    check_not_prequantized(config, folder, quantization=quantization)
+    if is_decompressed := is_compressed(config) and not quantization:
+        check_compressed_tensors("model.source")
+    else:
+        check_not_prequantized(config, folder, quantization=quantization)
     request_dequantization(config)
     fetch_weights(Path(folder))
     is_bnb = get_bnb_type(config) is not None
@@ -90,6 +95,8 @@ def load_model(
                 raise _make_attention_error(attn_implementation, error) from None
             raise make_load_error(folder, error) from None
     disable_cpu_repacking(model)
+    if is_decompressed:  # its own hook does so only in the outermost forward pass
+        model.hf_quantizer.compressor.decompress_model(model)
     if is_bnb and not quantization:
         model = model.dequantize().eval()
     return _prepare(model, trust_remote_code=trust_remote_code)

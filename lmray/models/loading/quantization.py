@@ -75,6 +75,17 @@ def check_bitsandbytes(where: str = "model.quantization") -> None:
         raise ConfigError(where, found, hint="pip install 'lmray[quant]'")
 
 
+def check_compressed_tensors(where: str) -> None:
+    if not is_installed("compressed_tensors"):
+        found = "needs the library `compressed-tensors`, which is not installed where the job runs"
+        raise ConfigError(where, found, hint="pip install 'lmray[quant]'")
+
+
+def is_compressed(config: Any) -> bool:
+    """Whether the weights are stored in the compressed-tensors format. `load_model` dequantizes them, to evaluate."""
+    return get_stored_settings(config).get("quant_method") == "compressed-tensors"
+
+
 def check_not_prequantized(
     config: Any,
     folder: Path,

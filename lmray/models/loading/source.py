@@ -189,6 +189,9 @@ def _from_registry(artifacts: Artifacts, source: str, *, trust_remote_code: bool
     from its inputs, because machines round differently."""
     artifact = artifacts.find(source.removeprefix(ARTIFACT_PREFIX))
     pinned = f"{ARTIFACT_PREFIX}{artifact.ref}"
+    if artifact.gguf_file is not None:
+        folder = _from_path(artifacts.checkout(artifact) / artifact.gguf_file)
+        return ResolvedModel(pinned, None, folder, _compute_weights_digest(folder), (artifact.ref,))
     if artifact.kind == "model":
         folder = artifacts.checkout(artifact)
         verified = {name: entry["sha256"] for name, entry in artifact.files.items() if "/" not in name}

@@ -140,7 +140,7 @@ class JobTrial(_Training):
         job = self._apply(config)
         trackers = tuple(tracker.with_group(job.name) for tracker in job.report_to)
         name = f"{job.name[: 63 - len(self.trial_id)]}-{self.trial_id}"
-        self._job = job.model_copy(update={"name": name, "output": None, "report_to": trackers})
+        self._job = job.model_copy(update={"name": name, "output": job.unregistered_output, "report_to": trackers})
         self._reported_step = 0
         has_gpu = self.trial_resources is not None and self.trial_resources.required_resources.get("GPU", 0) > 0
         if has_gpu and not job.resources.gpus_per_worker:

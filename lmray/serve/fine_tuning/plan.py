@@ -130,7 +130,7 @@ def _check_template(template: dict[str, Any], method: MethodType, base: ServedBa
         problems = [Problem(one.where, one.found, one.allowed, one.hint or hint) for one in error.problems]
         raise ConfigError.of(problems) from None
     max_rank = getattr(base.job.engine, "max_lora_rank", None)
-    if job.adapter.name != "lora" or job.kept != "adapter":
+    if job.adapter.name != "lora" or job.result_folder != "adapter":
         found = f"is `{job.adapter.name}`, which the replicas cannot load beside other teams' models"
         raise ConfigError(f"{where}: adapter", found, allowed="lora")
     if max_rank is not None and (rank := dump(job.adapter)["r"]) > max_rank:

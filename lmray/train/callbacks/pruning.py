@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from lmray.config import dump
+from lmray.context import RunContext
 from lmray.data.batching.sampler import ShuffleSampler
 from lmray.errors import DivergenceError
 from lmray.heartbeat import HEARTBEAT
@@ -46,11 +47,11 @@ class PruningCallback(TrainerCallback):
         *,
         collator: MicroBatchCollator,
     ):
-        self._masking, self._collator, self._ctx, self._run_name = masking, collator, collator.ctx, job.name
+        self._masking, self._collator, self._ctx, self._job = masking, collator, collator.ctx, job
         self._rows = prepared.search_sequences or ()
         self._rows_per_step = min(plan.rows_per_step, len(self._rows))
-        self._train_rows, self._seed = prepared.sequences, job.train.seed + SEED_OFFSET
-        self._sampler = ShuffleSampler(len(self._rows), self._seed)
+        self._train_rows = prepared.sequences
+        self._sampler = ShuffleSampler(len(self._rows), job.train.seed + SEED_OFFSET)
         self._before_step: dict[str, torch.Tensor] | None = None
         self._was_frozen = False
         is_inert = job.adapter.is_pure_lora and not (
@@ -86,7 +87,7 @@ class PruningCallback(TrainerCallback):
     def _calibrate(self, masking: Masking) -> None:
         """One row per forward pass, so that per-sequence statistics do not depend on batch size or world size."""
         rows = self._train_rows
-        indices = ShuffleSampler(len(rows), self._seed).get_indices(0, min(masking.decider.calibration_rows, len(rows)))
+        indices = select_calibration_rows(rows, self._job, masking.decider.calibration_rows)
         micro_batches = self._collator.split(rows, indices, 1).to(self._ctx.device)
         decider = masking.decider
 
@@ -107,7 +108,7 @@ class PruningCallback(TrainerCallback):
             yield
         except DivergenceError as error:  # raised on all ranks
             named = [rows[index] for index in get_indices()]
-            raise_divergence(error.found, self._ctx, run_name=self._run_name, step=step, rows=named)
+            raise_divergence(error.found, self._ctx, run_name=self._job.name, step=step, rows=named)
 
     def _compute_gradients(
         self, micro_batches: MicroBatches, leaves: Sequence[torch.Tensor]
@@ -143,11 +144,8 @@ class PruningCallback(TrainerCallback):
         """Logs the masks at evaluations, when they freeze, and at regular steps before that."""
         masking, was_frozen = self._masking, self._was_frozen
         self._was_frozen = masking.masks_frozen
-        is_due = not masking.masks_frozen and state.step % max(1, masking.search_steps // NUM_LOG_LINES) == 0
-        if self._ctx.rank == 0 and (is_due or was_frozen != masking.masks_frozen or "eval.seconds" in metrics):
-            path, line = self._ctx.folder / masking.LOG_FILE, {"step": state.step, **masking.log_entry()}
-            hint = f"{path} needs free disk space"
-            self._ctx.retry(f"writing {path}", lambda: append_step_line(path, line), hint=hint)
+        if is_log_due(masking, state.step) or was_frozen != masking.masks_frozen or "eval.seconds" in metrics:
+            log_masks(masking, self._ctx, state.step)
 
     def on_train_end(self, state: TrainerState) -> None:
         del self._masking, self._collator
@@ -156,7 +154,26 @@ class PruningCallback(TrainerCallback):
         if step > self._masking.search_steps or not self._rows:
             return MicroBatches()
         size = get_search_batch_size(self._collator.micro_batch)
-        return self._collator.split(self._rows, self._indices(step), size).to(self._ctx.device)
+        rows, indices = self._rows, self._indices(step)
+        if getattr(self._job.method, "search_loss", None) == "all_tokens":
+            rows = [tuple(replace(example, labels=example.input_ids) for example in rows[index]) for index in indices]
+            indices = range(len(rows))
+        return self._collator.split(rows, indices, size).to(self._ctx.device)
 
     def _indices(self, step: int) -> Sequence[int]:
         return self._sampler.get_indices((step - 1) * self._rows_per_step, step * self._rows_per_step)
+
+
+def select_calibration_rows(rows: Rows, job: TrainJob, count: int) -> Sequence[int]:
+    """The indices of `count` of the training `rows`, or of all."""
+    return ShuffleSampler(len(rows), job.train.seed + SEED_OFFSET).get_indices(0, min(count, len(rows)))
+
+
+def is_log_due(masking: MethodCallback, step: int) -> bool:
+    return not masking.masks_frozen and step % max(1, masking.search_steps // NUM_LOG_LINES) == 0
+
+
+def log_masks(masking: MethodCallback, ctx: RunContext, step: int) -> None:
+    if ctx.rank == 0:
+        path, line = ctx.folder / masking.LOG_FILE, {"step": step, **masking.log_entry()}
+        ctx.retry(f"writing {path}", lambda: append_step_line(path, line), hint=f"{path} needs free disk space")

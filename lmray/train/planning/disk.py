@@ -65,6 +65,9 @@ def estimate_disk(
         "num_saves": math.ceil(steps / (min(every, job.train.eval_steps or every) if saves_best else every)),
         "is_sharded": int("optimizer" in sharding.sharded_state),
     }
+    if job.quantize:  # at most the merged model, which an adapter's run holds in scratch space meanwhile
+        sizes["quantized"] = shape.base * 2
+        sizes["gathered"] = max(sizes["gathered"], sizes["quantized"] * (job.kept == "adapter"))
     share = _checkpoint_fraction(sizes, 1, job.resources.workers.min, has_rank0=True)
     scratch = _count_scratch(job, sizes, share=share, has_rank0=True)
     return sizes | {"store": _count_store(job, sizes), "scratch": scratch}
@@ -126,7 +129,9 @@ def _count_retained(sizes: Mapping[str, int]) -> int:
 
 
 def _count_store(job: TrainJob, sizes: Mapping[str, int]) -> int:
-    return _count_retained(sizes) * sizes["checkpoint"] + sizes["best"] + _count_results(job, sizes)
+    pruned = sizes["result"] * job.method.slices  # the base model of the recovery
+    kept = sizes["best"] + pruned + sizes.get("quantized", 0)
+    return _count_retained(sizes) * sizes["checkpoint"] + kept + _count_results(job, sizes)
 
 
 def _count_results(job: TrainJob, sizes: Mapping[str, int]) -> int:

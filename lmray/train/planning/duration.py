@@ -44,10 +44,10 @@ def estimate_flops(
         teacher_step = _count_teacher_flops(teacher, **sizes)
         step += teacher_step
         total += teacher_step * (min(steps, data["rows"] / rows_per_step) if config.is_cached else steps)
-    return {"step": step, "eval": validation, "total": total, **_count_token_flops(job, shape, data)}
+    return {"step": step, "eval": validation, "total": total, **count_token_flops(job, shape, data)}
 
 
-def _count_token_flops(job: TrainJob, shape: ModelShape, data: Mapping[str, Any]) -> dict[str, float]:
+def count_token_flops(job: TrainJob, shape: ModelShape, data: Mapping[str, Any]) -> dict[str, float]:
     """The model FLOPs of MFU (Chowdhery et al., "PaLM", arXiv 2204.02311, appendix B), without recomputation and the
     passes of a reference model, a teacher or a vision tower. A packed example attends only to itself."""
     length = data["train_tokens"] / data["rows"]

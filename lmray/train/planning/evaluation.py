@@ -25,7 +25,12 @@ def evaluates_on_shards(job: TrainJob, loading: str) -> bool:
     """Whether the ranks run such tasks together. They need weights that they can load again by part."""
     is_converted = job.kept == "model" and (job.method.prunes or not job.method.is_generative)
     is_restorable = job.adapter.artifact_kind == "model" or not job.adapter.changes_base
-    return loading == "by part" and is_restorable and not is_converted
+    return loading == "by part" and is_restorable and not is_converted and not job.quantize
+
+
+def merges_on_disk(job: TrainJob, loading: str) -> bool:
+    """Whether the recovery's adapter is merged into the pruned model a weight at a time, on no GPU."""
+    return job.method.slices and job.adapter.artifact_kind == "adapter" and loading == "by part"
 
 
 def list_unsharded_tasks(job: TrainJob, loading: str) -> list[Task]:
@@ -62,7 +67,7 @@ def check_evaluation_fits(
     if capacity is None or shape.loaded_bytes <= capacity:
         return
     allowed, size = f"{human_bytes(capacity)} per GPU", f"the unsharded weights take {human_bytes(shape.loaded_bytes)}"
-    if job.kept == "model" and job.adapter.artifact_kind == "adapter":
+    if job.kept == "model" and job.adapter.artifact_kind == "adapter" and not merges_on_disk(job, loading):
         found = f"`{job.method.name}` merges its adapter on one GPU after training, and {size}"
         raise CapacityError("method", found, allowed=allowed, hint="use a smaller model, or larger GPUs")
     if tasks := list_unsharded_tasks(job, loading):

@@ -58,6 +58,13 @@ def load_stored_plan(job: TrainJob, prepared: PreparedTraining, folder: Path) ->
     return stored
 
 
+def resume_recovery(job: TrainJob, model_facts: Mapping[str, Any]) -> TrainJob:
+    """`job` with the recovery of the plan whose `model` has these facts. Earlier releases trained under masks."""
+    if not job.method.slices or model_facts.get("recovery") == "sliced":
+        return job
+    return job.model_copy(update={"method": job.method.model_copy(update={"recovery": "masked"})})
+
+
 def _flatten(tree: Any, prefix: str = "") -> dict[str, Any]:
     if isinstance(tree, dict):
         return {name: value for key, item in tree.items() for name, value in _flatten(item, f"{prefix}{key}.").items()}

@@ -170,7 +170,7 @@ def folds_lora(job: TrainJob, kernels: str) -> bool:
 
 def _why_not_liger(job: TrainJob, shape: ModelShape, machines: Sequence[Machine]) -> str | None:
     unsupported = shape.liger_unsupported_reason
-    if job.method.prunes:
+    if job.method.prunes and not job.method.slices:
         return "pruning masks are inserted between the model's layers"
     why_not = _find_layer_conflict(job) or (f"for Liger's kernels, {unsupported}" if unsupported else None)
     missing = _describe_missing("liger_kernel", machines)

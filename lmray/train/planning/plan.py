@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import platform
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any, NotRequired, TypedDict, cast
@@ -31,7 +32,7 @@ from lmray.train.planning.data_facts import (
 from lmray.train.planning.disk import describe_disk, estimate_disk
 from lmray.train.planning.duration import count_step_flops, estimate_flops
 from lmray.train.planning.evaluation import check_evaluation_engine
-from lmray.train.planning.identity import compute_identity
+from lmray.train.planning.identity import compute_identity, resume_recovery
 from lmray.train.planning.job_memory import (
     add_evaluation_memory,
 )
@@ -45,6 +46,7 @@ from lmray.train.planning.placement import Placement, Planner
 from lmray.train.planning.precision import choose_dtype, find_precision_warnings
 from lmray.train.planning.prefix_sharing import choose_prefix_sharing
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
+from lmray.train.planning.quantization import add_quantized_loss, check_quantizer, describe_quantization
 from lmray.train.planning.rollouts import check_rollouts
 from lmray.train.planning.row_counts import describe_rows
 from lmray.train.planning.shape import compute_shape
@@ -85,6 +87,8 @@ class ModelFacts(TypedDict):
     target_rule: NotRequired[TargetRule]
     active_parameters: NotRequired[int]
     router_aux_loss_coef: NotRequired[float]
+    recovery: NotRequired[str]
+    """`sliced`, if the pruned model is trained."""
 
 
 @dataclass(frozen=True)
@@ -171,6 +175,7 @@ class TrainPlan:
             *([f"prefixes   {reason}"] if (reason := self.reasons.get("prefix_sharing")) else []),
             f"sharding   {self.sharding['name']}: {self.reasons['sharding']}",
             *([f"pruning    {reason}"] if (reason := self.reasons.get("pruning")) else []),
+            *([f"result     {reason}"] if (reason := self.reasons.get("result")) else []),
             *([f"loading    {self.loading}: {reason}"] if (reason := self.reasons.get("loading")) else []),
             *self._describe_positions(),
             *self._describe_chat(),
@@ -273,6 +278,8 @@ def make_plan(
     with assume_installed(set.intersection(*(set(machine.libraries) for machine in workers))):
         plan = _build_plan(job, prepared, workers, previous)
         judges, memory = plan_judges(job, plan.memory_bytes, workers)
+    if [machine.name for machine in workers] == [platform.node()]:
+        check_quantizer(job)
     return replace(plan, model={**plan.model, "judges": judges}, memory_bytes=memory) if judges else plan
 
 
@@ -280,6 +287,7 @@ def _build_plan(
     job: TrainJob, prepared: PreparedTraining, machines: Sequence[Machine], previous: Mapping[str, Any] | None
 ) -> TrainPlan:
     identity = compute_identity(job, prepared)
+    job = add_quantized_loss(resume_recovery(job, previous["model"]) if previous else job)
     adapter = resume_targets(job.adapter.with_tokens(prepared.model.token_ids), previous)
     job = job.model_copy(update={"adapter": adapter})
     device = "cuda" if job.resources.gpus_per_worker else "cpu"
@@ -320,7 +328,8 @@ def _build_plan(
         loading=placed.loading,
         reasons={"dtype": dtype_reason, "attention": attention_reason, **placed.reasons}
         | describe_chat_template(job, prepared.model.chat)
-        | describe_steps(job, shape, steps),
+        | describe_steps(job, shape, steps)
+        | describe_quantization(job, prepared),
         rows_per_step=rows_per_step,
         samples=samples,
         steps=steps,
@@ -394,6 +403,8 @@ def _describe_model(
     if job.model.rope_scaling is not None:
         model["rope_scaling"] = dump(job.model.rope_scaling)
     model |= resolved.chat.to_record() | ({"token_ids": list(resolved.token_ids)} if resolved.token_ids else {})
+    if job.method.slices:
+        model["recovery"] = "sliced"
     if prepared.teacher is not None:
         model["teacher"] = prepared.teacher.to_record(dtype, data)
     return model | {"parameters": shape.total, "trainable_parameters": shape.trained}

@@ -75,7 +75,7 @@ def choose_prefix_sharing(
 def _find_conflict(job: TrainJob, prepared: PreparedTraining, shape: ModelShape, attention: str) -> str | None:
     """The reason that sharing would not be exact, or None."""
     conflicts = (
-        (job.method.prunes, "pruning gathers statistics over every example's tokens"),
+        (job.method.prunes and not job.method.slices, "pruning gathers statistics over every example's tokens"),
         (job.adapter.virtual_tokens, f"`{job.adapter.name}` puts virtual tokens before each sequence"),
         (job.train.neftune_noise_alpha, "NEFTune's noise is drawn for each example"),
         (prepared.has_images, "different images have the same token ids"),

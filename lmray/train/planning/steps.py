@@ -194,13 +194,16 @@ def check_pruning(job: TrainJob, sharding: Sharding | None = None) -> None:
         found = f"`{job.method.name}` prunes weights, and quantized weights cannot be pruned"
         hint = "prune the unquantized model (`model.quantization: null`), then quantize the result"
         raise ConfigError("model.quantization", found, hint=hint)
-    if job.adapter.init_modifies_base:
+    if job.adapter.virtual_tokens:
+        found = f"`{job.adapter.name}` cannot be merged into the pruned model: its virtual tokens are not weights"
+        raise ConfigError("adapter.name", found, hint="`adapter: {name: lora}`")
+    if job.adapter.init_modifies_base and job.method.trains_under_masks:
         found = "moves part of the base weights into the adapter, which temporarily masked units would lose"
         raise ConfigError("adapter.init_lora_weights", found, allowed="true, gaussian, orthogonal")
-    if job.train.torch_compile:
+    if job.train.torch_compile and not job.method.slices:
         found = f"compiled layers would not see the masks of `{job.method.name}`, which change every step"
         raise ConfigError("train.torch_compile", found, allowed="false")
-    if job.train.optim.is_schedule_free:
+    if job.train.optim.is_schedule_free and job.method.trains_under_masks:
         found = f"`{job.train.optim.name}` averages weights, so those that `{job.method.name}` zeroes would not stay 0"
         raise ConfigError("train.optim", found, hint="`adamw_torch` does not")
     if sharding is not None and sharding.owns_backward:

@@ -38,7 +38,7 @@ from tests.unit.methods.test_atp import logged, weights
 from tests.unit.methods.test_atp_validation import adapted_to, sized
 from tests.unit.ops.naive_distillation import naive_loss
 
-PRUNE = {"name": "prune", "remaining": 0.6, "multiple_of": 8}
+PRUNE = {"name": "prune", "remaining": 0.6, "multiple_of": 8, "recovery": "masked"}
 WARM = {**TINY_ATP, "schedule": "warm_start"}
 SHORT = {"train__max_steps": 4, "train__eval_steps": 4}
 
@@ -51,7 +51,8 @@ def teacher(tmp_path_factory) -> Path:
 @pytest.mark.parametrize("criterion", CRITERIA)
 def test_run_equals_pruning_first_and_then_fine_tuning(job, tmp_path, criterion):
     """With a learning rate near zero, the result is the model that `prune_model` makes from all training rows."""
-    one = job(method={**PRUNE, "criterion": criterion}, train__learning_rate=1e-12, train__max_steps=1)
+    method = {**PRUNE, "criterion": criterion, "recovery": "sliced", "reconstruct": False}
+    one = job(method=method, train__learning_rate=1e-12, train__max_steps=1)
     result = run_here(one, tmp_path / "scratch")
     found = AutoModelForCausalLM.from_pretrained(run_folder(one) / "model")
     examples = prepare_training(one).train.examples
@@ -131,7 +132,7 @@ def test_the_tuned_dense_artifact_teaches_from_its_cache_and_not_in_calibration(
     run_here(job(method="sft", name="dense", output={"artifact": "dense"}, train__max_steps=2), tmp_path / "scratch")
     taught, forward = [], Teacher._forward
     monkeypatch.setattr(Teacher, "_forward", lambda self, given: taught.extend(given) or forward(self, given))
-    method = {**PRUNE, "teacher": {"source": "artifact:dense", "top_k": 8}}
+    method = {**PRUNE, "recovery": "sliced", "teacher": {"source": "artifact:dense", "top_k": 8}}
     first, second = (job(method=method, name=name, train__max_steps=2) for name in ("first", "second"))
     run_here(first, tmp_path / "scratch")
     assert 0 < (count := len(taught)) <= 8, "two steps of four rows"
@@ -149,10 +150,10 @@ def test_the_teacher_is_in_the_plan_and_only_then_in_the_run_key(job, teacher, m
 
 def test_the_plan_describes_the_pruning_and_names_ignored_settings(job):
     plan = make_plan(job(method=PRUNE))
-    assert "pruned by `wanda_sp` on up to 32 training sequences, then recovered in 10 steps" in plan.reasons["pruning"]
+    assert "pruned by `wanda_sp` on up to 32 training sequences" in plan.reasons["pruning"]
     assert any("prune in two runs" in line for line in plan.warnings) and "search" not in plan.memory_bytes
     assert Prune(criterion="depth", multiple_of=8).warnings() == ("method.multiple_of: `criterion: depth` ignores it",)
-    assert "calibration_rows" in Prune(criterion="magnitude", calibration_rows=4).warnings()[0]
+    assert "calibration_rows" in Prune(criterion="magnitude", calibration_rows=4, reconstruct=False).warnings()[0]
     assert not Prune(criterion="magnitude", calibration_rows=4, layers=1).warnings()
 
 

@@ -1,0 +1,112 @@
+"""`output.quantize` without llm-compressor: GGUF, a quantizer that dies, refusals, and trials that share a training."""
+
+from __future__ import annotations
+
+import pytest
+
+from lmray.artifacts.artifact import Artifacts
+from lmray.config import Document, decode, dump
+from lmray.context import LocalContext
+from lmray.errors import ArtifactError, CapacityError, ConfigError
+from lmray.job import SweepJob
+from lmray.metrics.events import read_events
+from lmray.models.exporting.compressed_tensors import PYTHON_VARIABLE
+from lmray.models.exporting.export import export
+from lmray.storage.store import open_store, run_folder
+from lmray.sweep.record import read_trials
+from lmray.sweep.sampler import sample_next_values
+from lmray.sweep.search import SearchState
+from lmray.sweep.step import advance_trial
+from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
+from lmray.testing.tiny import tiny_model_folder
+from lmray.train.planning.plan import make_plan
+from lmray.train.policy import Policy
+from lmray.train.program import train
+
+PRUNE = {"name": "prune", "remaining": 0.8, "multiple_of": 32, "calibration_rows": 4}
+
+
+@pytest.fixture
+def job(tiny_model, tmp_path):
+    rows = write_jsonl(tmp_path / "rows.jsonl", tiny_rows())
+
+    def make(scheme, model=tiny_model, **changes):
+        output = {"artifact": "small", "quantize": scheme}
+        return tiny_job(model, rows, tmp_path / "store", output=output, train__max_steps=2, **changes)
+
+    return make
+
+
+@pytest.fixture
+def dying_quantizer(tmp_path, monkeypatch):
+    (script := tmp_path / "python").write_text("#!/bin/sh\necho no more memory\nkill -9 $$\n")
+    script.chmod(0o755)
+    monkeypatch.setenv(PYTHON_VARIABLE, str(script))
+
+
+def test_a_finished_run_is_quantized_and_evaluated_as_saved(job, tmp_path):
+    plain = run_here(job(None), tmp_path / "scratch")
+    losses = curve(job(None))
+    result = run_here(job("q8_0"), tmp_path / "scratch")
+    assert curve(job("q8_0")) == losses and result.metrics["train.unquantized_loss"] == plain.metrics["eval.loss"]
+    assert 1e-6 < abs(result.metrics["eval.loss"] - plain.metrics["eval.loss"]) < 0.1
+    artifacts = Artifacts(open_store(job(None).storage))
+    artifact, parent = artifacts.find("small"), artifacts.find("small-unquantized")
+    assert (artifact.ref, artifact.parents, parent.kind) == (result.artifact, (parent.ref,), "adapter")
+    export(artifacts, artifact, tmp_path / "out", "gguf")
+    assert (tmp_path / "out" / "model.gguf").read_bytes()[:4] == b"GGUF" and (tmp_path / "out" / "Modelfile").is_file()
+    assert run_here(job("q8_0"), tmp_path / "scratch").status == "already-done"
+    merged = run_here(job("merged"), tmp_path / "scratch").metrics
+    assert merged["eval.loss"] == pytest.approx(plain.metrics["eval.loss"], abs=1e-5)
+    assert merged["model.bytes"] > result.metrics["model.bytes"]
+
+
+def test_the_trained_model_outlives_a_quantizer_that_dies(job, tmp_path, dying_quantizer):
+    with pytest.raises(ArtifactError, match="no more memory") as caught:
+        run_here(job("w8a8"), tmp_path / "scratch")
+    folder, losses = run_folder(job(None)), curve(job(None))
+    assert str(folder / "adapter") in str(caught.value.hint) and (folder / "adapter" / "adapter_config.json").is_file()
+    assert not list(folder.glob("*quantized*"))
+    assert run_here(job(None), tmp_path / "scratch").artifact and curve(job(None)) == losses
+
+
+def test_what_cannot_be_quantized_is_refused_before_training(job, tmp_path, dying_quantizer, monkeypatch):
+    wide = tiny_model_folder(tmp_path / "wide", hidden_size=128, intermediate_size=256, head_dim=32)
+    assert "in groups of 128" in make_plan(job("w4a16", wide)).reasons["result"]
+    assert "at least 32" in make_plan(job("w4a16", wide, method=PRUNE)).reasons["result"]
+    with pytest.raises(ConfigError, match="may have 8") as caught:
+        make_plan(job("w4a16", wide, method={**PRUNE, "multiple_of": 8}))
+    assert "`method.multiple_of=128`" in str(caught.value.hint)
+    with pytest.raises(ConfigError, match="different widths"):
+        make_plan(job("fp8", method={**PRUNE, "shape": "hetero"}))
+    with pytest.raises(ConfigError, match="no language model"):
+        job("fp8", adapter="prompt_tuning")
+    monkeypatch.setenv(PYTHON_VARIABLE, str(tmp_path / "missing"))
+    with pytest.raises(CapacityError, match="is not on this node"):
+        make_plan(job("fp8"))
+
+
+@pytest.mark.parametrize("method", ["sft", PRUNE], ids=["sft", "prune"])
+def test_trials_that_differ_in_quantization_share_one_training(job, tmp_path, monkeypatch, method):
+    space = {"output.quantize": [None, "q8_0"], "adapter.r": [2, 4]}
+    tree = {"name": "sizes", "storage": job(None).storage, "job": dump(job(None, method=method)), "scheduler": "none"}
+    tree |= {"space": {key: {"choice": values, "grid": True} for key, values in space.items()}}
+    sweep = decode(SweepJob, Document("sweep", tree | {"objectives": {"eval.loss": "min", "model.bytes": "min"}}))
+    steps, take_step = [], Policy.step
+    monkeypatch.setattr(Policy, "step", lambda *args, **kwargs: steps.append(1) or take_step(*args, **kwargs))
+
+    def run(trial_job, place, until):
+        train(trial_job, LocalContext(tmp_path / "store" / place, scratch=tmp_path / place, has_report=False))
+
+    search = SearchState(sweep, lambda trials: sample_next_values(sweep, trials), log=print, on_change=len)
+    while running := list(iter(search.next_trial, None)):
+        assert len({trial.values["adapter.r"] for trial in running}) == len(running) == 2
+        for trial in running:
+            search.record_report(trial.id, advance_trial(sweep, trial.id, 0, run))
+    trials = {tuple(trial.values.values()): trial for trial in read_trials(run_folder(sweep))}
+    assert len(steps) == 4 and [trial.state for trial in trials.values()] == ["finished"] * 4
+    merged, small = trials[None, 2], trials["q8_0", 2]
+    assert merged.metrics["model.bytes"] > small.metrics["model.bytes"] and merged.details["kind"] == "model"
+    assert small.metrics["train.unquantized_loss"] == pytest.approx(merged.metrics["eval.loss"], abs=1e-5)
+    assert len(read_events(run_folder(sweep) / "trials" / small.id / "events.jsonl")) == 2
+    assert not Artifacts(open_store(sweep.storage)).names()
