@@ -27,7 +27,6 @@ INSTALLS = {
     ),
 }
 PACKAGES = {
-    "optipfair": ("optipfair==0.4.2",),
     "trl-liger": ("trl==1.16.0", "liger-kernel==0.8.7"),
     "trl-align": ("trl==1.20.0",),
     "llamafactory-convert": (

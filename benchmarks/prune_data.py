@@ -1,4 +1,4 @@
-"""The rows of `lmray bench prune`: what models are tuned on, what their held-out loss is taken on, what they are asked.
+"""The rows of `lmray bench speculation`: training rows, validation rows, and the prompts that models are asked.
 
 The official splits: of PubMedQA 500 and 500 labeled questions, of E2E the development and the test set, which share no
 meaning representation; of one representation in the test set its first text alone counts.

@@ -5,7 +5,7 @@
     LMRAY_BENCH_DATA=FOLDER lmray bench speculation --model HuggingFaceTB/SmolLM2-360M-Instruct --data copy
         --batches 1 --questions 4 [--dtype float32]
 
-`--model`: a full model, such as one that `lmray bench prune --keep` fine-tuned for the task. `--drafts`: names and
+`--model`: a full model, such as the export of one that was fine-tuned for the task. `--drafts`: names and
 folders of draft models with the same vocabulary. `none`, `prompt_lookup` and each draft decode the same held-out
 prompts greedily; the fraction of outputs equal to those of `none` is reported, 1 in float32. They are interleaved in
 one process; throughput is in tokens per CPU second, as the median over rounds and as a ratio to `none` in each round.

@@ -17,6 +17,7 @@ from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.planning.prepare import prepare_training
+from tests.vllm.program import make_engine
 
 pytestmark = pytest.mark.slow
 PRUNE = {"name": "prune", "remaining": 0.8, "multiple_of": 64}
@@ -57,6 +58,17 @@ def test_transformers_gets_the_reported_loss(job, tmp_path, scheme, method):
     tree |= {"model": {"source": "artifact:small", "dtype": "float32"}, "targets": [{"label": "small"}]}
     again = lmray.run(decode(EvaluateJob, Document("evaluation", tree)))
     assert again.metrics["eval.loss"] == pytest.approx(metrics["eval.loss"], rel=2e-3)
+
+
+@pytest.mark.parametrize("scheme", ["w8a8", "w4a16"])
+def test_vllm_gets_the_reported_loss(job, tmp_path, scheme):
+    one = job(scheme)
+    loss = run_here(one, tmp_path / "scratch").metrics["eval.loss"]
+    evaluate = {"tasks": ["loss"], "engine": make_engine(max_batch_size=4, max_length=256)}
+    tree = {"name": "served", "storage": one.storage, "data": dump(one.data), "evaluate": evaluate}
+    tree |= {"model": {"source": "artifact:small", "dtype": "bfloat16"}, "targets": [{"label": "small"}]}
+    served = lmray.run(decode(EvaluateJob, Document("evaluation", tree)))
+    assert served.metrics["eval.loss"] == pytest.approx(loss, rel=0.05)
 
 
 def test_the_export_command_calibrates_on_the_data_of_the_run(job, tmp_path):

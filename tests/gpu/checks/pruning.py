@@ -23,6 +23,7 @@ class SyncDebugMode(TrainerCallback):
 
 def check(place: Place) -> tuple[str, dict[str, Any]]:
     settings = ("model.dtype=auto", "method.name=atp", "method.freeze_after=0.75", "adapter.target_modules=all-linear")
+    settings += ("method.search=joint",)
     settings += ("data.eval.split=0.2", "evaluate.tasks=[loss]", "train.per_device_train_batch_size=2")
     rows = [(f"{number} {prompt}", completion) for number, (prompt, completion) in enumerate(speed_rows(40, 60))]
     job = place.job("pruning", place.data("pruning", rows), *settings)
