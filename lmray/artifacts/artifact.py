@@ -29,8 +29,10 @@ from lmray.storage.store import Store
 
 KINDS = {"adapter": ("adapter_config.json",), "model": ("config.json", "*.safetensors", "tokenizer_config.json")}
 """Required files by artifact kind: an adapter in PEFT's layout, or a full model and tokenizer in Hugging Face's."""
-ALLOWED_FILES = (".safetensors", ".json", ".jinja", ".txt", ".model", ".gguf")
+ALLOWED_FILES = (".safetensors", ".json", ".jinja", ".txt", ".model")
 """Allowed file extensions: tensors, JSON and tokenizer files. Never pickles."""
+GGUF_FILE = "model.gguf"
+"""A quantized model may have this in place of its safetensors."""
 OBJECTS = "objects"
 """Folder of the store that holds the files of all artifacts, each once, under its SHA-256."""
 
@@ -94,7 +96,7 @@ class Artifact:
     @property
     def gguf_file(self) -> str | None:
         """The file that holds a model's weights in place of safetensors, if there is one."""
-        return next((path for path in self.files if path.endswith(".gguf")), None)
+        return GGUF_FILE if GGUF_FILE in self.files else None
 
     def to_record(self) -> dict[str, Any]:
         """The version's record, as JSON types."""
@@ -129,12 +131,13 @@ class Artifacts:
         files = folder_digests(folder)
         if kind not in KINDS:
             raise ArtifactError(f"kind `{kind}`", "unknown", allowed=", ".join(KINDS), hint=did_you_mean(kind, KINDS))
+        is_gguf = kind == "model" and GGUF_FILE in files and not fnmatch.filter(files, "*.safetensors")
         for pattern in KINDS[kind]:
-            if not fnmatch.filter([path.replace(".gguf", ".safetensors") for path in files], pattern):
+            if not fnmatch.filter(files, pattern) and not (is_gguf and pattern == "*.safetensors"):
                 problem = f"is not a valid {kind}: it has no {pattern}"
                 raise ArtifactError(str(folder), problem, allowed=", ".join(KINDS[kind]))
         for path in files:
-            if not path.endswith(ALLOWED_FILES):
+            if not path.endswith(ALLOWED_FILES) and not (is_gguf and path == GGUF_FILE):
                 allowed = " ".join(ALLOWED_FILES)
                 raise ArtifactError(str(folder / path), "this file type cannot be registered", allowed=allowed)
         content = {"kind": kind, "base": dict(base), "files": files, "parents": list(parents), "run_key": run_key}

@@ -19,7 +19,7 @@ from typing import Any, cast
 import torch
 import yaml
 
-from lmray.artifacts.artifact import Artifacts, name_unquantized
+from lmray.artifacts.artifact import Artifact, Artifacts, name_unquantized
 from lmray.config import dump
 from lmray.context import Result, RunContext
 from lmray.errors import CapacityError, DataError, DivergenceError
@@ -446,12 +446,8 @@ def _save_result(
     files = (path for path in result_folder.iterdir() if path.name != MANIFEST)
     ref, metrics["model.bytes"] = None, sum(path.stat().st_size for path in files)
     if job.output is not None and job.output.registry:
-        origin |= {"base": job.output.extend_base(base), "origin": details["origin"], "link": True}
-        artifacts, name = Artifacts(open_store(job.storage)), job.output.artifact
-        if job.quantize:
-            parent = artifacts.register(name_unquantized(name), folder / job.kept, **origin | {"kind": job.kept})
-            origin["parents"] = (parent.ref,)
-        artifact = artifacts.register(name, result_folder, metrics=metrics, **origin)
+        origin |= {"base": job.output.extend_base(base), "origin": details["origin"]}
+        artifact = _register(job, job.output.artifact, folder, metrics, origin)
         ref, metrics["model.bytes"] = artifact.ref, artifact.num_bytes
     result = Result("succeeded", str(folder), ref, metrics, time.time() - started, details)
     if trainer.ctx.has_report:
@@ -459,3 +455,13 @@ def _save_result(
     write_json(folder / RESULT, result.to_json())
     clear_result_cache(folder)
     return result
+
+
+def _register(job: TrainJob, name: str, folder: Path, metrics: Mapping[str, float], origin: dict[str, Any]) -> Artifact:
+    """Registers the result in the run folder `folder`; if it is quantized, after the model that it was made from."""
+    artifacts = Artifacts(open_store(job.storage))
+    if job.quantize:
+        trained: dict[str, Any] = origin | {"kind": job.kept}
+        parent = artifacts.register(name_unquantized(name), folder / job.kept, link=True, **trained)
+        origin = origin | {"parents": (parent.ref,)}
+    return artifacts.register(name, folder / job.result_folder, metrics=metrics, link=True, **origin)

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.artifacts.artifact import GGUF_FILE, Artifact, Artifacts, name_unquantized
 from lmray.context import RunContext
 from lmray.errors import ArtifactError, ConfigError
 from lmray.evaluate.loss import held_out_loss
@@ -31,9 +31,9 @@ from lmray.models.exporting.compressed_tensors import (
 from lmray.models.exporting.export import FIDELITY_FILE, check_new_folder, export
 from lmray.models.exporting.fidelity import load_dequantized
 from lmray.models.exporting.gguf_writer import write_gguf
-from lmray.models.loading.load import get_pad_token_id, load_model
+from lmray.models.loading.load import get_pad_token_id, load_config, load_model
 from lmray.models.loading.merge_to_disk import write_merged
-from lmray.models.loading.quantization import check_compressed_tensors
+from lmray.models.loading.quantization import check_compressed_tensors, is_compressed
 from lmray.models.loading.source import find_model
 from lmray.runs.listing import list_run_names
 from lmray.storage.files import (
@@ -47,8 +47,6 @@ from lmray.storage.files import (
 from lmray.train.callbacks.pruning import select_calibration_rows
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.record import JOB, PLAN
-
-GGUF_FILE = "model.gguf"
 
 
 def list_calibration_sequences(job: TrainJob, prepared: PreparedTraining) -> list[list[int]]:
@@ -76,7 +74,8 @@ class QuantizedResult:
         job, saved = self.job, self.ctx.folder / self.job.kept
         if job.kept == "model":
             return saved
-        base, options = self.prepared.model, {"trust_remote_code": job.model.trust_remote_code}
+        base = self.prepared.model
+        options: dict[str, Any] = {"trust_remote_code": job.model.trust_remote_code}
         if job.output is not None and job.output.merge_base is not None:
             base = find_model(job.output.merge_base, storage=job.storage, **options).with_chat(base.chat, **options)
         merged = self.ctx.scratch / "merged"
@@ -138,6 +137,9 @@ def export_quantized(
     with tempfile.TemporaryDirectory(dir=target.absolute().parent, prefix=".export-") as scratch:
         source, written = Path(scratch, "merged"), Path(scratch, "quantized")
         export(artifacts, artifact, source, progress=progress)
+        if is_compressed(load_config(source)):
+            hint = f"export `{name_unquantized(artifact.name)}` instead"
+            raise ArtifactError(f"artifact `{artifact.ref}`", "is quantized already", hint=hint)
         sequences = list_calibration_sequences(job, prepared) if job and prepared else []
         write_compressed(source, written, scheme, sequences, device=device, progress=progress)
         if compare and prepared and prepared.eval_sequences:

@@ -144,7 +144,7 @@ def _search_on_frozen_weights(
 ) -> PruningFinalizer | None:
     """Chooses the masks on the label loss, from where an earlier attempt stopped. None if asked to stop."""
     masked, plan = _with_masks(job, plan)
-    changes = {"adapter": Lora(r=1), "method": masked.method.model_copy(update={"teacher": None})}
+    changes = {"adapter": Lora(r=4), "method": masked.method.model_copy(update={"teacher": None})}
     masked, prepared = masked.model_copy(update=changes), replace(prepared, teacher=None)  # masks need a LoRA layer
     with catch_oom(step=None):
         policy = make_policy(masked, plan, prepared, ctx)

@@ -11,7 +11,7 @@ from lmray.job import load
 from lmray.sweep.baseline import is_baseline
 from lmray.sweep.record import Trial
 from lmray.sweep.sampler import sample_next_values
-from lmray.sweep.scaffold import scaffold_sweep
+from lmray.sweep.scaffold import scaffold_compression, scaffold_sweep
 from lmray.testing.jobs import tiny_job
 
 
@@ -46,3 +46,13 @@ def test_the_budget_is_trials_or_time(scaffold):
             scaffold(budget=budget)
     with pytest.raises(ConfigError, match="--prune"):
         scaffold({"adapter": "full"}, prune=True)
+
+
+@pytest.mark.parametrize(("changes", "num_trials"), [({}, 18), ({"model__quantization": "nf4"}, 6)])
+def test_compression_is_a_grid_of_score_against_bytes(tiny_model, tiny_data, tmp_path, changes, num_trials):
+    job = tiny_job(tiny_model, tiny_data, tmp_path / "store", evaluate__tasks=["loss", "f1"], **changes)
+    (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(job)))
+    (tmp_path / "sweep.yaml").write_text(scaffold_compression(job, "job.yaml", name=None, bases=["org/small"]).text)
+    sweep = load(tmp_path / "sweep.yaml")
+    assert sweep.objectives == {"eval.f1": "max", "model.bytes": "min"} and sweep.num_trials == num_trials
+    assert is_baseline(sweep, Trial("001", sample_next_values(sweep, []), "finished"))
