@@ -53,7 +53,7 @@ def _describe_difference(job: SweepJob, other: Trial) -> str:
     low, high = -other.interval[1], -other.interval[0]
     is_better = (high < 0) == (job.objectives[metric] == "min")
     verdict = "within the noise" if low <= 0 <= high else f"significantly {'better' if is_better else 'worse'}"
-    return f"its {metric} is {verdict} (difference {low:+.3g} to {high:+.3g})"
+    return f"its {metric} is {verdict} (difference {low:+z.3g} to {high:+z.3g})"
 
 
 def _describe_edges(job: SweepJob, best: Trial) -> str:

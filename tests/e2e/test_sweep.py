@@ -77,7 +77,7 @@ def test_submitted_sweep_survives_killed_driver_and_worker(shell, dashboard, wri
         "output": {"artifact": "small"},
     }
     objectives = {"eval.loss": "min", "model.parameters": "min"}
-    path = write(job, space=space, objectives=objectives, search={"num_trials": 8})
+    path = write(job, space=space, objectives=objectives, search={"num_trials": 8}, scheduler="none")
     command = [
         "ray",
         "job",
