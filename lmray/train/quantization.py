@@ -105,7 +105,8 @@ class QuantizedResult:
 
     def load(self) -> torch.nn.Module:
         """The model with the weights as saved, dequantized. It rounds activations as the scheme does, but for GGUF."""
-        options: dict[str, Any] = {"trust_remote_code": self.job.model.trust_remote_code}
+        job = self.job
+        options: dict[str, Any] = {"trust_remote_code": job.model.trust_remote_code}
         if not (self.folder / GGUF_FILE).is_file():
             return load_model(self.folder, self.dtype, device=self.ctx.device, **options)
         model: Any = load_model(self._unquantized, self.dtype, **options)

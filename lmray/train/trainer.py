@@ -51,8 +51,8 @@ from lmray.train.record import EXAMPLE_LOSSES
 
 class Trainer:
     """Trains the policy of `collator`, resuming from the run's last checkpoint if there is one. `until`: a step after
-    which training stops as if it had been asked to. `num_dense_steps`: steps that trained another model, before it was
-    pruned to this one."""
+    which training stops as if it had been asked to. `num_dense_steps`: the first steps, which trained a larger model
+    that this one was made from."""
 
     def __init__(
         self,
