@@ -291,7 +291,7 @@ class RecoveryFinalizer:
     def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
         compute_dtype = adapted.dtype
         merged = merge_and_round(adapted, dtype) if isinstance(adapted, PeftModel) else cast_weights(adapted, dtype)
-        return cast_weights(merged, compute_dtype)
+        return cast_weights(merged.cpu(), compute_dtype)
 
     def write_metadata(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
         """None of its own: the record of the pruning is that of the base model."""

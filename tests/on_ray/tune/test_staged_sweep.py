@@ -48,7 +48,7 @@ def test_trials_stop_early_beside_a_size_and_at_once_if_they_diverge(make):
 
 
 def test_a_trial_competes_with_its_own_size_and_with_smaller_ones(make):
-    job = make({"method": {"name": "atp"}, "train__max_steps": 100}).job
+    job = make({"method": {"name": "atp", "search": "joint"}, "train__max_steps": 100}).job
     scheduler = lmray.SizeScheduler(job, grace_steps=10)
 
     def continues(size, loss, step=40):

@@ -45,7 +45,7 @@ def test_the_budget_is_trials_or_time(scaffold):
         with pytest.raises(ConfigError, match="--budget"):
             scaffold(budget=budget)
     with pytest.raises(ConfigError, match="--prune"):
-        scaffold({"adapter": "full"}, prune=True)
+        scaffold({"model__quantization": "nf4"}, prune=True)
 
 
 @pytest.mark.parametrize(("changes", "num_trials"), [({}, 18), ({"model__quantization": "nf4"}, 6)])

@@ -22,7 +22,11 @@ PRUNE = {"name": "prune", "multiple_of": 8}
         ({}, {"adapter__r": 2}, ["load"]),
         ({"model__quantization": "nf4"}, {"model__quantization": "nf4", "adapter__r": 2}, ["load"]),
         ({"adapter": "full"}, {}, ["load", "load", "load"]),
-        ({"method": PRUNE}, {"method": PRUNE | {"remaining": 0.7}, "adapter__r": 2}, ["load", "calibrate", "load"]),
+        (
+            {"method": PRUNE},
+            {"method": PRUNE | {"remaining": 0.7}, "adapter__r": 2},
+            ["load", "calibrate", *["load"] * 3],
+        ),
     ],
 )
 def test_sharing_changes_no_loss(wide_model, tiny_data, tmp_path, monkeypatch, first, second, calls):

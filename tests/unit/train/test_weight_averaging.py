@@ -88,7 +88,7 @@ def test_plan_counts_the_average_and_old_runs_keep_their_key(make):
 @pytest.mark.parametrize(
     ("field", "value"),
     [
-        ("method", {"name": "atp", "remaining": 0.6}),
+        ("method", {"name": "atp", "remaining": 0.6, "search": "joint"}),
         ("adapter", {"name": "adalora"}),
         ("adapter", {"name": "lisa"}),
         ("train__optim", {"name": "schedule_free_adamw"}),
