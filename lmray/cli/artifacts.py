@@ -220,20 +220,25 @@ def export(
         url = _publish(registry, version, push, format, private=private, **options)
         emit({"artifact": version.ref, "repository": push, "url": url}, url, as_json=as_json)
         return
+    assert target is not None
+    emit(_write_folder(registry, version, target, format or "hf", **options), str(target), as_json=as_json)
+
+
+def _write_folder(registry: Artifacts, version: Artifact, target: Path, format: str, **options: Any) -> dict[str, Any]:
+    """Writes `version` to `target`, and returns what the command prints as JSON."""
     from lmray.audit.log import record
     from lmray.metrics.display import display_progress
     from lmray.models.exporting.export import export as write
 
-    assert target is not None
-    print_stderr(f"writing {version.ref} as {format or 'hf'} to {target}")
+    print_stderr(f"writing {version.ref} as {format} to {target}")
     with display_progress() as progress:
-        fidelity = write(registry, version, target, format or "hf", **options, progress=progress)
-    record(registry.store, "artifact.export", version.ref, folder=str(target.absolute()), format=format or "hf")
-    value: dict[str, Any] = {"artifact": version.ref, "folder": str(target), "format": format or "hf"}
+        fidelity = write(registry, version, target, format, **options, progress=progress)
+    record(registry.store, "artifact.export", version.ref, folder=str(target.absolute()), format=format)
+    value: dict[str, Any] = {"artifact": version.ref, "folder": str(target), "format": format}
     if fidelity is not None:
-        print_stderr(f"{gguf_type} against the original: {fidelity}")
+        print_stderr(f"{options['gguf_type']} against the original: {fidelity}")
         value["quantization"] = asdict(fidelity)
-    emit(value, str(target), as_json=as_json)
+    return value
 
 
 def _publish(registry: Artifacts, version: Artifact, repository: str, format: str | None, **options: Any) -> str:

@@ -1,9 +1,9 @@
 """ATP: fine-tuning and structured pruning in one run, with masks from a generator that is trained with the weights.
 
 Lu et al., "All-in-One Tuning and Structural Pruning for Domain-Specific LLMs", arXiv 2412.14426. In each step the
-generator is updated with the loss on separate search rows, the LoRA weights are trained under the masks that it then
-samples, and the proximal step of a group lasso shrinks the LoRA slices of masked units. In the second part of the run
-the masks are frozen. Runs on every rank.
+generator is updated with the loss on separate search rows. With `search: joint`, as in the paper, the LoRA weights are
+then trained under the masks that it samples, and the proximal step of a group lasso shrinks the LoRA slices of masked
+units; by default the search comes first, on frozen weights. Then the masks are frozen. Runs on every rank.
 Differs from the paper in: whole key-value groups and MLP channels are removed, not head dimensions, so that stock
 classes load the result (`lmray.pruning.structure`); slices reach exactly zero; masks meet the budget in every step
 (`lmray.pruning.search`), and the final ones, by default all, are chosen without noise; the search rows come from the

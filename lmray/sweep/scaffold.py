@@ -47,10 +47,7 @@ def scaffold_sweep(
         findings.append(f"budget     {count} trials of about {human_seconds(per_trial)} here, {workers} at a time")
     objectives = {"eval.loss": "min"} | ({"model.parameters": "min"} if prune else {})
     lines: list[Line] = [
-        ("kind", "sweep", ""),
-        ("name", name or f"{job.name[:57]}-{'sizes' if prune else 'sweep'}", "the same name resumes or extends it"),
-        *([("storage", job.storage, "that of the job")] if job.storage else []),
-        ("job", None, ""),
+        *_list_header(job, name or f"{job.name[:57]}-{'sizes' if prune else 'sweep'}"),
         ("  extends", path, "its own values are the first trial, the baseline"),
         *changes,
         ("space", None, ""),
@@ -80,10 +77,7 @@ def scaffold_compression(job: TrainJob, path: str, *, name: str | None, bases: S
     scores = [metric for metric in list_metrics(dump(job)) if metric.startswith("eval.") and "*" not in metric]
     metric = next((name for name in scores if get_metric(name).better == "max" and name != SPEED_METRIC), "eval.loss")
     lines: list[Line] = [
-        ("kind", "sweep", ""),
-        ("name", name or f"{job.name[:55]}-compress", "the same name resumes or extends it"),
-        *([("storage", job.storage, "that of the job")] if job.storage else []),
-        ("job", None, ""),
+        *_list_header(job, name or f"{job.name[:55]}-compress"),
         ("  extends", path, "tune its rate and rank first, with `lmray new sweep`"),
         *changes,
         ("space", None, ""),
@@ -94,6 +88,11 @@ def scaffold_compression(job: TrainJob, path: str, *, name: str | None, bases: S
         ("max_concurrent_trials", _count_workers(job), "what this machine holds; raise it on a cluster"),
     ]
     return Scaffold(_render(lines), () if prunes else ("pruning    left out: it needs `method: sft`, unquantized",))
+
+
+def _list_header(job: TrainJob, name: str) -> list[Line]:
+    storage: list[Line] = [("storage", job.storage, "that of the job")] if job.storage else []
+    return [("kind", "sweep", ""), ("name", name, "the same name resumes or extends it"), *storage, ("job", None, "")]
 
 
 def _grid(values: Sequence[Any]) -> dict[str, Any]:
