@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 
+from lmray.errors import ArtifactError
 from lmray.job import SweepJob
 from lmray.job.sweep import SPEED_METRIC
 from lmray.metrics import page
@@ -138,7 +139,7 @@ def _render_objectives(
     if bars:
         yield page.render_paragraph("A bar that reaches the winner's level is tied with it (= in the table).", "quiet")
     for name in others:
-        device = f", on {_describe_device(folder, timed[0])}" if name == SPEED_METRIC and timed else ""
+        device = _describe_device(folder, timed[0]) if name == SPEED_METRIC and timed else ""
         across = _make_metric_axis(name, trials, _label_with_unit(name) + device)
         points = [(mark, trial.metrics.get(name), scores[trial.id]) for mark, trial in done]
         yield draw_scatter(across, up, points, front=is_front and name in job.objectives, bars=bars)
@@ -149,8 +150,11 @@ def _render_objectives(
 
 
 def _describe_device(folder: Path, trial: Trial) -> str:
-    plan = read_record(folder / "trials" / trial.id).plan
-    return f"the {'CPU' if plan.device == 'cpu' else 'GPU'} of {' or '.join(plan.machines)}"
+    try:
+        plan = read_record(folder / "trials" / trial.id).plan
+    except ArtifactError:  # an axis label is no reason to fail a finished sweep
+        return ", on an unknown device"
+    return f", on the {'CPU' if plan.device == 'cpu' else 'GPU'} of {' or '.join(plan.machines)}"
 
 
 def _make_metric_axis(name: str, trials: Sequence[Trial], label: str) -> Axis:
