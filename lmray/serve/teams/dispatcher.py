@@ -58,7 +58,7 @@ class QueuedRecord(Record):
         raise NotImplementedError
 
     def fail(self, message: str) -> Self:
-        """This record, failed for a reason that is not the request's fault."""
+        """This record, failed or about to, for a reason that is not the request's fault."""
         raise NotImplementedError
 
     def record_external_stop(self) -> Self:

@@ -93,7 +93,11 @@ class BatchRecord(QueuedRecord):
         return self.replace(status=status, times={status: int(time.time())} | self.times, **changes)
 
     def fail(self, message: str) -> Self:
-        return self.advance("failed", error=BatchError(code="server_error", message=message))
+        """Responses that are finished are still delivered, by attempts that only write the files."""
+        error = self.error or BatchError(code="server_error", message=message)
+        if self.error is None and self.status != "validating":
+            return self.advance("finalizing", error=error, num_lost=0)
+        return self.advance("failed", error=error)
 
     def record_external_stop(self) -> Self:
         return self.advance("cancelling") if self.may_generate else self

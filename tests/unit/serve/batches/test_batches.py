@@ -23,6 +23,7 @@ from lmray.serve.http.routing import Route
 from lmray.serve.http.teams.batches import make_batch_job
 from lmray.serve.models.fine_tuned import FineTunedModel
 from lmray.serve.prepare import prepare_models
+from lmray.serve.teams.dispatcher import MAX_LOST_ATTEMPTS
 from lmray.storage.store import open_store
 from lmray.testing.kills import Killed
 from lmray.testing.tiny import tiny_adapter_folder
@@ -160,6 +161,20 @@ def test_a_failed_job_keeps_its_responses_and_names_no_path(endpoint, queue):
     assert (batch.status, get_counts(batch)) == ("failed", (17, SHARD, 1))
     assert "lmray jobs logs" in str(batch.errors) and "secret" not in batch.to_json()
     assert read_file(endpoint, batch.error_file_id)[0]["error"]["code"] == "batch_failed"
+
+
+def test_batch_whose_attempts_all_die_delivers_its_responses(endpoint, queue):
+    def kill():
+        raise Killed
+
+    created, queue.before_step = create_batch(endpoint, 4 * SHARD), kill
+    for _ in range(MAX_LOST_ATTEMPTS):
+        with pytest.raises(Killed):
+            finish(endpoint, queue, created)
+    batch = finish(endpoint, queue, created)
+    assert (batch.status, get_counts(batch)) == ("failed", (4 * SHARD, 3 * SHARD, SHARD))
+    assert len(read_file(endpoint, batch.output_file_id)) == 3 * SHARD and "without a result" in str(batch.errors)
+    assert {row["error"]["code"] for row in read_file(endpoint, batch.error_file_id)} == {"batch_failed"}
 
 
 def test_too_many_requests_fail_the_batch(endpoint, queue, monkeypatch):
