@@ -8,7 +8,7 @@ from pydantic import BeforeValidator, Field, field_validator, model_validator
 
 from lmray.adapters.base import Adapter
 from lmray.components import ADAPTERS, CALLBACKS, METHODS, OPTIMIZERS, SCHEDULES, SHARDINGS, TRACKERS
-from lmray.config import Component, ComponentConfig, Config, OmitDefaultFromRunKey
+from lmray.config import Component, ComponentConfig, Config, OmitDefaultFromRunKey, OmitFromRunKey
 from lmray.config.search import Seed
 from lmray.data.spec import DataSpec
 from lmray.job.base import EvaluateArgs, GgufType, Job, Output
@@ -90,6 +90,9 @@ class TrainArgs(Config):
     """Compute the validation loss every this many steps, and at the end. Empty: at the end only."""
     save_steps: Annotated[int, Field(ge=1)] = 50
     """Save a checkpoint every this many steps, and at the end."""
+    save_interval_s: Annotated[Annotated[float, Field(gt=0.0)] | None, OmitFromRunKey()] = 600.0
+    """Also save once this many seconds have passed since the last checkpoint. Empty: by steps only. Not part of the run
+    key."""
     early_stopping_patience: Annotated[int, Field(ge=1)] | None = None
     """Early stopping after this many evaluations without improvement. Empty: off."""
     early_stopping_threshold: Annotated[float, Field(ge=0.0)] = 0.0

@@ -69,6 +69,11 @@ class CheckpointWriter:
             self._thread.shutdown()
             shutil.rmtree(self._snapshots, ignore_errors=True)
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a commit was in flight at the last `poll`. The same on all ranks."""
+        return self._in_flight is not None
+
     def next_folder(self) -> Path:
         """The folder for the next snapshot, which is never that of the commit in flight."""
         return next(self._folders)

@@ -9,6 +9,7 @@ next, so no rank blocks. Steps that end before the first poll are never aborted.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -37,7 +38,8 @@ class StepAbortedError(Exception):
 
 class InterruptCheck:
     """One rank's polling state. `has_unsaved_step`: whether the last completed step is in no checkpoint yet, the same
-    on all ranks. `can_retry_step`: whether an aborted step can be repeated. `clock` is for tests."""
+    on all ranks. `can_retry_step`: whether an aborted step can be repeated. `save_interval_s`: see
+    `is_save_overdue`. `clock` is for tests."""
 
     def __init__(
         self,
@@ -45,6 +47,7 @@ class InterruptCheck:
         *,
         has_unsaved_step: Callable[[], bool],
         can_retry_step: bool = True,
+        save_interval_s: float | None = None,
         clock: Callable[[], float] = time.monotonic,
     ):
         self._ctx, self._clock = ctx, clock
@@ -56,16 +59,21 @@ class InterruptCheck:
         """The highest-priority signal polled since the last `sync_stop_signal`."""
         self._num_passed, self._next_poll, self._started = 0, 0, clock()
         self._pending: Callable[[], int] | None = None
+        self._save_interval_s, self._saved_at = save_interval_s or math.inf, self._started
+        self.is_save_overdue = False
+        """Whether the interval since the last save had passed when this step began, by rank 0's clock."""
 
     def sync_stop_signal(self) -> StopSignal:
         """See `RunContext.sync_stop_signal`. Restarts the count of abort points. Raises StepAbortedError if the signal
         calls for a stop or a save, and the next step would be long."""
 
-        def poll() -> tuple[StopSignal, int, bool]:
+        def poll() -> tuple[StopSignal, int, bool, bool]:
+            signal = _max_signal(self._polled, self._ctx.local_stop_signal())
             first = int(FIRST_POLL_S * self._num_points / max(self._step_s, 1e-9))
-            return _max_signal(self._polled, self._ctx.local_stop_signal()), max(1, first), self._step_s > FIRST_POLL_S
+            is_overdue = self._clock() - self._saved_at >= self._save_interval_s
+            return signal, max(1, first), self._step_s > FIRST_POLL_S, is_overdue
 
-        self._signal, self._next_poll, is_long = self._ctx.broadcast_from_rank0(poll)
+        self._signal, self._next_poll, is_long, self.is_save_overdue = self._ctx.broadcast_from_rank0(poll)
         self._polled, self._num_passed, self._pending, self._started = "continue", 0, None, self._clock()
         if is_long and self._should_abort(self._signal):
             raise StepAbortedError(self._signal)
@@ -74,6 +82,9 @@ class InterruptCheck:
     def record_step(self) -> None:
         """Records the abort points and the time since the last `sync_stop_signal` as those of one step."""
         self._num_points, self._step_s = self._num_passed, self._clock() - self._started
+
+    def record_save(self) -> None:
+        self._saved_at, self.is_save_overdue = self._clock(), False
 
     def check(self) -> None:
         """An abort point. Raises StepAbortedError if the run must stop, or save its last step before a preemption."""

@@ -80,7 +80,10 @@ class Trainer:
         self.state = self._saved_state = self._resume(num_dense_steps)
         self.monitor = LossMonitor(**self.state.monitor)
         self._interrupts = InterruptCheck(
-            ctx, has_unsaved_step=lambda: self._has_unsaved_step, can_retry_step=policy.parallel.can_retry_step
+            ctx,
+            has_unsaved_step=lambda: self._has_unsaved_step,
+            can_retry_step=policy.parallel.can_retry_step,
+            save_interval_s=job.train.save_interval_s,
         )
         policy.abort_check = self._interrupts.check if policy.parallel.can_abort_step else None
         self._collator, self._source = collator, source
@@ -325,7 +328,8 @@ class Trainer:
 
     def _is_save_due(self, step: int) -> bool:
         """A new best step is saved at once. A regular save waits out a loss spike, which may yet be a divergence."""
-        is_due = step % self.job.train.save_steps == 0 or self._is_save_postponed
+        is_overdue = self._interrupts.is_save_overdue and not self._writer.is_busy  # a slow upload must not stall steps
+        is_due = step % self.job.train.save_steps == 0 or is_overdue or self._is_save_postponed
         self._is_save_postponed = is_due and self.monitor.streak > 0
         is_best = self.job.train.load_best_model_at_end and self.monitor.best_step == step
         return is_best or (is_due and not self._is_save_postponed)
@@ -350,6 +354,7 @@ class Trainer:
             finish = save_checkpoint(snapshot.checkpoint, self.state, parallel, adapter, self.ctx, **options)
         self._writer.submit(replace(snapshot, finish=finish))
         self._saved_state, self.control.should_save = self.state, False
+        self._interrupts.record_save()
         for callback in self.callbacks:
             callback.on_save(self.state)
 

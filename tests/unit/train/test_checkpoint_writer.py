@@ -370,3 +370,15 @@ def test_commit_error_is_raised_instead_of_starting_the_next_commit(ctx, monkeyp
         with pytest.raises(CheckpointError, match=r"checkpoint-00000001: failed .*No space left"):
             one.submit(snapshot(one.next_folder(), 2))
         one.wait()
+
+
+@pytest.mark.parametrize(("interval_s", "saved"), [(250, [4, 6]), (None, [6])])
+def test_checkpoints_are_also_due_by_time(tiny_model, tiny_data, tmp_path, monkeypatch, interval_s, saved):
+    """Each step takes 100 s, so the interval has passed when the fourth begins."""
+    steps, step = [], Policy.step
+    monkeypatch.setattr(Policy, "step", lambda *given, **options: (steps.append(1), step(*given, **options))[1])
+    monkeypatch.setattr(loops, "InterruptCheck", partial(loops.InterruptCheck, clock=lambda: 100.0 * len(steps)))
+    job = tiny_job(tiny_model, tiny_data, tmp_path, train__save_steps=1000, train__save_interval_s=interval_s)
+    run_here(job, tmp_path / "scratch")
+    assert sorted(int(path.name[-8:]) for path in run_folder(job).glob("checkpoint-*")) == saved
+    assert run_here(job.changed({"train.save_interval_s": 5}), tmp_path / "scratch").status == "already-done"
