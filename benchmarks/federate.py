@@ -25,8 +25,8 @@ from lmray.config import Document, decode
 from lmray.context import Result
 from lmray.federate.record import RoundRecord, read_rounds
 from lmray.job import EvaluateJob, FederateJob
-from lmray.launcher.run import run
 from lmray.on_ray.cluster import connect_ray
+from lmray.runner.run import run
 from lmray.storage.files import write_atomic
 
 HERE = Path(__file__).resolve().parent

@@ -13,11 +13,11 @@ from lmray.deprecations import Finder
 
 if TYPE_CHECKING:
     from lmray.job import load as load
-    from lmray.launcher.run import run as run
     from lmray.on_ray.jobs.submission import submit as submit
     from lmray.on_ray.tune.schedulers import SizeScheduler as SizeScheduler
     from lmray.on_ray.tune.staged_searcher import StagedSearcher as StagedSearcher
     from lmray.on_ray.tune.trainable import trainable as trainable
+    from lmray.runner.run import run as run
 
 __version__ = "0.2.0"
 __all__ = ["SizeScheduler", "StagedSearcher", "__version__", "load", "run", "submit", "trainable"]
@@ -26,7 +26,7 @@ _MODULES = {
     "SizeScheduler": "lmray.on_ray.tune.schedulers",
     "StagedSearcher": "lmray.on_ray.tune.staged_searcher",
     "load": "lmray.job",
-    "run": "lmray.launcher.run",
+    "run": "lmray.runner.run",
     "submit": "lmray.on_ray.jobs.submission",
     "trainable": "lmray.on_ray.tune.trainable",
 }

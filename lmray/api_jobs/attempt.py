@@ -24,7 +24,7 @@ from typing import IO, Any, Generic
 from lmray.cli.output import configure_streams, exit_on_error
 from lmray.cli.run import EXIT_CODES
 from lmray.errors import RemoteError
-from lmray.launcher.run import handle_signals
+from lmray.launcher.signals import handle_signals
 from lmray.runs.storage import make_run_storage
 from lmray.scheduling.queue import SHARED_VARIABLE
 from lmray.serve.teams.dispatcher import Q

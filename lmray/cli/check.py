@@ -45,7 +45,7 @@ def check(
     from lmray.data.parallel import use_pool
     from lmray.data.sampling import sample_large_data
     from lmray.job import load
-    from lmray.launcher.kinds import open_data_pool
+    from lmray.runner.kinds import open_data_pool
 
     with clean_stdout(as_json):
         job = load(config, *(overrides or ()))

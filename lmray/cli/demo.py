@@ -21,9 +21,9 @@ from lmray.config.shipped import shipped_jobs
 from lmray.context import Result
 from lmray.errors import ConfigError
 from lmray.job import EvaluateJob, ServeJob, TrainJob, load
-from lmray.launcher.run import run
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.metrics.display import display_progress
+from lmray.runner.run import run
 from lmray.serve.client import stream_chat
 from lmray.storage.store import open_store, run_folder
 from lmray.units import human_seconds

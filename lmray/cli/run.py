@@ -73,7 +73,7 @@ def _read_job_tree(config: str, overrides: Sequence[str]) -> Mapping[str, Any]:
 @contextmanager
 def _supervise_local(content: Mapping[str, Any], *, as_json: bool) -> Iterator[int]:
     from lmray.launcher.fork import can_fork, fork_supervised
-    from lmray.launcher.select import can_run_in_fork
+    from lmray.runner.select import can_run_in_fork
 
     if can_fork() and can_run_in_fork(content):
         on_exit = partial(exit_like_child, error=lambda exit_info: exit_info.make_error(), as_json=as_json)
@@ -102,7 +102,7 @@ def exit_like_child(exit_info: ExitInfo, error: Callable[[ExitInfo], Exception],
 
 def run_to_completion(job: Any, *, again: Callable[[], Any] | None = None, restart: bool = False) -> Result:
     """Runs `job` through `lmray.run`; Ctrl-C gives a `stopped` result."""
-    from lmray.launcher.run import run as launch
+    from lmray.runner.run import run as launch
 
     options: dict[str, Any] = {"restart": True} if restart else {}
     try:

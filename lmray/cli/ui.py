@@ -136,7 +136,7 @@ def _derive_name(source: str) -> str:
 
 def _count_gpus() -> int:
     """Without torch, which the endpoint's driver does not import."""
-    from lmray.launcher.select import DEVICES
+    from lmray.runner.select import DEVICES
 
     present, visible = len(list(DEVICES.glob("nvidia[0-9]*"))), os.environ.get("CUDA_VISIBLE_DEVICES")
     return present if visible is None else min(present, sum(part not in ("", "-1") for part in visible.split(",")))

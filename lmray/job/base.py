@@ -12,6 +12,7 @@ from lmray.config import Component, Config, Document, HoldsPath, Name, OmitDefau
 from lmray.config.plugins import Plugin, allow_plugins, find_plugins, get_plugin
 from lmray.engines.base import EngineConfig
 from lmray.models.spec import MODEL_PATH
+from lmray.scheduling.queue import ResourceRequest, to_request
 from lmray.tasks.base import Task
 
 GgufType = Literal["q8_0", "q4_k_m", "f32", "f16", "bf16"]
@@ -99,6 +100,11 @@ class Job(Config):
             document = set_value(document, key.split("."), value, f"job `{self.name}`")
         with allow_plugins():
             return decode(type(self), document)
+
+    def request_resources(self) -> ResourceRequest:
+        """What the job takes of a cluster, for its place in the queue."""
+        resources = getattr(self, "resources", None)
+        return ResourceRequest() if resources is None else to_request(resources)
 
     def list_plugins(self) -> list[Plugin]:
         """The plug-ins that this job uses."""

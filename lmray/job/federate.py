@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal, cast
 
@@ -13,6 +14,7 @@ from lmray.config import Component, Config, HoldsPath, Name, RenamedFields
 from lmray.data.spec import DataSource
 from lmray.job.base import Job
 from lmray.job.train import TrainJob
+from lmray.scheduling.queue import ResourceRequest
 
 MBIT = 1e6 / 8
 """Bytes per megabit."""
@@ -135,6 +137,12 @@ class FederateJob(Job):
     def steps(self) -> int:
         """Optimizer steps of each site over all rounds."""
         return self.rounds * self.local_steps
+
+    def request_resources(self) -> ResourceRequest:
+        """All sites, in units of the largest."""
+        largest = max(self.sites, key=lambda site: (site.gpus, site.cpus))
+        count = max(1, math.ceil(sum(site.cpus for site in self.sites) / largest.cpus))
+        return ResourceRequest(count, count, max(1, int(largest.cpus)), largest.gpus)
 
     @model_validator(mode="before")
     @classmethod

@@ -20,6 +20,7 @@ from lmray.job.graph import GraphProblem, check_graph
 from lmray.job.sweep import SweepJob
 from lmray.job.synthesize import SynthesizeJob
 from lmray.job.train import TrainJob
+from lmray.scheduling.queue import ResourceRequest
 
 STEP_KINDS: dict[str, type[Job]] = {
     "train": TrainJob,
@@ -135,6 +136,11 @@ class PipelineJob(Job):
     """Steps by name. A step's run is called `PIPELINE.STEP`."""
     max_concurrent_steps: Annotated[int, Field(ge=1)] = 2
     """Independent steps run concurrently, up to this many and as far as the machine or cluster has capacity."""
+
+    def request_resources(self) -> ResourceRequest:
+        """That of its largest step."""
+        requests = [step.job.request_resources() for step in self.steps.values() if step.job is not None]
+        return max(requests, key=lambda request: request.size, default=ResourceRequest())
 
     @model_validator(mode="wrap")
     @classmethod

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Literal, cast
 
 from pydantic import Field, field_validator, model_validator
@@ -19,6 +21,7 @@ from lmray.job.evaluate import EvaluateJob
 from lmray.job.fine_tuning import FineTuning
 from lmray.models.spec import ModelSpec
 from lmray.resources.spec import Resources
+from lmray.scheduling.queue import ResourceRequest
 
 
 class ScheduledEvaluation(Config):
@@ -108,6 +111,15 @@ class ServeJob(Job):
             return {"": cast(SingleModelJob, self)}
         return {entry.name: self._select(entry) for entry in self.models}
 
+    def request_resources(self) -> ResourceRequest:
+        """The minimum replicas."""
+        if self.models:
+            return _request_for_models(list(self.split().values()))
+        num_models = 1 + sum(adapter.merged for adapter in self.adapters)
+        fewest = max(1, self.autoscaling.min_replicas) * num_models * cast(EngineConfig, self.engine).num_nodes
+        parts = self.autoscaling.max_replicas * num_models
+        return replace(super().request_resources(), workers=fewest, most=fewest, parts=parts)
+
     def _select(self, entry: ServedModel) -> SingleModelJob:
         sections = {field: value for field, value in entry if field != "name" and value is not None}
         return cast(SingleModelJob, self.model_copy(update={**sections, "models": ()}))
@@ -160,3 +172,14 @@ def _check_engine(job: SingleModelJob, prefix: str) -> None:
         raise ValueError(f"{prefix}{error}") from None
     if any(one.merged for one in job.adapters) and not job.engine.loads_job_model:
         raise ValueError(f"{prefix}engine `{job.engine.name}` uses a remote server's model; hint: remove `merged`")
+
+
+def _request_for_models(jobs: Sequence[ServeJob]) -> ResourceRequest:
+    """A request has one size of worker, so this is a lower bound: the largest replicas that always run. The endpoint's
+    driver checks and awaits the rest."""
+    requests = [job.request_resources() for job in jobs]
+    always = [request for job, request in zip(jobs, requests, strict=True) if job.autoscaling.min_replicas]
+    largest = max(always or requests, key=lambda request: request.size)
+    counts = {"workers": largest.workers, "most": largest.most, "parts": largest.parts}
+    count = sum(one.workers for one in always if replace(one, **counts) == largest) or largest.workers
+    return replace(largest, workers=count, most=count, parts=sum(request.parts for request in requests))

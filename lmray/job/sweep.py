@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import Annotated, Any, Literal
 
@@ -19,6 +20,7 @@ from lmray.job.graph import list_metrics
 from lmray.job.space import list_combinations, with_values
 from lmray.job.train import TrainJob
 from lmray.metrics.names import METRICS, is_metric
+from lmray.scheduling.queue import ResourceRequest
 
 EARLY_STOPPING_METRIC = "eval.loss"
 """The metric by which schedulers stop trials early: the only one known before a trial ends."""
@@ -91,6 +93,11 @@ class SweepJob(Job):
         combinations = list_combinations(self.job, self.space)
         wanted = fewest if len(grid) == len(self.space) else max(fewest, self.search.num_trials)
         return wanted if combinations is None else min(wanted, len(combinations))
+
+    def request_resources(self) -> ResourceRequest:
+        """At least one trial, and at most its concurrent ones."""
+        request = self.job.request_resources()
+        return replace(request, most=request.most * self.max_concurrent_trials)
 
     @model_validator(mode="after")
     def _check(self):

@@ -32,6 +32,14 @@ DRAIN_TIMEOUT_S = 2.0
 ProcessStarter = Callable[[int, Connection, Path], subprocess.Popen[bytes]]
 
 
+def can_pickle(job: Any) -> bool:
+    """Whether a child process can load `job`. Not with classes defined in a script: only Ray pickles them by value."""
+    try:
+        return b"__main__" not in pickle.dumps(job)
+    except (pickle.PicklingError, AttributeError, TypeError):
+        return False
+
+
 def call_in_subprocess(function: Callable[..., Any], *arguments: Any, **environment: str) -> Any:
     """Returns or raises as `function` does in a child with the extra variables `environment`. Raises KeyboardInterrupt
     if the child was stopped without a result, RemoteError if it died."""

@@ -8,8 +8,8 @@ import shutil
 import signal
 import tempfile
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
 from multiprocessing import Pipe
@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from lmray.errors import LmrayError, RemoteError
+from lmray.launcher.signals import collect_signals
 from lmray.logs import get_logger
 from lmray.train.watchdog import make_hang_error
 
@@ -175,27 +176,3 @@ def _receive(connection: Connection, exit_info: ExitInfo, wait_s: float, log: Ca
     else:
         exit_info.outcome = message
     return True
-
-
-_signals: list[int] = []
-
-
-@contextmanager
-def collect_signals() -> Iterator[list[int]]:
-    """Collects SIGINT and SIGTERM in a list within the block. Other threads, which cannot set handlers, share the main
-    thread's list so that all children stop. An ignored SIGINT (as in a shell's background job) stays ignored."""
-    global _signals
-    if threading.current_thread() is not threading.main_thread():
-        yield _signals
-        return
-    signals = _signals = []
-    numbers = [signum for signum in (signal.SIGINT, signal.SIGTERM) if signal.getsignal(signum) != signal.SIG_IGN]
-    previous = {signum: signal.signal(signum, lambda number, _: signals.append(number)) for signum in numbers}
-    pid = os.getpid()
-    try:
-        yield signals
-    finally:
-        _signals = []
-        if os.getpid() == pid:  # else this is a fork, with its own handlers
-            for number, handler in previous.items():
-                signal.signal(number, handler)

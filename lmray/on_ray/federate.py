@@ -29,7 +29,6 @@ from lmray.on_ray.resources import probe_machines
 from lmray.on_ray.site_actor import SiteActor
 from lmray.resources.hardware import get_local_machine
 from lmray.runs.storage import RunStorage, make_run_storage, open_run_storage
-from lmray.scheduling.queue import make_request
 from lmray.storage.files import check_writable
 from lmray.storage.retry import Retry
 from lmray.storage.store import open_store
@@ -57,7 +56,7 @@ def federate(job: FederateJob, *, progress: bool = True) -> Result:
     check_writable(storage.folder)
     with connect_ray(job):
         bundles = [{"CPU": site.cpus, "GPU": site.gpus, "memory": _get_reserved_bytes(site)} for site in job.sites]
-        largest = replace(make_request(job), workers=1, most=1)
+        largest = replace(job.request_resources(), workers=1, most=1)
         with reserve(largest, check=lambda: _check_capacity(job), bundles=bundles, storage=storage):
             if setup is None:
                 setup = prepare_federation(job, probe_machines(on_gpu=on_gpu, speed_in=job.job.model.dtype))

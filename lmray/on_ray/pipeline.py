@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
@@ -14,9 +14,8 @@ import torch
 from lmray.context import Result
 from lmray.job import Job, PipelineJob
 from lmray.launcher.resources import count_local_cores
-from lmray.launcher.run import run
+from lmray.launcher.signals import collect_signals
 from lmray.launcher.spawn import call_in_named_subprocess
-from lmray.launcher.supervisor import collect_signals
 from lmray.pipeline.capacity import ComputeResources, has_capacity, required_resources
 from lmray.pipeline.graph import format_graph
 from lmray.pipeline.program import StepExecutor
@@ -27,7 +26,7 @@ from lmray.storage.files import check_writable
 from lmray.storage.retry import Retry, log_line
 
 
-def pipeline(job: PipelineJob, *, progress: bool = True) -> Result:
+def pipeline(job: PipelineJob, *, run: Callable[..., Result], progress: bool = True) -> Result:
     """Runs or resumes `job`. The first SIGINT or SIGTERM asks running steps to save and exit; the second kills them."""
     storage, log = open_run_storage(job), log_line if progress else lambda text: None
     storage.pull()
@@ -40,15 +39,16 @@ def pipeline(job: PipelineJob, *, progress: bool = True) -> Result:
     ):
         on_cluster = os.environ.get("RAY_ADDRESS", "") not in ("", "local")  # which queues the steps itself
         machine = None if on_cluster else _LocalCapacity()
-        run_step = partial(_run_step, machine=machine, progress=progress)
+        run_step = partial(_run_step, run=partial(run, progress=progress), machine=machine)
         can_start = machine.fits if machine else lambda job, running: True
         return pipeline_program(job, context, StepExecutor(run_step, call_in_named_subprocess, can_start, log))
 
 
-def _run_step(job: Job, /, *, machine: _LocalCapacity | None, progress: bool, restart: bool = False) -> Result:
+def _run_step(
+    job: Job, /, *, run: Callable[..., Result], machine: _LocalCapacity | None, restart: bool = False
+) -> Result:
     with machine.assign_gpus(job) if machine else nullcontext({}) as variables:
-        launch = partial(run, progress=progress, restart=restart)
-        return call_in_named_subprocess(job.name.rpartition(".")[2], launch, job, **variables)
+        return call_in_named_subprocess(job.name.rpartition(".")[2], partial(run, restart=restart), job, **variables)
 
 
 class _LocalCapacity:

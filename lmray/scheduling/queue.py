@@ -41,6 +41,11 @@ class ResourceRequest:
     accelerator_type: str | None = None
     label_selector: Mapping[str, str] = field(default_factory=dict, hash=False)
 
+    @property
+    def size(self) -> tuple[float, float]:
+        """Total GPUs and cores, as a sort key."""
+        return self.workers * self.gpus, self.workers * (math.inf if self.cpus is None else self.cpus)
+
     def to_metadata(self) -> dict[str, str]:
         counts = {name: getattr(self, name) for name in _COUNTS}
         metadata = {PREFIX + name: SHARED if value is None else str(value) for name, value in counts.items()}
@@ -92,54 +97,10 @@ def parse_request(metadata: Mapping[str, str] | None) -> ResourceRequest | None:
         return None
 
 
-def make_request(job: Any) -> ResourceRequest:
-    """A job's request: a sweep's concurrent trials, an endpoint's minimum replicas, a pipeline's largest step."""
-    if job.kind == "pipeline":
-        steps = [make_request(step.job) for step in job.steps.values() if step.job is not None]
-        return max(steps, key=_size_of, default=ResourceRequest())
-    if job.kind == "sweep":
-        request = make_request(job.job)
-        return replace(request, most=request.most * job.max_concurrent_trials)
-    if job.kind == "federate":  # all sites, in units of the largest
-        largest = max(job.sites, key=lambda site: (site.gpus, site.cpus))
-        count = max(1, math.ceil(sum(site.cpus for site in job.sites) / largest.cpus))
-        return ResourceRequest(count, count, max(1, int(largest.cpus)), largest.gpus)
-    if job.kind == "serve" and job.models:
-        return _make_models_request(list(job.split().values()))
-    resources = getattr(job, "resources", None)
-    if resources is None:
-        return ResourceRequest()
-    request = to_request(resources)
-    if job.kind != "serve":
-        return request
-    models = 1 + sum(adapter.merged for adapter in job.adapters)
-    fewest = max(1, job.autoscaling.min_replicas) * models * job.engine.num_nodes
-    return replace(request, workers=fewest, most=fewest, parts=job.autoscaling.max_replicas * models)
-
-
-def _make_models_request(jobs: Sequence[Any]) -> ResourceRequest:
-    """A request has one size of worker, so this is a lower bound: the largest replicas that always run. The endpoint's
-    driver checks and awaits the rest."""
-    always = [make_request(job) for job in jobs if job.autoscaling.min_replicas]
-    largest = max(always or map(make_request, jobs), key=_size_of)
-    alike = [
-        one
-        for one in always
-        if replace(one, workers=largest.workers, most=largest.most, parts=largest.parts) == largest
-    ]
-    count = sum(one.workers for one in alike) or largest.workers
-    return replace(largest, workers=count, most=count, parts=sum(make_request(job).parts for job in jobs))
-
-
 def to_request(resources: Any) -> ResourceRequest:
     counts = (resources.workers.min + resources.rollout_workers, resources.workers.max + resources.rollout_workers)
     hardware = {name: getattr(resources, name) for name in ("memory_bytes", "accelerator_type", "label_selector")}
     return ResourceRequest(*counts, resources.cpus_per_worker, resources.gpus_per_worker, **hardware)
-
-
-def _size_of(request: ResourceRequest) -> tuple[float, float]:
-    """Total GPUs and cores, as a sort key."""
-    return request.workers * request.gpus, request.workers * (math.inf if request.cpus is None else request.cpus)
 
 
 @dataclass(frozen=True)

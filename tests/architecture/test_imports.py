@@ -55,7 +55,7 @@ def test_the_types_of_jobs_import_nothing_heavy():
 
 
 def test_modules_loaded_before_the_fork_are_light():
-    found = modules_after("import lmray.launcher.select, lmray.launcher.fork, lmray.on_ray.jobs.supervisor")
+    found = modules_after("import lmray.runner.select, lmray.launcher.fork, lmray.on_ray.jobs.supervisor")
     assert sorted(found & {*HEAVY, "pydantic"}) == []
 
 
@@ -111,7 +111,7 @@ print(json.dumps({"trains": trains, "brings_ray": brings_ray, "asked": asked, "p
 @pytest.fixture(scope="module")
 def everything() -> dict[str, list[str]]:
     """What one process saw that imported the training program, all layers below Ray's, and then Ray's."""
-    above = ("__main__", "api_jobs", "cli", "on_ray", "testing")
+    above = ("__main__", "api_jobs", "cli", "runner", "on_ray", "testing")
     below = [name for layer in read_layers() for name in layer if name not in above]
     done = python(IMPORT_ALL, *below)
     assert done.returncode == 0, done.stderr

@@ -19,7 +19,7 @@ from tests.architecture.source import (
 
 
 def test_import_module_hides_no_cycle():
-    """import-linter sees import statements only. The exceptions are those of its contracts."""
+    """import-linter sees import statements only."""
     graph: dict[str, set[str]] = {}
     for path in python_files("lmray"):
         names = graph[name_of(path).removesuffix(".py").removesuffix("/__init__").replace("/", ".")] = set()
@@ -30,7 +30,6 @@ def test_import_module_hides_no_cycle():
                 names |= {str(arg.value) for arg in node.args if isinstance(arg, ast.Constant)}
     graph = {module: {n if n in graph else n.rpartition(".")[0] for n in names} for module, names in graph.items()}
     graph["lmray"] = set()
-    graph["lmray.launcher.kinds"] = {name for name in graph["lmray.launcher.kinds"] if "on_ray" not in name}
     TopologicalSorter(graph).prepare()
 
 

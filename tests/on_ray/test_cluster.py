@@ -91,7 +91,7 @@ LOCAL = """
 import os, ray, signal, subprocess, sys, threading
 from pathlib import Path
 from lmray.on_ray.cluster import connect_ray
-from lmray.launcher.run import treat_sigterm_as_interrupt
+from lmray.launcher.signals import treat_sigterm_as_interrupt
 @ray.remote
 def token(): return os.environ.get("RAY_AUTH_MODE", "token"), len(os.environ["RAY_AUTH_TOKEN"])
 named = str(Path(ray.__file__).parent / "mine.py")

@@ -13,9 +13,9 @@ from lmray.errors import CapacityError, RemoteError
 from lmray.federate.jobs import get_site_place
 from lmray.federate.record import read_rounds
 from lmray.job import FederateJob
-from lmray.launcher.run import run
 from lmray.on_ray import federate as on_ray
 from lmray.on_ray.cluster import read_cluster_resources
+from lmray.runner.run import run
 from lmray.runs.storage import open_run_storage
 from lmray.testing.jobs import tiny_job
 

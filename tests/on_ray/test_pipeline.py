@@ -13,10 +13,10 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.context import Result
 from lmray.errors import RemoteError
 from lmray.job import PipelineJob, Promotion, Step
-from lmray.launcher.run import run
 from lmray.on_ray import pipeline as module
 from lmray.on_ray.jobs.submission import Run
 from lmray.on_ray.pipeline import _LocalCapacity
+from lmray.runner.run import run
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import tiny_job
 from lmray.testing.tiny import tiny_adapter_folder

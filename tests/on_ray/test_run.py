@@ -13,10 +13,11 @@ import pytest
 
 from lmray.context import Result
 from lmray.errors import ConfigError, DataError, RemoteError
-from lmray.launcher.kinds import JOB_KINDS
-from lmray.launcher.run import run, treat_sigterm_as_interrupt
+from lmray.launcher.signals import treat_sigterm_as_interrupt
 from lmray.on_ray.serve.claims import Claim
 from lmray.on_ray.serve.mailbox import DriverCommand
+from lmray.runner.kinds import JOB_KINDS
+from lmray.runner.run import run
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 from lmray.artifacts.artifact import Artifacts
 from lmray.config import Document, decode, dump
 from lmray.job import KINDS
-from lmray.launcher.run import run
+from lmray.runner.run import run
 from lmray.storage.store import open_store
 from lmray.testing.jobs import tiny_generate_job, tiny_job
 

@@ -13,7 +13,7 @@ from typing import Any
 from lmray.errors import ConfigError, RemoteError
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
-from lmray.scheduling.queue import Cluster, ResourceRequest, make_request, parse_request
+from lmray.scheduling.queue import Cluster, ResourceRequest, parse_request
 
 
 @dataclass(frozen=True)
@@ -55,6 +55,6 @@ def publish_request(gcs: Any, id: str, config: str, overrides: tuple[str, ...]) 
         job = load(config, *overrides)
     except ConfigError:
         return ResourceRequest()
-    request = make_request(job)
+    request = job.request_resources()
     private.update_job_metadata(gcs, id, {"lmray.kind": job.kind, "lmray.name": job.name, **request.to_metadata()})
     return request

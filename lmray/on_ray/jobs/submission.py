@@ -33,7 +33,7 @@ from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboar
 from lmray.on_ray.jobs.supervisor import DEFAULT_RETRIES, RETRIES_KEY, check_fits
 from lmray.on_ray.serve_state import SERVE_PATH, check_address, list_drivers, make_running_error
 from lmray.on_ray.uploads import make_job_environment
-from lmray.scheduling.queue import Cluster, ResourceRequest, make_request
+from lmray.scheduling.queue import Cluster, ResourceRequest
 from lmray.storage.files import sha256_json
 
 ENTRYPOINT = "exec python -m lmray run job.yaml --json"
@@ -134,7 +134,7 @@ def submit(
     if last and not earlier[last].status.is_terminal():
         return Run(str(earlier[last].submission_id), client)
     run_id = f"{stem}-{last + 1}" if last else stem
-    check_cluster(client, make_request(job))
+    check_cluster(client, job.request_resources())
     if isinstance(job, ServeJob):
         check_endpoint(client, job)
     command, metadata = ENTRYPOINT + " --restart" * (restart or anew), _make_metadata(job, retries)
@@ -191,7 +191,7 @@ def last_result(logs: str) -> dict[str, Any] | None:
 def _make_metadata(job: Job, retries: int) -> dict[str, str]:
     """Ray shows metadata in plain text, like `env_vars`: no secrets here."""
     tags = {"lmray.kind": job.kind, "lmray.name": job.name, "lmray.version": lmray.__version__}
-    return {**tags, RETRIES_KEY: str(retries), **make_request(job).to_metadata()}
+    return {**tags, RETRIES_KEY: str(retries), **job.request_resources().to_metadata()}
 
 
 def _list_submissions(client: JobSubmissionClient) -> list[JobDetails]:

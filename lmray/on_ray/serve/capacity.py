@@ -12,13 +12,13 @@ from lmray.on_ray.cluster import read_cluster, read_cluster_resources
 from lmray.on_ray.jobs.supervisor import check_fits
 from lmray.on_ray.placement import count_workers
 from lmray.on_ray.reservation import reserve
-from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, count_cores, find_wait_reason, make_request
+from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, count_cores, find_wait_reason
 from lmray.serve.prepare import locate_model_errors
 
 
 def to_replica_needs(job: ServeJob, num_cpus: int) -> ResourceRequest:
     """Resources of `min_replicas` replicas of a job with one base model, with `num_cpus` each."""
-    return replace(make_request(job), cpus=num_cpus)
+    return replace(job.request_resources(), cpus=num_cpus)
 
 
 def to_gateway_needs(job: ServeJob) -> ResourceRequest:
@@ -30,7 +30,7 @@ def to_gateway_needs(job: ServeJob) -> ResourceRequest:
 
 def share_cores(job: ServeJob, nodes: Sequence[NodeSpec], running: Mapping[str, int] | None = None) -> dict[str, int]:
     """CPUs per replica of each base model: as its job says, else as it is `running`, else an equal share of a node."""
-    requests = {key: make_request(one) for key, one in job.split().items()}
+    requests = {key: one.request_resources() for key, one in job.split().items()}
     parts = sum(request.parts for request in requests.values())
     return {
         key: request.cpus or (running or {}).get(key) or count_cores(replace(request, parts=parts), nodes)
@@ -67,7 +67,7 @@ def await_nodes(job: ServeJob, ended: Callable[[], bool]) -> tuple[dict[str, int
         return size_replicas(job)
 
     for one in jobs.values():  # the share of cores depends on nodes that may have to be added first
-        with reserve(make_request(one), check=check, should_stop=ended):
+        with reserve(one.request_resources(), check=check, should_stop=ended):
             pass
     num_cpus, idle = size_replicas(job)
     with ExitStack() as stack:

@@ -22,7 +22,7 @@ import ray
 from lmray.context import Result
 from lmray.errors import ConfigError, LmrayError, RemoteError
 from lmray.job import Job, ServeJob, load
-from lmray.launcher.run import handle_signals
+from lmray.launcher.signals import handle_signals
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.logs import get_logger
 from lmray.metrics.polling import polling
@@ -30,7 +30,6 @@ from lmray.on_ray import private
 from lmray.on_ray.cluster import connect_ray, joins_existing_cluster
 from lmray.on_ray.serve.mailbox import DriverCommand, receive_commands
 from lmray.on_ray.serve.preflight import Plans, start_preflight
-from lmray.scheduling.queue import make_request
 
 COMMAND_POLL_S = 1.0
 logger = get_logger(__name__)
@@ -132,5 +131,8 @@ def _publish_request(job: Job) -> None:
     """Tells the job queue what a submitted endpoint needs from now on."""
     with suppress(Exception):  # whatever Ray raises: queued jobs then wait for the resources in their drivers
         if config := os.environ.get(private.JOB_CONFIG_VARIABLE):
-            gcs, metadata = private.connect_gcs(ray.get_runtime_context().gcs_address), make_request(job).to_metadata()
+            gcs, metadata = (
+                private.connect_gcs(ray.get_runtime_context().gcs_address),
+                job.request_resources().to_metadata(),
+            )
             private.update_job_metadata(gcs, json.loads(config)["metadata"]["job_submission_id"], metadata)

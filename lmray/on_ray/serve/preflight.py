@@ -11,8 +11,7 @@ from importlib import import_module
 
 from lmray.errors import LmrayError
 from lmray.job import ServeJob
-from lmray.launcher.select import can_pickle
-from lmray.launcher.spawn import start_in_subprocess
+from lmray.launcher.spawn import can_pickle, start_in_subprocess
 from lmray.launcher.supervised import pause_gc
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import check_access, check_evaluations, prepare_models

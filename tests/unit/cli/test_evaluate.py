@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-import lmray.launcher.run
+import lmray.runner.run
 from lmray.context import LocalContext
 from lmray.evaluate.program import evaluate
 from lmray.evaluate.review import KEY
@@ -27,7 +27,7 @@ def local_jobs(monkeypatch, tmp_path):
         jobs.append(job)
         return evaluate(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch"))
 
-    monkeypatch.setattr(lmray.launcher.run, "run", run)
+    monkeypatch.setattr(lmray.runner.run, "run", run)
     return jobs
 
 
@@ -136,6 +136,6 @@ def test_interrupted_evaluation_exits_130(cli, monkeypatch, tiny_data):
     def interrupted(job, again=None):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(lmray.launcher.run, "run", interrupted)
+    monkeypatch.setattr(lmray.runner.run, "run", interrupted)
     output = cli("evaluate", "base", "--model", "smollm2-135m", "--tasks", "loss", "--data", tiny_data)
     assert output.code == 130 and "comparison" not in output.err

@@ -11,7 +11,7 @@ import sys
 import pytest
 
 import lmray
-import lmray.launcher.run
+import lmray.runner.run
 from lmray.cli import run as run_commands
 from lmray.cli.output import format_table
 from lmray.context import Result
@@ -81,7 +81,7 @@ def test_json_error_is_one_object_on_stdout(cli, train_file):
 
 @pytest.fixture
 def runner(monkeypatch):
-    """Replaces `lmray.launcher.run.run`, and returns the jobs that it is called with."""
+    """Replaces `lmray.runner.run.run`, and returns the jobs that it is called with."""
 
     def put(outcome):
         calls = []
@@ -93,7 +93,7 @@ def runner(monkeypatch):
                 raise outcome
             return outcome
 
-        monkeypatch.setattr(lmray.launcher.run, "run", run)
+        monkeypatch.setattr(lmray.runner.run, "run", run)
         return calls
 
     return put

@@ -10,7 +10,7 @@ from fastapi import FastAPI
 
 from lmray.cli import main, ui
 from lmray.cli.new import DEFAULT_MODEL
-from lmray.launcher import select
+from lmray.runner import select
 from lmray.testing.listening import free_port, listening
 
 

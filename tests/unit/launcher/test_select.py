@@ -8,9 +8,9 @@ import pytest
 
 from lmray.config import dump
 from lmray.job import KINDS
-from lmray.launcher import select
-from lmray.launcher.kinds import JOB_KINDS
-from lmray.launcher.select import can_run_in_fork, can_run_locally
+from lmray.runner import select
+from lmray.runner.kinds import JOB_KINDS
+from lmray.runner.select import can_run_in_fork, can_run_locally
 from lmray.testing.jobs import tiny_job
 
 

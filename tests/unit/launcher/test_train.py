@@ -84,7 +84,7 @@ def test_command_accepts_restart_and_its_old_name(job, tmp_path, monkeypatch, fl
         restarts.append(restart)
         return Result("succeeded", run="")
 
-    monkeypatch.setattr("lmray.launcher.run.run", launch)
+    monkeypatch.setattr("lmray.runner.run.run", launch)
     (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(job("store"))), encoding="utf-8")
     with pytest.raises(SystemExit) as caught:
         main(["run", str(tmp_path / "job.yaml"), *flags])

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import lmray.scheduling.queue
-from lmray.job import ServeJob, load
+from lmray.job import PipelineJob, ServeJob, load
 from lmray.resources.capacity import choose_cpus_per_worker
 from lmray.scheduling.queue import (
     Cluster,
@@ -22,7 +22,6 @@ from lmray.scheduling.queue import (
     describe_capacity,
     explain_misfit,
     find_wait_reason,
-    make_request,
     parse_request,
 )
 
@@ -169,7 +168,7 @@ def test_metadata_without_a_valid_request(metadata):
     ],
 )
 def test_request_of_each_job_kind(name, changes, expected):
-    assert make_request(load(f"configs/{name}/demo.yaml").changed(changes)) == expected
+    assert load(f"configs/{name}/demo.yaml").changed(changes).request_resources() == expected
 
 
 def test_pipeline_requests_its_largest_step():
@@ -178,8 +177,8 @@ def test_pipeline_requests_its_largest_step():
         train.changed({"resources": resources}) for resources in ({"cpus_per_worker": 4}, {"gpus_per_worker": 1}, {})
     ]
     steps = {str(index): SimpleNamespace(job=job) for index, job in enumerate([*jobs, None])}
-    assert make_request(SimpleNamespace(kind="pipeline", steps=steps)) == request_of(None, 1)
-    assert make_request(SimpleNamespace(kind="pipeline", steps={"promote": steps["3"]})) == ResourceRequest()
+    assert PipelineJob.model_construct(steps=steps).request_resources() == request_of(None, 1)
+    assert PipelineJob.model_construct(steps={"promote": steps["3"]}).request_resources() == ResourceRequest()
 
 
 def test_imports_only_the_standard_library():
@@ -225,7 +224,7 @@ def test_running_node_matches_a_type_that_declares_less():
 def test_endpoint_with_several_models_requests_the_largest_replicas_that_always_run():
     def request(*sections: dict) -> tuple:
         models = [{"name": f"m{index}", "model": {"source": "x"}, **own} for index, own in enumerate(sections)]
-        found = make_request(ServeJob.model_validate({"name": "endpoint", "engine": "native", "models": models}))
+        found = ServeJob.model_validate({"name": "endpoint", "engine": "native", "models": models}).request_resources()
         return found.workers, found.gpus, found.parts
 
     gpu, idle = {"resources": {"gpus_per_worker": 1}}, {"autoscaling": {"min_replicas": 0}}

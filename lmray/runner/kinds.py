@@ -1,6 +1,6 @@
-"""The table of job kinds: the launchers of each, and the folders that it writes.
+"""The table of job kinds: the launchers of each, and the folders that it writes. Its resources are its class's.
 
-Entries import on demand: the command reads this table before it forks, and a single-worker run never imports Ray.
+Entries import on demand: the supervisor reads this table, and a single-worker run never imports Ray.
 """
 
 from __future__ import annotations
@@ -111,6 +111,8 @@ class JobKind(NamedTuple):
     """None for a kind that cannot run in a single process."""
     list_outputs: Callable[[Any], list[Any]] = _list_run_outputs
     """The run storages and folders that a job resumes from, which `--restart` archives."""
+    runs_jobs: bool = False
+    """Its launcher gets `lmray.run` as the argument `run`."""
 
 
 JOB_KINDS = {
@@ -121,5 +123,5 @@ JOB_KINDS = {
     "sweep": JobKind(_load_sweep),
     "serve": JobKind(_load_serve),
     "federate": JobKind(_load_federate),
-    "pipeline": JobKind(_load_pipeline, list_outputs=_list_pipeline_outputs),
+    "pipeline": JobKind(_load_pipeline, list_outputs=_list_pipeline_outputs, runs_jobs=True),
 }

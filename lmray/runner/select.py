@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import pickle
 import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from lmray.launcher.kinds import JOB_KINDS, Launcher
+from lmray.launcher.spawn import can_pickle
+from lmray.runner.kinds import JOB_KINDS, Launcher
 
 DEVICES = Path("/dev")
 """Holds a device file for every GPU."""
@@ -28,14 +28,6 @@ def can_run_locally(job: Any) -> bool:
     resources = job.resources
     needs_ray = resources.rollout_workers or resources.selects_nodes
     return _is_local(job.kind, resources.workers.max, needs_ray) and can_pickle(job)
-
-
-def can_pickle(job: Any) -> bool:
-    """Whether a child process can load `job`. Not with classes defined in a script: only Ray pickles them by value."""
-    try:
-        return b"__main__" not in pickle.dumps(job)
-    except (pickle.PicklingError, AttributeError, TypeError):
-        return False
 
 
 def can_run_in_fork(tree: Mapping[str, Any]) -> bool:
