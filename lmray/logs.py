@@ -15,7 +15,7 @@ class _DefaultHandler(logging.Handler):
     """Writes plain lines to the current `sys.stderr`, unless the program has a handler of its own for them."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        if _is_routed():
+        if is_routed():
             return
         try:
             prefix = "warning: " if record.levelno == logging.WARNING else ""
@@ -24,7 +24,8 @@ class _DefaultHandler(logging.Handler):
             self.handleError(record)
 
 
-def _is_routed() -> bool:
+def is_routed() -> bool:
+    """Whether the program has a handler of its own for lmray's messages."""
     logger = logging.getLogger(ROOT)
     inherited = logging.getLogger().handlers if logger.propagate else []
     return len(logger.handlers) > 1 or any(getattr(one, "stream", None) is sys.stderr for one in inherited)

@@ -1,30 +1,27 @@
 """One attempt at a team's queued record: the process that its submission starts.
 
-It imports neither torch nor Ray, and reserves nothing. The job itself is a child, `lmray run`, which waits in the queue
-and is supervised like any submitted job. A lock lets one attempt at a time work on a record, even if an earlier one has
-outlived its cluster.
+It is the job's supervisor: it imports neither torch nor Ray, reserves nothing, waits in the queue and starts the
+driver. A lock lets one attempt at a time work on a record, even if an earlier one has outlived its cluster.
 """
 
 from __future__ import annotations
 
-import ctypes
 import json
 import os
 import signal
-import subprocess
-import sys
 import tempfile
-import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
-from typing import IO, Any, Generic
+from typing import Any, Generic
 
 from lmray.cli.output import configure_streams, exit_on_error
-from lmray.cli.run import EXIT_CODES
-from lmray.errors import RemoteError
-from lmray.launcher.signals import handle_signals
+from lmray.cli.run import EXIT_CODES, raise_if_died, run_job_file, supervise_command
+from lmray.errors import LmrayError
+from lmray.launcher.state import JobRecord
+from lmray.launcher.tracker import JobTracker, describe_job, report_error
+from lmray.logs import get_logger
+from lmray.on_ray.jobs.queue import get_current_submission, publish_record, wait_in_queue
 from lmray.runs.storage import make_run_storage
 from lmray.scheduling.queue import SHARED_VARIABLE
 from lmray.serve.teams.dispatcher import Q
@@ -34,19 +31,12 @@ from lmray.storage.store import open_store
 
 LOCK_WAIT_S = 600.0
 """Time for an earlier attempt to save and exit."""
-_PR_SET_PDEATHSIG = 1  # from Linux's prctl.h
+logger = get_logger(__name__)
 
 
 def uses_cluster() -> bool:
     """Whether the job's workers are placed by Ray, and so may be on other machines than this process."""
     return bool(os.environ.get("RAY_ADDRESS")) and SHARED_VARIABLE not in os.environ
-
-
-def _start_child(command: Sequence[str], output: IO[bytes]) -> subprocess.Popen[str]:
-    """The child dies with this process: a Ray that shuts down kills only the process that it has started."""
-    die_with_parent = partial(ctypes.CDLL(None).prctl, _PR_SET_PDEATHSIG, signal.SIGKILL)
-    streams: Any = {"stdout": output, "stderr": subprocess.PIPE, "text": True, "errors": "replace"}
-    return subprocess.Popen(command, **streams, preexec_fn=die_with_parent)
 
 
 class Attempt(Generic[Q]):
@@ -57,6 +47,9 @@ class Attempt(Generic[Q]):
         self.store, self._number = open_store(location), int(number)
         self.files, self._records = Files(self.store, self.endpoint), Records(self.store, self.endpoint, cls)
         self.record = self._records.get(self._team, self._id)
+        self.submission = get_current_submission()
+        retries = self.submission.retries if self.submission else 0
+        self.tracker = JobTracker(self.record.replace(attempt=self._number).submission_id, retries=retries)
 
     @property
     def should_run(self) -> bool:
@@ -76,36 +69,26 @@ class Attempt(Generic[Q]):
         with make_run_storage(open_store(self.store.location, retry=None), prefix).write_lock(wait_s=LOCK_WAIT_S):
             yield
 
-    def run_job(self, job: Mapping[str, Any], *, on_line: Callable[[str], object] = len) -> dict[str, Any]:
+    def run_job(self, job: Mapping[str, Any], *, on_change: Callable[[JobRecord], object]) -> Mapping[str, Any]:
         """Runs the job with the tree `job`, and returns the output of `lmray run --json`, which a failed job has too.
-        `on_line` gets each line of its log. Raises KeyboardInterrupt if it was stopped, RemoteError if it died."""
-        with tempfile.TemporaryDirectory(prefix="lmray-job-") as folder, tempfile.TemporaryFile() as output:
-            path, stopped = Path(folder) / "job.yaml", threading.Event()
+        `on_change` follows its job record, in a thread. Raises KeyboardInterrupt if it was stopped."""
+        current, tracker = self.submission, self.tracker
+        with tempfile.TemporaryDirectory(prefix="lmray-job-") as folder, tracker.follow(on_change):
+            path = Path(folder) / "job.yaml"
             path.write_text(json.dumps(job, ensure_ascii=False), encoding="utf-8")  # as JSON, all text stays text
-            command = (sys.executable, "-m", "lmray", "run", str(path), "--json")
-            with (
-                handle_signals({signal.SIGTERM: lambda *_: stopped.set()}),  # the queue signals the child too
-                _start_child(command, output) as child,
-            ):
-                if stopped.is_set():
-                    child.terminate()
-                try:
-                    for line in child.stderr or ():
-                        print(line, end="", file=sys.stderr, flush=True)
-                        on_line(line.rstrip())
-                except BaseException:
-                    child.terminate()
-                    raise
-            output.seek(0)
-            printed = output.read().decode(errors="replace").splitlines()
-        result = json.loads(printed[-1]) if printed and printed[-1].startswith("{") else {}
-        has_succeeded = EXIT_CODES.get(result.get("status", "")) == 0
-        if result.get("status") == "stopped" or (stopped.is_set() and not has_succeeded):
+            try:
+                if current is not None:
+                    wait_in_queue(current, str(path), (), tracker)
+                arguments = (str(path), (), False, True)
+                exit_info = supervise_command(run_job_file, arguments, tracker, as_json=True, is_submitted=True)
+                raise_if_died(exit_info, tracker, current)
+            except LmrayError as error:
+                logger.error(f"error: {error}")
+                report_error(error, tracker)
+        outcome = tracker.record.outcome or {"status": "stopped"}
+        if outcome["status"] == "stopped" or (outcome["status"] == "failed" and tracker.record.state == "stopping"):
             raise KeyboardInterrupt
-        if not result:
-            raise RemoteError(f"job `{job['name']}`", f"ended with status {child.returncode} and no result")
-        print(printed[-1], flush=True)  # for `lmray jobs wait`
-        return result
+        return outcome
 
     def _owns(self, record: Q) -> bool:
         return record.attempt == self._number and not record.is_finished
@@ -121,9 +104,14 @@ def open_attempt(cls: type[Q], arguments: Sequence[str]) -> Iterator[Attempt[Q]]
     try:
         with exit_on_error(["--json"]):
             attempt = Attempt(cls, arguments)
-            with attempt.lock():
-                if not attempt.should_run:
-                    raise SystemExit(0)
-                yield attempt
+            with attempt.tracker as tracker:
+                job = attempt.record.to_submission(attempt.store.location, attempt.endpoint)
+                tracker.apply(describe_job(job.kind, job.name, job.request, attempt.store.location))
+                if attempt.submission is not None:
+                    publish_record(attempt.submission, tracker)
+                with attempt.lock():
+                    if not attempt.should_run:
+                        raise SystemExit(0)
+                    yield attempt
     except KeyboardInterrupt:
         raise SystemExit(EXIT_CODES["stopped"]) from None

@@ -17,10 +17,10 @@ from typing import Any
 
 from lmray.api_jobs.attempt import LOCK_WAIT_S, Attempt, open_attempt, uses_cluster
 from lmray.audit.usage import Usage, close_usage, make_usage_entry
-from lmray.cli.output import emit
 from lmray.config.endpoint import HttpLimits
-from lmray.errors import LmrayError
+from lmray.errors import LmrayError, RemoteError
 from lmray.generate.shards import OutputRow, ShardStore
+from lmray.launcher.state import JobRecord, explain
 from lmray.runs.listing import remove_run
 from lmray.runs.storage import make_run_storage
 from lmray.serve.http.batches.lines import RequestLine, make_output_line, read_lines
@@ -37,9 +37,8 @@ BatchAttempt = Attempt[BatchRecord]
 def main() -> None:
     with open_attempt(BatchRecord, sys.argv[1:]) as attempt:
         run_batch(attempt)
-    if (error := attempt.record.error) is not None:
-        emit({"status": "failed", "run": "", "error": error.message}, "", as_json=True)
-        raise SystemExit(1)
+        if (error := attempt.record.error) is not None:
+            raise RemoteError(attempt.record.label, error.message)
 
 
 def run_batch(attempt: BatchAttempt) -> None:
@@ -75,8 +74,12 @@ def _generate(attempt: BatchAttempt, file: FileRecord, *, num_requests: int) -> 
         return
     source = f"{store.location}/{attempt.files.get_key(file)}" if uses_cluster() else str(attempt.files.localize(file))
     job: dict[str, Any] = record.job | {"name": record.id, "storage": store.location}
+
+    def record_why(job: JobRecord) -> None:
+        attempt.update(lambda one: one.replace(why=explain(job)))
+
     with _report_progress(attempt):
-        result = attempt.run_job(job | {"requests": job["requests"] | {"source": source}})
+        result = attempt.run_job(job | {"requests": job["requests"] | {"source": source}}, on_change=record_why)
     # The job's own message may name the server's paths and hosts.
     message = f"batch inference failed; an administrator finds the cause with `lmray jobs logs {record.submission_id}`"
     error = BatchError(code="server_error", message=message) if result["status"] == "failed" else None

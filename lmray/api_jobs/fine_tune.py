@@ -19,13 +19,12 @@ from lmray.api_jobs.attempt import LOCK_WAIT_S, Attempt, open_attempt, uses_clus
 from lmray.api_jobs.inputs import JobInputs
 from lmray.api_jobs.validate import validate
 from lmray.artifacts.artifact import Artifacts
-from lmray.cli.output import emit
 from lmray.config.places import cache_root
+from lmray.errors import RemoteError
 from lmray.launcher.spawn import call_in_subprocess
+from lmray.launcher.state import JobRecord, explain
 from lmray.logs import get_logger
-from lmray.metrics.progress_state import parse_progress_line
 from lmray.runs.storage import make_run_storage
-from lmray.scheduling.queue import DEQUEUED_MESSAGE, PLACED_MESSAGE, is_wait_message
 from lmray.serve.fine_tuning.objects import METRIC_NAMES, read_steps, select_metrics
 from lmray.serve.fine_tuning.record import FineTuningRecord, JobError, Validation
 from lmray.serve.teams.files import FileRecord
@@ -39,9 +38,8 @@ JobAttempt = Attempt[FineTuningRecord]
 def main() -> None:
     with open_attempt(FineTuningRecord, sys.argv[1:]) as attempt:
         fine_tune(attempt)
-    if (error := attempt.record.error) is not None:
-        emit({"status": "failed", "run": "", "error": error.message}, "", as_json=True)
-        raise SystemExit(1)
+        if (error := attempt.record.error) is not None:
+            raise RemoteError(attempt.record.label, error.message)
 
 
 def _validate_in_child(record: FineTuningRecord, location: str, endpoint: str, cluster: bool) -> Validation:
@@ -68,7 +66,7 @@ def fine_tune(attempt: JobAttempt, *, validate: Callable[..., Validation] = _val
     if run.exists():  # a killed attempt's trainer may outlive it
         with run.write_lock(wait_s=LOCK_WAIT_S):
             pass
-    result = attempt.run_job(validation.job, on_line=partial(_record_progress, attempt))
+    result = attempt.run_job(validation.job, on_change=partial(_record_progress, attempt, inputs.redact))
     if result["status"] == "failed":
         error = JobError(code="training_failed", message=inputs.redact(result["error"]))
         attempt.update(lambda one: one.finish("failed", error.message, error=error))
@@ -91,13 +89,20 @@ def _record_validation(record: FineTuningRecord, validation: Validation) -> Fine
     return record.log("Files validated, moving job to queued state")
 
 
-def _record_progress(attempt: JobAttempt, line: str) -> None:
-    """Follows the job through the queue by its log, as `lmray jobs list` does."""
-    has_started = line in (DEQUEUED_MESSAGE, PLACED_MESSAGE) or line.startswith("run ") or parse_progress_line(line)
-    if is_wait_message(line):
-        attempt.update(lambda one: one if one.paused else one.replace(status="queued").log(f"The job {line}"))
-    elif has_started and attempt.record.status != "running":
-        attempt.update(lambda one: one if one.paused else one.replace(status="running").log("Fine-tuning job started"))
+def _record_progress(attempt: JobAttempt, redact: Callable[[str], str], job: JobRecord) -> None:
+    """Follows the job's record: its events say what `lmray jobs status` says."""
+    why = redact(explain(job))
+
+    def change(one: FineTuningRecord) -> FineTuningRecord:
+        if one.paused or job.state == "stopping":
+            return one
+        if job.state == "running" and job.attempts and one.status != "running":
+            one = one.replace(status="running").log("Fine-tuning job started")
+        if why and why != one.why:
+            one = one.log(f"The job {why}")
+        return one.replace(why=why, status="queued" if job.state == "waiting" else one.status)
+
+    attempt.update(change)
 
 
 def _record_result(attempt: JobAttempt, result: Mapping[str, Any], *, loads_best: bool) -> None:

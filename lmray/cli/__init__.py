@@ -5,9 +5,6 @@ Heavy imports stay inside the commands, so that `lmray --help` is fast.
 
 from __future__ import annotations
 
-import atexit
-import gc
-import sys
 from collections.abc import Sequence
 
 from lmray.libraries import set_default_variables
@@ -15,19 +12,11 @@ from lmray.libraries import set_default_variables
 
 def main(argv: Sequence[str] | None = None) -> None:
     """Runs `lmray ARGV...` and exits with 0 (success), 1 (failure), 2 (invalid input) or 130 (interrupted)."""
-    from lmray.cli.output import configure_streams, exit_on_error
+    from lmray.cli.output import configure_process, exit_on_error
 
     set_default_variables()
-    configure_streams()
-    atexit.register(_skip_final_gc)
+    configure_process()
     with exit_on_error(argv):
         from lmray.cli.app import app
 
         app(args=None if argv is None else list(argv), prog_name="lmray")
-
-
-def _skip_final_gc() -> None:
-    """Skips the final garbage collection, which takes a second. Triton needs it: without it, its bindings print thirty
-    lines about leaked types."""
-    if "triton" not in sys.modules:
-        gc.freeze()

@@ -40,7 +40,7 @@ UNSEEN_EXAMPLE = (
 def main() -> None:
     """Runs the demo; stops at the first error."""
     started, tree = time.monotonic(), read_document(shipped_jobs() / "train" / "demo.yaml").tree
-    run_supervised(lambda attempt: _run_steps(started), tree, as_json=False)
+    run_supervised(_run_steps, (started,), tree, as_json=False, is_one_job=False)
 
 
 def _run_steps(started: float) -> None:

@@ -78,10 +78,10 @@ def evaluate(
 
         arguments = (targets or (), tasks, data or (), model, mapping, split, by)
         arguments += (max_examples, max_new_tokens, name, by_prompt, engine, gpus)
-        run_supervised(lambda _: _run_evaluation(arguments, as_json=as_json), {"kind": "evaluate"}, as_json=as_json)
+        run_supervised(_run_evaluation, (arguments, as_json), {"kind": "evaluate"}, as_json=as_json)
 
 
-def _run_evaluation(arguments: tuple[Any, ...], *, as_json: bool) -> None:
+def _run_evaluation(arguments: tuple[Any, ...], as_json: bool) -> None:
     from lmray.cli.run import print_result_and_exit, run_to_completion
     from lmray.evaluate.command import EvaluateCommand, make_job
 

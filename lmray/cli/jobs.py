@@ -1,48 +1,82 @@
-"""`lmray jobs`: the running and finished jobs of a cluster."""
+"""`lmray jobs`: the jobs of a store and of a cluster."""
 
 from __future__ import annotations
 
-import time
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import Address, AsJson, emit, format_table, print_stderr
 from lmray.cli.run import print_result_and_exit
 from lmray.cli.submit import print_logs
+from lmray.errors import ConfigError, RemoteError
 from lmray.units import human_seconds
 
 if TYPE_CHECKING:
-    from lmray.on_ray.jobs.log_tail import SubmissionStatus
+    from lmray.on_ray.jobs.submission import Run
 
 COLUMNS = ("id", "status", "kind", "name", "started", "seconds", "loss", "left", "doing")
-FINAL_STATUSES = ("succeeded", "failed", "stopped")
-app = typer.Typer(help="List, follow or stop submitted jobs.", no_args_is_help=True)
+MAX_RECORDS, MAX_FINISHED = 200, 20
+"""How many of the store's latest records, and of the cluster's finished jobs' records, a list reads."""
+app = typer.Typer(help="List jobs; follow or stop submitted ones.", no_args_is_help=True)
 Id = Annotated[str, typer.Argument(metavar="ID", help="ID of a job, or a unique prefix of it.")]
 
 
 @app.command("list")
-def list_(address: Address = None, as_json: AsJson = False) -> None:
-    """List the cluster's jobs, oldest first, with their progress or the reason they are queued."""
-    from lmray.on_ray.jobs.log_tail import read_statuses
-    from lmray.on_ray.jobs.submission import list_jobs
+def list_(
+    address: Address = None,
+    store: StoreOption = None,
+    everything: Annotated[bool, typer.Option("--all", help=f"Not only the store's latest {MAX_RECORDS}.")] = False,
+    as_json: AsJson = False,
+) -> None:
+    """List the jobs of the store and of the cluster, oldest first, with their progress or the reason they wait.
 
-    infos = list_jobs(address)
-    tails = read_statuses(infos, address)
-    rows = [summarize_job(info) | get_progress(info, tails.get(str(info.submission_id))) for info in infos]
+    With --address alone, only that cluster's for as long as it responds."""
+    from lmray.launcher.listing import merge_jobs, read_stored_jobs
+    from lmray.on_ray.jobs.submission import fetch_records, list_jobs
+    from lmray.storage.store import open_store
+
+    infos, published, failure = [], {}, None
+    try:
+        infos = list_jobs(address)
+        finished = [info for info in infos if info.status.is_terminal()][-MAX_FINISHED:]
+        published = fetch_records([info for info in infos if not info.status.is_terminal()] + finished, address)
+    except RemoteError as error:
+        failure = error
+    stored = []
+    if failure is not None or address is None or store is not None:
+        stored, num_older = read_stored_jobs(open_store(store), limit=None if everything else MAX_RECORDS)
+        if num_older:
+            print_stderr(f"note: --all also lists the store's {num_older:,} older job(s)")
+    if failure is not None and not stored:
+        raise failure
+    if failure is not None:
+        print_stderr(f"note: only the store's jobs are listed: {str(failure).splitlines()[0]}")
+    rows = merge_jobs(infos, published, stored)
     emit({"jobs": rows}, format_table(COLUMNS, [_format_row(row) for row in rows]), as_json=as_json)
 
 
 @app.command()
-def status(id: Id, address: Address = None, as_json: AsJson = False) -> None:
-    """Show a job's progress, or the reason it is queued."""
-    from lmray.on_ray.jobs.log_tail import read_statuses
+def status(id: Id, address: Address = None, store: StoreOption = None, as_json: AsJson = False) -> None:
+    """Show a job's progress, or why it is not running: its place in the queue, and its attempts with their causes."""
+    from lmray.launcher.listing import find_stored_job, merge_jobs
     from lmray.on_ray.jobs.submission import find
+    from lmray.storage.store import open_store
 
-    info = find(id, address).info()
-    tail = read_statuses([info], address).get(str(info.submission_id))
-    row = summarize_job(info) | {"message": info.message or ""} | get_progress(info, tail)
-    emit(row, "\n".join(f"{key:<8} {value}" for key, value in row.items() if value is not None), as_json=as_json)
+    try:
+        run = find(id, address)
+    except (ConfigError, RemoteError):
+        if (record := find_stored_job(open_store(store), id)) is None:
+            raise
+        row = merge_jobs([], {}, [record])[0] | {"message": ""}
+    else:
+        info = run.info()
+        record = run.read_record() or find_stored_job(open_store(store), run.id, since=(info.start_time or 0) / 1000)
+        row = merge_jobs([info], {run.id: record} if record else {}, [])[0] | {"message": info.message or ""}
+    lines = [f"{key:<8} {value}" for key, value in row.items() if value is not None and key != "attempts"]
+    lines += [_format_attempt(number, attempt) for number, attempt in enumerate(row["attempts"], 1)]
+    emit(row, "\n".join(lines), as_json=as_json)
 
 
 @app.command()
@@ -52,9 +86,7 @@ def logs(
     follow: Annotated[bool, typer.Option("--follow", help="Stream new lines until the job ends.")] = False,
 ) -> None:
     """Print a job's logs."""
-    from lmray.on_ray.jobs.submission import find
-
-    run = find(id, address)
+    run = _find_submitted(id, address)
     if follow:
         print_logs(run)
     else:
@@ -64,9 +96,7 @@ def logs(
 @app.command()
 def stop(id: Id, address: Address = None, as_json: AsJson = False) -> None:
     """Stop a job gracefully, with a checkpoint, and wait until it ends."""
-    from lmray.on_ray.jobs.submission import find
-
-    run = find(id, address)
+    run = _find_submitted(id, address)
     if not run.stop():
         print_stderr(f"run {run.id} has already ended")
     final_status = run.wait()
@@ -76,25 +106,23 @@ def stop(id: Id, address: Address = None, as_json: AsJson = False) -> None:
 @app.command()
 def wait(id: Id, address: Address = None, as_json: AsJson = False) -> None:
     """Wait until a job ends, print its result and exit with its exit code."""
+    print_result_and_exit(_find_submitted(id, address).result(), as_json=as_json)
+
+
+def _find_submitted(id: str, address: str | None) -> Run:
+    """Raises with the job's process if only the default store knows it."""
+    from lmray.launcher.listing import find_stored_job
     from lmray.on_ray.jobs.submission import find
+    from lmray.storage.store import open_store
 
-    print_result_and_exit(find(id, address).result(), as_json=as_json)
-
-
-def get_progress(info: Any, tail: SubmissionStatus | None) -> dict[str, Any]:
-    """Progress fields from a job's log, None where unknown. `state` is `waiting` while queued, otherwise its status."""
-    status = info.status.value.lower()
-    is_active = status not in FINAL_STATUSES
-    state, wait_reason = tail and tail.progress, tail.wait_reason if tail and is_active else ""
-    return {
-        "state": "waiting" if wait_reason else status,
-        "waits": wait_reason or None,
-        "doing": state.what if state else None,
-        "step": state.done if state else None,
-        "steps": state.total if state else None,
-        "loss": tail.loss if tail else None,
-        "left_s": state.left_s if state and is_active else None,
-    }
+    try:
+        return find(id, address)
+    except ConfigError:
+        if (record := find_stored_job(open_store(), id)) is None:
+            raise
+        hint = f"`lmray jobs status {record.id}` shows its state"
+        hint += "" if record.has_ended else f"; `kill {record.pid}` on {record.host} stops it"
+        raise ConfigError(f"run `{id}`", "was not submitted to this cluster", hint=hint) from None
 
 
 def _format_row(row: dict[str, Any]) -> list[object]:
@@ -104,16 +132,7 @@ def _format_row(row: dict[str, Any]) -> list[object]:
     return ["-" if cells[key] is None else cells[key] for key in COLUMNS]
 
 
-def summarize_job(info: Any) -> dict[str, Any]:
-    """Summary of Ray's job record, with `-` for unknown values. The start time is local."""
-    metadata = info.metadata or {}
-    started = (info.start_time or 0) / 1000
-    ended = info.end_time / 1000 if info.end_time else time.time()
-    return {
-        "id": info.submission_id,
-        "status": info.status.value.lower(),
-        "kind": metadata.get("lmray.kind", "-"),
-        "name": metadata.get("lmray.name", "-"),
-        "started": time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(started)) if started else "-",
-        "seconds": round(ended - started) if started else 0,
-    }
+def _format_attempt(number: int, attempt: dict[str, Any]) -> str:
+    start = "" if attempt["resumed_step"] is None else f", from step {attempt['resumed_step']}"
+    end = attempt["cause"] or ("is running" if attempt["ended_at"] is None else "has ended")
+    return f"attempt  {number}{start}: {end}"

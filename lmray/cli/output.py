@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import io
 import json
 import os
@@ -29,6 +31,19 @@ Overrides = Annotated[
     typer.Argument(metavar="a.b=c", help="Overrides a value of the job file, like train.max_steps=20."),
 ]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
+
+
+def configure_process() -> None:
+    """For a process that runs a command."""
+    configure_streams()
+    atexit.register(_skip_final_gc)
+
+
+def _skip_final_gc() -> None:
+    """Skips the final garbage collection, which takes a second. Triton needs it: without it, its bindings print thirty
+    lines about leaked types."""
+    if "triton" not in sys.modules:
+        gc.freeze()
 
 
 def configure_streams() -> None:

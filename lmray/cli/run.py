@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import gc
+import logging
 import os
-from contextlib import AbstractContextManager, contextmanager
+import sys
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
-from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, format_table
+from lmray.cli.output import AsJson, Overrides, clean_stdout, configure_process, emit, exit_on_error, format_table
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from lmray.context import Result
     from lmray.launcher.supervisor import ExitInfo
+    from lmray.launcher.tracker import JobTracker
+    from lmray.on_ray.jobs.queue import Submission
 
 ConfigArgument = Annotated[str, typer.Argument(metavar="CONFIG", help="A job file.")]
 RestartOption = Annotated[
@@ -33,28 +37,44 @@ def run(
     """Run a job to completion: on the cluster at RAY_ADDRESS, else on this machine.
 
     An endpoint reloads its job file on SIGUSR1, without dropping a request; see also `lmray endpoints`."""
-    overrides = overrides or []
+    arguments = (config, tuple(overrides or ()), restart, as_json)
+    current = _find_submission()
+    if current is None:
+        run_supervised(run_job_file, arguments, _read_job_tree(*arguments[:2]), as_json=as_json)
+        return
+    from lmray.launcher.tracker import JobTracker
+    from lmray.on_ray.jobs.queue import publish_record, wait_in_queue
 
-    def read_job() -> Any:
-        from lmray.job import load
-
-        return load(config, *overrides)
-
-    with _supervise_job(config, overrides, as_json=as_json) as attempt:
-        with clean_stdout(as_json):
-            result = run_to_completion(read_job(), again=read_job, restart=restart and not attempt)
-        print_result_and_exit(result, as_json=as_json)
+    with JobTracker(current.id, retries=current.retries) as tracker:
+        publish_record(current, tracker)
+        wait_in_queue(current, *arguments[:2], tracker)
+        exit_info = supervise_command(run_job_file, arguments, tracker, as_json=as_json, is_submitted=True)
+        raise_if_died(exit_info, tracker, current)
+    _exit_like_driver(exit_info, tracker, as_json=as_json)
 
 
-def _supervise_job(config: str, overrides: Sequence[str], *, as_json: bool) -> AbstractContextManager[int]:
-    """Supervises a submitted job as a queued driver, any other as a local job. The block gets the attempt number."""
-    if JOB_VARIABLE in os.environ:
-        from lmray.on_ray.jobs.supervisor import get_current_submission, make_driver_error, supervise_driver
+def run_job_file(config: str, overrides: Sequence[str], restart: bool, as_json: bool) -> NoReturn:
+    """What the driver of `lmray run` does."""
+    from lmray.job import load
+    from lmray.launcher.supervised import SupervisedProcess
 
-        if (current := get_current_submission()) is not None:
-            on_exit = partial(exit_like_child, error=partial(make_driver_error, current), as_json=as_json)
-            return supervise_driver(current, config, overrides, on_exit=on_exit)
-    return _supervise_local(_read_job_tree(config, overrides), as_json=as_json)
+    read_job, restart = partial(load, config, *overrides), restart and not SupervisedProcess.is_restarted()
+    with clean_stdout(as_json):
+        result = run_to_completion(read_job(), again=read_job, restart=restart)
+    print_result_and_exit(result, as_json=as_json)
+
+
+def _can_supervise() -> bool:
+    """Not in a program that has imported torch or may have defined plug-ins, which a new process would lack."""
+    return sys.modules.keys().isdisjoint(("torch", "lmray.plugins"))
+
+
+def _find_submission() -> Submission | None:
+    if JOB_VARIABLE not in os.environ or not _can_supervise():
+        return None
+    from lmray.on_ray.jobs.queue import get_current_submission
+
+    return get_current_submission()
 
 
 def _read_job_tree(config: str, overrides: Sequence[str]) -> Mapping[str, Any]:
@@ -70,34 +90,90 @@ def _read_job_tree(config: str, overrides: Sequence[str]) -> Mapping[str, Any]:
         return {}
 
 
-@contextmanager
-def _supervise_local(content: Mapping[str, Any], *, as_json: bool) -> Iterator[int]:
-    from lmray.launcher.fork import can_fork, fork_supervised
-    from lmray.runner.select import can_run_in_fork
+def run_supervised(
+    work: Callable[..., None],
+    arguments: tuple[Any, ...],
+    content: Mapping[str, Any],
+    *,
+    as_json: bool,
+    is_one_job: bool = True,
+) -> None:
+    """Calls `work`, which runs the job file `content` and prints its result; in a supervised driver if the job is
+    local. If it runs several jobs, each keeps its own record."""
+    from lmray.launcher.tracker import JobTracker
+    from lmray.runner.select import can_run_in_driver
 
-    if can_fork() and can_run_in_fork(content):
-        on_exit = partial(exit_like_child, error=lambda exit_info: exit_info.make_error(), as_json=as_json)
-        with fork_supervised(on_exit) as child:
-            yield child.attempt
-    else:
-        yield 0
+    if not (_can_supervise() and can_run_in_driver(content)):
+        work(*arguments)
+        return
+    with JobTracker() as tracker:
+        exit_info = supervise_command(work, arguments, tracker if is_one_job else None, as_json=as_json)
+        raise_if_died(exit_info, tracker)
+    _exit_like_driver(exit_info, tracker, as_json=as_json)
 
 
-def run_supervised(work: Callable[[int], None], content: Mapping[str, Any], *, as_json: bool) -> None:
-    """Calls `work(attempt)`, which runs the job file `content` and exits; in a supervised fork if the job is local."""
-    with _supervise_local(content, as_json=as_json) as attempt:
-        work(attempt)
+def supervise_command(
+    work: Callable[..., None],
+    arguments: tuple[Any, ...],
+    tracker: JobTracker | None,
+    *,
+    as_json: bool,
+    is_submitted: bool = False,
+) -> ExitInfo:
+    """Supervises a driver that calls `work`, and prints its result or its error itself."""
+    from lmray.launcher.supervisor import Call, supervise
+    from lmray.logs import is_routed
+
+    has_handlers = is_routed() or bool(logging.getLogger().handlers)
+    options: dict[str, Any] = {"forwards_logs": has_handlers, "is_signaled_directly": is_submitted}
+    return supervise(Call(_run_in_driver, (work, arguments, as_json), **options), tracker)
 
 
-def exit_like_child(exit_info: ExitInfo, error: Callable[[ExitInfo], Exception], *, as_json: bool) -> NoReturn:
-    """Exits with the child's exit code, or raises `error` if the child died."""
+def _run_in_driver(work: Callable[..., None], arguments: tuple[Any, ...], as_json: bool) -> int:
+    """The command's exit code."""
+    from lmray.launcher.supervisor import EXIT_RETRY
+    from lmray.launcher.tracker import get_reporter, report_error
+
+    gc.disable()  # until the job's libraries are imported
+    configure_process()
+    try:
+        with exit_on_error(["--json"] if as_json else []):
+            try:
+                work(*arguments)
+            except typer.Exit as end:
+                return end.exit_code
+            except Exception as error:
+                report_error(error, get_reporter())
+                raise
+    except SystemExit as end:
+        if end.code == EXIT_RETRY or not isinstance(end.code, int):
+            raise
+        return end.code
+    return 0
+
+
+def raise_if_died(exit_info: ExitInfo, tracker: JobTracker, current: Submission | None = None) -> None:
+    """Also raises the KeyboardInterrupt of a driver that was stopped before it knew its job."""
+    if exit_info.died and not exit_info.num_signals and tracker.record.outcome is None:
+        raise exit_info.make_error() if current is None or exit_info.started else current.make_error(exit_info)
+    if exit_info.outcome is not None and exit_info.outcome.error is not None:
+        raise exit_info.outcome.error
+
+
+def _exit_like_driver(exit_info: ExitInfo, tracker: JobTracker, *, as_json: bool) -> NoReturn:
+    """For a driver that died, prints what it had returned, or that it was stopped."""
+    if not exit_info.died and exit_info.outcome is not None:
+        raise typer.Exit(exit_info.outcome.value)
     from lmray.context import Result
+    from lmray.errors import RemoteError
 
-    if not exit_info.died:
-        raise typer.Exit(abs(exit_info.code))
-    if not exit_info.num_signals:
-        raise error(exit_info)
-    print_result_and_exit(Result("stopped", run=exit_info.started.folder if exit_info.started else ""), as_json=as_json)
+    outcome = tracker.record.outcome or {
+        "status": "stopped",
+        "run": exit_info.started.folder if exit_info.started else "",
+    }
+    if "error" in outcome:
+        raise RemoteError(f"run `{tracker.record.name}`", outcome["error"])
+    print_result_and_exit(Result(**outcome), as_json=as_json)
 
 
 def run_to_completion(job: Any, *, again: Callable[[], Any] | None = None, restart: bool = False) -> Result:
@@ -117,10 +193,14 @@ def run_to_completion(job: Any, *, again: Callable[[], Any] | None = None, resta
 
 def make_stopped_result(job: Any) -> Result:
     from lmray.context import Result
+    from lmray.launcher.state import Returned
+    from lmray.launcher.tracker import get_reporter
     from lmray.storage.store import run_folder
 
     folder = run_folder(job)
-    return Result("stopped", run=str(folder) if folder.is_dir() else "")
+    result = Result("stopped", run=str(folder) if folder.is_dir() else "")
+    get_reporter()(Returned(result.to_json()))
+    return result
 
 
 def print_result_and_exit(result: Result, *, as_json: bool) -> NoReturn:

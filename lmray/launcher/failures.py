@@ -2,8 +2,8 @@
 
 The restart mechanisms nest, outermost first. Each resumes from the last checkpoint.
 
-1. `launcher.supervisor.supervise` restarts a process that died: a submitted job's driver (`--retries` times), or a
-   local job's only worker (`resources.max_failures` times; a training also after a retryable error).
+1. `launcher.supervisor.supervise` restarts a driver that died: a submitted job's (`--retries` times), or one that
+   is its job's only worker (`resources.max_failures` times; a training also after a retryable error).
 2. `on_ray.train.out_of_memory.restart_on_oom` starts a new worker group with half the micro-batch size.
 3. `on_ray.train.driver._fit_with_controller_restarts` replaces a dead Ray Train controller (`max_failures` times).
 4. Ray Train's `FailureConfig` restarts the workers after a death or a retryable error (`max_failures` times), and

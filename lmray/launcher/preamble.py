@@ -6,11 +6,18 @@ Nothing is written before the lock. Imports are local so that one kind of job do
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from pathlib import Path
 from typing import Any
 
 from lmray.job import BatchJob, EvaluateJob, TrainJob
+from lmray.launcher.state import Resumed
+from lmray.launcher.supervised import SupervisedProcess
+from lmray.launcher.tracker import get_reporter
 from lmray.logs import get_logger
+from lmray.metrics.display import POLL_S
+from lmray.metrics.events import Attempt, read_attempts
+from lmray.metrics.polling import polling
 from lmray.metrics.progress import display_run_progress
 from lmray.runs.storage import RunStorage, open_run_storage
 from lmray.storage.files import check_writable
@@ -74,5 +81,30 @@ def lock_run(storage: RunStorage, *, progress: bool = False, remote: bool = Fals
         storage.write_lock(),
         storage.syncing_down() if remote else nullcontext(),
         display_run_progress(storage.folder) if progress else nullcontext(),
+        _report_resumes(storage.folder, is_logged=progress),
     ):
         yield
+
+
+def _report_resumes(folder: Path, *, is_logged: bool) -> AbstractContextManager[None]:
+    """Says from which step a training goes on, whoever has restarted its workers."""
+    report, known = get_reporter(), _read_last_attempt(folder)
+
+    def poll() -> None:
+        nonlocal known
+        if (attempt := _read_last_attempt(folder)) is None or attempt == known:
+            return
+        known = attempt
+        if attempt.attempt > 1 or SupervisedProcess.is_restarted():
+            report(Resumed(attempt.after_step))
+            if is_logged:
+                logger.info(f"resuming from step {attempt.after_step}")
+
+    return polling(poll, interval_s=POLL_S, name="lmray-resumes")
+
+
+def _read_last_attempt(folder: Path) -> Attempt | None:
+    try:
+        return read_attempts(folder)[-1]
+    except (IndexError, OSError, ValueError):  # none yet, or the store is unavailable
+        return None

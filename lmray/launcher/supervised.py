@@ -6,10 +6,13 @@ import ctypes
 import gc
 import logging
 import os
+import pickle
 import signal
 import threading
+import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from copy import copy
 from multiprocessing.connection import Connection
 from pathlib import Path
 from types import FrameType
@@ -17,7 +20,9 @@ from typing import ClassVar
 
 from lmray.errors import LmrayError
 from lmray.launcher.failures import is_retryable
-from lmray.launcher.supervisor import EXIT_RETRY, ChildOutcome, LogLine, Started
+from lmray.launcher.state import Event, Started
+from lmray.launcher.supervisor import EXIT_RETRY, ChildOutcome, LogLine, RetryableError
+from lmray.launcher.tracker import reporting_to
 from lmray.logs import ROOT, get_logger
 
 logger = get_logger(__name__)
@@ -80,7 +85,7 @@ class SupervisedProcess:
             signal.signal(number, signal.SIG_IGN)
         self.send(outcome)
 
-    def send(self, message: Started | LogLine | ChildOutcome) -> None:
+    def send(self, message: Event | LogLine | RetryableError | ChildOutcome) -> None:
         """Sends `message` to the parent; thread-safe."""
         with self._lock:
             self._connection.send(message)
@@ -97,7 +102,35 @@ class SupervisedProcess:
                 raise
             text = str(error) if isinstance(error, LmrayError) else f"{type(error).__name__}: {error}"
             logger.warning(f"{text}\nrestarting from the last checkpoint")
+            self.send(RetryableError(text))
             raise SystemExit(EXIT_RETRY) from None
+
+
+def main(link: Connection, parent: str, attempt: str, scratch: str, is_driver: str, forwards_logs: str) -> None:
+    """Entry point of the child."""
+    os.set_inheritable(link.fileno(), False)
+    options = {"scratch": Path(scratch), "forwards_logs": forwards_logs == "True"}
+    child = SupervisedProcess(link, parent=int(parent), attempt=int(attempt), **options)
+    try:
+        function, arguments = link.recv()
+        child.finish_imports()
+        with reporting_to(child.send) if is_driver == "True" else nullcontext():
+            outcome = ChildOutcome(function(*arguments))
+    except KeyboardInterrupt:
+        outcome = ChildOutcome(error=KeyboardInterrupt())
+    except Exception as error:
+        outcome = ChildOutcome(error=_make_picklable(error))
+    child.finish(outcome)
+
+
+def _make_picklable(error: Exception) -> Exception:
+    """`error` in a form that survives pickling, with its traceback as a note."""
+    error.add_note("".join(traceback.format_tb(error.__traceback__)))
+    try:
+        pickle.dumps(copy(error))  # copying reconstructs it, as unpickling does
+    except Exception:
+        return RuntimeError(f"{type(error).__name__}: {error}")
+    return error
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
 from lmray.metrics.polling import polling
-from lmray.metrics.progress_state import EtaEstimator, ProgressCallback, ProgressState
+from lmray.metrics.progress_state import PROGRESS_LISTENER, EtaEstimator, ProgressCallback, ProgressState
 
 POLL_S = 0.5
 DELAY_S = 3.0
@@ -87,10 +87,32 @@ class BarDisplay:
         self._progress.stop()
 
 
+class _ListenedDisplay:
+    """Passes what `display` shows on to `listener`: every POLL_S, when a task is complete, and the last state."""
+
+    def __init__(self, display: ProgressDisplay, listener: Callable[[ProgressState], None]):
+        self._display, self._listener, self._due = display, listener, 0.0
+        self._latest: ProgressState | None = None
+
+    def show(self, state: ProgressState) -> None:
+        self._display.show(state)
+        self._latest = state
+        if state.done == state.total or time.monotonic() >= self._due:
+            self._due = time.monotonic() + POLL_S
+            self._listener(state)
+
+    def close(self) -> None:
+        self._display.close()
+        if self._latest is not None:
+            self._listener(self._latest)
+
+
 def make_display(stream: TextIO | None = None, *, clock: Callable[[], float] = time.monotonic) -> ProgressDisplay:
     """The display that suits `stream` (default: stderr)."""
     target: TextIO = stream or sys.stderr
-    return BarDisplay(target) if target.isatty() else LineDisplay(target, clock=clock)
+    display = BarDisplay(target) if target.isatty() else LineDisplay(target, clock=clock)
+    listener = PROGRESS_LISTENER.get()
+    return display if listener is None else _ListenedDisplay(display, listener)
 
 
 @contextmanager

@@ -76,7 +76,8 @@ class StepProgress:
 
     def state(self) -> ProgressState | None:
         """None before the first step."""
-        state = ProgressState("step", self.step, self.total, self._format_metrics(), self._left_s())
+        loss = self.latest.get("train.loss", self.latest.get("eval.loss"))
+        state = ProgressState("step", self.step, self.total, self._format_metrics(), self._left_s(), loss)
         return state if self.step else None
 
     def _left_s(self) -> float | None:

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import time
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from contextvars import ContextVar
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from lmray.storage.files import make_temporary_path
-from lmray.units import human_seconds, parse_seconds
+from lmray.units import human_seconds
 
 PROGRESS_FILE = "progress.json"
 MIN_INTERVAL_S = 0.5
@@ -51,6 +51,8 @@ class ProgressState:
     """Additional text, like the loss or the throughput."""
     left_s: float | None = None
     """Estimated remaining seconds, if known."""
+    loss: float | None = field(default=None, compare=False)
+    """The loss that `facts` shows."""
 
     @property
     def left(self) -> str:
@@ -58,25 +60,13 @@ class ProgressState:
         return "" if self.left_s is None else f"{human_seconds(self.left_s)} left"
 
     def format_line(self, elapsed_s: float) -> str:
-        """The state as one line, which `parse_progress_line` can read back."""
         total = "?" if self.total is None else f"{self.total:,}"
         times = ", ".join(filter(None, (f"{human_seconds(elapsed_s)} elapsed", self.left)))
         return "  ".join(filter(None, (f"{self.what} {self.done:,}/{total}", self.facts, times)))
 
 
-# Logs of jobs that an earlier release runs have "gone" for "elapsed".
-_LINE = re.compile(r"(\S.*?) ([\d,]+)/([\d,]+|\?)(?:  (.+?))??  (\d[^,]*) (?:elapsed|gone)(?:, (.+) left)?")
-
-
-def parse_progress_line(text: str) -> ProgressState | None:
-    """The inverse of `ProgressState.format_line`; None for any other line."""
-    match = _LINE.fullmatch(text.strip())
-    if match is None:
-        return None
-    task, done, total, details, _, left = match.groups()
-    count = None if total == "?" else int(total.replace(",", ""))
-    left_s = None if left is None else parse_seconds(left)
-    return ProgressState(task, int(done.replace(",", "")), count, details or "", left_s)
+PROGRESS_LISTENER = ContextVar[Callable[[ProgressState], None] | None]("lmray_progress_listener", default=None)
+"""Also gets what the displays that this thread makes show: the job's record."""
 
 
 class EtaEstimator:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
+from urllib.parse import urlencode
 
+from lmray.launcher.records import decode_record
+from lmray.launcher.state import JobRecord
 from lmray.scheduling.queue import NodeSpec, ResourceRequest, parse_request
 
 JOBS_PATH = "/api/jobs/"
@@ -17,6 +20,10 @@ TERMINAL_STATUSES = ("SUCCEEDED", "FAILED", "STOPPED")
 LMRAY_ENTRYPOINT = re.compile(r"\blmray\b|\bjobs/run\.py\b")
 PUBLISH_TIMEOUT_MS = 60_000
 """Time for a plain `ray job submit` to publish its resource request."""
+LOG_FILE, RECORD_FILE = "job-driver-{}.log", "job-record-{}.json"
+"""In Ray's log folder on a submission's node, by its id: Ray's file, and the supervisor's copy of the job record."""
+Fetch = Callable[[str], Any]
+"""GETs a path of the dashboard."""
 
 
 def parse_nodes(response: Mapping[str, Any]) -> tuple[NodeSpec, ...]:
@@ -37,6 +44,37 @@ def is_autoscaled(report: Mapping[str, Any] | None) -> bool:
     autoscaler, like KubeRay's, may write no report."""
     node_types = {**(report or {}).get("nodeTypeMapping", {}), **(report or {}).get("node_type_mapping", {})}
     return not node_types or any(node_type != f"node_{id}" for id, node_type in node_types.items())
+
+
+def fetch_record(submission_id: str, node_id: str | None, fetch: Fetch) -> JobRecord | None:
+    """None for a submission that has not started, is not lmray's or an earlier release's, or whose node is gone."""
+    if node_id is None:
+        return None
+    query = urlencode({"node_id": node_id, "filename": RECORD_FILE.format(submission_id), "lines": -1})
+    try:
+        return decode_record(fetch(f"/api/v0/logs/file?{query}"))
+    except (OSError, ValueError):
+        return None
+
+
+def add_published_metadata(
+    jobs: Iterable[Mapping[str, Any]], fetch: Fetch, known: dict[str, Any] | None = None
+) -> list[Mapping[str, Any]]:
+    """A response to JOBS_PATH, completed from the records of unfinished jobs: a plain `ray job submit` has no metadata,
+    and an updated endpoint has another request. `known`: a cache of the metadata that cannot change."""
+    known = {} if known is None else known
+
+    def complete(job: Mapping[str, Any]) -> Mapping[str, Any]:
+        id = job["submission_id"]
+        metadata = known.get(id) or job["metadata"] or {}
+        is_unknown = parse_request(metadata) is None and LMRAY_ENTRYPOINT.search(job.get("entrypoint") or "")
+        if id and job["status"] not in TERMINAL_STATUSES and (is_unknown or metadata.get("lmray.kind") == "serve"):
+            record = fetch_record(id, job.get("driver_node_id"), fetch)
+            if record is not None and record.resources:
+                metadata = known[id] = {"lmray.kind": record.kind, "lmray.name": record.name, **record.resources}
+        return {**job, "metadata": metadata}
+
+    return [complete(job) for job in jobs]
 
 
 def list_requests_ahead(

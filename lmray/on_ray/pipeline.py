@@ -6,6 +6,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -16,6 +17,8 @@ from lmray.job import Job, PipelineJob
 from lmray.launcher.resources import count_local_cores
 from lmray.launcher.signals import collect_signals
 from lmray.launcher.spawn import call_in_named_subprocess
+from lmray.launcher.state import JobRecord, Waiting
+from lmray.launcher.tracker import JobTracker, Reporter, get_reporter
 from lmray.pipeline.capacity import ComputeResources, has_capacity, required_resources
 from lmray.pipeline.graph import format_graph
 from lmray.pipeline.program import StepExecutor
@@ -39,16 +42,28 @@ def pipeline(job: PipelineJob, *, run: Callable[..., Result], progress: bool = T
     ):
         on_cluster = os.environ.get("RAY_ADDRESS", "") not in ("", "local")  # which queues the steps itself
         machine = None if on_cluster else _LocalCapacity()
-        run_step = partial(_run_step, run=partial(run, progress=progress), machine=machine)
+        run_step = partial(_run_step, run=partial(run, progress=progress), machine=machine, report=get_reporter())
         can_start = machine.fits if machine else lambda job, running: True
         return pipeline_program(job, context, StepExecutor(run_step, call_in_named_subprocess, can_start, log))
 
 
 def _run_step(
-    job: Job, /, *, run: Callable[..., Result], machine: _LocalCapacity | None, restart: bool = False
+    job: Job, /, *, run: Callable[..., Result], machine: _LocalCapacity | None, report: Reporter, restart: bool = False
 ) -> Result:
-    with machine.assign_gpus(job) if machine else nullcontext({}) as variables:
-        return call_in_named_subprocess(job.name.rpartition(".")[2], partial(run, restart=restart), job, **variables)
+    """A step is a job with its own record. The pipeline's, through `report`, shows its wait and its progress too."""
+    name, wait_reason = job.name.rpartition(".")[2], ""
+
+    def pass_on(record: JobRecord) -> None:
+        nonlocal wait_reason
+        if record.wait_reason != wait_reason:
+            wait_reason = record.wait_reason
+            report(Waiting(wait_reason and f"{wait_reason} (step `{name}`)"))
+        if record.progress is not None:
+            report(replace(record.progress, what=f"{name}: {record.progress.what}"))
+
+    with JobTracker() as tracker, machine.assign_gpus(job) if machine else nullcontext({}) as variables:
+        tracker.copy_to(pass_on, interval_s=1.0)
+        return call_in_named_subprocess(name, partial(run, restart=restart), job, tracker=tracker, **variables)
 
 
 class _LocalCapacity:

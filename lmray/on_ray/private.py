@@ -10,7 +10,7 @@ import json
 import logging
 import logging.handlers
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
@@ -196,17 +196,6 @@ def read_autoscaler_report(gcs: Any) -> dict[str, Any] | None:
     from ray._private.ray_constants import DEBUG_AUTOSCALING_STATUS
 
     return json.loads(gcs.internal_kv_get(DEBUG_AUTOSCALING_STATUS.encode(), None) or b"{}").get("autoscaler_report")
-
-
-def update_job_metadata(gcs: Any, submission_id: str, metadata: Mapping[str, str]) -> None:
-    """Adds to a submission's record. Ray rewrites the record when the job starts and ends, and keeps the metadata."""
-    from ray._private.ray_constants import KV_NAMESPACE_JOB
-    from ray.dashboard.modules.job.common import JobInfoStorageClient
-
-    key = JobInfoStorageClient.JOB_DATA_KEY.format(job_id=submission_id).encode()
-    record = json.loads(gcs.internal_kv_get(key, KV_NAMESPACE_JOB))
-    record["metadata"] = {**(record.get("metadata") or {}), **metadata}
-    gcs.internal_kv_put(key, json.dumps(record).encode(), True, KV_NAMESPACE_JOB)
 
 
 def read_kuberay_config(cluster_name: str, namespace: str) -> dict[str, Any]:

@@ -17,15 +17,13 @@ from ray.util.placement_group import placement_group, remove_placement_group
 from lmray.errors import CapacityError, RemoteError
 from lmray.launcher.resources import resolve_resources
 from lmray.launcher.supervised import SupervisedProcess
-from lmray.logs import get_logger
 from lmray.metrics.polling import polling
 from lmray.on_ray.cluster import read_cluster, read_cluster_resources
-from lmray.on_ray.jobs.supervisor import check_fits, check_node_timeout
+from lmray.on_ray.jobs.queue import WaitLog, check_fits, check_node_timeout
 from lmray.on_ray.placement import count_workers, to_bundle
 from lmray.runs.storage import RunStorage
 from lmray.scheduling.queue import PLACED_MESSAGE, WAIT_PREFIX, Cluster, ResourceRequest, to_request
 
-logger = get_logger(__name__)
 POLL_S = 1
 QUIET_S = 3.0
 """A shorter wait is not reported."""
@@ -75,14 +73,14 @@ def reserve(
     group = placement_group(requested, strategy="PACK", bundle_label_selector=selectors)
     try:
         started = had_nodes = time.monotonic()
-        reported = ""
+        wait = WaitLog(PLACED_MESSAGE)
         while not group.wait(POLL_S):
             if should_stop():
                 raise RemoteError("resources", "the job was stopped while it waited for them")
             cluster, now = read_cluster(), time.monotonic()
             if now - started < QUIET_S:
                 continue
-            if not reported:
+            if not wait.reason:
                 _check_capacity(request, cluster, check)  # a new cluster reports late that it is static
                 if storage is not None:
                     with storage.write_lock():  # the same job started twice would wait for itself
@@ -90,10 +88,8 @@ def reserve(
             had_nodes = now if has_nodes(request, cluster) else had_nodes
             check_node_timeout(request, cluster, waited_s=now - had_nodes)
             reason = f"{WAIT_PREFIX}capacity for {len(bundles)} sites" if bundles else describe_wait(request, cluster)
-            if reason != reported:
-                logger.info(reported := reason)
-        if reported:
-            logger.info(PLACED_MESSAGE)
+            wait.set(reason)
+        wait.set("")
         yield
     finally:
         remove_placement_group(group)
@@ -102,17 +98,16 @@ def reserve(
 @contextmanager
 def report_waiting(request: ResourceRequest, *, every_s: float = 5.0) -> Iterator[None]:
     """Logs when the job loses its capacity after the reservation, as when a node fails: Ray waits silently."""
-    num_short = 0
+    num_short, wait = 0, WaitLog(PLACED_MESSAGE)
 
     def poll() -> None:
         nonlocal num_short
         with suppress(Exception):  # the cluster is gone, which the job itself reports
-            was_reported = num_short >= 2
             num_short = num_short + 1 if count_workers(request) < request.workers else 0
             if num_short == 2:  # once may be lag in Ray's view of resources
-                logger.info(describe_wait(request, read_cluster()))
-            elif was_reported and not num_short:
-                logger.info(PLACED_MESSAGE)
+                wait.set(describe_wait(request, read_cluster()))
+            elif not num_short:
+                wait.set("")
 
     with polling(poll, interval_s=every_s, name="lmray-waiting", wait_s=every_s):
         yield

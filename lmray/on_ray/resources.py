@@ -18,7 +18,7 @@ from lmray.job import Resources
 from lmray.logs import get_logger
 from lmray.models.precision import with_measured_flops
 from lmray.on_ray.cluster import check_resources, read_cluster
-from lmray.on_ray.jobs.supervisor import check_fits
+from lmray.on_ray.jobs.queue import check_fits
 from lmray.on_ray.placement import list_live_nodes
 from lmray.on_ray.private import KEEP_GPUS_VISIBLE_VARIABLE
 from lmray.on_ray.reservation import has_nodes, reserve

@@ -1,4 +1,4 @@
-"""The choice between the local and the Ray launcher, and whether the command may fork for a local job."""
+"""The choice between the local and the Ray launcher, and whether one process can plan and run a local job."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def can_run_locally(job: Any) -> bool:
     return _is_local(job.kind, resources.workers.max, needs_ray) and can_pickle(job)
 
 
-def can_run_in_fork(tree: Mapping[str, Any]) -> bool:
+def can_run_in_driver(tree: Mapping[str, Any]) -> bool:
     """Whether an undecoded job file is local and one process may both plan and run it. It may not if it asks for no
     GPU on a machine that has one, or evaluates on an engine there: planning inspects all GPUs, and the worker must see
     only its own."""

@@ -14,7 +14,7 @@ from typing import Any, Literal
 
 PREFIX, SHARED = "lmray.", "shared"
 WAIT_PREFIX, DEQUEUED_MESSAGE, PLACED_MESSAGE = "waits for ", "its turn has come", "its resources are available"
-"""Log lines of a waiting job, of one that leaves the queue, and of one that has its nodes. Clients parse them."""
+"""Log lines of a waiting job, of one that leaves the queue, and of one that has its nodes."""
 _COUNTS = ("workers", "most", "cpus", "gpus", "parts")
 MAX_ADDED_NODES = 256
 """Cap on an autoscaler's nodes of one type; KubeRay's own limit may be two billion."""
@@ -151,10 +151,6 @@ class WaitReason:
     def __str__(self) -> str:
         position = f"{self.num_ahead} ahead in the queue" if self.num_ahead else "next in line"
         return f"{WAIT_PREFIX}{self.lacking}; {position}"
-
-
-def is_wait_message(line: str) -> bool:
-    return line.startswith(WAIT_PREFIX)
 
 
 def find_wait_reason(

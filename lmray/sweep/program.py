@@ -211,7 +211,8 @@ def summarize_progress(
     ended, best = sum(trial.state != "unfinished" for trial in trials), pick_best(job, trials)
     facts = ", ".join(f"{name} {format_value(best.metrics[name])}" for name in job.objectives) if best else ""
     state = pace("trials", ended, max(job.num_trials, len(trials)))
-    return ProgressState(state.what, state.done, state.total, f"best {facts}" if facts else "", state.left_s)
+    loss = best.metrics.get("eval.loss") if best else None
+    return ProgressState(state.what, state.done, state.total, f"best {facts}" if facts else "", state.left_s, loss)
 
 
 def render_progress_table(

@@ -54,8 +54,8 @@ def test_the_types_of_jobs_import_nothing_heavy():
     assert sorted(modules_after("import lmray.job") & HEAVY) == []
 
 
-def test_modules_loaded_before_the_fork_are_light():
-    found = modules_after("import lmray.runner.select, lmray.launcher.fork, lmray.on_ray.jobs.supervisor")
+def test_modules_of_the_supervisor_are_light():
+    found = modules_after("import lmray.runner.select, lmray.launcher.supervisor, lmray.on_ray.jobs.queue")
     assert sorted(found & {*HEAVY, "pydantic"}) == []
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import inspect
 import logging.handlers
@@ -18,7 +17,6 @@ from ray import serve
 from ray._private import services
 from ray._private.node import Node
 from ray.autoscaler._private.kuberay.autoscaling_config import AutoscalingConfigProducer
-from ray.dashboard.modules.job.common import JobInfo, JobInfoStorageClient, JobStatus
 from ray.job_submission import JobSubmissionClient
 from ray.train.v2._internal.execution import context as train_context
 from ray.train.v2._internal.execution.preemption import PreemptionContext
@@ -137,15 +135,6 @@ def test_replica_file_handlers_are_distinguished(monkeypatch):
     file = logging.handlers.MemoryHandler(1)
     monkeypatch.setattr(logging.getLogger("ray.serve"), "handlers", [logging.StreamHandler(), file])
     assert private.get_replica_log_handlers() == [file]
-
-
-def test_metadata_is_added_to_the_record_that_ray_reads(ray_cluster):
-    gcs = private.connect_gcs(ray.get_runtime_context().gcs_address)
-    storage = JobInfoStorageClient(gcs)
-    asyncio.run(storage.put_info("probe", JobInfo(JobStatus.SUCCEEDED, "true", metadata={"kept": "1"})))
-    private.update_job_metadata(gcs, "probe", {"added": "2"})
-    assert asyncio.run(storage.get_info("probe")).metadata == {"kept": "1", "added": "2"}
-    asyncio.run(storage.delete_info("probe"))
 
 
 def test_an_actor_has_the_id_that_it_reports(ray_cluster):

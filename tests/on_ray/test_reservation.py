@@ -102,7 +102,7 @@ def test_ended_wait_leaves_no_placement_group(ray_cluster, messages, monkeypatch
     assert messages[0].endswith("1 H100 GPU and 2 GiB each on nodes with zone=a: the autoscaler is asked for nodes")
     with open_run_storage(job).write_lock(), pytest.raises(CapacityError, match="another process"):
         reserve_workers(job, open_run_storage(job)).__enter__()
-    monkeypatch.setattr("lmray.on_ray.jobs.supervisor.NODE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("lmray.on_ray.jobs.queue.NODE_TIMEOUT_S", 0.0)
     with pytest.raises(CapacityError, match="no nodes arrived within"), reserve_workers(job, open_run_storage(job)):
         pass
     assert get_own_groups() == {}

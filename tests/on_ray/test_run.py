@@ -18,6 +18,7 @@ from lmray.on_ray.serve.claims import Claim
 from lmray.on_ray.serve.mailbox import DriverCommand
 from lmray.runner.kinds import JOB_KINDS
 from lmray.runner.run import run
+from lmray.scheduling.queue import ResourceRequest
 
 
 @pytest.fixture
@@ -30,7 +31,11 @@ def launcher(monkeypatch):
     return put
 
 
-JOB = SimpleNamespace(kind="train", name="x")
+def make_job(kind, name):
+    return SimpleNamespace(kind=kind, name=name, storage=None, request_resources=ResourceRequest)
+
+
+JOB = make_job(kind="train", name="x")
 
 
 def test_job_goes_to_its_launcher(ray_cluster, launcher):
@@ -80,15 +85,15 @@ def test_endpoint_runs_until_a_signal_and_shuts_down(ray_cluster, monkeypatch, c
         return SimpleNamespace(url="http://127.0.0.1:8000", stop=lambda actor: stopped.append(job.name))
 
     monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
-    result = run(SimpleNamespace(kind="serve", name="x"))
+    result = run(make_job(kind="serve", name="x"))
     assert stopped == ["x"] and result.status == "stopped" and result.details == {"url": "http://127.0.0.1:8000"}
     assert "serving at http://127.0.0.1:8000" in capsys.readouterr().err
 
 
 def test_endpoint_reloads_on_sigusr1_and_survives_an_invalid_job(ray_cluster, monkeypatch, capsys, caplog):
-    other = SimpleNamespace(kind="train", name="other")
+    other = make_job(kind="train", name="other")
     errors = ConfigError("file.yaml: kind", "unknown kind"), ZeroDivisionError("by zero")
-    jobs = iter((SimpleNamespace(kind="serve", name="new"), other, *errors))
+    jobs = iter((make_job(kind="serve", name="new"), other, *errors))
     updated, stopped = [], []
 
     def again():
@@ -108,7 +113,7 @@ def test_endpoint_reloads_on_sigusr1_and_survives_an_invalid_job(ray_cluster, mo
         return SimpleNamespace(name=job.name, url="http://127.0.0.1:8000", **changed)
 
     monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
-    assert run(SimpleNamespace(kind="serve", name="old"), again=again).status == "stopped"
+    assert run(make_job(kind="serve", name="old"), again=again).status == "stopped"
     assert (updated, stopped) == (["new"], ["old"])
     stderr = capsys.readouterr().err
     assert "old: updated" in stderr and re.search(r"old: not updated.*\nfile\.yaml: kind: unknown", stderr)
@@ -127,7 +132,7 @@ def test_endpoint_that_is_told_to_stop_succeeds(ray_cluster, monkeypatch):
     claim = Claim.of_endpoint("x")
     monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
     try:
-        assert run(SimpleNamespace(kind="serve", name="x")).status == "succeeded" and stopped == ["user:ann"]
+        assert run(make_job(kind="serve", name="x")).status == "succeeded" and stopped == ["user:ann"]
     finally:
         claim.release()
 
@@ -140,7 +145,7 @@ def test_signal_stops_an_endpoint_during_startup(ray_cluster, monkeypatch):
         raise RemoteError("endpoint", "was stopped")
 
     monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
-    assert run(SimpleNamespace(kind="serve", name="x")).status == "stopped"
+    assert run(make_job(kind="serve", name="x")).status == "stopped"
 
 
 def test_endpoint_that_does_not_start_fails(ray_cluster, monkeypatch):
@@ -149,7 +154,7 @@ def test_endpoint_that_does_not_start_fails(ray_cluster, monkeypatch):
 
     monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
     with pytest.raises(RemoteError, match="did not start"):
-        run(SimpleNamespace(kind="serve", name="x"))
+        run(make_job(kind="serve", name="x"))
 
 
 @pytest.mark.parametrize("kind", JOB_KINDS)

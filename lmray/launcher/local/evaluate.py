@@ -1,4 +1,4 @@
-"""Single-worker evaluation without Ray: in this process if it was forked for the job, else in a spawned one."""
+"""Single-worker evaluation without Ray: in this process if it is the job's driver, else in a new one."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from lmray.evaluate.program import evaluate as evaluate_program
 from lmray.job import EvaluateJob
 from lmray.launcher.preamble import EvaluatePreamble, lock_run
 from lmray.launcher.resources import make_gpu_variables, resolve_resources
-from lmray.launcher.spawn import call_in_subprocess
+from lmray.launcher.spawn import call_in_driver
+from lmray.launcher.state import Started
 from lmray.launcher.supervised import SupervisedProcess
-from lmray.launcher.supervisor import Started
 from lmray.programs import open_local_context
 from lmray.runs.storage import open_run_storage
 
@@ -22,7 +22,7 @@ def evaluate(job: EvaluateJob, *, progress: bool = True) -> Result:
         if SupervisedProcess.current is not None:
             return _evaluate_supervised(job, preamble.prepared)
         variables = make_gpu_variables(job.resources, spans_gpus=job.engine is not None and job.engine.spans_gpus)
-        return call_in_subprocess(_evaluate_supervised, job, **variables)
+        return call_in_driver(_evaluate_supervised, job, **variables)
 
 
 def _evaluate_supervised(job: EvaluateJob, prepared: PreparedEvaluation | None = None) -> Result:

@@ -1,4 +1,4 @@
-"""Single-worker batch inference without Ray: in this process if it was forked for the job, else in a spawned one."""
+"""Single-worker batch inference without Ray: in this process if it is the job's driver, else in a new one."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from lmray.generate.shards import ShardRecord
 from lmray.job import BatchJob
 from lmray.launcher.preamble import GeneratePreamble, lock_run
 from lmray.launcher.resources import make_gpu_variables, resolve_resources
-from lmray.launcher.spawn import call_in_subprocess
+from lmray.launcher.spawn import call_in_driver
+from lmray.launcher.state import Saved, Started
 from lmray.launcher.supervised import SupervisedProcess
-from lmray.launcher.supervisor import Started
 from lmray.metrics.display import make_display
 from lmray.runs.storage import open_run_storage
 from lmray.storage.retry import Retry
@@ -31,18 +31,17 @@ def generate(job: BatchJob, *, progress: bool = True) -> Result:
         if SupervisedProcess.current is not None:
             return _generate_supervised(job, preamble.plan, progress)
         variables = make_gpu_variables(job.resources)
-        return call_in_subprocess(_generate_supervised, job, preamble.plan, progress, **variables)
+        return call_in_driver(_generate_supervised, job, preamble.plan, progress, **variables)
 
 
 def _generate_supervised(job: BatchJob, plan: GeneratePlan, progress: bool) -> Result:
     child, storage = SupervisedProcess.get(), open_run_storage(job)
-    started = Started(job.name, str(storage.folder), job.resources.max_failures, saves_on_stop=False)
 
     def run_shards(job: BatchJob, plan: GeneratePlan, shards: Sequence[int]) -> Iterator[ShardRecord]:
         for record in generate_in_process(job, plan, shards):
-            child.send(started)  # a finished shard resets the failure count
+            child.send(Saved())
             yield record
 
-    child.send(started)
+    child.send(Started(job.name, str(storage.folder), job.resources.max_failures, saves_on_stop=False))
     with storage.syncing_up(Retry()), closing(make_display()) if progress else nullcontext() as display:
         return generate_program(job, plan, run_shards, display=display)

@@ -1,4 +1,4 @@
-"""Single-worker training without Ray: in this process if it was forked for the job, else in a spawned one."""
+"""Single-worker training without Ray: in this process if it is the job's driver, else in a new one."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from lmray.context import LocalContext, Result
 from lmray.job import TrainJob
 from lmray.launcher.preamble import TrainPreamble, lock_run
 from lmray.launcher.resources import make_gpu_variables, resolve_resources
-from lmray.launcher.spawn import call_in_subprocess
+from lmray.launcher.spawn import call_in_driver
+from lmray.launcher.state import Started
 from lmray.launcher.supervised import SupervisedProcess
-from lmray.launcher.supervisor import Started
 from lmray.logs import get_logger
 from lmray.programs import open_local_context
 from lmray.runs.storage import open_run_storage
@@ -32,7 +32,7 @@ def train(job: TrainJob, *, progress: bool = True) -> Result:
         preamble.storage.clear_stop()
         if SupervisedProcess.current is not None:
             return _train_supervised(job, plan, preamble.prepared)
-        return call_in_subprocess(_train_supervised, job, plan, **make_gpu_variables(job.resources))
+        return call_in_driver(_train_supervised, job, plan, **make_gpu_variables(job.resources))
 
 
 def _train_supervised(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining | None = None) -> Result:

@@ -10,8 +10,9 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import requests
@@ -20,6 +21,7 @@ from ray.job_submission import JobSubmissionClient
 
 from lmray.errors import ConfigError, RemoteError
 from lmray.on_ray import private
+from lmray.on_ray.cluster_state import JOBS_PATH, add_published_metadata
 from lmray.on_ray.environment import read_user_token, restore_variables
 
 DEFAULT_URL = "http://127.0.0.1:8265"
@@ -68,6 +70,12 @@ def query_dashboard(client: JobSubmissionClient, path: str) -> Any | None:
         return response.json() if is_json else response.content.decode("utf-8", "replace")
     except (requests.exceptions.RequestException, AuthenticationError, ValueError):
         return None
+
+
+def query_jobs(client: JobSubmissionClient) -> list[Mapping[str, Any]] | None:
+    """The cluster's jobs as the queue sees them; None on failure."""
+    fetch = partial(query_dashboard, client)
+    return None if (jobs := fetch(JOBS_PATH)) is None else add_published_metadata(jobs, fetch)
 
 
 def _check_reachable(url: str) -> None:

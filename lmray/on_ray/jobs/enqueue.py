@@ -1,4 +1,4 @@
-"""Joins the queue: finds the Jobs API and the autoscaler's node types, and publishes the job's resource request.
+"""Joins the queue: finds the Jobs API and the autoscaler's node types, and reads what the job is.
 
 Runs in a short-lived process because it loads Ray, and loads no more than it must: twenty may run at once.
 """
@@ -8,9 +8,10 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from lmray.errors import ConfigError, RemoteError
+from lmray.launcher.state import Described
+from lmray.launcher.tracker import describe_job
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
 from lmray.scheduling.queue import Cluster, ResourceRequest, parse_request
@@ -26,35 +27,39 @@ class QueueEntry:
     headers: Mapping[str, str] = field(default_factory=dict, repr=False)
     """HTTP headers with the cluster's token, if it requires one."""
     autoscaler: Cluster = field(default_factory=lambda: Cluster(()))
+    description: Described | None = None
     holds_resources: bool = False
     """The job is an endpoint that runs already, so its new driver does not wait."""
 
 
-def join_queue(id: str, metadata: Mapping[str, str], config: str, overrides: tuple[str, ...]) -> QueueEntry:
+def join_queue(metadata: Mapping[str, str], config: str, overrides: tuple[str, ...]) -> QueueEntry:
     """Raises RemoteError if the cluster has no Jobs API; Ray's own errors pass through."""
     gcs = private.connect_gcs(os.environ["RAY_ADDRESS"])
     if (address := private.read_dashboard_address(gcs)) is None:
         raise RemoteError("the cluster", "has no Jobs API address")
-    request = parse_request(metadata) or publish_request(gcs, id, config, overrides)
-    entry = QueueEntry(request, f"http://{address}", private.get_auth_headers(), read_autoscaler(gcs))
+    job = read_description(metadata, config, overrides)
+    request = parse_request(job.resources) or ResourceRequest()
+    entry = QueueEntry(request, f"http://{address}", private.get_auth_headers(), read_autoscaler(gcs), job)
     if metadata.get("lmray.kind") != "serve":
         return entry
     from lmray.on_ray.driver_log import NAMESPACE
     from lmray.on_ray.serve_state import RECORD_KEY
 
-    is_deployed = gcs.internal_kv_exists(RECORD_KEY.format(metadata["lmray.name"]).encode(), NAMESPACE)
-    return replace(entry, holds_resources=is_deployed)
+    return replace(entry, holds_resources=gcs.internal_kv_exists(RECORD_KEY.format(job.name).encode(), NAMESPACE))
 
 
-def publish_request(gcs: Any, id: str, config: str, overrides: tuple[str, ...]) -> ResourceRequest:
-    """Adds the metadata that `lmray submit` sets to a plain `ray job submit`, from the job file `config`. An invalid
-    file requests nothing: its driver reports the error."""
-    from lmray.job import load
+def read_description(metadata: Mapping[str, str], config: str, overrides: tuple[str, ...]) -> Described:
+    """What the job file `config` is. Only that of a plain `ray job submit` is decoded, since its metadata lacks the
+    request. An invalid file requests nothing: its driver reports the error."""
+    from lmray.config import read_document
 
+    kind, name = (metadata.get(key, "") for key in ("lmray.kind", "lmray.name"))
     try:
+        if (request := parse_request(metadata)) is not None:
+            return describe_job(kind, name, request, read_document(config).tree.get("storage"))
+        from lmray.job import load
+
         job = load(config, *overrides)
     except ConfigError:
-        return ResourceRequest()
-    request = job.request_resources()
-    private.update_job_metadata(gcs, id, {"lmray.kind": job.kind, "lmray.name": job.name, **request.to_metadata()})
-    return request
+        return describe_job(kind, name, ResourceRequest(), None)
+    return describe_job(job.kind, job.name, job.request_resources(), job.storage)

@@ -11,9 +11,11 @@ import json
 import re
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,11 +28,12 @@ from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, did_you_mean
 from lmray.job import Job, ServeJob
+from lmray.launcher.state import JobRecord
 from lmray.logs import get_logger
-from lmray.on_ray.cluster_state import JOBS_PATH, NODES_PATH, is_autoscaled, parse_nodes
+from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, NODES_PATH, fetch_record, is_autoscaled, parse_nodes
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
-from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
-from lmray.on_ray.jobs.supervisor import DEFAULT_RETRIES, RETRIES_KEY, check_fits
+from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, query_jobs, start_job
+from lmray.on_ray.jobs.queue import DEFAULT_RETRIES, RETRIES_KEY, check_fits
 from lmray.on_ray.serve_state import SERVE_PATH, check_address, list_drivers, make_running_error
 from lmray.on_ray.uploads import make_job_environment
 from lmray.scheduling.queue import Cluster, ResourceRequest
@@ -43,6 +46,7 @@ JOB_VARIABLES = {"RAY_JOB_STOP_WAIT_TIME_S": str(STOP_WAIT_S), "PYTHONUTF8": "1"
 POLL_S = 1.0
 ENDED = ("succeeded", "failed", "stopped")
 MAX_MISSED_POLLS = 10
+MAX_CONCURRENT_REQUESTS = 8
 logger = get_logger(__name__)
 VERSIONS_PATH, STATUS_PATH = "/api/v0/cluster_metadata", "/api/cluster_status"
 MIN_VERSIONS = {"Python": ("pythonVersion", "3.11"), "Ray": ("rayVersion", "2.60")}
@@ -65,6 +69,10 @@ class Run:
     def status(self) -> str:
         """`pending`, `running`, `succeeded`, `failed` or `stopped`."""
         return self.info().status.value.lower()
+
+    def read_record(self) -> JobRecord | None:
+        """lmray's record of it, if the cluster has that."""
+        return _fetch_record(self.client, self.info())
 
     def logs(self) -> str:
         """Its stdout and stderr so far."""
@@ -102,7 +110,8 @@ class Run:
 
     def result(self) -> Result:
         """Waits for the job's result. Raises RemoteError if it failed."""
-        status, printed = self.wait(), last_result(self.logs()) or {}
+        status, record = self.wait(), self.read_record()
+        printed = (record.outcome if record else last_result(self.logs())) or {}
         if printed and printed["status"] != "failed":
             return Result(**printed)
         if status == "stopped":
@@ -157,8 +166,24 @@ def submit(
 
 
 def list_jobs(address: str | None = None) -> list[JobDetails]:
-    """All submissions of the cluster, oldest first."""
-    return _list_submissions(connect(address))
+    """All submissions of the cluster, oldest first. An unfinished plain one has its kind and name as metadata too."""
+    client = connect(address)
+    jobs = _list_submissions(client)
+    for job in jobs:
+        is_unnamed = "lmray.name" not in (job.metadata or {}) and LMRAY_ENTRYPOINT.search(job.entrypoint)
+        if is_unnamed and not job.status.is_terminal() and (record := _fetch_record(client, job)) and record.name:
+            job.metadata = {**(job.metadata or {}), "lmray.kind": record.kind, "lmray.name": record.name}
+    return jobs
+
+
+def fetch_records(jobs: Iterable[JobDetails], address: str | None = None) -> dict[str, JobRecord]:
+    """By id, the records that the cluster has of `jobs`. Each takes a request."""
+    with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as pool:
+        return {record.id: record for record in pool.map(partial(_fetch_record, connect(address)), jobs) if record}
+
+
+def _fetch_record(client: JobSubmissionClient, job: JobDetails) -> JobRecord | None:
+    return fetch_record(str(job.submission_id), job.driver_node_id, partial(query_dashboard, client))
 
 
 def find(id: str, address: str | None = None) -> Run:
@@ -180,7 +205,7 @@ def submission_stem(job: Job) -> str:
 
 
 def last_result(logs: str) -> dict[str, Any] | None:
-    """The last JSON object with a `status` and a `run` in a job's output."""
+    """The last JSON object with a `status` and a `run` in a job's output. For earlier releases' jobs: no record."""
     for line in reversed(logs.splitlines()):
         with suppress(ValueError):
             if line.startswith("{") and {"status", "run"} <= (printed := json.loads(line)).keys():
@@ -220,7 +245,7 @@ def check_cluster(client: JobSubmissionClient, needs: ResourceRequest) -> None:
 def check_endpoint(client: JobSubmissionClient, job: ServeJob) -> None:
     """Raises as `check_address`, and CapacityError if another job serves under this name; skips unreported facts. The
     driver checks again, but may first wait in the queue for what the other endpoint holds."""
-    if job.name in list_drivers(query_dashboard(client, JOBS_PATH) or ()):
+    if job.name in list_drivers(query_jobs(client) or ()):
         raise make_running_error(job.name)
     check_address(job, query_dashboard(client, SERVE_PATH) or {})
 

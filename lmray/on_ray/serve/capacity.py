@@ -9,7 +9,7 @@ from dataclasses import replace
 from lmray.errors import CapacityError
 from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.on_ray.cluster import read_cluster, read_cluster_resources
-from lmray.on_ray.jobs.supervisor import check_fits
+from lmray.on_ray.jobs.queue import check_fits
 from lmray.on_ray.placement import count_workers
 from lmray.on_ray.reservation import reserve
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, count_cores, find_wait_reason

@@ -3,8 +3,6 @@ SIGUSR1 and `lmray endpoints update`."""
 
 from __future__ import annotations
 
-import json
-import os
 import signal
 import tempfile
 import time
@@ -17,16 +15,14 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
-import ray
-
 from lmray.context import Result
 from lmray.errors import ConfigError, LmrayError, RemoteError
 from lmray.job import Job, ServeJob, load
 from lmray.launcher.signals import handle_signals
 from lmray.launcher.supervised import SupervisedProcess
+from lmray.launcher.tracker import describe_job, get_reporter
 from lmray.logs import get_logger
 from lmray.metrics.polling import polling
-from lmray.on_ray import private
 from lmray.on_ray.cluster import connect_ray, joins_existing_cluster
 from lmray.on_ray.serve.mailbox import DriverCommand, receive_commands
 from lmray.on_ray.serve.preflight import Plans, start_preflight
@@ -116,7 +112,7 @@ def _update(service: Any, read_job: Callable[[], Job], actor: str | None) -> Lmr
         logger.exception("%s: not updated; the previous job keeps running", service.name)
         found = f"was not updated: {type(error).__name__}: {error}"
         return RemoteError(f"endpoint `{service.name}`", found, hint="its driver's log has the traceback")
-    _publish_request(job)
+    get_reporter()(describe_job(job.kind, job.name, job.request_resources(), job.storage))  # for the queue
     logger.info("%s: updated", service.name)
     return None
 
@@ -125,14 +121,3 @@ def _parse_job(text: str) -> Job:
     with tempfile.TemporaryDirectory() as folder:
         (path := Path(folder) / "job.yaml").write_text(text, encoding="utf-8")
         return load(path)
-
-
-def _publish_request(job: Job) -> None:
-    """Tells the job queue what a submitted endpoint needs from now on."""
-    with suppress(Exception):  # whatever Ray raises: queued jobs then wait for the resources in their drivers
-        if config := os.environ.get(private.JOB_CONFIG_VARIABLE):
-            gcs, metadata = (
-                private.connect_gcs(ray.get_runtime_context().gcs_address),
-                job.request_resources().to_metadata(),
-            )
-            private.update_job_metadata(gcs, json.loads(config)["metadata"]["job_submission_id"], metadata)

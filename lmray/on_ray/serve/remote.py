@@ -7,6 +7,8 @@ import secrets
 import shlex
 import tempfile
 import time
+from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -20,7 +22,7 @@ from lmray.errors import ConfigError, RemoteError, did_you_mean
 from lmray.job import ServeJob
 from lmray.logs import get_logger
 from lmray.on_ray import serve_state
-from lmray.on_ray.cluster_state import JOBS_PATH
+from lmray.on_ray.cluster_state import JOBS_PATH, add_published_metadata
 from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
@@ -64,7 +66,7 @@ def stop_endpoint(name: str, address: str | None = None) -> None:
     client = connect(address)
     _find_managed_endpoint(client, name)
     logger.info("%s: stopping; running requests finish first", name)
-    submissions = [job for job in _query(client, JOBS_PATH) if job["submission_id"]]
+    submissions = [job for job in _list_jobs(client) if job["submission_id"]]
     runs = [Run(id, client) for id in serve_state.list_drivers(submissions).get(name, ())]
     _run_control_job(client, "stop", name)
     for run in runs:  # one that waits in the queue, or restarts its driver, would start the endpoint again
@@ -79,9 +81,13 @@ def _query(client: JobSubmissionClient, path: str) -> Any:
     return response
 
 
+def _list_jobs(client: JobSubmissionClient) -> list[Mapping[str, Any]]:
+    return add_published_metadata(_query(client, JOBS_PATH), partial(query_dashboard, client))
+
+
 def _list_endpoints(client: JobSubmissionClient) -> list[EndpointStatus]:
     host = urlsplit(client.get_address()).hostname or ""
-    return serve_state.list_endpoints(_query(client, SERVE_PATH), _query(client, JOBS_PATH), host=host)
+    return serve_state.list_endpoints(_query(client, SERVE_PATH), _list_jobs(client), host=host)
 
 
 def _find_endpoint(client: JobSubmissionClient, name: str) -> EndpointStatus:

@@ -53,6 +53,7 @@ def to_job_object(store: Store, record: FineTuningRecord) -> dict[str, Any]:
     settings = method.settings.model_dump() | {"hyperparameters": hyperparameters}
     extension = {
         "paused": record.paused,
+        "why": "" if record.is_finished or record.paused else record.why,
         "step": latest[0]["step"] if latest else record.result_step,
         "total_steps": record.total_steps,
         "run": record.run_name,

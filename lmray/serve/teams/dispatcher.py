@@ -38,6 +38,8 @@ class QueuedRecord(Record):
     stopping: bool = False
     """The current attempt is to be stopped. The next starts once it has, unless the work is paused or finished."""
     num_lost: int = 0
+    why: str = ""
+    """Why it waits or was restarted, as its job record last explained it."""
     actor: str = ""
     fingerprint: str = ""
     """Digest of the request that created it."""

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from threading import Timer
 from types import SimpleNamespace
@@ -24,10 +25,11 @@ from lmray.config import Document, decode, dump
 from lmray.context import Result
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import PipelineJob, ServeJob, TrainJob
+from lmray.launcher.listing import find_stored_job
+from lmray.launcher.state import explain
 from lmray.metrics.events import read_events
 from lmray.on_ray.jobs import client as job_client
-from lmray.on_ray.jobs.client import connect, convert_api_errors, resolve_api_url
-from lmray.on_ray.jobs.log_tail import read_statuses
+from lmray.on_ray.jobs.client import connect, convert_api_errors, query_jobs, resolve_api_url
 from lmray.on_ray.jobs.submission import Run, find, last_result, list_jobs, submission_stem, submit
 from lmray.programs import run_in_process
 from lmray.runs.checkpoints import list_committed
@@ -133,7 +135,8 @@ def test_submitted_job_returns_its_result(head, token, job, monkeypatch, tiny_da
     shown = requests.get(f"{head.url}/api/jobs/", headers={"Authorization": f"Bearer {TOKEN}"}, timeout=60).text
     assert run.id in shown and TOKEN not in shown and "hunter2" not in shown
     assert parse_request(info.metadata) == ResourceRequest(1, 1, None)
-    status = read_statuses([info])[run.id]
+    status = run.read_record()
+    assert replace(status, updated_at=0) == replace(find_stored_job(open_store(one.storage), run.id), updated_at=0)
     assert status.progress is not None and (status.progress.done, status.progress.total) == (2, 2) and status.loss
 
 
@@ -146,6 +149,7 @@ def test_killed_driver_restarts_and_resumes(head, token, job):
     assert "ended by SIGKILL; restarting" in run.logs()
     second = [event["step"] for event in read_events(run_folder(one) / "events.jsonl") if event["attempt"] == 2]
     assert min(second) > 5 and max(second) == 60, "it resumed from the checkpoint"
+    assert explain(run.read_record()) == f"was restarted from step {min(second) - 1} after attempt 1 ended by SIGKILL"
 
 
 def test_oversized_job_is_refused_before_upload(head, token, job):
@@ -177,19 +181,19 @@ def test_endpoint_serves_again_after_its_driver_is_killed(head, token, tiny_mode
 
 
 STAND_IN = """
-import os, sys, time
 from pathlib import Path
 import lmray.cli.run
-from lmray.cli import main
-from lmray.context import Result
+from lmray.config import read_document
 
-def run_to_completion(job, **_):
-    with open(Path(job.storage) / "begun", "a") as file:
-        file.write(job.name + "\\n")
-    return Result("succeeded", run="")
+def run_job_file(config, *_):
+    job = read_document(config).tree
+    with open(Path(job["storage"]) / "begun", "a") as file:
+        file.write(job["name"] + "\\n")
 
-lmray.cli.run.run_to_completion = run_to_completion
-main(["run", "job.yaml", "--json"])
+if __name__ == "__main__":
+    import stand_in
+    lmray.cli.run.run_job_file = stand_in.run_job_file
+    lmray.cli.main(["run", "job.yaml", "--json"])
 """
 
 
@@ -257,9 +261,15 @@ def test_submitted_working_dir_provides_job_model_and_data(head, token, job, tin
     client = connect(head.url)
     environment = {"working_dir": str(folder), "env_vars": {"PYTHONPATH": str(Path(lmray.__file__).parents[1])}}
     id = client.submit_job(entrypoint=f"{sys.executable} -m lmray run jobs/job.yaml --json", runtime_env=environment)
+
+    def find_metadata():
+        metadata = next(job["metadata"] for job in query_jobs(client) if job["submission_id"] == id)
+        return metadata if parse_request(metadata) else None
+
+    wait_until(find_metadata, "the job's record")
+    metadata = find_metadata()
     assert Run(id, client).result().status == "succeeded"
     assert list_committed(store / "runs" / "tiny")
-    metadata = Run(id, client).info().metadata
     assert parse_request(metadata) == ResourceRequest(1, 1, None), "other jobs see it in the queue"
     assert metadata["lmray.name"] == "tiny"
 
@@ -381,6 +391,7 @@ class Client:
 
     def __init__(self, status, logs="", message=None):
         self.info, self.logs = SimpleNamespace(status=SimpleNamespace(value=status), message=message), logs
+        self.info.submission_id = self.info.driver_node_id = None
 
     def get_job_info(self, id):
         return self.info

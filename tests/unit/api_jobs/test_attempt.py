@@ -1,47 +1,31 @@
-"""The child that an attempt runs its job in, played by a shell script."""
+"""An attempt as the supervisor of its job's driver, which a few lines of Python play."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
-from contextlib import suppress
-
-import psutil
 import pytest
 
+from lmray.api_jobs import attempt as module
 from lmray.api_jobs.attempt import Attempt
-from lmray.errors import RemoteError
-from lmray.testing.waiting import wait_until
+from lmray.launcher.supervisor import Call, supervise
+from lmray.launcher.tracker import JobTracker
+
+pytestmark = pytest.mark.integration
+IMPORTS = "import os; from lmray.launcher.state import Returned; from lmray.launcher.tracker import get_reporter\n"
 
 
-def write_script(path, text: str) -> str:
-    path.write_text(f"#!/bin/sh\n{text}\n", encoding="ascii")
-    path.chmod(0o700)
-    return str(path)
+def test_result_stop_and_death_of_the_driver(monkeypatch):
+    records = []
 
+    def run(code: str):
+        call = Call(exec, (IMPORTS + code, {}))
+        monkeypatch.setattr(module, "supervise_command", lambda work, given, tracker, **_: supervise(call, tracker))
+        attempt = object.__new__(Attempt)
+        attempt.submission, attempt.tracker = None, JobTracker()
+        return attempt.run_job({"name": "n"}, on_change=records.append)
 
-def test_result_log_stop_and_death_of_the_child(tmp_path, monkeypatch):
-    lines = []
-
-    def run(text: str):
-        monkeypatch.setattr(sys, "executable", write_script(tmp_path / "python", text))
-        return object.__new__(Attempt).run_job({"name": "n"}, on_line=lines.append)
-
-    assert run("""echo waits >&2; echo noise; echo '{"status": "failed"}'""") == {"status": "failed"}
-    assert lines == ["waits"]
+    assert run("get_reporter()(Returned({'status': 'failed'}))") == {"status": "failed"}
+    assert records[-1].attempts[0].ended_at is not None
     with pytest.raises(KeyboardInterrupt):
-        run("""echo '{"status": "stopped"}'""")
-    with pytest.raises(RemoteError, match="status 9 and no result"):
-        run("exit 9")
-
-
-def test_child_dies_with_the_attempt(tmp_path):
-    script = write_script(tmp_path / "python", "echo pid $$ >&2; exec tail -f /dev/null")
-    code = (
-        "import sys; from lmray.api_jobs.attempt import Attempt; sys.executable = sys.argv[1]; Attempt.run_job(0, {})"
-    )
-    with subprocess.Popen([sys.executable, "-c", code, script], stderr=subprocess.PIPE, text=True) as attempt:
-        child = psutil.Process(int(next(line for line in attempt.stderr if line.startswith("pid "))[4:]))
-        attempt.kill()
-    with suppress(psutil.NoSuchProcess):
-        wait_until(lambda: child.status() == psutil.STATUS_ZOMBIE, "the child's end", timeout_s=30)
+        run("get_reporter()(Returned({'status': 'stopped'}))")
+    assert "ended by status 9" in run("os._exit(9)")["error"]
+    assert run("get_reporter()(Returned({'status': 'succeeded'})); os._exit(9)") == {"status": "succeeded"}

@@ -11,11 +11,12 @@ import openai
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
+from lmray.launcher.state import Exited, Launched, Resumed, Started, Waiting
 from lmray.metrics.events import read_attempts, read_events
 from lmray.serve.teams.files import Files
 from lmray.testing.waiting import wait_until
 from tests.unit.serve.fine_tuning.endpoints import chat_rows, make_job, serve_here, to_jsonl
-from tests.unit.serve.fine_tuning.queues import InlineQueue, SubprocessQueue
+from tests.unit.serve.fine_tuning.queues import InlineAttempt, InlineQueue, SubprocessQueue
 
 TEMPLATE = {"adapter": {"r": 4}, "train": {"learning_rate": 0.02, "per_device_train_batch_size": 8}}
 BY_METHOD = {"reinforcement": {"method": {"max_completion_length": 4}}}
@@ -104,6 +105,16 @@ def test_paused_job_resumes_with_the_same_curve(endpoint, finished, monkeypatch)
     assert run(endpoint, id).status == "succeeded"
     assert curve(endpoint, id) == curve(endpoint, finished.id)
     assert [attempt.after_step for attempt in read_attempts(get_run(endpoint, id))] == [0, paused.lmray["step"]]
+
+
+def test_events_say_what_the_job_record_says(endpoint, monkeypatch):
+    waits = [Waiting("waits for 2 GPUs; 1 ahead in the queue")] * 2
+    events = (*waits, Launched(0), Started("x", "", 3), Exited(0, "ended by SIGKILL"), Launched(1), Resumed(50))
+    monkeypatch.setattr(InlineAttempt, "events", events)
+    job = run(endpoint, start(endpoint, hyperparameters={"n_epochs": 1}))
+    messages = [event.message for event in endpoint.client().fine_tuning.jobs.list_events(job.id, limit=100)][::-1]
+    assert job.status == "succeeded" and messages.count("The job waits for 2 GPUs; 1 ahead in the queue") == 1
+    assert "The job was restarted from step 50 after attempt 1 ended by SIGKILL" in messages
 
 
 def test_cancelled_job_stops_and_leaves_no_model(endpoint, monkeypatch):

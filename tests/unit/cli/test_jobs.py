@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import json
+import time
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+from ray.job_submission import JobStatus
 
-import lmray.on_ray.jobs.log_tail
 import lmray.on_ray.jobs.submission
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError
+from lmray.launcher.records import make_record, save_record
+from lmray.launcher.state import DriverAttempt, JobRecord
 from lmray.metrics.progress_state import ProgressState
-from lmray.on_ray.jobs.log_tail import SubmissionStatus
 
 
 def record(id="run-1", status="RUNNING", **fields):
@@ -20,7 +23,7 @@ def record(id="run-1", status="RUNNING", **fields):
     facts = {"submission_id": id, "message": None, "start_time": 1_700_000_000_000, "end_time": 1_700_000_065_000}
     facts |= {
         "metadata": {"lmray.kind": "train", "lmray.name": "関数"},
-        "status": SimpleNamespace(value=status),
+        "status": JobStatus(status),
         **fields,
     }
     return SimpleNamespace(**facts)
@@ -56,7 +59,7 @@ class FakeRun:
 
 
 @pytest.fixture
-def cluster(monkeypatch):
+def cluster(monkeypatch, tmp_path):
     """Replaces the job API; `run` is the job that lookups find."""
     found = SimpleNamespace(run=FakeRun(), submitted=[], addresses=[], statuses={})
 
@@ -76,7 +79,9 @@ def cluster(monkeypatch):
     monkeypatch.setattr(lmray.on_ray.jobs.submission, "submit", submit)
     monkeypatch.setattr(lmray.on_ray.jobs.submission, "find", find)
     monkeypatch.setattr(lmray.on_ray.jobs.submission, "list_jobs", lambda address=None: listed)
-    monkeypatch.setattr(lmray.on_ray.jobs.log_tail, "read_statuses", lambda jobs, address=None: found.statuses)
+    monkeypatch.setattr(lmray.on_ray.jobs.submission, "fetch_records", lambda jobs, address=None: found.statuses)
+    monkeypatch.setattr(FakeRun, "read_record", lambda run: found.statuses.get(run.id), raising=False)
+    monkeypatch.setenv("LMRAY_STORE", str(tmp_path / "store"))
     return found
 
 
@@ -129,8 +134,8 @@ def test_list_shows_every_run(cli, cluster):
 def test_list_shows_progress_and_wait_reason(cli, cluster):
     step = ProgressState("step", 12, 100, "loss 2.3401", 65.0)
     cluster.statuses = {
-        "run-1": SubmissionStatus(progress=step, loss=2.3401),
-        "other": SubmissionStatus(progress=step, loss=2.0),
+        "run-1": JobRecord("run-1", 0.0, progress=step, loss=2.3401),
+        "other": JobRecord("other", 0.0, progress=step, loss=2.0),
     }
     lines = cli("jobs", "list").out.splitlines()
     assert lines[1].endswith("65       2.3401  1 min 05 s  step 12/100")
@@ -147,7 +152,10 @@ def test_list_shows_progress_and_wait_reason(cli, cluster):
     }
     assert rows[0].items() >= {"status": "running", **expected}.items()
     assert (rows[1]["state"], rows[1]["left_s"]) == ("succeeded", None)
-    cluster.statuses = dict.fromkeys(("run-1", "other"), SubmissionStatus(wait_reason="waits for 2 GPUs; 1 before it"))
+    cluster.statuses = {
+        id: JobRecord(id, 0.0, state="waiting", wait_reason="waits for 2 GPUs; 1 before it")
+        for id in ("run-1", "other")
+    }
     lines = cli("jobs", "list").out.splitlines()
     assert lines[1].split()[1] == "waiting" and lines[1].endswith("waits for 2 GPUs; 1 before it")
     assert lines[2].split()[1] == "succeeded" and lines[2].endswith("-")
@@ -158,7 +166,7 @@ def test_list_shows_progress_and_wait_reason(cli, cluster):
 def test_status_logs_stop(cli, cluster):
     assert json.loads(cli("jobs", "status", "run", "--json").out)["status"] == "running"
     assert "waits" not in cli("jobs", "status", "run").out
-    cluster.statuses = {"run-1": SubmissionStatus(wait_reason="waits for 2 GPUs; next in line")}
+    cluster.statuses = {"run-1": JobRecord("run-1", 0.0, state="waiting", wait_reason="waits for 2 GPUs; next in line")}
     assert "state    waiting\nwaits    waits for 2 GPUs; next in line" in cli("jobs", "status", "run").out
     assert cli("jobs", "logs", "run").out == "line 1\nline 2\n"
     assert cli("jobs", "logs", "run", "--follow").err == "line 1\nline 2\n"
@@ -170,3 +178,62 @@ def test_status_logs_stop(cli, cluster):
 def test_unknown_run_is_rejected(cli, cluster):
     result = cli("jobs", "status", "nope")
     assert result.code == 2 and "run `nope`: is not known" in result.err
+
+
+@pytest.fixture
+def store(monkeypatch, tmp_path):
+    """A store whose cluster is gone. Returns a function that adds a record."""
+
+    def fail(*_):
+        raise RemoteError("http://there", "no Jobs API responds at this address")
+
+    for name in ("list_jobs", "find"):
+        monkeypatch.setattr(lmray.on_ray.jobs.submission, name, fail)
+    monkeypatch.setenv("LMRAY_STORE", str(tmp_path / "store"))
+
+    def add(id, **fields):
+        record = replace(make_record(id), **{"updated_at": time.time(), "kind": "train", "name": id, **fields})
+        save_record(record, str(tmp_path / "store"), creates_store=True)
+
+    return add
+
+
+def test_jobs_are_listed_from_the_store_alone(cli, store, tmp_path):
+    assert cli("jobs", "list").code == 1, "nothing can be listed"
+    store("done", state="succeeded")
+    store("queued", state="waiting", wait_reason="waits for 8 GPUs; next in line", host="other")
+    store("silent", host="other", updated_at=time.time() - 1000)
+    store("killed", pid=2**22 + 1)
+    (tmp_path / "store" / "jobs" / "0-broken.json").write_text("{")
+    for name in ("earlier", "earlier.1"):  # an earlier release's run, and an archived one
+        (tmp_path / "store" / "runs" / name).mkdir(parents=True)
+        (tmp_path / "store" / "runs" / name / "job.yaml").write_text("kind: train")
+    result = cli("jobs", "list", "--json")
+    states = {row["id"]: row["state"] for row in json.loads(result.out)["jobs"]}
+    assert states == {
+        "done": "succeeded",
+        "queued": "waiting",
+        "silent": "lost",
+        "killed": "lost",
+        "earlier": "stopped",
+    }
+    assert result.code == 0 and "no Jobs API responds" in result.err and "0-broken.json" in result.err
+
+
+def test_status_explains_the_attempts(cli, store):
+    attempts = (DriverAttempt(1.0, 2.0, "ended by SIGKILL"), DriverAttempt(2.0, resumed_step=40))
+    store("tuned-1", attempts=attempts)
+    out = cli("jobs", "status", "tuned").out
+    assert "why      was restarted from step 40 after attempt 1 ended by SIGKILL" in out
+    assert out.endswith("attempt  1: ended by SIGKILL\nattempt  2, from step 40: is running\n")
+    store("tuned-2")
+    assert "matches 2 runs" in cli("jobs", "status", "tuned").err
+
+
+def test_record_of_an_earlier_cluster_is_another_job(cli, cluster, tmp_path):
+    old = replace(make_record("run-1"), created_at=1.6e9, updated_at=1.6e9, state="failed")
+    save_record(old, str(tmp_path / "store"), creates_store=True)
+    rows = json.loads(cli("jobs", "list", "--json").out)["jobs"]
+    assert [row["status"] for row in rows if row["id"] == "run-1"] == ["failed", "running"]
+    assert len(json.loads(cli("jobs", "list", "--json", "--address", "http://there").out)["jobs"]) == 2
+    assert json.loads(cli("jobs", "status", "run-1", "--json").out)["why"] is None

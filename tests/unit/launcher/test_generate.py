@@ -13,8 +13,9 @@ from lmray.config import dump
 from lmray.generate.plan import make_plan, output_folder, prepare_generation
 from lmray.generate.program import generate, generate_in_process
 from lmray.testing.jobs import tiny_generate_job
+from tests.unit.launcher.drivers import inject_into_driver
 
-COMMAND = """
+IN_DRIVER = """
 import os, signal, sys
 
 def disturbed():
@@ -30,13 +31,19 @@ def disturbed():
 
     GenerateWorker.generate_shard = generate_shard
 
-os.register_at_fork(after_in_child=disturbed)
+disturbed()
+"""
+COMMAND = (
+    inject_into_driver(IN_DRIVER)
+    + """
+import sys
 from lmray.cli import main
 try:
     main()
 finally:
     assert "ray" not in sys.modules
 """
+)
 
 
 @pytest.mark.slow  # test_train covers a kill, tests/unit/generate the shards

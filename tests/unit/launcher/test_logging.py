@@ -11,19 +11,14 @@ import pytest
 
 from lmray.launcher.spawn import call_in_named_subprocess, call_in_subprocess
 
-FORKED = """
+COMMAND = """
 import logging
 from logging.handlers import BufferingHandler
-from lmray.launcher.fork import fork_supervised
+from lmray.cli.run import supervise_command
 
 logging.getLogger("lmray").addHandler(handler := BufferingHandler(100))
-
-def on_exit(exit_info):
-    print([(record.name, record.levelname, record.getMessage()) for record in handler.buffer])
-    raise SystemExit
-
-with fork_supervised(on_exit):
-    logging.getLogger("lmray.example").warning("disk %d%% full", 90)
+supervise_command(logging.getLogger("lmray.example").warning, ("disk %d%% full", 90), None, as_json=False)
+print([(record.name, record.levelname, record.getMessage()) for record in handler.buffer])
 """
 WARN = logging.getLogger("lmray.example").warning
 EXPECTED = [("lmray.example", "WARNING", "disk 90% full")]
@@ -54,6 +49,6 @@ def test_named_child_logs_messages_and_output_with_its_name(read_records, capfd)
     assert capfd.readouterr().err == ""
 
 
-def test_forked_child_logs_through_the_parent():
-    process = subprocess.run([sys.executable, "-c", FORKED], capture_output=True, text=True, check=False)
+def test_driver_of_a_command_logs_through_the_parent():
+    process = subprocess.run([sys.executable, "-c", COMMAND], capture_output=True, text=True, check=False)
     assert (process.stdout.strip(), process.stderr) == (str(EXPECTED), "")

@@ -10,7 +10,7 @@ from lmray.config import dump
 from lmray.job import KINDS
 from lmray.runner import select
 from lmray.runner.kinds import JOB_KINDS
-from lmray.runner.select import can_run_in_fork, can_run_locally
+from lmray.runner.select import can_run_in_driver, can_run_locally
 from lmray.testing.jobs import tiny_job
 
 
@@ -31,20 +31,20 @@ def test_table_has_every_job_kind():
 
 
 def test_one_worker_runs_locally_unless_ray_address_is_set(job, monkeypatch):
-    assert can_run_locally(job) and can_run_in_fork(dump(job))
+    assert can_run_locally(job) and can_run_in_driver(dump(job))
     for address in ("local", "10.0.0.1:6379"):
         monkeypatch.setenv("RAY_ADDRESS", address)
-        assert not can_run_locally(job) and not can_run_in_fork(dump(job))
+        assert not can_run_locally(job) and not can_run_in_driver(dump(job))
 
 
 @pytest.mark.parametrize("workers", [2, {"min": 1, "max": 4}])
 def test_more_workers_need_ray(job, workers):
     changed = job.changed({"sharding": "auto", "resources.workers": workers})
-    assert not can_run_locally(changed) and not can_run_in_fork(dump(changed))
+    assert not can_run_locally(changed) and not can_run_in_driver(dump(changed))
 
 
 def test_endpoints_and_sweeps_need_ray(job):
-    assert not any(can_run_in_fork({**dump(job), "kind": kind}) for kind in ("serve", "sweep"))
+    assert not any(can_run_in_driver({**dump(job), "kind": kind}) for kind in ("serve", "sweep"))
 
 
 def test_class_defined_in_a_script_needs_ray(job, monkeypatch):
@@ -58,19 +58,19 @@ def test_class_defined_in_a_script_needs_ray(job, monkeypatch):
     assert not can_run_locally(defined), "in the script itself"
 
 
-def test_evaluation_on_an_engine_is_not_forked_on_a_gpu_machine(tmp_path):
+def test_evaluation_on_an_engine_is_planned_apart_on_a_gpu_machine(tmp_path):
     tree = {"kind": "evaluate", "evaluate": {"engine": "vllm"}, "resources": {"gpus_per_worker": 2}}
-    assert can_run_in_fork(tree)
+    assert can_run_in_driver(tree)
     (tmp_path / "nvidia0").touch()
-    assert not can_run_in_fork(tree) and can_run_in_fork(tree | {"evaluate": {"tasks": ["loss"]}})
+    assert not can_run_in_driver(tree) and can_run_in_driver(tree | {"evaluate": {"tasks": ["loss"]}})
 
 
-def test_cpu_job_on_a_gpu_machine_is_not_forked(job, tmp_path):
+def test_cpu_job_on_a_gpu_machine_is_planned_apart(job, tmp_path):
     (tmp_path / "nvidia0").touch()
-    assert can_run_locally(job) and not can_run_in_fork(dump(job))
-    assert can_run_in_fork(dump(job.changed({"resources.gpus_per_worker": 1})))
+    assert can_run_locally(job) and not can_run_in_driver(dump(job))
+    assert can_run_in_driver(dump(job.changed({"resources.gpus_per_worker": 1})))
 
 
 @pytest.mark.parametrize("resources", [None, [], "two"])
-def test_missing_resources_mean_one_worker_and_invalid_ones_are_not_forked(resources):
-    assert can_run_in_fork({"kind": "train", "resources": resources}) is (resources in (None, []))
+def test_missing_resources_mean_one_worker_and_invalid_ones_are_not_supervised(resources):
+    assert can_run_in_driver({"kind": "train", "resources": resources}) is (resources in (None, []))

@@ -16,10 +16,18 @@ from lmray.launcher.spawn import call_in_subprocess
 
 pytestmark = pytest.mark.integration
 
-FORKED = """
+SUPERVISOR = """
+import sys
+from lmray.launcher.supervisor import Call, supervise
+
+exit_info = supervise(Call(exec, (sys.argv[1], {})))
+error = exit_info.make_error() if exit_info.died else exit_info.outcome.error
+print(exit_info.code, exit_info.num_signals, "" if error is None else str(error) or repr(error))
+"""
+CHILD = """
 import os, signal, threading
-from lmray.launcher.fork import fork_supervised
-from lmray.launcher.supervisor import Started
+from lmray.launcher.state import Saved, Started
+from lmray.launcher.supervised import SupervisedProcess
 from lmray.errors import DataError
 
 def until(condition):
@@ -29,24 +37,20 @@ def until(condition):
 def tell_parent(number):
     os.kill(os.getppid(), number)
 
-def on_exit(exit_info):
-    print(exit_info.code, exit_info.num_signals, exit_info.make_error() if exit_info.died else "")
-    raise SystemExit
-
-with fork_supervised(on_exit) as child:
-    attempt = child.attempt
-    {before}
-    with child.restart_on_error(Started("x", "/nowhere", 2)):
-        print(attempt, flush=True)
-        child.saves_on_stop = True
-        {steps}
+child = SupervisedProcess.get()
+attempt = child.attempt
+{before}
+with child.restart_on_error(Started("x", "/nowhere", 2)):
+    print(attempt, flush=True)
+    child.saves_on_stop = True
+    {steps}
 """
 
 
 def run_supervised(steps: str, before: str = "pass") -> tuple[list[str], str]:
     """The stdout lines and stderr of a supervisor and its children, which run `steps`."""
-    code = FORKED.format(steps=steps, before=before)
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    command = [sys.executable, "-c", SUPERVISOR, CHILD.format(steps=steps, before=before)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
     return done.stdout.splitlines(), done.stderr
 
 
@@ -66,8 +70,8 @@ def test_exit_without_an_outcome_counts_as_death():
 
 
 def test_progress_resets_the_failure_count():
-    done = "if attempt in (2, 4): child.send(Started('x', '/nowhere', 2))"
-    out, _ = run_supervised(f"{done}\n        os.kill(os.getpid(), signal.SIGKILL)")
+    done = "if attempt in (2, 4): child.send(Saved())"
+    out, _ = run_supervised(f"{done}\n    os.kill(os.getpid(), signal.SIGKILL)")
     assert out[:7] == ["0", "1", "2", "3", "4", "5", "6"] and "ended by SIGKILL, 3 time(s)" in out[7]
 
 
@@ -80,9 +84,9 @@ def test_retryable_error_restarts_and_wrong_input_does_not():
     out, errors = run_supervised("if not attempt: raise OSError('away')")
     assert out == ["0", "1", "0 0 "] and "warning: OSError: away\nrestarting" in errors
     out, errors = run_supervised("raise DataError('rows.jsonl:3', 'bad row')")
-    assert out == ["0", "1 0 "] and "bad row" in errors
+    assert out == ["0", "0 0 rows.jsonl:3: bad row"]
     out, errors = run_supervised("raise OSError('away')")
-    assert out == ["0", "1", "2", "1 0 "] and "OSError: away" in errors
+    assert out == ["0", "1", "2", "0 0 away"]
 
 
 def test_first_signal_requests_a_stop_and_the_second_kills():
@@ -96,9 +100,9 @@ def test_first_signal_requests_a_stop_and_the_second_kills():
 def test_signal_before_start_interrupts_the_child_once():
     """A terminal sends it to both processes, and the parent forwards it too."""
     here = "os.kill(os.getpid(), signal.SIGINT)"
-    again = f"try: until(lambda: False)\n    finally: {here}; print('tidied', flush=True)"
-    out, errors = run_supervised("pass", before=f"tell_parent(signal.SIGINT)\n    {again}")
-    assert out[0] == "tidied" and out[1].startswith("-2 1 ") and errors.splitlines().count("KeyboardInterrupt") == 1
+    again = f"try: until(lambda: False)\nfinally: {here}; print('tidied', flush=True)"
+    out, errors = run_supervised("pass", before=f"tell_parent(signal.SIGINT)\n{again}")
+    assert out[0] == "tidied" and out[1].endswith(" 1 KeyboardInterrupt()") and not errors
 
 
 def test_late_signal_is_ignored():
@@ -128,7 +132,7 @@ def test_subprocess_returns_and_raises_like_its_function():
 
 NAMED = """
 import os, signal, sys, threading
-from lmray.launcher.supervisor import collect_signals
+from lmray.launcher.signals import collect_signals
 from lmray.launcher.spawn import call_in_named_subprocess
 sys.path.insert(0, {folder!r})
 from named import work

@@ -13,12 +13,15 @@ from lmray.cli import main
 from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import CapacityError
+from lmray.launcher.listing import read_stored_jobs
 from lmray.launcher.local.train import train
+from lmray.launcher.state import explain
 from lmray.metrics.events import read_attempts, read_events
-from lmray.storage.store import run_folder
+from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
+from tests.unit.launcher.drivers import inject_into_driver
 
-COMMAND = """
+IN_DRIVER = """
 import os, signal, sys, threading
 
 def disturbed():
@@ -38,14 +41,20 @@ def disturbed():
 
     sft.sft_loss = loss
 
-os.register_at_fork(after_in_child=disturbed)
+disturbed()
+"""
+COMMAND = (
+    inject_into_driver(IN_DRIVER)
+    + """
+import sys
 from lmray.cli import main
 try:
     main()
 finally:
     assert "ray" not in sys.modules
-    assert ("torch" in sys.modules) is ("lmray.methods.sft" in sys.modules)
+    assert "torch" not in sys.modules
 """
+)
 
 
 @pytest.fixture
@@ -65,7 +74,9 @@ def test_command_survives_a_kill_saves_on_stop_and_resumes(job, tmp_path, capfd)
     assert done.returncode == 130, done.stderr
     assert json.loads(done.stdout)["status"] == "stopped"
     assert "ended by SIGKILL; restarting" in done.stderr
-    assert "stopping: saving" in done.stderr
+    assert "stopping: saving" in done.stderr and "resuming from step 2" in done.stderr
+    (record,), _ = read_stored_jobs(open_store(supervised.storage), limit=None)
+    assert record.state == "stopped" and explain(record) == "was restarted from step 2 after attempt 1 ended by SIGKILL"
     folder = run_folder(supervised)
     assert [(attempt.attempt, attempt.after_step) for attempt in read_attempts(folder)] == [(1, 0), (2, 2)]
     done_before = len(read_events(folder / "events.jsonl"))

@@ -10,9 +10,7 @@ from lmray.metrics.progress_state import (
     PROGRESS_FILE,
     EtaEstimator,
     ProgressFile,
-    ProgressState,
     ProgressTail,
-    parse_progress_line,
 )
 
 
@@ -97,24 +95,3 @@ def test_tail_returns_changes_and_ignores_earlier_run(tmp_path):
     assert tail.read_new() == []
     (tmp_path / PROGRESS_FILE).write_text("[", encoding="utf-8")
     assert tail.read_new() == []
-
-
-@pytest.mark.parametrize(
-    "state",
-    [
-        ProgressState("step", 1200, 90_000, "loss 2.3401  lr 2.00e-04", 3720.0),
-        ProgressState("held-out rows", 3, None),
-        ProgressState("tuned: answers", 0, 40, left_s=3.5),
-    ],
-)
-def test_line_round_trips(state):
-    assert parse_progress_line(state.format_line(elapsed_s=65.0) + "\n") == state
-
-
-def test_line_of_earlier_release_is_parsed():
-    assert parse_progress_line("step 2/4  4.0 s gone, 4.0 s left") == ProgressState("step", 2, 4, left_s=4.0)
-
-
-@pytest.mark.parametrize("line", ["", "step 1/2", "a 1/2 b", "artifact x@3  12 s", '{"status": "succeeded"}'])
-def test_other_lines_are_not_parsed(line):
-    assert parse_progress_line(line) is None

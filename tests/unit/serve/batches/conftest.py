@@ -29,7 +29,7 @@ class InlineBatchAttempt(Attempt):
 
     should_stop: Callable[[], bool] = bool
 
-    def run_job(self, job: Mapping[str, Any], *, on_line: Callable[[str], object] = len) -> dict[str, Any]:
+    def run_job(self, job: Mapping[str, Any], *, on_change: Callable[..., object]) -> dict[str, Any]:
         def workers(*arguments):
             for shard in generate_in_process(*arguments):
                 yield shard

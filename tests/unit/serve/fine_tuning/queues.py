@@ -20,8 +20,8 @@ from lmray.api_jobs.validate import validate
 from lmray.context import LocalContext
 from lmray.errors import LmrayError
 from lmray.job import load
+from lmray.launcher.state import Event, JobRecord, Launched
 from lmray.runs.storage import open_run_storage
-from lmray.scheduling.queue import DEQUEUED_MESSAGE
 from lmray.serve.fine_tuning.record import PROGRAM, FineTuningRecord
 from lmray.serve.teams.queue import Submission, SubmissionState
 from lmray.train.program import train
@@ -47,12 +47,15 @@ class FakeQueue:
 
 
 class InlineAttempt(Attempt):
-    """Trains in this process. `should_stop` is asked before every step."""
+    """Trains in this process. `should_stop` is asked before every step. `events` happen before the training."""
 
     should_stop: Callable[[], bool] = bool
+    events: tuple[Event, ...] = ()
 
-    def run_job(self, job: Mapping[str, Any], *, on_line: Callable[[str], object] = len) -> dict[str, Any]:
-        on_line(DEQUEUED_MESSAGE)
+    def run_job(self, job: Mapping[str, Any], *, on_change: Callable[[JobRecord], object]) -> dict[str, Any]:
+        for event in (*self.events, Launched(len(self.tracker.record.attempts))):
+            self.tracker.apply(event)
+            on_change(self.tracker.record)
         with tempfile.TemporaryDirectory() as folder:
             (path := Path(folder) / "job.yaml").write_text(json.dumps(job, ensure_ascii=False), encoding="utf-8")
             storage = open_run_storage(loaded := load(path))

@@ -1,4 +1,4 @@
-"""The entrypoint of a submission: waits in the queue, then starts the driver and restarts it if it dies.
+"""The supervisor's part in a Ray submission: it publishes the job's record, and waits in the queue.
 
 Imports neither Ray nor torch and reserves nothing, since twenty of these may wait on a small head without cores.
 """
@@ -10,19 +10,31 @@ import os
 import signal
 import time
 import urllib.request
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 from lmray.errors import CapacityError, RemoteError
-from lmray.launcher.fork import can_fork, fork_supervised
+from lmray.launcher.records import encode_record
+from lmray.launcher.signals import treat_sigterm_as_interrupt
 from lmray.launcher.spawn import call_in_subprocess
+from lmray.launcher.state import JobRecord, Waiting
 from lmray.launcher.supervised import SupervisedProcess
-from lmray.launcher.supervisor import OOM_KILL_HINT, ExitInfo, Started
+from lmray.launcher.supervisor import OOM_KILL_HINT, ExitInfo
+from lmray.launcher.tracker import JobTracker, Reporter, get_reporter
 from lmray.logs import get_logger
-from lmray.on_ray.cluster_state import JOBS_PATH, NODES_PATH, list_requests_ahead, parse_nodes
+from lmray.on_ray.cluster_state import (
+    JOBS_PATH,
+    LOG_FILE,
+    NODES_PATH,
+    RECORD_FILE,
+    add_published_metadata,
+    list_requests_ahead,
+    parse_nodes,
+)
 from lmray.on_ray.jobs.enqueue import QueueEntry, join_queue
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.scheduling.queue import (
@@ -36,6 +48,7 @@ from lmray.scheduling.queue import (
     find_wait_reason,
     parse_request,
 )
+from lmray.storage.files import write_atomic
 from lmray.units import human_seconds
 
 logger = get_logger(__name__)
@@ -48,6 +61,7 @@ PAUSE_PER_RESPONSE_TIME = 20
 """A cluster with a long history responds slowly: pause at least this many times its response time."""
 NODE_TIMEOUT_S = 1800.0
 """Timeout for nodes that the cluster lacks. For busy nodes a job waits without limit."""
+PUBLISH_INTERVAL_S = 1.0
 
 
 @dataclass(frozen=True)
@@ -62,6 +76,13 @@ class Submission:
         text = self.metadata.get(RETRIES_KEY, "")
         return int(text) if text.isdecimal() else DEFAULT_RETRIES
 
+    def make_error(self, exit_info: ExitInfo) -> RemoteError:
+        """The error after the death of its last driver."""
+        hint = f"{OOM_KILL_HINT}; " if exit_info.code == -signal.SIGKILL else ""
+        hint += "submit it again to resume from the last checkpoint; `lmray submit --retries` allows more restarts"
+        found = f"its driver ended by {exit_info.cause}, {self.retries + 1} time(s)"
+        return RemoteError(f"run {self.id}", found, hint=hint)
+
 
 def get_current_submission() -> Submission | None:
     """The submission that started this process; None if there is none, or in an already supervised driver."""
@@ -70,32 +91,45 @@ def get_current_submission() -> Submission | None:
     except ValueError:
         return None
     id = metadata.get("job_submission_id")
-    return Submission(id, metadata) if id and SupervisedProcess.current is None and can_fork() else None
+    return Submission(id, metadata) if id and SupervisedProcess.current is None else None
 
 
-@contextmanager
-def supervise_driver(
-    current: Submission, config: str, overrides: Sequence[str], *, on_exit: Callable[[ExitInfo], NoReturn]
-) -> Iterator[int]:
-    """Waits in the queue, then runs the block as the driver, with the attempt number: see `fork_supervised`. Raises
-    CapacityError if the job in the file `config` can never fit."""
+def publish_record(current: Submission, tracker: JobTracker) -> None:
+    """Keeps a copy of the record beside the submission's log. From there the dashboard serves it to the other jobs and
+    to clients, which may not see this job's store."""
+    for pid in (os.getpid(), os.getsid(0)):  # Ray starts a session whose output is the log
+        with suppress(OSError):
+            log = Path(f"/proc/{pid}/fd/2").readlink()
+            if log.name == LOG_FILE.format(current.id):
+                path = log.with_name(RECORD_FILE.format(current.id))
+                tracker.copy_to(partial(_write_record, path), interval_s=PUBLISH_INTERVAL_S)
+                return
+
+
+def _write_record(path: Path, record: JobRecord) -> None:
+    write_atomic(path, encode_record(record))
+
+
+def wait_in_queue(current: Submission, config: str, overrides: Sequence[str], report: Reporter) -> None:
+    """Returns when the driver of the job in the file `config` may start, and prepares this process for it. Raises
+    CapacityError if the job can never fit, and KeyboardInterrupt if it is stopped."""
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # the processes of a local Ray inherit it blocked
-    try:
-        entry = call_in_subprocess(join_queue, current.id, current.metadata, config, tuple(overrides))
-    except Exception as error:  # whatever Ray raises, maybe in another version, is no reason not to run
-        logger.warning(f"starting without waiting in the queue: {error}")
-    else:
-        if not entry.holds_resources:
-            await_turn(QueuePosition(entry.request, lambda: _poll(current.id, entry)))
-    if SHARED_VARIABLE in os.environ:
-        _leave_cluster(parse_request(current.metadata) or ResourceRequest())
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # as in a shell's background job
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    with treat_sigterm_as_interrupt():
+        try:
+            entry = call_in_subprocess(join_queue, current.metadata, config, tuple(overrides))
+        except Exception as error:  # whatever Ray raises, maybe in another version, is no reason not to run
+            logger.warning(f"starting without waiting in the queue: {error}")
+        else:
+            if entry.description is not None:
+                report(entry.description)
+            if not entry.holds_resources:
+                poll = partial(_poll, current.id, entry, {})
+                await_turn(QueuePosition(entry.request, poll), report=report)
+    if SHARED_VARIABLE in os.environ:
+        _leave_cluster(parse_request(current.metadata) or ResourceRequest())
     signal.signal(signal.SIGUSR1, _forward_signal)
-    with fork_supervised(on_exit) as child:
-        signal.signal(signal.SIGUSR1, signal.SIG_DFL)
-        child.send(Started(current.id, "", current.retries, saves_on_stop=False, is_signaled_directly=True))
-        yield child.attempt
 
 
 def _leave_cluster(request: ResourceRequest) -> None:
@@ -133,15 +167,29 @@ class QueuePosition:
         return str(wait), max(pause, (time.monotonic() - started) * PAUSE_PER_RESPONSE_TIME)
 
 
-def await_turn(position: QueuePosition, *, sleep: Callable[[float], None] = time.sleep) -> None:
-    """Blocks until the job may start, and logs the wait reason whenever it changes."""
-    reason = ""
+class WaitLog:
+    """Tells the log and the job's record what the job waits for, whenever that changes. `over`: the line at the end."""
+
+    def __init__(self, over: str, report: Reporter | None = None):
+        self.reason, self._over, self._report = "", over, report or get_reporter()
+
+    def set(self, reason: str) -> None:
+        """`reason` is empty when the wait is over."""
+        if reason != self.reason:
+            self.reason = reason
+            self._report(Waiting(reason))
+            logger.info(reason or self._over)
+
+
+def await_turn(
+    position: QueuePosition, *, report: Reporter | None = None, sleep: Callable[[float], None] = time.sleep
+) -> None:
+    """Blocks until the job may start."""
+    log = WaitLog(DEQUEUED_MESSAGE, report)
     while (wait := position.check()) is not None:
-        if wait[0] != reason:
-            logger.info(reason := wait[0])
+        log.set(wait[0])
         sleep(wait[1])
-    if reason:
-        logger.info(DEQUEUED_MESSAGE)
+    log.set("")
 
 
 def check_fits(request: ResourceRequest, cluster: Cluster) -> None:
@@ -160,21 +208,14 @@ def check_node_timeout(request: ResourceRequest, cluster: Cluster, *, waited_s: 
         raise CapacityError("resources", found, allowed=describe_capacity(cluster), hint=hint)
 
 
-def make_driver_error(current: Submission, exit_info: ExitInfo) -> RemoteError:
-    hint = f"{OOM_KILL_HINT}; " if exit_info.code == -signal.SIGKILL else ""
-    hint += "submit it again to resume from the last checkpoint; `lmray submit --retries` allows more restarts"
-    found = f"its driver ended by {exit_info.cause}, {current.retries + 1} time(s)"
-    return RemoteError(f"run {current.id}", found, hint=hint)
-
-
-def _poll(id: str, entry: QueueEntry) -> tuple[Sequence[ResourceRequest | None], Cluster]:
+def _poll(id: str, entry: QueueEntry, known: dict[str, Any]) -> tuple[Sequence[ResourceRequest | None], Cluster]:
     def fetch(path: str) -> Any:
         request = urllib.request.Request(entry.url + path, headers=dict(entry.headers))
         with _DIRECT.open(request, timeout=RESPONSE_TIMEOUT_S) as response:
             return json.load(response)
 
     cluster = Cluster(parse_nodes(fetch(NODES_PATH)), entry.autoscaler.node_types, entry.autoscaler.is_autoscaled)
-    jobs = fetch(JOBS_PATH)
+    jobs = add_published_metadata(fetch(JOBS_PATH), fetch, known)
     if SHARED_VARIABLE in os.environ:  # such jobs take turns on one machine
         jobs = [job for job in jobs if (job["metadata"] or {}).get("lmray.kind") != "serve"]
         cluster = Cluster(tuple(sorted(cluster.nodes, key=lambda node: (node.gpus, node.cpus))[-1:]))

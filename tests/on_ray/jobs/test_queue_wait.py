@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -15,10 +14,20 @@ import pytest
 
 import lmray.cli.run
 from lmray.errors import CapacityError
-from lmray.launcher.supervisor import ChildOutcome, Started, _monitor
-from lmray.on_ray.cluster_state import JOBS_PATH, NODES_PATH, is_autoscaled, list_requests_ahead, parse_nodes
-from lmray.on_ray.jobs import supervisor
-from lmray.on_ray.jobs.supervisor import MAX_PAUSE_S, NODE_TIMEOUT_S, QueuePosition, await_turn, get_current_submission
+from lmray.launcher.records import encode_record
+from lmray.launcher.state import JobRecord, Waiting
+from lmray.launcher.supervisor import ChildOutcome, _Monitor
+from lmray.launcher.tracker import JobTracker
+from lmray.on_ray.cluster_state import (
+    JOBS_PATH,
+    NODES_PATH,
+    add_published_metadata,
+    is_autoscaled,
+    list_requests_ahead,
+    parse_nodes,
+)
+from lmray.on_ray.jobs import queue
+from lmray.on_ray.jobs.queue import MAX_PAUSE_S, NODE_TIMEOUT_S, QueuePosition, await_turn, get_current_submission
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.scheduling.queue import SHARED_VARIABLE, Cluster, NodeSpec, ResourceRequest, shares_machine
 
@@ -111,13 +120,11 @@ def test_job_that_shares_a_machine_waits_for_jobs_but_not_for_endpoints(monkeypa
         JOBS_PATH: [endpoint, record("a", 1), record("b", 2)],
         NODES_PATH: {"data": {"result": {"result": nodes}}},
     }
-    monkeypatch.setattr(
-        supervisor._DIRECT, "open", lambda request, **_: StringIO(json.dumps(responses[request.selector]))
-    )
-    entry = supervisor.QueueEntry(ONE, "http://there", autoscaler=Cluster((), is_autoscaled=True))
-    assert len(supervisor._poll("b", entry)[0]) == 2
+    monkeypatch.setattr(queue._DIRECT, "open", lambda request, **_: StringIO(json.dumps(responses[request.selector])))
+    entry = queue.QueueEntry(ONE, "http://there", autoscaler=Cluster((), is_autoscaled=True))
+    assert len(queue._poll("b", entry, {})[0]) == 2
     monkeypatch.setenv(SHARED_VARIABLE, "1")
-    assert supervisor._poll("b", entry) == ([ONE], Cluster((NodeSpec(2),)))
+    assert queue._poll("b", entry, {}) == ([ONE], Cluster((NodeSpec(2),)))
 
 
 def test_only_a_single_machine_without_gpus_to_share_out_is_shared_by_default():
@@ -134,6 +141,30 @@ def test_plain_submission_has_time_to_publish_its_request():
     records = [record("plain", **plain), record("other", needs=None, entrypoint="python x.py"), record("own", 1)]
     assert list_requests_ahead("own", records, now_ms=1000) == [ResourceRequest(), None]
     assert list_requests_ahead("own", records, now_ms=10**6) == [ResourceRequest(), ResourceRequest()]
+
+
+def test_published_records_complete_plain_jobs_and_updated_endpoints():
+    plain = record("plain", needs=None, entrypoint="python jobs/run.py job.yaml")
+    endpoint = record("endpoint")
+    endpoint["metadata"]["lmray.kind"] = "serve"
+    jobs = [job | {"driver_node_id": "n"} for job in (plain, endpoint, record("submitted"))]
+    fetched, known = [], {}
+
+    def fetch(path):
+        fetched.append(id := "plain" if "plain" in path else "endpoint")
+        kind = "serve" if id == "endpoint" else "train"
+        return encode_record(JobRecord(id, 0.0, kind=kind, name="n", resources=TWO.to_metadata()))
+
+    for _ in range(2):
+        assert list_requests_ahead("own", add_published_metadata(jobs, fetch, known), now_ms=1) == [TWO, TWO, ONE]
+    assert fetched == ["plain", "endpoint", "endpoint"], "only an endpoint's request can change"
+    assert list_requests_ahead("own", add_published_metadata(jobs, lambda path: "404"), now_ms=1) == [ONE, None, ONE]
+
+
+def test_wait_reaches_the_record():
+    events, polls = [], iter([[TWO], []])
+    await_turn(QueuePosition(ONE, lambda: (next(polls), CLUSTER)), report=events.append, sleep=abs)
+    assert events == [Waiting("waits for 1 CPU; next in line"), Waiting("")]
 
 
 def test_only_live_nodes_are_parsed():
@@ -167,7 +198,6 @@ def test_cli_uses_the_same_variable():
 
 
 def test_current_submission_is_read_from_the_environment(monkeypatch):
-    monkeypatch.setattr("lmray.on_ray.jobs.supervisor.can_fork", lambda: True)
     for text in ("{}", "broken", json.dumps({"metadata": None})):
         monkeypatch.setenv(JOB_CONFIG_VARIABLE, text)
         assert get_current_submission() is None
@@ -177,37 +207,42 @@ def test_current_submission_is_read_from_the_environment(monkeypatch):
         assert current is not None and (current.id, current.retries) == ("x", retries)
 
 
-DRIVEN = """
-import os, signal, sys, threading
-from lmray.on_ray.jobs import supervisor
-from lmray.errors import CapacityError, RemoteError
+SUPERVISOR = """
+import sys
+from lmray.cli.run import supervise_command
+from lmray.errors import RemoteError
+from lmray.launcher.tracker import JobTracker
+from lmray.on_ray.jobs import queue
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
 assert not {{"ray", "torch", "transformers", "pydantic"}} & set(sys.modules), "it is light"
+
+def join(*given):
+    {join}
+queue.call_in_subprocess = join
+queue._poll = lambda *_: ([], Cluster((NodeSpec(2),)))
+current = queue.Submission("x", {{"lmray.retries": "2"}})
+tracker = JobTracker(current.id, retries=current.retries)
+queue.wait_in_queue(current, "job.yaml", (), tracker)
+info = supervise_command(exec, (sys.argv[1], {{}}), tracker, as_json=False, is_submitted=True)
+code = info.code if info.died else info.outcome.value
+print(code, info.died, info.num_signals, current.make_error(info) if info.died else "")
+"""
+DRIVER = """
+import os, signal, threading
+from lmray.launcher.supervised import SupervisedProcess
 
 def until(condition):
     while not condition():
         threading.Event().wait(0.01)
 
-def join(*given):
-    {join}
-supervisor.call_in_subprocess = join
-supervisor._poll = lambda *_: ([], Cluster((NodeSpec(2),)))
-current = supervisor.Submission("x", {{"lmray.retries": "2"}})
-
-def on_exit(info):
-    print(info.code, info.died, info.num_signals, supervisor.make_driver_error(current, info) if info.died else "")
-    raise SystemExit
-
-with supervisor.supervise_driver(current, "job.yaml", (), on_exit=on_exit) as attempt:
-    print(attempt, flush=True)
-    {work}
+print(attempt := SupervisedProcess.get().attempt, flush=True)
 """
 
 
-def run_driver(work, join="return supervisor.QueueEntry(ResourceRequest(1, 1, 1), 'http://there')"):
+def run_driver(work, join="return queue.QueueEntry(ResourceRequest(1, 1, 1), 'http://there')"):
     """The stdout lines and stderr of a supervisor and its drivers, which run `work`."""
-    code = DRIVEN.format(work=work, join=join)
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    command = [sys.executable, "-c", SUPERVISOR.format(join=join), DRIVER + work]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
     return done.stdout.splitlines(), done.stderr
 
 
@@ -225,14 +260,13 @@ def test_driver_that_raises_is_not_restarted():
 
 
 @pytest.mark.parametrize(("signals", "sent"), [([15], []), ([15, 15], [signal.SIGKILL])])
-def test_driver_gets_a_stop_signal_only_once(monkeypatch, signals, sent):
+def test_driver_gets_a_stop_signal_only_once(signals, sent):
     """Ray signals every process of a job; a second signal would kill a run that is saving."""
     here, there = Pipe()
-    there.send(Started("x", "", 3, saves_on_stop=False, is_signaled_directly=True))
     there.send(ChildOutcome())
     codes, killed = iter([None, None, 0]), []
-    monkeypatch.setattr(os, "kill", lambda pid, number: killed.append(number))
-    _monitor(SimpleNamespace(pid=1, poll=lambda: next(codes)), here, signals, print)
+    child = SimpleNamespace(poll=lambda: next(codes), send_signal=killed.append)
+    _Monitor(here, JobTracker(), print).wait(child, signals, forwards_first=False)
     assert killed == sent
 
 
@@ -248,5 +282,5 @@ def test_job_starts_if_the_queue_cannot_be_joined():
 
 
 def test_oversized_job_starts_no_driver():
-    out, errors = run_driver("pass", join="return supervisor.QueueEntry(ResourceRequest(1, 1, 8), 'http://there')")
+    out, errors = run_driver("pass", join="return queue.QueueEntry(ResourceRequest(1, 1, 8), 'http://there')")
     assert out == [] and "1 worker with 8 CPUs each can never run" in errors

@@ -1,0 +1,103 @@
+"""Job records in the store: `jobs/TIME-ID.json`. The time orders them, and tells apart the jobs of two clusters."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import socket
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, fields
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from lmray.launcher.state import DriverAttempt, Ended, JobRecord, transition
+from lmray.logs import get_logger
+from lmray.metrics.progress_state import ProgressState
+
+if TYPE_CHECKING:
+    from lmray.storage.store import Store
+
+T = TypeVar("T")
+FOLDER = "jobs"
+HEARTBEAT_S, LOST_AFTER_S = 30.0, 180.0
+"""An unfinished record is written at least this often, and its job counts as lost after this long without."""
+logger = get_logger(__name__)
+
+
+def make_record(id: str, *, retries: int = 0) -> JobRecord:
+    """The record of a job of this process."""
+    process = {"host": socket.gethostname(), "pid": os.getpid(), "pid_namespace": _get_pid_namespace()}
+    return JobRecord(id, time.time(), retries=retries, **process)
+
+
+def encode_record(record: JobRecord) -> bytes:
+    return json.dumps(asdict(record), default=str).encode() + b"\n"
+
+
+def decode_record(content: Any) -> JobRecord | None:
+    """The record in `content`, JSON or its parsed object; None if it holds none."""
+    try:
+        tree = dict(json.loads(content) if isinstance(content, bytes | str) else content)
+        tree["attempts"] = tuple(_build(DriverAttempt, attempt) for attempt in tree["attempts"])
+        tree["progress"] = tree["progress"] and _build(ProgressState, tree["progress"])
+        return _build(JobRecord, tree)
+    except (ValueError, TypeError, KeyError, AttributeError):
+        return None
+
+
+def _build(cls: type[T], tree: Mapping[str, Any]) -> T:
+    """Skips the fields of a later release."""
+    names = {field.name for field in fields(cls)}  # type: ignore[arg-type]  # it is a dataclass
+    return cls(**{name: value for name, value in tree.items() if name in names})
+
+
+def save_record(record: JobRecord, location: str, *, creates_store: bool) -> bool:
+    """One attempt. Without `creates_store`, returns False until a store's folder exists: refused jobs leave none."""
+    from lmray.storage.store import open_store
+
+    store = open_store(location, retry=None)
+    if not creates_store and "://" not in store.location and not store.root.is_dir():
+        return False
+    moment = datetime.fromtimestamp(record.created_at, UTC).strftime("%Y%m%dT%H%M%S%f")
+    store.put(f"{FOLDER}/{moment}-{_to_key_part(record.id)}.json", encode_record(record))
+    return True
+
+
+def list_record_keys(store: Store, id_prefix: str = "") -> list[str]:
+    """Oldest first."""
+    return [key for key in store.list(FOLDER) if key.partition("-")[2].startswith(_to_key_part(id_prefix))]
+
+
+def read_records(store: Store, keys: Sequence[str]) -> list[JobRecord]:
+    """The records at `keys`, in that order, `lost` if their process is gone. Warns of a corrupt one."""
+    from lmray.storage.store import read_all
+
+    records = []
+    for key, content in read_all(store, keys).items():
+        if (record := decode_record(content)) is None:
+            logger.warning(f"{store.location}/{key} is not a job record, and is left out")
+        else:
+            records.append(record if _is_alive(record) else transition(record, Ended(is_lost=True), record.updated_at))
+    return records
+
+
+def _is_alive(record: JobRecord) -> bool:
+    if (record.host, record.pid_namespace) == (socket.gethostname(), _get_pid_namespace()):
+        try:
+            os.kill(record.pid, 0)
+        except ProcessLookupError:
+            return False
+        except PermissionError:  # another user's
+            pass
+    return time.time() - record.updated_at < LOST_AFTER_S
+
+
+def _get_pid_namespace() -> int:
+    """A container may have its host's name, but has other process ids."""
+    return os.stat("/proc/self/ns/pid").st_ino if os.path.exists("/proc/self/ns/pid") else 0
+
+
+def _to_key_part(id: str) -> str:
+    return re.sub(r"[^\w.\-]", "_", id, flags=re.ASCII)[:100]
