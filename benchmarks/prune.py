@@ -74,8 +74,8 @@ class Data:
 
 
 DATA = {
-    "e2e": Data(("e2e_nlg/dev.jsonl", "e2e_nlg/test.jsonl"), ("mr", "ref"), 75, 24, 16),
-    "banking77": Data(("banking77/train.csv", "banking77/test.csv"), ("text", "category"), 50, 48, 32),
+    "e2e": Data(("e2e_nlg/dev.jsonl", "e2e_nlg/test.jsonl"), ("mr", "ref"), 150, 48, 16),
+    "banking77": Data(("banking77/train.csv", "banking77/test.csv"), ("text", "category"), 150, 96, 32),
 }
 
 

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from ray.job_submission import JobDetails, JobStatus, JobType
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.context import Result
@@ -59,7 +60,9 @@ def test_submitted_pipeline_reports_why_it_failed():
     why = "evaluate: does not pass `eval.loss < 1`: 1.5 against 1"
     printed = Result("failed", "/run", details={"failed": [why], "steps": {}}).to_json()
     client: Any = SimpleNamespace(
-        get_job_info=lambda id: SimpleNamespace(status=SimpleNamespace(value="FAILED"), message="exit code 1"),
+        get_job_info=lambda id: JobDetails(
+            type=JobType.SUBMISSION, status=JobStatus.FAILED, entrypoint="", message="exit code 1"
+        ),
         get_job_logs=lambda id: json.dumps(printed),
     )
     with pytest.raises(RemoteError, match=re.escape(why)):

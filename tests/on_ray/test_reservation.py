@@ -14,6 +14,7 @@ from lmray.job import Resources
 from lmray.metrics.events import read_attempts
 from lmray.on_ray import reservation, resources
 from lmray.on_ray.cluster import ClusterResources, RayNode
+from lmray.on_ray.jobs import queue
 from lmray.on_ray.placement import count_workers, get_own_groups, to_options
 from lmray.on_ray.reservation import report_waiting, reserve, reserve_workers
 from lmray.on_ray.train.driver import _scaling, train
@@ -47,7 +48,7 @@ def held_cores(count):
 @pytest.fixture
 def messages(monkeypatch):
     lines = []
-    monkeypatch.setattr(reservation.logger, "info", lines.append)
+    monkeypatch.setattr(queue.logger, "info", lines.append)
     monkeypatch.setattr(reservation, "QUIET_S", 0.0)
     return lines
 
