@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -10,10 +12,11 @@ from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import Address, AsJson, emit, format_table, print_stderr
 from lmray.cli.run import print_result_and_exit
 from lmray.cli.submit import print_logs
-from lmray.errors import ConfigError, RemoteError
+from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.units import human_seconds
 
 if TYPE_CHECKING:
+    from lmray.launcher.state import JobRecord
     from lmray.on_ray.jobs.submission import Run
 
 COLUMNS = ("id", "status", "kind", "name", "started", "seconds", "loss", "left", "doing")
@@ -46,9 +49,12 @@ def list_(
         failure = error
     stored = []
     if failure is not None or address is None or store is not None:
-        stored, num_older = read_stored_jobs(open_store(store), limit=None if everything else MAX_RECORDS)
-        if num_older:
-            print_stderr(f"note: --all also lists the store's {num_older:,} older job(s)")
+        with _noting_store_errors():
+            stored, num_older = read_stored_jobs(
+                open_store(store, retry=None), limit=None if everything else MAX_RECORDS
+            )
+            if num_older:
+                print_stderr(f"note: --all also lists the store's {num_older:,} older job(s)")
     if failure is not None and not stored:
         raise failure
     if failure is not None:
@@ -60,19 +66,19 @@ def list_(
 @app.command()
 def status(id: Id, address: Address = None, store: StoreOption = None, as_json: AsJson = False) -> None:
     """Show a job's progress, or why it is not running: its place in the queue, and its attempts with their causes."""
-    from lmray.launcher.listing import find_stored_job, merge_jobs
+    from lmray.launcher.listing import merge_jobs
     from lmray.on_ray.jobs.submission import find
-    from lmray.storage.store import open_store
 
+    row: dict[str, Any]
     try:
         run = find(id, address)
     except (ConfigError, RemoteError):
-        if (record := find_stored_job(open_store(store), id)) is None:
+        if (record := _find_stored(store, id)) is None:
             raise
         row = merge_jobs([], {}, [record])[0] | {"message": ""}
     else:
         info = run.info()
-        record = run.read_record() or find_stored_job(open_store(store), run.id, since=(info.start_time or 0) / 1000)
+        record = run.read_record() or _find_stored(store, run.id, since=(info.start_time or 0) / 1000)
         row = merge_jobs([info], {run.id: record} if record else {}, [])[0] | {"message": info.message or ""}
     lines = [f"{key:<8} {value}" for key, value in row.items() if value is not None and key != "attempts"]
     lines += [_format_attempt(number, attempt) for number, attempt in enumerate(row["attempts"], 1)]
@@ -109,16 +115,32 @@ def wait(id: Id, address: Address = None, as_json: AsJson = False) -> None:
     print_result_and_exit(_find_submitted(id, address).result(), as_json=as_json)
 
 
+@contextmanager
+def _noting_store_errors() -> Iterator[None]:
+    """A client outside the cluster may lack access to the store, and can do without it."""
+    try:
+        yield
+    except (OSError, CapacityError, RemoteError) as error:
+        print_stderr(f"note: the store's job records cannot be read: {error}")
+
+
+def _find_stored(store: str | None, id: str, *, since: float | None = None) -> JobRecord | None:
+    from lmray.launcher.listing import find_stored_job
+    from lmray.storage.store import open_store
+
+    with _noting_store_errors():
+        return find_stored_job(open_store(store, retry=None), id, since=since)
+    return None
+
+
 def _find_submitted(id: str, address: str | None) -> Run:
     """Raises with the job's process if only the default store knows it."""
-    from lmray.launcher.listing import find_stored_job
     from lmray.on_ray.jobs.submission import find
-    from lmray.storage.store import open_store
 
     try:
         return find(id, address)
     except ConfigError:
-        if (record := find_stored_job(open_store(), id)) is None:
+        if (record := _find_stored(None, id)) is None:
             raise
         hint = f"`lmray jobs status {record.id}` shows its state"
         hint += "" if record.has_ended else f"; `kill {record.pid}` on {record.host} stops it"

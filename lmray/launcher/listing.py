@@ -16,7 +16,7 @@ from lmray.launcher.state import JobRecord, explain
 from lmray.metrics.progress_state import ProgressState
 from lmray.runs.listing import RUNS_FOLDER, list_run_names, list_runs
 from lmray.scheduling.queue import parse_request
-from lmray.storage.store import Store
+from lmray.storage.store import Store, read_all
 
 CLOCK_SKEW_S = 60.0
 STATUSES = {"waiting": "running", "stopping": "running", "lost": "failed"}
@@ -35,8 +35,8 @@ def _list_unrecorded_runs(store: Store, recorded: set[str]) -> list[JobRecord]:
     """Stand-ins for what an earlier release left unfinished, under the runs' names. `--restart` archives as NAME.N."""
     names = list_run_names(store)
     archived = {name for name in names if (match := re.fullmatch(r"(.+)\.\d+", name)) and match[1] in names}
-    unknown = (name for name in names if name not in recorded and name not in archived)
-    unfinished = [name for name in unknown if store.stamp(f"{RUNS_FOLDER}/{name}/result.json") is None]
+    results = {f"{RUNS_FOLDER}/{name}/result.json": name for name in set(names) - recorded - archived}
+    unfinished = [results[key] for key in sorted(results.keys() - read_all(store, results).keys())]
     records = []
     for run in list_runs(store, unfinished) if unfinished else ():
         if run.kind and run.state in ("running", "unfinished"):

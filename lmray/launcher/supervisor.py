@@ -104,6 +104,8 @@ class ExitInfo:
         """For `DriverAttempt.cause`."""
         if self.error_text:
             return f"raised {self.error_text.splitlines()[0]}"
+        if self.code == EXIT_RETRY and self.started is not None:
+            return "hung"
         return f"ended by {self.cause}" if self.died else ""
 
     def make_error(self) -> LmrayError:

@@ -8,70 +8,17 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from pkgutil import resolve_name
 from typing import Any, NamedTuple
 
 Launcher = Callable[..., Any]
 """Runs a job to completion and returns its `Result`."""
 
 
-def _load_local_train() -> Launcher:
-    from lmray.launcher.local.train import train
-
-    return train
-
-
-def _load_local_evaluate() -> Launcher:
-    from lmray.launcher.local.evaluate import evaluate
-
-    return evaluate
-
-
-def _load_local_generate() -> Launcher:
-    from lmray.launcher.local.generate import generate
-
-    return generate
-
-
-def _load_ray_train() -> Launcher:
-    from lmray.on_ray.train.driver import train
-
-    return train
-
-
-def _load_ray_evaluate() -> Launcher:
-    from lmray.on_ray.evaluate import evaluate
-
-    return evaluate
-
-
-def _load_ray_generate() -> Launcher:
-    from lmray.on_ray.generate import generate
-
-    return generate
-
-
-def _load_sweep() -> Launcher:
-    from lmray.on_ray.tune.driver import sweep
-
-    return sweep
-
-
-def _load_serve() -> Launcher:
-    from lmray.on_ray.serve.driver import serve
-
-    return serve
-
-
-def _load_federate() -> Launcher:
-    from lmray.on_ray.federate import federate
-
-    return federate
-
-
-def _load_pipeline() -> Launcher:
-    from lmray.on_ray.pipeline import pipeline
-
-    return pipeline
+def _lazy(name: str) -> Callable[[], Launcher]:
+    """Imports the launcher `module:function` when it is called."""
+    return partial(resolve_name, name)
 
 
 def open_data_pool(job: Any) -> AbstractContextManager[Any]:
@@ -115,13 +62,16 @@ class JobKind(NamedTuple):
     """Its launcher gets `lmray.run` as the argument `run`."""
 
 
+_BATCH_INFERENCE = JobKind(
+    _lazy("lmray.on_ray.generate:generate"), _lazy("lmray.launcher.local.generate:generate"), _list_generate_outputs
+)
 JOB_KINDS = {
-    "train": JobKind(_load_ray_train, _load_local_train),
-    "evaluate": JobKind(_load_ray_evaluate, _load_local_evaluate),
-    "generate": JobKind(_load_ray_generate, _load_local_generate, _list_generate_outputs),
-    "synthesize": JobKind(_load_ray_generate, _load_local_generate, _list_generate_outputs),
-    "sweep": JobKind(_load_sweep),
-    "serve": JobKind(_load_serve),
-    "federate": JobKind(_load_federate),
-    "pipeline": JobKind(_load_pipeline, list_outputs=_list_pipeline_outputs, runs_jobs=True),
+    "train": JobKind(_lazy("lmray.on_ray.train.driver:train"), _lazy("lmray.launcher.local.train:train")),
+    "evaluate": JobKind(_lazy("lmray.on_ray.evaluate:evaluate"), _lazy("lmray.launcher.local.evaluate:evaluate")),
+    "generate": _BATCH_INFERENCE,
+    "synthesize": _BATCH_INFERENCE,
+    "sweep": JobKind(_lazy("lmray.on_ray.tune.driver:sweep")),
+    "serve": JobKind(_lazy("lmray.on_ray.serve.driver:serve")),
+    "federate": JobKind(_lazy("lmray.on_ray.federate:federate")),
+    "pipeline": JobKind(_lazy("lmray.on_ray.pipeline:pipeline"), list_outputs=_list_pipeline_outputs, runs_jobs=True),
 }
