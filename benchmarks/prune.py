@@ -6,8 +6,8 @@
 `quality`: every run gets the same CPU seconds on one thread, from loading the model to its last step, so what a method
 spends on calibration, search and reconstruction it loses in steps. The learning rate falls linearly with that time.
 `wanda_sp` is `prune` without reconstruction; METHODS has the others. The interval is paired over the validation
-examples, and includes the spread between seeds. `time`: whole runs of the same steps, dense and pruned. `quantize`: one
-tuned model in each scheme, evaluated as saved; it needs llm-compressor (docs/quantization.md).
+examples, and includes the spread between seeds. `time`: whole runs of the same steps, with the methods' defaults.
+`quantize`: one tuned model in each scheme, evaluated as saved; it needs llm-compressor (docs/quantization.md).
 
 With `--rows`, each measurement is appended to that file, and the same command resumes. Several processes may share it.
 """
@@ -59,7 +59,7 @@ METHODS: dict[str, dict[str, Any]] = {
     "atp-joint": ATP | {"search": "joint", "schedule": "warm_start"},
     "atp-masked": ATP | {"search": "joint", "schedule": "warm_start", "recovery": "masked"},
 }
-SCHEMES = (None, "fp8", "w8a8", "w4a16")
+SCHEMES = (None, "w8a8", "fp8", "w4a16")
 Row = dict[str, Any]
 
 
@@ -150,7 +150,7 @@ def measure_quality(store: Path, data: str, method: str, remaining: float, seed:
 
 
 def measure_time(store: Path, method: str, steps: int) -> Row:
-    fields = METHODS[method] | ({} if method == "dense" else {"remaining": 0.6})
+    fields = {"name": "sft"} if method == "dense" else {"name": method, "remaining": 0.6}
     job = make_job(store, "e2e", f"time-{method}", {"method": fields, "train.max_steps": steps})
     shutil.rmtree(run_folder(job), ignore_errors=True)
     make_plan(job)
@@ -224,7 +224,7 @@ def compare_quality(store: Path, rows: Measurements, arguments: argparse.Namespa
 def compare_time(store: Path, rows: Measurements, arguments: argparse.Namespace) -> Iterator[str]:
     steps, found = arguments.steps, []
     yield f"| E2E, {steps} steps | CPU s | of dense | in steps | loss |\n|---|---|---|---|---|"
-    for method in ("dense", "prune"):
+    for method in ("dense", "prune", "atp"):
         found.append(row := rows.get(("time", method, steps), lambda name=method: measure_time(store, name, steps)))
         ratio = row["seconds"] / found[0]["seconds"]
         yield f"| `{method}` | {row['seconds']:.0f} | {ratio:.2f} | {row['train_s']:.0f} | {row['loss']:.3f} |"

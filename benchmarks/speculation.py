@@ -42,7 +42,7 @@ from lmray.storage.files import write_atomic
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from machine import describe
-from prune_data import DATA, QUESTIONS, Data, evenly, read_rows, write_data
+from speculation_data import DATA, QUESTIONS, Data, evenly, read_rows, write_data
 
 MAX_LENGTH = 1024
 TASKS = DATA | {"copy": Data("pubmedqa", (), (), 64)}
