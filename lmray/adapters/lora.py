@@ -59,6 +59,9 @@ class Lora(PeftAdapter):
     """LoRA initialization. `true`: A random, B zero. `pissa`: from the weight's largest singular values;
     `pissa_niter_16`: the same with 16 iterations of randomized SVD. `olora`: from its QR decomposition. `loftq`: from
     the quantization error of `model.quantization: nf4`."""
+    init_from: Annotated[str | None, OmitDefaultFromRunKey()] = None
+    """`NAME@VERSION` of a registered adapter with these settings, whose weights the run starts from. The reference
+    model of `dpo`, `kto` and `grpo` is still the base model."""
     modules_to_save: tuple[str, ...] = ()
     """Modules that are fully trained and saved with the adapter, such as `lm_head`."""
     layers_to_transform: tuple[int, ...] | None = None
@@ -81,6 +84,8 @@ class Lora(PeftAdapter):
                 "`layers_to_transform` needs a list in `target_modules`; hint: name the linear layers, such as "
                 "`target_modules: [q_proj, v_proj]`"
             )
+        if self.init_from is not None and self.init_lora_weights is not True:
+            raise ValueError("`init_from` replaces `init_lora_weights`; hint: remove one of them")
         if self.init_lora_weights == "orthogonal" and any(r % 2 for r in (self.r, *self.rank_pattern.values())):
             raise ValueError("`orthogonal` initialization does not support an odd rank; hint: make `r` even")
         if self.target_parameters and (conflict := self._parameter_conflict):

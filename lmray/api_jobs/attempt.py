@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -17,6 +18,7 @@ from typing import Any, Generic
 
 from lmray.cli.output import configure_streams, exit_on_error
 from lmray.cli.run import EXIT_CODES, raise_if_died, run_job_file, supervise_command
+from lmray.config.places import DATA_CACHE_VARIABLE
 from lmray.errors import LmrayError
 from lmray.launcher.state import JobRecord
 from lmray.launcher.tracker import JobTracker, describe_job, report_error
@@ -112,6 +114,10 @@ def open_attempt(cls: type[Q], arguments: Sequence[str]) -> Iterator[Attempt[Q]]
                 with attempt.lock():
                     if not attempt.should_run:
                         raise SystemExit(0)
-                    yield attempt
+                    os.environ[DATA_CACHE_VARIABLE] = job.data_cache
+                    try:
+                        yield attempt
+                    finally:
+                        shutil.rmtree(job.data_cache, ignore_errors=True)
     except KeyboardInterrupt:
         raise SystemExit(EXIT_CODES["stopped"]) from None

@@ -28,10 +28,12 @@ from lmray.runs.storage import make_run_storage
 from lmray.serve.fine_tuning.objects import METRIC_NAMES, read_steps, select_metrics
 from lmray.serve.fine_tuning.record import FineTuningRecord, JobError, Validation
 from lmray.serve.teams.files import FileRecord
+from lmray.storage.files import sha256_json
 from lmray.storage.store import open_store
 from lmray.units import human_bytes
 
 logger = get_logger(__name__)
+VALIDATION_TIMEOUT_S = 1800.0
 JobAttempt = Attempt[FineTuningRecord]
 
 
@@ -43,10 +45,11 @@ def main() -> None:
 
 
 def _validate_in_child(record: FineTuningRecord, location: str, endpoint: str, cluster: bool) -> Validation:
-    """One at a time on a machine: it comes before the queue, and each loads torch."""
+    """One at a time on a machine: it comes before the queue, and each loads torch. A team has one waiting at most."""
     cache_root().mkdir(parents=True, exist_ok=True)
-    with FileLock(cache_root() / "validation.lock"):
-        return call_in_subprocess(validate, record, location, endpoint, cluster)
+    team_lock = FileLock(cache_root() / f"validation-{sha256_json([endpoint, record.team])[:16]}.lock")
+    with team_lock, FileLock(cache_root() / "validation.lock"):
+        return call_in_subprocess(validate, record, location, endpoint, cluster, VALIDATION_TIMEOUT_S)
 
 
 def fine_tune(attempt: JobAttempt, *, validate: Callable[..., Validation] = _validate_in_child) -> None:
@@ -56,6 +59,8 @@ def fine_tune(attempt: JobAttempt, *, validate: Callable[..., Validation] = _val
     if (stored := store.get(key)) is None:
         logger.info(f"validating {', '.join(record.file_ids)} by `lmray check`")
         stored = validate(record, store.location, attempt.endpoint, uses_cluster()).model_dump_json().encode()
+        if not attempt.should_run and attempt.record.is_finished:  # its files may be deleted by now
+            return
         store.put(key, stored)
     validation = Validation.model_validate_json(stored)
     attempt.update(partial(_record_validation, validation=validation))

@@ -17,6 +17,12 @@ API_HINTS = {
     "`header_row: NUMBER`": '`"lmray": {"header_row": NUMBER}`',
     "`method: dpo`": '`"method": {"type": "dpo"}`',
     "`method: sft`": '`"method": {"type": "supervised"}`',
+    "raise `data.max_length`, or set `data.over_long: truncate`": "shorten the rows",
+    "raise `data.max_length`": "shorten or split those rows",
+    "lower `data.max_length`": "use shorter rows",
+    "in `data.max_length`": "in the length that is trained",
+    "`data.eval.by_prompt: true` splits by prompt": "remove them from the validation file",
+    "; `model.split_special_tokens: false` encodes them as tokens": "",
 }
 """Settings that hints name in a job file's syntax -> the same in a request."""
 
@@ -25,10 +31,10 @@ class JobInputs:
     """The files of a record. Downloads them from a bucket, unless the workers of a `cluster` must do that."""
 
     def __init__(self, record: FineTuningRecord, store: Store, endpoint: str, *, cluster: bool):
-        files, request = Files(store, endpoint), record.request
+        files = Files(store, endpoint)
         self.sources: dict[str, str] = {}
         """`training_file` and `validation_file` -> the job's data source."""
-        self._names = {record.template["model"]["source"]: request.model}
+        self._names = {record.template["model"]["source"]: record.model_ref.base}
         for param, id in zip(("training_file", "validation_file"), record.file_ids, strict=False):
             file = files.get(record.team, id, or_expired=True)
             self.sources[param] = f"{store.location}/{files.get_key(file)}" if cluster else str(files.localize(file))

@@ -31,6 +31,9 @@ def make_source(
     if (mapping := _map_columns(columns)) is None:
         head = read_head(location, **reading)[1]
         mapping = _guess(head, warn, has_completions=request.method.type != "reinforcement")
+    if isinstance(mapping, Preference) and request.method.type == "supervised":
+        mapping = mapping.model_copy(update={"use": "chosen"})
+        warn('only the chosen answers are trained on; `"method": {"type": "dpo"}` learns from the rejected ones too')
     if isinstance(mapping, ChatMapping):  # by default, whether a cell counts as an image depends on which files exist
         mapping = mapping.model_copy(update={"image": columns.image or False})
     return {"source": location, "mapping": dump(mapping), **reading, "image_files": False}

@@ -9,14 +9,17 @@ import json
 import re
 import sys
 from collections.abc import Iterator
+from contextlib import nullcontext
 from importlib import import_module
 from itertools import islice
 from typing import Any
 
 from lmray.api_jobs.inputs import JobInputs
+from lmray.api_jobs.limits import limit_resources
 from lmray.cli.output import clean_stdout, configure_streams
 from lmray.cli.preflight import check_train
 from lmray.errors import LmrayError, RemoteError
+from lmray.serve.fine_tuning.jobs import CHECK_TIMEOUT_S
 from lmray.serve.fine_tuning.record import FineTuningRecord, JobError, Validation
 from lmray.storage.store import open_store
 
@@ -27,20 +30,26 @@ WARNING_LABELS = ("warning", "unused")
 HIDDEN_LABELS = ("machines", "disk")
 
 
-def validate(record: FineTuningRecord, location: str, endpoint: str, cluster: bool) -> Validation:
-    """Loads torch. `cluster`: plans for the cluster's nodes. Raises only if the cluster or the store fails."""
+def validate(
+    record: FineTuningRecord, location: str, endpoint: str, cluster: bool, timeout_s: float | None = None
+) -> Validation:
+    """Loads torch. `cluster`: plans for the cluster's nodes. `timeout_s`: in a process of its own, limits its time, and
+    its memory too. Raises only if the cluster or the store fails."""
     inputs = JobInputs(record, open_store(location), endpoint, cluster=cluster)
     try:
-        draft = import_module("lmray.api_jobs.draft").draft_job(
-            record, inputs.sources, storage=location, cluster=cluster
-        )
-        report = check_train(draft.job, cluster=cluster, examples=NUM_EXAMPLES)
+        with nullcontext() if timeout_s is None else limit_resources(timeout_s):
+            draft_job = import_module("lmray.api_jobs.draft").draft_job
+            draft = draft_job(record, inputs.sources, storage=location, cluster=cluster)
+            report = check_train(draft.job, cluster=cluster, examples=NUM_EXAMPLES)
     except RemoteError:
         raise
     except LmrayError as error:
         param, message = inputs.find_param(str(error)), inputs.redact(str(error))[:MAX_MESSAGE_CHARS]
         return Validation(error=JobError(code=f"invalid_{param or 'job'}", message=message, param=param))
     lines, warnings = list(draft.notes), list(draft.warnings)
+    if (longest := report.value["data"]["tokens_max"]) > (record.served_length or longest):
+        found = f"the longest row has {longest} tokens, and this endpoint serves {record.served_length}"
+        warnings.append(f"{found} for prompt and answer together: shorten the rows, or ask its operator for more")
     for label, text in _split_lines(report.lines):
         if label not in HIDDEN_LABELS:
             line = inputs.redact(text if label == "warning" else f"{label}: {text}")[:MAX_MESSAGE_CHARS]
@@ -81,7 +90,8 @@ def main() -> None:
     configure_streams()
     location, endpoint = sys.argv[1:]
     with clean_stdout(True):
-        validation = validate(FineTuningRecord.model_validate_json(sys.stdin.read()), location, endpoint, cluster=False)
+        record = FineTuningRecord.model_validate_json(sys.stdin.read())
+        validation = validate(record, location, endpoint, cluster=False, timeout_s=0.9 * CHECK_TIMEOUT_S)
     print(validation.model_dump_json())
 
 

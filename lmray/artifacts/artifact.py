@@ -107,10 +107,11 @@ class Artifact:
 
 
 class Artifacts:
-    """The model registry of a store. Changes are recorded in its audit log as done by `actor`, by default the user."""
+    """The model registry of a store. Changes are recorded in its audit log as done by `actor`, by default the user,
+    and those of stages with `audit_details`."""
 
-    def __init__(self, store: Store, *, actor: str | None = None):
-        self.store, self.actor = store, actor
+    def __init__(self, store: Store, *, actor: str | None = None, audit_details: Mapping[str, Any] | None = None):
+        self.store, self.actor, self._audit_details = store, actor, audit_details
 
     def register(
         self,
@@ -211,7 +212,7 @@ class Artifacts:
         """Points `stage` at the version `ref` names and logs it. Raises ArtifactError for an unknown stage."""
         check_stage(stage)
         artifact = self.find(ref)
-        stages = StageLog(self.store, artifact.name, self.actor)
+        stages = StageLog(self.store, artifact.name, self.actor, self._audit_details)
         stages.change("promote", stage, lambda log: artifact.id)
         if self.store.stamp(record_key(artifact.name, artifact.id)) is None:
             stages.withdraw(stage, artifact.id)
@@ -221,7 +222,7 @@ class Artifacts:
 
     def rollback(self, name: str, stage: str) -> Artifact:
         """Points `stage` at its previous version. Raises ArtifactError if there is none, or it was removed."""
-        stages = StageLog(self.store, name, self.actor)
+        stages = StageLog(self.store, name, self.actor, self._audit_details)
 
         def previous(log: list[dict[str, Any]]) -> str:
             version = stages.previous_version(log, stage)
@@ -238,7 +239,7 @@ class Artifacts:
         check_stage(stage)
         version = self.stages(name).get(stage)
         if version is not None:
-            StageLog(self.store, name, self.actor).change("withdraw", stage, lambda log: None)
+            StageLog(self.store, name, self.actor, self._audit_details).change("withdraw", stage, lambda log: None)
         return version
 
     def stage_history(self, name: str) -> list[dict[str, Any]]:

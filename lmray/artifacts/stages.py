@@ -27,8 +27,8 @@ def check_stage(stage: str) -> None:
 class StageLog:
     """The stage history of one artifact. Changes are also recorded in the audit log, under the name `actor`."""
 
-    def __init__(self, store: Store, name: str, actor: str | None = None):
-        self._actor = actor
+    def __init__(self, store: Store, name: str, actor: str | None = None, details: Mapping[str, Any] | None = None):
+        self._actor, self._details = actor, details or {}
         self._store, self._name, self._key = store, name, f"artifacts/{name}/stages.json"
 
     def entries(self) -> StageEntries:
@@ -52,7 +52,8 @@ class StageLog:
             entry |= {"time": round(time.time(), 3), "by": actor.removeprefix("user:")}
             if self._store.compare_and_swap(self._key, document, encode_document([*log, entry])):
                 new, old = (f"{self._name}@{str(held)[:12]}" if held else None for held in (version, current))
-                record(self._store, f"artifact.{action}", str(new or old), actor=actor, stage=stage, previous=old)
+                details = {"stage": stage, "previous": old, **self._details}
+                record(self._store, f"artifact.{action}", str(new or old), actor=actor, **details)
                 return version
 
     def withdraw(self, stage: str, version: str) -> None:

@@ -92,7 +92,8 @@ def _check_on_gpus(job: ServeJob) -> None:
     for one in job.split().values():
         if not one.resources.gpus_per_worker:
             raise ConfigError("resources.gpus_per_worker", "is 0")
-        one.engine.check(load_empty_model(find_job_model(one).folder), {})
+        model = load_empty_model(find_job_model(one).folder)
+        one.engine.fit_to(model).check(model, {})
 
 
 def get_url(job: ServeJob) -> str:

@@ -6,6 +6,7 @@ import os
 from contextvars import ContextVar
 from pathlib import Path
 
+DATA_CACHE_VARIABLE = "LMRAY_DATA_CACHE"
 JOB_FILE_FOLDER = ContextVar("folder of the file that is decoded", default=Path())
 
 
@@ -31,3 +32,8 @@ def cache_root() -> Path:
     if cache:
         return Path(cache).expanduser().absolute()
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").expanduser().absolute() / "lmray"
+
+
+def data_cache_root() -> Path:
+    """The part of the cache that holds rows, their tokens and images. A team's job has its own, which goes with it."""
+    return Path(os.environ.get(DATA_CACHE_VARIABLE) or cache_root())

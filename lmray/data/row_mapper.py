@@ -11,7 +11,7 @@ from pathlib import Path
 
 import numpy as np
 
-from lmray.config.places import cache_root
+from lmray.config.places import data_cache_root
 from lmray.data.bad_rows import BadRowCollector
 from lmray.data.base import DataRow, Example, check_pair_differs
 from lmray.data.base import Mapping as RowMapping
@@ -177,7 +177,7 @@ def map_shard(options: RowOptions, start: SourceState, pieces: Iterable[Piece]) 
 
 def _list_folders(source: DataSource) -> list[str]:
     """What the paths of image files start from in this process."""
-    return [os.path.abspath(source.source), os.path.expanduser("~"), str(cache_root())]
+    return [os.path.abspath(source.source), os.path.expanduser("~"), str(data_cache_root())]
 
 
 def _map_row(row: DataRow, mapping: RowMapping, *, is_detected: bool, require_completion: bool) -> Example:

@@ -218,6 +218,9 @@ class Engine(Protocol):
         ...
 
 
+DEFAULT_MAX_LENGTH = 2048
+
+
 class EngineConfig(ComponentConfig):
     """Base class of the engine configs."""
 
@@ -225,8 +228,9 @@ class EngineConfig(ComponentConfig):
     """Maximum number of sequences in a batch (vLLM's `max_num_seqs`). Further requests wait."""
     max_adapters: Annotated[int, Field(ge=0)] = 16
     """Maximum number of adapters loaded at once (multi-LoRA serving). 0: base model only."""
-    max_length: Annotated[int, Field(ge=16)] = 2048
-    """Maximum tokens per sequence, prompt and completion together (vLLM's `max_model_len`); at least 16."""
+    max_length: Annotated[int, Field(ge=16)] = DEFAULT_MAX_LENGTH
+    """Maximum tokens per sequence, prompt and completion together (vLLM's `max_model_len`); at least 16. The default
+    is capped at the model's context length."""
     spans_gpus: ClassVar[bool] = False
     """Whether one replica splits the model across all its GPUs."""
     limits_gpu_memory: ClassVar[bool] = False
@@ -277,6 +281,14 @@ class EngineConfig(ComponentConfig):
     def with_draft(self, folder: Path) -> EngineConfig:
         """A copy whose draft model is the local `folder`, as `check` and `start` require."""
         return self
+
+    def fit_to(self, model: Any) -> EngineConfig:
+        """With a default `max_length` that is no longer than the context of `model`. A stored job has the default as a
+        number, so that number counts as unset."""
+        limit = get_max_positions(model.config)
+        if self.max_length != DEFAULT_MAX_LENGTH or limit is None or limit >= self.max_length:
+            return self
+        return self.model_copy(update={"max_length": limit})
 
     def fingerprint(self) -> str:
         """Fingerprint of what a running engine reads from outside its fields, such as a key file."""

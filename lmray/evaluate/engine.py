@@ -28,7 +28,12 @@ class EngineRunner:
 
     def __init__(self, config: EngineConfig, load: Callable[[], Any], **start_options: Any):
         """`load` returns the model, which `config.start` gets with `start_options`."""
-        self._start = lambda: config.start(load(), **start_options)
+
+        def start() -> Engine:
+            model = load()
+            return config.fit_to(model).start(model, **start_options)
+
+        self._start = start
         self._config = config
         self._loop = asyncio.Runner()
         self._engine: Engine | None = None

@@ -141,7 +141,7 @@ def _check_engine(
     for label, resolved in prepared.models.items():
         model = load_empty_model(resolved.folder, **_get_model_options(job, resolved, prepared.model))
         try:
-            engine.check(model, {adapter.name: adapter.folder} if (adapter := adapters[label]) else {})
+            engine.fit_to(model).check(model, {adapter.name: adapter.folder} if (adapter := adapters[label]) else {})
         except ConfigError as error:
             where = f"evaluate.{error.where}" if error.where.startswith("engine") else error.where
             raise ConfigError(where, error.found, allowed=error.allowed, hint=error.hint) from None

@@ -115,7 +115,9 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
         check_not_prequantized(meta_model.config, model.folder, quantization=job.model.quantization)
     if job.model.quantization:
         check_quantizable(meta_model, job.model.quantization)
-    resolve_engine(job).check(meta_model, {adapter.name: adapter.folder for adapter in adapters.values()})
+    resolve_engine(job).fit_to(meta_model).check(
+        meta_model, {adapter.name: adapter.folder for adapter in adapters.values()}
+    )
     if prompts.first_image is not None:
         _check_takes_images(job, meta_model, tokenizer, prompts.first_image)
     make_sampling_params(job, 0, 0)

@@ -52,7 +52,7 @@ class Responder:
             tokenizer.chat_template = (adapter.folder / TEMPLATE).read_text(encoding="utf-8")
         settings = GatewaySettings(
             requests.model,
-            job.engine.max_length,
+            engine.capabilities.max_length,
             limits=job.requests.limits.model_copy(update={"answer_timeout_s": NO_TIMEOUT_S}),
             filters=job.requests.filters,
             page=False,

@@ -164,7 +164,8 @@ def _start_engine(job: BatchJob, prepared: PreparedGeneration, *, device: str, t
     has_grammars = get_json_schema(job, prepared.prompts) is not None or isinstance(prepared.prompts, RequestFile)
     tokenizer = prepared.tokenizer if has_grammars or not job.engine.needs_weights else None
     placement = Placement(job.resources.gpus_per_worker)
-    return resolve_engine(job).start_on(placement, model, stop_token_ids=stops, threads=threads, tokenizer=tokenizer)
+    engine = resolve_engine(job).fit_to(model)
+    return engine.start_on(placement, model, stop_token_ids=stops, threads=threads, tokenizer=tokenizer)
 
 
 def _tokenize_prompt(tokenizer: PreTrainedTokenizerBase, prompt: Prompt) -> tuple[int, ...] | DataError:

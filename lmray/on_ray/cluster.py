@@ -175,7 +175,7 @@ def _announce_job_api() -> Iterator[None]:
     """Logs how to reach a local Ray's Jobs API. Within the block, a generated token is in a file for this user only."""
     api, variable = get_job_api(), ""
     if api is None:
-        raise RemoteError("local Ray", "its Jobs API did not start", hint="set RAY_ADDRESS to use a running Ray")
+        raise RemoteError("local Ray", "its Jobs API did not start", hint="is the machine busy? try again")
     with tempfile.NamedTemporaryFile("w", encoding="ascii", prefix="lmray-token-") as file:
         if api.token == _TOKEN:
             print(_TOKEN, file=file, flush=True)
@@ -247,7 +247,7 @@ def _start_local(num_cpus: int | None, num_gpus: int | None, job: Any = None, *,
                 raise
             ray.shutdown()
             _end_ray_processes(others)
-    hint = "is the machine busy? set RAY_ADDRESS to use a running Ray"
+    hint = "is the machine busy? try again"
     raise RemoteError("local Ray", f"did not start within {RAY_STARTUP_TIMEOUT_S} s, twice", hint=hint)
 
 

@@ -81,6 +81,14 @@ def remove_run(store: Store, name: str) -> None:
             shutil.rmtree(storage.folder, ignore_errors=True)
 
 
+def remove_run_files(store: Store, name: str, *, keep: tuple[str, ...]) -> None:
+    """Removes all of an ended run but the files whose paths in it begin with one of `keep`; from its mirror too."""
+    prefix = f"{RUNS_FOLDER}/{name}/"
+    store.remove(*(key for key in store.list(prefix[:-1]) if not key.removeprefix(prefix).startswith(keep)))
+    if not isinstance(store, FileStore):
+        shutil.rmtree(store.root / prefix, ignore_errors=True)
+
+
 def _keys(name: str, *files: str) -> list[str]:
     return [f"{RUNS_FOLDER}/{name}/{file}" for file in files]
 

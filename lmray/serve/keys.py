@@ -83,6 +83,12 @@ class KeyFile(Config):
             values = [getattr(key, field) for key in self.keys]
             if duplicate := next((value for value in values if values.count(value) > 1), None):
                 raise ValueError(f"two keys have the {field} `{duplicate}`")
+        teams = {key.team for key in self.keys if "team" in key.model_fields_set}
+        if name := next(
+            (key.name for key in self.keys if "team" not in key.model_fields_set and key.name in teams), None
+        ):
+            hint = f"give it `team: {name}` if it belongs to that team, else another `team`"
+            raise ValueError(f"the key `{name}` has no `team`, so it would join the team of its name; hint: {hint}")
         return self
 
 

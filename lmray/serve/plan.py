@@ -79,6 +79,8 @@ class ServePlan:
     fine_tuning: FineTuningPlan | None = None
     max_lora_rank: int | None = None
     """The engine's limit, if it has one."""
+    max_length: int | None = None
+    """The engine's, for this model."""
 
     @property
     def adapter_requirements(self) -> AdapterRequirements:

@@ -45,7 +45,10 @@ def prepare_models(
     if not is_running:
         check_evaluations(job)
     pairs = zip(job.split().values(), plans.values(), strict=True)
-    served = [ServedBase(plan.model_name, one, plan.revision, plan.adapter_requirements) for one, plan in pairs]
+    served = [
+        ServedBase(plan.model_name, one, plan.revision, plan.adapter_requirements, plan.max_length)
+        for one, plan in pairs
+    ]
     fine_tuning = job.fine_tuning and plan_fine_tuning(job.fine_tuning, served)
     return {name: replace(plan, fine_tuning=fine_tuning) for name, plan in plans.items()}
 
@@ -135,7 +138,7 @@ def _prepare_model(job: SingleModelJob, name: str, settings: Mapping[str, Any]) 
     named = {adapter: artifacts[adapter] for adapter in unmerged}
     adapters = StoredAdapters(store, plan.adapter_requirements)
     folders = {adapter: adapters.find(artifact.ref).folder for adapter, artifact in named.items()}
-    _check_engine(job, base, draft, folders)
+    plan = replace(plan, max_length=_check_engine(job, base, draft, folders))
     merged = {adapter.artifact: plan_merged_model(adapter, plan) for adapter in job.adapters if adapter.merged}
     return replace(plan, adapters={adapter: artifact.id for adapter, artifact in named.items()}, merged=merged)
 
@@ -153,7 +156,8 @@ def check_access(job: ServeJob, *, is_running: bool) -> tuple[tuple[ApiKey, ...]
 
 def _check_engine(
     job: SingleModelJob, base: ResolvedModel, draft: ResolvedModel | None, adapters: Mapping[str, Path]
-) -> None:
+) -> int:
+    """Returns the engine's `max_length` for this model."""
     from lmray.models.loading.load import load_empty_model
     from lmray.models.loading.quantization import check_not_prequantized, check_quantizable
 
@@ -163,7 +167,9 @@ def _check_engine(
     if job.model.quantization:
         check_quantizable(model, job.model.quantization)
     engine = job.engine if draft is None else job.engine.with_draft(draft.folder)
+    engine = engine.fit_to(model)
     engine.check(model, adapters)
+    return engine.max_length
 
 
 def _check_unsupported_fields(job: SingleModelJob) -> None:

@@ -39,6 +39,7 @@ from lmray.resources.hardware import release_heap, set_mmap_threshold
 from lmray.sharding.base import ParallelModel
 from lmray.storage.files import replace_folder
 from lmray.train import shared
+from lmray.train.initial_adapter import load_initial_adapter
 from lmray.train.planning.evaluation import merges_on_disk
 from lmray.train.planning.kernels import folds_lora
 from lmray.train.planning.plan import TrainPlan
@@ -77,6 +78,7 @@ def make_policy(
             apply_deltas(base, base_deltas)
             adapted = attach_adapter(job, plan, base)
             del base
+        load_initial_adapter(job, adapted)
         teacher = Teacher.load(prepared.teacher, dtype=plan.dtype, device=ctx.device) if prepared.teacher else None
     torch.manual_seed(job.train.seed + ctx.rank)  # different dropout masks on each rank
 

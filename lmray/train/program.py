@@ -53,6 +53,7 @@ from lmray.train.final_evaluation import (
     quantize_final_model,
     save_final_model,
 )
+from lmray.train.initial_adapter import find_initial_adapter
 from lmray.train.kernel_check import check_kernels
 from lmray.train.local_round import LocalRound
 from lmray.train.micro_batches import MicroBatchCollator, SamplerBatchSource
@@ -435,7 +436,8 @@ def _save_result(
         cost = compute_cost(job.resources, metrics["run.seconds"], workers=trainer.ctx.world_size)
         metrics["run.cost"] = round(cost, 6)
     base = {name: value for name, value in plan.model.items() if name in BASE_MODEL_FIELDS}
-    origin = {"kind": kind, "base": base, "parents": trainer.prepared.model.parents, "run_key": plan.run_key}
+    parents = (*trainer.prepared.model.parents, *(one.ref for one in [find_initial_adapter(job)] if one))
+    origin = {"kind": kind, "base": base, "parents": parents, "run_key": plan.run_key}
     mappings = [dump(source.mapping) for source in job.data.train if source.mapping is not None]
     data = {"datasets": trainer.prepared.examples.findings.get("commits"), "mappings": mappings}
     details: dict[str, Any] = {kind: str(result_folder), **origin, "micro_batch": trainer.micro_batch}

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 import transformers
 
-from lmray.config.places import cache_root
+from lmray.config.places import data_cache_root
 from lmray.data.batching.batch import Batch, collate
 from lmray.data.tokenization.table import TokenizedExample
 from lmray.heartbeat import HEARTBEAT
@@ -57,7 +57,7 @@ class Teacher:
         trust_remote_code = prepared.trust_remote_code
         model = load_model(folder, dtype, quantization=quantization, device=device, trust_remote_code=trust_remote_code)
         settings = [prepared.digest, dtype, quantization, prepared.num_tokens, config.top_k, config.temperature]
-        cache = TopKCache(cache_root() / "teachers" / VERSION / sha256_json([transformers.__version__, settings]))
+        cache = TopKCache(data_cache_root() / "teachers" / VERSION / sha256_json([transformers.__version__, settings]))
         kept = cache if config.is_cached else None
         return cls(model.requires_grad_(False), config, num_tokens=prepared.num_tokens, cache=kept)
 

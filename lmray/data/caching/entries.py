@@ -18,7 +18,7 @@ import torch
 from filelock import FileLock
 from safetensors import SafetensorError, safe_open
 
-from lmray.config.places import cache_root
+from lmray.config.places import data_cache_root
 from lmray.errors import ArtifactError, CapacityError, DataError
 from lmray.models.tensors import save_tensors
 from lmray.storage.files import fsync, make_temporary_path, verify_manifest, write_manifest
@@ -34,7 +34,7 @@ def load_or_build(
     `make` fills an empty folder and returns the metadata for the manifest; `read` receives the folder and the metadata.
     Raises CapacityError if the cache cannot be written.
     """
-    folder = cache_root() / kind / key
+    folder = data_cache_root() / kind / key
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with FileLock(folder.with_name(f".{key}.lock")):
@@ -52,7 +52,7 @@ def load_or_build(
 
 def get_shard_folder(kind: str, key: str) -> Path:
     """Where `make` may keep finished work. It outlives a kill, and is removed once the entry is built."""
-    return cache_root() / kind / f".{key}.shards"
+    return data_cache_root() / kind / f".{key}.shards"
 
 
 def _write(folder: Path, make: Callable[[Path], Mapping[str, Any]]) -> None:

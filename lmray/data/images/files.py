@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
-from lmray.config.places import cache_root
+from lmray.config.places import data_cache_root
 from lmray.data.readers.downloads import is_url
 from lmray.data.values import describe_type
 from lmray.errors import DataError
@@ -95,7 +95,7 @@ class ImageFiles:
         return existing
 
     def _store(self, image: Image) -> Image:
-        path, data = cache_root() / "embedded_images" / image.digest[:2] / image.digest, image.read_bytes()
+        path, data = data_cache_root() / "embedded_images" / image.digest[:2] / image.digest, image.read_bytes()
         if str(path) not in self._stats and not (path.is_file() and path.read_bytes() == data):
             _write_file(path, data)
         self._stats[str(path)] = [len(data)]  # no times: another process may write the same file

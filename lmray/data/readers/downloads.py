@@ -12,7 +12,7 @@ from urllib.parse import unquote, urlsplit
 import fsspec
 from filelock import FileLock
 
-from lmray.config.places import cache_root
+from lmray.config.places import data_cache_root
 from lmray.data.readers.encodings import get_file_type
 from lmray.data.readers.files import SUFFIXES, TABLES
 from lmray.errors import DataError
@@ -66,7 +66,7 @@ def _download_cached(filesystem: Any, path: str, where: str) -> Path:
     version = {key: str(info[key]) for key in _VERSION_KEYS if info.get(key) is not None}
     name = filesystem.unstrip_protocol(path)
     digest = hashlib.sha256(f"{name} {sorted(version.items())}".encode()).hexdigest()
-    file = cache_root() / "data" / f"{digest[:32]}{_get_suffix(path)}"
+    file = data_cache_root() / "data" / f"{digest[:32]}{_get_suffix(path)}"
     file.parent.mkdir(parents=True, exist_ok=True)
     with FileLock(file.with_name(f".{file.name}.lock")):
         if not file.is_file():

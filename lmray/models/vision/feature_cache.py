@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from lmray.config.places import cache_root
+from lmray.config.places import data_cache_root
 from lmray.models.tensor_cache import TensorCache
 from lmray.models.transformers_internals import BaseModelOutputWithPooling
 from lmray.storage.files import sha256_json
@@ -27,7 +27,7 @@ class FeatureCache(TensorCache):
     @classmethod
     def open(cls, *identity: object) -> FeatureCache:
         """`identity`: JSON values for everything besides the image that the features depend on."""
-        return cls(cache_root() / "images" / VERSION / sha256_json(list(identity)))
+        return cls(data_cache_root() / "images" / VERSION / sha256_json(list(identity)))
 
     @contextmanager
     def wrap_tower(self, tower: Any, digest: str, layers: Collection[int]) -> Iterator[None]:

@@ -12,6 +12,7 @@ from ray.job_submission import JobSubmissionClient
 
 import lmray
 from lmray.audit.log import ACTOR_VARIABLE
+from lmray.config.places import DATA_CACHE_VARIABLE
 from lmray.errors import RemoteError
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
@@ -31,6 +32,7 @@ class RayQueue:
     def submit(self, submission: Submission) -> None:
         tags = {"lmray.kind": submission.kind, "lmray.name": submission.name, "lmray.version": lmray.__version__}
         variables = JOB_VARIABLES | ({ACTOR_VARIABLE: submission.actor} if submission.actor else {})
+        variables[DATA_CACHE_VARIABLE] = submission.data_cache
         cluster = replace(read_autoscaler(self._gcs), nodes=tuple(machine for _, machine in list_live_nodes()))
         if shares_machine(submission.placement, submission.request, cluster):
             variables[SHARED_VARIABLE] = "1"

@@ -76,7 +76,7 @@ def _bind_gateways(
         plan = serving.plans[key]
         own = {name: engines[name] for name in (plan.model_name, *plan.merged)}
         # More concurrent completions of one request would take the queue slots of other clients.
-        models.append(GatewayModel(plan, own, one.engine.max_length, one.engine.max_batch_size))
+        models.append(GatewayModel(plan, own, plan.max_length or one.engine.max_length, one.engine.max_batch_size))
     slots = sum(
         one.engine.max_batch_size * one.autoscaling.max_replicas * count_models(one) for one in job.split().values()
     )

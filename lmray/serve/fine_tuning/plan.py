@@ -33,6 +33,7 @@ class ServedBase:
     job: SingleModelJob
     revision: str | None
     requirements: AdapterRequirements
+    max_length: int | None = None
 
 
 @dataclass(frozen=True)
@@ -42,6 +43,8 @@ class BaseTemplates:
     templates: Mapping[MethodType, Mapping[str, Any]]
     """Training jobs without data and names."""
     max_adapter_bytes: int
+    max_length: int | None = None
+    """The most tokens that it takes in a request."""
 
 
 @dataclass(frozen=True)
@@ -84,7 +87,7 @@ def _plan_base(section: FineTuning, base: ServedBase) -> BaseTemplates:
     templates: dict[MethodType, Any] = {method: _make_template(section, method, base) for method in METHODS}
     for method, template in templates.items():
         _check_template(template, method, base)
-    return BaseTemplates(templates, base.requirements.max_adapter_bytes)
+    return BaseTemplates(templates, base.requirements.max_adapter_bytes, base.max_length)
 
 
 def _make_template(section: FineTuning, method: MethodType, base: ServedBase) -> dict[str, Any]:

@@ -9,16 +9,21 @@ from typing import Any, ClassVar, Literal, Self
 from pydantic import BaseModel, Field
 
 from lmray.resources.spec import Resources
+from lmray.runs.listing import remove_run_files
 from lmray.scheduling.queue import Placement, to_request
 from lmray.serve.fine_tuning.request import FineTuningRequest
 from lmray.serve.models.fine_tuned import FineTunedModel
 from lmray.serve.teams.dispatcher import QueuedRecord
 from lmray.serve.teams.queue import Submission
 from lmray.serve.teams.records import get_team_folder
+from lmray.storage.store import Store
 
 PROGRAM = "lmray.api_jobs.fine_tune"
 MAX_MESSAGES = 500
 """Older messages are dropped, so that the record stays small however often a job is paused or waits."""
+KEPT_RUN_FILES = ("events.jsonl", "attempts.json", "job.yaml", "result.json", "adapter/")
+"""What a run keeps when one of its files is deleted."""
+FORGOTTEN = "This message was deleted with the job's file"
 JobStatus = Literal["validating_files", "queued", "running", "succeeded", "failed", "cancelled"]
 Level = Literal["info", "warn", "error"]
 
@@ -66,6 +71,12 @@ class FineTuningRecord(QueuedRecord):
     template: dict[str, Any]
     """The endpoint's template when the job was created, so that an update of the endpoint does not change it."""
     placement: Placement = "auto"
+    base: str | None = None
+    """The base model's name, if the request's `model` is a fine-tuned one."""
+    model_endpoint: str = ""
+    """See `FineTunedModel.endpoint`."""
+    served_length: int | None = None
+    """The most tokens that the endpoint takes in a request."""
     max_adapter_bytes: int
     status: JobStatus = "validating_files"
     messages: tuple[JobMessage, ...] = ()
@@ -96,7 +107,7 @@ class FineTuningRecord(QueuedRecord):
 
     @property
     def model_ref(self) -> FineTunedModel:
-        return FineTunedModel(base=self.request.model, team=self.team, suffix=self.request.suffix)
+        return FineTunedModel(self.base or self.request.model, self.team, self.request.suffix, self.model_endpoint)
 
     @property
     def seed(self) -> int:
@@ -121,10 +132,31 @@ class FineTuningRecord(QueuedRecord):
         """OpenAI has no status for a paused job, and clients reject other words."""
         return self.replace(paused=True, status="queued" if self.status == "running" else self.status).log(text)
 
+    def forget_rows(self, store: Store, endpoint: str) -> Self:
+        """Keeps the run's figures and weights. Findings and errors may quote rows, so they go too."""
+        if (stored := store.get(key := self.get_validation_key(endpoint))) is not None:
+            kept = Validation.model_validate_json(stored).model_dump(include={"job", "hyperparameters"})
+            store.put(key, Validation(**kept).model_dump_json().encode())
+        remove_run_files(store, self.run_name, keep=KEPT_RUN_FILES)
+        messages = tuple(
+            one if one.level == "info" else one.model_copy(update={"text": FORGOTTEN}) for one in self.messages
+        )
+        error = self.error and self.error.model_copy(update={"message": FORGOTTEN})
+        return super().forget_rows(store, endpoint).replace(messages=messages, error=error, why="")
+
     def record_external_stop(self) -> Self:
         return self.pause("An administrator paused the job")
 
     def to_submission(self, store_location: str, endpoint: str) -> Submission:
         arguments = self.make_arguments(PROGRAM, store_location, endpoint)
         request = to_request(Resources(**self.template.get("resources", {})))
-        return Submission(self.submission_id, arguments, "train", self.run_name, request, self.actor, self.placement)
+        return Submission(
+            self.submission_id,
+            arguments,
+            "train",
+            self.run_name,
+            request,
+            self.actor,
+            self.placement,
+            self.get_cache_folder(store_location, endpoint),
+        )

@@ -3,6 +3,7 @@ path, a URL or a component. Unknown fields are refused."""
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, Field, model_validator
@@ -166,6 +167,7 @@ _COLUMN_SETS: dict[MethodType, tuple[tuple[set[str], set[str]], ...]] = {
 def parse_fine_tuning_request(body: Any) -> FineTuningRequest:
     """Validates decoded JSON. Raises RequestError, which names the field."""
     _check_grader_type(body)
+    _check_names(body)
     request = FineTuningRequest.parse(body)
     method, columns = request.method, request.lmray.columns
     for name, value in method.settings.hyperparameters.model_dump(exclude_defaults=True).items():
@@ -191,3 +193,12 @@ def _check_grader_type(body: Any) -> None:
     if isinstance(body, str) and body in REFUSED_GRADERS:
         found = f"the `{body}` grader is refused: {REFUSED_GRADERS[body]}"
         raise RequestError(".".join(path), found, allowed="string_check, text_similarity")
+
+
+def _check_names(body: Any) -> None:
+    """Says in words what pydantic would say with a pattern and a list's length."""
+    fields = body if isinstance(body, dict) else {}
+    if isinstance(suffix := fields.get("suffix"), str) and not re.fullmatch(r"[A-Za-z0-9_.-]{0,64}", suffix):
+        raise RequestError("suffix", f"is {suffix[:80]!r}", allowed="up to 64 letters, digits, `.`, `_` and `-`")
+    if fields.get("integrations"):
+        raise RequestError("integrations", "are not supported", hint="remove them: the operator chooses the trackers")

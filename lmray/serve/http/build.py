@@ -23,6 +23,7 @@ from lmray.serve.http.quotas import RateLimiters
 from lmray.serve.http.routed_model import ModelTokenizers, RoutedModel
 from lmray.serve.http.routing import ModelRouter
 from lmray.serve.http.settings import GatewaySettings
+from lmray.serve.http.teams.admin import add_team_admin_routes
 from lmray.serve.http.teams.batches import add_batch_routes
 from lmray.serve.http.teams.files import add_file_routes
 from lmray.serve.http.teams.fine_tuning import add_fine_tuning_routes
@@ -56,7 +57,7 @@ def build_endpoint_app(models: Sequence[ModelReplicas], *, queue: JobQueue | Non
     plans = [model.plan for model in models]
     plan, store = plans[0], open_store(plans[0].store, retry=None)
     canaries, monitoring = Canaries(store, plan.endpoint), Monitoring(models[0].replicas, plan, None, store)
-    fine_tuned = FineTunedCatalog(store, {one.model_name: one.adapter_requirements for one in plans})
+    fine_tuned = FineTunedCatalog(store, {one.model_name: one.adapter_requirements for one in plans}, plan.endpoint)
     fleets = [_make_fleet(model, store, canaries) for model in models]
     load = partial(_load_tokenizers, store=store, fine_tuned=fine_tuned, monitoring=monitoring)
     routed = [
@@ -70,6 +71,7 @@ def build_endpoint_app(models: Sequence[ModelReplicas], *, queue: JobQueue | Non
     add_admin_routes(app, list(zip(fleets, plans, strict=True)), monitoring.drift)
     add_fine_tuning(app, plan, store, queue)
     add_batch_routes(app, plans)
+    add_team_admin_routes(app)
     add_console(app, plan)
     add_audit(app, store, plan.endpoint)  # last: its middleware must be the outermost
     return app
@@ -144,7 +146,7 @@ def add_fine_tuning(app: FastAPI, plan: ServePlan, store: Store, queue: JobQueue
     assert queue is not None, "fine-tuning needs a job queue"
     teams = app.state.teams = Teams(store, plan.endpoint, queue)
     jobs = app.state.fine_tuning = FineTuningJobs(teams, plan.fine_tuning)
-    add_file_routes(app, teams, max_file_bytes=plan.fine_tuning.max_file_bytes, timeout_s=plan.limits.body_timeout_s)
+    add_file_routes(app, teams, max_file_bytes=plan.fine_tuning.max_file_bytes, limits=plan.limits)
     add_fine_tuning_routes(app, teams, jobs, plan.limits)
     add_to_document(app.state.openapi, max_file_bytes=plan.fine_tuning.max_file_bytes)
     app.router.on_shutdown.append(teams.close)

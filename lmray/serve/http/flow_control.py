@@ -18,7 +18,7 @@ WINDOW_BYTES, ACK_BYTES = 2**19, 2**18
 """Small, because the parts cross Ray's object store, which frees them a hundred at a time."""
 ACK = "lmray.ack"
 """Type of an acknowledgment, and the key of the scope by which the proxy announces that it takes part."""
-_PATHS = {"POST": re.compile(r".*/v1/files"), "GET": re.compile(r".*/v1/files/[^/]+/content")}
+_PATHS = {"POST": re.compile(r".*/v1/(files|uploads/[^/]+/parts)"), "GET": re.compile(r".*/v1/files/[^/]+/content")}
 Receive = Callable[[], Awaitable[Any]]
 Send = Callable[[Any], Awaitable[None]]
 

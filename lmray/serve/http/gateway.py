@@ -28,6 +28,7 @@ from lmray.models.vision.processor import get_image_processor
 from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.http.auth import Authenticator
 from lmray.serve.http.body import check_text_length, parse_body, read_body
+from lmray.serve.http.console.guard import find_foreign_header, make_foreign_error
 from lmray.serve.http.disconnect import await_unless_disconnected, merge_streams
 from lmray.serve.http.middleware import add_error_handling
 from lmray.serve.http.page import add_page
@@ -37,6 +38,8 @@ from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.http.routed_model import ModelTokenizers, RoutedModel
 from lmray.serve.http.routing import ModelRouter, Route
 from lmray.serve.http.settings import GatewaySettings
+from lmray.serve.keys import ApiKey
+from lmray.serve.models.fine_tuned import PREFIX
 from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.openapi import openapi_document
 from lmray.serve.protocol.completion import Backend, CompletionBuilder, Delta, TokenizedPrompt
@@ -107,6 +110,13 @@ async def _openapi(http: Request) -> Response:
     return JSONResponse(http.app.state.openapi | ({"servers": [{"url": prefix}]} if prefix else {}))
 
 
+async def resolve_model(http: Request, name: str, key: ApiKey | None) -> Route:
+    """`ModelRouter.resolve`. Without keys, raises HttpError (403) if another web site asks for a fine-tuned model."""
+    if key is None and name.startswith(PREFIX) and (problem := find_foreign_header(http.headers)) is not None:
+        raise make_foreign_error(problem, "a fine-tuned model")
+    return await http.app.state.router.resolve(name, key)
+
+
 class _Gateway:
     def __init__(self, router: ModelRouter, settings: GatewaySettings, rate_limiters: RateLimiters):
         self._router, self._settings = router, settings
@@ -133,11 +143,13 @@ class _Gateway:
         return Response(await self.metrics.render(), media_type="text/plain; version=0.0.4; charset=utf-8")
 
     async def models(self, http: Request) -> dict[str, Any]:
-        routes = await self._router.list_models(self.auth.authenticate(http))
+        key = self.auth.authenticate(http)
+        is_foreign = key is None and find_foreign_header(http.headers) is not None
+        routes = await self._router.list_models(key, with_fine_tuned=not is_foreign)
         return {"object": "list", "data": [self._make_model_card(*item) for item in routes.items()]}
 
     async def model(self, http: Request, name: str) -> dict[str, Any]:
-        return self._make_model_card(name, await self._router.resolve(name, self.auth.authenticate(http)))
+        return self._make_model_card(name, await resolve_model(http, name, self.auth.authenticate(http)))
 
     async def chat(self, http: Request) -> Response:
         def parse(body: Any) -> _ParsedRequest[ChatFormat]:
@@ -182,7 +194,7 @@ class _Gateway:
             self._rate_limiters.admit(key, lambda: stats.num_completion_tokens)
         )
         parsed = await self._read_request(http, parse)
-        route = await self._router.resolve(parsed.request.model, key)
+        route = await resolve_model(http, parsed.request.model, key)
         stats.model = route.label
         api, requests = await self._tokenize(http, parsed, route)
         num_prompt_tokens = sum(len(request.prompt_ids) for request, _ in requests) // api.request.n

@@ -1,6 +1,6 @@
 """Names and ownership of the models that teams fine-tune through the API.
 
-The jobs of one base model, team and suffix register versions of one artifact. Its name is a digest of the three, so a
+The jobs of one endpoint, base model, team and suffix register versions of one artifact. Its name is their digest, so a
 request's model name leads to it without a lookup, and logs and metrics show no suffix. An ownership record under
 `fine-tuned/` leads back, for listings.
 """
@@ -8,7 +8,7 @@ request's model name leads to it without a lookup, and logs and metrics show no 
 from __future__ import annotations
 
 import re
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 
 from lmray.artifacts.stages import STAGES, encode_document, make_corrupt_error, read_store_json
@@ -33,6 +33,8 @@ class FineTunedModel:
     """The base model's name in requests."""
     team: str
     suffix: str = ""
+    endpoint: str = ""
+    """Empty in a name that was parsed, and for a model of an earlier release, which all endpoints of a store share."""
 
     def __post_init__(self) -> None:
         if not re.fullmatch(_SUFFIX, self.suffix):
@@ -47,7 +49,13 @@ class FineTunedModel:
     @cached_property
     def artifact(self) -> str:
         """Its name in the model registry."""
-        return f"ft-{sha256_json([self.base, self.team, self.suffix])[:24]}"
+        parts = [self.base, self.team, self.suffix, *([self.endpoint] if self.endpoint else [])]
+        return f"ft-{sha256_json(parts)[:24]}"
+
+    def locate(self, store: Store, endpoint: str) -> FineTunedModel:
+        """The model that has this name at `endpoint`: the endpoint's own, else the shared one."""
+        own = replace(self, endpoint=endpoint)
+        return own if store.stamp(_get_record_key(own)) is not None else replace(self, endpoint="")
 
     def format_name(self, at: str) -> str:
         """Its name in requests, `ft:BASE:TEAM:SUFFIX:AT`; `at` is a version's id or a stage."""
@@ -63,15 +71,19 @@ def is_team_artifact(name: str) -> bool:
     return _ARTIFACT.fullmatch(name) is not None
 
 
-def list_fine_tuned(store: Store, team: str) -> list[FineTunedModel]:
-    """The models of `team`, by base and suffix, with or without versions. Corrupt records are logged and skipped."""
+def list_fine_tuned(store: Store, team: str, endpoint: str = "") -> list[FineTunedModel]:
+    """The models of `team` at `endpoint`, by base and suffix, with or without versions. Corrupt records are logged and
+    skipped."""
     models = []
     for key in store.list(_get_team_folder(team)):
         try:
             models.append(_read_record(store, key))
         except ArtifactError as error:
             logger.warning("%s", error)
-    return sorted(models, key=lambda model: (model.base, model.suffix))
+    visible = (one for one in models if one.endpoint == endpoint or replace(one, endpoint=endpoint) not in models)
+    return sorted(
+        (one for one in visible if one.endpoint in (endpoint, "")), key=lambda model: (model.base, model.suffix)
+    )
 
 
 def _read_record(store: Store, key: str) -> FineTunedModel:

@@ -40,10 +40,17 @@ class FineTunedCatalog:
     """The fine-tuned models in `store` of one endpoint's base models."""
 
     def __init__(
-        self, store: Store, bases: Mapping[str, AdapterRequirements], *, clock: Callable[[], float] = time.monotonic
+        self,
+        store: Store,
+        bases: Mapping[str, AdapterRequirements],
+        endpoint: str = "",
+        *,
+        clock: Callable[[], float] = time.monotonic,
     ):
         self._store, self._artifacts, self._bases, self._clock = store, Artifacts(store), bases, clock
+        self._endpoint = endpoint
         self._entries: dict[FineTunedModel, _Versions] = {}
+        """By the model as it is parsed from a name."""
         self._by_handle: dict[str, Artifact] = {}
         self._polls: dict[FineTunedModel, tuple[float, asyncio.Task[None]]] = {}
         self._expired_s = -math.inf
@@ -69,8 +76,8 @@ class FineTunedCatalog:
     async def list_versions(self, team: str) -> list[tuple[FineTunedModel, str, Artifact]]:
         """Model, version or stage, and artifact of all that `team` can request; from the index if the store is down."""
         try:
-            owned = await asyncio.to_thread(list_fine_tuned, self._store, team)
-            models = [model for model in owned if model.base in self._bases]
+            owned = await asyncio.to_thread(list_fine_tuned, self._store, team, self._endpoint)
+            models = [replace(model, endpoint="") for model in owned if model.base in self._bases]
             await asyncio.gather(*map(self._refresh, models))
         except OSError as error:
             logger.warning("the store cannot be read; using the cached fine-tuned models: %s", error)
@@ -120,7 +127,8 @@ class FineTunedCatalog:
 
     def _read(self, model: FineTunedModel, now_s: float) -> _Versions | None:
         """None if `model` has no version: names that clients make up take no memory."""
-        name, cached = model.artifact, self._entries.get(model)
+        name = (model.locate(self._store, self._endpoint) if self._endpoint else model).artifact
+        cached = self._entries.get(model)
         if not (keys := self._store.list(f"artifacts/{name}/versions")):
             return None
         stamp = (self._store.stamp(f"artifacts/{name}/stages.json"), *keys)

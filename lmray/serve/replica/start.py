@@ -25,7 +25,7 @@ def start_engine(
     model = load_replica_model(plan, config, dtype=dtype, num_gpus=num_gpus)
     tokenizer = load_tokenizer(check_out(plan))
     options = {"stop_token_ids": get_stop_token_ids(model, tokenizer), "threads": num_cpus, "tokenizer": tokenizer}
-    return check_out_engine(plan, config).start_on(placement or Placement(num_gpus), model, **options)
+    return check_out_engine(plan, config).fit_to(model).start_on(placement or Placement(num_gpus), model, **options)
 
 
 def load_replica_model(plan: ServePlan, config: EngineConfig, *, dtype: str, num_gpus: float) -> Any:

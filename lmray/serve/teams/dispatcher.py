@@ -7,6 +7,7 @@ number of gateways may act at once, and any may be killed between two steps. All
 from __future__ import annotations
 
 import json
+import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -20,8 +21,9 @@ from lmray.logs import get_logger
 from lmray.serve.protocol.failures import RequestError
 from lmray.serve.teams.files import make_quota_error
 from lmray.serve.teams.queue import JobQueue, Submission
-from lmray.serve.teams.records import Record, Records
+from lmray.serve.teams.records import Record, Records, get_team_folder
 from lmray.storage.files import sha256_json
+from lmray.storage.store import Store, open_store
 
 logger = get_logger(__name__)
 MAX_LOST_ATTEMPTS = 3
@@ -58,6 +60,21 @@ class QueuedRecord(Record):
     def file_ids(self) -> Sequence[str]:
         """The files that must stay until it is finished."""
         raise NotImplementedError
+
+    @property
+    def will_run(self) -> bool:
+        """Whether it goes on to its result without another request."""
+        return not (self.is_finished or self.paused)
+
+    def get_cache_folder(self, store_location: str, endpoint: str) -> str:
+        """Where its rows are cached: in the store, which all nodes see, or beside a bucket's local mirror."""
+        return str(open_store(store_location).root / get_team_folder(endpoint, self.team) / "cache" / self.id)
+
+    def forget_rows(self, store: Store, endpoint: str) -> Self:
+        """Removes what it has kept of its files' rows, and returns this record without them. It must be finished."""
+        shutil.rmtree(self.get_cache_folder(store.location, endpoint), ignore_errors=True)
+        store.remove(*(key for key in store.list("jobs") if self.id in key))  # job records, whose errors quote rows
+        return self
 
     def fail(self, message: str) -> Self:
         """This record, failed or about to, for a reason that is not the request's fault."""
@@ -125,6 +142,12 @@ class Dispatcher(Generic[Q]):
         """The records, of one team or all, that are unfinished or still being stopped."""
         return [record for record in self._load(self._read()[1], team) if not record.is_finished or record.stopping]
 
+    def forget_file(self, team: str, file_id: str) -> None:
+        """See `QueuedRecord.forget_rows`."""
+        for record in self.records.iterate(team):
+            if file_id in record.file_ids:
+                self.records.update(team, record.id, lambda one: one.forget_rows(self._store, self.records.endpoint))
+
     def reconcile_all(self) -> None:
         """Reconciles the records in the order of their creation. Raises the first error after trying all."""
         errors = []
@@ -155,7 +178,10 @@ class Dispatcher(Generic[Q]):
     def _find_earlier(self, record: Q, repeat: Repeat, active: Sequence[Q]) -> Q | None:
         since = time.time() - (KEY_LIFETIME_S if repeat.key else RETRY_WINDOW_S)
         recent = self.records.iterate(record.team) if repeat.key or repeat.is_retry else ()
-        for other in chain(active, takewhile(lambda one: one.created_at >= since, recent)):
+        proceeding = (one for one in active if one.will_run)  # only a retry finds what was paused or cancelled
+        for other in chain(
+            active if repeat.key else proceeding, takewhile(lambda one: one.created_at >= since, recent)
+        ):
             if other.idempotency_key != repeat.key:
                 continue
             if other.fingerprint == record.fingerprint:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -19,6 +19,8 @@ from lmray.units import human_bytes
 SUFFIXES = (".jsonl", ".json", ".csv", ".tsv", ".xlsx", ".parquet")
 """File types. A name with another suffix, or none, is taken for JSON lines, as OpenAI takes every file."""
 REFUSED_SUFFIXES = (".xls", ".ods", ".numbers", ".gz", ".bz2", ".xz", ".zst", ".zip", ".tar", ".tgz", ".7z", ".rar")
+PART_PURPOSE = "upload-part"
+"""Of the parts of an upload, which are hidden."""
 ORPHAN_AFTER_S = 3600.0
 """Age from which content without a record counts as left by a killed process."""
 
@@ -69,20 +71,23 @@ def check_stored_bytes(num_bytes: int, max_bytes: int | None) -> None:
 
 
 class Files:
-    """The files of all teams at one endpoint. All I/O blocks."""
+    """The files of all teams at one endpoint. All I/O blocks. `forget` removes other copies of a file's rows."""
 
-    def __init__(self, store: Store, endpoint: str):
+    def __init__(self, store: Store, endpoint: str, forget: Callable[[FileRecord], None] = lambda record: None):
+        self._forget = forget
         self._store, self._endpoint, self._records = store, endpoint, Records(store, endpoint, FileRecord)
 
     def get(self, team: str, id: str, param: str | None = None, *, or_expired: bool = False) -> FileRecord:
         """Raises HttpError (404), which names the request's field `param`. `or_expired`: for a job that uses it."""
         record = self._records.get(team, id, param=param)
-        if record.is_expired and not or_expired:
+        if (record.is_expired and not or_expired) or record.purpose == PART_PURPOSE:
             raise self._records.make_not_found(id, param=param)
         return record
 
-    def iterate(self, team: str, query: PageQuery | None = None) -> Iterator[FileRecord]:
-        return (record for record in self._records.iterate(team, query) if not record.is_expired)
+    def iterate(self, team: str, query: PageQuery | None = None, *, purpose: str | None = None) -> Iterator[FileRecord]:
+        for record in self._records.iterate(team, query):
+            if not record.is_expired and (record.purpose == purpose if purpose else record.purpose != PART_PURPOSE):
+                yield record
 
     def get_key(self, record: FileRecord) -> str:
         """The key of the content in the store."""
@@ -142,6 +147,8 @@ class Files:
         return record
 
     def remove(self, record: FileRecord) -> None:
+        if record.purpose != PART_PURPOSE:
+            self._forget(record)  # first: for as long as the file is listed, deleting it again completes this
         self._records.remove(record)
         self._store.remove(self.get_key(record))
         (self._store.root / self.get_key(record)).unlink(missing_ok=True)  # this machine's copy of a bucket's file

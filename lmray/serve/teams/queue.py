@@ -26,6 +26,8 @@ class Submission:
     actor: str = ""
     """The name under which the audit log records what the job does."""
     placement: Placement = "auto"
+    data_cache: str = ""
+    """The folder in which all its processes cache rows."""
 
 
 class JobQueue(Protocol):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
@@ -40,6 +40,11 @@ class RequestSection(BaseModel):
             return cls.model_validate(body)
         except ValidationError as error:
             raise _to_request_error(error, body) from None
+
+
+class FileExpiry(RequestSection):
+    anchor: Literal["created_at"]
+    seconds: Annotated[int, Field(ge=3600, le=30 * 86_400)]
 
 
 def _to_request_error(error: ValidationError, body: Any) -> RequestError:

@@ -16,8 +16,8 @@ from fastapi import Request
 from lmray.errors import LmrayError, RemoteError
 from lmray.logs import get_logger
 from lmray.serve.keys import TrainingQuota, get_team
-from lmray.serve.teams.dispatcher import Dispatcher, Q
-from lmray.serve.teams.files import Files
+from lmray.serve.teams.dispatcher import Dispatcher, Q, QueuedRecord
+from lmray.serve.teams.files import FileRecord, Files
 from lmray.serve.teams.queue import JobQueue
 from lmray.serve.teams.records import Records, list_teams
 from lmray.storage.store import Store
@@ -35,8 +35,9 @@ class Teams:
     """The files and the queued work of an endpoint's teams. Runs in every gateway, and keeps no state of its own."""
 
     def __init__(self, store: Store, endpoint: str, queue: JobQueue):
-        self.store, self.endpoint, self.queue, self.files = store, endpoint, queue, Files(store, endpoint)
+        self.store, self.endpoint, self.queue = store, endpoint, queue
         self._dispatchers: list[Dispatcher[Any]] = []
+        self.files = Files(store, endpoint, partial(_forget_file, self._dispatchers))
         self._executor = ThreadPoolExecutor(NUM_THREADS, thread_name_prefix="lmray-teams")
         self._wake, self._closed = threading.Event(), threading.Event()
         self._clean_up_due, self._errors = 0.0, set[str]()
@@ -61,10 +62,14 @@ class Teams:
             logger.error("the store failed: %s", error)
             raise RemoteError("store", f"the store is unavailable: {error.strerror or 'no response'}") from None
 
+    def list_active(self, team: str | None = None) -> list[QueuedRecord]:
+        """The unfinished records of one team, or of all."""
+        active = (record for dispatcher in self._dispatchers for record in dispatcher.list_active(team))
+        return [record for record in active if not record.is_finished]
+
     def list_files_in_use(self, team: str) -> dict[str, str]:
         """File id -> the id of an unfinished record that needs it."""
-        active = (record for dispatcher in self._dispatchers for record in dispatcher.list_active(team))
-        return {id: record.id for record in active if not record.is_finished for id in record.file_ids}
+        return {id: record.id for record in self.list_active(team) for id in record.file_ids}
 
     def start(self) -> None:
         """Starts the thread, which ends with `close` or with this object."""
@@ -98,6 +103,11 @@ class Teams:
     def _remove_stale_files(self) -> None:
         for team in list_teams(self.store, self.endpoint):
             self.files.remove_stale(team, in_use=self.list_files_in_use(team))
+
+
+def _forget_file(dispatchers: list[Dispatcher[Any]], file: FileRecord) -> None:
+    for dispatcher in dispatchers:
+        dispatcher.forget_file(file.team, file.id)
 
 
 def _follow(reference: weakref.ref[Teams], wake: threading.Event, closed: threading.Event) -> None:

@@ -47,6 +47,7 @@ from lmray.models.loading.source import ResolvedModel, find_job_model, find_mode
 from lmray.models.rope import check_positions, uses_dynamic_rope
 from lmray.models.vision.processor import get_image_processor
 from lmray.storage.files import sha256_json
+from lmray.train.initial_adapter import check_initial_adapter
 from lmray.train.planning.kernels import check_packing_support
 from lmray.train.planning.row_counts import count_rows
 from lmray.train.planning.teacher import PreparedTeacher, prepare_teacher
@@ -124,6 +125,7 @@ def _prepare(job: TrainJob) -> PreparedTraining:
     config = load_config(model.folder, trust_remote_code=job.model.trust_remote_code, rope_scaling=spec.rope_scaling)
     check_not_prequantized(config, model.folder, quantization=spec.quantization)
     _check_merge_base(job, model)
+    check_initial_adapter(job, model.digest)
     check_positions(config, job.data.max_length, spec.rope_scaling)
     if job.adapter.virtual_tokens and uses_dynamic_rope(config):
         found = f"`dynamic` scaling would follow the padded length, as `{job.adapter.name}` makes its own position ids"

@@ -11,18 +11,15 @@ from pydantic import BaseModel, Field
 from lmray.job.generate import BatchEndpoint
 from lmray.resources.spec import Resources
 from lmray.scheduling.queue import Placement, to_request
+from lmray.serve.protocol.failures import HttpError, error_body
 from lmray.serve.teams.dispatcher import QueuedRecord
 from lmray.serve.teams.queue import Submission
-from lmray.serve.teams.request import Metadata, RequestSection
+from lmray.serve.teams.records import Records
+from lmray.serve.teams.request import FileExpiry, Metadata, RequestSection
 
 PROGRAM = "lmray.api_jobs.batch"
 BatchStatus = Literal["validating", "in_progress", "finalizing", "completed", "failed", "cancelling", "cancelled"]
 TIMED_STATUSES = ("in_progress", "finalizing", "completed", "failed", "cancelling", "cancelled", "expired")
-
-
-class OutputExpiry(RequestSection):
-    anchor: Literal["created_at"]
-    seconds: Annotated[int, Field(ge=3600, le=30 * 86_400)]
 
 
 class BatchRequest(RequestSection):
@@ -33,7 +30,7 @@ class BatchRequest(RequestSection):
     completion_window: Literal["24h"]
     """Not enforced: a batch waits in the queue for as long as it takes."""
     metadata: Metadata | None = None
-    output_expires_after: OutputExpiry | None = None
+    output_expires_after: FileExpiry | None = None
 
 
 class BatchError(BaseModel):
@@ -89,6 +86,10 @@ class BatchRecord(QueuedRecord):
         """Whether requests are still to be run. Afterwards, only the output files are left to write."""
         return self.status in ("validating", "in_progress")
 
+    @property
+    def will_run(self) -> bool:
+        return not self.is_finished and self.status != "cancelling" and self.error is None
+
     def advance(self, status: BatchStatus, **changes: Any) -> Self:
         return self.replace(status=status, times={status: int(time.time())} | self.times, **changes)
 
@@ -105,7 +106,16 @@ class BatchRecord(QueuedRecord):
     def to_submission(self, store_location: str, endpoint: str) -> Submission:
         arguments = self.make_arguments(PROGRAM, store_location, endpoint)
         request = to_request(Resources(**self.job["resources"]))
-        return Submission(self.submission_id, arguments, "generate", self.id, request, self.actor, self.placement)
+        return Submission(
+            self.submission_id,
+            arguments,
+            "generate",
+            self.id,
+            request,
+            self.actor,
+            self.placement,
+            self.get_cache_folder(store_location, endpoint),
+        )
 
     def to_object(self) -> dict[str, Any]:
         """OpenAI's `batch` object."""
@@ -129,3 +139,18 @@ class BatchRecord(QueuedRecord):
             "usage": usage,
             "lmray": {"why": self.why if self.may_generate else ""},
         }
+
+
+def cancel_batch(records: Records[BatchRecord], team: str, id: str) -> tuple[BatchRecord, bool]:
+    """Stops the current attempt; the next one writes the responses so far. Also returns whether it was running."""
+    was_running = False
+
+    def change(record: BatchRecord) -> BatchRecord:
+        nonlocal was_running
+        if was_running := record.may_generate:
+            return record.advance("cancelling", stopping=True)
+        if record.status not in ("cancelling", "cancelled"):
+            raise HttpError(400, error_body(f"`{id}` has already ended: {record.status}", code="batch_finished"))
+        return record
+
+    return records.update(team, id, change), was_running

@@ -13,10 +13,11 @@ from typing import Any
 from fastapi.responses import JSONResponse
 from starlette.datastructures import Headers
 
-from lmray.serve.protocol.failures import error_body
+from lmray.serve.protocol.failures import HttpError, error_body
 
-GUARDED_PATHS = ("/console", "/v1/files", "/v1/fine_tuning", "/v1/batches")
-"""Inference routes are not among them: released clients reach those through proxies, under any name."""
+GUARDED_PATHS = ("/console", "/v1/files", "/v1/uploads", "/v1/fine_tuning", "/v1/batches")
+"""Inference routes are not among them: released clients reach those through proxies, under any name. The gateway
+guards only the fine-tuned models there, which have learned the files."""
 _HOST = re.compile(r"(?:\[(?P<v6>[0-9a-f:.]+)\]|(?P<name>[a-z0-9.]+))(?::[0-9]{1,5})?")
 
 
@@ -27,13 +28,17 @@ class LoopbackGuard:
         self._app = app
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        problem = _find_problem(Headers(scope=scope)) if scope["type"] == "http" and _is_guarded(scope) else None
+        problem = find_foreign_header(Headers(scope=scope)) if scope["type"] == "http" and _is_guarded(scope) else None
         if problem is None:
             await self._app(scope, receive, send)
             return
-        hint = "open it as http://127.0.0.1:PORT, or set `http.api_keys_file`"
-        message = f"{problem}; without API keys, this route serves only its own pages on loopback\n  hint: {hint}"
-        await JSONResponse(error_body(message, code="not_allowed"), 403)(scope, receive, send)
+        await JSONResponse(make_foreign_error(problem, "this route").body, 403)(scope, receive, send)
+
+
+def make_foreign_error(problem: str, what: str) -> HttpError:
+    hint = "open it as http://127.0.0.1:PORT, or set `http.api_keys_file`"
+    message = f"{problem}; without API keys, {what} serves only its own pages on loopback\n  hint: {hint}"
+    return HttpError(403, error_body(message, code="not_allowed"))
 
 
 def _is_guarded(scope: Any) -> bool:
@@ -41,7 +46,8 @@ def _is_guarded(scope: Any) -> bool:
     return any(one.startswith(GUARDED_PATHS) for one in (path, path.removeprefix(scope.get("root_path", ""))))
 
 
-def _find_problem(headers: Headers) -> str | None:
+def find_foreign_header(headers: Headers) -> str | None:
+    """The header that shows a request to come from another web site, in words."""
     host = ",".join(headers.getlist("host")).lower()
     if not _is_loopback(host):
         return f"the `Host` header is {host[:100]!r}"

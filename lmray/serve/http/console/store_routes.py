@@ -67,7 +67,7 @@ class StoreRoutes:
     def _list_labels(self) -> dict[str, str]:
         """Team and name of each fine-tuned model, whose artifact's name is a digest."""
         teams = list_teams(self._store, self._teams.endpoint)
-        owned = (model for team in teams for model in list_fine_tuned(self._store, team))
+        owned = (model for team in teams for model in list_fine_tuned(self._store, team, self._teams.endpoint))
         return {model.artifact: f"{model.team} / {model.suffix or 'unnamed'}" for model in owned}
 
     def _describe_runs(self, names: list[str] | None = None) -> list[dict[str, Any]]:

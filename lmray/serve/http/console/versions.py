@@ -25,7 +25,10 @@ def select_finite(metrics: Mapping[str, Any]) -> dict[str, float]:
 def describe_models(jobs: JobRecords, team: str) -> list[dict[str, Any]]:
     """The models of `team` that have a version."""
     job_ids = _find_jobs(jobs, team)
-    models = (_describe_model(Artifacts(jobs.store), model, job_ids) for model in list_fine_tuned(jobs.store, team))
+    models = (
+        _describe_model(Artifacts(jobs.store), model, job_ids)
+        for model in list_fine_tuned(jobs.store, team, jobs.endpoint)
+    )
     return [model for model in models if model["versions"]]
 
 
@@ -34,8 +37,10 @@ def change_production(
 ) -> dict[str, Any]:
     """Promotes the version `name`, or rolls the production name `name` back, and describes the model. Raises HttpError:
     404 unless the key's team has it, 409 if there is nothing to roll back to."""
-    team, registry = get_team(key), Artifacts(jobs.store, actor=actor)
-    model, at = FineTunedModel.parse(name) or (None, "")
+    team, (model, at) = get_team(key), FineTunedModel.parse(name) or (None, "")
+    model = model and model.locate(jobs.store, jobs.endpoint)
+    details = {"team": team, "model": model and model.format_name(STAGE)}
+    registry = Artifacts(jobs.store, actor=actor, audit_details=details)
     is_own = model is not None and model.team == team and (key is None or key.can_access(model.base))
     before = _describe_model(registry, model, {}) if model is not None and is_own else {}
     versions = [version["name"] for version in before.get("versions", ())]

@@ -12,13 +12,20 @@ from lmray.config import dump
 from lmray.errors import ArtifactError, DataError
 from lmray.serve.http.audit import audit, get_actor
 from lmray.serve.http.batches.lines import find_model_name
-from lmray.serve.http.batches.record import BatchError, BatchRecord, BatchRequest, BatchStatus, RequestCounts
+from lmray.serve.http.batches.record import (
+    BatchError,
+    BatchRecord,
+    BatchRequest,
+    BatchStatus,
+    RequestCounts,
+    cancel_batch,
+)
 from lmray.serve.http.body import parse_body, read_body
 from lmray.serve.http.routing import Route
 from lmray.serve.http.teams.openapi import add_paths, add_schemas, describe, describe_list, refer
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import find_merged_source
-from lmray.serve.protocol.failures import HttpError, RequestError, error_body
+from lmray.serve.protocol.failures import RequestError
 from lmray.serve.teams.dispatcher import Repeat
 from lmray.serve.teams.files import check_stored_bytes
 from lmray.serve.teams.paging import PageQuery, make_page
@@ -87,19 +94,8 @@ class _BatchRoutes:
         return (await self._teams.call(self._records.get, team, id)).to_object()
 
     async def cancel(self, http: Request, id: str) -> dict[str, Any]:
-        """Stops the current attempt. The next one writes the responses so far."""
         team, _ = self._teams.authorize(http)
-        was_running = False
-
-        def change(record: BatchRecord) -> BatchRecord:
-            nonlocal was_running
-            if was_running := record.may_generate:
-                return record.advance("cancelling", stopping=True)
-            if record.status not in ("cancelling", "cancelled"):
-                raise HttpError(400, error_body(f"`{id}` has already ended: {record.status}", code="batch_finished"))
-            return record
-
-        record = await self._teams.call(self._records.update, team, id, change)
+        record, was_running = await self._teams.call(cancel_batch, self._records, team, id)
         if was_running:
             audit(http, "batch.cancel", id, team=team)
         self._teams.wake()

@@ -1,4 +1,4 @@
-"""The routes under `/v1/files`."""
+"""The routes under `/v1/files` and `/v1/uploads`."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ from typing import Any
 from fastapi import FastAPI, Request
 from fastapi.responses import FileResponse, Response
 
+from lmray.config.endpoint import HttpLimits
 from lmray.serve.http.audit import audit
+from lmray.serve.http.body import parse_body, read_body
 from lmray.serve.http.flow_control import GatewayFlowControl
-from lmray.serve.http.teams.upload_form import UploadParser, parse_boundary
+from lmray.serve.http.teams.upload_form import FIELDS, UploadParser, parse_boundary
 from lmray.serve.protocol.failures import HttpError, error_body
-from lmray.serve.teams.files import check_stored_bytes
+from lmray.serve.teams.files import PART_PURPOSE, FileRecord, check_stored_bytes
 from lmray.serve.teams.paging import PageQuery, make_page
 from lmray.serve.teams.service import Teams
+from lmray.serve.teams.uploads import LIFETIME_S, CompleteRequest, UploadRequest, Uploads
 from lmray.units import human_bytes
 
 CHUNK_BYTES = 2**18
@@ -25,25 +28,58 @@ FORM_BYTES = 2**14
 MAX_LISTED = 10_000
 
 
-def add_file_routes(app: FastAPI, teams: Teams, *, max_file_bytes: int, timeout_s: float) -> None:
-    """`timeout_s`: the longest pause within an upload."""
-    routes = _FileRoutes(teams, max_file_bytes, timeout_s)
+def add_file_routes(app: FastAPI, teams: Teams, *, max_file_bytes: int, limits: HttpLimits) -> None:
+    routes = _FileRoutes(teams, max_file_bytes, limits)
     app.add_api_route("/v1/files", routes.create, methods=["POST"])
     app.add_api_route("/v1/files", routes.list, methods=["GET"])
     app.add_api_route("/v1/files/{id}", routes.retrieve, methods=["GET"])
     app.add_api_route("/v1/files/{id}", routes.delete, methods=["DELETE"])
     app.add_api_route("/v1/files/{id}/content", routes.download, methods=["GET"])
+    app.add_api_route("/v1/uploads", routes.create_upload, methods=["POST"])
+    app.add_api_route("/v1/uploads/{id}/parts", routes.add_part, methods=["POST"])
+    app.add_api_route("/v1/uploads/{id}/complete", routes.complete_upload, methods=["POST"])
+    app.add_api_route("/v1/uploads/{id}/cancel", routes.cancel_upload, methods=["POST"])
     app.add_middleware(GatewayFlowControl)
 
 
 class _FileRoutes:
-    def __init__(self, teams: Teams, max_file_bytes: int, timeout_s: float):
-        self._teams, self._files, self._max_file_bytes, self._timeout_s = teams, teams.files, max_file_bytes, timeout_s
+    def __init__(self, teams: Teams, max_file_bytes: int, limits: HttpLimits):
+        self._teams, self._files, self._max_file_bytes, self._limits = teams, teams.files, max_file_bytes, limits
+        self._uploads, self._timeout_s = Uploads(teams.store, teams.endpoint, teams.files), limits.body_timeout_s
         self._spooled_bytes = Counter[str]()
         """By team, the bytes of the uploads in progress, which count toward its quota."""
 
     async def create(self, http: Request) -> dict[str, Any]:
-        """Refuses an upload by its `Content-Length` before reading any of it, else as soon as it is too large."""
+        record = await self._receive(http, FIELDS)
+        audit(http, "file.create", record.id, team=record.team, bytes=record.bytes)
+        return record.to_object()
+
+    async def create_upload(self, http: Request) -> dict[str, Any]:
+        team, _ = self._teams.authorize(http)
+        request = UploadRequest.parse(parse_body(await read_body(http, self._limits)))
+        self._check_size(request.bytes)
+        return (await self._teams.call(self._uploads.create, team, request)).to_object()
+
+    async def add_part(self, http: Request, id: str) -> dict[str, Any]:
+        await self._teams.call(self._uploads.get_pending, self._teams.authorize(http)[0], id)
+        part = await self._receive(http, ("data",), filename=id, purpose=PART_PURPOSE, expires_after_s=LIFETIME_S)
+        return {"id": part.id, "object": "upload.part", "created_at": part.created_at, "upload_id": id}
+
+    async def complete_upload(self, http: Request, id: str) -> dict[str, Any]:
+        team, quota = self._teams.authorize(http)
+        request = CompleteRequest.parse(parse_body(await read_body(http, self._limits)))
+        upload = await self._teams.call(self._uploads.complete, team, id, request, quota.max_stored_bytes)
+        audit(http, "file.create", upload["file"]["id"], team=team, bytes=upload["bytes"])
+        return upload
+
+    async def cancel_upload(self, http: Request, id: str) -> dict[str, Any]:
+        team, _ = self._teams.authorize(http)
+        await self._teams.call(self._uploads.get_pending, team, id)
+        return (await self._teams.call(self._uploads.end, team, id, "cancelled")).to_object()
+
+    async def _receive(self, http: Request, form_fields: tuple[str, ...], **facts: Any) -> FileRecord:
+        """Stores the file of a form, with `facts` or else those of the form. Refuses it by its `Content-Length` before
+        reading any of it, else as soon as it is too large."""
         (team, quota), call = self._teams.authorize(http), self._teams.call
         declared, max_stored = http.headers.get("content-length", ""), quota.max_stored_bytes
         min_bytes = int(declared[:20]) - FORM_BYTES if declared.isascii() and declared.isdecimal() else 0
@@ -54,20 +90,18 @@ class _FileRoutes:
         path, num_counted = await call(self._files.make_spool_path, team), 0
         try:
             with await call(lambda: path.open("wb")) as file:
-                upload = UploadParser(boundary, file)
+                upload = UploadParser(boundary, file, form_fields)
                 async for chunk in self._read_chunks(http):
                     await call(upload.write, chunk)
                     self._spooled_bytes[team] += upload.num_bytes - num_counted
                     self._check_size(num_counted := upload.num_bytes)
                     check_stored_bytes(stored_bytes + self._spooled_bytes[team], max_stored)
                 await call(upload.finish)
-            fields: Any = {name: getattr(upload, name) for name in ("filename", "purpose", "expires_after_s")}
-            record = await call(self._files.add, team, path, **fields, max_stored_bytes=max_stored)
+            facts = facts or {name: getattr(upload, name) for name in ("filename", "purpose", "expires_after_s")}
+            return await call(self._files.add, team, path, **facts, max_stored_bytes=max_stored)
         finally:
             self._spooled_bytes[team] -= num_counted
             path.unlink(missing_ok=True)
-        audit(http, "file.create", record.id, team=team, bytes=record.bytes)
-        return record.to_object()
 
     async def list(self, http: Request) -> dict[str, Any]:
         team, _ = self._teams.authorize(http)

@@ -1,4 +1,4 @@
-"""The routes under `/v1/fine_tuning/jobs`."""
+"""The routes under `/v1/fine_tuning/jobs`, and the deletion of their models."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from typing import Any
 from fastapi import FastAPI, Request
 
 from lmray.config.endpoint import HttpLimits
+from lmray.serve.fine_tuning.deletion import delete_version
 from lmray.serve.fine_tuning.jobs import FineTuningJobs
 from lmray.serve.fine_tuning.objects import iterate_checkpoints, iterate_events, to_job_object
 from lmray.serve.fine_tuning.record import FineTuningRecord
 from lmray.serve.http.audit import audit, get_actor
 from lmray.serve.http.body import parse_body, read_body
+from lmray.serve.http.gateway import resolve_model
 from lmray.serve.protocol.failures import RequestError
 from lmray.serve.teams.dispatcher import Repeat
 from lmray.serve.teams.paging import PageQuery, make_page
@@ -33,6 +35,7 @@ def add_fine_tuning_routes(app: FastAPI, teams: Teams, jobs: FineTuningJobs, lim
     app.add_api_route(PATH + "/{id}/resume", routes.resume, methods=["POST"])
     app.add_api_route(PATH + "/{id}/events", routes.events, methods=["GET"])
     app.add_api_route(PATH + "/{id}/checkpoints", routes.checkpoints, methods=["GET"])
+    app.add_api_route("/v1/models/{name:path}", routes.delete_model, methods=["DELETE"])
 
 
 class _JobRoutes:
@@ -65,13 +68,13 @@ class _JobRoutes:
         return await self._teams.call(lambda: to_job_object(self._teams.store, self._jobs.records.get(team, id)))
 
     async def cancel(self, http: Request, id: str) -> dict[str, Any]:
-        return await self._act(http, id, self._jobs.cancel)
+        return await self._act(http, id, "cancel")
 
     async def pause(self, http: Request, id: str) -> dict[str, Any]:
-        return await self._act(http, id, self._jobs.pause)
+        return await self._act(http, id, "pause")
 
     async def resume(self, http: Request, id: str) -> dict[str, Any]:
-        return await self._act(http, id, self._jobs.resume)
+        return await self._act(http, id, "resume")
 
     async def events(self, http: Request, id: str) -> dict[str, Any]:
         return await self._list_parts(http, id, iterate_events)
@@ -79,10 +82,21 @@ class _JobRoutes:
     async def checkpoints(self, http: Request, id: str) -> dict[str, Any]:
         return await self._list_parts(http, id, iterate_checkpoints)
 
-    async def _act(self, http: Request, id: str, action: Callable[[str, str], FineTuningRecord]) -> dict[str, Any]:
+    async def delete_model(self, http: Request, name: str) -> dict[str, Any]:
         team, _ = self._teams.authorize(http)
-        record = await self._teams.call(action, team, id)
-        audit(http, f"fine_tuning.{action.__name__}", id, team=team)
+        route = await resolve_model(http, name, http.app.state.auth.authenticate(http))
+        if not route.team or route.adapter is None:
+            raise RequestError("model", f"`{name}` is not a fine-tuned model", allowed="the team's `ft:` models")
+        await self._teams.call(delete_version, self._teams, team, route.adapter, name=name, actor=get_actor(http))
+        http.app.state.router.expire_fine_tuned()
+        audit(http, "model.delete", name, team=team)
+        return {"id": name, "object": "model", "deleted": True}
+
+    async def _act(self, http: Request, id: str, action: str) -> dict[str, Any]:
+        team, _ = self._teams.authorize(http)
+        record, has_changed = await self._teams.call(self._jobs.act, team, id, action)
+        if has_changed:
+            audit(http, f"fine_tuning.{action}", id, team=team)
         return await self._teams.call(to_job_object, self._teams.store, record)
 
     async def _list_parts(

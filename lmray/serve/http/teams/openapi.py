@@ -11,6 +11,7 @@ from lmray.serve.fine_tuning.record import JobError, JobStatus, Level
 from lmray.serve.fine_tuning.request import FineTuningRequest
 from lmray.serve.http.teams import files, fine_tuning, upload_form
 from lmray.serve.teams.paging import CURSOR_PATTERN
+from lmray.serve.teams.uploads import CompleteRequest, UploadRequest
 
 ERRORS = {
     400: "A field is invalid, or the job has already ended.",
@@ -18,7 +19,7 @@ ERRORS = {
     403: "The API key may not train.",
     404: "The team has no such object.",
     408: "Reading the request body timed out.",
-    409: "An unfinished job needs the file.",
+    409: "The file or the model is in use.",
     413: "The request body is too large.",
     429: "The team's quota is exhausted.",
     503: "The store is unavailable.",
@@ -42,6 +43,27 @@ class FileObject(_ApiObject):
 class DeletedFile(BaseModel):
     id: str
     object: Literal["file"]
+    deleted: bool
+
+
+class UploadObject(_ApiObject):
+    object: Literal["upload"]
+    bytes: int
+    filename: str
+    purpose: str
+    status: Literal["pending", "completed", "cancelled"]
+    expires_at: int
+    file: FileObject | None
+
+
+class UploadPartObject(_ApiObject):
+    object: Literal["upload.part"]
+    upload_id: str
+
+
+class DeletedModel(BaseModel):
+    id: str
+    object: Literal["model"]
     deleted: bool
 
 
@@ -103,6 +125,28 @@ def add_to_document(document: dict[str, Any], *, max_file_bytes: int) -> None:
     }
     for action in ("cancel", "pause", "resume"):
         paths[f"{job}/{{id}}/{action}"] = {"post": describe(f"{action.capitalize()} a job.", JobObject, 400, 404)}
+    add_paths(document, paths)
+    _add_uploads(document)
+    add_schemas(document, DeletedModel)
+    model = document["paths"][next(path for path in document["paths"] if path.startswith("/v1/models/"))]
+    shared = {name: model["get"][name] for name in ("parameters", "security") if name in model["get"]}
+    model["delete"] = describe("Delete a version of a fine-tuned model.", DeletedModel, 400, 404, 409) | shared
+
+
+def _add_uploads(document: dict[str, Any]) -> None:
+    add_schemas(document, UploadRequest, CompleteRequest, UploadObject, UploadPartObject)
+    form = {"type": "object", "properties": {"data": {"type": "string", "format": "binary"}}, "required": ["data"]}
+    routes = {
+        "": ("Start an upload in parts.", UploadObject, "application/json", refer(UploadRequest)),
+        "/{id}/parts": ("Add a part.", UploadPartObject, "multipart/form-data", form),
+        "/{id}/complete": ("Join the parts to a file.", UploadObject, "application/json", refer(CompleteRequest)),
+    }
+    paths = {"/v1/uploads/{id}/cancel": {"post": describe("Cancel an upload.", UploadObject, 400, 404)}}
+    for path, (summary, reply, media_type, schema) in routes.items():
+        body = {"required": True, "content": {media_type: {"schema": schema}}}
+        paths[f"/v1/uploads{path}"] = {
+            "post": describe(summary, reply, 400, 404, 408, 413, 429) | {"requestBody": body}
+        }
     add_paths(document, paths)
 
 

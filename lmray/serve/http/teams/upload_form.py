@@ -31,7 +31,9 @@ def parse_boundary(content_type: str) -> bytes:
 class UploadParser:
     """One upload. Its methods block, and raise RequestError as soon as a part is wrong."""
 
-    def __init__(self, boundary: bytes, file: BinaryIO):
+    def __init__(self, boundary: bytes, file: BinaryIO, fields: tuple[str, ...] = FIELDS):
+        """`fields`: those of the form, the first with the content. The first two are required."""
+        self._known = fields
         self.filename, self.num_bytes = "", 0
         self._file, self._fields, self._is_complete = file, dict[str, bytes](), False
         self._part, self._header, self._value, self._disposition = "", b"", b"", b""
@@ -62,11 +64,11 @@ class UploadParser:
         if not self._is_complete:
             raise RequestError(None, "the body ends before its last boundary", hint="upload the file again")
         has_expiry = ANCHOR in self._fields or SECONDS in self._fields
-        for name in FIELDS if has_expiry else FIELDS[:2]:
+        for name in self._known if has_expiry else self._known[:2]:
             if name not in self._fields:
                 raise RequestError(name, "is missing")
         if not self.num_bytes:
-            raise RequestError("file", "is empty")
+            raise RequestError(self._known[0], "is empty")
         self._file.flush()
 
     def _add_header_name(self, data: bytes, start: int, end: int) -> None:
@@ -83,9 +85,9 @@ class UploadParser:
     def _begin_part(self) -> None:
         options, self._disposition = parse_options_header(self._disposition)[1], b""
         self._part = options.get(b"name", b"").decode(errors="replace")
-        if self._part not in FIELDS or self._part in self._fields:
+        if self._part not in self._known or self._part in self._fields:
             found = "is given twice" if self._part in self._fields else "is not a field of this form"
-            raise RequestError(self._part, found, allowed=", ".join(FIELDS))
+            raise RequestError(self._part, found, allowed=", ".join(self._known))
         self._fields[self._part] = b""
         if self._part != "file":
             return
@@ -96,7 +98,7 @@ class UploadParser:
         choose_suffix(self.filename)
 
     def _add_data(self, data: bytes, start: int, end: int) -> None:
-        if self._part == "file":
+        if self._part == self._known[0]:
             self.num_bytes += self._file.write(memoryview(data)[start:end])
             return
         self._fields[self._part] += data[start:end]

@@ -1,7 +1,7 @@
 // The team's models: their versions, promotion and rollback, and how to call them.
 
 import { getSample, streamAnswer, toMessages } from "./answers.js";
-import { get, post } from "./api.js";
+import { get, post, request } from "./api.js";
 import { actionButton, announce, badge, empty, fill, h, heading, table } from "./dom.js";
 import { setNextModel } from "./draft.js";
 import { metric, shortName, when } from "./format.js";
@@ -20,6 +20,7 @@ function versionsTable(model, shown, change, errors) {
   const rows = model.versions.toReversed().map((version) => {
     const label = `Version ${version.number}`, isShown = version.name === shown;
     const promote = () => change("promote", version.name);
+    const remove = () => confirm(`Delete ${label} and its run for good?`) && change("delete", version.name);
     return [
       [version.job && !isShown ? h("a", { href: `#/jobs/${version.job}` }, label) : label, isShown && " (this job)"],
       h("code.quiet", version.name.split(":").at(-1)),
@@ -27,7 +28,8 @@ function versionsTable(model, shown, change, errors) {
       metric(version.metrics["eval.loss"]),
       h("td.end", version.name === model.production
         ? badge("In production", "good")
-        : actionButton(isShown ? "button.small.primary" : "button.small", "Promote", promote, errors, version.name)),
+        : [actionButton("button.small.danger", "Delete", remove, errors, `delete ${version.name}`), " ",
+          actionButton(isShown ? "button.small.primary" : "button.small", "Promote", promote, errors, version.name)]),
     ];
   });
   return table(["Version", "Id", "Trained", "Validation loss", ""], rows);
@@ -68,6 +70,11 @@ export async function modelPanel(id, { session, signal }, shown) {
   if (!sample.input || sample.input.length > MAX_SAMPLE_CHARS || sample.input.includes("\n")) sample.input = "Hello";
 
   async function change(action, name) {
+    if (action === "delete") {
+      await request(`../v1/models/${encodeURIComponent(name)}`, { method: "DELETE", signal });
+      announce("The version is deleted");
+      return location.assign("#/models");
+    }
     const model = await post(`api/models/${action}`, { model: name }, signal);
     announce(`Version ${findVersion(model, model.production).number} is in production`);
     show(model);

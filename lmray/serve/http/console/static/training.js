@@ -18,15 +18,17 @@ function series(events, name) {
   return [...new Map(points)].sort(([a], [b]) => a - b);
 }
 
-function outcome({ id, status, error, file, isStopped }) {
+function outcome({ id, status, error, file, isStopped, warnings }) {
   if (status === "failed") {
     const again = h("a.button", { href: `#/new/${file}` }, "Back to the file");
     return [failure("The job failed", error), h("div.actions", again)];
   }
   if (isStopped) return h("div.notice.warn", h("strong", "Stopped."), " Resume continues from the last checkpoint.");
-  return status === "succeeded" && h("div.notice.good.row",
+  const items = warnings.map((text) => h("li.text", text));
+  const warned = items.length > 0 && h("div.notice.warn", h("strong", "Before you use it"), h("ul", items));
+  return status === "succeeded" && [h("div.notice.good.row",
     h("p", h("strong", "Your model is ready."), " See how it does on rows that it was not trained on."),
-    h("a.button.primary", { href: `#/jobs/${id}/compare` }, "Compare with the base model"));
+    h("a.button.primary", { href: `#/jobs/${id}/compare` }, "Compare with the base model")), warned];
 }
 
 function timeFigure(job) {
@@ -35,10 +37,14 @@ function timeFigure(job) {
   return ["Time left", isKnown ? `about ${duration(job.estimated_finish - Date.now() / 1000)}` : "–"];
 }
 
+function describeWait({ status, lmray: { why } }) {
+  return why ? [WAITING[status][0], `The job ${why}.`] : WAITING[status];
+}
+
 function progress({ job, train, validation }) {
   if (!train.length) {
     if (job.status === "cancelled") return empty("Canceled", "The job was canceled before its first step.");
-    return !isFinished(job) && !isPaused(job) && waiting(...WAITING[job.status]);
+    return !isFinished(job) && !isPaused(job) && waiting(...describeWait(job));
   }
   const step = train.at(-1)[0], total = job.lmray.total_steps ?? step;
   const best = validation.reduce((a, b) => (b[1] < a[1] ? b : a), validation[0]);
@@ -79,7 +85,8 @@ export function trainingTab(id, node, signal) {
       if (event.type !== "metrics") log.append(logLine(event));
     }
     const all = [...events.values()], isStopped = isPaused(job);
-    showOutcome({ id, status: job.status, error: job.error?.message, file: job.training_file, isStopped });
+    const warnings = all.filter(({ level }) => level === "warn").map(({ message }) => message);
+    showOutcome({ id, status: job.status, error: job.error?.message, file: job.training_file, isStopped, warnings });
     showProgress({ job, train: series(all, "train_loss"), validation: series(all, "valid_loss") });
   };
 }
