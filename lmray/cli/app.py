@@ -96,7 +96,7 @@ def bench(
         typer.Argument(
             metavar="NAME",
             help="train, align, federate, serve, speculation, endpoint, soak, prune, sweep, reading, memory, overhead, "
-            "rope, bucket, vision, little-data, convert, convert-parity, contention",
+            "rope, bucket, vision, little-data, convert, convert-parity, contention, console",
         ),
     ],
 ) -> None:

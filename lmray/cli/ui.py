@@ -35,10 +35,22 @@ def ui(
     port: Annotated[int | None, typer.Option(help=f"Default: the first free one from {PORTS[0]}.")] = None,
     browser: Annotated[bool, typer.Option(help="Open the console in a browser, if there is a display.")] = True,
     store: StoreOption = None,
+    address: Annotated[str | None, typer.Option(help="A cluster's dashboard, like http://HOST:8265, to show.")] = None,
+    views_only: Annotated[
+        bool, typer.Option("--views-only", help="Show runs, sweeps and jobs; load no model.")
+    ] = False,
 ) -> None:
     """Open the web console: fine-tune on a spreadsheet, compare, promote and serve, all on this machine.
 
-    It runs a serving job with `fine_tuning`, which a.b=c changes. Ctrl-C stops it; files, jobs and models are kept."""
+    It runs a serving job with `fine_tuning`, which a.b=c changes. Ctrl-C stops it; files, jobs and models are kept.
+
+    With --address, or with only the --store of runs that no console has made, it loads no model: --views-only."""
+    if views_only or address is not None or (store is not None and not (models or overrides) and _has_only_runs(store)):
+        if models or overrides:
+            found, hint = "shows the views only, and serves no model", "leave out --model and a.b=c, or that option"
+            raise ConfigError("--views-only" if views_only else "--address", found, hint=hint)
+        _serve_views(store, address, _find_free_port() if port is None else port, opens_browser=browser)
+        return
     job = make_console_job(models or [DEFAULT_MODEL], port=port, store=store, overrides=overrides or ())
     os.environ["RAY_ADDRESS"] = "local"  # on a cluster, loopback would be another machine's
     with ExitStack() as stack:
@@ -48,6 +60,33 @@ def ui(
         threading.Thread(target=announce_when_ready, args=(get_url(job), stopped, browser), daemon=True).start()
         run_to_completion(job)
     print_stderr("stopped; `lmray ui` brings back your files, jobs and models")
+
+
+def _has_only_runs(location: str) -> bool:
+    """Whether the store has runs, and nothing of a console's."""
+    from lmray.storage.store import open_store
+
+    store = open_store(location)
+    return bool(store.folders("runs")) and NAME not in store.folders("endpoints")
+
+
+def _serve_views(location: str | None, address: str | None, port: int, *, opens_browser: bool) -> None:
+    import uvicorn
+
+    from lmray.on_ray.console import make_views_app
+    from lmray.serve.prepare import check_port
+    from lmray.storage.store import open_store
+
+    check_port(HOST, port)
+    store, stopped = open_store(location, retry=None), threading.Event()
+    app = make_views_app(store, address)
+    print_stderr(f"showing {store.location}; `lmray ui --model MODEL` also fine-tunes and serves")
+    threading.Thread(target=app.state.store_routes.index.list_runs, daemon=True).start()
+    arguments = (f"http://{HOST}:{port}", stopped, opens_browser, "/console/")
+    threading.Thread(target=announce_when_ready, args=arguments, daemon=True).start()
+    with suppress(KeyboardInterrupt):
+        uvicorn.run(app, host=HOST, port=port, log_level="warning")
+    stopped.set()
 
 
 def make_console_job(
@@ -101,14 +140,14 @@ def get_url(job: ServeJob) -> str:
     return f"http://{f'[{host}]' if ':' in host else host}:{job.http.port}{job.http.route_prefix.rstrip('/')}"
 
 
-def announce_when_ready(url: str, stopped: threading.Event, opens_browser: bool) -> None:
+def announce_when_ready(url: str, stopped: threading.Event, opens_browser: bool, path: str = "/ready") -> None:
     """Prints the console's address once the endpoint at `url` is ready, unless it is `stopped` before."""
     import httpx
 
     with httpx.Client(trust_env=False) as client:
         while not stopped.wait(POLL_S):
             with suppress(httpx.HTTPError):
-                if client.get(f"{url}/ready").is_success:
+                if client.get(url + path).is_success:
                     print_stderr(f"\nthe console is at {url}/console/\n")
                     # Without a display, `webbrowser` would start a text browser in this terminal.
                     if opens_browser and (os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")):

@@ -24,6 +24,7 @@ RUNS_FOLDER = "runs"
 LOCKS = (".lock", WRITER_LOCK)
 """Locks held by a run's driver and by its writing worker."""
 SUMMARY_FILES = ("job.yaml", "result.json", "diverged.json")
+_YAML_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
 @dataclass(frozen=True)
@@ -94,10 +95,10 @@ def _keys(name: str, *files: str) -> list[str]:
 
 
 def _summarize(store: Store, name: str, sizes: Mapping[str, int], documents: Mapping[str, bytes]) -> RunSummary:
-    job, result, diverged = (_parse(key, documents.get(key, b"")) for key in _keys(name, *SUMMARY_FILES))
-    event = _last_event(documents.get(f"{RUNS_FOLDER}/{name}/events.jsonl", b""))
+    job, result, diverged = (parse_file(key, documents.get(key, b"")) for key in _keys(name, *SUMMARY_FILES))
+    event = parse_last_event(documents.get(f"{RUNS_FOLDER}/{name}/events.jsonl", b""))
     metrics = result.get("metrics") or {key: value for key, value in event.items() if "." in key}
-    state = result.get("status") or ("running" if _is_running(store, name) else "failed" if diverged else "unfinished")
+    state = result.get("status") or ("running" if is_running(store, name) else "failed" if diverged else "unfinished")
     step = metrics.get("train.steps", event.get("step"))
     stamps = [store.stamp(key) for key in _keys(name, "result.json", "events.jsonl", "job.yaml") if key in sizes]
     return RunSummary(
@@ -113,18 +114,18 @@ def _summarize(store: Store, name: str, sizes: Mapping[str, int], documents: Map
     )
 
 
-def _parse(key: str, document: bytes) -> dict[str, Any]:
+def parse_file(key: str, document: bytes) -> dict[str, Any]:
     """Parses a run's file; empty if it is missing or corrupt, so that the other files still give a summary."""
     try:
-        parsed = yaml.safe_load(document) if key.endswith(".yaml") else json.loads(document or b"{}")
+        parsed = yaml.load(document, _YAML_LOADER) if key.endswith(".yaml") else json.loads(document or b"{}")
     except (yaml.YAMLError, ValueError):
         return {}
     return parsed if isinstance(parsed, dict) else {}
 
 
-def _last_event(log: bytes) -> dict[str, Any]:
+def parse_last_event(log: bytes) -> dict[str, Any]:
     """The last complete event; a kill may have truncated the final line."""
-    for line in reversed(log.splitlines()):
+    for line in reversed(log.rsplit(b"\n", 8)[-8:]):
         try:
             return dict(json.loads(line))
         except (ValueError, TypeError):
@@ -132,7 +133,7 @@ def _last_event(log: bytes) -> dict[str, Any]:
     return {}
 
 
-def _is_running(store: Store, name: str) -> bool:
+def is_running(store: Store, name: str) -> bool:
     """True if a process holds one of the run's locks: a file lock in a folder, a live lease in a bucket."""
     if isinstance(store, FileStore):
         folder = store.root / RUNS_FOLDER / name

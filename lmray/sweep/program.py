@@ -41,6 +41,7 @@ from lmray.sweep.curve.report import write_curve
 from lmray.sweep.formatting import format_value, tabulate_trials
 from lmray.sweep.jobs import make_timing_job, read_sweep
 from lmray.sweep.outcome import log_table, make_no_eligible_trial_error, write_outcome
+from lmray.sweep.overview import register_trial
 from lmray.sweep.pareto import pick_best, rank_trials
 from lmray.sweep.record import RESULT_FILE, TIMED_METRICS_FILE, Trial, read_trials
 from lmray.sweep.search import Propose, SearchState, StopReason
@@ -177,17 +178,7 @@ def _finalize_curve(job: SweepJob, folder: Path, stop_reason: StopReason | None,
 def _register(job: SweepJob, best: Trial) -> str | None:
     if job.job.output is None or not job.job.output.registry or best.details is None:
         return None
-    artifact = Artifacts(open_store(job.storage)).register(
-        job.job.output.artifact,
-        Path(best.details[best.details["kind"]]),
-        metrics={name: value for name, value in best.metrics.items() if not name.startswith("run.")},
-        kind=best.details["kind"],
-        base=job.job.output.extend_base(best.details["base"]),
-        parents=tuple(best.details["parents"]),
-        run_key=best.details["run_key"],
-        origin=best.details.get("origin"),
-    )
-    return artifact.ref
+    return register_trial(job, best, Artifacts(open_store(job.storage))).ref
 
 
 def show_live_progress(folder: Path, job: SweepJob) -> AbstractContextManager[object]:

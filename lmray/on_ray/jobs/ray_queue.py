@@ -56,6 +56,9 @@ class RayQueue:
             response.raise_for_status()
             return STATES.get(response.json()["status"], "active")
 
+    def get_address(self) -> str:
+        return self._client.get_address()
+
     def stop(self, id: str) -> None:
         with convert_api_errors(self._client.get_address()):
             self._client.stop_job(id)

@@ -145,7 +145,12 @@ class Gateway(AppBuilder):
             merged = {name: _connect_engines(engines) for name, engines in model.engines.items()}
             base = merged.pop(model.plan.model_name)
             models.append(ModelReplicas(model.plan, base, merged, model.max_length, model.max_concurrent))
-        app = build_endpoint_app(models, queue=_make_job_queue() if models[0].plan.fine_tuning else None)
+        queue: Any = _make_job_queue() if models[0].plan.fine_tuning else None
+        app = build_endpoint_app(models, queue=queue)
+        if hasattr(app.state, "has_console"):
+            from lmray.on_ray.console import add_cluster_routes
+
+            add_cluster_routes(app, queue.get_address)
         self._metrics = app.state.metrics
         if self._settings.max_replicas > 1:
             self._metrics.read_gateways = self._read_gateways

@@ -49,10 +49,10 @@ def add_admin(app: FastAPI, fleet: Fleet, plan: ServePlan, drift: DriftDetector 
 def add_admin_routes(app: FastAPI, models: Sequence[tuple[Fleet, ServePlan]], drift: DriftDetector | None) -> None:
     """Adds the `/admin` routes to an app from `make_routed_app`, if there are admin keys. The fleets of `models` share
     their canaries."""
+    admin = app.state.admin = _Admin(models, app.state.router, drift)
     if keys := models[0][1].admin_keys:
         auth: Authenticator = app.state.auth
         auth.admin_keyring = app.state.admin_keyring = Keyring(keys)
-        admin = _Admin(models, app.state.router, drift)
 
         async def authenticate(http: Request) -> None:
             auth.require_admin(http)

@@ -41,6 +41,10 @@ class Keyring:
             self.poll()
             threading.Thread(target=_watch, args=(weakref.ref(self),), name="lmray-keys", daemon=True).start()
 
+    @property
+    def keys(self) -> tuple[ApiKey, ...]:
+        return self._keys
+
     def find(self, given: str) -> ApiKey | None:
         return find_key(given, self._keys)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from lmray.errors import ConfigError
@@ -84,3 +86,17 @@ def test_an_open_address_needs_a_key(host):
     with pytest.raises(ConfigError, match="is open to other machines and no API key"):
         check_exposure(host, ())
     check_exposure(host, (ApiKey(name="a", sha256=HASH),))
+
+
+def test_key_without_a_team_may_not_have_the_name_of_one(tmp_path):
+    def read(**fields):
+        keys = [
+            {"name": "ana", "sha256": "a" * 64, "team": "support"},
+            {"name": "support", "sha256": "b" * 64, **fields},
+        ]
+        (tmp_path / "keys.json").write_text(json.dumps({"keys": keys}))
+        return read_keys(str(tmp_path / "keys.json"))
+
+    with pytest.raises(ConfigError, match="`support` has no `team`, so it would join"):
+        read()
+    assert [key.team for key in read(team="support")] == ["support"] * 2

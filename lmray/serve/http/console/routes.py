@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
-from fastapi import FastAPI, HTTPException
+from fastapi import FastAPI, HTTPException, Request
 from fastapi.responses import RedirectResponse, Response
 
+from lmray.serve.http.auth import Authenticator
+from lmray.serve.http.console.endpoint_routes import get_endpoint, get_history
 from lmray.serve.http.console.guard import LoopbackGuard
-from lmray.serve.http.console.store_routes import StoreRoutes
+from lmray.serve.http.console.store_routes import StoreRoutes, describe_views
 from lmray.serve.http.console.team_routes import TeamRoutes
+from lmray.serve.http.middleware import add_error_handling
 from lmray.serve.http.page import STRICT_POLICY, hash_inline, make_security_headers
+from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.plan import ServePlan
+from lmray.storage.store import Store
 
 API = "/console/api"
 FOLDER = Path(__file__).with_name("static")
@@ -31,7 +38,6 @@ def add_console(app: FastAPI, plan: ServePlan) -> None:
     if not plan.page:
         return
     team = TeamRoutes(app.state.teams, app.state.fine_tuning, plan.fine_tuning, plan.limits)
-    store = StoreRoutes(app.state.teams)
     routes = (
         ("GET", "/session", team.get_session),
         ("GET", "/files/{id}/preview", team.preview_file),
@@ -42,14 +48,42 @@ def add_console(app: FastAPI, plan: ServePlan) -> None:
         ("GET", "/models", team.list_models),
         ("POST", "/models/promote", team.promote),
         ("POST", "/models/rollback", team.roll_back),
+        ("GET", "/endpoint", get_endpoint),
+    )
+    _add_routes(app, StoreRoutes(app.state.teams.store, plan.endpoint), routes)
+
+
+def make_store_app(store: Store) -> FastAPI:
+    """A console that only shows `store`: it has no keys and no model."""
+    app = FastAPI(docs_url=None, redoc_url=None, openapi_url=None)
+    app.state.auth = Authenticator(())
+    app.add_middleware(LoopbackGuard)
+    add_error_handling(app, metrics=GatewayMetrics(), sends_request_id=False)
+
+    async def get_session(http: Request) -> dict[str, Any]:
+        return {"key": None, "can_train": False, "can_browse": True, **describe_views(http, has_models=False)}
+
+    async def redirect() -> Response:
+        return RedirectResponse("console/")
+
+    app.add_api_route("/", redirect, methods=["GET"])
+    _add_routes(app, StoreRoutes(store, "console"), [("GET", "/session", get_session)])
+    return app
+
+
+def _add_routes(app: FastAPI, store: StoreRoutes, own: Sequence[tuple[str, str, Callable[..., Any]]]) -> None:
+    routes = (
         ("GET", "/runs", store.list_runs),
         ("GET", "/runs/{name}", store.get_run),
         ("GET", "/runs/{name}/yaml", store.get_yaml),
         ("GET", "/runs/{name}/report", store.get_report),
+        ("GET", "/curves", store.get_curves),
         ("GET", "/registry", store.list_artifacts),
+        ("GET", "/history", get_history),
     )
-    for method, path, route in routes:
+    for method, path, route in (*own, *routes):
         app.add_api_route(API + path, route, methods=[method], include_in_schema=False)
+    app.state.store_routes = store
     add_assets(app)
     app.state.has_console = True
 

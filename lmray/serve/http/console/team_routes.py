@@ -29,7 +29,7 @@ from lmray.serve.fine_tuning.record import Validation
 from lmray.serve.fine_tuning.request import DataOptions
 from lmray.serve.http.audit import get_actor
 from lmray.serve.http.body import parse_body, read_body
-from lmray.serve.http.console.store_routes import read_report
+from lmray.serve.http.console.store_routes import describe_views, read_report
 from lmray.serve.http.console.versions import change_production, describe_models
 from lmray.serve.http.disconnect import await_unless_disconnected
 from lmray.serve.keys import ApiKey, get_team
@@ -54,13 +54,14 @@ class TeamRoutes:
         """What the request's key may do."""
         auth = http.app.state.auth
         if auth.has_keys and (admin := auth.find_admin(http)) is not None:
-            return {"key": admin.name, "team": None, "can_train": False, "can_browse": True}
+            return {"key": admin.name, "team": None, "can_train": False, "can_browse": True, **describe_views(http)}
         key: ApiKey | None = auth.authenticate(http)
         return {
             "key": key and key.name,
             "team": get_team(key),
             "can_train": key is None or key.training is not None,
             "can_browse": key is None,
+            **(describe_views(http) if key is None else {}),
             "base_models": [name for name in self._plan.bases if key is None or key.can_access(name)],
             "max_file_bytes": self._plan.max_file_bytes,
         }

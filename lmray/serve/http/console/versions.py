@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from typing import Any
 
 from lmray.artifacts.artifact import ArtifactRef, Artifacts
+from lmray.runs.index import select_finite
 from lmray.serve.fine_tuning.record import FineTuningRecord
 from lmray.serve.keys import ApiKey, get_team
 from lmray.serve.models.fine_tuned import FineTunedModel, list_fine_tuned
@@ -15,11 +15,6 @@ from lmray.serve.teams.records import Records
 
 STAGE = "production"
 JobRecords = Records[FineTuningRecord]
-
-
-def select_finite(metrics: Mapping[str, Any]) -> dict[str, float]:
-    """The metrics that JSON can hold: a diverged run has NaN."""
-    return {name: value for name, value in metrics.items() if isinstance(value, int | float) and math.isfinite(value)}
 
 
 def describe_models(jobs: JobRecords, team: str) -> list[dict[str, Any]]:

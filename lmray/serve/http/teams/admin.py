@@ -18,8 +18,10 @@ from lmray.serve.teams.service import Teams
 
 def add_team_admin_routes(app: FastAPI) -> None:
     """Adds them to an endpoint with `fine_tuning` and admin keys."""
-    if hasattr(app.state, "teams") and hasattr(app.state, "admin_keyring"):
-        routes = _AdminRoutes(app.state.teams, app.state.fine_tuning)
+    if not hasattr(app.state, "teams"):
+        return
+    routes = app.state.team_admin = _AdminRoutes(app.state.teams, app.state.fine_tuning)
+    if hasattr(app.state, "admin_keyring"):
         app.add_api_route("/admin/jobs", routes.list, methods=["GET"])
         app.add_api_route("/admin/jobs/{id}/{action}", routes.act, methods=["POST"])
 
@@ -35,8 +37,11 @@ class _AdminRoutes:
         return {"data": [_describe(record) for record in sorted(records, key=lambda record: record.created_at)]}
 
     async def act(self, http: Request, id: str, action: str) -> dict[str, Any]:
-        """`cancel`; for a fine-tuning job also `pause` and `resume`."""
         http.app.state.auth.require_admin(http)
+        return await self.act_on(http, id, action)
+
+    async def act_on(self, http: Request, id: str, action: str) -> dict[str, Any]:
+        """`cancel`; for a fine-tuning job also `pause` and `resume`. The caller has checked the key."""
         record = next((one for one in await self._teams.call(self._teams.list_active) if one.id == id), None)
         if isinstance(record, FineTuningRecord) and action in ("cancel", "pause", "resume"):
             kind, (record, has_changed) = "fine_tuning", await self._teams.call(self._jobs.act, record.team, id, action)

@@ -1,9 +1,9 @@
-// The loss curve, as SVG.
+// Curves and scatter plots, as SVG.
 
 import { h } from "./dom.js";
 import { metric } from "./format.js";
 
-const WIDTH = 960, HEIGHT = 250, LEFT = 44, RIGHT = 16, TOP = 10, BOTTOM = 26, MAX_POINTS = 500;
+const HEIGHT = 250, LEFT = 52, RIGHT = 16, TOP = 10, BOTTOM = 26, MAX_POINTS = 500;
 
 /** About `number` round values that cover `low` to `high`. */
 function ticks(low, high, number) {
@@ -23,23 +23,61 @@ function downsample(points) {
   return result;
 }
 
+function tickLabel(value) {
+  const size = Math.abs(value), compact = { notation: "compact", maximumSignificantDigits: 4 };
+  if (size >= 1e5) return value.toLocaleString("en-US", compact);
+  return size && size < 1e-3 ? value.toExponential() : String(value);
+}
+
+/** Axes over the ranges `[low, high]`, around `draw(x, y)`. No wider than the screen, so labels keep their size. */
+function plot(label, across, up, draw, { isSteps = true } = {}) {
+  const width = Math.min(960, innerWidth - 70), levels = ticks(...up, 5), [low, high] = [levels[0], levels.at(-1)];
+  const marks = ticks(...across, Math.round(width / 100));
+  const [first, last] = isSteps ? across : [marks[0], marks.at(-1)];
+  const x = (value) => LEFT + ((width - LEFT - RIGHT) * (value - first)) / (last - first);
+  const y = (value) => TOP + ((HEIGHT - TOP - BOTTOM) * (high - value)) / (high - low);
+  return h("svg.chart", { viewBox: `0 0 ${width} ${HEIGHT}`, role: "img", "aria-label": label },
+    levels.map((level) => [
+      h("line", { x1: LEFT, x2: width - RIGHT, y1: y(level), y2: y(level) }),
+      h("text", { x: LEFT - 8, y: y(level) + 4, "text-anchor": "end" }, tickLabel(level)),
+    ]),
+    marks.filter((mark) => !isSteps || (Number.isInteger(mark) && mark <= last)).map((mark) => h("text",
+      { x: x(mark), y: HEIGHT - 6, "text-anchor": "middle" }, isSteps && !mark ? "step 0" : tickLabel(mark))),
+    draw(x, y));
+}
+
+const range = (values) => [Math.min(...values), Math.max(...values)];
+const line = (points, x, y) => h("polyline", { points: points.map(([a, b]) => `${x(a)},${y(b)}`).join(" ") });
+const dots = (points, x, y) => points.map(([a, b]) => h("circle", { cx: x(a), cy: y(b), r: 3.5 }));
+
 /** `train` and `validation`: pairs of step and loss, in order. */
 export function lossChart(train, validation, totalSteps) {
   const all = [...(train = downsample(train)), ...(validation = downsample(validation))];
-  const losses = all.map(([, loss]) => loss), last = Math.max(totalSteps ?? 1, ...all.map(([step]) => step));
-  const levels = ticks(Math.min(0, ...losses), Math.max(...losses), 5), [low, high] = [levels[0], levels.at(-1)];
-  const x = (step) => LEFT + ((WIDTH - LEFT - RIGHT) * step) / last;
-  const y = (loss) => TOP + ((HEIGHT - TOP - BOTTOM) * (high - loss)) / (high - low);
-  const line = (points) => h("polyline", { points: points.map(([step, loss]) => `${x(step)},${y(loss)}`).join(" ") });
-  const dot = ([step, loss]) => h("circle", { cx: x(step), cy: y(loss), r: 3.5 });
+  const last = Math.max(totalSteps ?? 1, ...all.map(([step]) => step));
   const label = `Loss by step, from ${metric(train[0]?.[1])} to ${metric(train.at(-1)?.[1])}`;
-  return h("svg.chart", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "img", "aria-label": label },
-    levels.map((level) => [
-      h("line", { x1: LEFT, x2: WIDTH - RIGHT, y1: y(level), y2: y(level) }),
-      h("text", { x: LEFT - 8, y: y(level) + 4, "text-anchor": "end" }, String(level)),
-    ]),
-    ticks(0, last, 10).filter((step) => Number.isInteger(step) && step <= last).map((step) =>
-      h("text", { x: x(step), y: HEIGHT - 6, "text-anchor": "middle" }, step ? String(step) : "step 0")),
-    h("g.train", line(train), train.slice(-1).map(dot)),
-    h("g.validation", line(validation), validation.map(dot)));
+  return plot(label, [0, last], range([0, ...all.map(([, loss]) => loss)]), (x, y) => [
+    h("g.train", line(train, x, y), dots(train.slice(-1), x, y)),
+    h("g.validation", line(validation, x, y), dots(validation, x, y))]);
+}
+
+/** `runs`: up to ten, each with `points`, pairs of step and value. */
+export function lineChart(runs, name) {
+  const all = runs.flatMap(({ points }) => points), last = Math.max(1, ...all.map(([step]) => step));
+  return plot(`${name} by step`, [0, last], range(all.map(([, value]) => value)), (x, y) =>
+    runs.map(({ points }, index) => h(`g.series-${index}`, line(points, x, y), dots(points.slice(-1), x, y))));
+}
+
+/** The labels of the runs of a `lineChart`, in its colors. */
+export function legend(labels) {
+  return h("p.legend", labels.map((label, index) => h(`span.series-${index}`, label)));
+}
+
+/** `points`: `{x, y, label, isOnFront, isWinner}`. */
+export function scatterChart(points, label) {
+  const front = points.filter((point) => point.isOnFront).map(({ x, y }) => [x, y]).sort(([a], [b]) => a - b);
+  const draw = (x, y) => [h("g.train", line(front, x, y)), points.map((point) =>
+    h(point.isWinner ? "g.validation" : "g.train", dots([[point.x, point.y]], x, y),
+      h("text", { x: x(point.x), y: y(point.y) - 6, "text-anchor": "middle" }, point.label)))];
+  const [low, high] = range(points.map(({ y }) => y)), margin = (high - low) / 8;  // for the labels
+  return plot(label, range(points.map(({ x }) => x)), [low, high + margin], draw, { isSteps: false });
 }

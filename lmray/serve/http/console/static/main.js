@@ -1,13 +1,16 @@
 // The console's frame: the API key, the navigation, and the view that the address after `#` selects.
 
 import { get, hasKey, setKey } from "./api.js";
+import { clusterView, endpointsView } from "./cluster.js";
 import { columnsView } from "./columns.js";
 import { empty, failure, field, fill, focusKey, h, heading, waiting } from "./dom.js";
 import { jobView } from "./job.js";
 import { jobsView } from "./jobs.js";
 import { modelsView } from "./models.js";
 import { preflightView } from "./preflight.js";
-import { registryView, runsView } from "./store.js";
+import { compareView, runsView, runView } from "./runs.js";
+import { registryView } from "./store.js";
+import { sweepsView } from "./sweep.js";
 import { uploadView } from "./upload.js";
 
 /** A view is `async (context) => children`; `context` has `path` (the rest of the address), `session` and `signal`. */
@@ -15,15 +18,22 @@ const SECTIONS = {
   new: { label: "New model", needs: "can_train", view: newModelView },
   jobs: { label: "Jobs", needs: "can_train", view: (context) => (context.path[0] ? jobView : jobsView)(context) },
   models: { label: "Your models", needs: "can_train", view: modelsView },
-  runs: { label: "Runs", needs: "can_browse", view: (context) => runsView(context, "runs") },
-  sweeps: { label: "Sweeps", needs: "can_browse", view: (context) => runsView(context, "sweeps") },
-  pipelines: { label: "Pipelines", needs: "can_browse", view: (context) => runsView(context, "pipelines") },
+  runs: { label: "Runs", needs: "can_browse", view: listOrRun("runs") },
+  compare: { needs: "can_browse", view: compareView },
+  sweeps: { label: "Sweeps", needs: "can_browse", view: sweepsView },
+  pipelines: { label: "Pipelines", needs: "can_browse", view: listOrRun("pipelines") },
   registry: { label: "Model registry", needs: "can_browse", view: registryView },
+  cluster: { label: "Cluster", needs: "can_operate", view: clusterView },
+  endpoints: { label: "Endpoints", needs: "can_operate", view: endpointsView },
 };
-const GROUPS = { can_train: "Fine-tuning", can_browse: "Everything in the store" };
+const GROUPS = { can_train: "Fine-tuning", can_browse: "Everything in the store", can_operate: "Operations" };
 const WAIT_MS = 250;
 const main = document.getElementById("view");
 let session = null, current = null;
+
+function listOrRun(list) {
+  return (context) => (context.path[0] ? runView : runsView)(context, list);
+}
 
 function newModelView(context) {
   const [file, step] = context.path;
@@ -53,11 +63,11 @@ function keyView(problem) {
 function renderFrame(name) {
   const link = ([key, { label }]) => h("a", { href: `#/${key}`, "aria-current": key === name && "page" }, label);
   const groups = Object.entries(GROUPS).filter(([needs]) => session?.[needs]).map(([needs, title]) => [
-    h("p", title), Object.entries(SECTIONS).filter(([, section]) => section.needs === needs).map(link),
+    h("p", title), Object.entries(SECTIONS).filter(([, section]) => section.label && section.needs === needs).map(link),
   ]);
   fill(document.getElementById("navigation"), groups);
   fill(document.getElementById("account"),
-    h("a", { href: "../" }, "Chat page"),
+    session?.has_models !== false && h("a", { href: "../" }, "Chat page"),
     session?.key && [
       h("p.quiet", session.team ? `${session.key}, team ${session.team}` : `${session.key}, admin`),
       h("button.small", { type: "button", onclick: () => changeKey(null) }, "Sign out"),

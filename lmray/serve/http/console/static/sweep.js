@@ -1,0 +1,68 @@
+// A sweep, live: its trials, its front, and the present winner.
+
+import { get, poll, post } from "./api.js";
+import { scatterChart } from "./chart.js";
+import { actionButton, announce, badge, empty, fill, fillOnChange, h, table } from "./dom.js";
+import { count, metric } from "./format.js";
+import { connectionNotice } from "./jobs.js";
+import { cell, compareAddress, runsView, runView, stateBadge } from "./runs.js";
+
+const POLL_MS = 3000, MAX_COMPARED = 10;
+const signed = (value) => (value > 0 ? "+" : "") + metric(value);
+
+function chart({ objectives, quality_metric: quality, trials, winner }) {
+  const other = Object.keys(objectives).find((name) => name !== quality), order = trials.map(({ id }) => id).sort();
+  const points = trials.filter((trial) => trial.state === "finished").map((trial) => ({
+    x: other ? trial.metrics[other] : order.indexOf(trial.id) + 1, y: trial.metrics[quality], label: trial.id,
+    isOnFront: Boolean(other) && trial.is_on_front, isWinner: trial.id === winner,
+  })).filter(({ x, y }) => Number.isFinite(x) && Number.isFinite(y));
+  return points.length > 0 && h("section.card.stack.tight",
+    h("h2", `${quality} by ${other ?? "trial"}`), scatterChart(points, `${quality} by ${other ?? "trial"}`),
+    other && h("p.quiet", "The line joins the front: the trials that no other beats in both."));
+}
+
+function trialsPanel(name, sweep, promote, errors) {
+  const { trials, space, objectives, winner } = sweep, path = (trial) => `${name}/trials/${trial.id}`;
+  if (!trials.length) return empty("No trials yet", "They appear here as they start.");
+  const rows = trials.map((trial) => [
+    h("td.nowrap", h("a", { href: compareAddress([path(trial)]), "data-key": trial.id }, trial.id), " ",
+      trial.id === winner ? badge("winner", "good") : trial.is_tied && badge("tied")),
+    h("td", { title: trial.error || null }, stateBadge(trial.state)), trial.step,
+    ...space.map((key) => cell(trial.values[key])),
+    ...Object.keys(objectives).map((key) => cell(trial.metrics[key])),
+    h("td.nowrap", trial.interval ? trial.interval.map(signed).join(" to ") : "–"),
+    h("td.end", trial.state === "finished" && sweep.artifact
+      && actionButton("button.small", "Promote", () => promote(trial.id, sweep), errors, `promote ${trial.id}`)),
+  ]);
+  const numEnded = trials.filter((trial) => trial.state !== "unfinished").length;
+  const overlay = h("a", { href: compareAddress(trials.slice(0, MAX_COMPARED).map(path)) }, "Compare the best curves");
+  return [
+    winner && h("div.notice.good", sweep.answer.map((line) => h("p.text", line))),
+    chart(sweep),
+    h("div.row", h("p.quiet", `${numEnded} of ${count(Math.max(sweep.num_trials, trials.length), "trial")} ended`),
+      overlay),
+    table(["Trial", "State", "Step", ...space, ...Object.keys(objectives), "Minus the winner (95 %)", ""], rows),
+  ];
+}
+
+async function trialsTab(name, signal) {
+  const address = `api/sweeps/${encodeURIComponent(name)}`, [notice, onError] = connectionNotice();
+  const body = h("div.stack"), errors = h("div");
+  async function promote(id, { artifact }) {
+    if (!confirm(`Put trial ${id} in production as ${artifact}? Endpoints that serve it switch at once.`)) return;
+    const { artifact: version } = await post(`${address}/trials/${id}/promote`, undefined, signal);
+    fill(errors, h("div.notice.good", h("strong", `Trial ${id} is in production`), " as ", h("code", version)));
+    announce(`Trial ${id} is in production`);
+  }
+  const show = fillOnChange(body, (sweep) => trialsPanel(name, sweep, promote, errors));
+  const refresh = async () => show(await get(address, signal));
+  await refresh();
+  poll(refresh, { ms: POLL_MS, signal, onError });
+  return [notice, errors, body];
+}
+
+export function sweepsView(context) {
+  const { path: [name], session, signal } = context;
+  if (!name) return runsView(context, "sweeps");
+  return runView(context, "sweeps", session.can_operate && ["Trials", () => trialsTab(name, signal)]);
+}

@@ -1,0 +1,35 @@
+"""The index of a store's runs: search fields, order, curves, and what it reads again."""
+
+from __future__ import annotations
+
+import json
+
+from lmray.runs import index as module
+from lmray.runs.index import RunIndex, sort_runs
+from lmray.storage.files import write_lock
+from lmray.storage.store import open_store
+
+
+def test_runs_are_sorted_by_any_field_and_follow_the_store(tmp_path, monkeypatch):
+    store = open_store(str(tmp_path))
+    for name, rank in (("a", 16), ("b", 4), ("c", "auto")):
+        store.put(f"runs/{name}/job.yaml", f"kind: train\nadapter: {{r: {rank}}}".encode())
+    store.put("runs/broken/job.yaml", b"[")
+    index = RunIndex(store)
+    for is_descending, names in ((False, ["b", "a", "c", "broken"]), (True, ["a", "b", "c", "broken"])):
+        assert [run.name for run in sort_runs(index.list_runs(), "adapter.r", is_descending=is_descending)] == names
+    store.put("runs/a/result.json", b'{"status": "succeeded", "metrics": {"eval.loss": 1.5, "train.loss": NaN}}')
+    read, read_run = [], index.read_run
+    monkeypatch.setattr(index, "read_run", lambda name: read.append(name) or read_run(name))
+    with write_lock(tmp_path / "runs" / "b"):
+        runs = {run.name: run for run in index.list_runs()}
+    assert read == ["a"] and runs["a"].metrics == {"eval.loss": 1.5} and "adapter.r=16" in runs["a"].text
+    assert [runs[name].state for name in "abc"] == ["succeeded", "running", "unfinished"]
+
+
+def test_curves_are_averaged_and_survive_a_cut_line(tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "MAX_POINTS", 2)
+    store = open_store(str(tmp_path))
+    lines = [json.dumps({"step": step, "train.loss": float(step)}) for step in range(1, 5)]
+    store.put("runs/a/events.jsonl", "\n".join([*lines[:2], '{"step": 3, "tr', *lines[2:], '{"st']).encode())
+    assert RunIndex(store).read_curves("a") == {"train.loss": [(2, 1.5), (4, 3.5)]}
