@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any
+from urllib.parse import urlsplit
 
 from fastapi import FastAPI, Request
 
@@ -17,6 +18,7 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.errors import DataError, LmrayError
 from lmray.launcher.listing import merge_jobs, read_stored_jobs
 from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
+from lmray.on_ray.serve_state import SERVE_PATH, list_endpoints
 from lmray.runs.storage import pull_named_run
 from lmray.serve.http.audit import add_audit, audit, get_actor
 from lmray.serve.http.console.routes import API, make_store_app
@@ -100,10 +102,8 @@ class _ClusterRoutes:
         def describe() -> dict[str, Any]:
             if (address := self._get_address()) is None:
                 return {"data": [], "error": None}
-            from lmray.on_ray.serve.remote import list_endpoints
-
             try:
-                return {"data": [asdict(endpoint) for endpoint in list_endpoints(address)], "error": None}
+                return {"data": _read_endpoints(address), "error": None}
             except LmrayError as error:
                 return {"data": [], "error": str(error)}
 
@@ -152,6 +152,14 @@ class _ClusterRoutes:
             raise DataError(f"job `{id}`", "has no run in this store to resume", hint="submit its job file again")
         job = load(storage.folder / "job.yaml").changed({"storage": self._store.location})
         return submit(job, address=self._require_address()).id
+
+
+def _read_endpoints(address: str) -> list[dict[str, Any]]:
+    from lmray.on_ray.jobs.client import connect, query_dashboard, query_jobs
+
+    client = connect(address)
+    details, host = query_dashboard(client, SERVE_PATH) or {}, urlsplit(client.get_address()).hostname or ""
+    return [asdict(endpoint) for endpoint in list_endpoints(details, query_jobs(client) or (), host=host)]
 
 
 def _read_resources(address: str) -> dict[str, Any]:

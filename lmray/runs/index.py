@@ -100,7 +100,9 @@ def flatten(tree: Any, path: str = "") -> Iterator[tuple[str, Any]]:
     if isinstance(tree, dict) or (isinstance(tree, list) and any(isinstance(item, dict) for item in tree)):
         for key, value in tree.items() if isinstance(tree, dict) else enumerate(tree):
             yield from flatten(value, f"{path}.{key}" if path else str(key))
-    elif isinstance(tree, str) or (type(tree) in (int, float) and math.isfinite(tree)):
+    elif isinstance(tree, str) or (
+        isinstance(tree, int | float) and not isinstance(tree, bool) and math.isfinite(tree)
+    ):
         yield path, tree
     else:
         yield path, json.dumps(tree, ensure_ascii=False, default=str)
