@@ -13,7 +13,9 @@ from lmray.cli.preflight import check_train
 from lmray.config import Document, dump
 from lmray.errors import CapacityError
 from lmray.job import decode_job, load
+from lmray.models.loading.load import load_config
 from lmray.serve.fine_tuning.record import Validation
+from lmray.serve.prepare import prepare_models
 from lmray.testing.families import make_image_bytes, tiny_family_folder
 from lmray.train.scaffold import scaffold_train_job
 from tests.unit.serve.fine_tuning.endpoints import chat_rows, make_job, serve_here, to_jsonl
@@ -179,3 +181,16 @@ def test_only_the_loss_is_evaluated_if_generating_does_not_fit(endpoint, monkeyp
     validation = check(endpoint, to_jsonl(chat_rows(13)))
     assert [task.name for task in get_job(validation).evaluate.tasks] == ["loss"]
     assert any("only the validation loss" in warning for warning in validation.warnings)
+
+
+def test_chosen_answers_of_pairs_are_trained_and_long_rows_are_named(endpoint):
+    rows = [{"prompt": f"{n} " + "x" * 380, "chosen": "good", "rejected": "bad"} for n in range(16)]
+    validation = check(endpoint, to_jsonl(rows))
+    assert get_job(validation).data.train[0].mapping.use == "chosen"
+    assert any("this endpoint serves 256" in warning for warning in validation.warnings)
+    assert not any("`data." in line for line in (*validation.lines, *validation.warnings))
+
+
+def test_default_max_length_is_capped_at_the_models_context(tiny_model, tmp_path):
+    job = make_job(tiny_model, tmp_path).changed({"engine.max_length": 2048})
+    assert prepare_models(job, is_running=True)["tiny"].max_length == load_config(tiny_model).max_position_embeddings

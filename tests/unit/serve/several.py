@@ -75,7 +75,7 @@ class TwoModels:
             for name, replicas in self.replicas.items()
         ]
         self.app = build_endpoint_app(models)
-        return httpx.AsyncClient(transport=httpx.ASGITransport(self.app), base_url="http://gateway")
+        return httpx.AsyncClient(transport=httpx.ASGITransport(self.app), base_url="http://127.0.0.1")
 
     def take_requests(self) -> list[tuple[str, str | None]]:
         """Base model and adapter version of the requests since the last call."""

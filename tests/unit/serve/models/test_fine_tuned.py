@@ -211,3 +211,22 @@ def test_replica_names_no_other_artifact_for_a_removed_one(tmp_path):
     with pytest.raises(ArtifactError, match="unknown name") as raised:
         StoredAdapters(small.store, FIT).find("removed@0123456789ab")
     assert TINY.artifact not in str(raised.value)
+
+
+@pytest.mark.parametrize("headers", [{"Host": "other.example"}, {"Origin": "http://other.example"}])
+def test_without_keys_another_web_site_reaches_no_fine_tuned_model(two, headers):
+    model = FineTunedModel(LARGE, "local")
+    two.register(model.artifact, LARGE)
+    model.save(two.small.store)
+    name = model.format_name("production")
+
+    async def main():
+        client = two.start(keys=())
+        assert name in (await client.get("/v1/models")).text
+        assert "ft:" not in (await client.get("/v1/models", headers=headers)).text
+        for asked, status in ((name, 403), (LARGE, 200)):
+            assert (await client.get(f"/v1/models/{asked}", headers=headers)).status_code == status
+            body = {"model": asked, "prompt": "hi", "max_tokens": 1}
+            assert (await client.post("/v1/completions", json=body, headers=headers)).status_code == status
+
+    asyncio.run(main())
