@@ -79,10 +79,8 @@ class _ClusterRoutes:
     async def get_cluster(self, http: Request) -> dict[str, Any]:
         """The jobs as `lmray jobs list` has them, and the unfinished ones of this endpoint's teams."""
         authorize_admin(http)
-        teams = getattr(http.app.state, "teams", None)
-        active = await call_store(teams.list_active) if teams else ()
-        fields = {"id", "team", "status", "paused", "why", "created_at"}
-        team_jobs = [{"kind": record.label, **record.model_dump(include=fields)} for record in active]
+        team_admin = getattr(http.app.state, "team_admin", None)
+        team_jobs = await team_admin.describe_active() if team_admin else []
         return await call_store(self._describe_cluster) | {"team_jobs": team_jobs}
 
     async def act_on_job(self, http: Request, id: str, action: str) -> dict[str, Any]:

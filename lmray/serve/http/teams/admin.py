@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from fastapi import FastAPI, Request
@@ -31,10 +32,13 @@ class _AdminRoutes:
         self._teams, self._jobs = teams, jobs
 
     async def list(self, http: Request) -> dict[str, Any]:
-        """Oldest first."""
         http.app.state.auth.require_admin(http)
+        return {"data": await self.describe_active()}
+
+    async def describe_active(self) -> Sequence[dict[str, Any]]:
+        """Oldest first."""
         records = await self._teams.call(self._teams.list_active)
-        return {"data": [_describe(record) for record in sorted(records, key=lambda record: record.created_at)]}
+        return [_describe(record) for record in sorted(records, key=lambda record: record.created_at)]
 
     async def act(self, http: Request, id: str, action: str) -> dict[str, Any]:
         http.app.state.auth.require_admin(http)
