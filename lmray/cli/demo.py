@@ -3,7 +3,7 @@
 The task is function calling on the Berkeley Function Calling dataset: given functions and a request, output one call as
 JSON. The held-out examples call functions that no training example calls.
 
-All steps share one supervised process, forked before the heavy imports, so that these happen only once.
+All steps share one supervised process, so that the heavy imports happen only once.
 """
 
 from __future__ import annotations
