@@ -74,7 +74,8 @@ class Responder:
     async def _respond(self, line: RequestLine) -> OutputRow:
         if line.body is None:
             return make_output_line(line) | {"usage": _read_usage({})}
-        request = httpx.Request("POST", f"http://batch{self._endpoint}", json=line.body)
+        # No socket is opened. Under another host name, a gateway without keys refuses fine-tuned models.
+        request = httpx.Request("POST", f"http://127.0.0.1{self._endpoint}", json=line.body)
         reply = await self._transport.handle_async_request(request)
         await reply.aread()
         if self._backend.failure is not None:
