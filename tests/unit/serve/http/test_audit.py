@@ -87,7 +87,8 @@ def test_admin_actions_and_reloaded_keys_bear_names_only(tiny_model, tmp_path):
             keyring.poll()
     entries = [(entry.actor, entry.action, entry.target) for entry in AuditLog(open_store(job.storage)).read()]
     changing = {route.path for route in endpoint.app.routes if "POST" in getattr(route, "methods", ())}
-    assert {path for path in changing if path.startswith("/admin")} == {*ADMIN_ACTIONS, "/admin/canaries/scores"}
+    others = ("/admin/canaries/scores", "/admin/jobs/{id}/{action}")  # the latter writes its own entries
+    assert {path for path in changing if path.startswith("/admin")} == {*ADMIN_ACTIONS, *others}
     assert statuses == [200, 401, 404]
     assert entries == [("key:ops", "adapter.unpin", "calls"), *[("endpoint:studio", "keys.reload", "studio")] * 2]
     assert [entry.details for entry in AuditLog(open_store(job.storage)).read()][1:] == [

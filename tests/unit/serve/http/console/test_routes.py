@@ -10,6 +10,7 @@ import pytest
 
 from lmray.audit.log import AuditLog
 from lmray.job import load
+from lmray.on_ray.console import add_cluster_routes
 from lmray.serve.http.console.routes import FOLDER
 from lmray.serve.http.console.team_routes import summarize_validation
 from lmray.serve.models.fine_tuned import FineTunedModel
@@ -26,6 +27,7 @@ from tests.unit.serve.stores import SmallStore
 
 API = "/console/api"
 STORE_ROUTES = ("/runs", "/runs/search", "/runs/search/yaml", "/runs/search/report", "/registry")
+STORE_ROUTES += ("/curves?run=search", "/history", "/endpoint")
 WORKBOOK = make_workbook(tickets=make_tickets())
 
 
@@ -87,12 +89,25 @@ def test_only_the_team_reaches_its_things(keyed, key, status):
 def test_the_tests_of_access_cover_every_route(keyed):
     tested = [*(path for _, path, _ in list_team_requests(keyed)), *STORE_ROUTES, "/models", "/session"]
     routes = [route for route in keyed.app.routes if getattr(route, "path", "").startswith(API)]
-    assert routes and all(any(route.path_regex.match(API + path) for path in tested) for route in routes)
+    assert routes and all(
+        any(route.path_regex.match(API + path.partition("?")[0]) for path in tested) for route in routes
+    )
 
 
 @pytest.mark.parametrize(("key", "status"), [("root", 200), ("ann", 403), ("wrong", 401), (None, 401)])
 def test_the_whole_store_is_for_admins(keyed, key, status):
     assert {connect(keyed.url, key).get(API + path).status_code for path in STORE_ROUTES} == {status}
+
+
+def test_every_route_of_the_cluster_is_for_admins(tiny_model, tmp_path):
+    app = build_console_app(tiny_model, tmp_path / "store", InlineQueue(), *write_keys(tmp_path))
+    num_routes = len(app.routes)
+    add_cluster_routes(app, lambda: None)
+    requests = [(min(route.methods), re.sub(r"\{\w+\}", "x", route.path)) for route in app.routes[num_routes:]]
+    with serving(app) as url:
+        for key, status in (("ann", 403), (None, 401)):
+            assert {connect(url, key).request(*request).status_code for request in requests} == {status}
+        assert connect(url, "root").get(f"{API}/cluster").json()["team_jobs"] == []
 
 
 def test_session_tells_what_a_key_may_do(keyed, open_url):
