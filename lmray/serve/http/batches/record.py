@@ -137,7 +137,6 @@ class BatchRecord(QueuedRecord):
             else None,
             "request_counts": self.counts.model_dump(),
             "usage": usage,
-            "lmray": {"why": self.why if self.may_generate else ""},
         }
 
 

@@ -143,7 +143,6 @@ class BatchObject(BaseModel):
     errors: BatchErrors | None
     output_file_id: str | None
     error_file_id: str | None
-    lmray: dict[str, Any]
 
 
 def _add_to_document(document: dict[str, Any]) -> None:
