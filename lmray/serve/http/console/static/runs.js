@@ -66,7 +66,7 @@ export async function runView({ path: [name, tab], signal }, list, first) {
   const address = `api/runs/${encodeURIComponent(name)}`, page = runAddress(name, list);
   function onLink(href) {  // a pipeline's report links to those of its steps
     const step = href.match(/^\.\.\/([^/]+)\/[^/]+$/)?.[1];
-    if (step) location.hash = runAddress(decodeURIComponent(step));
+    if (step) location.hash = `${runAddress(decodeURIComponent(step))}/report`;
   }
   const run = await get(address, signal);
   if (run.kind === "train") first = ["Curves", () => curvesPanel([name], signal)];
