@@ -137,6 +137,7 @@ class Result:
     artifact: str | None = None
     """`NAME@VERSION` of the registered artifact, if there is one."""
     metrics: Mapping[str, float] = field(default_factory=dict)
+    """The final metrics by name, such as `eval.loss`."""
     seconds: float = 0.0
     details: Mapping[str, Any] = field(default_factory=dict)
     """Extras of the job kind, such as a sweep's trials or an endpoint's address. JSON types only."""

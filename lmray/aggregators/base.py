@@ -30,7 +30,7 @@ class SiteUpdate:
 
 
 class Aggregator(ComponentConfig):
-    """Base of `lmray/aggregators/*.py`."""
+    """Base class of aggregators, which combine the sites' LoRA adapters. A subclass implements `aggregate_layer`."""
 
     averages: ClassVar[Literal["products", "factors"]] = "factors"
     """`products`: B A is averaged, so sites may have any rank and scale, and each keeps training its own adapter.

@@ -41,6 +41,7 @@ class ServedAdapter(Config):
     stage: str | None = None
     """Stage whose version is served; the endpoint follows promotions to it. Default: the latest version."""
     canary: Canary | None = None
+    """Canary release: sends a fraction of the requests to the adapter's next version. Empty: off."""
     merged: bool = False
     """Merge the adapter into a copy of the base model with its own replicas, which are as fast as the base model's. A
     promotion to `stage` replaces them by a rolling update, and the adapter cannot be loaded or pinned. If false, it

@@ -50,7 +50,9 @@ class Gateways(Config):
     """The processes that check keys, tokenize and stream. They scale at the pace of the job's `autoscaling.preset`."""
 
     min_replicas: Annotated[int, Field(ge=1)] = 1
+    """Minimum number of gateways."""
     max_replicas: Annotated[int, Field(ge=1)] = 1
+    """Maximum number of gateways."""
     target_ongoing_requests: Annotated[int, Field(ge=1)] = 20
     """Concurrent requests per gateway above which another is started."""
     cpus_per_replica: Annotated[int, Field(ge=0)] = 0
@@ -72,11 +74,13 @@ class Gateways(Config):
 
 class Http(Config):
     host: str = "127.0.0.1"
+    """The address to listen on. `0.0.0.0` accepts requests from other machines."""
     port: Annotated[int, Field(ge=1, le=65535)] = 8000
     """All endpoints of a cluster share one `host` and `port`."""
     route_prefix: Annotated[str, OmitDefaultFromRunKey()] = "/"
     """The path below which the endpoint's routes are, such as `/team-a`. Each endpoint of a cluster has its own."""
     gateways: Annotated[Gateways, OmitDefaultFromRunKey()] = Gateways()
+    """Number and placement of the processes that check keys, tokenize and stream."""
     api_keys_file: Annotated[str | None, HoldsPath()] = None
     """File with one API key per line, or YAML with key hashes, permissions and rate limits. Empty: no authentication,
     so keep `host` on loopback."""
@@ -87,6 +91,7 @@ class Http(Config):
     separate_reasoning: Annotated[bool, OmitDefaultFromRunKey()] = False
     """Return a model's reasoning as `reasoning_content`, apart from `content`. False: both are in `content`."""
     limits: HttpLimits = HttpLimits()
+    """Size limits and timeouts of each request."""
     stream_interval_s: Annotated[float, Field(ge=0.0, le=10.0)] = 0.1
     """Interval at which streamed tokens are coalesced; the first token is sent at once. Each message between the
     endpoint's processes costs 2 to 3 ms of CPU time. 0: token by token."""
@@ -121,6 +126,7 @@ class Autoscaling(Config):
     min_replicas: Annotated[int, Field(ge=0)] = 1
     """0: scale to zero when idle; the next request waits for a replica to start."""
     max_replicas: Annotated[int, Field(ge=1)] = 1
+    """Maximum number of replicas. If it equals `min_replicas`, the endpoint does not autoscale."""
 
     @model_validator(mode="after")
     def _check_order(self):

@@ -21,6 +21,7 @@ class SamplingArgs(Config):
     temperature: Annotated[float, Field(ge=0.0, le=2.0)] = 0.0
     """0: greedy decoding."""
     top_p: Annotated[float, Field(gt=0.0, le=1.0)] = 1.0
+    """Nucleus sampling: samples from the likeliest tokens whose probabilities add up to this. 1: no limit."""
     top_k: Annotated[int, Field(ge=0)] = 0
     """0: no limit."""
     min_p: Annotated[float, Field(ge=0.0, le=1.0)] = 0.0
@@ -52,6 +53,7 @@ class OutputFiles(Config):
     folder: Annotated[str | None, HoldsPath(is_output=True)] = None
     """Output folder, visible to every worker. Empty: `answers` in the run folder."""
     format: Literal["jsonl", "parquet", "both"] = "jsonl"
+    """File format of the completions: JSON lines, Parquet, or both."""
     shard_size: Annotated[int, Field(ge=1)] = 256
     """Rows per output file. One worker generates a shard's rows concurrently and then writes the file; an interrupted
     run resumes with the missing files."""

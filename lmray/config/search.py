@@ -154,6 +154,7 @@ class SearchConfig(_Named):
     num_trials: Annotated[int, Field(ge=1)] = 8
     """Number of trials. Raising it under the same name extends a sweep."""
     seed: Seed = 0
+    """Random seed of the search, which decides the values that are tried. Trials train with `train.seed`."""
     plateau: Annotated[Plateau | None, OmitDefaultFromRunKey()] = None
     """Stops the search once its best trials plateau. Empty: all `num_trials` run."""
     start_from: Annotated[Name | None, OmitDefaultFromRunKey()] = None

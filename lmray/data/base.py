@@ -46,6 +46,7 @@ class Example:
 
     @property
     def is_preference(self) -> bool:
+        """Whether it is a preference pair, or has a desirable/undesirable label."""
         return self.rejected is not None or self.label is not None
 
     @property
@@ -69,6 +70,7 @@ class Example:
 
     @property
     def prompt(self) -> tuple[dict[str, Any], ...]:
+        """The conversation without its last turn."""
         self._check_conversation()
         return self.messages[:-1]
 
@@ -106,6 +108,7 @@ class Prompt:
     messages: tuple[dict[str, Any], ...]
     """As in `Example`, without the completion. Empty if `text` is set."""
     where: str
+    """`file:row`, for error messages."""
     tools: tuple[dict[str, Any], ...] | None = None
     text: str | None = None
 
@@ -119,14 +122,17 @@ class DataRow:
     """One record of a file, with its location."""
 
     where: str
+    """`file:row`, for error messages."""
     value: dict[str, Any]
+    """The record's cells, by column."""
 
     def locate(self, column: str) -> str:
+        """The location of a cell, for error messages."""
         return f"{self.where}: column `{column}`"
 
 
 class Mapping(ComponentConfig):
-    """Base class of `lmray/data/mappings/*.py`: converts rows to examples."""
+    """Base class of data mappings, which convert rows to examples."""
 
     def read_rows(self, files: tuple[Path, ...], read: Callable[[Path], Iterator[DataRow]]) -> Iterator[DataRow]:
         """Yields the rows of `files`; `read` reads one. To join files, override this and `list_input_files`."""

@@ -110,6 +110,7 @@ class Replay(DataSource):
 
 class DataSpec(Config):
     train: Annotated[tuple[DataSource, ...], Field(min_length=1)]
+    """The sources of the training data. Several are mixed, each by its `weight`."""
     eval: EvalData | None = None
     """Validation set. Default: none, and no evaluation."""
     max_length: Annotated[int, Field(ge=8)] = 1024
@@ -163,6 +164,7 @@ class PromptSpec(Config):
     """The prompts of a batch inference job, in file order."""
 
     sources: Annotated[tuple[PromptSource, ...], Field(min_length=1)]
+    """The sources of the prompts, read in this order."""
     id: str | None = None
     """Column copied to each completion as its `id`. Default: completions have only the row number."""
     adapter: str | None = None

@@ -27,6 +27,7 @@ class EvaluateArgs(Config):
     max_examples: Annotated[int, Field(ge=1)] | None = None
     """Validation examples to generate completions for, spread evenly. Empty: all. The loss always uses all."""
     max_new_tokens: Annotated[int, Field(ge=1)] = 128
+    """Maximum tokens of each completion that is generated for a validation example."""
     batch_size: Annotated[int, Field(ge=1)] = 16
     """Sequences that are generated concurrently. `lmray evaluate` computes the loss of as many at once, up to 8; a
     training run uses its micro-batch size."""

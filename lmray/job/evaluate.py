@@ -19,6 +19,7 @@ class Target(Config):
     """One model to evaluate: the job's or another, with or without an adapter."""
 
     label: Name
+    """The target's name in tables and reports, unique within the job."""
     model: Annotated[str | None, MODEL_PATH] = None
     """Another model with the same tokenizer, written like `model.source`. Empty: the job's."""
     adapter: Annotated[str | None, HoldsPath(or_name=True)] = None
@@ -30,11 +31,15 @@ class Target(Config):
 class EvaluateJob(Job):
     kind: Literal["evaluate"] = "evaluate"
     model: ModelSpec
+    """The base model of every target that does not name its own."""
     data: DataSpec | None = None
     """The evaluation data. Optional if every task has its own."""
     targets: Annotated[tuple[Target, ...], Field(min_length=1)]
+    """The models to evaluate side by side. The run's own metrics are those of the last one."""
     evaluate: EvaluateArgs
+    """The evaluation tasks, and how completions are generated for them."""
     resources: Resources = Resources()
+    """The hardware of the one worker that evaluates."""
     tolerances: dict[str, Annotated[float, Field(ge=0.0)]] = Field(default_factory=dict)
     """Regression check: by metric, how much worse an artifact may be than in its last evaluation, in the metric's unit.
     Its metrics are then recorded in the registry, and the run fails on a larger regression."""

@@ -24,12 +24,14 @@ class Site(Config):
     """One participant."""
 
     name: Name
+    """The site's name, unique within the job. With `superlink`, it must equal the name in the site's policy file."""
     data: tuple[DataSource, ...] = ()
     """The site's training data, by its own paths. Empty at all sites: `job.data.train` is partitioned among them."""
     cpus: Annotated[float, Field(gt=0.0)] = 1.0
     """CPU cores reserved for the site. It computes on whole cores; a fraction counts in its plan, so 0.25 stands for a
     site that is four times as slow."""
     gpus: Annotated[float, Field(ge=0.0)] = 0
+    """GPUs reserved for the site; a fraction lets sites share one. 0: it trains on CPUs."""
     memory_gb: Annotated[float, Field(gt=0.0)] | None = None
     """Memory limit of a training step (GPU memory, if the site has a GPU), in 10^9 bytes. Empty: its machine's."""
     bandwidth_mbps: Annotated[float, Field(gt=0.0)] | None = None
@@ -81,6 +83,7 @@ class Privacy(Config):
     noise: Annotated[float, Field(gt=0.0)]
     """Noise multiplier: standard deviation of the noise added to the summed updates, in multiples of `clip`."""
     delta: Annotated[float, Field(gt=0.0, lt=1.0)] = 1e-5
+    """The delta of (epsilon, delta)-differential privacy, at which the spent epsilon is computed."""
     max_epsilon: Annotated[float, Field(gt=0.0)] | None = None
     """Privacy budget: a federation whose rounds would spend more is refused."""
 
@@ -113,7 +116,9 @@ class FederateJob(Job):
     """The training job of every site. Its `output.artifact` names the result and its `data.eval` validates rounds;
     `train.max_steps` follows from the rounds."""
     sites: Annotated[tuple[Site, ...], Field(min_length=1)]
+    """The participants, each with its data and hardware."""
     rounds: Annotated[int, Field(ge=1)] = 10
+    """Number of rounds. In each, the sites train for `local_steps` and their updates are aggregated."""
     local_steps: Annotated[int, Field(ge=1)] = 10
     """Optimizer steps of each site in a round."""
     aggregator: Annotated[Aggregator, Component(AGGREGATORS)] = Field(default=cast(Any, "stack"), validate_default=True)
@@ -124,6 +129,7 @@ class FederateJob(Job):
     plan: Planning | None = Planning()
     """Per-site planning. Empty: every site trains the job as written."""
     protect: Protection = Protection()
+    """Validation of updates and rounds, the straggler timeout, and privacy."""
     superlink: Superlink | None = None
     """The Flower server to which `lmray site` connects the sites, by name; their data and hardware stay with them.
     Empty: sites are Ray actors."""

@@ -38,6 +38,7 @@ class BatchRequests(Config):
 class GenerateJob(Job):
     kind: Literal["generate"] = "generate"
     model: ModelSpec
+    """The model that generates the completions."""
     adapter: Annotated[str | None, HoldsPath(or_name=True)] = None
     """An artifact (`NAME`, `NAME@STAGE`, `NAME@VERSION`) or an adapter folder. Empty: no adapter."""
     data: PromptSpec | None = None
@@ -45,9 +46,13 @@ class GenerateJob(Job):
     requests: Annotated[BatchRequests | None, OmitDefaultFromRunKey()] = None
     """OpenAI requests, in place of `data` and `sampling`."""
     engine: Annotated[EngineConfig, Component(ENGINES)]
+    """The inference engine that runs the model; see `lmray show engines`."""
     sampling: SamplingArgs = SamplingArgs()
+    """Sampling parameters of every prompt of `data`."""
     output: OutputFiles = OutputFiles()
+    """Where the completions are written, and in which format."""
     resources: Resources = Resources()
+    """The number of workers, and the hardware of each."""
 
     @model_validator(mode="after")
     def _check_input(self):

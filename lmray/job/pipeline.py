@@ -76,12 +76,14 @@ class Promotion(Config):
     artifact: str
     """`NAME@VERSION`, like `${steps.train.artifact}`."""
     stage: Literal["candidate", "staging", "production"] = "production"
+    """The stage that the version is promoted to."""
 
 
 class Export(Config):
     """Exports an artifact, as `lmray artifacts export` does."""
 
     artifact: str
+    """The artifact to export, like `${steps.train.artifact}`."""
     folder: Annotated[str | None, HoldsPath(is_output=True)] = None
     """Must be new or empty. Default: a folder with the step's name in the pipeline's run folder."""
     format: Literal["hf", "peft", "gguf"] = "hf"
@@ -97,6 +99,7 @@ class Step(Config):
     promote: Promotion | None = None
     """A promotion runs after every gated step that does not depend on it."""
     export: Export | None = None
+    """Writes an artifact to a folder, for use outside lmray."""
     gate: tuple[str, ...] = ()
     """Conditions on the job's metrics, or the pipeline fails: `eval.loss <= 1.2`, or against the production version,
     `eval.exact_match >= production.eval.exact_match`."""

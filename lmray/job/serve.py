@@ -66,11 +66,17 @@ class ServedModel(Config):
     name: str
     """The model's name in requests."""
     model: ModelSpec
+    """The base model."""
     adapters: tuple[ServedAdapter, ...] = ()
+    """The adapters that are served on this model."""
     adapter_cache: AdapterCache | None = None
+    """Limits of each replica's cache of adapters. Empty: the job's."""
     engine: Annotated[EngineConfig, Component(ENGINES)] | None = None
+    """The inference engine of this model. Empty: the job's."""
     autoscaling: Autoscaling | None = None
+    """The number of this model's replicas, and how fast it changes. Empty: the job's."""
     resources: Resources | None = None
+    """The hardware of each of this model's replicas. Empty: the job's."""
 
     @field_validator("name")
     @classmethod
@@ -87,14 +93,19 @@ class ServeJob(Job):
     models: Annotated[tuple[ServedModel, ...], OmitDefaultFromRunKey()] = ()
     """Several base models behind one address, in place of `model` and `adapters`."""
     adapters: tuple[ServedAdapter, ...] = ()
+    """The adapters from the model registry that are served on `model`."""
     adapter_cache: AdapterCache = AdapterCache()
+    """Limits of each replica's cache of adapters."""
     engine: Annotated[EngineConfig, Component(ENGINES)] | None = None
     """Required, unless every entry of `models` has its own."""
     http: Http = Http()
+    """The endpoint's address, API keys and request limits."""
     filters: tuple[Annotated[TextFilter, Component(FILTERS)], ...] = ()
     """Content filters for prompts and completions, applied in order; see `lmray show filters`."""
     autoscaling: Autoscaling = Autoscaling()
+    """The number of replicas, and how fast it follows the load."""
     resources: Resources = Resources()
+    """The hardware of each replica. Their number is set by `autoscaling`."""
     monitor: EndpointMonitor = EndpointMonitor()
     """Drift detection and scheduled evaluations."""
     fine_tuning: Annotated[FineTuning | None, OmitDefaultFromRunKey()] = None

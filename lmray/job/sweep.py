@@ -44,11 +44,15 @@ class SweepJob(Job):
     constraints: Annotated[dict[str, str], OmitDefaultFromRunKey()] = Field(default_factory=dict)
     """By metric, a bound that the selected trial must meet: `model.bytes: "<= 60e6"`."""
     pick: Annotated[Pick, OmitDefaultFromRunKey()] = Pick()
+    """How one trial is selected from the Pareto front. Default: the knee."""
     confirm_seeds: Annotated[int, Field(ge=0, le=20), OmitDefaultFromRunKey()] = 0
     """Further seeds with which the winner, the runner-up and the baseline are trained before one of them is picked."""
     search: SearchConfig = SearchConfig()
+    """The search algorithm, and the number of trials."""
     scheduler: SchedulerConfig = SchedulerConfig()
+    """Early stopping of trials whose validation loss falls behind."""
     max_concurrent_trials: Annotated[int, Field(ge=1)] = 2
+    """Maximum number of trials that run at the same time."""
     time_budget_s: Annotated[Annotated[float, Field(gt=0.0)] | None, OmitDefaultFromRunKey()] = None
     """Wall-clock seconds for each start of the sweep. Then running trials are checkpointed, and the best finished one
     is registered. Empty: no limit."""

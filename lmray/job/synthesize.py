@@ -68,6 +68,7 @@ class SynthesisOutput(OutputFiles):
     folder: Annotated[str | None, HoldsPath(is_output=True)] = None
     """Output folder, visible to every worker. Empty: `data` in the run folder."""
     format: Literal["jsonl"] = "jsonl"  # type: ignore[assignment]
+    """File format of the rows: always JSON lines."""
     shard_size: Annotated[int, Field(ge=1)] = 32
     """Prompts per file of completions. An interrupted run resumes with the missing files."""
 
@@ -79,12 +80,19 @@ class SynthesizeJob(Job):
     adapter: Annotated[str | None, HoldsPath(or_name=True)] = None
     """The teacher's adapter: an artifact (`NAME`, `NAME@STAGE`, `NAME@VERSION`) or a folder. Empty: no adapter."""
     data: RealData = RealData()
+    """The real rows: seeds for the recipe, and the validation set that new rows must not resemble."""
     recipe: Annotated[Recipe, Component(RECIPES)]
+    """How the teacher is prompted and its completions become rows; see `lmray show recipes`."""
     filters: RowFilters = RowFilters()
+    """Conditions for keeping a new row."""
     engine: Annotated[EngineConfig, Component(ENGINES)]
+    """The inference engine that runs the teacher; see `lmray show engines`."""
     sampling: TeacherSampling = TeacherSampling()
+    """The teacher's sampling parameters."""
     output: SynthesisOutput = SynthesisOutput()
+    """Where the new rows are written."""
     resources: Resources = Resources()
+    """The number of workers, and the hardware of each."""
 
     @model_validator(mode="after")
     def _check_recipe(self):

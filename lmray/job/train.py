@@ -53,6 +53,7 @@ class TrainArgs(Config):
     )
     """The optimizer, by its Hugging Face name; see `lmray show optim`."""
     learning_rate: Annotated[float, Field(gt=0.0)] = 2e-4
+    """The peak learning rate, which is reached at the end of the warmup."""
     lr_scheduler_type: Annotated[Schedule, Component(SCHEDULES)] = Field(
         default=cast(Any, "cosine"), validate_default=True
     )
@@ -62,6 +63,7 @@ class TrainArgs(Config):
     warmup_steps: Annotated[Annotated[int, Field(ge=0)] | None, OmitDefaultFromRunKey()] = None
     """Length of the warmup in optimizer steps; overrides `warmup_ratio`."""
     weight_decay: Annotated[float, Field(ge=0.0)] = 0.0
+    """Weight decay of the trained matrices. Biases and norms get none."""
     max_grad_norm: Annotated[float, Field(gt=0.0)] = 1.0
     """Gradient clipping: the maximum global L2 norm."""
     gradient_checkpointing: bool = False
@@ -84,6 +86,7 @@ class TrainArgs(Config):
     """Compute a prefix that examples of a micro-batch share only once. `auto`: where that is exact and saves work.
     `on`: also where it saves little, and an error where it is not exact. Not part of the run key."""
     num_train_epochs: Annotated[float, Field(gt=0.0)] = 1.0
+    """Passes over the training data; a fraction is allowed."""
     max_steps: Annotated[int, Field(ge=1)] | None = None
     """Optimizer steps; overrides `num_train_epochs`."""
     eval_steps: Annotated[int, Field(ge=1)] | None = None
@@ -109,6 +112,7 @@ class TrainArgs(Config):
     """Weight of the load-balancing loss of a mixture of experts. Default: the model's own if its router is trained,
     else 0."""
     seed: Seed = 0
+    """Random seed of the adapter's initialization, the order of the data, dropout and rollouts."""
 
     def get_warmup_ratio(self, steps: int) -> float:
         """The warmup as a fraction of a run of `steps`."""
@@ -125,14 +129,23 @@ class TrainArgs(Config):
 class TrainJob(Job):
     kind: Literal["train"] = "train"
     model: ModelSpec
+    """The base model to fine-tune."""
     data: DataSpec
+    """The training and validation data."""
     method: Annotated[Method, Component(METHODS)]
+    """The training objective, such as `sft` or `dpo`; see `lmray show methods`."""
     adapter: Annotated[Adapter, Component(ADAPTERS)]
+    """The weights that are trained, such as `lora`, or `full` for all; see `lmray show adapters`."""
     sharding: Annotated[Sharding, Component(SHARDINGS)]
+    """How the model is distributed over the workers; `auto` chooses. See `lmray show sharding`."""
     train: TrainArgs = Field(default_factory=lambda: TrainArgs())
+    """Hyperparameters, and how often to evaluate and to save checkpoints."""
     evaluate: EvaluateArgs = EvaluateArgs()
+    """The tasks on which the result is evaluated after training."""
     resources: Resources = Resources()
+    """The number of workers, the hardware of each, and fault tolerance."""
     output: Output | None = None
+    """Registers the result in the model registry. Empty: it stays in the run folder."""
     report_to: tuple[Annotated[Tracker, Component(TRACKERS)], ...] = ()
     """Experiment trackers, in addition to the run's own report; see `lmray show trackers`."""
     callbacks: Annotated[tuple[Annotated[ComponentConfig, Component(CALLBACKS)], ...], OmitDefaultFromRunKey()] = ()

@@ -39,6 +39,7 @@ class OnlineMethod(Method, RenamedFields):
 
     @property
     def sampling_temperature(self) -> float:
+        """The temperature at which rollouts are sampled."""
         return 1.0
 
     @property

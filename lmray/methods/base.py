@@ -194,7 +194,7 @@ class MethodCallback(ABC):
 
 
 class Method(ComponentConfig):
-    """Base of `lmray/methods/*.py`."""
+    """Base class of training methods. A subclass implements `objective`, and sets `data_kind` for other data."""
 
     prunes: ClassVar[bool] = False
     """Whether the result is a smaller model."""

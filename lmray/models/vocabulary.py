@@ -16,12 +16,19 @@ class Token(Config):
     """An entry of `added_tokens` in `tokenizer.json`."""
 
     id: Annotated[int, Field(ge=0)]
+    """The id that the token must get."""
     content: str
+    """The token's text."""
     special: bool = False
+    """Whether it is a special token, which decoding can skip."""
     lstrip: bool = False
+    """Whether the token absorbs the whitespace to its left."""
     rstrip: bool = False
+    """Whether the token absorbs the whitespace to its right."""
     normalized: bool = False
+    """Whether it is matched in the normalized text instead of the original."""
     single_word: bool = False
+    """Whether it matches only as a whole word."""
 
 
 class Vocabulary(Config):

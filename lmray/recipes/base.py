@@ -73,6 +73,7 @@ class RecipeInput:
     """Locations of what the teacher does not see, by reason."""
 
     def skip(self, where: str, reason: str) -> None:
+        """Records that the row or document at `where` is left out."""
         self.skipped.setdefault(reason, []).append(where)
 
     def select(self, examples: Iterable[Example], find_reason: Callable[[Example], str | None]) -> list[Example]:
@@ -96,9 +97,10 @@ class RecipeInput:
 
 
 class Recipe(ComponentConfig):
-    """Base of `lmray/recipes/*.py`."""
+    """Base class of recipes, which write a teacher's prompts and turn its completions into candidate rows."""
 
     prompt: str
+    """Template of the teacher's prompt, with the names of `placeholders` in braces."""
     system: str | None = None
     """System message for the teacher. Default: that of its chat template."""
     max_prompts: Annotated[int, Field(ge=1)] | None = None
@@ -122,6 +124,7 @@ class Recipe(ComponentConfig):
 
     @property
     def needs_logprobs(self) -> bool:
+        """Whether it reads the log-probabilities of the teacher's completions."""
         return False
 
     def check_num_samples(self, count: int) -> None:
@@ -147,6 +150,7 @@ class Recipe(ComponentConfig):
         return re.sub(rf"\{{({'|'.join(self.placeholders)})\}}", lambda match: values[match[1]], self.prompt)
 
     def make_prompt(self, where: str, **values: str) -> Prompt:
+        """The teacher's conversation: the system message, any demonstrations, and `prompt` filled with `values`."""
         turns = [] if self.system is None else [("system", self.system)]
         for text, reply in self.demonstrations if self.prompt == type(self).model_fields["prompt"].default else ():
             turns += [("user", self.fill(**{self.placeholders[0]: text})), ("assistant", reply)]

@@ -41,6 +41,7 @@ class DocumentQa(PairRecipe):
     """Splits documents into passages, and asks for questions with answers about each."""
 
     documents: Annotated[tuple[DocumentSource, ...], Field(min_length=1)]
+    """The documents that the questions are about."""
     max_passage_chars: Annotated[int, Field(ge=100)] = 1500
     """Maximum characters of a passage. It ends at a paragraph if possible, else at a sentence."""
     prompt: str = PROMPT

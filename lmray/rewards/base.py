@@ -25,12 +25,14 @@ class RewardInput:
     text: str
     """The full completion, including reasoning content."""
     num_tokens: int
+    """The completion's length in tokens."""
     token_ids: tuple[int, ...] = ()
     open_markers: ReasoningMarkers | None = None
     """The reasoning block that the prompt left open."""
 
     @property
     def final_answer(self) -> str:
+        """The completion without its reasoning content."""
         return split_reasoning(self.text, opened=self.open_markers)[1]
 
 
@@ -44,7 +46,7 @@ def score_in_batches(score: RewardFn, size: int) -> RewardFn:
 
 
 class Reward(ComponentConfig):
-    """Base of `lmray/rewards/*.py`. Stateless rewards implement `score`; others override `make_scorer`."""
+    """Base class of rewards. Stateless rewards implement `score`; others override `make_scorer`."""
 
     weight: Annotated[float, Field(allow_inf_nan=False)] = 1.0
     """Weight of this reward in the sum of all rewards; 0 ignores it, and a negative weight makes it a penalty."""
@@ -84,4 +86,5 @@ class Reward(ComponentConfig):
         return [*self.make_scorer(storage=storage, device="cpu")(rows)]
 
     def score(self, completion: RewardInput) -> float:
+        """The reward of one completion; higher is better."""
         raise NotImplementedError(f"{self.name} implements neither `score` nor `make_scorer`")

@@ -23,8 +23,10 @@ class ScoredExample:
     """One example's scores under a task; the input of `Task.aggregate`."""
 
     expected: str
+    """The reference completion."""
     completion: str
     scores: dict[str, float]
+    """What the task's `score` returned."""
     statistics: tuple[float, ...] = ()
     """Sufficient statistics of a corpus-level metric."""
 

@@ -52,7 +52,7 @@ class TrackerSession(Protocol):
 
 
 class Tracker(ComponentConfig):
-    """Base of `lmray/trackers/*.py`. Secrets are never fields: its library reads them from the worker's environment."""
+    """Base class of trackers. Secrets are never fields: its library reads them from the worker's environment."""
 
     package: ClassVar[str] = ""
     """The optional package that it needs; empty if lmray's dependencies suffice."""

@@ -33,6 +33,7 @@ class Mlflow(Tracker):
     tracking_uri: Annotated[str | None, AfterValidator(_reject_password)] = None
     """URI of a tracking server, or `sqlite:///FILE`. Default: `mlflow.db` in the store."""
     experiment: str = "lmray"
+    """Name of the MLflow experiment, which is created if it does not exist."""
 
     def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> TrackerSession:
         from mlflow import MlflowClient

@@ -14,6 +14,7 @@ class Wandb(Tracker):
     package: ClassVar[str] = "wandb"
 
     project: str = "lmray"
+    """Name of the Weights & Biases project."""
     entity: str | None = None
     """The user or team that owns the project. Default: the owner of the API key."""
     mode: Literal["online", "offline"] = "online"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -13,23 +15,26 @@ from lmray.config.writer import to_inline_yaml
 from lmray.job import KINDS
 from lmray.metrics.names import METRICS
 from lmray.models.architectures import render_support_matrix
+from tests.architecture.advanced_fields import ADVANCED_FIELDS
+from tests.architecture.cli_page import render_cli
+from tests.architecture.markup import join_blocks, render_table, to_line
+from tests.architecture.python_page import render_python
 from tests.architecture.source import ROOT
 from tests.families import render_family_matrix
 
-INTRO = """# Reference
+INTRO = """# Job fields and metrics
 
-Every job field and metric. `python -m tests.architecture.generated` writes this page from the code; these commands
-print the same:
+Every field of a [job file](../configs/README.md), and every metric. Start at the kind of your job, such as
+[train](#kind-train) or [serve](#kind-serve), and follow the links to its sections. Fields that are rarely needed stand
+in a second table. `python -m tests.architecture.generated` writes this page from the code; these commands print the
+same descriptions:
 
 ```sh
 lmray schema train     # the JSON schema of a kind of job
 lmray show adapters    # the implementations of a component type
 ```
 """
-
-
-def to_cell(text: str) -> str:
-    return " ".join(text.split()).replace("|", "\\|")
+FIELD_HEAD = ("field", "type", "default", "meaning")
 
 
 def list_options(schema: dict[str, Any], defs: dict[str, Any]) -> Iterator[dict[str, Any]]:
@@ -72,47 +77,76 @@ def describe_type(schema: dict[str, Any], defs: dict[str, Any], sections: dict[s
     return ", ".join(dict.fromkeys(parts))
 
 
-def render_fields(heading: str, schema: dict[str, Any], defs: dict[str, Any], sections: dict[str, Any]) -> str:
+@dataclass(frozen=True)
+class FieldRow:
+    name: str
+    type: str
+    default: str
+    meaning: str
+
+
+@dataclass(frozen=True)
+class FieldTable:
+    """The fields of a kind of job, a section or a component."""
+
+    heading: str
+    summary: str
+    rows: tuple[FieldRow, ...]
+
+
+def describe_default(field: dict[str, Any]) -> str:
+    """Empty for a section with its own defaults."""
+    default = to_yaml_names(field.get("default", {}))
+    if isinstance(default, dict):
+        default = default.get("name", {})
+    return "" if default == {} else f"`{to_inline_yaml(default)}`"
+
+
+def read_table(heading: str, schema: dict[str, Any], defs: dict[str, Any], sections: dict[str, Any]) -> FieldTable:
     rows = []
     for name, field in schema.get("properties", {}).items():
-        if name in YAML_NAMES or name == "kind":
-            continue
-        default = to_yaml_names(field.get("default", {}))
-        if isinstance(default, dict):
-            default = default.get("name", {})
-        shown = (
-            "required"
-            if name in schema.get("required", ())
-            else ""
-            if default == {}
-            else f"`{to_inline_yaml(default)}`"
-        )
-        cells = (f"`{name}`", describe_type(field, defs, sections), shown, field.get("description", ""))
-        rows.append(f"| {' | '.join(map(to_cell, cells))} |\n")
-    summary = " ".join(schema.get("description", "").partition("\n\n")[0].split())
-    table = "| field | type | default | meaning |\n|---|---|---|---|\n" + "".join(rows) if rows else ""
-    return "\n".join(filter(None, (f"### {heading}\n", summary and f"{summary}\n", table)))
+        if name not in YAML_NAMES and name != "kind":
+            default = "required" if name in schema.get("required", ()) else describe_default(field)
+            rows.append(FieldRow(name, describe_type(field, defs, sections), default, field.get("description", "")))
+    return FieldTable(heading, schema.get("description", "").partition("\n\n")[0], tuple(rows))
+
+
+@cache
+def read_tables() -> dict[str, list[FieldTable]]:
+    """The tables of the reference, by chapter."""
+    sections: dict[str, Any] = {}
+
+    def read(heading: str, cls: Any) -> FieldTable:
+        schema = cls.model_json_schema()
+        return read_table(heading, schema, schema.get("$defs", {}), sections)
+
+    jobs = [read(f"kind: {kind}", cls) for kind, cls in KINDS.items()]
+    components = {
+        key: [read(f"{key}: {name}", component_type.load(name)) for name in component_type.names()]
+        for key, component_type in COMPONENT_TYPES.items()
+    }
+    found: dict[str, FieldTable] = {}
+    while title := next((title for title in sections if title not in found), None):
+        found[title] = read_table(f"{title} section", *sections[title], sections)
+    return {"Jobs": jobs, "Sections": list(found.values()), **components}
+
+
+def render_fields(table: FieldTable) -> str:
+    usual, advanced = [], []
+    for row in table.rows:
+        rows = advanced if row.name in ADVANCED_FIELDS.get(table.heading, ()) else usual
+        rows.append((f"`{row.name}`", row.type, row.default, row.meaning))
+    rest = ("Rarely needed:", render_table(FIELD_HEAD, advanced)) if advanced else ()
+    return join_blocks(f"### {table.heading}", to_line(table.summary), render_table(FIELD_HEAD, usual), *rest)
 
 
 def render_reference() -> str:
-    sections: dict[str, Any] = {}
-
-    def render(heading: str, cls: Any) -> str:
-        schema = cls.model_json_schema()
-        return render_fields(heading, schema, schema.get("$defs", {}), sections)
-
-    jobs = [render(f"kind: {kind}", cls) for kind, cls in KINDS.items()]
-    components = []
-    for key, component_type in COMPONENT_TYPES.items():
-        components.append(f"## {key}\n")
-        components += [render(f"{key}: {name}", component_type.load(name)) for name in component_type.names()]
-    rendered: dict[str, str] = {}
-    while title := next((title for title in sections if title not in rendered), None):
-        rendered[title] = render_fields(f"{title} section", *sections[title], sections)
-    metrics = "".join(f"| `{name}` | {metric.unit} | {to_cell(metric.help)} |\n" for name, metric in METRICS.items())
-    metrics = "`base.X` is `eval.X` of the base model.\n\n| metric | unit | meaning |\n|---|---|---|\n" + metrics
-    parts = [INTRO, "## Jobs\n", *jobs, "## Sections\n", *rendered.values(), *components, "## Metrics\n", metrics]
-    return "\n".join(parts)
+    blocks = [INTRO]
+    for chapter, tables in read_tables().items():
+        blocks += [f"## {chapter}", *map(render_fields, tables)]
+    rows = [(f"`{name}`", metric.unit, metric.help) for name, metric in METRICS.items()]
+    metrics = render_table(("metric", "unit", "meaning"), rows)
+    return join_blocks(*blocks, "## Metrics", "`base.X` is `eval.X` of the base model.", metrics)
 
 
 def render_pages() -> dict[Path, str]:
@@ -120,9 +154,11 @@ def render_pages() -> dict[Path, str]:
     tables = {"support matrix": render_support_matrix(), "test matrix": render_family_matrix()}
     marker = r"(?s)(<!-- generated: ([\w ]+) -->\n).*?(?=<!-- end -->)"
     text = re.sub(marker, lambda match: match[1] + tables[match[2]], models.read_text(encoding="utf-8"))
-    return {ROOT / "docs" / "reference.md": render_reference(), models: text}
+    pages = {"reference.md": render_reference(), "cli.md": render_cli(), "python.md": render_python()}
+    return {models: text} | {ROOT / "docs" / name: page for name, page in pages.items()}
 
 
 if __name__ == "__main__":
     for path, text in render_pages().items():
-        path.write_text(text, encoding="utf-8")
+        if not path.exists() or path.read_text(encoding="utf-8") != text:
+            path.write_text(text, encoding="utf-8")

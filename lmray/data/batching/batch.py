@@ -40,6 +40,7 @@ class Batch:
     labels_BT: torch.Tensor
     """int64; IGNORED where there is no loss, which includes the first token of every example."""
     num_supervised: int
+    """The number of tokens that contribute to the loss."""
     num_tokens: int
     """Excludes padding."""
     lengths: tuple[tuple[int, ...], ...] = ()

@@ -37,7 +37,7 @@ class FilterStream(Protocol):
 
 
 class TextFilter(ComponentConfig):
-    """Base class of `lmray/data/filters/*.py`."""
+    """Base class of content filters, which redact or refuse text in prompts and completions."""
 
     package: ClassVar[str] = ""
     """The optional package that the filter needs, if any."""
@@ -45,6 +45,7 @@ class TextFilter(ComponentConfig):
     label: Name | None = None
     """Name of the filter in responses, logs and metrics. Default: the filter's `name`."""
     on: Literal["prompts", "answers", "both"] = "both"
+    """The text that is filtered: prompts, completions (`answers`), or both."""
 
     @property
     def title(self) -> str:

@@ -14,6 +14,7 @@ class Regex(TextFilter):
     """Redacts or refuses matches of a regular expression in Python's `re` syntax."""
 
     pattern: str
+    """Regular expression to search for. It must not match the empty string."""
     replacement: str | None = None
     """Replacement for each match. If unset, a match ends the completion, and a prompt with a match is refused."""
     max_match_length: Annotated[int, Field(ge=1)] = 100

@@ -14,11 +14,13 @@ class Alpaca(ChatMapping):
     """Alpaca format: an instruction with an optional input and an optional history of earlier turns."""
 
     instruction: str = "instruction"
+    """Column with the instruction, which becomes the user turn."""
     input: str | None = "input"
     """Optional column that is appended to the instruction, after `separator`."""
     separator: Annotated[str, OmitDefaultFromRunKey()] = "\n"
     """Text between the instruction and the input. Default: a line break."""
     output: str = "output"
+    """Column with the completion."""
     system: str | None = "system"
     """Optional column with a system message."""
     history: str | None = "history"

@@ -26,6 +26,7 @@ class Bfcl(Mapping):
         "multiple",
         "live_simple",
     )
+    """The categories whose questions are read from the package `bfcl-eval`."""
 
     pairs: Annotated[bool, OmitDefaultFromRunKey()] = False
     """Builds preference pairs: the rejected completion is the call without its last argument."""

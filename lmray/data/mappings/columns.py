@@ -18,7 +18,9 @@ class Columns(ChatMapping):
     """`{prompt: COLUMN, completion: COLUMN}`: a user and an assistant turn. The prompt, or both, may be turn lists."""
 
     prompt: str = "prompt"
+    """Column with the prompt: a text, or a list of turns."""
     completion: str = "completion"
+    """Column with the completion: a text, or a list of turns if the prompt is one too."""
     system: str | None = None
     """Column with a system message. Default: no system message."""
 

@@ -18,6 +18,7 @@ class Gemini(ChatMapping):
     columns `systemInstruction` and `tools` are optional."""
 
     column: str = "contents"
+    """Column with the list of `{role, parts}` turns."""
 
     def to_example(self, row: DataRow) -> Example:
         messages = self.turns(row)

@@ -24,6 +24,7 @@ class Messages(ChatMapping):
     """One column with a list of `{role, content}` turns."""
 
     column: str = "messages"
+    """Column with the list of turns."""
     tools: str | None = "tools"
     """Optional column with the function schemas that the conversation may call."""
 

@@ -33,11 +33,15 @@ class Preference(ChatMapping):
     """A chosen and a rejected completion, or one completion with a desirable/undesirable label."""
 
     prompt: str = "prompt"
+    """Column with the prompt, as text or turns. Not needed if the completions are whole conversations."""
     input: str | None = None
     """Optional column that is appended to a plain-text prompt on a new line."""
     chosen: str = "chosen"
+    """Column with the preferred completion of a pair, as text or turns."""
     rejected: str = "rejected"
+    """Column with the rejected completion of a pair, as text or turns."""
     completion: str = "completion"
+    """Column with the single completion of a row that has `label` instead of a pair."""
     label: str = "label"
     """Boolean column that marks `completion` as desirable, for rows without `chosen`."""
     system: str | None = None

@@ -25,18 +25,25 @@ class Sharegpt(ChatMapping):
     `loss: false`, `train: false` or `weight: 0` masks a `gpt` turn out of the loss."""
 
     conversations: str = "conversations"
+    """Column with the list of turns."""
     system: str | None = "system"
     """Optional column with a system message, for conversations that have none."""
     tools: str | None = "tools"
     """Optional column with function schemas, as a list or its JSON text."""
     role_tag: str = "from"
+    """The key under which a turn has its role."""
     content_tag: str = "value"
+    """The key under which a turn has its text."""
     user_tag: str = "human"
+    """Role of the user's turns."""
     assistant_tag: str = "gpt"
+    """Role of the assistant's turns."""
     observation_tag: str = "observation"
+    """Role of turns that hold a tool's result."""
     function_tag: str = "function_call"
     """Role of turns whose content is tool calls in JSON: `{"name", "arguments"}`, or a list of those."""
     system_tag: str = "system"
+    """Role of system messages."""
 
     def to_example(self, row: DataRow) -> Example:
         messages = self.turns(row)

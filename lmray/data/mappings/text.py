@@ -10,6 +10,7 @@ class Text(Mapping):
     """One column of text. Every token is supervised and no chat template is applied. Blank rows are skipped."""
 
     column: str = "text"
+    """Column with the text."""
 
     def accepts(self, row: DataRow) -> bool:
         value = row.value.get(self.column)

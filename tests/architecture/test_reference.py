@@ -1,0 +1,68 @@
+"""The generated pages are complete: every job field, command, option and public name has a description."""
+
+from __future__ import annotations
+
+import inspect
+from importlib import import_module
+
+from lmray.config import Config
+from tests.architecture.advanced_fields import ADVANCED_FIELDS
+from tests.architecture.cli_page import list_parameters, walk_commands
+from tests.architecture.generated import FieldTable, read_table, read_tables, render_fields
+from tests.architecture.markup import render_table
+from tests.architecture.python_page import list_public_names
+from tests.architecture.source import assert_none
+
+
+def list_tables() -> list[FieldTable]:
+    return [table for tables in read_tables().values() for table in tables]
+
+
+def list_undescribed(table: FieldTable) -> list[str]:
+    return [f"{table.heading}: {row.name}" for row in table.rows if not row.meaning]
+
+
+def test_every_job_field_has_a_description():
+    assert_none((odd for table in list_tables() for odd in list_undescribed(table)), "hint: a string below the field")
+
+
+class Example(Config):
+    described: int = 1
+    """What it is."""
+    missing_s: int = 2
+
+
+def test_the_rule_sees_a_field_without_a_description():
+    assert list_undescribed(read_table("example", Example.model_json_schema(), {}, {})) == ["example: missing_s"]
+
+
+def test_advanced_fields_exist_and_are_optional():
+    optional = {table.heading: {row.name for row in table.rows if row.default != "required"} for table in list_tables()}
+    odd = {heading: names - optional.get(heading, set()) for heading, names in ADVANCED_FIELDS.items()}
+    assert_none(f"{heading}: {sorted(names)}" for heading, names in odd.items() if names)
+
+
+def test_advanced_fields_stand_in_a_second_table():
+    text = render_fields(read_table("AdapterCache section", Example.model_json_schema(), {}, {}))
+    usual, advanced = text.split("Rarely needed:")
+    assert "`described`" in usual and "`missing_s`" not in usual
+    assert "`missing_s`" in advanced and "`described`" not in advanced
+
+
+def test_every_command_and_option_has_help():
+    commands = dict(walk_commands())
+    assert "lmray artifacts promote" in commands
+    assert_none(path for path, command in commands.items() if not command.help)
+    assert_none(
+        f"{path}: {one.name}" for path, command in commands.items() for one in list_parameters(command) if not one.help
+    )
+
+
+def test_every_public_name_has_a_docstring():
+    names = [(module, name) for module, listed in list_public_names().items() for name in listed]
+    assert_none(pair for pair in names if not inspect.getdoc(getattr(import_module(pair[0]), pair[1])))
+
+
+def test_a_cell_shows_markup_as_text():
+    table = render_table(["head"], [["a <b> 'c*'\n`<d>|*`"]])
+    assert table.splitlines()[-1] == r"| a &lt;b> 'c\*' `<d>\|*` |"
