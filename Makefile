@@ -1,4 +1,4 @@
-# Every target sets up .venv first where it is missing or older than what it was made from.
+# Every target first sets up what it needs in .venv, where that is missing or older than what it was made from.
 
 SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
@@ -38,6 +38,10 @@ VLLM := .venv/vllm
 QUANTIZER := .venv/llm-compressor
 VLLM_TORCH := torch==2.13.0+cpu
 
+# The generator of the manual's site needs no PyTorch. constraints.txt pins its other dependencies.
+DOCS := .venv/docs
+DOCS_PACKAGES := zensical==0.1.6 pymdown-extensions==14.0.1 tomli==2.5.0
+
 IN_TWO := --numprocesses 2 --dist loadscope --no-loadscope-reorder
 QUICK := -m pytest $(IN_TWO) --quick -m "not integration and not slow and not gpu"
 
@@ -53,6 +57,16 @@ define STYLE
 @$(BIN)/lint-imports --no-logo --no-cache
 endef
 
+# Sets the shell variable `python`.
+define FIND_PYTHON
+python=$$(for name in python3.11 python3.12 python3.13 python3; do \
+  if $$name -c 'import sys, venv, ensurepip; sys.exit(not (3, 11) <= sys.version_info < (3, 14))' 2> /dev/null; then \
+    echo $$name; break; fi; done); \
+if [ -z "$$python" ]; then \
+  echo "venv: no Python 3.11 to 3.13 with the module venv on the PATH; hint: install python3.11 and python3.11-venv" >&2; \
+  exit 1; fi
+endef
+
 # The slow tests, in groups of tests/groups.py.
 # With a space, pytest would take the groups `jobs` and `cluster` for those folders.
 GROUP := $(BIN)/python -m pytest -m "not gpu" --group=
@@ -61,7 +75,7 @@ TEST_GROUPS := test-unit test-distributed test-train test-resume test-jobs test-
   test-endpoints test-api test-updates test-load test-e2e test-chaos test-nodes test-federated test-cluster \
   test-dry-run test-vllm test-newest-ray test-oldest
 
-.PHONY: help venv demo test test-integration $(TEST_GROUPS) test-full test-gpu llama-cpp dashboards lint
+.PHONY: help venv demo test test-integration $(TEST_GROUPS) test-full test-gpu llama-cpp dashboards docs lint
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-17s %s\n", $$1, $$2}' Makefile
@@ -81,7 +95,7 @@ test: $(READY)  ## lint, types and the quick tests: five minutes on two cores
 test-integration: $(READY)  ## the other tests that guard a commit: models on disk, Ray, ranks, buckets, a browser
 	@$(BIN)/python -m pytest $(IN_TWO) --numprocesses 3 -m "integration and not slow and not gpu"
 
-test-unit: $(READY)  ## slow tests without Ray or ranks, and the optimizers of the extra `optimizers`
+test-unit: $(READY) $(DOCS)/.ready  ## slow tests without Ray or ranks, the manual's site, and the optimizers of the extra `optimizers`
 	@$(INSTALL) --editable ".[dev,optimizers]"
 	@$(GROUP)unit $(IN_TWO)
 	@$(BIN)/python -m pytest -m "not gpu" tests/contracts/test_optimizers.py
@@ -216,6 +230,14 @@ test-gpu: $(READY)  ## whether lmray works on this machine's GPU, one line per c
 dashboards:  ## Prometheus and Grafana over what runs on this machine, until Ctrl-C
 	@python3 dashboards/start.py
 
+docs: $(DOCS)/.ready  ## builds the manual as a searchable site in build/site; a broken link fails
+	@$(DOCS)/bin/python .ci/build_docs.py
+
+$(DOCS)/.ready: Makefile constraints.txt
+	@$(FIND_PYTHON); $$python -m venv --clear $(DOCS)
+	@$(DOCS)/bin/pip --disable-pip-version-check install --quiet --constraint constraints.txt $(DOCS_PACKAGES)
+	@touch $@
+
 lint: $(READY)  ## style, import layers and types, without running anything
 	$(STYLE)
 	@echo "lint: pyright"
@@ -224,12 +246,7 @@ lint: $(READY)  ## style, import layers and types, without running anything
 $(READY): PACKAGES := .[dev]
 $(LEAN): PACKAGES := .
 $(READY) $(LEAN): pyproject.toml constraints.txt
-	@python=$$(for name in python3.11 python3.12 python3.13 python3; do \
-	  if $$name -c 'import sys, venv, ensurepip; sys.exit(not (3, 11) <= sys.version_info < (3, 14))' 2> /dev/null; then \
-	    echo $$name; break; fi; done); \
-	if [ -z "$$python" ]; then \
-	  echo "venv: no Python 3.11 to 3.13 with the module venv on the PATH; hint: install python3.11 and python3.11-venv" >&2; \
-	  exit 1; fi; \
+	@$(FIND_PYTHON); \
 	echo "venv: $$($$python --version) in .venv"; \
 	[ -x $(BIN)/python ] || $$python -m venv .venv
 	@echo "venv: torch (the largest download)"

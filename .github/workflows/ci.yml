@@ -23,6 +23,21 @@ jobs:
       - uses: ./.github/actions/set-up
       - run: .ci/run
 
+  docs:
+    if: github.event_name == 'push'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make docs
+      - uses: actions/upload-artifact@v4
+        with:
+          name: site
+          path: build/site
+
   slow:
     if: github.event_name != 'push'
     runs-on: ubuntu-24.04
