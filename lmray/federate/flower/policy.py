@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Any
@@ -11,7 +11,7 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from lmray.config import Document, HoldsPath, RenamedFields, decode, read_document
-from lmray.config.paths import decoding_file_in, resolve_beside_job
+from lmray.config.paths import decoding_file_in, list_paths, resolve_beside_job
 from lmray.config.plugins import allow_plugins
 from lmray.errors import ConfigError
 from lmray.federate.messages import PLANNED_KEYS
@@ -22,6 +22,8 @@ POLICY_VARIABLE = "LMRAY_SITE"
 """Environment variable that passes the policy file to a site's processes."""
 OWN_ADAPTER_PATH = re.compile(r"(from-\d+/left/\d+)?")
 """Paths at which a site saves its adapters, relative to its folder for one federation."""
+REPLACED_KEYS = ("storage", "data.train.", "data.eval.", "output.", "report_to.", "sharding.")
+"""Prefixes of the training job's paths that a site never opens, since it sets these keys itself."""
 Hour = Annotated[int, Field(ge=0, le=23)]
 
 
@@ -40,6 +42,9 @@ class SiteLimits(RenamedFields):
     """Working hours, as start and end in the site's local time: `[20, 6]` is overnight. Default: always."""
     plugins: tuple[str, ...] = ()
     """Plug-ins that a federation may name, written as in its job. The site imports no other for it."""
+    sources: tuple[str, ...] = ()
+    """What else a federation may have the site read, written as in its job: `data.replay.source`, `adapter.init_from`,
+    or a task's path. The site executes the Python code in an `include_path` that it lists here."""
 
 
 class SitePolicy(Job):
@@ -68,9 +73,13 @@ class SitePolicy(Job):
         overridden = {*request.get("changes", ()), *request.get("weights", {}).get(self.site.name, ())}
         unplanned = sorted(overridden - PLANNED_KEYS)
         is_exposed = self.agrees.require_secure_aggregation and not job.protect.secure_aggregation
+        unlisted = [f"`{text}` as `{key}`" for key, text in _list_sources(trained) if text not in self.agrees.sources]
+        engine = trained.evaluate.engine.name if trained.evaluate.engine and _evaluates_at_site(trained) else "native"
         refusals = {
             f"trains model `{trained.model.source}`": trained.model.source not in self.agrees.models,
             "sets `trust_remote_code`": trained.model.trust_remote_code,
+            f"reads {' and '.join(unlisted)}, outside `agrees.sources`": bool(unlisted),
+            f"evaluates on the engine `{engine}`": engine != "native",  # the others start or call any program
             f"has {rounds} rounds": rounds > self.agrees.max_rounds,
             f"has {steps} steps per round": steps > self.agrees.max_local_steps,
             f"sets `{'`, `'.join(unplanned)}` in its plan": bool(unplanned),
@@ -86,6 +95,21 @@ class SitePolicy(Job):
             return True
         first, last = self.agrees.hours
         return first <= hour < last if first < last else hour >= first or hour < last
+
+
+def _evaluates_at_site(job: TrainJob) -> bool:
+    """Independent of the federation's `sites` and `superlink`, which a site replaces with its own."""
+    return job.data.eval is not None and job.data.eval.split is not None
+
+
+def _list_sources(job: TrainJob) -> Iterator[tuple[str, str]]:
+    """Key and value of everything that `job` would have a site read, but for the base model."""
+    unread = REPLACED_KEYS if _evaluates_at_site(job) else (*REPLACED_KEYS, "evaluate.")
+    for key, text, _ in list_paths(job):
+        if key != "model.source" and not key.startswith(unread):
+            yield key, text
+    if initial := getattr(job.adapter, "init_from", None):
+        yield "adapter.init_from", initial
 
 
 def read_policy(path: str | Path) -> SitePolicy:

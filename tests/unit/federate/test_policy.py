@@ -90,6 +90,51 @@ def test_site_ignores_paths_from_federation(policy, tmp_path):
         handler.evaluate({"config": {}}, b"")
 
 
+OWN_SPLIT = {"data.eval": {"split": 0.1}}
+CUSTOM_BENCHMARK = {"evaluate.tasks": [{"name": "lm_eval", "tasks": ["own"], "include_path": "/theirs"}]}
+
+
+def with_training(job, changes):
+    return job.model_copy(update={"job": job.job.changed(changes)})
+
+
+@pytest.mark.parametrize(
+    ("changes", "source"),
+    [
+        ({"data.replay": {"source": "/theirs"}}, "/theirs"),
+        ({"data.replay": {"source": "hf:owner/name"}}, "hf:owner/name"),
+        (CUSTOM_BENCHMARK, "/theirs"),
+        ({"evaluate.tasks": [{"name": "retention", "source": "/theirs"}]}, "/theirs"),
+        ({"adapter.init_from": "private@1"}, "private@1"),
+    ],
+)
+def test_site_reads_only_the_sources_that_it_lists(policy, changes, source):
+    site_policy, job = policy()
+    job = with_training(job, OWN_SPLIT | changes)
+    with pytest.raises(ConfigError, match=f"site `north`: the federation .*`{source}`.*`agrees.sources`"):
+        site_policy.check(job)
+    with pytest.raises(ConfigError, match=r"agrees\.sources"):  # the site would still use its own data
+        site_policy.check(job.changed({"sites": [{"name": "north"}]}))
+    with pytest.raises(ConfigError, match=r"agrees\.sources"):
+        policy(sources=[source[:-1]])[0].check(job)
+    policy(sources=[source])[0].check(job)
+
+
+def test_site_starts_no_engine_for_federation(policy):
+    site_policy, job = policy()
+    job = with_training(job, OWN_SPLIT | {"evaluate.tasks": ["exact_match"]})
+    site_policy.check(with_training(job, {"evaluate.engine": "native"}))
+    with pytest.raises(ConfigError, match="site `north`: the federation evaluates on the engine `vllm`"):
+        site_policy.check(with_training(job, {"evaluate.engine": {"name": "vllm", "arguments": ["--config=/theirs"]}}))
+
+
+def test_policy_accepts_paths_that_only_the_coordinator_reads(policy):
+    site_policy, job = policy()
+    theirs = {"data.eval": {"split": None, "sources": [{"source": "/theirs"}]}, "storage": "/theirs"}
+    theirs |= {"report_to": [{"name": "tensorboard", "logdir": "/theirs"}]}
+    site_policy.check(with_training(job, theirs | CUSTOM_BENCHMARK))
+
+
 def test_working_hours_span_midnight(policy):
     site_policy, job = policy(hours=[20, 6])
     for hour in (20, 23, 0, 5):
