@@ -49,6 +49,24 @@ def test_the_service_runs_as_its_own_user_with_a_token():
     assert "--metrics-export-port=" in service["ExecStart"], "PrivateTmp hides Ray's file of exporters"
 
 
+@pytest.mark.parametrize(
+    ("command", "is_stopped"),
+    [
+        ("python -m lmray run job.yaml --json", True),
+        ("python jobs/run.py job.yaml", True),
+        ("/opt/lmray/.venv/bin/python3.11 -u /opt/lmray/jobs/run.py job.yaml", True),
+        ("/opt/lmray/.venv/bin/python /opt/lmray/.venv/bin/lmray run job.yaml", True),
+        ("/bin/sh -c python jobs/run.py job.yaml", False),  # once it has ended, Ray kills the job while it saves
+        ("python /opt/lmray/.venv/bin/ray start --head --block", False),
+    ],
+)
+def test_stopping_the_service_signals_and_awaits_each_run(command, is_stopped):
+    (line,) = re.findall(r"^ExecStop=-(.*)", UNIT.read_text(encoding="utf-8").replace("\\\n", " "), re.MULTILINE)
+    signaled, awaited = re.findall(r'(?:pkill|pgrep) -u lmray -f "([^"]+)"', line)
+    assert signaled == awaited and not re.search(signaled, line), "it would wait for itself"
+    assert bool(re.search(signaled, command)) == is_stopped
+
+
 def test_systemd_takes_the_service(tmp_path):
     if shutil.which("systemd-analyze") is None:
         pytest.skip("there is no systemd-analyze")
