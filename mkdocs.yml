@@ -37,7 +37,12 @@ nav:
   - Start:
       - Why lmray: repository/README.md
       - installation.md
+      - Tutorials:
+          - tutorials/cluster.md
+          - tutorials/sweep.md
+          - tutorials/endpoint.md
       - Job files: repository/configs/README.md
+      - troubleshooting.md
       - Migrating: migrating.md
   - Train:
       - training.md
