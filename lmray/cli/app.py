@@ -95,8 +95,9 @@ def bench(
         str,
         typer.Argument(
             metavar="NAME",
-            help="train, align, federate, serve, speculation, endpoint, soak, prune, sweep, reading, memory, overhead, "
-            "rope, bucket, vision, little-data, convert, convert-parity, contention, console",
+            help="train, align, federate, serve, speculation, endpoint, soak, prune, sweep, sweep-grids, reading, "
+            "preparing, memory, overhead, rope, bucket, vision, little-data, convert, convert-parity, contention, "
+            "console",
         ),
     ],
 ) -> None:

@@ -34,7 +34,7 @@ READER_FIELDS = {"encoding", "sheet", "header_row"}
 class DataSource(Config):
     source: Annotated[str, HoldsPath()]
     """Location of the data: a file or glob (`.jsonl .json .csv .tsv .parquet .arrow .xlsx .txt .md`; text files may be
-    compressed as `.gz .bz2 .xz .zst`), a folder, a URL (http, s3, ...), `hf:OWNER/NAME[@REVISION][:CONFIG][:SPLIT]`,
+    compressed as `.gz .bz2 .xz .zst`), a folder, a URL (http, s3, ...), `hf:OWNER/NAME[@REVISION][[:CONFIG]:SPLIT]`,
     `pypi:PACKAGE[==VERSION][/PATH IN THE WHEEL]`, a LLaMA-Factory dataset as `PATH/dataset_info.json:NAME`, the
     texts of a standard library module as `python:MODULE`, or images of handwritten digits as `sklearn:digits`. Data is
     streamed and may exceed memory; only JSON that is not JSON lines is loaded at once."""
@@ -91,7 +91,7 @@ class Replay(DataSource):
     fraction: Annotated[float, Field(gt=0.0, lt=1.0)] = 0.1
     """Fraction of an epoch's supervised tokens that come from a random sample of this source."""
     max_rows: Annotated[int, Field(ge=1)] | None = None
-    """Rows to sample from, counted from the first. Default: 1000, or as many as the training set has."""
+    """Rows to sample from, counted from the first. Default: as many as the training set has, and at least 1000."""
 
     @model_validator(mode="before")
     @classmethod

@@ -41,8 +41,9 @@ class EvaluateJob(Job):
     resources: Resources = Resources()
     """The hardware of the one worker that evaluates."""
     tolerances: dict[str, Annotated[float, Field(ge=0.0)]] = Field(default_factory=dict)
-    """Regression check: by metric, how much worse an artifact may be than in its last evaluation, in the metric's unit.
-    Its metrics are then recorded in the registry, and the run fails on a larger regression."""
+    """Regression check: by metric, how much worse an artifact's version may be than in its first evaluation, in the
+    metric's unit. A new version is compared with the artifact's latest evaluation. Its metrics are then recorded in the
+    registry, and the run fails on a larger regression."""
 
     @property
     def engine(self) -> EngineConfig | None:

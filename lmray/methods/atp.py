@@ -50,7 +50,7 @@ class Atp(PruningMethod):
     about a third of it. `progressive` removes units in stages, each taking at most a third of what is left."""
     gate: Literal["deterministic", "gumbel"] = "deterministic"
     """Mask sampling. `deterministic`: no noise (arXiv 2603.08065). `gumbel`: Gumbel noise as in the paper, which
-    explores other masks; with one seed it was worse (`docs/benchmarks.md`)."""
+    explores other masks."""
     generator_learning_rate: Annotated[float, Field(gt=0.0)] | None = None
     """AdamW learning rate of the mask generator, decayed to zero. Default: scaled so that searches of any length change
     the masks equally."""

@@ -1,4 +1,4 @@
-"""Hugging Face Hub datasets, loaded with `datasets`: `hf:OWNER/NAME[@REVISION][:CONFIG][:SPLIT]`."""
+"""Hugging Face Hub datasets, loaded with `datasets`: `hf:OWNER/NAME[@REVISION][[:CONFIG]:SPLIT]`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The parts of an adapter that vLLM 0.35 loads without applying them. It only logs that, and answers without them."""
+"""The parts of an adapter that vLLM 0.32 loads without applying them. It only logs that, and answers without them."""
 
 from __future__ import annotations
 

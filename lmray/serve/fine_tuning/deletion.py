@@ -17,7 +17,7 @@ from lmray.serve.teams.service import Teams
 
 def delete_version(teams: Teams, team: str, ref: str, *, name: str, actor: str) -> None:
     """`ref`: the version in the registry. `name`: its name in requests. Raises HttpError (409), before anything is
-    removed, while it is in production, unfinished work uses it, or another model was trained on from it."""
+    removed, while it is in any stage, unfinished work uses it, or another model was trained on from it."""
     registry = Artifacts(teams.store, actor=actor)
     version = registry.find(ref)
     if stage := next((stage for stage, id in registry.stages(version.name).items() if id == version.id), None):
