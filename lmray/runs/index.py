@@ -9,8 +9,10 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from statistics import fmean
 from typing import Any
+
+import numpy as np
+from pydantic_core import from_json
 
 from lmray.runs.listing import RUNS_FOLDER, is_running, list_run_names, parse_file, parse_last_event
 from lmray.storage.store import Store
@@ -82,8 +84,8 @@ class RunIndex:
 
     def _parse_curves(self, key: str, stamp: object) -> Mapping[str, Curve]:
         events = _parse_events(self._store.get(key) or b"")
-        names = sorted({name for event in events for name in event if "." in name})
-        return {name: _downsample([(one["step"], one[name]) for one in events if name in one]) for name in names}
+        names = sorted(name for name in set[str]().union(*events) if "." in name)
+        return {name: _downsample(events, name) for name in names}
 
     def _add_state(self, run: IndexedRun) -> IndexedRun:
         may_run = run.state == "unfinished" and not 0 < run.time < time.time() - IDLE_AFTER_S
@@ -119,13 +121,17 @@ def sort_runs(runs: Sequence[IndexedRun], field: str, *, is_descending: bool) ->
 def _parse_events(log: bytes) -> list[dict[str, Any]]:
     lines = log[: log.rfind(b"\n") + 1].splitlines()
     try:
-        return json.loads(b"[" + b",".join(lines) + b"]")
+        return from_json(b"[" + b",".join(lines) + b"]")
     except ValueError:  # a kill has cut a line
         return [event for line in lines if (event := parse_last_event(line))]
 
 
-def _downsample(points: Curve) -> Curve:
-    points = [point for point in points if math.isfinite(point[1])]
-    size = max(1, math.ceil(len(points) / MAX_POINTS))
-    parts = (points[start : start + size] for start in range(0, len(points), size))
-    return [(part[-1][0], fmean([value for _, value in part])) for part in parts]
+def _downsample(events: Sequence[Mapping[str, Any]], name: str) -> Curve:
+    values = np.array([event.get(name) for event in events], dtype=float)  # None becomes NaN
+    (kept,) = np.isfinite(values).nonzero()
+    if not len(kept):
+        return []
+    starts = np.arange(0, len(kept), math.ceil(len(kept) / MAX_POINTS))
+    stops = np.append(starts[1:], len(kept))
+    means = np.add.reduceat(values[kept], starts) / (stops - starts)
+    return [(events[last]["step"], mean) for last, mean in zip(kept[stops - 1].tolist(), means.tolist(), strict=True)]
