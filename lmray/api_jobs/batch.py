@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import sys
 import threading
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -16,7 +15,7 @@ from itertools import islice
 from typing import Any
 
 from lmray.api_jobs.attempt import LOCK_WAIT_S, Attempt, open_attempt, uses_cluster
-from lmray.audit.usage import Usage, close_usage, make_usage_entry
+from lmray.audit.usage import Usage, close_job_usage
 from lmray.config.endpoint import HttpLimits
 from lmray.errors import LmrayError, RemoteError
 from lmray.generate.shards import OutputRow, ShardStore
@@ -117,7 +116,7 @@ def _finish(attempt: BatchAttempt, shards: ShardStore, lines: Sequence[RequestLi
     record, files = attempt.record, attempt.files
     status = "cancelled" if record.status == "cancelling" else "failed" if record.error else "completed"
     paths = {role: files.make_spool_path(record.team) for role in ("output", "error")}
-    key = record.actor.removeprefix("key:") if record.actor.startswith("key:") else ""
+    key = record.key_name
     usage, ids = Usage(key, record.usage_model), dict[str, str]()
     num_lines = dict.fromkeys(paths, 0)
     with ExitStack() as stack:
@@ -136,8 +135,7 @@ def _finish(attempt: BatchAttempt, shards: ShardStore, lines: Sequence[RequestLi
             names |= {"purpose": "batch_output", "expires_after_s": expiry and expiry.seconds}
             ids[f"{role}_file_id"] = files.add(record.team, paths[role], **names).id
     if usage.requests:
-        day = time.strftime("%Y-%m-%d", time.gmtime(record.created_at))  # the same for every attempt, so it counts once
-        close_usage(attempt.store, make_usage_entry(attempt.endpoint, day, record.id, [usage]))
+        close_job_usage(attempt.store, attempt.endpoint, record.id, record.created_at, usage)
     counts = RequestCounts(total=len(lines), completed=num_lines["output"], failed=num_lines["error"])
     totals = {"counts": counts, "input_tokens": usage.prompt_tokens, "output_tokens": usage.completion_tokens}
     attempt.update(lambda one: one.advance(status, **totals, **ids))

@@ -19,6 +19,7 @@ from lmray.api_jobs.attempt import LOCK_WAIT_S, Attempt, open_attempt, uses_clus
 from lmray.api_jobs.inputs import JobInputs
 from lmray.api_jobs.validate import validate
 from lmray.artifacts.artifact import Artifacts
+from lmray.audit.usage import Usage, close_job_usage
 from lmray.config.places import cache_root
 from lmray.errors import RemoteError
 from lmray.launcher.spawn import call_in_subprocess
@@ -128,6 +129,8 @@ def _record_result(attempt: JobAttempt, result: Mapping[str, Any], *, loads_best
         "trained_tokens": int(sum(step.get("train.tokens", 0) for step in steps)),
         "result_files": (_save_metrics(attempt, steps).id,),
     }
+    usage = Usage(record.key_name, record.request.model, training_tokens=outcome["trained_tokens"])
+    close_job_usage(attempt.store, attempt.endpoint, record.id, record.created_at, usage)
 
     def succeed(one: FineTuningRecord) -> FineTuningRecord:
         if last_step < (one.total_steps or 0):

@@ -7,6 +7,7 @@ can be repeated, and of several records of one writer and day the largest counts
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
 
@@ -31,6 +32,8 @@ class Usage:
     """Requests that failed or that the client abandoned."""
     prompt_tokens: int = 0
     completion_tokens: int = 0
+    training_tokens: int = 0
+    """Of the fine-tuning jobs that succeeded; `model` is their base model."""
 
     def __add__(self, other: Usage) -> Usage:
         return Usage(
@@ -40,6 +43,7 @@ class Usage:
             self.errors + other.errors,
             self.prompt_tokens + other.prompt_tokens,
             self.completion_tokens + other.completion_tokens,
+            self.training_tokens + other.training_tokens,
         )
 
 
@@ -58,6 +62,11 @@ def close_usage(store: Store, entry: Entry) -> None:
     """Moves final totals into the audit log."""
     AuditLog(store).append(entry)
     store.remove(_to_key(entry))
+
+
+def close_job_usage(store: Store, endpoint: str, job: str, created_at: float, usage: Usage) -> None:
+    """Logs the usage of a batch or a fine-tuning job on the day of its creation, so that it counts once if repeated."""
+    close_usage(store, make_usage_entry(endpoint, time.strftime("%Y-%m-%d", time.gmtime(created_at)), job, [usage]))
 
 
 def close_abandoned_usage(store: Store, *, before_day: str) -> None:

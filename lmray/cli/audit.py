@@ -20,6 +20,7 @@ from lmray.errors import ConfigError, LmrayError
 app = typer.Typer(help="Audit log: who changed what and when, and usage per key and model. Alone: `list`.")
 COLUMNS = ("sequence", "time", "actor", "action", "target", "details")
 USAGE_COLUMNS = ("day", "endpoint", "key", "model", "requests", "errors", "prompt_tokens", "completion_tokens")
+USAGE_COLUMNS += ("training_tokens",)
 TIME_FORMATS = "2027-01-31, 2027-01-31T14:00 (UTC unless it has an offset), or an age like 30m, 12h, 7d"
 Since = Annotated[str | None, typer.Option(metavar="TIME", help=f"From this time on: {TIME_FORMATS}.")]
 Until = Annotated[str | None, typer.Option(metavar="TIME", help="Up to this time; a date includes its day.")]

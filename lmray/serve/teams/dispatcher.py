@@ -53,6 +53,11 @@ class QueuedRecord(Record):
         return self.id if self.attempt == 1 else f"{self.id}-{self.attempt}"
 
     @property
+    def key_name(self) -> str:
+        """Under which its usage is counted; empty on an endpoint without keys."""
+        return self.actor.removeprefix("key:") if self.actor.startswith("key:") else ""
+
+    @property
     def is_finished(self) -> bool:
         raise NotImplementedError
 

@@ -87,7 +87,7 @@ def test_usage(cli, store):
     expected |= {"--model help*": [4], "--endpoint other": []}
     found = {options: json.loads(cli("audit", "usage", *options.split(), "--json").out) for options in expected}
     assert {options: [row["requests"] for row in value["usage"]] for options, value in found.items()} == expected
-    assert cli("audit", "usage", "--csv").out.splitlines()[1] == '"2027-01-30","chat","a","tiny",1,0,7,3'
+    assert cli("audit", "usage", "--csv").out.splitlines()[1] == '"2027-01-30","chat","a","tiny",1,0,7,3,0'
 
 
 def test_text_stays_text(cli):
