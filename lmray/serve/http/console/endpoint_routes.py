@@ -19,7 +19,7 @@ from lmray.serve.keys import LOCAL_TEAM
 from lmray.storage.store import Store
 
 NUM_DAYS, NUM_ENTRIES = 30, 100
-COUNTS = ("requests", "errors", "prompt_tokens", "completion_tokens")
+COUNTS = ("requests", "errors", "prompt_tokens", "completion_tokens", "training_tokens")
 
 
 async def get_endpoint(http: Request) -> dict[str, Any]:

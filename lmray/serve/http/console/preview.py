@@ -9,7 +9,7 @@ import json
 import resource
 import sys
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from importlib import import_module
 from itertools import islice
@@ -100,13 +100,13 @@ def _format_cell(value: Any) -> str:
     return value if len(value) <= MAX_CELL_CHARS else f"{value[:MAX_CELL_CHARS]}…"
 
 
-def main() -> None:
+def run_child(process: Callable[..., dict[str, Any]]) -> None:
     path, name, options = json.load(sys.stdin)
     _, hard = resource.getrlimit(resource.RLIMIT_DATA)
     if hard == resource.RLIM_INFINITY or hard > MAX_MEMORY_BYTES:
         resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, hard))
-    print(json.dumps(preview_file(Path(path), name, **options)))
+    print(json.dumps(process(Path(path), name, **options)))
 
 
 if __name__ == "__main__":
-    main()
+    run_child(preview_file)

@@ -11,6 +11,7 @@ from fastapi import FastAPI, HTTPException, Request
 from fastapi.responses import RedirectResponse, Response
 
 from lmray.serve.http.auth import Authenticator
+from lmray.serve.http.console.downloads import DownloadRoutes
 from lmray.serve.http.console.endpoint_routes import get_endpoint, get_history
 from lmray.serve.http.console.guard import LoopbackGuard
 from lmray.serve.http.console.store_routes import StoreRoutes, describe_views
@@ -38,6 +39,7 @@ def add_console(app: FastAPI, plan: ServePlan) -> None:
     if not plan.page:
         return
     team = TeamRoutes(app.state.teams, app.state.fine_tuning, plan.fine_tuning, plan.limits)
+    downloads = DownloadRoutes(team, app.state.fine_tuning.records, plan.limits)
     routes = (
         ("GET", "/session", team.get_session),
         ("GET", "/files/{id}/preview", team.preview_file),
@@ -48,6 +50,9 @@ def add_console(app: FastAPI, plan: ServePlan) -> None:
         ("GET", "/models", team.list_models),
         ("POST", "/models/promote", team.promote),
         ("POST", "/models/rollback", team.roll_back),
+        ("GET", "/models/export", downloads.export),
+        ("GET", "/files/{id}/prompts", downloads.list_prompts),
+        ("POST", "/files/{id}/answers", downloads.add_columns),
         ("GET", "/endpoint", get_endpoint),
     )
     _add_routes(app, StoreRoutes(app.state.teams.store, plan.endpoint), routes)

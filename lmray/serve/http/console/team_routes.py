@@ -67,12 +67,16 @@ class TeamRoutes:
         }
 
     async def preview_file(self, http: Request, id: str) -> dict[str, Any]:
+        self._teams.authorize(http)
+        return await self.read_in_child(http, id, PREVIEW_PROGRAM, parse_reader_options(http.query_params))
+
+    async def read_in_child(self, http: Request, id: str, program: str, options: Mapping[str, Any]) -> dict[str, Any]:
+        """What the module `program` prints for the team's file `id`."""
         team, _ = self._teams.authorize(http)
         file = await self._teams.call(self._teams.files.get, team, id)
-        options = _parse_reader_options(http.query_params)
         path = await self._teams.call(self._teams.files.localize, file)
         async with self._previews:
-            return await asyncio.to_thread(_preview_in_child, path, file.filename, options)
+            return await asyncio.to_thread(_run_child, program, path, file.filename, options)
 
     async def run_preflight(self, http: Request) -> dict[str, Any]:
         """Checks the body of a request to create a job. A client that leaves ends the check."""
@@ -142,7 +146,7 @@ class TeamRoutes:
         return model
 
 
-def _parse_reader_options(query: Mapping[str, str]) -> dict[str, Any]:
+def parse_reader_options(query: Mapping[str, str]) -> dict[str, Any]:
     try:
         options = DataOptions.model_validate(
             {name: query[name] for name in READER_FIELDS if name in query}, strict=False
@@ -153,18 +157,21 @@ def _parse_reader_options(query: Mapping[str, str]) -> dict[str, Any]:
     return options.model_dump(include=READER_FIELDS)
 
 
-def _preview_in_child(path: Path, name: str, options: Mapping[str, Any]) -> dict[str, Any]:
-    """The result of `lmray.serve.http.console.preview`, or an `error` if it exceeds its time or its memory."""
+def make_child_environment() -> dict[str, str]:
+    """With one thread: a pool for every core would count toward the child's memory limit, and slow the gateway."""
+    return os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "OMP_NUM_THREADS": "1"}
+
+
+def _run_child(program: str, path: Path, name: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """The result of `program`, or an `error` if it exceeds its time or its memory."""
     arguments = json.dumps([str(path), name, options]).encode()
-    # A thread pool for every core would count toward the child's memory limit.
-    variables = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "OMP_NUM_THREADS": "1"}
-    settings: dict[str, Any] = {"env": variables, "capture_output": True}
+    settings: dict[str, Any] = {"env": make_child_environment(), "capture_output": True}
     try:
-        command = [sys.executable, "-m", PREVIEW_PROGRAM]
+        command = [sys.executable, "-m", program]
         child = subprocess.run(command, input=arguments, timeout=PREVIEW_TIMEOUT_S, check=False, **settings)
         return json.loads(child.stdout)
     except subprocess.TimeoutExpired:
-        problem = f"its first rows were not read within {PREVIEW_TIMEOUT_S:g} s"
+        problem = f"its rows were not read within {PREVIEW_TIMEOUT_S:g} s"
     except ValueError:
         problem = "its reader failed, or needs too much memory"
     return {"error": f"{name}: {problem}\n  hint: save it as CSV UTF-8 or JSONL", "sheets": []}

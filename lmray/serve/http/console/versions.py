@@ -53,6 +53,17 @@ def change_production(
     return _describe_model(registry, model, _find_jobs(jobs, team))
 
 
+def find_version(jobs: JobRecords, name: str, key: ApiKey | None) -> tuple[FineTunedModel, str]:
+    """The model that has the version `name`, and that version in the registry. Raises HttpError (404) unless the key's
+    team has it."""
+    for model in list_fine_tuned(jobs.store, get_team(key), jobs.endpoint):
+        if name.startswith(model.format_name("")) and (key is None or key.can_access(model.base)):
+            for version in Artifacts(jobs.store).versions(model.artifact):
+                if model.format_name(version.id) == name:
+                    return model, version.ref
+    raise HttpError(404, error_body(f"unknown model `{name[:200]}`", code="model_not_found", param="model"))
+
+
 def _find_jobs(jobs: JobRecords, team: str) -> dict[str, str]:
     """Version id -> the first job that registered it."""
     return {record.version: record.id for record in jobs.iterate(team) if record.version}

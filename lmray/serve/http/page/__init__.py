@@ -21,6 +21,7 @@ from lmray.serve.http.routing import ModelRouter
 from lmray.serve.monitoring.metrics import GatewayMetrics
 
 FILE = Path(__file__).with_name("index.html")
+HELPERS = [FILE.parents[1] / "console" / "static" / name for name in ("api.js", "dom.js")]
 STRICT_POLICY = {
     "default-src": "'none'",
     "img-src": "data:",
@@ -35,9 +36,11 @@ STRICT_POLICY = {
 
 
 def read_page() -> str:
-    """The page with its style sheet inlined."""
+    """The page with its style sheet and the console's helpers inlined."""
     style = FILE.with_name("style.css").read_text(encoding="utf-8")
-    return FILE.read_text(encoding="utf-8").replace("<style></style>", f"<style>\n{style}</style>")
+    helpers = re.sub(r"(?m)^export ", "", "".join(path.read_text(encoding="utf-8") for path in HELPERS))
+    html = FILE.read_text(encoding="utf-8").replace("<style></style>", f"<style>\n{style}</style>")
+    return html.replace("// api.js and dom.js\n", helpers)
 
 
 def add_page(app: FastAPI, backend: ModelRouter, metrics: GatewayMetrics, check: Callable[[Request], object]) -> None:

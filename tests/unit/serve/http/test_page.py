@@ -61,7 +61,8 @@ def test_policy_allows_only_the_pages_own_script_and_style(call):
 
 
 def test_page_has_no_external_resources_and_no_html_injection():
-    assert not re.search(r"https?:|//\w+\.|@import|url\(|<link (?!rel=\"icon\" href=\"data:,\")", HTML)
+    without_svg = HTML.replace("http://www.w3.org/2000/svg", "")
+    assert not re.search(r"https?:|//\w+\.|@import|url\(|<link (?!rel=\"icon\" href=\"data:,\")", without_svg)
     assert not re.search(r"(inner|outer)HTML|insertAdjacent|document\.write|\beval\b|localStorage", HTML)
     assert len(page.FILE.read_text(encoding="utf-8").splitlines()) <= 450
 

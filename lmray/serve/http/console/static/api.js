@@ -1,16 +1,18 @@
 // Requests to the endpoint, and the state that this tab keeps across reloads. All addresses are relative to the page.
+// The chat page has this file and dom.js inline, so they import nothing.
 
-const KEY = "lmray.key";  // shared with the chat page
+const KEY = "lmray.key";
 const PREFIX = "lmray.console.";
 const UNREACHABLE = "The endpoint does not respond. It may have been stopped.";
 
 export class ApiError extends Error {
   /** An error response; `text` is its body, in OpenAI's format or not. Status 0: there was no response. */
   constructor(status, text) {
-    let message;
-    try { message = JSON.parse(text).error.message; } catch { /* not OpenAI's format: shown as it is */ }
-    super(message ?? (status ? `HTTP ${status} ${text.slice(0, 300)}` : text));
+    let error = {};
+    try { error = JSON.parse(text).error ?? {}; } catch { /* not OpenAI's format: shown as it is */ }
+    super(error.message ?? (status ? `HTTP ${status} ${text.slice(0, 300)}` : text));
     this.status = status;
+    this.code = error.code ?? error.type;
   }
 }
 
@@ -94,29 +96,44 @@ export function upload(file, onProgress, signal) {
   });
 }
 
-/** Streams a greedy chat completion: `onText` gets the text so far. Returns `{text, isCut}`. */
-export async function complete(body, onText, signal) {
-  const json = { temperature: 0, ...body, stream: true }, result = { text: "", isCut: false };
-  const response = await request("../v1/chat/completions", { method: "POST", json, signal });
+/** Saves the response to a request as the file `name`. A plain link could not carry the key. */
+export async function download(path, name, options) {
+  const href = URL.createObjectURL(await (await request(path, options)).blob());
+  Object.assign(document.createElement("a"), { href, download: name }).click();
+  setTimeout(() => URL.revokeObjectURL(href), 60_000);
+}
+
+/** The server-sent events of a POST, decoded. Throws ApiError for an error event, or if they end before `[DONE]`. */
+export async function* events(path, json, signal) {
+  const response = await request(path, { method: "POST", json: { ...json, stream: true }, signal });
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   for (let rest = "", isDone = false;;) {
     const { value, done } = await reader.read();
-    if (done && isDone) return result;
-    if (done) throw new ApiError(0, "The connection closed before the end of the answer.");
+    if (done && isDone) return;
+    if (done) throw new ApiError(0, "The connection closed before the end of the response.");
     const lines = (rest + value).split(/\r?\n/);
     rest = lines.pop();
     for (const data of lines.filter((line) => line.startsWith("data:")).map((line) => line.slice(5).trim())) {
       if ((isDone ||= data === "[DONE]")) break;
-      const event = JSON.parse(data), choice = event.choices?.[0];
+      const event = JSON.parse(data);
       if (event.error) throw new ApiError(0, data);
-      result.text += choice?.delta.content ?? "";
-      for (const call of choice?.delta.tool_calls ?? []) {
-        result.text += (call.function.name ? `${call.function.name} ` : "") + (call.function.arguments ?? "");
-      }
-      result.isCut ||= choice?.finish_reason === "length";
-      onText(result.text);
+      yield event;
     }
   }
+}
+
+/** Streams a greedy chat completion: `onText` gets the text so far. Returns `{text, isCut}`. */
+export async function complete(body, onText, signal) {
+  const result = { text: "", isCut: false };
+  for await (const { choices: [choice] } of events("../v1/chat/completions", { temperature: 0, ...body }, signal)) {
+    result.text += choice?.delta.content ?? "";
+    for (const call of choice?.delta.tool_calls ?? []) {
+      result.text += (call.function.name ? `${call.function.name} ` : "") + (call.function.arguments ?? "");
+    }
+    result.isCut ||= choice?.finish_reason === "length";
+    onText(result.text);
+  }
+  return result;
 }
 
 /** Calls `step` every `ms` until it returns false or `signal` aborts. `onError` gets each failure, and null after a

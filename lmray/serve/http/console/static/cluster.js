@@ -106,10 +106,10 @@ function ownEndpoint({ load, latency, adapters, canaries }) {
 }
 
 function historyPanel({ usage, audit }) {
-  const numbers = ["requests", "errors", "prompt_tokens", "completion_tokens"];
+  const numbers = ["requests", "errors", "prompt_tokens", "completion_tokens", "training_tokens"];
   return [
     section("Usage in the last 30 days",
-      ["Endpoint", "Team", "Requests", "Errors", "Prompt tokens", "Completion tokens"],
+      ["Endpoint", "Team", "Requests", "Errors", "Prompt tokens", "Completion tokens", "Training tokens"],
       usage.map((row) => [row.endpoint, row.team, ...numbers.map((name) => count(row[name]))])),
     section("Latest entries of the audit log", ["Time", "Who", "What", "Target"], audit.map((entry) =>
       [h("td.nowrap", when(Date.parse(entry.time) / 1000)), entry.actor, entry.action, h("code", entry.target)])),

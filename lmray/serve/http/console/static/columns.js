@@ -78,7 +78,7 @@ function columnsForm(file, preview, fields) {
 }
 
 /** The choices of how the file is read. `change` is called with those that changed; undefined is automatic. */
-function readerFields(file, preview, reading, change) {
+export function readerFields(file, preview, reading, change) {
   const choose = (name) => ({ onchange: ({ target }) => change({ [name]: target.value || undefined }) });
   const sheets = select(preview.sheets.map((name) => [name, name]), reading.sheet ?? preview.sheets[0], {
     onchange: ({ target }) => change({ sheet: target.value, header_row: undefined }),

@@ -2,6 +2,7 @@
 
 import { getSample, streamAnswer, toMessages } from "./answers.js";
 import { get, post, request } from "./api.js";
+import { answerFilePanel, exportPanel } from "./apply.js";
 import { actionButton, announce, badge, empty, fill, h, heading, table } from "./dom.js";
 import { setNextModel } from "./draft.js";
 import { metric, shortName, when } from "./format.js";
@@ -82,8 +83,11 @@ export async function modelPanel(id, { session, signal }, shown) {
   function show(model) {
     const name = model.production ? model.name : shown ?? model.versions.at(-1).name;
     const messages = toMessages(sample.system, { role: "user", content: sample.input });
+    const version = findVersion(model, shown ?? model.production) ?? model.versions.at(-1);
     return fill(node, status(model, change, errors), errors, versionsTable(model, shown, change, errors),
-      askForm(name, sample, signal), snippet(name, messages, session.key !== null));
+      askForm(name, sample, signal), snippet(name, messages, session.key !== null),
+      answerFilePanel(version, sample.system, signal),
+      exportPanel(version, modelName(model), { session, signal }));
   }
   return show(first);
 }

@@ -5,7 +5,7 @@ import { actionButton, failure, fill, h, heading, table } from "./dom.js";
 import { getNextModel, setNextModel, steps } from "./draft.js";
 import { bytes, when } from "./format.js";
 
-const SUFFIXES = [".csv", ".tsv", ".xlsx", ".jsonl", ".json", ".parquet"];
+export const SUFFIXES = [".csv", ".tsv", ".xlsx", ".jsonl", ".json", ".parquet"];
 const EXAMPLE = [
   ["Where is my parcel? It was due on Monday.", "shipping"],
   ["I was charged twice for one order.", "billing"],

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import os
 import re
 import subprocess
 import sys
 import threading
+import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from pathlib import Path
 
+import openpyxl
 import pytest
 from fastapi import FastAPI
 
@@ -187,6 +190,33 @@ def promote_and_roll_back(page, queue: InlineQueue) -> None:
     assert ask(page) == first
 
 
+def download(page, button: str) -> bytes:
+    with page.expect_download(timeout=180_000) as started:
+        press(page, "button", button)
+    return Path(started.value.path()).read_bytes()
+
+
+def answer_file_and_export(page) -> None:
+    press(page, "link", "Your models")
+    press(page, "link", "tickets")
+    content = make_workbook(new=[("Ticket", "id"), ("Parcel 7 is late", 1), (None, 2), (HOSTILE, 3)])
+    page.get_by_label("A table of new rows").set_input_files({"name": "new.xlsx", "mimeType": XLSX, "buffer": content})
+    page.get_by_role("combobox").first.select_option("Ticket")
+    press(page, "button", "Answer 3 rows")
+    see(page, "3 rows done")
+    page.get_by_text("Export version 1").scroll_into_view_if_needed()
+    check_view(page, "answered")
+    page.reload()
+    with page.expect_request("**/prompts?*"):
+        press(page, "button", "Answer 3 rows")
+    rows = list(openpyxl.load_workbook(io.BytesIO(download(page, "Download as Excel"))).active.values)
+    assert rows[0] == ("Ticket", "id", "Answer", "Note") and rows[1][2] == "shipping" and rows[2][3]
+    assert "adapter_model.safetensors" in zipfile.ZipFile(io.BytesIO(download(page, "PEFT adapter"))).namelist()
+    page.once("dialog", lambda dialog: dialog.accept())
+    press(page, "button", "Delete")
+    expect(page.get_by_role("cell", name="1", exact=True)).to_be_visible()
+
+
 def check_in_this_process(app: FastAPI) -> None:
     """Saves each preflight the import of torch."""
     jobs, teams, pool = app.state.fine_tuning, app.state.teams, ThreadPoolExecutor(1)
@@ -207,6 +237,7 @@ def test_from_an_excel_file_to_a_promoted_model_and_its_answer(browser, tiny_mod
         stop_and_resume(page, queue)
         compare(page)
         promote_and_roll_back(page, queue)
+        answer_file_and_export(page)
         for section, text in (("Jobs", "Created"), ("Runs", "Updated"), ("Model registry", "local / tickets")):
             press(page, "link", section)
             see(page, text)

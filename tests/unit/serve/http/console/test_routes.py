@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import io
 import re
+import zipfile
 from types import SimpleNamespace
 
 import httpx
+import openpyxl
 import pytest
+from peft import PeftModel
+from transformers import AutoModelForCausalLM
 
 from lmray.audit.log import AuditLog
+from lmray.config.places import cache_root
 from lmray.job import load
 from lmray.on_ray.console import add_cluster_routes
 from lmray.serve.http.console.routes import FOLDER
@@ -68,6 +74,9 @@ def list_team_requests(keyed) -> list[tuple[str, str, dict | None]]:
     job = keyed.job
     return [
         ("GET", f"/files/{keyed.file}/preview", None),
+        ("GET", f"/files/{keyed.file}/prompts?prompt=Ticket", None),
+        ("POST", f"/files/{keyed.file}/answers", {"Answer": []}),
+        ("GET", f"/models/export?model={job['fine_tuned_model']}", None),
         ("POST", "/preflight", keyed.body),
         *(("GET", f"/jobs/{job['id']}/{part}", None) for part in ("held-out", "yaml", "report")),
         ("POST", "/models/promote", {"model": job["fine_tuned_model"]}),
@@ -138,6 +147,38 @@ def test_preview_reads_the_uploaded_file(keyed):
     assert keyed.ann.get(address, params={"sheet": "x" * 300}).json()["error"]["param"] == "sheet"
     assert keyed.ann.get(address, params={"encoding": "zip"}).json()["error"]["param"] == "encoding"
     assert keyed.ann.get(address, params={"header_row": "3"}).json()["columns"] == ["2", "Parcel 2 is late", "shipping"]
+
+
+def test_a_file_comes_back_with_its_answers(keyed):
+    address = f"{API}/files/{keyed.file}"
+    prompts = keyed.ann.get(f"{address}/prompts", params={"prompt": "Ticket", "context": "id"}).json()["prompts"]
+    assert len(prompts) == 24 and prompts[1] == {"messages": [{"role": "user", "content": "Parcel 2 is late\n2"}]}
+    content = keyed.ann.post(f"{address}/answers", json={"Answer": ["=1+1"] * 24}).content
+    assert [cell.value for cell in openpyxl.load_workbook(io.BytesIO(content)).active[3]][1:] == [
+        "Parcel 2 is late",
+        "shipping",
+        "=1+1",
+    ]
+    assert "24 cells" in keyed.ann.post(f"{address}/answers", json={"Answer": ["one"]}).json()["error"]["message"]
+    assert keyed.ann.post(f"{address}/answers", json={"Answer": [1] * 24}).status_code == 400
+    assert not list(cache_root().glob(".download-*"))
+
+
+@pytest.mark.slow
+def test_with_keys_only_the_adapter_is_exported(keyed, tiny_model, tmp_path):
+    def export(format: str):
+        return keyed.ann.get(f"{API}/models/export", params={"model": keyed.job["fine_tuned_model"], "format": format})
+
+    assert export("gguf").json()["error"]["param"] == "format"
+    zipfile.ZipFile(io.BytesIO(export("peft").content)).extractall(folder := tmp_path / "adapter")
+    assert not any(str(tiny_model).encode() in path.read_bytes() for path in folder.iterdir())
+    model = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(tiny_model), folder)
+    assert any(weight.any() for name, weight in model.named_parameters() if "lora_B" in name)
+
+
+def test_usage_has_the_tokens_of_training(keyed):
+    (usage,) = connect(keyed.url, "root").get(f"{API}/history").json()["usage"]
+    assert (usage["team"], usage["training_tokens"]) == ("ann", keyed.job["trained_tokens"])
 
 
 def test_findings_account_for_every_row_and_mark_the_answer(keyed):
