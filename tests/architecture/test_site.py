@@ -80,4 +80,5 @@ def test_a_broken_link_fails_the_build(clone, target):
     with (clone / "docs" / "data.md").open("a", encoding="utf-8") as page:
         page.write(f"\n[A link]({target})\n")
     done = build(clone)
-    assert done.returncode != 0 and "data.md" in done.stdout and "nowhere" in done.stdout, done.stdout
+    text = re.sub(r"\x1b\[[\d;]*m", "", done.stdout)  # the generator colors each character of a link
+    assert done.returncode != 0 and "data.md" in text and "nowhere" in text, text
