@@ -18,6 +18,7 @@ from lmray.adapters._targets import ALL_LINEAR, TargetResolver
 from lmray.adapters._unmatched import describe_unmatched
 from lmray.adapters.base import Adapter
 from lmray.errors import ConfigError
+from lmray.models.kinds import get_model_kind
 from lmray.models.precision import upcast_to_float32
 from lmray.models.tensors import check_same_shapes, save_tensors
 from lmray.storage.files import write_json
@@ -37,6 +38,8 @@ class PeftAdapter(Adapter):
     def config_for(self, model: Any) -> PeftConfig:
         """The PEFT config for `model`, with targets in its language model and its trained parts only."""
         config = self.config()
+        if not get_model_kind(model.config).generates:
+            config.task_type = None
         self._resolve_targets(config, TargetResolver(model, self._trained_parts, self._target_rule))
         return config
 

@@ -18,6 +18,7 @@ from lmray.errors import ArtifactError, CheckpointError, ConfigError
 from lmray.models.layers import get_language_model
 from lmray.models.loading.load import load_model
 from lmray.models.loading.weight_files import ModelWriter
+from lmray.models.pooling.spec import get_pooling_task
 from lmray.models.precision import get_compute_dtype, upcast_to_float32
 from lmray.models.tensors import check_same_shapes
 
@@ -51,7 +52,7 @@ class FullModelAdapter(Adapter):
 
     def load(self, model: torch.nn.Module, folder: Path) -> None:
         try:
-            saved = load_model(folder, "float32").state_dict()
+            saved = load_model(folder, "float32", pooling=get_pooling_task(model.config)).state_dict()
         except ArtifactError as error:
             raise CheckpointError(error.where, error.found) from None
         state = model.state_dict()

@@ -6,6 +6,7 @@ import math
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from lmray.cli.output import print_stderr
@@ -227,11 +228,13 @@ def _describe_stopping(job: SweepJob) -> str:
 def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckReport:
     """The targets, the held-out data and the memory for generation."""
     from lmray.data.examples import read_examples
+    from lmray.data.retrieval import read_retrieval_examples
     from lmray.evaluate.program import prepare_evaluation
 
     prepared = prepare_evaluation(job)
     takes_images = prepared.model.find_image_processor(trust_remote_code=job.model.trust_remote_code)
-    dataset = read_examples(job.data, takes_images=takes_images) if job.data else None  # from the cache
+    read = read_retrieval_examples if job.evaluate.is_pooling else partial(read_examples, takes_images=takes_images)
+    dataset = read(job.data) if job.data else None  # from the cache
     skipped, empty = dataset and dataset.skipped_rows, dataset and dataset.findings["empty_rows"]
     check_run_writable(job)
     args = job.evaluate
@@ -375,8 +378,8 @@ def _estimate_generation(
     text = ", ".join(f"{part} {human_bytes(size)}" for part, size in parts.items())
     lines = [
         f"precision  {dtype}: {reason}",
-        f"memory     at most {human_bytes(total)} {each}{overall}: {text}; the KV cache holds {rows} sequences of "
-        f"{tokens} tokens",
+        f"memory     at most {human_bytes(total)} {each}{overall}: {text}"
+        + f"; the KV cache holds {rows} sequences of {tokens} tokens" * bool(footprint.cache_bytes),
         f"machines   {', '.join(map(str, machines))}",
     ]
     if job.kind != "evaluate" and job.resources.gpu_fraction == 1 and job.engine.limits_gpu_memory:

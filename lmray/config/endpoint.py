@@ -39,6 +39,10 @@ class HttpLimits(Config):
     """Maximum width times height of one image."""
     image_timeout_s: Annotated[Seconds, OmitDefaultFromRunKey()] = 10.0
     """Timeout for downloading one image from `http.allowed_image_hosts`."""
+    max_inputs: Annotated[int, Field(ge=1), OmitDefaultFromRunKey()] = 2048
+    """Maximum number of texts in a request to an embedder, or of documents in one to a reranker."""
+    over_long: Annotated[Literal["error", "truncate"], OmitDefaultFromRunKey()] = "error"
+    """What becomes of such a text if it exceeds the model's length, and the request does not ask for truncation."""
 
 
 def _check_replica_bounds(min_replicas: int, max_replicas: int) -> None:

@@ -43,6 +43,18 @@ class Example:
     """For preference pairs: the full rejected conversation, including the prompt. `messages` is the chosen one."""
     label: bool | None = None
     """For unpaired preferences (KTO): whether the completion is desirable."""
+    negatives: tuple[str, ...] = ()
+    """For an embedder or a reranker, whose query is the prompt and whose document the completion: hard negatives."""
+    relevance: float | None = None
+    """The relevance of that document, from 0 to 1. None: it is a positive."""
+    is_class: bool = False
+    """Whether the completion is not a document, but the class of the prompt."""
+
+    @property
+    def retrieval_fields(self) -> dict[str, Any]:
+        """Those of the three above that are set."""
+        fields = {"negatives": self.negatives or None, "relevance": self.relevance, "is_class": self.is_class or None}
+        return {name: value for name, value in fields.items() if value is not None}
 
     @property
     def is_preference(self) -> bool:

@@ -13,6 +13,7 @@ from lmray.engines.base import EngineConfig
 from lmray.models.loading.hub_models import list_shards, read_headers
 from lmray.models.loading.load import load_config
 from lmray.models.loading.quantization import get_stored_settings
+from lmray.models.pooling.spec import find_pooling_task
 from lmray.models.precision import choose_common_dtype
 from lmray.models.shape import DTYPE_BYTES, read_shape
 from lmray.models.transformers_internals import get_layer_types_and_kwargs
@@ -40,7 +41,10 @@ def estimate_footprint(
     gpus, trust_remote_code = job.resources.gpus_per_worker, job.model.trust_remote_code
     planned, reason = choose_common_dtype(job.model.dtype, machines, on_gpu=gpus > 0)
     dtype, num_gpus = planned, 1
-    whole_config = load_config(folder, trust_remote_code=trust_remote_code)
+    pooling = engine.choose_pooling(folder, job.model.source) if engine is not None else None
+    if job.kind == "evaluate" and job.evaluate.is_pooling:
+        pooling = find_pooling_task(folder)
+    whole_config = load_config(folder, trust_remote_code=trust_remote_code, pooling=pooling)
     config = whole_config.get_text_config()
     if engine is not None and (own := engine.weight_format) is not None:
         full_bytes = read_shape(folder, dtype="float32", trust_remote_code=trust_remote_code).weights_bytes
@@ -50,8 +54,14 @@ def estimate_footprint(
         (dtype, why), num_gpus = engine.choose_gpu_dtype(planned, config), engine.count_gpus(math.ceil(gpus), config)
         reason = f"instead of {planned} ({reason}): {why}" if why else reason
     sized_as = "bfloat16" if dtype == "float16" else dtype
-    shape = read_shape(folder, dtype=sized_as, quantization=job.model.quantization, trust_remote_code=trust_remote_code)
-    cache = num_seqs * count_cache_bytes(config, num_tokens, DTYPE_BYTES[sized_as])
+    shape = read_shape(
+        folder,
+        dtype=sized_as,
+        quantization=job.model.quantization,
+        trust_remote_code=trust_remote_code,
+        pooling=pooling,
+    )
+    cache = 0 if pooling else num_seqs * count_cache_bytes(config, num_tokens, DTYPE_BYTES[sized_as])
     stored = count_stored_bytes(folder, whole_config) if engine is not None and not engine.needs_weights else None
     return Footprint(dtype, reason, num_gpus, -(-(stored or shape.weights_bytes) // num_gpus), -(-cache // num_gpus))
 

@@ -15,6 +15,8 @@ from pydantic import Field
 
 from lmray.config import ComponentConfig
 from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, did_you_mean
+from lmray.models.pooling.encoder import EncodedInput
+from lmray.models.pooling.spec import PoolingTask, get_pooling_task, read_pooling_spec
 from lmray.models.rope import get_max_positions
 from lmray.models.spec import ModelSpec
 from lmray.models.vision.image import Image
@@ -83,8 +85,18 @@ class SamplingParams:
 
 
 @dataclass(frozen=True)
+class PoolingInputs:
+    """The texts or pairs whose tokens follow each other in a request's `prompt_ids`."""
+
+    lengths: tuple[tuple[int, int], ...]
+    """Of each: all its tokens, and those of type 0."""
+    pairs: tuple[tuple[str, str], ...] = ()
+    """A reranker's queries and documents, for a server that takes no token types."""
+
+
+@dataclass(frozen=True)
 class Request:
-    """A request for one completion."""
+    """A request for one completion; with `pooling`, for the outputs of an embedder or a reranker."""
 
     id: str
     prompt_ids: tuple[int, ...]
@@ -95,6 +107,7 @@ class Request:
     """Only requests with the same salt, such as those of one tenant, share the prefix cache."""
     images: tuple[Image, ...] = ()
     """The prompt's images, in the order of their tokens in `prompt_ids`."""
+    pooling: PoolingInputs | None = None
 
 
 @dataclass(frozen=True)
@@ -124,6 +137,8 @@ class TokenEvent:
     """On later events, if set by a replica: inter-token latency, unaffected by coalescing."""
     version: str | None = field(default=None, compare=False)
     """On the first event, if set by a replica: its model, as an artifact's `NAME@VERSION`."""
+    outputs: bytes = b""
+    """On the only event of a request with `pooling`: each input's embedding or logit, as float32."""
 
     @property
     def num_tokens(self) -> int:
@@ -285,10 +300,14 @@ class EngineConfig(ComponentConfig):
     def fit_to(self, model: Any) -> EngineConfig:
         """With a default `max_length` that is no longer than the context of `model`. A stored job has the default as a
         number, so that number counts as unset."""
-        limit = get_max_positions(model.config)
+        limit = get_context_length(model)
         if self.max_length != DEFAULT_MAX_LENGTH or limit is None or limit >= self.max_length:
             return self
         return self.model_copy(update={"max_length": limit})
+
+    def choose_pooling(self, folder: Path, source: str) -> PoolingTask | None:
+        """The task for which it runs the model `source` in `folder`; None: it generates. Raises ArtifactError."""
+        return None
 
     def fingerprint(self) -> str:
         """Fingerprint of what a running engine reads from outside its fields, such as a key file."""
@@ -344,9 +363,14 @@ class EngineConfig(ComponentConfig):
             raise ValueError(f"{found}; hint: `gpus_per_worker: 1`, or `engine: vllm`")
 
 
+def get_context_length(model: Any) -> int | None:
+    task = get_pooling_task(model.config)
+    return read_pooling_spec(Path(model.name_or_path), task).max_length if task else get_max_positions(model.config)
+
+
 def check_length(model: Any, max_length: int) -> None:
     """Raise ConfigError if `max_length` exceeds the model's context length."""
-    limit = get_max_positions(model.config)
+    limit = get_context_length(model)
     if limit is not None and limit < max_length:
         problem = f"{max_length} tokens exceed the context length of {type(model).__name__}"
         raise ConfigError("engine.max_length", problem, allowed=f"up to {limit}", hint=f"set it to {limit} or less")
@@ -408,3 +432,18 @@ def check_request(
     if request.sampling.grammar is not None and not capabilities.supports_structured_output:
         hint = "engine `native` does, given `lmray[guided]` on its node and a model with a fast tokenizer"
         raise DataError(where, "this engine does not support structured output", hint=hint)
+
+
+def check_pooling_request(request: Request, capabilities: Capabilities) -> list[EncodedInput]:
+    """The inputs of `request`. Raises DataError unless an embedder or a reranker can run them."""
+    where, inputs, start = f"request {request.id}", [], 0
+    if request.pooling is None:
+        raise DataError(where, "asks for a completion, and the model generates no text")
+    for length, first_length in request.pooling.lengths:
+        if not 0 < length <= capabilities.max_length:
+            raise DataError(where, f"has an input of {length} tokens", allowed=f"1 to {capabilities.max_length}")
+        inputs.append(EncodedInput(list(request.prompt_ids[start : start + length]), first_length, length))
+        start += length
+    if not 0 <= min(request.prompt_ids) <= max(request.prompt_ids) < capabilities.vocab_size:
+        raise DataError(where, "has a token id outside the vocabulary", allowed=f"0 to {capabilities.vocab_size - 1}")
+    return inputs

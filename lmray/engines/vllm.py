@@ -20,6 +20,7 @@ from lmray.engines._vllm.installation import find_installation
 from lmray.engines.base import Engine, EngineConfig, Placement
 from lmray.errors import ConfigError
 from lmray.models.architectures import get_architecture
+from lmray.models.pooling.spec import PoolingTask, find_pooling_task, get_pooling_task
 
 if TYPE_CHECKING:
     from lmray.engines._remote.process import ServerProcess
@@ -75,8 +76,15 @@ class Vllm(EngineConfig):
     def lora_rank_limit(self) -> int:
         return self.max_lora_rank
 
+    def choose_pooling(self, folder: Path, source: str) -> PoolingTask | None:
+        return find_pooling_task(folder)
+
+    def fit_to(self, model: Any) -> EngineConfig:
+        fitted = super().fit_to(model)
+        return fitted.model_copy(update={"max_adapters": 0}) if get_pooling_task(model.config) else fitted
+
     def choose_gpu_dtype(self, dtype: str, config: Any) -> tuple[str, str]:
-        if dtype != "float32" or not self.max_adapters:
+        if dtype != "float32" or not self.max_adapters or get_pooling_task(config):
             return dtype, ""
         if not get_architecture(config.model_type).vllm_float16:
             problem = f"vLLM's LoRA kernels need float16 or bfloat16, and it refuses float16 for `{config.model_type}`"

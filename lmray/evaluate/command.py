@@ -178,6 +178,7 @@ def _infer_base_model(targets: Sequence[str]) -> dict[str, Any]:
             if artifact.kind == "model" and BASE not in targets:
                 return {"source": ARTIFACT_PREFIX + target}
             chat = ChatSettings.from_record(artifact.base).to_record()
+            chat |= {"prompts": prompts} if (prompts := artifact.base.get("prompts")) else {}
             return chat | {name: artifact.base.get(name) for name in ("source", "revision", "rope_scaling")}
         config = read_json(folder / "adapter_config.json", hint="copy the adapter again")
         source = config.get("base_model_name_or_path") if isinstance(config, dict) else None

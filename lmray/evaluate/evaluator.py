@@ -21,13 +21,16 @@ from lmray.evaluate.completions import CompletionRecord, EngineFn, generate_comp
 from lmray.evaluate.loss import example_losses
 from lmray.evaluate.result_cache import ResultCache
 from lmray.evaluate.retention import tokenize_retention
+from lmray.evaluate.retrieval import score_retrieval
 from lmray.job import EvaluateArgs
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.loading.load import get_pad_token_id
+from lmray.models.pooling.pooler import Pooler
 from lmray.models.rope import get_max_positions
 from lmray.storage.files import sha256_json
 from lmray.tasks.base import ScoredExample, Task
 from lmray.tasks.retention import Retention
+from lmray.tasks.retrieval import Retrieval
 
 if TYPE_CHECKING:
     import torch
@@ -48,6 +51,9 @@ class EvalData:
     examples: Sequence[Example]
     rows: Sequence[PackedSequence]
     """The same examples, tokenized, for the loss."""
+    train: Sequence[Example] = ()
+    """The training examples, among whose documents an embedder searches."""
+    pooler: Pooler | None = None
 
 
 @dataclass(frozen=True)
@@ -189,6 +195,11 @@ def evaluate_model(
         scores.append((task, tuple(ScoredExample("", "", {}, statistics=statistics) for statistics in sums)))
     records, scored = _score_examples(evaluator, tasks, sample_evenly(held_out.examples, args.max_examples), args)
     scores += scored
+    for task in tasks:
+        if isinstance(task, Retrieval) and held_out.pooler is not None:
+            rows = sample_evenly(held_out.examples, args.max_examples), held_out.train
+            options: dict[str, Any] = {"batch_size": args.batch_size, "device": device, "progress": progress}
+            scores.append((task, score_retrieval(task, model, held_out.pooler, *rows, **options)))
     metrics = {f"{prefix}.{name}": value for task, items in scores for name, value in task.aggregate(items).items()}
     for task in tasks:
         if task.needs == "model":

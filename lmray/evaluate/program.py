@@ -6,7 +6,7 @@ import gc
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from heapq import nsmallest
 from pathlib import Path
@@ -25,6 +25,7 @@ from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.images.columns import IMAGE_COLUMNS
 from lmray.data.images.reader import has_image_processor
 from lmray.data.prompt_completion import apply_plain_template
+from lmray.data.retrieval import read_retrieval_examples
 from lmray.data.tokenization.cache import hash_examples, hash_tokenizer, tokenize_cached
 from lmray.data.tokenization.options import TokenizeOptions
 from lmray.data.tokenization.tokenize import encode_prompt
@@ -51,6 +52,9 @@ from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
 from lmray.models.loading.load import get_stop_token_ids, load_config, load_empty_model, load_model, load_tokenizer
 from lmray.models.loading.quantization import check_compressed_tensors, check_not_prequantized, is_compressed
 from lmray.models.loading.source import ResolvedModel, find_job_model, find_model
+from lmray.models.pooling.encoder import TextEncoder
+from lmray.models.pooling.pooler import Pooler
+from lmray.models.pooling.spec import check_no_prompts, read_pooling_spec, require_pooling_task
 from lmray.models.precision import resolve_dtype
 from lmray.models.rope import check_positions, get_max_positions
 from lmray.models.vision.processor import ImageProcessor
@@ -83,6 +87,9 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     """Resolve the models and read the data. Raises DataError without held-out data, ArtifactError for an unknown or
     mismatched adapter or a model with another tokenizer, and ConfigError if `data.max_length` exceeds a context length
     or the engine cannot run the job."""
+    if job.evaluate.is_pooling:
+        return _prepare_retrieval(job)
+    check_no_prompts(job.model)
     adapters = [target.adapter for target in job.targets if target.adapter and target.model is None]
     base, examples = find_job_model(job, adapters), DatasetSplits((), (), ())
     if job.data:
@@ -128,6 +135,26 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     if job.engine is not None:
         _check_engine(job, prepared, found, has_images=examples.has_images)
     return prepared
+
+
+def _prepare_retrieval(job: EvaluateJob) -> PreparedEvaluation:
+    """The targets may have different tokenizers, but are all embedders or all rerankers."""
+    assert job.data is not None
+    base, examples = find_job_model(job), read_retrieval_examples(job.data)
+    _warn_of_unread(job, examples, base)
+    task = require_pooling_task(base.folder, base.source)
+    models = {target.label: _resolve_model(job, target, base) for target in job.targets}
+    for target in job.targets:
+        if target.adapter or target.num_fewshot:
+            hint = "name a tuned embedder or reranker as `model: artifact:NAME`"
+            raise ConfigError(f"target `{target.label}`", "has an adapter or few-shot examples", hint=hint)
+        model = models[target.label]
+        read_pooling_spec(model.folder, require_pooling_task(model.folder, model.source, task), job.model)
+    resolve_versions(job)
+    if not examples.eval:
+        raise DataError("data.eval", "has no examples to evaluate on", hint="add `eval: {split: 0.1}`")
+    check_tasks(job.evaluate.tasks, examples.eval)
+    return PreparedEvaluation(base, models, None, EvalData(examples.eval, (), examples.train), ())
 
 
 def _check_engine(
@@ -287,6 +314,9 @@ def _evaluate_on_model(
 ) -> dict[str, TargetResult]:
     adapters = [_find_adapter(job, target.adapter, resolved) for target in targets]
     dtype, _ = resolve_dtype(job.model.dtype, ctx.device)
+    if job.evaluate.is_pooling:
+        labels = [target.label for target in targets]
+        return dict.fromkeys(labels, _evaluate_retrieval(resolved, dtype, job, prepared.held_out, ctx, labels[0]))
     fields = {name: dump_for_run_key(job)[name] for name in ("evaluate", "data", "model")}
     tasks = zip(job.evaluate.tasks, fields["evaluate"]["tasks"], strict=True)
     fields["evaluate"]["tasks"] = [tree for task, tree in tasks if not task.is_deferred]  # another judge reuses them
@@ -309,6 +339,18 @@ def _evaluate_on_model(
                 cache=ResultCache(result_cache_path(ctx.folder, target.label), cache_key),
             )
     return results
+
+
+def _evaluate_retrieval(
+    resolved: ResolvedModel, dtype: str, job: EvaluateJob, held_out: EvalData, ctx: RunContext, label: str
+) -> TargetResult:
+    folder, trust_remote_code = resolved.folder, job.model.trust_remote_code
+    spec = read_pooling_spec(folder, require_pooling_task(folder, resolved.source), job.model)
+    tokenizer = load_tokenizer(folder, chat=False, trust_remote_code=trust_remote_code)
+    model = load_model(folder, dtype, device=ctx.device, trust_remote_code=trust_remote_code, pooling=spec.task)
+    held_out = replace(held_out, pooler=Pooler(folder, TextEncoder(spec, tokenizer)))
+    progress = with_label(label, ctx.report_progress)
+    return evaluate_model(model, tokenizer, held_out, job.evaluate, adapter=None, device=ctx.device, progress=progress)
 
 
 def _select_on_model(

@@ -23,11 +23,13 @@ from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
 from lmray.models.loading.load import load_empty_model, load_tokenizer
 from lmray.models.loading.quantization import check_not_prequantized, check_quantizable
 from lmray.models.loading.source import ResolvedModel, find_job_model, find_model
+from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, read_pooling_spec
 from lmray.models.vision.processor import require_image_processor
 from lmray.recipes._pairs import SCHEMA as PAIR_SCHEMA
 from lmray.recipes._pairs import PairRecipe
 from lmray.runs.archive import RESTART_HINT
 from lmray.runs.resume_check import check_same_plan, is_same_plan
+from lmray.serve.protocol.pooling import ROUTES
 from lmray.storage.files import check_writable, read_json, sha256_json
 from lmray.storage.store import open_store, run_folder
 
@@ -46,6 +48,7 @@ class PreparedGeneration:
     prompts: Prompts
     adapters: Mapping[str, ResolvedAdapter]
     """Keyed by the reference used in the job or its rows."""
+    pooling: PoolingSpec | None = None
 
 
 @dataclass(frozen=True)
@@ -104,13 +107,15 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     if plan is not None:
         job = job.model_copy(update={"model": job.model.model_copy(update={"source": plan.model["source"]})})
     model = find_job_model(job, [job.adapter] if job.adapter else ())
-    prompts = _read_input(job, model, plan)
+    pooling, prompts = _plan_pooling(job, model), _read_input(job, model, plan)
     tokenizer = load_tokenizer(model.folder, chat=prompts.has_chats, trust_remote_code=job.model.trust_remote_code)
     add_template_shims(tokenizer, prompts.features)
     pinned = {text: adapter["name"] for text, adapter in plan.adapters.items()} if plan else {}
     adapters = _resolve_adapters(job, model, prompts, pinned)
     trust_remote_code, scaling = job.model.trust_remote_code, job.model.rope_scaling
-    meta_model = load_empty_model(model.folder, trust_remote_code=trust_remote_code, rope_scaling=scaling)
+    meta_model = load_empty_model(
+        model.folder, trust_remote_code=trust_remote_code, rope_scaling=scaling, pooling=pooling and pooling.task
+    )
     if job.engine.needs_weights:
         check_not_prequantized(meta_model.config, model.folder, quantization=job.model.quantization)
     if job.model.quantization:
@@ -122,7 +127,17 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
         _check_takes_images(job, meta_model, tokenizer, prompts.first_image)
     make_sampling_params(job, 0, 0)
     _check_schema(job, tokenizer, get_json_schema(job, prompts))
-    return PreparedGeneration(model, tokenizer, prompts, adapters)
+    return PreparedGeneration(model, tokenizer, prompts, adapters, pooling)
+
+
+def _plan_pooling(job: BatchJob, model: ResolvedModel) -> PoolingSpec | None:
+    """Raises ConfigError if the model is an embedder or a reranker, and the job has no requests for one."""
+    if (task := job.engine.choose_pooling(model.folder, job.model.source)) is None:
+        return check_no_prompts(job.model)
+    if not isinstance(job, GenerateJob) or job.requests is None or job.requests.endpoint != ROUTES[task] or job.adapter:
+        hint = f"give it `requests: {{source: FILE, endpoint: {ROUTES[task]}}}`, and no adapter"
+        raise ConfigError("model.source", f"is {LABELS[task]}, which generates no text", hint=hint)
+    return read_pooling_spec(model.folder, task, job.model)
 
 
 def resolve_engine(job: BatchJob) -> EngineConfig:

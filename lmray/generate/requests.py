@@ -28,7 +28,7 @@ class RequestFile:
         lines = read_lines(self._path, spec.endpoint, spec.limits, model=self.model)
         self._lines = [replace(line, body=None) for line in lines]
         self.digest, self.adapters = sha256_file(self._path), dict[str, str]()
-        self.has_chats = spec.endpoint != "/v1/completions"
+        self.has_chats = spec.endpoint in ("/v1/chat/completions", "/v1/responses")
         num_bad = sum(line.error is not None for line in self._lines)
         self.formats = (f"{spec.source}: {len(self)} requests to {spec.endpoint}, {num_bad} of them malformed",)
 

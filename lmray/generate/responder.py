@@ -22,6 +22,7 @@ from lmray.generate.requests import RequestFile
 from lmray.generate.shards import OutputRow
 from lmray.job import GenerateJob
 from lmray.models.loading.adapters import ResolvedAdapter
+from lmray.models.pooling.spec import PoolingSpec
 from lmray.serve.http.batches.lines import RequestLine, make_output_line
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.models.tokenizers import TEMPLATE
@@ -41,7 +42,15 @@ class Responder:
     """Generates the output lines for the requests of `job`, with `adapter` if there is one."""
 
     def __init__(
-        self, job: GenerateJob, requests: RequestFile, engine: Engine, tokenizer: Any, adapter: ResolvedAdapter | None
+        self,
+        job: GenerateJob,
+        requests: RequestFile,
+        engine: Engine,
+        tokenizer: Any,
+        adapter: ResolvedAdapter | None,
+        *,
+        pooling: PoolingSpec | None = None,
+        version: str = "",
     ):
         assert job.requests is not None
         self._requests, self._endpoint = requests, job.requests.endpoint
@@ -51,13 +60,15 @@ class Responder:
             tokenizer = copy.copy(tokenizer)
             tokenizer.chat_template = (adapter.folder / TEMPLATE).read_text(encoding="utf-8")
         settings = GatewaySettings(
-            requests.model,
+            requests.model.partition("@")[0] if pooling else requests.model,
             engine.capabilities.max_length,
             limits=job.requests.limits.model_copy(update={"answer_timeout_s": NO_TIMEOUT_S}),
             filters=job.requests.filters,
             page=False,
             separate_reasoning=job.requests.separate_reasoning,
             supports_images=job.engine.supports_images,
+            pooling=pooling,
+            versions=(version, requests.model.partition("@")[2]) if pooling else (),
         )
         self._transport = httpx.ASGITransport(make_app(self._backend, tokenizer, settings))
 

@@ -37,6 +37,7 @@ from lmray.generate.shards import OutputRow, ShardRecord, ShardStore
 from lmray.job import BatchJob, GenerateJob
 from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.load import get_stop_token_ids
+from lmray.models.loading.source import format_version
 from lmray.models.precision import resolve_dtype
 from lmray.resources.hardware import limit_onednn_cache
 from lmray.storage.store import run_folder
@@ -67,7 +68,11 @@ class GenerateWorker:
         self._responder: Responder | None = None
         if isinstance(job, GenerateJob) and isinstance(requests := self._prepared.prompts, RequestFile):
             adapter = self._prepared.adapters.get(job.adapter or "")
-            self._responder = Responder(job, requests, self._engine, self._prepared.tokenizer, adapter)
+            model, pooling = self._prepared.model, self._prepared.pooling
+            settings: Any = (
+                {"pooling": pooling, "version": format_version(model.source, model.digest)} if pooling else {}
+            )
+            self._responder = Responder(job, requests, self._engine, self._prepared.tokenizer, adapter, **settings)
 
     def generate_shard(self, index: int) -> ShardRecord:
         """Generate and write shard `index`. A row that fails gets an error instead of choices. Raises LmrayError if the

@@ -57,6 +57,17 @@ class EvaluateArgs(Config):
             raise ValueError(f"`against: base` needs the base model's completions; hint: {hint}")
         return self
 
+    @model_validator(mode="after")
+    def _check_pooling(self):
+        if self.is_pooling and (len(self.tasks) > 1 or self.engine is not None):
+            raise ValueError("`retrieval` runs an embedder or a reranker itself; hint: remove other tasks and `engine`")
+        return self
+
+    @property
+    def is_pooling(self) -> bool:
+        """Whether it evaluates an embedder or a reranker."""
+        return any(task.needs == "pooling" for task in self.tasks)
+
     @property
     def needs_data(self) -> bool:
         """Whether a task needs a validation set."""

@@ -17,7 +17,7 @@ from lmray.job.base import Job
 from lmray.models.spec import ModelSpec
 from lmray.resources.spec import Resources
 
-BatchEndpoint = Literal["/v1/chat/completions", "/v1/completions", "/v1/responses"]
+BatchEndpoint = Literal["/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/embeddings", "/v1/rerank"]
 
 
 class BatchRequests(Config):

@@ -241,6 +241,23 @@ class TrainJob(Job):
         return self
 
     @model_validator(mode="after")
+    def _check_pooling(self):
+        for applies, what, instead in (
+            (self.adapter.name not in ("lora", "full"), f"`{self.adapter.name}`", "`adapter: lora` or `full`"),
+            (getattr(self.adapter, "init_from", None), "`adapter.init_from`", "`model.source: artifact:NAME`"),
+            (self.data.packing, "`data.packing`", "remove it; texts are batched by length"),
+            (self.data.replay, "`data.replay`", "add the source to `data.train`"),
+            (self.model.attn_implementation not in ("auto", "sdpa", "eager"), "padding-free attention", "use `auto`"),
+            (self.sharding.context_parallel_size > 1, "`sharding.context_parallel`", "remove it"),
+            (self.train.neftune_noise_alpha, "NEFTune", "remove `train.neftune_noise_alpha`"),
+            (self.train.prefix_sharing == "on", "`train.prefix_sharing`", "remove it"),
+            (self.output and self.output.merge_base, "`output.merge_base`", "remove it"),
+        ):
+            if applies and self.method.pooling:
+                raise ValueError(f"`{self.method.name}` does not work with {what}; hint: {instead}")
+        return self
+
+    @model_validator(mode="after")
     def _check_quantize(self):
         if self.quantize and (self.adapter.virtual_tokens or not self.method.is_generative):
             name = self.adapter.name if self.adapter.virtual_tokens else self.method.name
@@ -251,7 +268,11 @@ class TrainJob(Job):
 
     @model_validator(mode="after")
     def _check_evaluation(self):
-        if self.evaluate.tasks and not self.method.is_generative:
+        if self.evaluate.is_pooling and not self.method.pooling:
+            raise ValueError(f"the task `retrieval` needs `method: embed` or `rerank`, not `{self.method.name}`")
+        if self.evaluate.tasks and self.method.pooling and not self.evaluate.is_pooling:
+            raise ValueError(f"`{self.method.name}` has one task; hint: `evaluate: {{tasks: [retrieval]}}`")
+        if self.evaluate.tasks and not (self.method.is_generative or self.method.pooling):
             raise ValueError(
                 f"`{self.method.name}` trains a model that does not generate text; hint: `evaluate: {{tasks: []}}`"
             )

@@ -17,6 +17,7 @@ from lmray.config import ComponentConfig
 from lmray.data.spec import ConcatMode
 from lmray.engines.base import EngineConfig
 from lmray.methods._teacher import TeacherSpec
+from lmray.models.pooling.spec import PoolingTask
 from lmray.rewards.base import Reward
 
 if TYPE_CHECKING:
@@ -30,6 +31,8 @@ _OLD_DATA_KINDS: dict[str, DataKind] = {"marked": "unpaired", "questions": "prom
 GradientFn = Callable[[Sequence["torch.Tensor"]], tuple[float, "list[torch.Tensor]"]]
 """Given tensors that the model's layers read, returns the mean loss (nats/token) on this step's search rows in
 evaluation mode, and its gradient with respect to each. Both are reduced over all ranks. No weight gets a gradient."""
+StepLosses = Callable[["torch.Tensor", Sequence[int], Mapping[str, "torch.Tensor"]], "torch.Tensor"]
+"""Given the pooled outputs of all rows of a step, the texts of each row and their `extras`, returns each row's loss."""
 
 
 class Policy(Protocol):
@@ -60,6 +63,10 @@ class Policy(Protocol):
         """The same of the teacher in `Method.teacher_config`."""
         ...
 
+    def pool(self, batch: Batch) -> torch.Tensor:
+        """(E, D) an embedder's vector or a reranker's logit for each example, with gradient."""
+        ...
+
 
 @dataclass(frozen=True)
 class Objective:
@@ -77,6 +84,8 @@ class Objective:
     from `Policy.baseline`."""
     metric_for_best: str = "eval.loss"
     """The evaluation metric that selects the best step."""
+    step_losses: StepLosses | None = None
+    """Replaces `loss` in training, if a row's loss depends on the other rows of its step."""
 
 
 @dataclass(frozen=True)
@@ -204,6 +213,8 @@ class Method(ComponentConfig):
     (completions labeled desirable or not), or `prompts` (for rollouts, see `rollout_config`)."""
     is_generative: ClassVar[bool] = True
     """Whether the result generates text, so that evaluation tasks apply. If not, `finalizer` makes a full model."""
+    pooling: ClassVar[PoolingTask | None] = None
+    """`embed` or `rerank`, if it trains such a model instead of a language model."""
     needs_reference: ClassVar[bool] = False
     """Whether the loss needs the reference model."""
 

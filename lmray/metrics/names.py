@@ -95,6 +95,8 @@ METRICS = {
     "eval.judge_agreement": Metric("fraction", "Human votes with the same outcome as the model-judged one."),
     "eval.judge_unparsed": Metric("fraction", "Examples without a score, as no verdict could be parsed.", "min"),
     "eval.retention_loss": Metric("nats/token", "Loss on general text; its rise measures forgetting.", "min"),
+    "eval.mrr": Metric("fraction", "Mean reciprocal rank of the first relevant document, within the first ten.", "max"),
+    "eval.ndcg_at_10": Metric("fraction", "Normalized discounted cumulative gain of the first ten documents.", "max"),
     "generate.rows": Metric("rows", "Dataset rows processed, including those that failed."),
     "generate.errors": Metric("rows", "Rows for which generation failed.", "min"),
     "generate.prompt_tokens": Metric("tokens", "Tokens of all prompts, each counted once."),
@@ -199,8 +201,11 @@ METRIC_PATTERNS = {
     "eval.lm_eval.*.brier_score*": Metric("", "Brier score on a benchmark of the lm-evaluation-harness.", "min"),
     "eval.lm_eval.*.ter*": Metric("", "Translation edit rate on a benchmark of the lm-evaluation-harness.", "min"),
     "eval.lm_eval.*.*": Metric("", "Metric of a benchmark of the lm-evaluation-harness.", "max"),
+    "eval.recall_at_*": Metric(
+        "fraction", "Relevant documents among the first K, of as many as could be there.", "max"
+    ),
 }
-"""Patterns for open-ended names, `eval.lm_eval.BENCHMARK.METRIC`; the first match applies."""
+"""Patterns for open-ended names, such as `eval.lm_eval.BENCHMARK.METRIC`; the first match applies."""
 
 
 UNKNOWN_METRIC = Metric("", "Reported by a plug-in.")

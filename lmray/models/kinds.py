@@ -1,8 +1,8 @@
-"""Model kinds: causal LM and image-text-to-text. A kind owns everything that differs between them.
+"""Model kinds: causal LM, image-text-to-text, embedder and reranker. A kind owns what differs between them.
 
 That is the Auto class, the processor, which modules are the language model, and the inputs of a forward pass. Every
 model from `load_model` takes `input_ids`, `position_ids` and, if it has a vision tower, `images`; so trainer, methods,
-sharding and engines never test a model's type.
+sharding and engines never test a model's type. An embedder or a reranker is run by a `Pooler` instead.
 """
 
 from __future__ import annotations
@@ -17,10 +17,13 @@ import transformers
 from transformers import (
     MODEL_FOR_CAUSAL_LM_MAPPING,
     MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING,
+    AutoModel,
     AutoModelForCausalLM,
     AutoModelForImageTextToText,
+    AutoModelForSequenceClassification,
 )
 
+from lmray.models.pooling.spec import get_pooling_task
 from lmray.models.vision.feature_cache import FeatureCache
 from lmray.models.vision.inputs import ImageInputs
 from lmray.models.vision.processor import ImageProcessor
@@ -57,6 +60,7 @@ class CausalLm:
 
     auto_class: ClassVar[Any] = AutoModelForCausalLM
     takes_images: ClassVar[bool] = False
+    generates: ClassVar[bool] = True
 
     def supports(self, config: Any) -> bool:
         return type(config) in MODEL_FOR_CAUSAL_LM_MAPPING
@@ -97,8 +101,33 @@ class ImageTextToText(CausalLm):
         ImageInputs(found).install(model.base_model)
 
 
+class Embedder(CausalLm):
+    """An encoder or a decoder without a head, whose hidden states are pooled into one vector."""
+
+    auto_class: ClassVar[Any] = AutoModel
+    generates: ClassVar[bool] = False
+
+    def prepare(self, model: Any, *, trust_remote_code: bool = False) -> None:
+        """Turns dropout off: its masks would differ with the split of a step over micro-batches and workers."""
+        model.config.use_cache = False
+        for module in model.modules():
+            if isinstance(module, torch.nn.Dropout):
+                module.p = 0.0
+            for name in ("attention_dropout", "dropout_prob", "dropout"):
+                if isinstance(getattr(module, name, None), float):
+                    setattr(module, name, 0.0)
+
+
+class Reranker(Embedder):
+    """A cross-encoder: a sequence classifier with one output, for a query and a document together."""
+
+    auto_class: ClassVar[Any] = AutoModelForSequenceClassification
+
+
 def get_model_kind(config: Any) -> CausalLm:
     """The kind of the model with `config`. A multimodal checkpoint is loaded whole, as its published class."""
+    if (task := get_pooling_task(config)) is not None:
+        return Embedder() if task == "embed" else Reranker()
     return kind if (kind := ImageTextToText()).supports(config) else CausalLm()
 
 

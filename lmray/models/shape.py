@@ -21,6 +21,7 @@ from lmray.models.loading.quantization import count_saved_bytes
 from lmray.models.loading.sharded_load import find_full_load_reason
 from lmray.models.part_shapes import ExpertShape, VisionShape, count_by_part, read_expert_shape, read_vision_shape
 from lmray.models.peft_internals import ParamWrapper
+from lmray.models.pooling.spec import PoolingTask, get_pooling_task
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling, uses_dynamic_rope
 
@@ -66,6 +67,7 @@ class ModelShape:
     query_width: int
     key_value_width: int
     vocabulary: int
+    """Of the output head; 0 for a pooling model."""
     attention: str
     """The attention implementation, as `transformers` names it."""
     num_checkpointable_layers: int
@@ -137,12 +139,13 @@ def read_shape(
     attn_implementation: str | None = None,
     trust_remote_code: bool = False,
     rope_scaling: RopeScaling | None = None,
+    pooling: PoolingTask | None = None,
 ) -> ModelShape:
     """The shape of the model in `folder` in `dtype`, after applying `with_head` and `attach`; no weights are read.
     Raises what these raise, ArtifactError if the saved shapes do not match the config, and ConfigError for unsupported
     quantization, RoPE scaling or attention."""
     with quiet():
-        config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
+        config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling, pooling=pooling)
         with torch.device("meta"):
             model: Any = make_model(
                 config, dtype, attn_implementation=attn_implementation, trust_remote_code=trust_remote_code
@@ -172,7 +175,7 @@ def read_shape(
         model_type=config.model_type,
         loaded_bytes=loaded_bytes,
         is_quantized=quantization is not None,
-        vocabulary=text_config.vocab_size,
+        vocabulary=0 if pooling else text_config.vocab_size,
         attention=model.config._attn_implementation or "eager",
         num_checkpointable_layers=len(find_decoder_layers(model)),
         has_linear_head=head is not None,
@@ -190,6 +193,9 @@ def read_shape(
 
 def _find_unsupported_reasons(model: Any, quantization: str | None) -> dict[str, Any]:
     """The fields of `ModelShape` that say which kernels it cannot use."""
+    if get_pooling_task(model.config):
+        names = ("fused_unsupported_reason", "liger_unsupported_reason", "prefix_unsupported_reason")
+        return dict.fromkeys(names, "the model is an embedder or a reranker")
     return {
         "fused_unsupported_reason": "the weights are quantized" if quantization else find_unsupported_reason(model),
         "liger_unsupported_reason": liger.find_unsupported_reason(model),

@@ -15,6 +15,7 @@ from lmray.models.vocabulary import Vocabulary
 
 MODEL_PATH = HoldsPath(or_name=True, names=frozenset(BUILTIN_MODELS))
 """Annotation for fields that name a model."""
+Role = Literal["query", "document"]
 
 
 class ModelSpec(Config):
@@ -60,6 +61,9 @@ class ModelSpec(Config):
     encode them as special tokens, which lets any message end its turn and start another."""
     vision: Annotated[VisionSpec, OmitDefaultFromRunKey()] = VisionSpec()
     """Settings of a vision-language model."""
+    prompts: Annotated[dict[Role, str], OmitDefaultFromRunKey()] = Field(default_factory=dict)
+    """Of an embedder: what precedes a `query` and a `document`, such as E5's `"query: "` and `"passage: "`. A trained
+    model keeps them. Default: the model's own."""
 
     @field_validator("chat_template_kwargs")
     @classmethod

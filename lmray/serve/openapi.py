@@ -10,6 +10,7 @@ from pydantic.json_schema import models_json_schema
 from lmray.serve.protocol.fields import IGNORED_HEADER, NO_EFFECT, UNSUPPORTED_FIELDS
 from lmray.serve.protocol.messages import RequestModel
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest
+from lmray.serve.protocol.pooling import EmbeddingReply, EmbeddingRequest, RerankReply, RerankRequest
 from lmray.serve.protocol.replies import (
     Alive,
     ChatReply,
@@ -24,7 +25,8 @@ from lmray.serve.responses import request as responses
 
 _REQUESTS: tuple[type[BaseModel], ...] = (ChatRequest, CompletionRequest, responses.ResponsesRequest)
 _REPLIES: tuple[type[BaseModel], ...] = (ChatReply, CompletionReply, ErrorReply, ModelCard, ModelList, Alive, Ready)
-_REPLIES += (ResponsesReply,)
+_REQUESTS += (EmbeddingRequest, RerankRequest)
+_REPLIES += (ResponsesReply, EmbeddingReply, RerankReply)
 _ERRORS = {
     400: "A field is invalid; `param` names it.",
     401: "The API key is missing or invalid.",
@@ -51,6 +53,8 @@ def openapi_document(*, version: str, has_keys: bool) -> dict[str, Any]:
         "/v1/chat/completions": {"post": {**_post_operation(ChatRequest, ChatReply), **security}},
         "/v1/completions": {"post": {**_post_operation(CompletionRequest, CompletionReply), **security}},
         "/v1/responses": {"post": {**_post_operation(responses.ResponsesRequest, ResponsesReply), **security}},
+        "/v1/embeddings": {"post": {**_post_operation(EmbeddingRequest, EmbeddingReply), **security}},
+        "/v1/rerank": {"post": {**_post_operation(RerankRequest, RerankReply), **security}},
         "/v1/models": {"get": {**_operation("List the available models.", ModelList, _GET_ERRORS), **security}},
         "/v1/models/{name}": {
             "get": {**_operation("One model.", ModelCard, (*_GET_ERRORS, 403, 404)), "parameters": [name]} | security
@@ -75,7 +79,8 @@ def openapi_document(*, version: str, has_keys: bool) -> dict[str, Any]:
 def _post_operation(request: type[BaseModel], reply: type[BaseModel]) -> dict[str, Any]:
     operation = _operation((request.__doc__ or "").splitlines()[0], reply, _POST_ERRORS)
     events = {"type": "string", "description": "Server-sent events if `stream` is true."}
-    operation["responses"]["200"]["content"]["text/event-stream"] = {"schema": events}
+    if "stream" in request.model_fields:
+        operation["responses"]["200"]["content"]["text/event-stream"] = {"schema": events}
     operation["responses"]["200"]["headers"] = _IGNORED_HEADER
     return {**operation, "requestBody": {"required": True, "content": {"application/json": {"schema": _ref(request)}}}}
 

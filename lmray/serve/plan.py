@@ -18,6 +18,7 @@ from lmray.errors import ArtifactError
 from lmray.job import EndpointMonitor
 from lmray.models.chat import DEFAULT_CHAT, ChatSettings
 from lmray.models.loading.source import ResolvedModel, find_model
+from lmray.models.pooling.spec import PoolingSpec
 from lmray.models.rope import RopeScaling
 from lmray.serve.fine_tuning.plan import FineTuningPlan
 from lmray.serve.keys import ApiKey
@@ -81,6 +82,10 @@ class ServePlan:
     """The engine's limit, if it has one."""
     max_length: int | None = None
     """The engine's, for this model."""
+    pooling: PoolingSpec | None = None
+    """Of an embedder or a reranker."""
+    stage: str = ""
+    """The stage that the job's `artifact:NAME@STAGE` named when `source` was pinned."""
 
     @property
     def adapter_requirements(self) -> AdapterRequirements:

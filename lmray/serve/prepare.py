@@ -14,10 +14,12 @@ from typing import Any
 
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.artifacts.served import ServedAdapter
+from lmray.artifacts.stages import STAGES
 from lmray.errors import CapacityError, ConfigError, LmrayError
 from lmray.job import ScheduledEvaluation, ServeJob
 from lmray.job.serve import SingleModelJob
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
+from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, find_pooling_task, read_pooling_spec
 from lmray.serve.fine_tuning.plan import ServedBase, plan_fine_tuning
 from lmray.serve.keys import ADMIN_FIELD, ApiKey, check_exposure, read_keys
 from lmray.serve.models.compatibility import StoredAdapters
@@ -31,7 +33,8 @@ def prepare_models(
     """Resolves and checks everything that `job` names, and returns a plan for each job of `job.split()`.
 
     `is_running`: the endpoint already holds its port. `previous`: its job and plans, at an update; unchanged entries of
-    `models` are not resolved again, so that their sources can neither change them nor block the update of another.
+    `models` are not resolved again, so that their sources can neither change them nor block the update of another. An
+    embedder or a reranker keeps its version until its `model.source` or `revision` changes.
     Raises ArtifactError, ConfigError, CapacityError.
     """
     settings, plans = _prepare_gateway(job, is_running=is_running), {}
@@ -40,13 +43,17 @@ def prepare_models(
         if name and name in running_plans and _is_same_model(one, running_jobs[name]):
             plans[name] = _with_settings(running_plans[name], settings | {"min_replicas": one.autoscaling.min_replicas})
             continue
+        before = running_plans.get(name)
+        is_pinned = before is not None and before.pooling is not None and _has_same_source(one, running_jobs[name])
         with locate_model_errors(job, name):
-            plans[name] = _prepare_model(one, name, settings)
+            plans[name] = _prepare_model(one, name, settings, pinned=before if is_pinned else None)
     if not is_running:
         check_evaluations(job)
     pairs = zip(job.split().values(), plans.values(), strict=True)
     served = [
-        ServedBase(plan.model_name, one, plan.revision, plan.adapter_requirements, plan.max_length)
+        ServedBase(
+            plan.model_name, one, plan.revision, plan.adapter_requirements, plan.max_length, plan.pooling is None
+        )
         for one, plan in pairs
     ]
     fine_tuning = job.fine_tuning and plan_fine_tuning(job.fine_tuning, served)
@@ -101,17 +108,31 @@ def _is_same_model(job: SingleModelJob, other: SingleModelJob) -> bool:
     return all(getattr(job, section) == getattr(other, section) for section in sections)
 
 
+def _has_same_source(job: SingleModelJob, other: SingleModelJob) -> bool:
+    return (job.model.source, job.model.revision, job.storage) == (
+        other.model.source,
+        other.model.revision,
+        other.storage,
+    )
+
+
 def _with_settings(plan: ServePlan, settings: Mapping[str, Any]) -> ServePlan:
     return replace(plan, **settings, merged={name: replace(one, **settings) for name, one in plan.merged.items()})
 
 
-def _prepare_model(job: SingleModelJob, name: str, settings: Mapping[str, Any]) -> ServePlan:
-    """The plan of one base model. Without a `name`, it is named after its source."""
+def _prepare_model(job: SingleModelJob, name: str, settings: Mapping[str, Any], pinned: ServePlan | None) -> ServePlan:
+    """The plan of one base model. Without a `name`, it is named after its source. `pinned`: the plan whose version it
+    keeps."""
     from lmray.models.loading.tokenizer import get_tokenizer_class_name, load_tokenizer
 
     _check_unsupported_fields(job)
+    stage = job.model.source.rpartition("@")[2] if job.model.source.startswith(ARTIFACT_PREFIX) else ""
+    if pinned is not None:
+        version = {"source": pinned.source, "revision": pinned.revision}
+        job = job.model_copy(update={"model": job.model.model_copy(update=version)})
     base = find_job_model(job, _get_chat_adapters(job))
-    tokenizer = load_tokenizer(base.folder)
+    pooling = _plan_pooling(job, base)
+    tokenizer = load_tokenizer(base.folder, chat=pooling is None)
     draft = None if job.engine.draft is None else find_model(job.engine.draft, storage=job.storage, weights=False)
     store = open_store(job.storage)
     plan = ServePlan(
@@ -131,6 +152,8 @@ def _prepare_model(job: SingleModelJob, name: str, settings: Mapping[str, Any]) 
         supports_images=job.engine.supports_images,
         max_lora_rank=job.engine.lora_rank_limit,
         tokenizer_class=get_tokenizer_class_name(tokenizer),
+        pooling=pooling,
+        stage=stage if pooling and stage in STAGES else "",
         **settings,
     )
     artifacts = _find_named_adapters(job, store, plan)
@@ -141,6 +164,20 @@ def _prepare_model(job: SingleModelJob, name: str, settings: Mapping[str, Any]) 
     plan = replace(plan, max_length=_check_engine(job, base, draft, folders))
     merged = {adapter.artifact: plan_merged_model(adapter, plan) for adapter in job.adapters if adapter.merged}
     return replace(plan, adapters={adapter: artifact.id for adapter, artifact in named.items()}, merged=merged)
+
+
+def _plan_pooling(job: SingleModelJob, model: ResolvedModel) -> PoolingSpec | None:
+    if (task := job.engine.choose_pooling(model.folder, job.model.source)) is None:
+        check_no_prompts(job.model)
+        if find_pooling_task(model.folder):
+            from lmray.models.loading.load import load_config
+
+            load_config(model.folder)  # says which engine it needs, before it is asked for a chat template
+        return None
+    if job.adapters:
+        found = f"{LABELS[task]} gets no adapters and no canary: the outputs of two versions do not compare"
+        raise ConfigError("adapters", found, hint="serve the other version as an entry of `models`, with its own name")
+    return read_pooling_spec(model.folder, task, job.model)
 
 
 def check_access(job: ServeJob, *, is_running: bool) -> tuple[tuple[ApiKey, ...], tuple[ApiKey, ...]]:
@@ -161,7 +198,8 @@ def _check_engine(
     from lmray.models.loading.load import load_empty_model
     from lmray.models.loading.quantization import check_not_prequantized, check_quantizable
 
-    model = load_empty_model(base.folder, rope_scaling=job.model.rope_scaling)
+    pooling = job.engine.choose_pooling(base.folder, base.source)
+    model = load_empty_model(base.folder, rope_scaling=job.model.rope_scaling, pooling=pooling)
     if job.engine.needs_weights:
         check_not_prequantized(model.config, base.folder, quantization=job.model.quantization)
     if job.model.quantization:

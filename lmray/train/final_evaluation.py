@@ -26,6 +26,7 @@ from lmray.job import TrainJob
 from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.load import load_empty_model, save_tokenizer
 from lmray.models.loading.merge_to_disk import PRUNING_FILE
+from lmray.models.pooling.spec import save_layout
 from lmray.tasks.base import Task
 from lmray.train.interrupts import layer_abort_points, throttle
 from lmray.train.model import TrainedModel, free_memory, load_base_model, must_reload_base
@@ -96,7 +97,8 @@ def naming_saved_model(job: TrainJob, ctx: RunContext) -> Iterator[None]:
 
 
 def get_held_out(prepared: PreparedTraining) -> EvalData:
-    return EvalData(prepared.examples.eval, prepared.chosen_sequences or prepared.eval_sequences)
+    rows = prepared.chosen_sequences or prepared.eval_sequences
+    return EvalData(prepared.examples.eval, rows, prepared.examples.train, prepared.pooler)
 
 
 def _save_model(trained: TrainedModel, run_folder: Path) -> None:
@@ -107,6 +109,8 @@ def _save_model(trained: TrainedModel, run_folder: Path) -> None:
             older.unlink()
         trained.save(folder)
     save_tokenizer(trained.prepared.tokenizer, folder)
+    if job.method.pooling:
+        save_layout(trained.prepared.model.folder, folder, job.model.prompts)
     if job.method.slices:
         shutil.copy(trained.prepared.model.folder / PRUNING_FILE, folder)
     if job.model.rope_scaling is not None and job.kept == "adapter":  # a full model has it in its config

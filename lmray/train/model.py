@@ -28,7 +28,7 @@ from lmray.models.kernels.neftune import add_embedding_noise
 from lmray.models.kernels.packing_support import FLASH
 from lmray.models.kinds import enable_feature_cache, get_image_inputs
 from lmray.models.layers import CompiledLayers, enable_activation_offloading, enable_gradient_checkpointing
-from lmray.models.loading.load import load_config, load_empty_model, load_model
+from lmray.models.loading.load import load_empty_model, load_model
 from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.loading.sharded_load import DeferredModel
 from lmray.models.lora_delta import LoraDeltas, apply_deltas
@@ -109,6 +109,7 @@ def make_policy(
         load_balancing=LoadBalancing(parallel.model, coefficient) if coefficient else None,
         teacher=teacher,
         prefix_sharing=plan.prefix_sharing,
+        pooler=prepared.pooler,
         device=ctx.device,
     )
 
@@ -196,6 +197,7 @@ def _load_options(job: TrainJob, plan: TrainPlan) -> dict[str, Any]:
         "attn_implementation": plan.attention if is_explicit or plan.attention == FLASH else None,
         "trust_remote_code": job.model.trust_remote_code,
         "rope_scaling": job.model.rope_scaling,
+        "pooling": job.method.pooling,
     }
 
 
@@ -301,7 +303,7 @@ class RecoveryFinalizer:
 
 def choose_save_dtype(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining) -> torch.dtype:
     """The training dtype, or that of the base model's files if narrower: else a pruned model is no smaller."""
-    config = load_config(prepared.model.folder, trust_remote_code=job.model.trust_remote_code)
+    config = prepared.load_config(job)
     trained, stored = getattr(torch, plan.dtype), get_stored_dtype(config)
     return stored if stored.itemsize < trained.itemsize else trained
 
@@ -309,7 +311,9 @@ def choose_save_dtype(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining
 def must_reload_base(job: TrainJob) -> bool:
     """Whether the base model must be reloaded for evaluation, because disabling the adapter does not restore it. It
     then replaces the trained model in memory."""
-    is_replaced = job.method.prunes or job.adapter.changes_base or job.quantize is not None
+    is_replaced = (
+        job.method.prunes or job.method.pooling is not None or job.adapter.changes_base or job.quantize is not None
+    )
     return is_replaced and job.evaluate.base and bool(job.evaluate.tasks)
 
 

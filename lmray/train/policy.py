@@ -13,6 +13,8 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import accumulate
 from typing import Any
 
 import torch
@@ -35,11 +37,13 @@ from lmray.models.kernels.lm_loss import supervised_lazy_logits, supervised_logp
 from lmray.models.kernels.packing_support import is_padding_free
 from lmray.models.kernels.prefix_sharing import share_prefixes
 from lmray.models.layers import find_decoder_layers
+from lmray.models.pooling.pooler import Pooler
 from lmray.models.precision import get_compute_dtype, mixed_precision
 from lmray.models.rope import uses_dynamic_rope
 from lmray.ops.distillation import SoftTargets
 from lmray.optim.base import use_averaged_weights
 from lmray.sharding.base import ParallelModel
+from lmray.train.gradient_cache import iterate_surrogate_losses
 from lmray.train.interrupts import layer_abort_points
 from lmray.train.teacher import Teacher
 
@@ -100,9 +104,10 @@ class Policy:
         load_balancing: LoadBalancing | None = None,
         teacher: Teacher | None = None,
         prefix_sharing: PrefixSharing | None = None,
+        pooler: Pooler | None = None,
         device: str = "cpu",
     ):
-        self.load_balancing, self.teacher = load_balancing, teacher
+        self.load_balancing, self.teacher, self.pooler = load_balancing, teacher, pooler
         objective = load_balancing.wrap_objective(objective) if load_balancing else objective
         self.parallel, self.max_grad_norm, self.method_callback = parallel, max_grad_norm, method_callback
         self.objective = method_callback.wrap_objective(objective) if method_callback else objective
@@ -178,6 +183,15 @@ class Policy:
         """The teacher's predictions for the supervised tokens."""
         assert self.teacher is not None
         return self.teacher.predict(batch)
+
+    def pool(self, batch: Batch) -> torch.Tensor:
+        """(E, D) an embedder's vector or a reranker's logit for each example."""
+        assert self.pooler is not None
+        width, firsts, spans = batch.input_ids_BT.shape[1], iter(batch.first_lengths), []
+        for row, lengths in enumerate(batch.lengths):
+            starts = accumulate(lengths, initial=row * width)
+            spans += [(start, length, next(firsts)) for start, length in zip(starts, lengths, strict=False)]
+        return self.pooler.pool(self.model, batch.input_ids_BT.flatten(), spans, splits=self.parallel.is_replicated)
 
     @contextmanager
     def _as_reference(self) -> Iterator[None]:
@@ -298,16 +312,24 @@ class Policy:
             with torch.no_grad():
                 sums = [self._loss(batch, self.objective.baseline) for batch in micro_batches.batches]
             self.baseline = self._sum_over_ranks(sums[: len(micro_batches.real_batches)]) / count
-        losses = []
-        for number, batch in enumerate(micro_batches.batches, 1):
+        losses, loss_sums = [], self._iterate_losses(micro_batches)
+        for number in range(1, len(micro_batches.batches) + 1):
             HEARTBEAT.beat(f"micro-batch {number} of {len(micro_batches.batches)}")
             if self.abort_check is not None:
                 self.abort_check()
-            loss_sum = self._loss(batch) * (number <= len(micro_batches.real_batches))
+            loss_sum = next(loss_sums)
             with use_packed_attention(self.model):  # for compiled layers, if they are recomputed outside their graph
                 self.parallel.backward(self.scaler.scale(loss_sum / count), last=number == len(micro_batches.batches))
             losses.append(loss_sum.detach())
         return self._sum_over_ranks(losses) / count
+
+    def _iterate_losses(self, micro_batches: MicroBatches) -> Iterator[torch.Tensor]:
+        """A summed loss for each micro-batch, computed when it is asked for."""
+        batches, num_real = micro_batches.batches, len(micro_batches.real_batches)
+        if (step_losses := self.objective.step_losses) is None:
+            return (self._loss(batch) * (index < num_real) for index, batch in enumerate(batches))
+        pool = partial(self._loss, loss=Policy.pool)
+        return iterate_surrogate_losses(batches, num_real, pool, step_losses, self.parallel)
 
     def _sum_over_ranks(self, scalars: Sequence[torch.Tensor]) -> torch.Tensor:
         return self.parallel.all_reduce_tensor(sum(scalars, torch.zeros((), dtype=torch.float64, device=self._device)))

@@ -28,6 +28,7 @@ from lmray.evaluate.confidence import deltas_json
 from lmray.evaluate.evaluator import TargetResult
 from lmray.evaluate.result_cache import clear_result_cache
 from lmray.job import TrainJob
+from lmray.methods._pooling import PoolingMethod
 from lmray.methods.base import get_data_kind
 from lmray.metrics.events import EventLog
 from lmray.models.chat import RECORDED_FIELDS
@@ -67,6 +68,7 @@ from lmray.train.planning.preflight import compute_cost
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.quantization import add_quantized_loss, check_quantizer
 from lmray.train.planning.statistics import compute_statistics
+from lmray.train.pooling import PoolingBatchSource
 from lmray.train.record import DATA, DIVERGED, JOB, PLAN, RESULT
 from lmray.train.recovery import Recovery, prepare_recovery
 from lmray.train.reference_cache import ReferenceCache
@@ -76,7 +78,7 @@ from lmray.train.sharded_evaluation import evaluate_on_shards
 from lmray.train.trainer import Trainer
 from lmray.train.watchdog import archive_stack_dumps, watch_for_hangs
 
-BASE_MODEL_FIELDS = ("source", "revision", "digest", "rope_scaling", *RECORDED_FIELDS)
+BASE_MODEL_FIELDS = ("source", "revision", "digest", "rope_scaling", "prompts", *RECORDED_FIELDS)
 """The plan's facts about the base model that an artifact records."""
 
 
@@ -237,6 +239,8 @@ def _make_trainer(
     collator = MicroBatchCollator(policy, ctx, pad_token_id=pad_token_id, micro_batch=micro_batch)
     rollouts = RolloutBuffer(job, plan, prepared, collator) if job.method.rollout_config else None
     source = rollouts or SamplerBatchSource(prepared.sequences, plan, seed=job.train.seed)
+    if isinstance(job.method, PoolingMethod):
+        source = PoolingBatchSource(job.method, prepared, plan, collator, job.train.seed)
     built_in: list[TrainerCallback] = list(filter(None, (rollouts, rollouts.dispatcher))) if rollouts else []
     if job.method.needs_reference and get_data_kind(job.method) in ("pairs", "unpaired"):
         built_in.append(ReferenceCache(collator, source, num_rows=plan.data["rows"], rows_per_step=plan.rows_per_step))
@@ -445,7 +449,7 @@ def _save_result(
     details["origin"] = {name: value for name, value in data.items() if value}
     details["peak_memory_bytes_by_worker"] = list(peaks)
     details["deltas"] = deltas_json({label: entry.task_scores for label, entry in evaluations.items()})
-    files = (path for path in result_folder.iterdir() if path.name != MANIFEST)
+    files = (path for path in result_folder.rglob("*") if path.is_file() and path.name != MANIFEST)
     ref, metrics["model.bytes"] = None, sum(path.stat().st_size for path in files)
     if job.output is not None and job.output.registry:
         origin |= {"base": job.output.extend_base(base), "origin": details["origin"]}

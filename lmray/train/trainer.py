@@ -281,6 +281,7 @@ class Trainer:
         started = time.perf_counter()
         with self._using_result_weights():
             metrics = self._source.evaluate()
+            self._example_losses = getattr(self._source, "example_losses", [])
             if metrics is None:
                 has_metrics = self.policy.objective.eval_metrics is not None
                 metrics = self._evaluate_objective() if has_metrics else {"eval.loss": self._evaluate_loss()}

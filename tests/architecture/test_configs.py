@@ -13,11 +13,14 @@ from lmray.cli.new import DEFAULT_MODEL
 from lmray.config import Document, decode, dump, read_document
 from lmray.job import KINDS
 from tests.architecture.source import ROOT, files, name_of
+from tests.pooling_models import HUB_MODELS
 
 CONFIGS = [path for path in files() if path.parent.parent == ROOT / "configs"]
 """Deeper folders hold sample data."""
 KEPT = {f"artifact:{kept}" for path in CONFIGS if (kept := read_document(path).tree.get("output", {}).get("artifact"))}
 """Artifacts that other configs register."""
+BANKING77 = "https://raw.githubusercontent.com/PolyAI-LDN/task-specific-datasets/master/banking_data/"
+"""Where its authors publish it; no package has it."""
 HUB = {
     "8b": {"Qwen/Qwen3-8B", "Qwen/Qwen3-VL-8B-Instruct"},
     "gpus": {"Qwen/Qwen3-8B"},
@@ -53,12 +56,14 @@ def test_a_dumped_config_decodes_to_the_same_job(path):
 @pytest.mark.parametrize("path", CONFIGS, ids=name_of)
 def test_a_config_refers_to_known_models_packages_and_files_of_the_repository_only(path):
     for where, value in strings(read_document(path).tree):
+        if value.startswith(BANKING77):
+            continue
         assert "://" not in value, f"{where}: a URL"
         assert not value.startswith(("/", "~")), f"{where}: a path of one machine"
         if value.startswith("${steps."):
             continue
         if where.endswith(("model.source", "teacher.source")):
-            allowed = HUB.get(path.stem.rpartition("-")[2], {DEFAULT_MODEL, TEACHER, *KEPT})
+            allowed = HUB.get(path.stem.rpartition("-")[2], {DEFAULT_MODEL, TEACHER, *HUB_MODELS.values(), *KEPT})
             assert value in allowed, f"{where}: `{value}`, allowed: {', '.join(allowed)}"
         elif where.endswith("source"):
             is_here = any((folder / value).exists() for folder in (ROOT, path.parent))

@@ -112,7 +112,10 @@ def make_fields(name: str, request, patch: pytest.MonkeyPatch, folder: Path) -> 
     return {"gguf_type": "f32", "programs": find_llama_cpp()} if name == "llama_cpp" else {}
 
 
-@pytest.fixture(scope="module", params=[*ENGINES.names(), pytest.param(REAL, marks=pytest.mark.slow)])
+GENERATING = [name for name in ENGINES.names() if name != "pooling"]
+
+
+@pytest.fixture(scope="module", params=[*GENERATING, pytest.param(REAL, marks=pytest.mark.slow)])
 def running(request, folders, stops, tmp_path_factory):
     """One start for all tests, since a real server takes a minute."""
     name = request.param.removeprefix("real ")

@@ -25,6 +25,7 @@ ROWS = {
     "lmflow": {"type": "text2text", "input": "2+2?", "output": "4"},
     "messages": {"messages": [ASKED, ANSWERED]},
     "preference": {"prompt": "2+2?", "chosen": "4", "rejected": "5"},
+    "retrieval": {"query": "2+2?", "positive": "4"},
     "sharegpt": {"conversations": [{"from": "human", "value": "2+2?"}, {"from": "gpt", "value": "4"}]},
     "text": {"text": "2+2 is 4"},
 }

@@ -14,11 +14,13 @@ from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.pruned import TINY_ATP
 from lmray.testing.tiny import tiny_model_folder
 
+NAMES = [name for name in METHODS.names() if name not in ("embed", "rerank")]
+"""Those two train other kinds of model: see tests/numerics/test_pooling.py."""
 SETTINGS = {name: {"rewards": (Length(short=1, long=2),)} for name in ("grpo", "raft")}
 SETTINGS["distill"] = {"teacher": {"source": "any"}}
 
 
-@pytest.mark.parametrize("name", METHODS.names())
+@pytest.mark.parametrize("name", NAMES)
 def test_micro_batch_losses_sum_to_the_batch_loss(name):
     check_method(METHODS.load(name)(**SETTINGS.get(name, {})))
 
@@ -37,7 +39,7 @@ def make_row(name: str, row: dict, number: int) -> dict:
     return row
 
 
-@pytest.mark.parametrize("name", METHODS.names())
+@pytest.mark.parametrize("name", NAMES)
 def test_a_run_takes_its_steps_and_saves_a_model(name, tiny_model, tmp_path):
     settings = RUN_SETTINGS.get(name, {})
     if name == "distill":

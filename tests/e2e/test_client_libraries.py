@@ -1,4 +1,5 @@
 """Current third-party clients complete a tool-calling conversation: call, result and final completion.
+LangChain also gets embeddings.
 
 They need other library versions than lmray is tested with, so they get their own environment.
 """
@@ -13,13 +14,19 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import pytest
 
+from lmray.job import ServeJob
 from lmray.models.loading.load import load_tokenizer
+from lmray.models.loading.source import find_model
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.listening import listening
 from lmray.testing.tiny import CHATML, tiny_model_folder
 from tests.homes import make_home
+from tests.pooling_models import TEXTS, load_theirs
+from tests.unit.serve.fine_tuning.endpoints import serve_here
+from tests.unit.serve.fine_tuning.queues import InlineQueue
 from tests.unit.serve.servers import EngineBackend
 
 pytestmark = pytest.mark.slow
@@ -69,3 +76,26 @@ def test_client_completes_a_tool_conversation(python, url, client, tmp_path):
     assert whole == streamed, "the seed is the same"
     name, arguments, answer = whole
     assert name == "weather" and arguments["city"] in ("Osaka", "Paris") and answer
+
+
+LANGCHAIN = """
+import json, sys
+from langchain_openai import OpenAIEmbeddings
+url, model, *texts = sys.argv[1:]
+options = {"model": model, "base_url": url, "api_key": "none", "max_retries": 0}
+client = OpenAIEmbeddings(**options, check_embedding_ctx_length=False)
+print(json.dumps([client.embed_query(texts[0]), *client.embed_documents(texts)]))
+"""
+
+
+@pytest.mark.parametrize("source", ["sentence-transformers/all-MiniLM-L6-v2", "intfloat/e5-small-v2"])
+def test_langchain_gets_the_vectors_of_sentence_transformers(python, source, tmp_path):
+    folder = find_model(source).folder
+    tree = {"name": "e", "engine": "pooling", "storage": str(tmp_path), "fine_tuning": {}}
+    job = ServeJob.model_validate(tree | {"models": [{"name": "embedder", "model": {"source": source}}]})
+    with serve_here(job, InlineQueue()) as endpoint:
+        command = [str(python), "-c", LANGCHAIN, f"{endpoint.url}/v1", "embedder", *TEXTS]
+        env = {"PATH": os.environ["PATH"], "HOME": make_home(tmp_path), "NO_PROXY": "*", "LANGSMITH_TRACING": "false"}
+        ended = subprocess.run(command, capture_output=True, text=True, env=env, timeout=300, check=False)
+    assert ended.returncode == 0, ended.stderr[-3000:]
+    np.testing.assert_allclose(json.loads(ended.stdout), load_theirs(folder).encode([TEXTS[0], *TEXTS]), atol=1e-5)

@@ -60,6 +60,8 @@ class Batch:
     """Indices of its rows in the training data; empty for a held-out batch."""
     prefix_tree: PrefixTree | None = None
     """What the decoder runs on instead, if prefixes are shared. All other fields ignore it."""
+    first_lengths: tuple[int, ...] = ()
+    """For a pooling model: each example's tokens of type 0."""
 
     @property
     def num_computed_tokens(self) -> int:
@@ -247,6 +249,7 @@ def collate(
     examples = tuple(chain.from_iterable(sequences))
     completion_lengths = tuple(example.num_supervised for example in examples)
     extras = {name: np.concatenate([example.extras[name] for example in examples]) for name in examples[0].extras}
+    first_lengths = tuple(extras.pop("first_length", np.zeros(0)).tolist())  # stays on the host
     return Batch(
         torch.from_numpy(ids_BT),
         torch.from_numpy(positions_BT),
@@ -259,6 +262,7 @@ def collate(
         cu_seqlens_E=_make_cu_seqlens(sequences, shape[1]) if return_cu_seqlens else None,
         extras={name: torch.from_numpy(values) for name, values in extras.items()},
         images=tuple(image for example in examples for image in example.images),
+        first_lengths=first_lengths,
     )
 
 

@@ -38,6 +38,7 @@ def hash_tokenizer_input(example: Example) -> bytes:
     fields: list[Any] = [example.messages, example.tools, example.text, example.assistant_only_loss]
     if find_features(example.messages, example.tools) & {TOOLS, TOOL_CALLS, REASONING}:
         fields.append(RENDERING_VERSION)
+    fields += example.retrieval_fields.items()
     return hashlib.sha256(_dump_json(fields).encode("utf-8", "surrogatepass")).digest()[:DIGEST_BYTES]
 
 
@@ -55,7 +56,7 @@ def serialize_content(example: Example) -> bytes:
         "label": example.label,
         "assistant_only_loss": None if example.assistant_only_loss else False,
     }
-    present = {name: value for name, value in optional.items() if value is not None}
+    present = {name: value for name, value in optional.items() if value is not None} | example.retrieval_fields
     fields = [*example.messages, example.accepted, *([present] if present else [])]
     return _dump_sorted(fields).encode("utf-8", "surrogatepass")
 

@@ -10,7 +10,7 @@ import hashlib
 import os
 import tempfile
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -67,6 +67,12 @@ def tokenize_cached(
     return TokenizedData.from_shards(
         shards, get_locations(distinct), max_length=options.max_length, order=order, examples=distinct
     )
+
+
+def cache_shards(inputs: Sequence[object], tokenize: Callable[[], Iterator[TokenShard]]) -> list[TokenShard]:
+    """The shards of `tokenize`, which the JSON values `inputs` determine."""
+    key = sha256_json([VERSION, *_get_versions(), *inputs])
+    return load_or_build("tokenised", key, make=lambda to: {"parts": _write_shards(to, tokenize())}, read=_load_shards)
 
 
 def hash_tokenizer(tokenizer: PreTrainedTokenizerBase) -> str:

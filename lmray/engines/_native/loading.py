@@ -24,6 +24,7 @@ def load_model_for_engine(
 ) -> PreTrainedModel:
     """Load the model in `folder` onto `device`, optionally quantized; without weights if the engine needs none."""
     options: dict[str, Any] = {"trust_remote_code": trust_remote_code, "rope_scaling": rope_scaling}
+    options["pooling"] = engine.choose_pooling(folder, str(folder))
     if not engine.needs_weights:
         return load_empty_model(folder, dtype=dtype, **options)
     return load_model(folder, dtype, quantization=quantization, device=device, **options)

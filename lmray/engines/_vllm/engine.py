@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import time
-from collections.abc import AsyncIterator, Hashable
+from collections.abc import AsyncGenerator, AsyncIterator, Hashable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
+import numpy as np
+
 from lmray.engines._remote.engine import RemoteEngine, RemoteSettings
 from lmray.engines._remote.process import ServerProcess
-from lmray.engines._remote.server import ServerClient
+from lmray.engines._remote.server import ServerClient, translate_status
 from lmray.engines._remote.slots import SlotScheduler
-from lmray.engines.base import Capabilities, Request
+from lmray.engines.base import Capabilities, Request, TokenEvent, check_pooling_request
 from lmray.errors import LmrayError, RemoteError
 
 POLL_S = 1.0
@@ -90,6 +93,42 @@ class VllmEngine(RemoteEngine):
             await super().close()
         finally:
             await asyncio.to_thread(self._process.close)
+
+
+class VllmPoolingEngine(VllmEngine):
+    """An embedder or a reranker. A reranker gets text, since vLLM takes no token types."""
+
+    async def submit(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
+        inputs = check_pooling_request(request, self.capabilities)
+        assert request.pooling is not None
+        if self._error is not None:
+            raise self._error
+        path, body = "/v1/embeddings", {"input": [one.ids for one in inputs], "encoding_format": "base64"}
+        if pairs := request.pooling.pairs:
+            path, body = "/v1/rerank", {"query": pairs[0][0], "documents": [document for _, document in pairs]}
+            body |= {"use_activation": False, "truncate_prompt_tokens": max(len(one.ids) for one in inputs)}
+        try:
+            async with self._admit(request):
+                self._progress_s = self._progress_s if self._running else time.monotonic()
+                self._running += 1
+                try:
+                    response = await self._server.post(path, {"model": self._remote.base, **body})
+                finally:
+                    self._running -= 1
+            if not response.is_success:
+                raise translate_status(response.status_code, response.content, self._url)
+        except LmrayError as error:
+            raise await self._add_context(error) from None
+        self._progress_s = time.monotonic()
+        items = sorted(response.json()["results" if pairs else "data"], key=lambda item: item["index"])
+        parts = (
+            np.float32(item["relevance_score"]).tobytes() if pairs else base64.b64decode(item["embedding"])
+            for item in items
+        )
+        yield TokenEvent(request.id, None, "length", outputs=b"".join(parts))
+
+    def stats(self) -> dict[str, Any]:
+        return super().stats() | {"waiting": 0}
 
 
 class CpuLoraEngine(VllmEngine):

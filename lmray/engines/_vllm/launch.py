@@ -28,7 +28,7 @@ from lmray.engines._vllm.arguments import (
     has_option,
     read_sizes,
 )
-from lmray.engines._vllm.engine import CpuLoraEngine, VllmEngine
+from lmray.engines._vllm.engine import CpuLoraEngine, VllmEngine, VllmPoolingEngine
 from lmray.engines._vllm.installation import Installation, find_installation
 from lmray.engines._vllm.memory import list_memory_options
 from lmray.engines.base import LOOPBACK, Capabilities, Placement, check_length
@@ -38,6 +38,7 @@ from lmray.models.experts import find_expert_layers
 from lmray.models.hetero import HeteroConfig
 from lmray.models.loading.adapter_folder import read_adapter_folder
 from lmray.models.loading.hub_models import fetch_weights
+from lmray.models.pooling.spec import get_pooling_task
 
 BASE_NAME = "lmray-base"
 """The base model's name on the server."""
@@ -85,6 +86,7 @@ def start(
     codec = partial(TokenIdCodec, stop_token_ids=stop_token_ids)
     remote = RemoteSettings(engine.name, model, BASE_NAME, codec, None, engine.max_lora_rank, stop_token_ids)
     engine_class = CpuLoraEngine if engine.max_adapters and not torch.cuda.device_count() else VllmEngine
+    engine_class = VllmPoolingEngine if get_pooling_task(model.config) else engine_class
     return engine_class(ServerClient(address), remote, capabilities, process)
 
 
@@ -113,6 +115,8 @@ def list_arguments(engine: Any, model: Any, placement: Placement) -> list[str]:
     if engine.max_adapters:
         arguments += ["--enable-lora", "--max-loras", str(min(engine.max_loras, engine.max_adapters))]
         arguments += ["--max-cpu-loras", str(engine.max_adapters), "--max-lora-rank", str(engine.max_lora_rank)]
+    if get_pooling_task(model.config):
+        arguments += ["--runner", "pooling"]
     if engine.nnodes > 1:
         arguments += ["--nnodes", str(engine.nnodes), "--node-rank", str(placement.node_rank)]
         arguments += ["--master-addr", placement.master_addr, "--master-port", str(placement.master_port)]

@@ -20,6 +20,7 @@ from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.merge_to_disk import PRUNING_FILE, write_merged
 from lmray.models.loading.progress import track_writing
 from lmray.models.loading.source import find_base, find_merge_base
+from lmray.models.pooling.spec import find_pooling_task
 from lmray.models.rope import RopeScaling
 from lmray.storage.files import move_folder, write_json
 
@@ -53,6 +54,10 @@ def export(
     missing or has changed since training; CapacityError if `gguf_type` needs `llama-quantize` and there is none.
     """
     check_export_options(artifact, format, dtype, gguf_type)
+    is_converted = artifact.kind == "model" and artifact.gguf_file is None and (format, dtype) != ("hf", "auto")
+    if is_converted and find_pooling_task(artifacts.checkout(artifact)):
+        hint = "export it as it is, without `--format` and `--dtype`"
+        raise ArtifactError(f"artifact `{artifact.ref}`", "generates no text, and is not converted", hint=hint)
     check_new_folder(target)
     with tempfile.TemporaryDirectory(dir=target.absolute().parent, prefix=".export-") as scratch:
         written, fidelity = Path(scratch, format), None

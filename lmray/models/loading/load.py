@@ -34,6 +34,7 @@ from lmray.models.loading.quantization import (
 from lmray.models.loading.tokenizer import has_template as has_template
 from lmray.models.loading.tokenizer import load_tokenizer as load_tokenizer
 from lmray.models.loading.tokenizer import make_load_error
+from lmray.models.pooling.spec import CONFIG_KEY, PoolingTask, find_pooling_task, get_pooling_task
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 from lmray.models.rope_by_example import enable_per_example_rope
@@ -50,6 +51,7 @@ def load_model(
     attn_implementation: str | None = None,
     trust_remote_code: bool = False,
     rope_scaling: RopeScaling | None = None,
+    pooling: PoolingTask | None = None,
 ) -> PreTrainedModel:
     """Loads the model in `folder` in `dtype` (`float32`, `bfloat16`) onto `device`, with optional RoPE scaling and
     `quantization` (`nf4`, `int8`) of its linear layers. On a GPU, weights are loaded straight from the files, so host
@@ -58,7 +60,7 @@ def load_model(
     Raises ArtifactError for unreadable weights or config and for untrusted remote code, and ConfigError for unsupported
     RoPE scaling, pre-quantized weights, or an unavailable attention implementation.
     """
-    config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
+    config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling, pooling=pooling)
     if is_decompressed := is_compressed(config) and not quantization:
         check_compressed_tensors("model.source")
     else:
@@ -108,9 +110,15 @@ def _prepare(model: Any, *, trust_remote_code: bool) -> Any:
     return model
 
 
-def load_config(folder: Path, *, trust_remote_code: bool = False, rope_scaling: RopeScaling | None = None) -> Any:
-    """The model's config, with optional RoPE scaling. Raises ArtifactError if it is unreadable, needs untrusted code or
-    describes a classifier, and ConfigError for unsupported RoPE scaling."""
+def load_config(
+    folder: Path,
+    *,
+    trust_remote_code: bool = False,
+    rope_scaling: RopeScaling | None = None,
+    pooling: PoolingTask | None = None,
+) -> Any:
+    """The model's config, with optional RoPE scaling. Raises ArtifactError if it is unreadable, needs untrusted code
+    or, without `pooling`, describes a model that does not generate; and ConfigError for unsupported RoPE scaling."""
     kwargs: Any = {"local_files_only": True}
     with quiet():
         try:
@@ -120,9 +128,14 @@ def load_config(folder: Path, *, trust_remote_code: bool = False, rope_scaling: 
                 config = AutoConfig.from_pretrained(folder, trust_remote_code=trust_remote_code, **kwargs)
         except Exception as error:  # a corrupt file can raise anything
             raise make_load_error(folder, error) from None
+        if pooling is not None:
+            setattr(config, CONFIG_KEY, pooling)
+            return config
         if is_classifier(config):
             found = "contains a sequence classifier, which cannot generate text"
-            hint = "use it as a reward model: `rewards: [{name: model, source: ...}]`"
+            hint = (
+                "use it as a reward model: `rewards: [{name: model, source: ...}]`; a reranker takes `engine: pooling`"
+            )
             raise ArtifactError(f"model folder {folder}", found, allowed="a causal language model", hint=hint)
         _check_causal(config, folder)
         if rope_scaling is not None:
@@ -134,7 +147,9 @@ def _check_causal(config: Any, folder: Path) -> None:
     is_own_code = not type(config).__module__.startswith("transformers.")
     if is_own_code or "AutoModelForCausalLM" in (getattr(config, "auto_map", None) or {}):
         return
-    if getattr(config, "is_encoder_decoder", False):
+    if get_pooling_task(config):
+        kind = "an embedder"
+    elif getattr(config, "is_encoder_decoder", False):
         kind = "an encoder-decoder model"
     elif type(config) in MODEL_FOR_MASKED_LM_MAPPING and not getattr(config, "is_decoder", False):
         kind = "an encoder"
@@ -146,6 +161,9 @@ def _check_causal(config: Any, folder: Path) -> None:
         f"is {kind} (`{config.model_type}`), and lmray works with decoder-only language models, with or without images"
     )
     where = f"model `{repo}`" if (repo := parse_cached_repo_id(folder)) else f"model folder {folder}"
+    if find_pooling_task(folder):
+        hint = "it takes `method: embed`, `engine: pooling` or `vllm`, and the task `retrieval`"
+        raise ArtifactError(where, "is an embedder, which generates no text", hint=hint)
     raise ArtifactError(where, found, hint="use a model such as Llama, Qwen, Mistral or SmolLM2")
 
 
@@ -155,19 +173,26 @@ def is_classifier(config: Any) -> bool:
 
 
 def load_empty_model(
-    folder: Path, *, dtype: str = "auto", trust_remote_code: bool = False, rope_scaling: RopeScaling | None = None
+    folder: Path,
+    *,
+    dtype: str = "auto",
+    trust_remote_code: bool = False,
+    rope_scaling: RopeScaling | None = None,
+    pooling: PoolingTask | None = None,
 ) -> PreTrainedModel:
     """The model on the meta device, in `dtype` (`auto`: the config's), with optional RoPE scaling. Raises ArtifactError
     for an invalid config, ConfigError for unsupported RoPE scaling."""
     kwargs: Any = {} if dtype == "auto" else {"dtype": getattr(torch, dtype)}
     try:
         with quiet(), torch.device("meta"):
-            config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
+            config = load_config(
+                folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling, pooling=pooling
+            )
             model = get_model_kind(config).auto_class.from_config(config, trust_remote_code=trust_remote_code, **kwargs)
     except (OSError, ValueError, KeyError) as error:
         first = (str(error).strip().splitlines() or [type(error).__name__])[0]
         raise ArtifactError(f"model folder {folder}", f"is not a causal language model: {first[:200]}") from None
-    if stop_ids := read_stop_token_ids(folder):
+    if pooling is None and (stop_ids := read_stop_token_ids(folder)):
         model.generation_config.eos_token_id = list(stop_ids)
     get_model_kind(config).prepare(model, trust_remote_code=trust_remote_code)
     return model

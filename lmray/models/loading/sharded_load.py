@@ -23,6 +23,7 @@ from lmray.models.loading.load import load_config, make_load_error, make_model
 from lmray.models.loading.quantization import check_not_prequantized, get_embedding_ids, list_quantized_layers
 from lmray.models.loading.sharded_nf4 import ShardedNf4Linear
 from lmray.models.loading.stored_weights import StoredWeights
+from lmray.models.pooling.spec import PoolingTask
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 
@@ -59,9 +60,10 @@ class DeferredModel:
         attn_implementation: str | None = None,
         trust_remote_code: bool = False,
         rope_scaling: RopeScaling | None = None,
+        pooling: PoolingTask | None = None,
     ):
         self.folder, self.dtype = fetch_weights(folder), getattr(torch, dtype)
-        config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
+        config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling, pooling=pooling)
         check_not_prequantized(config, folder)
         vars(config).pop("quantization_config", None)  # the weights are dequantized as they are read
         with quiet(), _weights_on_meta():

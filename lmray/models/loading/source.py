@@ -159,6 +159,11 @@ def find_model(
     return ResolvedModel(source, revision, folder, _compute_weights_digest(folder))
 
 
+def format_version(source: str, digest: str) -> str:
+    """The start of a pinned artifact's version, or else of the digest of the weights."""
+    return (source.rpartition("@")[2] if source.startswith(ARTIFACT_PREFIX) else digest)[:12]
+
+
 def _is_path(source: str) -> bool:
     return Path(source).expanduser().exists() or source.startswith(("/", "./", "../", "~"))
 

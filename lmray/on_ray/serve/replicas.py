@@ -24,7 +24,7 @@ from ray.serve.exceptions import BackPressureError, DeploymentUnavailableError, 
 from ray.serve.handle import DeploymentHandle
 
 from lmray.config.endpoint import Gateways
-from lmray.engines.base import EngineConfig, Placement, Request, SamplingParams, TokenEvent
+from lmray.engines.base import EngineConfig, Placement, PoolingInputs, Request, SamplingParams, TokenEvent
 from lmray.errors import CapacityError, ConfigError, LmrayError, RemoteError
 from lmray.launcher.failures import describe_failure, find_lmray_error
 from lmray.launcher.supervised import pause_gc
@@ -73,7 +73,9 @@ class EngineReplica:
                 raise self._follower_failure.result()
             self._live = LiveEngine(starting.result(), plan, share_adapter=followers.share_adapter)
         await self._live.start()
-        async for _ in self._live.stream(Request("warm-up", (0,), SamplingParams(max_tokens=1))):
+        inputs = plan.pooling and PoolingInputs(((8, 8),), (("a", "a"),) if plan.pooling.task == "rerank" else ())
+        warm_up = Request("warm-up", (0,) * (8 if inputs else 1), SamplingParams(max_tokens=1), pooling=inputs)
+        async for _ in self._live.stream(warm_up):
             pass  # warm-up: allocates memory, and fails here rather than on a user's request
 
     async def stream(self, request: Request) -> AsyncGenerator[list[TokenEvent] | PendingLoad, None]:

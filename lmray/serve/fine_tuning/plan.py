@@ -34,6 +34,8 @@ class ServedBase:
     revision: str | None
     requirements: AdapterRequirements
     max_length: int | None = None
+    generates: bool = True
+    """False for an embedder or a reranker, which takes batches but no fine-tuning jobs."""
 
 
 @dataclass(frozen=True)
@@ -61,10 +63,10 @@ class FineTuningPlan:
 
 def plan_fine_tuning(section: FineTuning, served: Sequence[ServedBase]) -> FineTuningPlan:
     """Raises ConfigError for an unknown base model, and for a template whose results could not be served."""
-    names = [base.name for base in served]
+    names = [base.name for base in served if base.generates]
     for name in section.base_models:
         if name not in names:
-            found, hint = f"`{name}` is not served by this endpoint", did_you_mean(name, names)
+            found, hint = f"`{name}` is not a language model that this endpoint serves", did_you_mean(name, names)
             raise ConfigError("fine_tuning.base_models", found, allowed=", ".join(names), hint=hint)
     bases = {base.name: _plan_base(section, base) for base in served if base.name in (section.base_models or names)}
     batch_jobs = {

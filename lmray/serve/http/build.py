@@ -11,6 +11,7 @@ from fastapi import FastAPI
 from transformers import PreTrainedTokenizerBase
 
 from lmray.errors import ArtifactError, RemoteError
+from lmray.models.loading.source import format_version
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.vision.processor import get_image_processor
 from lmray.serve.fine_tuning.jobs import FineTuningJobs
@@ -106,6 +107,8 @@ def _make_settings(model: ModelReplicas, catalog: AdapterCatalog) -> GatewaySett
         max_concurrent_completions=model.max_concurrent,
         aliases=lambda: catalog.aliases,
         sends_request_id=False,  # Ray Serve sends it
+        pooling=plan.pooling,
+        versions=tuple(filter(None, (format_version(plan.source, plan.digest), plan.stage))) if plan.pooling else (),
     )
 
 
@@ -126,13 +129,15 @@ def _load_tokenizers(
 ) -> ModelTokenizers:
     """Also starts the drift detection of `fleet`, which needs the tokenizer."""
     tokenizer = _load_base_tokenizer(plan)
+    if plan.pooling is not None:
+        return ModelTokenizers(tokenizer, {})
     merged = {name: load_tokenizer(check_out(merged_plan)) for name, merged_plan in plan.merged.items()}
     fleet.observe = monitoring.watch(fleet.replicas, plan, tokenizer) or fleet.observe
     return ModelTokenizers(tokenizer, AdapterTokenizers(tokenizer, merged, fleet.catalog, store, fine_tuned=fine_tuned))
 
 
 def _load_base_tokenizer(plan: ServePlan) -> PreTrainedTokenizerBase:
-    tokenizer = load_tokenizer(check_out(plan), class_name=plan.tokenizer_class)
+    tokenizer = load_tokenizer(check_out(plan), chat=plan.pooling is None, class_name=plan.tokenizer_class)
     if plan.supports_images and (processor := get_image_processor(tokenizer)) is not None:
         with suppress(ArtifactError):  # reported to requests with images
             _ = processor.placeholder  # loads it, and torch, before the first request

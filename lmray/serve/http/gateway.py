@@ -7,14 +7,16 @@ is off on purpose: pages of other origins get no access.
 from __future__ import annotations
 
 import asyncio
+import json
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+import numpy as np
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse, Response, StreamingResponse
 from transformers import PreTrainedTokenizerBase
@@ -24,6 +26,7 @@ from lmray.data.filters.base import TextFilter
 from lmray.engines.base import Request as EngineRequest
 from lmray.engines.base import TokenEvent
 from lmray.errors import LmrayError, RemoteError
+from lmray.models.pooling.spec import LABELS, PoolingTask
 from lmray.models.vision.processor import get_image_processor
 from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.http.auth import Authenticator
@@ -50,6 +53,7 @@ from lmray.serve.protocol.formats import ApiFormat, ChatFormat, CompletionFormat
 from lmray.serve.protocol.guided import check_grammar
 from lmray.serve.protocol.images import ImageReader, ImageSource
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest, GenerationRequest, parse_request
+from lmray.serve.protocol.pooling import ROUTES, EmbeddingRequest, PoolingRequest, RerankRequest
 from lmray.serve.responses.rendering import ResponseRenderer
 from lmray.serve.responses.translation import ChatTranslation, ResponsesFormat
 from lmray.serve.shared import flush_documents
@@ -59,6 +63,9 @@ F = TypeVar("F", bound=ApiFormat)
 EngineRequests = list[tuple[EngineRequest, TokenizedPrompt]]
 NUM_TOKENIZER_THREADS = 4
 """Threads that parse bodies and tokenize prompts."""
+NUM_POOLING_PARTS = 8
+"""Batches of one request to an embedder or a reranker that are at the replicas at a time."""
+MAX_INLINE_SIZE = 2048
 
 
 @dataclass(frozen=True)
@@ -94,6 +101,8 @@ def make_routed_app(router: ModelRouter, rate_limiters: RateLimiters | None = No
     app.add_api_route("/v1/chat/completions", gateway.chat, methods=["POST"])
     app.add_api_route("/v1/completions", gateway.complete, methods=["POST"])
     app.add_api_route("/v1/responses", gateway.respond, methods=["POST"])
+    app.add_api_route(ROUTES["embed"], gateway.embed, methods=["POST"])
+    app.add_api_route(ROUTES["rerank"], gateway.rerank, methods=["POST"])
     app.router.on_shutdown.append(flush_documents)
     if settings.page:
         add_page(app, router, gateway.metrics, gateway.auth.require_metrics)
@@ -115,6 +124,16 @@ async def resolve_model(http: Request, name: str, key: ApiKey | None) -> Route:
     if key is None and name.startswith(PREFIX) and (problem := find_foreign_header(http.headers)) is not None:
         raise make_foreign_error(problem, "a fine-tuned model")
     return await http.app.state.router.resolve(name, key)
+
+
+def check_task(route: Route, task: PoolingTask | None) -> None:
+    """Raises RequestError unless the model of `route` has `task`; None is generation."""
+    pooling = route.model.settings.pooling
+    if (own := pooling.task if pooling else None) != task:
+        found = f"`{route.label}` is {LABELS[own] if own else 'a language model'}"
+        raise RequestError(
+            "model", found, allowed=LABELS[task] if task else "a language model", hint=f"it answers at `{ROUTES[own]}`"
+        )
 
 
 class _Gateway:
@@ -180,6 +199,59 @@ class _Gateway:
         except RequestError as error:
             raise (translation.rename_error(error) if translation else error) from None
 
+    async def embed(self, http: Request) -> Response:
+        return await self._pool(http, EmbeddingRequest)
+
+    async def rerank(self, http: Request) -> Response:
+        return await self._pool(http, RerankRequest)
+
+    async def _admit(self, http: Request) -> tuple[ApiKey | None, Callable[[int], Awaitable[None]]]:
+        """Applies the key's request limits. Also returns what applies its token limits, once the prompts are known."""
+        key, stats = self.auth.authenticate(http), http.state.stats
+        await self._rate_limiters.prepare_admit(key)
+        charge = stats.exit_stack.enter_context(self._rate_limiters.admit(key, lambda: stats.num_completion_tokens))
+
+        async def submit(num_prompt_tokens: int) -> None:
+            await self._rate_limiters.prepare_charge(key)
+            charge(num_prompt_tokens)
+            stats.record_submission(num_prompt_tokens)
+
+        return key, submit
+
+    async def _pool(self, http: Request, kind: type[PoolingRequest]) -> Response:
+        """Handles a request to an embedder or a reranker. If one input is refused, none is run."""
+        (key, submit), stats, limits = await self._admit(http), http.state.stats, self._settings.limits
+        content = await read_body(http, limits)
+        request = await self._run_briefly(http, len(content), lambda: parse_request(kind, parse_body(content)))
+        route = await resolve_model(http, request.model, key)
+        model, stats.model = route.model, route.label
+        check_task(route, kind.task)
+        filters = PromptFilters(self._settings.filters, (await model.get_tokenizers()).base)
+        encoder = model.encoder
+        assert encoder is not None
+        sizes = {"max_length": model.settings.max_length, "size": model.settings.max_concurrent_completions}
+        rewrite = partial(filters.filter_text, stats=stats, param=kind.field) if self._settings.filters else None
+        encode = partial(request.make_engine_requests, encoder, limits, **sizes, rewrite=rewrite)
+        parts = await self._run_briefly(http, len(content), encode)
+        await submit(num_tokens := sum(len(part.prompt_ids) for part in parts))
+        group, outputs = RequestGroup(key=stats.key), [b""] * len(parts)
+        streams = [model.stream(part, group) for part in parts]
+        events = merge_streams(http, streams, max_concurrent=NUM_POOLING_PARTS, timeout_s=limits.answer_timeout_s)
+        stats.exit_stack.push_async_callback(events.aclose)
+        async for index, event in events:
+            outputs[index] = event.outputs
+        stats.record_event(TokenEvent("", None), None)
+        num_inputs = sum(len(part.pooling.lengths) for part in parts if part.pooling)
+        outputs_ED = np.frombuffer(b"".join(outputs), np.float32).reshape(num_inputs, -1)
+        if not np.isfinite(outputs_ED).all():
+            raise LmrayError(model.name, "the model's outputs are not finite", hint="set `model.dtype: float32`")
+        usage = {"prompt_tokens": num_tokens, "total_tokens": num_tokens}
+        head = {"model": "@".join((model.name, *model.settings.versions[:1])), "usage": usage}
+        body = await self._run_briefly(
+            http, outputs_ED.size, lambda: json.dumps(request.render(outputs_ED, encoder.spec) | head)
+        )
+        return Response(body, media_type="application/json", headers=ignored_header(request.ignored_fields()))
+
     async def _generate(
         self,
         http: Request,
@@ -188,19 +260,13 @@ class _Gateway:
     ) -> Response:
         """Handles a completion request. Request rate limits apply before the body is read, token rate limits after a
         worker thread has tokenized the prompts."""
-        key, stats, limits = self.auth.authenticate(http), http.state.stats, self._settings.limits
-        await self._rate_limiters.prepare_admit(key)
-        charge_prompt = stats.exit_stack.enter_context(
-            self._rate_limiters.admit(key, lambda: stats.num_completion_tokens)
-        )
+        (key, submit), stats, limits = await self._admit(http), http.state.stats, self._settings.limits
         parsed = await self._read_request(http, parse)
         route = await resolve_model(http, parsed.request.model, key)
         stats.model = route.label
+        check_task(route, None)
         api, requests = await self._tokenize(http, parsed, route)
-        num_prompt_tokens = sum(len(request.prompt_ids) for request, _ in requests) // api.request.n
-        await self._rate_limiters.prepare_charge(key)
-        charge_prompt(num_prompt_tokens)
-        stats.record_submission(num_prompt_tokens)
+        await submit(sum(len(request.prompt_ids) for request, _ in requests) // api.request.n)
         filters, group = select_completion_filters(self._settings.filters), RequestGroup(route.stage, stats.key)
         streams = [
             _decode_stream(route.model.stream(request, group), api.make_builder(prompt, filters), stats)
@@ -248,6 +314,10 @@ class _Gateway:
         api.set_images(await await_unless_disconnected(http, self._images.read(parsed.images, processor)))
         return await self._run_in_thread(http, lambda: build(api))
 
+    async def _run_briefly(self, http: Request, size: int, work: Callable[[], T]) -> T:
+        """Runs `work` on `size` bytes or numbers; here, if that takes less time than the switch to a thread."""
+        return work() if size <= MAX_INLINE_SIZE else await self._run_in_thread(http, work)
+
     async def _run_in_thread(self, http: Request, work: Callable[[], T]) -> T:
         """Runs `work` on a tokenizer thread. Raises ClientDisconnectedError once the client disconnects."""
         return await await_unless_disconnected(http, asyncio.get_running_loop().run_in_executor(self._executor, work))
@@ -268,6 +338,8 @@ class _Gateway:
     def _make_model_card(self, name: str, route: Route) -> dict[str, Any]:
         card = {"id": name, "object": "model", "created": route.created or self._created}
         card |= {"owned_by": route.team or "lmray", "parent": route.model.name if route.adapter else None}
+        if (pooling := route.model.settings.pooling) is not None:
+            card |= {"task": pooling.task, "version": route.model.settings.versions[0]}
         return card | ({"supports_images": True} if route.model.takes_images else {})
 
 
@@ -314,9 +386,16 @@ class PromptFilters:
             raise RequestError("logprobs", "are not available when completions are filtered")
         for prompt in prompts if self._rejecting else ():
             options = {"skip_special_tokens": False, "clean_up_tokenization_spaces": False}
-            text = str(self._tokenizer.decode(list(prompt.ids), **options))
-            _, matches = FilterChain(self._rejecting).push(text, last=True)
-            if matches:
-                stats.record_matches("prompts", matches[:1])
-                message = f"filter `{matches[0].label}` rejected the prompt"
-                raise HttpError(400, error_body(message, code="content_filter", param=api.param))
+            self._reject(str(self._tokenizer.decode(list(prompt.ids), **options)), stats, api.param)
+
+    def filter_text(self, text: str, stats: RequestStats, param: str) -> str:
+        """`text`, redacted. Raises HttpError (400) if a filter rejects it."""
+        self._reject(text := self._redact(text, stats), stats, param)
+        return text
+
+    def _reject(self, text: str, stats: RequestStats, param: str) -> None:
+        _, matches = FilterChain(self._rejecting).push(text, last=True)
+        if matches:
+            stats.record_matches("prompts", matches[:1])
+            message = f"filter `{matches[0].label}` rejected the prompt"
+            raise HttpError(400, error_body(message, code="content_filter", param=param))

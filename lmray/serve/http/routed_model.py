@@ -11,6 +11,7 @@ from transformers import PreTrainedTokenizerBase
 from lmray.engines.base import Request, TokenEvent
 from lmray.errors import RemoteError
 from lmray.logs import get_logger
+from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.vision.processor import ImageProcessor, get_image_processor
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.fleet.retry import RequestGroup
@@ -40,6 +41,8 @@ class RoutedModel:
         self.backend, self.settings, self.name = backend, settings, settings.model
         self.catalog = backend.catalog if isinstance(backend, Fleet) else None
         self.image_processor: ImageProcessor | None = None
+        self.encoder: TextEncoder | None = None
+        """Of an embedder or a reranker, once its tokenizer is loaded."""
         self._load_tokenizers = load_tokenizers
         self._tokenizers: ModelTokenizers | None = None
         self._reload = SingleFlightCache(lambda: asyncio.to_thread(self.load_or_log))
@@ -54,6 +57,7 @@ class RoutedModel:
         tokenizers = self._load_tokenizers()
         tokenizers.base("")  # the first call may change its settings, which is not thread-safe
         self.image_processor = get_image_processor(tokenizers.base) if self.settings.supports_images else None
+        self.encoder = self.settings.pooling and TextEncoder(self.settings.pooling, tokenizers.base)
         self._tokenizers = tokenizers
         return tokenizers
 

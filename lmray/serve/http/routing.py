@@ -69,6 +69,8 @@ class ModelRouter:
             message = f"this key may not use `{name}`; allowed: {_format_names(names) or 'no served model'}"
             raise HttpError(403, error_body(message, code="model_not_allowed", param="model"))
         hint = did_you_mean(name, names)
+        if (plain := names.get(name.rpartition("@")[0])) is not None and plain.model.settings.versions:
+            hint = f"the version that is served is `{plain.model.name}@{plain.model.settings.versions[0]}`"
         message = f"unknown model `{name}`; available: {_format_names(names)}" + (f"; {hint}" if hint else "")
         raise HttpError(404, error_body(message, code="model_not_found", param="model"))
 
@@ -128,6 +130,9 @@ class ModelRouter:
     async def _find(self, name: str, team: str) -> Route | None:
         if name in self._by_name:
             return Route(self._by_name[name])
+        plain, _, version = name.rpartition("@")
+        if plain in self._by_name and version in self._by_name[plain].settings.versions:
+            return Route(self._by_name[plain])
         if self._fine_tuned is not None and (parsed := FineTunedModel.parse(name)) is not None:
             tuned, at = parsed
             artifact = await self._fine_tuned.find(tuned, at) if tuned.team == team else None

@@ -9,6 +9,7 @@ from transformers import PreTrainedTokenizerBase
 
 from lmray.config.endpoint import HttpLimits
 from lmray.data.filters.base import TextFilter
+from lmray.models.pooling.spec import PoolingSpec
 from lmray.serve.keys import ApiKey
 
 
@@ -38,3 +39,7 @@ class GatewaySettings:
     supports_images: bool = True
     """Whether the engine takes images, given a model that does."""
     allowed_image_hosts: tuple[str, ...] = ()
+    pooling: PoolingSpec | None = None
+    """Of an embedder or a reranker."""
+    versions: tuple[str, ...] = ()
+    """What may follow `@` in its name: the version that is served, and the stage from which that was taken."""

@@ -350,6 +350,7 @@ def _request_error(error: ValidationError) -> RequestError:
         "[key]",
         NamedTool.__name__,
         "FunctionChoice",
+        "Document",
     )  # union branch labels, not field names
     parts = map(str, deepest["loc"])
     path = [part for part in parts if part not in branches and not part.startswith(("list[", "literal["))]

@@ -44,6 +44,9 @@ class ModelCard(ResponseModel):
     """The base model, if this is an adapter."""
     supports_images: bool = False
     """Present if messages to it may have `image_url` parts."""
+    task: Literal["embed", "rerank"] | None = None
+    """Present for an embedder or a reranker, as is `version`."""
+    version: str | None = None
 
 
 class ModelList(ResponseModel):

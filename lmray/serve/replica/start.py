@@ -23,7 +23,7 @@ def start_engine(
 ) -> Engine:
     """Starts `config` on the model of `plan`, without adapters. Raises as `load_replica_model`."""
     model = load_replica_model(plan, config, dtype=dtype, num_gpus=num_gpus)
-    tokenizer = load_tokenizer(check_out(plan))
+    tokenizer = load_tokenizer(check_out(plan), chat=plan.pooling is None)
     options = {"stop_token_ids": get_stop_token_ids(model, tokenizer), "threads": num_cpus, "tokenizer": tokenizer}
     return check_out_engine(plan, config).fit_to(model).start_on(placement or Placement(num_gpus), model, **options)
 

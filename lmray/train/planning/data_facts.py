@@ -71,6 +71,8 @@ class DataFacts(TypedDict):
     stop: dict[str, Any]
     """The EOS token."""
     bos: dict[str, Any]
+    pooling: NotRequired[str]
+    """The task of an embedder or a reranker. Its examples are rows; lengths are those of single texts or pairs."""
     sample: NotRequired[dict[str, Any]]
     """Only from `lmray check`: the rows sampled of its `sources`, and the sample's `warnings`. Counts are estimates."""
 
@@ -108,6 +110,11 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
         "stop": _count_eos(prepared.tokenizer, examples),
         "bos": _count_bos(prepared.tokenizer, examples),
     }
+    if (encoder := prepared.encoder) is not None:
+        tokens = int(prepared.sequences.lengths.sum())
+        facts |= {"pooling": encoder.spec.task, "max_length": min(max_length, encoder.spec.max_length)}
+        facts |= {"train_examples": len(prepared.sequences), "eval_examples": len(prepared.eval_sequences)}
+        facts |= {"train_tokens": tokens, "supervised_tokens": tokens, "supervised_share": 1.0}
     return cast(DataFacts, _extrapolate(facts, prepared) if prepared.examples.samples else facts)
 
 
@@ -221,6 +228,9 @@ def find_data_warnings(facts: DataFacts) -> list[str]:
     if "bad_rows" in facts:
         warnings.append(str(SkippedRows.from_dict(facts["bad_rows"])))
     warnings += _describe_findings(facts["findings"], facts["row_counts"])
+    if "pooling" in facts:
+        dropped = f"{facts['dropped']} rows have a text of over {facts['max_length']} tokens, and are dropped"
+        return warnings + [f"{dropped}: `data.over_long: truncate` keeps them"] * bool(facts["dropped"])
     if num_without_eos := count - facts["stop"]["examples"] - facts.get("replay", {}).get("without_eos", 0):
         warnings.append(f"{num_without_eos} of {count} examples do not end with the EOS token: raise `data.max_length`")
     if facts["bos"]["doubled"]:
@@ -284,6 +294,12 @@ class PreviewSpan:
 def preview(prepared: PreparedTraining, count: int = 2, *, max_chars: int = 400) -> list[list[PreviewSpan]]:
     """`count` training examples as the model sees them: the first, then some of evenly spread lengths. Each span is
     shortened to about `max_chars`."""
+    if prepared.encoder is not None:
+        decode = prepared.tokenizer.decode
+        rows = (
+            [make_visible(str(decode(text.input_ids.tolist()))) for text in row] for row in prepared.sequences[:count]
+        )
+        return [[PreviewSpan(f"{_shorten(text, max_chars)}\n", True) for text in row] for row in rows]
     examples = prepared.train.examples
     by_length = np.argsort(examples.lengths, kind="stable").tolist()
     spread = [by_length[(index * len(by_length)) // max(count, 1)] for index in range(1, count)]

@@ -40,7 +40,7 @@ def choose_attention(
     if device == "cpu" and requested in GPU_ATTENTION:
         found = f"`{requested}` cannot train on a CPU: {GPU_ATTENTION[requested]}"
         raise ConfigError("model.attn_implementation", found, allowed="auto, eager, sdpa")
-    if requested == "auto" and device == "cpu":
+    if requested == "auto" and (device == "cpu" or job.method.pooling):
         return None, DEFAULT_REASON
     obstacles = _find_obstacles(job, support, machines, dtype=dtype, has_images=has_images)
     if requested == "auto":

@@ -10,7 +10,6 @@ from lmray.adapters.base import Adapter
 from lmray.data.batching.batch import PackedDataset
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
-from lmray.models.loading.load import load_config
 from lmray.models.loading.quantization import get_bnb_type
 from lmray.models.shape import ModelShape
 from lmray.train.planning.duration import count_image_flops
@@ -101,7 +100,7 @@ def _describe_state(is_trained: bool) -> str:
 def find_part_warnings(job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> Iterator[str]:
     """Warnings about parts that the job seems to train, but does not, and about its teacher."""
     yield from shape.adapter_warnings
-    config = load_config(prepared.model.folder, trust_remote_code=job.model.trust_remote_code)
+    config = prepared.load_config(job)
     if not job.model.quantization and get_bnb_type(config) == "nf4":
         yield "the weights are stored in 4 bits, and are dequantized; `model.quantization=nf4` keeps them as they are"
     yield from prepared.teacher.find_warnings() if prepared.teacher else ()

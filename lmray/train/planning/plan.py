@@ -43,6 +43,7 @@ from lmray.train.planning.memory import (
 )
 from lmray.train.planning.parts import add_tower_flops, describe_parts, find_part_warnings, resume_targets
 from lmray.train.planning.placement import Placement, Planner
+from lmray.train.planning.pooling import describe_pooling, find_pooling_warnings
 from lmray.train.planning.precision import choose_dtype, find_precision_warnings
 from lmray.train.planning.prefix_sharing import choose_prefix_sharing
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
@@ -87,6 +88,7 @@ class ModelFacts(TypedDict):
     target_rule: NotRequired[TargetRule]
     active_parameters: NotRequired[int]
     router_aux_loss_coef: NotRequired[float]
+    prompts: NotRequired[dict[str, str]]
     recovery: NotRequired[str]
     """`sliced`, if the pruned model is trained."""
 
@@ -253,6 +255,8 @@ class TrainPlan:
         ]
 
     def _describe_special_tokens(self) -> list[str]:
+        if "pooling" in self.data:
+            return []
         eos, bos = self.data["stop"], self.data["bos"]
         bos_name = "no BOS token" if bos["id"] is None else f"{bos['token']} (id {bos['id']})"
         return [
@@ -340,6 +344,10 @@ def _build_plan(
         flops=add_tower_flops(flops, prepared, shape, rows_per_step=rows_per_step, steps=steps),
         warnings=(*find_precision_warnings(job, machines, dtype=dtype, reason=dtype_reason), *warnings),
     )
+    if prepared.encoder is not None:
+        reasons = {**plan.reasons, **describe_pooling(prepared.encoder, prepared.sequences, rows_per_step)}
+        more = find_pooling_warnings(job, prepared.sequences, rows_per_step)
+        return replace(plan, reasons=reasons, warnings=(*plan.warnings, *more))
     return _add_prefix_sharing(plan, job, prepared, shape)
 
 
@@ -403,6 +411,8 @@ def _describe_model(
     if job.model.rope_scaling is not None:
         model["rope_scaling"] = dump(job.model.rope_scaling)
     model |= resolved.chat.to_record() | ({"token_ids": list(resolved.token_ids)} if resolved.token_ids else {})
+    if job.model.prompts:
+        model["prompts"] = dict(job.model.prompts)
     if job.method.slices:
         model["recovery"] = "sliced"
     if prepared.teacher is not None:

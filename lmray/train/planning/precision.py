@@ -50,7 +50,7 @@ def _find_overflowing_model(job: TrainJob, prepared: PreparedTraining) -> str | 
     models = [(prepared.model.folder, job.model.trust_remote_code)]
     models += [(prepared.teacher.model.folder, prepared.teacher.trust_remote_code)] if prepared.teacher else []
     for folder, trust_remote_code in models:
-        model_type = load_config(folder, trust_remote_code=trust_remote_code).model_type
+        model_type = load_config(folder, trust_remote_code=trust_remote_code, pooling=job.method.pooling).model_type
         if not get_architecture(model_type).vllm_float16:
             return f"`{model_type}` is numerically unstable in it"
     return None

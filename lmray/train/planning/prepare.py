@@ -29,6 +29,7 @@ from lmray.data.images.reader import TakesImages
 from lmray.data.parallel import share_pool
 from lmray.data.prompt_completion import apply_plain_template
 from lmray.data.replay import ReplaySample, append_replay, read_replay_rows, sample_replay
+from lmray.data.retrieval import read_retrieval_examples
 from lmray.data.sampling import call_or_sample
 from lmray.data.split import select_search_examples
 from lmray.data.tokenization.cache import hash_tokenizer, tokenize_cached
@@ -44,11 +45,15 @@ from lmray.models.kernels.packing_support import PackingSupport, probe_packing_s
 from lmray.models.loading.load import load_config, load_empty_model, load_tokenizer
 from lmray.models.loading.quantization import check_not_prequantized
 from lmray.models.loading.source import ResolvedModel, find_job_model, find_model
+from lmray.models.pooling.encoder import TextEncoder
+from lmray.models.pooling.pooler import Pooler
+from lmray.models.pooling.spec import check_no_prompts
 from lmray.models.rope import check_positions, uses_dynamic_rope
 from lmray.models.vision.processor import get_image_processor
 from lmray.storage.files import sha256_json
 from lmray.train.initial_adapter import check_initial_adapter
 from lmray.train.planning.kernels import check_packing_support
+from lmray.train.planning.pooling import prepare_pooling
 from lmray.train.planning.row_counts import count_rows
 from lmray.train.planning.teacher import PreparedTeacher, prepare_teacher
 
@@ -85,6 +90,15 @@ class PreparedTraining:
     teacher: PreparedTeacher | None = None
     replay: ReplaySample | None = None
     """The last examples of `train`. They are not among `examples` and `row_counts`."""
+    encoder: TextEncoder | None = None
+    """Of an embedder or a reranker."""
+
+    @cached_property
+    def pooler(self) -> Pooler | None:
+        return self.encoder and Pooler(self.model.folder, self.encoder)
+
+    def load_config(self, job: TrainJob) -> Any:
+        return load_config(self.model.folder, trust_remote_code=job.model.trust_remote_code, pooling=job.method.pooling)
 
     @cached_property
     def digest(self) -> str:
@@ -94,6 +108,7 @@ class PreparedTraining:
             return UNKNOWN
         processor = get_image_processor(self.tokenizer) if self.has_images else None
         digests = [self.examples.digest, hash_tokenizer(self.tokenizer), *([processor.digest] if processor else [])]
+        digests += [repr(self.encoder.spec)] if self.encoder else []
         return sha256_json([*digests, *([self.replay.facts["digest"]] if self.replay else [])])
 
     @property
@@ -122,6 +137,9 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
 def _prepare(job: TrainJob) -> PreparedTraining:
     _check_replay(job)
     spec, model = job.model, find_job_model(job)
+    if job.method.pooling:
+        return PreparedTraining(**prepare_pooling(job, model))
+    check_no_prompts(spec)
     config = load_config(model.folder, trust_remote_code=job.model.trust_remote_code, rope_scaling=spec.rope_scaling)
     check_not_prequantized(config, model.folder, quantization=spec.quantization)
     _check_merge_base(job, model)
@@ -211,6 +229,8 @@ def _check_merge_base(job: TrainJob, model: ResolvedModel) -> None:
 
 def read_job_examples(job: TrainJob, *, takes_images: TakesImages = False) -> DatasetSplits:
     """Reads the job's data in the form that its method needs."""
+    if job.method.pooling:
+        return call_or_sample(partial(read_retrieval_examples, job.data))
     kind = get_data_kind(job.method)
     options = {"preferences": kind in ("pairs", "unpaired"), "require_completion": kind != "prompts"}
     return call_or_sample(partial(read_examples, job.data, **options, takes_images=takes_images))

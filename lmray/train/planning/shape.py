@@ -39,6 +39,7 @@ def compute_shape(
             with_head=job.method.with_head,
             trust_remote_code=job.model.trust_remote_code,
             rope_scaling=job.model.rope_scaling,
+            pooling=job.method.pooling,
             **options,
         )
         _SHAPES[key] = replace(shape, adapter_warnings=tuple(warnings))
@@ -59,4 +60,4 @@ def resolve_adapter(job: TrainJob, steps: int) -> Adapter:
     """The job's adapter for a run of `steps` steps, with the trained parts of a multimodal model, and the method's
     new head if it has one."""
     adapter = job.adapter.for_steps(steps).with_parts(job.model.vision.trained_parts)
-    return adapter if job.method.is_generative else adapter.with_head()
+    return adapter if job.method.is_generative or job.method.pooling else adapter.with_head()

@@ -113,7 +113,7 @@ def _check_rollouts(job: TrainJob, sharding: Sharding) -> None:
 
 def _check_head(job: TrainJob, sharding: Sharding) -> None:
     """Raises ConfigError if a full model with a new head would have to be reloaded; no `transformers` class can."""
-    if job.method.is_generative or job.adapter.artifact_kind == "adapter":
+    if job.method.is_generative or job.method.pooling or job.adapter.artifact_kind == "adapter":
         return
     is_sharded = "weights" in sharding.sharded_state
     for field, applies in (("sharding.name", is_sharded), ("train", job.train.load_best_model_at_end)):

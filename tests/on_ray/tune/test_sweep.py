@@ -30,6 +30,7 @@ from lmray.storage.store import open_store
 from lmray.sweep.record import read_trials
 from lmray.testing.jobs import run_here, tiny_job
 from tests.contracts.test_trackers import wandb_records
+from tests.pooling_models import load_theirs, make_job, make_rows, save_model
 
 STEPS = 8
 
@@ -230,3 +231,19 @@ def test_user_scheduler_can_pause_trials(ray_cluster, make, tmp_path):
     ).fit()
     steps = list(grid.get_best_result().metrics_dataframe["step"])
     assert not grid.errors and steps == list(range(1, STEPS + 1))
+
+
+@pytest.mark.slow
+def test_sweep_of_an_embedder_maximizes_recall(ray_cluster, tmp_path):
+    changes = {
+        "evaluate": {"tasks": ["retrieval"]},
+        "output": {"artifact": "embedder"},
+        "resources__cpus_per_worker": 1,
+    }
+    job = make_job(save_model(tmp_path / "model", "encoder"), tmp_path, make_rows(48), **changes)
+    document = {"kind": "sweep", "name": "s", "job": dump(job), "storage": job.storage, "search": {"num_trials": 2}}
+    document |= {"space": {"train.learning_rate": {"loguniform": [1e-4, 1e-1]}}, "objectives": {"eval.mrr": "max"}}
+    result = sweep(decode(SweepJob, Document("sweep", document | {"max_concurrent_trials": 1})))
+    assert result.status == "succeeded" and 0 < result.metrics["eval.mrr"] <= 1
+    artifacts = Artifacts(open_store(job.storage))
+    assert load_theirs(artifacts.checkout(artifacts.find(result.artifact))).encode("card").shape == (32,)

@@ -21,11 +21,13 @@ from lmray.serve.http.batches.record import (
     cancel_batch,
 )
 from lmray.serve.http.body import parse_body, read_body
+from lmray.serve.http.gateway import check_task
 from lmray.serve.http.routing import Route
 from lmray.serve.http.teams.openapi import add_paths, add_schemas, describe, describe_list, refer
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import find_merged_source
 from lmray.serve.protocol.failures import RequestError
+from lmray.serve.protocol.pooling import ROUTES
 from lmray.serve.teams.dispatcher import Repeat
 from lmray.serve.teams.files import check_stored_bytes
 from lmray.serve.teams.paging import PageQuery, make_page
@@ -63,6 +65,7 @@ class _BatchRoutes:
         request = await call(lambda: BatchRequest.parse(parse_body(content)))
         model = await call(self._read_model, team, request, quota.max_stored_bytes)
         route = await http.app.state.router.resolve(model, http.app.state.auth.authenticate(http))
+        check_task(route, next((task for task, path in ROUTES.items() if path == request.endpoint), None))
         plan = self._plans[route.model.name]
         assert plan.fine_tuning is not None
         record = BatchRecord(

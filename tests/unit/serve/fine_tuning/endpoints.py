@@ -127,7 +127,8 @@ def serve_here(job: ServeJob, queue: JobQueue, *, follows: bool = False) -> Iter
     jobs, plans = job.split(), prepare_models(job, is_running=True)
     replicas = {name: LocalReplica(jobs[name], plan) for name, plan in plans.items()}
     app = build_endpoint_app(
-        [ModelReplicas(plans[name], replicas[name], {}, MAX_LENGTH, 4) for name in plans], queue=queue
+        [ModelReplicas(plans[name], replicas[name], {}, plan.max_length, 4) for name, plan in plans.items()],
+        queue=queue,
     )
     if not follows:
         app.state.teams.close()

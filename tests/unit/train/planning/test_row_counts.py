@@ -46,7 +46,7 @@ def make_row(kind: str, number: int, takes: str) -> dict:
     return {"prompt": prompt, "completion": answer} | ({"label": True} if takes == "unpaired" else {})
 
 
-@pytest.mark.parametrize("method", [name for name in METHODS.names() if name != "pretrain"])
+@pytest.mark.parametrize("method", [name for name in METHODS.names() if name not in ("pretrain", "embed", "rerank")])
 @settings(max_examples=4, suppress_health_check=list(HealthCheck))
 @given(st.lists(st.sampled_from(["good", "multi", *REASONS]), min_size=5, max_size=20), st.sampled_from([1.0, 2.5]))
 def test_the_rows_add_up_for_any_mix(model, tmp_path, method, kinds, weight):

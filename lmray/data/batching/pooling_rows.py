@@ -1,0 +1,169 @@
+"""The rows of an embedder or a reranker, tokenized. A row is a sequence whose examples are pooled one by one.
+
+An embedder's row is a query, its positive and its hard negatives; a text with a class gets another text of that class
+as its positive, drawn again for each step. A reranker's row has a pair for each of its documents.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from copy import copy
+from dataclasses import astuple, replace
+from functools import cached_property
+
+import numpy as np
+
+from lmray.data.base import Example
+from lmray.data.batching.batch import PackedDataset, PackedSequence
+from lmray.data.caching.examples import deduplicate, get_locations, hash_examples
+from lmray.data.group_ids import hash64
+from lmray.data.retrieval import get_query, list_documents
+from lmray.data.tokenization.cache import cache_shards, hash_tokenizer
+from lmray.data.tokenization.table import TokenizedExample, TokenShard, TokenTable
+from lmray.data.tokenization.tokenize import CHUNK_EXAMPLES, TokenizedData
+from lmray.errors import DataError
+from lmray.metrics.counter import ProgressCounter
+from lmray.models.pooling.encoder import EncodedInput, TextEncoder
+
+NO_GROUP = 0
+
+
+class PoolingDataset(PackedDataset):
+    """The examples have these `extras`. `first_length`, as in `EncodedInput`. A reranker's: `label`. An embedder's:
+    `text_id`, equal for equal texts, and `group_id`, equal for a query and all its positives."""
+
+    def __init__(self, table: TokenTable, sizes_R: np.ndarray, examples: Sequence[Example], *, is_reranker: bool):
+        """`table` has the texts of all rows in order, `sizes_R` of each. Its sources are indices into `examples`."""
+        starts_R = np.cumsum(sizes_R) - sizes_R
+        self._texts = PackedDataset(table, np.arange(len(table)), np.append(starts_R, len(table)))
+        self._examples, self._sources_R, self._is_reranker = examples, table.sources[starts_R], is_reranker
+        counts_N = np.ones(len(table), np.int64)
+        if not is_reranker:  # the text itself stands in for its positive, for the plan's sizes
+            counts_N[starts_R[sizes_R == 1]] = 2
+        super().__init__(
+            table, np.repeat(np.arange(len(table)), counts_N), np.append(0, np.cumsum(counts_N))[self._texts.offsets_R]
+        )
+        self.positives: PoolingDataset = self
+        """The rows from which a text with a class gets its positive."""
+        self._draw = 0
+
+    def redraw(self, number: int) -> PoolingDataset:
+        """These rows with other positives for texts with a class; the same for the same `number`."""
+        changed = copy(self)
+        changed._draw = number
+        return changed
+
+    @cached_property
+    def classes(self) -> dict[str, list[int]]:
+        """The rows of each class."""
+        found = defaultdict[str, list[int]](list)
+        for row in np.flatnonzero(self._texts.sizes == 1).tolist() if not self._is_reranker else ():
+            found[self._get_example(row).messages[-1]["content"]].append(row)
+        return dict(found)
+
+    def item(self, index: int) -> PackedSequence:
+        example, texts = self._get_example(index), self._texts[index]
+        query, documents = get_query(example), list_documents(example)
+        if self._is_reranker:
+            return tuple(_label(one, label=np.float32(label)) for one, (_, label) in zip(texts, documents, strict=True))
+        contents, group = [query, *(text for text, _ in documents)], _to_id(query)
+        if example.is_class:
+            group = _to_id(f"class {contents[1]}")
+            rows, row = self._draw_positive(index, contents[1])
+            contents[1], texts = get_query(rows._get_example(row)), (*texts, *rows._texts[row])
+        groups = [group, group, *[NO_GROUP] * len(example.negatives)]
+        parts = zip(texts, contents, groups, strict=True)
+        return tuple(_label(one, text_id=_to_id(text), group_id=group) for one, text, group in parts)
+
+    def _get_example(self, row: int) -> Example:
+        return self._examples[int(self._sources_R[row])]
+
+    def _draw_positive(self, index: int, name: str) -> tuple[PoolingDataset, int]:
+        """Another row of the class `name`, or this one if there is none."""
+        rows, draw = self.positives, hash64(f"{self._draw} {index}")
+        members = rows.classes.get(name, [])
+        if rows.table is not self.table:
+            return (rows, members[draw % len(members)]) if members else (self, index)
+        other = members[draw % max(1, len(members) - 1)]
+        return rows, members[-1] if other == index else other
+
+
+def _to_id(text: str) -> int:
+    return hash64(text) >> 1
+
+
+def _label(text: TokenizedExample, **extras: object) -> TokenizedExample:
+    """The stored `labels` are the token types."""
+    extras["first_length"] = len(text) - np.count_nonzero(text.labels)
+    return replace(text, extras={name: np.array([value]) for name, value in extras.items()})
+
+
+def tokenize_rows(
+    encoder: TextEncoder, examples: Sequence[Example], *, max_length: int, over_long: str
+) -> tuple[TokenizedData, PoolingDataset]:
+    """A row is dropped or truncated if any of its texts is too long. Raises DataError for a row that the model cannot
+    learn from, and if no row is left."""
+    distinct, order = deduplicate(examples)
+    key = [
+        hash_tokenizer(encoder.tokenizer),
+        hash_examples(distinct),
+        repr(astuple(encoder.spec)),
+        max_length,
+        over_long,
+    ]
+    shards = cache_shards(key, lambda: _tokenize_chunks(encoder, distinct, max_length, over_long)) if examples else []
+    sizes = np.bincount(TokenTable(shards).sources, minlength=len(distinct))
+    if examples and not sizes.any():
+        found = f"every row has a text of over {max_length} tokens"
+        raise DataError(distinct[0].where, found, hint="set `data.over_long: truncate`")
+    data = TokenizedData(TokenTable([]))
+    if examples:
+        data = TokenizedData.from_shards(shards, get_locations(distinct), max_length=max_length, order=order)
+    sizes = sizes if order is None else sizes[order]
+    return data, PoolingDataset(data.examples, sizes[sizes > 0], distinct, is_reranker=encoder.spec.task == "rerank")
+
+
+def _tokenize_chunks(
+    encoder: TextEncoder, examples: Sequence[Example], max_length: int, over_long: str
+) -> Iterator[TokenShard]:
+    with ProgressCounter("tokenize", len(examples), unit="examples") as counter:
+        for first in range(0, len(examples), CHUNK_EXAMPLES):
+            chunk, kept, sources, too_long = examples[first : first + CHUNK_EXAMPLES], [], [], []
+            for source, (example, row) in enumerate(
+                zip(chunk, _encode_rows(encoder, chunk, max_length), strict=True), first
+            ):
+                if (longest := max(one.full_length for one in row)) > max_length:
+                    if over_long == "error":
+                        limits = {"allowed": f"up to {max_length}", "hint": "set `data.over_long: truncate`"}
+                        raise DataError(example.where, f"has a text of {longest} tokens", **limits)
+                    too_long.append(source)
+                if longest <= max_length or over_long == "truncate":
+                    kept += [
+                        TokenizedExample(np.array(one.ids), np.arange(len(one.ids)) >= one.first_length) for one in row
+                    ]
+                    sources += [source] * len(row)
+            changed = {"truncated_S" if over_long == "truncate" else "dropped_S": np.array(too_long, np.int64)}
+            yield replace(TokenShard.from_examples(kept, sources), **changed)
+            counter.update(first + len(chunk))
+
+
+def _encode_rows(encoder: TextEncoder, rows: Sequence[Example], max_length: int) -> list[list[EncodedInput]]:
+    is_reranker = encoder.spec.task == "rerank"
+    for row in rows:
+        if is_reranker and row.is_class:
+            raise DataError(
+                row.where, "is a text with a class, not a query with a document", hint="use `method: embed`"
+            )
+        if not is_reranker and row.relevance not in (None, 1.0):
+            hint = "use `method: rerank`, or put the document into the column `negative` of a row with a positive"
+            raise DataError(row.where, f"has no positive: its document's label is {row.relevance:g}", hint=hint)
+    queries = [get_query(row) for row in rows]
+    documents = [[] if row.is_class else [text for text, _ in list_documents(row)] for row in rows]
+    pairs = [(query, text) for query, own in zip(queries, documents, strict=True) for text in own]
+    if is_reranker:
+        encoded = iter(encoder.encode_pairs(pairs, max_length))
+        return [[next(encoded) for _ in own] for own in documents]
+    encoded = iter(encoder.encode_texts([text for _, text in pairs], "document", max_length))
+    heads = encoder.encode_texts(queries, "query", max_length)
+    return [[head, *(next(encoded) for _ in own)] for head, own in zip(heads, documents, strict=True)]

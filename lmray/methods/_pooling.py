@@ -1,0 +1,52 @@
+"""Base of the methods that train an embedder or a reranker. Shapes: E texts or pairs, D the width of an output."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, ClassVar
+
+import torch
+
+from lmray.data.batching.batch import Batch
+from lmray.methods.base import Method, ModelFinalizer, Objective, Policy
+from lmray.models.merge_in_memory import merge_and_round
+from lmray.models.precision import cast_weights
+
+
+class _MergingFinalizer:
+    def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
+        compute_dtype = adapted.config.dtype
+        merged = merge_and_round(adapted, dtype) if hasattr(adapted, "get_base_model") else cast_weights(adapted, dtype)
+        return cast_weights(merged, compute_dtype)
+
+    def write_metadata(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
+        """Writes nothing: the layout is that of the base model."""
+
+
+class PoolingMethod(Method):
+    """Base of `embed` and `rerank`. The result is a full model, in the layout of sentence-transformers."""
+
+    is_generative: ClassVar[bool] = False
+    couples_rows: ClassVar[bool] = False
+    """Whether a row's loss depends on the other rows of its step."""
+
+    @abstractmethod
+    def losses(
+        self, outputs_ED: torch.Tensor, sizes: Sequence[int], extras: Mapping[str, torch.Tensor]
+    ) -> torch.Tensor:
+        """The loss of each counted item. `sizes`: the texts of each row. `extras`: see `PoolingDataset`."""
+        raise NotImplementedError
+
+    def objective(self) -> Objective:
+        return Objective(self.name, self._loss, self._count, step_losses=self.losses if self.couples_rows else None)
+
+    def finalizer(self) -> ModelFinalizer:
+        return _MergingFinalizer()
+
+    def _count(self, batch: Batch) -> int:
+        return len(batch.lengths) if self.couples_rows else sum(map(len, batch.lengths))
+
+    def _loss(self, policy: Policy, batch: Batch) -> torch.Tensor:
+        return self.losses(policy.pool(batch), [len(row) for row in batch.lengths], batch.extras).sum()
