@@ -14,10 +14,13 @@ from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
     from lmray.config.writer import Scaffold
+    from lmray.pipeline.scaffold import PipelineInputs
 
 DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 DEFAULT_VISION_MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
 MODEL_HELP = f"Base model: a Hub id, or a folder. Default: {DEFAULT_MODEL}; for images, {DEFAULT_VISION_MODEL}."
+DEFAULT_EMBEDDER = "sentence-transformers/all-MiniLM-L6-v2"
+EMBED_HELP = f"Train an embedder, by default {DEFAULT_EMBEDDER}, or the reranker that --model names."
 DEFAULT_TEACHER = "HuggingFaceTB/SmolLM2-360M-Instruct"
 TEACHER_HELP = f"The model that writes new rows. Default: {DEFAULT_TEACHER}; with --model, that model."
 app = typer.Typer(
@@ -37,6 +40,7 @@ def train(
     model: Annotated[str | None, typer.Option(help=MODEL_HELP)] = None,
     name: NameOption = None,
     *,
+    embed: Annotated[bool, typer.Option("--embed", help=EMBED_HELP)] = False,
     documents: Annotated[
         list[str] | None,
         typer.Option(metavar="FOLDER", help="Documents that a teacher writes questions and answers about."),
@@ -63,23 +67,42 @@ def train(
         )
     if teacher is not None and not (documents or unlabeled):
         raise ConfigError("--teacher", "has nothing to work on", hint="add `--documents FOLDER` or `--unlabeled FILE`")
+    if embed and unlabeled:
+        raise ConfigError("--unlabeled", "does not apply with `--embed`", hint="pass the texts as `--documents`")
+    options = {"sheet": sheet, "header_row": header_row, "encoding": encoding}
     with clean_stdout(True):
         from lmray.config import Document, decode
         from lmray.data.spec import DataSource
-        from lmray.train.scaffold import derive_name, scaffold_train_job
+        from lmray.pipeline.scaffold import PipelineInputs
+        from lmray.train.scaffold import derive_name
 
-        options = {"sheet": sheet, "header_row": header_row, "encoding": encoding}
         decode(DataSource, Document("command line", {"source": "DATA", **options}))  # refuses an unknown encoding
         name = name or derive_name([*data, *documents, *unlabeled][0])
-        if documents or unlabeled:
-            from lmray.pipeline.scaffold import PipelineInputs, scaffold_pipeline
-
-            models = {"model": model or DEFAULT_MODEL, "teacher": teacher or model or DEFAULT_TEACHER}
-            scaffold = scaffold_pipeline(PipelineInputs(data, documents, unlabeled, options), **models, name=name)
-        else:
-            models = {"model": model or DEFAULT_MODEL, "vision_model": model or DEFAULT_VISION_MODEL}
-            scaffold = scaffold_train_job(data, **models, name=name, **options)
+        scaffold = _scaffold_training(
+            PipelineInputs(data, documents, unlabeled, options), model, teacher, name, embed=embed
+        )
     _print_scaffold(scaffold, "job.yaml")
+
+
+def _scaffold_training(
+    inputs: PipelineInputs, model: str | None, teacher: str | None, name: str, *, embed: bool
+) -> Scaffold:
+    from lmray.pipeline.scaffold import scaffold_embed_pipeline, scaffold_pipeline
+    from lmray.train.scaffold import scaffold_train_job
+    from lmray.train.scaffold_embed import scaffold_embed_job
+
+    if embed and inputs.documents:
+        return scaffold_embed_pipeline(
+            inputs, model=model or DEFAULT_EMBEDDER, teacher=teacher or DEFAULT_TEACHER, name=name
+        )
+    if embed:
+        return scaffold_embed_job(inputs.labeled, model=model or DEFAULT_EMBEDDER, name=name, **inputs.options)
+    if inputs.documents or inputs.unlabeled:
+        return scaffold_pipeline(
+            inputs, model=model or DEFAULT_MODEL, teacher=teacher or model or DEFAULT_TEACHER, name=name
+        )
+    models = {"model": model or DEFAULT_MODEL, "vision_model": model or DEFAULT_VISION_MODEL}
+    return scaffold_train_job(inputs.labeled, **models, name=name, **inputs.options)
 
 
 @app.command()

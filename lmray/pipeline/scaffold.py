@@ -14,13 +14,15 @@ from lmray.data.base import Example
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.guess import guess_prompt_source, has_images
 from lmray.data.prompts import read_prompts
-from lmray.data.spec import DataSpec, DocumentSource, PromptSpec
+from lmray.data.retrieval import map_source
+from lmray.data.spec import DataSource, DataSpec, DocumentSource, PromptSpec
 from lmray.errors import ArtifactError, DataError
 from lmray.generate.teacher import describe_skipped
 from lmray.job import decode_job
 from lmray.job.hyperparameters import choose_hyperparameters
 from lmray.models.loading.load import has_template, load_config
 from lmray.models.loading.source import ResolvedModel, find_model
+from lmray.models.pooling.spec import require_pooling_task
 from lmray.models.rope import get_max_positions
 from lmray.recipes.base import RecipeInput, Turns
 from lmray.recipes.document_qa import DocumentQa
@@ -35,6 +37,7 @@ from lmray.train.scaffold import (
     render_eval,
     render_train_job,
 )
+from lmray.train.scaffold_embed import render_embed_job
 
 T = TypeVar("T")
 HEAD = """\
@@ -95,6 +98,13 @@ PROMOTE = """\
 """
 STAGE = """\
   promote:  # not to production: without real rows to evaluate on, nothing has checked the result
+    promote: {artifact: "${steps.train.artifact}", stage: staging}
+"""
+RECALL_GATE = """\
+    gate: [eval.ndcg_at_10 >= base.ndcg_at_10]  # on the real queries
+"""
+STAGE_EMBEDDER = """\
+  promote:  # not to production: its vectors do not compare with those in your index
     promote: {artifact: "${steps.train.artifact}", stage: staging}
 """
 PASSAGE_CHARS, QUESTIONS_PER_PASSAGE = 800, 4
@@ -169,6 +179,23 @@ def scaffold_pipeline(inputs: PipelineInputs, *, model: str, teacher: str, name:
     notes = [*(real.notes if real else ()), *(note for draft in drafts.values() for note in draft.notes)]
     notes.append(f"teacher    {teacher} writes up to {num_new} rows")
     return Scaffold(text, (*notes, _describe_gate(num_eval)))
+
+
+def scaffold_embed_pipeline(inputs: PipelineInputs, *, model: str, teacher: str, name: str) -> Scaffold:
+    """A pipeline file that trains the embedder `model` to find the passage about which `teacher` wrote a question. The
+    labeled rows are the validation set. The result goes to staging: replacing an embedder takes a new index."""
+    require_pooling_task(find_model(model, weights=False).folder, model, "embed")
+    shared = {"teacher": teacher, "gpus": int(get_local_machine().gpus > 0)}
+    draft = _draft_questions(inputs.documents, _find_teacher(teacher), shared)
+    real = [format_source(map_source(DataSource(source=source, **inputs.options))) for source in inputs.labeled]
+    sources = [{"source": "${steps.questions.data}"}]
+    job = render_embed_job(sources, real and {"sources": real}, model=model, name=name, num_rows=draft.num_rows)
+    steps = _render_step("questions:", "synthesize", draft.job) + YIELD_GATE + _render_step("train:", "train", job)
+    text = fill_template(HEAD, name=name) + steps + (RECALL_GATE if real else "") + STAGE_EMBEDDER
+    decode_job(Document("the draft", parse_value(text, "the draft")))
+    notes = [*draft.notes, f"teacher    {teacher} writes up to {draft.num_rows} questions"]
+    notes += [] if real else ["warning    nothing is evaluated; name a file of real queries with passages as DATA"]
+    return Scaffold(text, tuple(notes))
 
 
 def _describe_gate(num_eval: int) -> str:

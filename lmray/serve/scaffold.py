@@ -17,6 +17,7 @@ from lmray.job.serve import SingleModelJob
 from lmray.models.chat import ChatSettings
 from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.source import ARTIFACT_PREFIX, find_job_model
+from lmray.models.pooling.spec import find_pooling_task
 from lmray.models.rope import get_max_positions
 from lmray.serve.default_engine import choose_gpu_engine
 from lmray.serve.models.fine_tuned import is_team_artifact
@@ -34,6 +35,7 @@ adapters:  # request each by name; without a `stage`, the newest version at star
 """
 ENGINES = {
     "native": "engine: {name: native, max_length: $max_length}  # prompt plus completion, in tokens\n",
+    "pooling": "engine: pooling  # the built-in engine for embedders and rerankers\n",
     "llama_cpp": """\
 engine:
   name: llama_cpp  # llama.cpp, for CPUs; `native` is the built-in engine
@@ -72,6 +74,9 @@ def scaffold_serve_job(names: Sequence[str], *, name: str) -> Scaffold:
     if artifacts[main].kind == "adapter":
         model |= ChatSettings.from_record(artifacts[main].base).to_record()
     values = {"name": name, "model": model, "port": _find_free_port(), "max_length": MAX_LENGTH}
+    if artifacts[main].kind == "model" and find_pooling_task(registry.checkout(artifacts[main])):
+        notes = f"model      {model['source']}", *(f"skipped    {ref}: belongs to another model" for ref in skipped)
+        return Scaffold(_render(values, [], "pooling"), notes)
     loaded = _load_empty_model(values)
     values["max_length"] = min(MAX_LENGTH, get_max_positions(loaded.config) or MAX_LENGTH)
     refs = [ref for ref, artifact in artifacts.items() if artifact.kind == "adapter" and str(ref) not in skipped]

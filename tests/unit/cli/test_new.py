@@ -19,7 +19,9 @@ from lmray.errors import ArtifactError
 from lmray.job import load
 from lmray.models.loading.source import find_model
 from lmray.storage.store import open_store
+from lmray.testing.jobs import run_here, write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder
+from tests.pooling_models import make_rows, save_model
 
 PROMPT, COMPLETION = "Where is the red chair?", "In the hall."
 PAIR = {"prompt": PROMPT, "completion": COMPLETION}
@@ -193,3 +195,17 @@ def test_next_command_names_redirected_file(tmp_path):
     assert process.stderr == "serve.yaml\n"
     process = subprocess.run(command, capture_output=True, text=True, check=True)
     assert process.stderr == "None\n"
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("kind", ["encoder", "reranker"])
+def test_embed_job_runs_and_its_result_is_served(cli, tmp_path, kind):
+    folder = save_model(tmp_path / kind, kind)
+    write_jsonl(Path("pairs.jsonl"), make_rows(400))
+    job = load(written(cli("new", "train", "--embed", "pairs.jsonl", "--model", folder)), "train.max_steps=1")
+    assert job.method.name == {"encoder": "embed", "reranker": "rerank"}[kind]
+    assert job.data.train[0].mapping.negatives == ("negative",)
+    assert {"eval.recall_at_1", "base.ndcg_at_10"} <= run_here(job, tmp_path / "scratch").metrics.keys()
+    assert load(written(cli("new", "serve"))).engine.name == "pooling"
+    checked = cli("check", "job.yaml")
+    assert checked.code == 0, checked.err

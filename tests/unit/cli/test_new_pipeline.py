@@ -9,11 +9,14 @@ import pytest
 from lmray.artifacts.artifact import Artifacts
 from lmray.context import LocalContext
 from lmray.data.provenance import make_provenance
+from lmray.data.retrieval import read_retrieval_examples
+from lmray.data.spec import DataSpec
 from lmray.job import load
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.programs import run_in_process
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
+from tests.pooling_models import make_rows, save_model
 
 DOCUMENTS = "my docs: #1"
 
@@ -99,3 +102,16 @@ def test_unusable_input_exits_2_without_output(cli, tiny_model, base_model):
     for arguments, message in cases.items():
         result = cli("new", "train", "--model", tiny_model, *arguments)
         assert (result.code, result.out) == (2, "") and message in result.err, (arguments, result.err)
+
+
+def test_embedder_learns_to_find_the_passage_of_each_question(new, tiny_model, tmp_path):
+    write_jsonl(Path("real.jsonl"), make_rows(4))
+    models = "--model", save_model(tmp_path / "encoder", "encoder"), "--teacher", tiny_model
+    steps = new("--embed", "real.jsonl", "--documents", DOCUMENTS, *models).steps
+    assert list(steps) == ["questions", "train", "promote"] and steps["promote"].promote.stage == "staging"
+    assert steps["train"].gate and steps["train"].job.data.eval.sources[0].source == "real.jsonl"
+    assert not new("--embed", "--documents", DOCUMENTS, *models).steps["train"].gate
+    turns = [{"role": "user", "content": "Where?"}, {"role": "assistant", "content": "There."}]
+    write_jsonl(Path("qa.jsonl"), [{"messages": turns, "provenance": make_provenance([]) | {"passage": "The hall."}}])
+    (example,) = read_retrieval_examples(DataSpec(train=[{"source": "qa.jsonl"}])).train
+    assert [turn["content"] for turn in example.messages] == ["Where?", "The hall."]
