@@ -54,6 +54,7 @@ nav:
       - alignment.md
       - distillation.md
       - vision.md
+      - embeddings.md
       - federation.md
   - Search:
       - sweeps.md
