@@ -59,7 +59,7 @@ def plot_losses(events: Sequence[Mapping[str, Any]], path: Path, *, title: str, 
         axis.plot(*validation, "o-", color="#c8502d", label="validation")
     if base_loss is not None:
         axis.axhline(base_loss, color="#7a7a7a", linestyle=":", label="validation, base model")
-    axis.set(ylabel="loss, nats/token", xlabel="optimizer step", title=title)
+    axis.set(ylabel="loss", xlabel="optimizer step", title=title)
     if steps:
         axis.legend(frameon=False)
     figure.savefig(path, dpi=140)
@@ -98,7 +98,7 @@ def plot_comparison(curves: Sequence[Curve], name: str, *, by: str, title: str) 
         xs = cumulative_tokens(curve.events, steps) if by == "tokens" else steps
         style = "o-" if name == "eval.loss" else "-"
         axis.plot(xs, values, style, color=f"C{index}", linewidth=1.8, markersize=4, label=curve.label)
-    axis.set(title=title, xlabel="tokens trained on" if by == "tokens" else "optimizer step", ylabel="loss, nats/token")
+    axis.set(title=title, xlabel="tokens trained on" if by == "tokens" else "optimizer step", ylabel="loss")
     axis.legend(frameon=False)
     return render_png(figure)
 
