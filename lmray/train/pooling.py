@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import cast
 
+import numpy as np
 import torch
 
 from lmray.data.batching.pooling_rows import PoolingDataset
@@ -39,14 +41,16 @@ class PoolingBatchSource(SamplerBatchSource):
         """The ranks split the groups of rows, unless they need each other's weights: then each computes all."""
         rows, parallel = self._held_out, self._collator.policy.parallel
         rank, world_size = self._collator.shard if parallel.is_replicated else (0, 1)
-        starts, losses = range(0, len(rows), VALIDATION_ROWS), []
-        for number, start in enumerate(starts):
-            HEARTBEAT.beat(f"held-out row {start + 1} of {len(rows)}")
-            self._collator.ctx.report_progress("held-out loss", start, len(rows))
-            indices = range(start, min(start + VALIDATION_ROWS, len(rows)))
-            count = len(indices) if self._method.couples_rows else int(rows.sizes[start : indices.stop].sum())
-            losses.append(self._compute_losses(indices) if number % world_size == rank else torch.zeros(count))
-        all_losses = torch.cat(losses) if world_size == 1 else parallel.all_reduce_tensor(torch.cat(losses))
+        num_groups, losses, owners = math.ceil(len(rows) / VALIDATION_ROWS), [], []
+        for number in range(num_groups):
+            HEARTBEAT.beat(f"validation group {number + 1} of {num_groups}")
+            self._collator.ctx.report_progress("held-out loss", number * len(rows) // num_groups, len(rows))
+            indices = range(number, len(rows), num_groups)  # neighbors in a sorted file would be no negatives
+            owners.append(np.repeat(indices, 1 if self._method.couples_rows else rows.sizes[indices]))
+            is_own = number % world_size == rank
+            losses.append(self._compute_losses(indices) if is_own else torch.zeros(len(owners[-1])))
+        all_losses = torch.cat(losses)[np.argsort(np.concatenate(owners), kind="stable")]
+        all_losses = all_losses if world_size == 1 else parallel.all_reduce_tensor(all_losses)
         self.example_losses = [(loss, 1) for loss in all_losses.tolist()]
         return {"eval.loss": float(all_losses.double().mean())}
 

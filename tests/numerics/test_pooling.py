@@ -11,9 +11,12 @@ import torch
 from safetensors.torch import load_file
 
 from lmray.artifacts.artifact import Artifacts
+from lmray.config import Document, dump
 from lmray.errors import ArtifactError, ConfigError, DataError
+from lmray.job import decode_job
 from lmray.methods.embed import Embed
 from lmray.models.exporting.export import export
+from lmray.programs import run_in_process
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here
 from lmray.train.planning.prepare import prepare_training
@@ -161,3 +164,23 @@ def test_every_row_is_trained_on_or_counted(models, tmp_path, kind):
         counts = prepared.row_counts
         assert (counts["trained"], len(prepared.sequences)) == (num_trained, num_trained)
         assert counts["read"] == 10 == num_trained + sum(counts["dropped"].values())
+
+
+@pytest.mark.parametrize(("kind", "adapter"), [("encoder", "full"), ("reranker", "lora")])
+def test_bfloat16_run_is_scored_again_by_an_evaluation_job(models, tmp_path, kind, adapter):
+    changes = {"evaluate": {"tasks": ["retrieval"]}, "output": {"artifact": "tuned"}, "model__dtype": "bfloat16"}
+    job = make_job(models[kind], tmp_path, adapter=adapter, **changes)
+    trained = run_here(job, tmp_path / "scratch")
+    tree = {name: dump(job)[name] for name in ("storage", "model", "data", "evaluate")}
+    targets = [{"label": "base"}, {"label": "tuned", "model": "artifact:tuned"}]
+    again = decode_job(Document("job", tree | {"kind": "evaluate", "name": "again", "targets": targets}))
+    result = run_in_process(again)
+    assert result.details["deltas"]["tuned"] == trained.details["deltas"]["tuned"]
+
+
+def test_validation_rows_that_are_sorted_by_class_have_negatives(models, tmp_path, monkeypatch):
+    monkeypatch.setattr("lmray.train.pooling.VALIDATION_ROWS", 4)
+    rows = [{"text": row["positive"], "label": str(index // 4)} for index, row in enumerate(make_rows(12))]
+    held_out = {"sources": [{"source": str(tmp_path / "rows.jsonl")}], "split": None, "by": None}
+    job = make_job(models["encoder"], tmp_path, rows, data__eval=held_out, train__max_steps=1)
+    assert run_here(job, tmp_path / "scratch").metrics["eval.loss"] > 0.1

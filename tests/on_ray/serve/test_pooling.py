@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from lmray.job import ServeJob
 from lmray.on_ray.serve.endpoint import serve
+from lmray.scheduling.autoscaling import PRESETS
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
 from tests.on_ray.endpoints import replica_actors
@@ -19,9 +22,10 @@ def folders():
     return find_hub_folders()
 
 
-def test_outputs_equal_those_of_sentence_transformers_also_from_zero(folders, ray_cluster, tmp_path):
-    models = [{"name": name, "model": {"source": str(folders[name])}} for name in HUB_MODELS]
-    models[-1]["autoscaling"] = {"min_replicas": 0, "max_replicas": 1, "downscale_delay_s": 1}
+def test_outputs_equal_those_of_sentence_transformers_also_from_zero(folders, ray_cluster, tmp_path, monkeypatch):
+    monkeypatch.setitem(PRESETS, "fast", replace(PRESETS["fast"], downscale_delay_s=10.0, look_back_period_s=1.0))
+    models = [{"name": name, "model": {"source": str(folders[name]), "dtype": "float32"}} for name in HUB_MODELS]
+    models[-1]["autoscaling"] = {"min_replicas": 0, "max_replicas": 1, "preset": "fast"}
     fields = {"name": "search", "storage": str(tmp_path), "http": {"port": free_port()}, "engine": "pooling"}
     fields |= {"resources": {"cpus_per_worker": 1}, "autoscaling": {"max_replicas": 1}}
     job = ServeJob.model_validate(fields | {"models": models})

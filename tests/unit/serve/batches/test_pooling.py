@@ -36,7 +36,7 @@ def job(models, tiny_model, tmp_path):
     registry = Artifacts(open_store(str(tmp_path / "store")))
     registry.promote(registry.register("encoder", models["encoder"], base={}, kind="model").ref, "production")
     sources = {**models, "encoder": "artifact:encoder@production"}
-    entries = [{"name": name, "model": {"source": str(source)}} for name, source in sources.items()]
+    entries = [{"name": name, "model": {"source": str(source), "dtype": "float32"}} for name, source in sources.items()]
     entries += [{"name": "chat", "model": {"source": str(tiny_model)}, "engine": {"name": "native", "max_length": 64}}]
     keys = {"ana": {"training": True}, "poor": {"tokens_per_minute": 10}, "narrow": {"models": ["chat"]}}
     http = {"api_keys_file": write_keys(tmp_path / "keys.json", keys), "limits": {"max_inputs": 10}}
