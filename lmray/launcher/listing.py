@@ -90,6 +90,7 @@ def _make_row(record: JobRecord | None, info: Any | None) -> dict[str, Any]:
         started, ended = (info.start_time or 0) / 1000, info.end_time and info.end_time / 1000
     record = record or JobRecord(info.submission_id, started)  # type: ignore[union-attr]  # one of them is given
     is_active, progress = status in ("pending", "running"), record.progress
+    was_cut_short = status == "stopped" and record.state == "lost"  # Ray killed it before it recorded its stop
     request = parse_request(record.resources or metadata)
     return {
         "id": record.id,
@@ -97,12 +98,12 @@ def _make_row(record: JobRecord | None, info: Any | None) -> dict[str, Any]:
         "kind": record.kind or metadata.get("lmray.kind", "-"),
         "name": record.name or metadata.get("lmray.name", "-"),
         "owner": record.owner or None,
-        "needs": request.describe() if request and request.workers else None,
+        "needs": request.describe(None) if request and request.workers else None,
         "started": time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(started)) if started else "-",
         "seconds": round((ended or time.time()) - started) if started else 0,
         "state": state,
         "waits": record.wait_reason if state == "waiting" else None,
-        "why": (explain(record) if is_active or record.has_ended else "") or None,
+        "why": (explain(record) if is_active or (record.has_ended and not was_cut_short) else "") or None,
         "doing": progress and progress.what,
         "step": progress and progress.done,
         "steps": progress and progress.total,

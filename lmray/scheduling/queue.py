@@ -63,9 +63,9 @@ class ResourceRequest:
         sizes = ((node.cpus, self.cpus or 1), (node.gpus, self.gpus), (node.memory_bytes, self.memory_bytes))
         return min(int(available / needed + 1e-6) for available, needed in sizes if needed) if self.selects(node) else 0
 
-    def describe(self, cpus: float | None = None) -> str:
-        """The minimum workers in words. `cpus`: their resolved share of cores."""
-        size = _describe_size(self.cpus or cpus or 1, self.gpus, self.accelerator_type)
+    def describe(self, cpus: float | None = 1) -> str:
+        """The minimum workers in words. `cpus`: their resolved share of cores; None if it is unknown."""
+        size = _describe_size(self.cpus or cpus, self.gpus, self.accelerator_type)
         size += f" and {self.memory_bytes / 2**30:g} GiB" if self.memory_bytes else ""
         labels = ", ".join(f"{key}={condition}" for key, condition in self.label_selector.items())
         where = f" on nodes with {labels}" if labels else ""
@@ -243,9 +243,10 @@ def _describe_shortage(request: ResourceRequest, free: _FreeResources) -> str:
     return _format_count(request.workers * cpus, "CPU")
 
 
-def _describe_size(cpus: float, gpus: float, accelerator_type: str | None) -> str:
+def _describe_size(cpus: float | None, gpus: float, accelerator_type: str | None) -> str:
     gpu = f"{accelerator_type} GPU" if accelerator_type else "GPU"
-    return _format_count(cpus, "CPU") + (f" and {_format_count(gpus, gpu)}" if gpus else "")
+    cores = "an even share of the CPUs" if cpus is None else _format_count(cpus, "CPU")
+    return cores + (f" and {_format_count(gpus, gpu)}" if gpus else "")
 
 
 def _format_count(number: float, word: str) -> str:

@@ -72,12 +72,17 @@ export function legend(labels) {
   return h("p.legend", labels.map((label, index) => h(`span.series-${index}`, label)));
 }
 
-/** `points`: `{x, y, label, isOnFront, isWinner}`. */
+/** `points`: `{x, y, label, isOnFront, isWinner}`, the most important first. Where they overlap, that one is on top and
+ * keeps its label. */
 export function scatterChart(points, label) {
   const front = points.filter((point) => point.isOnFront).map(({ x, y }) => [x, y]).sort(([a], [b]) => a - b);
-  const draw = (x, y) => [h("g.train", line(front, x, y)), points.map((point) =>
-    h(point.isWinner ? "g.validation" : "g.train", dots([[point.x, point.y]], x, y),
-      h("text", { x: x(point.x), y: y(point.y) - 6, "text-anchor": "middle" }, point.label)))];
+  function draw(x, y) {
+    const labeled = [], isNear = (a, b) => Math.abs(x(a.x) - x(b.x)) < 24 && Math.abs(y(a.y) - y(b.y)) < 12;
+    for (const point of points) if (!labeled.some((other) => isNear(point, other))) labeled.push(point);
+    return [h("g.train", line(front, x, y)), points.map((point) =>
+      h(point.isWinner ? "g.validation" : "g.train", dots([[point.x, point.y]], x, y), labeled.includes(point)
+        && h("text", { x: x(point.x), y: y(point.y) - 6, "text-anchor": "middle" }, point.label))).reverse()];
+  }
   const [low, high] = range(points.map(({ y }) => y)), margin = (high - low) / 8;  // for the labels
   return plot(label, range(points.map(({ x }) => x)), [low, high + margin], draw, { isSteps: false });
 }

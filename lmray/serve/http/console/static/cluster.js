@@ -28,7 +28,8 @@ async function live(read, render, signal, ms = POLL_MS) {
 
 function jobRow(job, button) {
   const list = { sweep: "sweeps", pipeline: "pipelines" }[job.kind], hasRun = !["-", "serve"].includes(job.kind);
-  const progress = job.doing && `${job.doing} ${count(job.step)} of ${job.steps === null ? "?" : count(job.steps)}`;
+  const progress = job.doing && job.status !== "succeeded"
+    && `${job.doing} ${count(job.step)} of ${job.steps === null ? "?" : count(job.steps)}`;
   const isTeams = /^(ftjob-|batch_)/.test(job.id), canResume = hasRun && ["stopped", "failed"].includes(job.status);
   return [
     [hasRun ? h("a", { href: runAddress(job.name, list) }, job.name) : job.name, " ", h("code.quiet", job.id)],
@@ -43,7 +44,9 @@ function jobRow(job, button) {
 function clusterPanel(cluster, button) {
   const active = cluster.jobs.filter(isActive), head = ["Job", "State", "Owner", "Needs", "Now", ""];
   const ended = cluster.jobs.filter((job) => !isActive(job)).reverse();
-  const usable = (job, action, label) => cluster.dashboard && button(job, action, label);
+  const isLatest = (job) => job === cluster.jobs.findLast(({ name }) => name === job.name);
+  const usable = (job, action, label) =>
+    cluster.dashboard && (action !== "resume" || isLatest(job)) && button(job, action, label);
   const teamRows = cluster.team_jobs.map((job) => [
     h("code", job.id), job.team, badge(job.paused ? "paused" : job.status), job.why ? `The job ${job.why}` : "–",
     h("td.end", job.kind !== "batch" && button(job, ...(job.paused ? ["resume", "Resume"] : ["pause", "Stop"])), " ",
@@ -79,7 +82,7 @@ export async function clusterView({ signal }) {
     const cluster = await get("api/cluster", signal);
     return { ...cluster, jobs: cluster.jobs.map(({ seconds, ...job }) => job) };
   }
-  const subtitle = "A stopped job has saved a checkpoint, and resumes from it.";
+  const subtitle = "A stopped job resumes from its last checkpoint.";
   return [heading("Cluster", subtitle), errors, await live(read, render, signal)];
 }
 

@@ -9,13 +9,14 @@ import { cell, compareAddress, runsView, runView, stateBadge } from "./runs.js";
 
 const POLL_MS = 3000, MAX_COMPARED = 10;
 const signed = (value) => (value > 0 ? "+" : "") + metric(value);
+const objective = (value) => (Number.isInteger(value) ? count(value) : cell(value));
 
 function chart({ objectives, quality_metric: quality, trials, winner }) {
   const other = Object.keys(objectives).find((name) => name !== quality), order = trials.map(({ id }) => id).sort();
   const points = trials.filter((trial) => trial.state === "finished").map((trial) => ({
     x: other ? trial.metrics[other] : order.indexOf(trial.id) + 1, y: trial.metrics[quality], label: trial.id,
     isOnFront: Boolean(other) && trial.is_on_front, isWinner: trial.id === winner,
-  })).filter(({ x, y }) => Number.isFinite(x) && Number.isFinite(y));
+  })).filter(({ x, y }) => Number.isFinite(x) && Number.isFinite(y)).sort((a, b) => b.isWinner - a.isWinner);
   return points.length > 0 && h("section.card.stack.tight",
     h("h2", `${quality} by ${other ?? "trial"}`), scatterChart(points, `${quality} by ${other ?? "trial"}`),
     other && h("p.quiet", "The line joins the front: the trials that no other beats in both."));
@@ -29,8 +30,8 @@ function trialsPanel(name, sweep, promote, errors) {
       trial.id === winner ? badge("winner", "good") : trial.is_tied && badge("tied")),
     h("td", { title: trial.error || null }, stateBadge(trial.state)), trial.step,
     ...space.map((key) => cell(trial.values[key])),
-    ...Object.keys(objectives).map((key) => cell(trial.metrics[key])),
-    h("td.nowrap", trial.interval ? trial.interval.map(signed).join(" to ") : "–"),
+    ...Object.keys(objectives).map((key) => objective(trial.metrics[key])),
+    h("td.nowrap", trial.interval && trial.id !== winner ? trial.interval.map(signed).join(" to ") : "–"),
     h("td.end", trial.state === "finished" && sweep.artifact
       && actionButton("button.small", "Promote", () => promote(trial.id, sweep), errors, `promote ${trial.id}`)),
   ]);

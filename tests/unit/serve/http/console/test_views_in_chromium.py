@@ -98,6 +98,8 @@ def test_sweep_is_followed_and_a_trial_promoted(browser, tiny_model, tiny_data, 
         assert "unfinished" in seen[0]
         see(page, "4 of 4 trials ended")
         expect(page.locator(".chart circle")).to_have_count(4)
+        expect(page.locator(".chart g").last).to_have_class("validation")  # the winner covers its neighbors
+        expect(page.get_by_role("cell", name="8,000", exact=True)).to_be_visible()
         check_both_widths(page, "sweep")
         page.on("dialog", lambda dialog: dialog.accept())
         page.get_by_role("row", name="002").get_by_role("button", name="Promote").click()
@@ -105,6 +107,12 @@ def test_sweep_is_followed_and_a_trial_promoted(browser, tiny_model, tiny_data, 
         assert Artifacts(store).find("best@production").metrics["model.parameters"] in (1000, 2000, 4000, 8000)
         page.get_by_role("link", name="002", exact=True).click()
         expect(page.locator(".chart polyline")).to_have_count(1)
+        points = [{"x": x, "y": y, "label": label} for label, x, y in (("a", 1, 0.003), ("b", 1, 0.004), ("c", 2, 1))]
+        labels = """async (points) => {
+            const { scatterChart } = await import("./chart.js");
+            return [...scatterChart(points, "").querySelectorAll("g text")].map((text) => text.textContent);
+        }"""
+        assert page.evaluate(labels, points) == ["c", "a"]
 
 
 def test_operator_sees_the_queue_and_the_endpoint(browser, tiny_model, tiny_data, tmp_path):  # noqa: F811
@@ -131,3 +139,19 @@ def test_operator_sees_the_queue_and_the_endpoint(browser, tiny_model, tiny_data
             for text in ("Time to first token", "fine_tuning.pause", "Completion tokens"):
                 see(page, text)
             check_both_widths(page, "endpoints")
+
+
+def test_only_the_latest_job_of_a_run_can_be_resumed(browser, tmp_path):  # noqa: F811
+    common = {"kind": "train", "doing": "step", "step": 3, "steps": 9, "is_submitted": True}
+    jobs = [
+        common | {"id": f"{name}-{number}", "name": name, "status": status, "state": status}
+        for name, statuses in {"a": ("stopped", "stopped"), "b": ("stopped", "succeeded")}.items()
+        for number, status in enumerate(statuses, 1)
+    ]
+    cluster = {"jobs": jobs, "team_jobs": [], "resources": [], "num_nodes": 1, "dashboard": "http://127.0.0.1:8265"}
+    app = make_views_app(open_store(str(tmp_path)), None)
+    with listening(app) as url, visiting(browser, url, **LAPTOP) as page:
+        page.route("**/api/cluster", lambda route: route.fulfill(json=cluster))
+        page.get_by_role("link", name="Cluster").click()
+        expect(page.get_by_role("button", name="Resume")).to_have_attribute("data-key", "resume a-2")
+        expect(page.get_by_role("row", name="b-2")).not_to_contain_text("step 3")
