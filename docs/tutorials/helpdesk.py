@@ -34,7 +34,9 @@ def main() -> None:
         if options.score:
             headers = {"Authorization": f"Bearer {read_key('admin.key')}"}
             score = {"id": response.id, "score": float(is_right)}
-            httpx.post(f"{options.url}/admin/canaries/scores", json=score, headers=headers, timeout=60).raise_for_status()
+            httpx.post(
+                f"{options.url}/admin/canaries/scores", json=score, headers=headers, timeout=60
+            ).raise_for_status()
         return is_right
 
     started = time.monotonic()
