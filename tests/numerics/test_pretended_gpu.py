@@ -5,8 +5,10 @@ from __future__ import annotations
 import traceback
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
+from transformers import PreTrainedModel
 
 from lmray.context import LocalContext
 from lmray.engines.native import generate
@@ -15,6 +17,7 @@ from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.ranks import run_ranks
 from lmray.train.program import train
+from tests.pooling_models import make_rows, save_model
 
 pytestmark = pytest.mark.integration
 
@@ -64,6 +67,26 @@ def trained(tiny_model, tmp_path_factory) -> dict[str, Any]:
 def test_training_on_simulated_gpu_matches_cpu(case, trained):
     assert isinstance(trained[case], list), trained[case]
     expected, found = trained[case]
+    assert len(expected) > 8 and found == pytest.approx(expected, rel=1e-4)
+
+
+def pooling_curves(rank: int, kind: str, folder: Path) -> list[list[float]]:
+    save = PreTrainedModel.save_pretrained
+
+    def save_from_host(model, target):  # this device's tensors have no address, by which tied weights are found
+        save(model, target, state_dict={name: tensor.cpu() for name, tensor in model.state_dict().items()})
+
+    changes = {"method": "embed" if kind == "encoder" else "rerank", "evaluate": {"tasks": ["retrieval"]}}
+    changes |= {"train__gradient_accumulation_steps": 2, "data__eval": {"split": 0.25, "by": None}}
+    model, data = save_model(folder / "model", kind), write_jsonl(folder / "rows.jsonl", make_rows())
+    with mock.patch.object(PreTrainedModel, "save_pretrained", save_from_host):
+        return curves(rank, model, data, folder, changes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["encoder", "reranker"])
+def test_pooling_model_on_simulated_gpu_matches_cpu(kind, tmp_path):
+    ((expected, found),) = run_ranks(1, pooling_curves, kind, tmp_path)
     assert len(expected) > 8 and found == pytest.approx(expected, rel=1e-4)
 
 
