@@ -17,6 +17,7 @@ GROUPS = {
     "dry-run": ("dry_run/",),
     "vllm": ("vllm/", "contracts/test_engines.py"),
     "federated": ("federated/", "on_ray/test_federate.py", "unit/federate/"),
+    "tutorials": ("e2e/test_tutorials.py",),
     "chaos": ("e2e/test_chaos.py",),
     "nodes": ("e2e/test_cluster_chaos.py",),
     "updates": ("e2e/test_load.py::test_failed_update",),

@@ -1,0 +1,171 @@
+"""The tutorials, word for word: each page's files and commands in order, in a fresh clone with its own home and store.
+
+A `yaml` block is the file that its first line names. An `sh` block runs in the reader's terminal, which keeps its
+exported variables; one that ends with "until Ctrl-C" gets a second terminal. Ports and Ray's settings differ, so that
+the test can run beside others."""
+
+from __future__ import annotations
+
+import csv
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import httpx
+import psutil
+import pytest
+from huggingface_hub.constants import HF_HUB_CACHE
+
+from lmray.testing.waiting import wait_until
+from tests.architecture.source import ROOT, files
+from tests.cluster.nodes import choose_ports
+from tests.homes import make_home
+from tests.on_ray.local import BESIDE_OTHER_TESTS, OBJECT_STORE_BYTES
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+
+FENCE = re.compile(r"^```(sh|yaml)\n(.*?)^```", re.DOTALL | re.MULTILINE)
+ON_GPUS = "\n## An 8B model on GPUs\n"
+"""What follows is not run."""
+BASH = ("bash", "-e", "-o", "pipefail", "-c")
+
+
+@dataclass
+class Reader:
+    clone: Path
+    env: dict[str, str]
+    ports: dict[str, int] = field(default_factory=choose_ports)
+    outputs: dict[str, str] = field(default_factory=dict)
+    """By the block that printed them."""
+    started: list[psutil.Popen] = field(default_factory=list)
+
+    @property
+    def store(self) -> Path:
+        return Path(self.env["HOME"], ".lmray", "store")
+
+    @property
+    def url(self) -> str:
+        """Of the page's one server: Ray's dashboard, or the endpoint."""
+        return f"http://127.0.0.1:{self.ports['dashboard-port']}"
+
+    def follow(self, name: str) -> None:
+        page, heading, _ = (ROOT / "docs" / "tutorials" / name).read_text(encoding="utf-8").partition(ON_GPUS)
+        assert heading
+        for language, block in FENCE.findall(page):
+            text = re.sub(r"(?<=:)(8265|8000)\b|(?<=port: )8000\b", str(self.ports["dashboard-port"]), block)
+            if language == "yaml":
+                (self.clone / text.partition("\n")[0].removeprefix("# ")).write_text(text, encoding="utf-8")
+            elif text.endswith("# until Ctrl-C\n"):
+                self.start_server(text)
+            else:
+                self.outputs[block] = self.run(text)
+
+    def run(self, block: str) -> str:
+        variables, log, started = self.clone.with_name("variables"), self.clone.with_name("block.log"), time.monotonic()
+        variables.touch()
+        code = self.start(f"source {variables}\n{block}export -p > {variables}", log).wait()
+        output = log.read_text(encoding="utf-8")
+        print(f"{block}--- {time.monotonic() - started:.0f} s\n{output}\n", flush=True)
+        assert code == 0, block
+        return output
+
+    def start_server(self, block: str) -> None:
+        options = " ".join(f"--{name}={port}" for name, port in self.ports.items())
+        block = block.replace("ray start", f"ray start {options} --object-store-memory={OBJECT_STORE_BYTES}")
+        process = self.start(block, log := self.clone.with_name("server.log"))
+
+        def is_ready() -> bool:
+            output = log.read_text(encoding="utf-8")
+            assert process.poll() is None, output
+            if "ray start" in block:
+                return "Ray runtime started" in output
+            with suppress(httpx.TransportError):
+                return httpx.get(f"{self.url}/ready", trust_env=False).is_success
+            return False
+
+        wait_until(lambda: time.sleep(1) or is_ready(), block)
+
+    def start(self, script: str, log: Path) -> psutil.Popen:
+        with log.open("wb") as output:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+            process = psutil.Popen([*BASH, script], cwd=self.clone, env=self.env, start_new_session=True, **streams)
+        self.started.append(process)
+        return process
+
+    def saw(self, command: str) -> str:
+        """The output of the one block that has `command`."""
+        (output,) = (output for block, output in self.outputs.items() if command in block)
+        return output
+
+    def close(self) -> None:
+        """Presses Ctrl-C in the terminals that are busy, and kills what that leaves."""
+        for process in (one for one in self.started if one.poll() is None):
+            family = [process, *process.children(recursive=True)]
+            os.killpg(process.pid, signal.SIGINT)
+            for left in psutil.wait_procs(family, timeout=60)[1]:
+                with suppress(psutil.NoSuchProcess):
+                    left.kill()
+
+
+@pytest.fixture
+def reader(tmp_path) -> Iterator[Reader]:
+    clone = tmp_path / "lmray"
+    for path in files():
+        (copy := clone / path.relative_to(ROOT)).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(path, copy)
+    (clone / ".venv").symlink_to(sys.prefix)
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "LMRAY_", "XDG_"))}
+    env |= {"HOME": make_home(tmp_path / "home"), "HF_HUB_CACHE": HF_HUB_CACHE, **BESIDE_OTHER_TESTS}
+    env["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # a local Ray on loopback
+    with tempfile.TemporaryDirectory(prefix="lmray-", ignore_cleanup_errors=True) as state:  # sockets need a short path
+        reader = Reader(clone, env | {"RAY_TMPDIR": state})
+        yield reader
+        reader.close()
+
+
+def read_last_json(output: str):
+    return json.loads(output.splitlines()[-1])
+
+
+def count_right(output: str) -> list[float]:
+    """The fraction of right answers in each run of helpdesk.py."""
+    return [int(right) / int(total) for right, total in re.findall(r"(\d+) of (\d+) tickets", output)]
+
+
+def test_from_a_file_to_a_cluster(reader):
+    reader.follow("cluster.md")
+    assert re.search(r"«(accounts|hardware|network|payroll)<\|im_end\|>»", reader.saw("lmray check"))
+    ((base, tuned),) = re.findall(r"^eval.accuracy +([\d.]+) +([\d.]+) ", reader.saw("ray job submit"), re.MULTILINE)
+    assert float(base) <= 0.3 and float(tuned) >= 0.9
+    assert re.search(r"succeeded +train +tickets", reader.saw("lmray jobs list"))
+    assert reader.saw("lmray chat").split()[-1] == "network"
+
+
+def test_a_sweep_over_rank_alpha_and_pruning_ratio(reader):
+    reader.follow("sweep.md")
+    with (reader.store / "runs" / "small-router" / "trials.csv").open(encoding="utf-8") as file:
+        assert [trial["state"] for trial in csv.DictReader(file)] == ["finished"] * 8
+    assert "adapter.lora_alpha=32, method.remaining=0.7 (trial" in reader.saw("lmray run")
+    (accuracy,) = re.findall(r"^\S*accuracy +([\d.]+)", reader.saw("lmray evaluate"), re.MULTILINE)
+    assert float(accuracy) >= 0.85
+
+
+def test_an_endpoint_with_keys_a_canary_and_a_rollback(reader):
+    reader.follow("endpoint.md")
+    assert "invalid_api_key" in reader.saw("lmray chat") and reader.saw("lmray chat").split()[-1] == "network"
+    assert count_right(reader.saw("/load"))[0] >= 0.9
+    assert read_last_json(reader.saw("/load"))["replicas"] == 2
+    (canary,) = read_last_json(reader.saw("/admin/canaries"))["canaries"]
+    assert canary["taken_back"] and canary["canary"]["score"] <= 0.5 < canary["current"]["score"]
+    promoted, rolled_back = count_right(reader.saw("lmray artifacts rollback"))
+    assert promoted <= 0.5 and rolled_back >= 0.9
