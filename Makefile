@@ -72,8 +72,8 @@ endef
 GROUP := $(BIN)/python -m pytest -m "not gpu" --group=
 ON_NEWEST_RAY := PYTHONPATH=$(CURDIR)/.venv/ray-$(NEWEST_RAY) $(BIN)/python -m pytest -m "not gpu and not slow"
 TEST_GROUPS := test-unit test-distributed test-train test-resume test-jobs test-pipelines test-tune test-serve \
-  test-endpoints test-api test-updates test-load test-e2e test-chaos test-nodes test-federated test-cluster \
-  test-dry-run test-vllm test-newest-ray test-oldest
+  test-endpoints test-api test-updates test-load test-e2e test-tutorials test-chaos test-nodes test-federated \
+  test-cluster test-dry-run test-vllm test-newest-ray test-oldest
 
 .PHONY: help venv demo test test-integration $(TEST_GROUPS) test-full test-gpu llama-cpp dashboards docs lint
 
@@ -135,6 +135,9 @@ test-load: $(READY)  ## an endpoint under load, and client libraries
 
 test-e2e: $(READY)  ## commands with signals, a real model, evaluation and batch inference on Ray
 	@$(GROUP)e2e
+
+test-tutorials: $(READY)  ## the commands of the tutorials, in a fresh clone and on a real model
+	@$(GROUP)tutorials
 
 test-chaos: $(READY)  ## training under twenty kills of its command and its workers
 	@$(GROUP)chaos

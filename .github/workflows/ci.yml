@@ -46,7 +46,7 @@ jobs:
       fail-fast: false
       matrix:
         group: [unit, distributed, train, resume, jobs, pipelines, tune, serve, endpoints, api, updates, load, e2e,
-                chaos, nodes, federated, cluster, dry-run, vllm, newest-ray, oldest]
+                tutorials, chaos, nodes, federated, cluster, dry-run, vllm, newest-ray, oldest]
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/set-up
