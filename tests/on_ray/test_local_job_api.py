@@ -8,9 +8,12 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from lmray.on_ray.jobs import ray_queue
+from lmray.scheduling.queue import Cluster, ResourceRequest
 from tests.homes import make_home
 
 SUBMIT_FROM_A_WORKER = """
@@ -54,3 +57,16 @@ def test_a_worker_submits_a_job_and_the_logged_command_lists_it(tmp_path):
     assert found["url"].startswith("http://127.0.0.1:") and (found["anonymous"], found["mode"]) == (401, 0o600)
     assert not Path(found["command"].split()[0].partition("=")[2]).exists()
     assert any("--modules-to-load=JobHead," in title for title in found["titles"])
+
+
+def test_api_job_gets_its_own_cluster_although_another_ray_runs_on_the_machine(monkeypatch):
+    monkeypatch.setattr(ray_queue, "read_autoscaler", lambda gcs: Cluster(()))
+    monkeypatch.setattr(ray_queue, "list_live_nodes", list)
+    monkeypatch.setattr(ray_queue, "make_package_environment", dict)
+    queue = ray_queue.RayQueue()
+    queue._gcs, queue._client = Mock(address="127.0.0.1:1"), Mock()
+    arguments = ("-c", "import os; print(os.environ['RAY_ADDRESS'])")
+    queue.submit(Mock(arguments=arguments, request=ResourceRequest(), placement="reserved"))
+    variables = {"PATH": f"{Path(sys.executable).parent}:{os.defpath}", "RAY_ADDRESS": "127.0.0.1:2"}
+    entrypoint = queue._client.submit_job.call_args.kwargs["entrypoint"]
+    assert subprocess.check_output(entrypoint, shell=True, env=variables, text=True) == "127.0.0.1:1\n"

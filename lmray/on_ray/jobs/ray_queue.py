@@ -36,10 +36,11 @@ class RayQueue:
         cluster = replace(read_autoscaler(self._gcs), nodes=tuple(machine for _, machine in list_live_nodes()))
         if shares_machine(submission.placement, submission.request, cluster):
             variables[SHARED_VARIABLE] = "1"
+        address = f"RAY_ADDRESS={self._gcs.address}"  # Ray would set that of any Ray that runs on the machine
         try:
             with convert_api_errors(self._client.get_address()):
                 self._client.submit_job(
-                    entrypoint=f"exec python {shlex.join(submission.arguments)}",
+                    entrypoint=shlex.join(("exec", "env", address, "python", *submission.arguments)),
                     submission_id=submission.id,
                     runtime_env={**make_package_environment(), "env_vars": variables},
                     metadata=tags | submission.request.to_metadata(),
