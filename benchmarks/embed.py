@@ -23,6 +23,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 import aiohttp
@@ -36,10 +37,12 @@ from transformers import TrainerCallback
 
 from lmray.cli.new import DEFAULT_EMBEDDER
 from lmray.job import TrainJob
-from lmray.testing.jobs import curve, run_here, write_jsonl
+from lmray.programs import run_in_process
+from lmray.testing.jobs import curve, write_jsonl
 from lmray.testing.listening import free_port
 
 ROOT = Path(__file__).resolve().parents[1]
+THREADS = torch.get_num_threads()
 ROWS_PER_INTENT, BATCH_SIZE, STEPS, NUM_CLIENTS, NUM_TEXTS = 10, 64, 8, 16, 1024
 
 
@@ -71,7 +74,7 @@ def train_ours(pairs: list[dict[str, str]], work: Path) -> float:
     tree = {"name": "speed", "storage": str(folder), "model": {"source": DEFAULT_EMBEDDER}, "method": "embed"}
     tree |= {"data": {"train": [{"source": str(write_jsonl(folder / "pairs.jsonl", pairs))}]}, "adapter": "full"}
     tree |= {"sharding": "single", "train": {"per_device_train_batch_size": BATCH_SIZE, "max_steps": STEPS}}
-    run_here(job := TrainJob.model_validate(tree), folder / "scratch")
+    run_in_process(job := TrainJob.model_validate(tree | {"resources": {"cpus_per_worker": THREADS}}))
     times = curve(job, "time")[:STEPS]
     return (STEPS - 1) * BATCH_SIZE / (times[-1] - times[0])
 
@@ -129,7 +132,7 @@ def measure_serving(data: Path, work: Path, rounds: int) -> None:
 
     with run_endpoint(work / "serve.yaml", ROOT) as startup:
         contenders: dict[str, Callable[[], float]] = {"encode": encode}
-        for size in (1, 32):
+        for size in (1, 8, 32):
             contenders[f"lmray, {size} a request"] = lambda size=size: asyncio.run(
                 ask_endpoint(startup.url, texts, size)
             )
@@ -138,7 +141,10 @@ def measure_serving(data: Path, work: Path, rounds: int) -> None:
 
 def compare(contenders: Mapping[str, Callable[[], float]], rounds: int, unit: str) -> None:
     """Prints each one's median and range, and its ratio to the first."""
-    found = [{name: measure() for name, measure in contenders.items()} for _ in range(rounds)]
+    found = [dict[str, float]() for _ in range(rounds)]
+    for one, (name, measure) in product(found, contenders.items()):
+        torch.set_num_threads(THREADS)  # a run sets its own
+        one[name] = measure()
     medians = {name: statistics.median(one[name] for one in found) for name in contenders}
     for name, median in medians.items():
         low, high = (extreme(one[name] for one in found) for extreme in (min, max))
@@ -158,7 +164,7 @@ def main() -> None:
         raise SystemExit("set LMRAY_BENCH_DATA to the folder that holds banking77/")
     parts = {"quality": measure_quality, "train": partial(measure_training, rounds=arguments.rounds)}
     parts["serve"] = partial(measure_serving, rounds=arguments.rounds)
-    print(describe(torch.get_num_threads()), flush=True)
+    print(describe(THREADS), flush=True)
     for measure in [parts[name] for name in arguments.parts]:
         with tempfile.TemporaryDirectory() as work:
             measure(data, Path(work))
