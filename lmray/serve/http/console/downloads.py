@@ -22,12 +22,11 @@ from lmray.serve.http.audit import audit
 from lmray.serve.http.body import parse_body, read_body
 from lmray.serve.http.console.team_routes import TeamRoutes, make_child_environment, parse_reader_options
 from lmray.serve.http.console.versions import JobRecords, find_version
-from lmray.serve.http.teams.files import CHUNK_BYTES
 from lmray.serve.protocol.failures import HttpError, RequestError, error_body
 
 SHEET_PROGRAM = "lmray.serve.http.console.sheet"
 ROLES = ("prompt", "context", "system")
-MAX_ANSWER_BYTES = 32 * 2**20
+MAX_ANSWER_BYTES, CHUNK_BYTES = 32 * 2**20, 2**20
 ADAPTER_FORMATS = ("peft", "gguf-lora")
 EXPORT_TIMEOUT_S = 1800.0
 logger = get_logger(__name__)
