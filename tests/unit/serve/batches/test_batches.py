@@ -125,7 +125,7 @@ def test_cancel_before_the_start_and_an_administrators_stop_run_nothing(endpoint
 
 
 def test_killed_attempts_resume_and_count_once(job, endpoint, queue, monkeypatch):
-    created, shards, close_usage = create_batch(endpoint, 2 * SHARD + 1), count(), program.close_usage
+    created, shards, close_job_usage = create_batch(endpoint, 2 * SHARD + 1), count(), program.close_job_usage
     monkeypatch.setattr(program, "PROGRESS_INTERVAL_S", 0.01)
 
     def kill_after_the_first_shard():
@@ -134,12 +134,12 @@ def test_killed_attempts_resume_and_count_once(job, endpoint, queue, monkeypatch
             raise Killed
 
     def kill_before_the_final_status(*arguments):
-        close_usage(*arguments)
-        monkeypatch.setattr(program, "close_usage", close_usage)
+        close_job_usage(*arguments)
+        monkeypatch.setattr(program, "close_job_usage", close_job_usage)
         raise Killed
 
     queue.before_step = kill_after_the_first_shard
-    monkeypatch.setattr(program, "close_usage", kill_before_the_final_status)
+    monkeypatch.setattr(program, "close_job_usage", kill_before_the_final_status)
     for status in ("in_progress", "finalizing"):
         with pytest.raises(Killed):
             finish(endpoint, queue, created)

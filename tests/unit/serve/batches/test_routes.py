@@ -46,7 +46,7 @@ def test_bad_requests_name_their_field(endpoint):
         (400, "input_file_id", "line 1: the line is not JSON", make_body(upload(b"prompt,completion\n"))),
         (400, "input_file_id", "the batch's is /v1/responses", make_body(file, endpoint="/v1/responses")),
         (404, "model", "unknown model", make_body(upload(to_jsonl([make_request(0, "/srv/model")])))),
-        (400, "endpoint", "/v1/chat/completions", make_body(file, endpoint="/v1/embeddings")),
+        (400, "endpoint", "/v1/chat/completions", make_body(file, endpoint="/v1/moderations")),
         (400, "completion_window", "24h", make_body(file, completion_window="1h")),
         (400, None, "no field `adapter`", make_body(file, adapter="/tmp")),
         (

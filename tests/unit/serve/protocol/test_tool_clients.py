@@ -128,9 +128,9 @@ def test_parallel_calls_are_limited_to_one_on_request(tokenizer, ids, monkeypatc
 
 def test_unsupported_route_returns_an_openai_404(client):
     with pytest.raises(openai.NotFoundError) as refused:
-        client.embeddings.create(model="tiny", input="x")
+        client.moderations.create(model="tiny", input="x")
     assert refused.value.body == {
-        "message": "POST /v1/embeddings: Not Found",
+        "message": "POST /v1/moderations: Not Found",
         "type": "invalid_request_error",
         "param": None,
         "code": None,
