@@ -12,6 +12,7 @@ from lmray.audit.log import AuditLog
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.runs.archive import RESTART_HINT
 from lmray.storage.store import open_store, run_folder
+from lmray.testing.waiting import wait_until
 from tests.unit.pipeline.conftest import EVALUATE, PROMOTE, TRAIN
 
 GATE = ["eval.exact_match >= production.eval.exact_match"]
@@ -129,6 +130,9 @@ def test_failed_step_ends_pipeline_after_running_steps_finish(fake, make):
         raise DataError("rows.jsonl:3", "bad row")
 
     fake.before["bad"], fake.meets = fails, dict.fromkeys(("bad", "good"), threading.Barrier(2))
+    fake.before["good"] = lambda: wait_until(
+        lambda: any("bad: failed" in line for line in fake.messages), "the failure"
+    )
     result = fake(make(steps))
     found = {name: one["state"] for name, one in result.details["steps"].items()}
     assert (result.status, found) == ("failed", {"bad": "failed", "good": "succeeded", "next": "waiting"})
