@@ -344,11 +344,7 @@ def _build_plan(
         flops=add_tower_flops(flops, prepared, shape, rows_per_step=rows_per_step, steps=steps),
         warnings=(*find_precision_warnings(job, machines, dtype=dtype, reason=dtype_reason), *warnings),
     )
-    if prepared.encoder is not None:
-        reasons = {**plan.reasons, **describe_pooling(prepared.encoder, prepared.sequences, rows_per_step)}
-        more = find_pooling_warnings(job, prepared.sequences, rows_per_step)
-        return replace(plan, reasons=reasons, warnings=(*plan.warnings, *more))
-    return _add_prefix_sharing(plan, job, prepared, shape)
+    return _add_pooling(plan, job, prepared) if job.method.pooling else _add_prefix_sharing(plan, job, prepared, shape)
 
 
 def _place(job: TrainJob, planner: Planner) -> Placement:
@@ -356,6 +352,14 @@ def _place(job: TrainJob, planner: Planner) -> Placement:
     placed = planner.place(job)
     change = None if placed.fits else planner.find_cheapest_change(job)
     return replace(placed, reasons=placed.reasons | {"memory": change}) if change else placed
+
+
+def _add_pooling(plan: TrainPlan, job: TrainJob, prepared: PreparedTraining) -> TrainPlan:
+    """`plan` with the reasons and warnings of an embedder or a reranker."""
+    assert prepared.encoder is not None
+    reasons = describe_pooling(prepared.encoder, prepared.sequences, plan.rows_per_step)
+    warnings = find_pooling_warnings(job, prepared.sequences, plan.rows_per_step)
+    return replace(plan, reasons={**plan.reasons, **reasons}, warnings=(*plan.warnings, *warnings))
 
 
 def _add_prefix_sharing(plan: TrainPlan, job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> TrainPlan:
