@@ -39,13 +39,17 @@ from machine import describe  # noqa: E402
 
 CONFIGS = HERE.parent / "configs" / "train"
 ALL_PARTS = (*PARTS, "sampling", "learning")
-QUESTIONS, ANSWERS, TOKENS = 8, 8, 64
+QUESTIONS = 8
+ANSWERS = 8
+TOKENS = 64
 
 
 def sampling(rounds: int) -> str:
     """Interleaves both samplers; no completion ends before `TOKENS`, so that both generate as many tokens."""
-    folder, threads = find_model("smollm2-135m").folder, torch.get_num_threads()
-    tokenizer, dtype = load_tokenizer(folder), resolve_dtype("auto", "cpu")[0]
+    folder = find_model("smollm2-135m").folder
+    threads = torch.get_num_threads()
+    tokenizer = load_tokenizer(folder)
+    dtype = resolve_dtype("auto", "cpu")[0]
     examples = read_examples(lmray.load(CONFIGS / "demo.yaml").data).eval
     prompts = [encode_prompt(tokenizer, one.prompt, one.tools) for one in list(examples)[:QUESTIONS]]
     model: Any = Lora().attach(load_model(folder, dtype).requires_grad_(False), seed=0).eval()

@@ -44,7 +44,8 @@ WORDS = ("red", "green", "blue", "one", "two", "three", "cat", "dog", "house", "
 
 
 def make_job(part: str, folder: Path, *, model: str, steps: int) -> dict[str, Any]:
-    size, method = PARTS[part][0], {"name": part.partition("-")[0]}
+    size = PARTS[part][0]
+    method = {"name": part.partition("-")[0]}
     source: dict[str, Any] = {"source": "pypi:bfcl-eval"}
     source["mapping"] = {"name": "bfcl", "categories": ["simple_python"], "pairs": part == "dpo"}
     if part == "grpo":
@@ -75,7 +76,8 @@ def list_rows(part: str, prepared: PreparedTraining, *, steps: int) -> list[dict
     are rotations of the expected one, so that they share nothing but the prompt."""
     if part not in ("dpo", "grpo"):
         return []
-    sampler, rows = ShuffleSampler(len(prepared.sequences), 0), []
+    sampler = ShuffleSampler(len(prepared.sequences), 0)
+    rows = []
     for index in sampler.get_indices(0, steps * (PARTS[part][0] if part == "dpo" else 1)):
         examples = prepared.sequences[index]
         prompt, completion = split_example(examples[0])
@@ -83,7 +85,8 @@ def list_rows(part: str, prepared: PreparedTraining, *, steps: int) -> list[dict
             ids = {"prompt": prompt, "chosen": completion, "rejected": split_example(examples[1])[1]}
             rows.append({name: prepared.tokenizer.decode(part_ids) for name, part_ids in ids.items()})
             continue
-        example, (*text, eos) = prepared.examples.train[int(prepared.train.examples.sources[index])], completion
+        example = prepared.examples.train[int(prepared.train.examples.sources[index])]
+        (*text, eos) = completion
         completions = [[*text[shift:], *text[: shift - shift % 2], eos] for shift in range(GROUP)]
         prompt = list(encode_prompt(prepared.tokenizer, example.prompt, example.tools))
         rows.append({"prompt_ids": prompt, "completion_ids": completions})
@@ -106,7 +109,9 @@ class Contender:
     """A process that trains when it is its turn."""
 
     def __init__(self, name: str, process: subprocess.Popen[str], errors: IO[str]):
-        self.name, self.process, self.errors = name, process, errors
+        self.name = name
+        self.process = process
+        self.errors = errors
 
     def read(self) -> dict[str, float]:
         for line in self.process.stdout or ():
@@ -139,7 +144,8 @@ def start_contender(name: str, framework: str, settings: dict[str, Any]) -> Iter
 
 def measure_steps(part: str, *, model: str, rounds: int, steps: int, threads: int, trl_dtype: str) -> str:
     """A table of `rounds` turns of `steps` steps each."""
-    total, contenders = 1 + rounds * steps, []
+    total = 1 + rounds * steps
+    contenders = []
     with ExitStack() as stack:
         job = make_job(part, Path(stack.enter_context(tempfile.TemporaryDirectory())), model=model, steps=total)
         prepared = prepare_training(decode(TrainJob, Document("bench", job)))

@@ -47,7 +47,8 @@ SETTINGS = {
     "OMP_WAIT_POLICY=PASSIVE": {"OMP_WAIT_POLICY": "PASSIVE"},
 }
 THREADS = len(os.sched_getaffinity(0))
-NUM_STEPS, NUM_TOKENS = 3, 16
+NUM_STEPS = 3
+NUM_TOKENS = 16
 
 
 def time_training(model: Path, root: Path) -> float:

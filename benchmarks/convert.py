@@ -64,7 +64,8 @@ TOOLS = {"llama_factory": list_llama_factory, "axolotl": list_axolotl, "trl": li
 
 
 def count(paths: list[Path], scratch: Path) -> None:
-    failures, differences = defaultdict[str, list[str]](list), Counter[str]()
+    failures = defaultdict[str, list[str]](list)
+    differences = Counter[str]()
     for path in paths:
         try:
             scaffold = convert_file(str(path))

@@ -73,7 +73,8 @@ def compare(config: Path) -> bool:
     job = load("job.yaml", f"storage={Path.cwd() / 'store'}")
     rows = [[row.input_ids.tolist(), row.labels.tolist()[1:]] for row in prepare_training(job).train.examples]
     run_in_process(job)
-    is_same, loss = sorted(rows) == sorted(theirs["rows"]), curve(job)[0]
+    is_same = sorted(rows) == sorted(theirs["rows"])
+    loss = curve(job)[0]
     counts = [sum(label >= 0 for _, labels in side for label in labels) for side in (theirs["rows"], rows)]
     difference = abs(loss / theirs["loss"] - 1)
     tokens = f"{counts[0]} and {counts[1]} supervised tokens, {'the same' if is_same else 'DIFFERENT'}"
@@ -82,7 +83,8 @@ def compare(config: Path) -> bool:
 
 
 def main() -> None:
-    peer, results = Path(__file__).resolve().parent / "contenders" / "convert_peer.py", list[bool]()
+    peer = Path(__file__).resolve().parent / "contenders" / "convert_peer.py"
+    results = list[bool]()
     with tempfile.TemporaryDirectory() as scratch:
         os.chdir(scratch)
         write_data(Path("data"))

@@ -43,7 +43,11 @@ from lmray.testing.listening import free_port
 
 ROOT = Path(__file__).resolve().parents[1]
 THREADS = torch.get_num_threads()
-ROWS_PER_INTENT, BATCH_SIZE, STEPS, NUM_CLIENTS, NUM_TEXTS = 10, 64, 8, 16, 1024
+ROWS_PER_INTENT = 10
+BATCH_SIZE = 64
+STEPS = 8
+NUM_CLIENTS = 16
+NUM_TEXTS = 1024
 
 
 def read_intents(path: Path) -> dict[str, list[str]]:
@@ -61,10 +65,12 @@ def measure_quality(data: Path, work: Path) -> None:
     rows = [{"text": text, "category": name} for name, texts in intents.items() for text in texts[:ROWS_PER_INTENT]]
     changes = [f"data.train.0.source={write_jsonl(work / 'ten.jsonl', rows)}", "data.train_fraction=1.0"]
     changes += [f"data.eval.sources.0.source={data / 'test.csv'}", f"storage={work / 'store'}"]
-    command, began = [sys.executable, "-m", "lmray", "run", str(ROOT / "configs/train/embed.yaml")], time.monotonic()
+    command = [sys.executable, "-m", "lmray", "run", str(ROOT / "configs/train/embed.yaml")]
+    began = time.monotonic()
     result = json.loads(subprocess.check_output([*command, *changes, "--json"]))
     for name, delta in result["details"]["deltas"]["tuned"].items():
-        base, tuned = result["metrics"][name.replace("eval.", "base.")], result["metrics"][name]
+        base = result["metrics"][name.replace("eval.", "base.")]
+        tuned = result["metrics"][name]
         print(f"{name}: {base:.3f} to {tuned:.3f} ({delta['low']:+.3f} to {delta['high']:+.3f})")
     print(f"{time.monotonic() - began:.0f} s, of which {result['metrics']['run.train_seconds']:.0f} s are steps")
 
@@ -90,7 +96,8 @@ def train_theirs(pairs: list[dict[str, str]], work: Path, *, dropout: bool) -> f
     model = SentenceTransformer(DEFAULT_EMBEDDER, device="cpu", config_kwargs=config)
     settings = {"per_device_train_batch_size": BATCH_SIZE, "max_steps": STEPS, "save_strategy": "no", "use_cpu": True}
     arguments = SentenceTransformerTrainingArguments(str(work), report_to="none", disable_tqdm=True, **settings)
-    loss, rows = MultipleNegativesRankingLoss(model), Dataset.from_list(pairs)
+    loss = MultipleNegativesRankingLoss(model)
+    rows = Dataset.from_list(pairs)
     SentenceTransformerTrainer(model, arguments, train_dataset=rows, loss=loss, callbacks=[Clock()]).train()
     return (STEPS - 1) * BATCH_SIZE / (times[-1] - times[0])
 
@@ -105,7 +112,8 @@ def measure_training(data: Path, work: Path, rounds: int) -> None:
 
 
 async def ask_endpoint(url: str, texts: list[str], size: int) -> float:
-    requests, began = iter(range(0, len(texts), size)), time.monotonic()
+    requests = iter(range(0, len(texts), size))
+    began = time.monotonic()
 
     async def run_client(session: aiohttp.ClientSession) -> None:
         for first in requests:
@@ -120,7 +128,8 @@ async def ask_endpoint(url: str, texts: list[str], size: int) -> float:
 
 def measure_serving(data: Path, work: Path, rounds: int) -> None:
     texts = [text for own in read_intents(data / "test.csv").values() for text in own]
-    texts, model = random.Random(0).sample(texts, NUM_TEXTS), SentenceTransformer(DEFAULT_EMBEDDER, device="cpu")
+    texts = random.Random(0).sample(texts, NUM_TEXTS)
+    model = SentenceTransformer(DEFAULT_EMBEDDER, device="cpu")
     job = {"kind": "serve", "name": "speed", "storage": str(work / "store"), "http": {"port": free_port()}}
     job |= {"models": [{"name": "embedder", "model": {"source": DEFAULT_EMBEDDER}}], "engine": "pooling"}
     (work / "serve.yaml").write_text(json.dumps(job | {"autoscaling": {"max_replicas": 1}}), encoding="utf-8")
@@ -159,7 +168,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="lmray bench embed", description=__doc__, formatter_class=kind)
     parser.add_argument("--parts", type=lambda text: text.split(","), default=["quality", "train", "serve"])
     parser.add_argument("--rounds", type=int, default=3)
-    arguments, data = parser.parse_args(), Path(os.environ.get("LMRAY_BENCH_DATA", ".")).resolve() / "banking77"
+    arguments = parser.parse_args()
+    data = Path(os.environ.get("LMRAY_BENCH_DATA", ".")).resolve() / "banking77"
     if not data.is_dir():
         raise SystemExit("set LMRAY_BENCH_DATA to the folder that holds banking77/")
     parts = {"quality": measure_quality, "train": partial(measure_training, rounds=arguments.rounds)}

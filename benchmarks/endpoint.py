@@ -80,7 +80,8 @@ def _prepare_checkouts(baseline: Path | None) -> dict[str, Path]:
 
 def start(root: Path, *, model: str, checkouts: dict[str, Path], rounds: int) -> None:
     """Prints the medians of each checkout, their ratios, and the processes of this checkout's last round."""
-    job_file, runs = _write_start_job(root, model), {name: list[Startup]() for name in checkouts}
+    job_file = _write_start_job(root, model)
+    runs = {name: list[Startup]() for name in checkouts}
     for number in range(rounds):
         for name in list(checkouts)[:: -1 if number % 2 else 1]:
             with run_endpoint(job_file, checkouts[name]) as startup:
@@ -99,7 +100,8 @@ def start(root: Path, *, model: str, checkouts: dict[str, Path], rounds: int) ->
 
 
 def _write_start_job(root: Path, source: str) -> Path:
-    model, artifacts = find_model(source), Artifacts(open_store(str(root / "store")))
+    model = find_model(source)
+    artifacts = Artifacts(open_store(str(root / "store")))
     folder = tiny_adapter_folder(model.folder, root / "adapter", seed=1, r=8)
     load_tokenizer(model.folder).save_pretrained(folder)
     base = {"source": model.source, "revision": model.revision, "digest": model.digest}
@@ -129,7 +131,8 @@ def names(root: Path) -> dict[str, float]:
     that holds 16 and is asked all, after 32 of them and at the end."""
     job = make_job(root)
     _keep_many(root)
-    plan, store = prepare_endpoint(job), open_store(str(root / "store"))
+    plan = prepare_endpoint(job)
+    store = open_store(str(root / "store"))
     before = _mib()
     catalog = AdapterCatalog(store, plan.served, plan.adapter_requirements, reserved=plan.model_name)
     fleet = Fleet(_NoReplicas(), catalog, Canaries(store, "endpoint"))
@@ -144,7 +147,8 @@ def names(root: Path) -> dict[str, float]:
 
 def _keep_many(root: Path) -> None:
     """Adapters that differ in one number."""
-    artifacts, model = Artifacts(open_store(str(root / "store"))), root / "tiny"
+    artifacts = Artifacts(open_store(str(root / "store")))
+    model = root / "tiny"
     folder = tiny_adapter_folder(model, root / "many", seed=1)
     base = {"source": str(model), "revision": None, "digest": find_model(str(model)).digest}
     tensors = load_file(folder / "adapter_model.safetensors")

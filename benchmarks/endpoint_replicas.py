@@ -23,7 +23,8 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))
 from tests.on_ray.endpoints import Load, ask, get_engine_handle, replica_actors
 from tests.unit.serve.stored_jobs import make_job
 
-AT_ONCE, NUM_OUT = 8, 128
+AT_ONCE = 8
+NUM_OUT = 128
 LONG = [{"role": "user", "content": "Write a long story about a fisherman and the sea."}]
 """Asks for an answer that does not end before NUM_OUT tokens."""
 PROCESSES = (":engine", ":gateway", "ProxyActor", "ServeController", "raylet", "gcs")
@@ -56,7 +57,8 @@ def lag(root: Path) -> dict[str, float]:
 def zero(root: Path) -> dict[str, float]:
     """To the first token of an endpoint without a replica, in seconds."""
     quick = dataclasses.replace(PRESETS["fast"], downscale_delay_s=1.0)
-    before, PRESETS["fast"] = PRESETS["fast"], quick
+    before = PRESETS["fast"]
+    PRESETS["fast"] = quick
     job = make_job(root, ("adapter-0",), **{"autoscaling.min_replicas": 0, "autoscaling.max_replicas": 1})
     try:
         with serve(job) as service:
@@ -83,9 +85,12 @@ def cost(root: Path, *, model: str, interval_s: float) -> dict[str, float]:
 
         with Load(service.url, (name,), at_once=AT_ONCE, max_tokens=NUM_OUT, messages=LONG) as load:
             load.wait_for(AT_ONCE)
-            spent, num, began = _cpu_seconds(), tokens(), time.monotonic()
+            spent = _cpu_seconds()
+            num = tokens()
+            began = time.monotonic()
             load.wait_for(3 * AT_ONCE)
-            spent, num = _cpu_seconds() - spent, tokens() - num
+            spent = _cpu_seconds() - spent
+            num = tokens() - num
             seconds = time.monotonic() - began
         errors = [one.error for one in load.outcomes if one.error]
         if errors:

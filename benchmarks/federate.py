@@ -34,7 +34,11 @@ sys.path.insert(0, str(HERE))
 from machine import describe  # noqa: E402
 
 SHARES = {"one": 1.0, "half": 0.5, "quarter": 0.25, "fourth": 0.25}
-STEPS, BATCH, HELD_OUT, OTHERS, MEMORY_GB = 16, 4, 48, 256, 8
+STEPS = 16
+BATCH = 4
+HELD_OUT = 48
+OTHERS = 256
+MEMORY_GB = 8
 ROUNDS = {"planned": 15, "uniform": 4, "strong": 8, "factors": 15, "central": 16, "alone": 1}
 """Whose slowest site takes a little longer, four times as long, twice, a little longer and as long as the strongest."""
 ARMS = {
@@ -50,7 +54,8 @@ ARMS = {
 def deal(folder: Path, split: str, seed: int) -> None:
     """Writes a file for each site, `all.jsonl`, and with other meanings `held-out.jsonl`, by which rounds are judged,
     and `others.jsonl`, by which results are."""
-    source, rng = Path(os.environ["LMRAY_BENCH_DATA"]) / "e2e_nlg", random.Random(seed)
+    source = Path(os.environ["LMRAY_BENCH_DATA"]) / "e2e_nlg"
+    rng = random.Random(seed)
     rows = [json.loads(line) for line in (source / "dev.jsonl").read_text(encoding="utf-8").splitlines()]
     others = [json.loads(line) for line in (source / "test.jsonl").read_text(encoding="utf-8").splitlines()]
     groups = sorted({_group(row["mr"], split) for row in rows})
@@ -141,7 +146,8 @@ def reached(rounds: tuple[RoundRecord, ...], loss: float) -> tuple[float, float]
     """Virtual seconds and bytes until what is kept was as good as `loss`."""
     seconds = sent = 0.0
     for one in rounds:
-        seconds, sent = seconds + one.virtual_seconds, sent + one.num_bytes
+        seconds = seconds + one.virtual_seconds
+        sent = sent + one.num_bytes
         if one.best_loss is not None and one.best_loss <= loss:
             return seconds, sent
     return None
@@ -173,10 +179,13 @@ def main() -> None:
     )
     parser.add_argument("--out", type=Path, help="Markdown file to append the tables to")
     arguments = parser.parse_args()
-    os.environ["HF_HUB_OFFLINE"], tables = "1", []
+    os.environ["HF_HUB_OFFLINE"] = "1"
+    tables = []
     with connect_ray(num_cpus=2):
         for seed in map(int, arguments.seeds.split(",")):
-            folder, found, others = arguments.folder.absolute() / f"{arguments.split}-{seed}", {}, {}
+            folder = arguments.folder.absolute() / f"{arguments.split}-{seed}"
+            found = {}
+            others = {}
             if not (folder / "others.jsonl").is_file():
                 deal(folder, arguments.split, seed)
             for arm in arguments.arms.split(","):

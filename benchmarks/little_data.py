@@ -82,7 +82,8 @@ class Bench:
         return json.loads(done.stdout)
 
     def _make_evaluation(self, arm: Arm, part: Part) -> Tree:
-        model, target = {"source": STUDENT}, {"label": "arm"}
+        model = {"source": STUDENT}
+        target = {"label": "arm"}
         if last := arm.jobs and arm.jobs[-1]:
             is_full = last["adapter"]["name"] == "full"
             model = {"source": f"artifact:{last['name']}"} if is_full else last["model"]
@@ -99,7 +100,8 @@ class Bench:
 
     def _evaluate(self, job: EvaluateJob) -> Tree:
         """Per-example scores by task, which the evaluation program does not keep."""
-        prepared, adapter = prepare_evaluation(job), job.targets[0].adapter
+        prepared = prepare_evaluation(job)
+        adapter = job.targets[0].adapter
         dtype, _ = resolve_dtype(job.model.dtype, "cpu")
         model: Any = load_model(prepared.model.folder, dtype, quantization=job.model.quantization)
         if adapter is not None:
@@ -161,7 +163,8 @@ def main() -> None:
     write_data(Path(os.environ.get("LMRAY_BENCH_DATA", "")), bench.jobs.data)
     torch.set_num_threads(arguments.threads)
     for part in (parts[name] for name in arguments.parts or parts):
-        results, scores = {}, {}
+        results = {}
+        scores = {}
         for arm in part.arms:
             results[arm.label] = bench.run_arm(arm)
             scores[arm.label] = bench.score_arm(arm, part)

@@ -14,7 +14,8 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
-STUDENT, TEACHER = "HuggingFaceTB/SmolLM2-135M-Instruct", "HuggingFaceTB/SmolLM2-360M-Instruct"
+STUDENT = "HuggingFaceTB/SmolLM2-135M-Instruct"
+TEACHER = "HuggingFaceTB/SmolLM2-360M-Instruct"
 Tree = dict[str, Any]
 
 
@@ -76,7 +77,8 @@ def split_e2e(folder: Path) -> dict[str, list[Tree]]:
 
 def _group(pairs: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
     """The values of each key, shuffled."""
-    groups, generator = dict[str, list[str]](), random.Random(0)
+    groups = dict[str, list[str]]()
+    generator = random.Random(0)
     for key, value in pairs:
         groups.setdefault(key, []).append(value)
     return {key: generator.sample(values, len(values)) for key, values in groups.items()}

@@ -34,7 +34,8 @@ def gemm_flops(dtype: str, threads: int, *, size: int = 2048, seconds: float = 1
     if size > SMALL_SIZE and (slow := gemm_flops(dtype, threads, size=SMALL_SIZE, seconds=0.1)) < 2 * size**3 / 5:
         return slow  # an emulated type: one product of `size` would take up to a minute
     one = torch.randn(size, size, dtype=getattr(torch, dtype))
-    best, end = float("inf"), time.perf_counter() + seconds
+    best = float("inf")
+    end = time.perf_counter() + seconds
     while time.perf_counter() < end:
         start = time.perf_counter()
         torch.mm(one, one)

@@ -67,7 +67,8 @@ def job_of(data: Path, folder: Path, workers: int, steps: int) -> dict[str, Any]
 
 def cpu_seconds(root: psutil.Process) -> tuple[float, float]:
     """User and system time of a process and all below it that are alive: of those that train, and of the others."""
-    train, other = 0.0, 0.0
+    train = 0.0
+    other = 0.0
     for process in (root, *root.children(recursive=True)):
         try:
             times, line = process.cpu_times(), process.cmdline()

@@ -50,7 +50,8 @@ def prepare(data: str, model: str) -> None:
     tree = {"kind": "train", "name": "bench", "model": {"source": model}}
     tree |= {"method": "sft", "adapter": "lora", "sharding": "auto"}
     tree["data"] = {"train": [{"source": data}], "eval": {"split": 0.01}}
-    job, started = decode(TrainJob, Document("bench", tree)), time.perf_counter()
+    job = decode(TrainJob, Document("bench", tree))
+    started = time.perf_counter()
     with use_pool(partial(open_data_pool, job) if "RAY_ADDRESS" in os.environ else None):
         plan = make_plan(job)
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
@@ -60,7 +61,8 @@ def prepare(data: str, model: str) -> None:
 @contextmanager
 def start_nodes(count: int) -> Iterator[None]:
     """Nodes on a core each, which they inherit from this process. It stays on the first."""
-    cores, cluster = sorted(os.sched_getaffinity(0)), Cluster()
+    cores = sorted(os.sched_getaffinity(0))
+    cluster = Cluster()
     try:
         for core in cores[:count]:
             os.sched_setaffinity(0, {core})

@@ -47,7 +47,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 from machine import describe
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-BATCH_SIZE, NUM_WARMUP_STEPS, NUM_SEARCH_STEPS, MAX_STEPS = 4, 2, 4, 1000
+BATCH_SIZE = 4
+NUM_WARMUP_STEPS = 2
+NUM_SEARCH_STEPS = 4
+MAX_STEPS = 1000
 ATP = {"name": "atp", "freeze_after": NUM_SEARCH_STEPS / MAX_STEPS}
 METHODS: dict[str, dict[str, Any]] = {
     "dense": {"name": "sft"},
@@ -83,7 +86,8 @@ class Clock(TrainerCallback):
     """Ends the run when its CPU seconds are spent, and decays the learning rate over those that the first step left."""
 
     def __init__(self, seconds: float):
-        self.started, self.seconds = time.process_time(), seconds
+        self.started = time.process_time()
+        self.seconds = seconds
         self.first_step_s: float | None = None
         self.spent = 0.0
 
@@ -94,13 +98,15 @@ class Clock(TrainerCallback):
         return peak * min(step / NUM_WARMUP_STEPS, max(0.05, left))
 
     def on_step_end(self, state: Any, metrics: dict[str, float], control: Any) -> None:
-        before, self.spent = self.spent, time.process_time() - self.started
+        before = self.spent
+        self.spent = time.process_time() - self.started
         control.should_stop = self.spent + (self.spent - before) / 2 >= self.seconds and control.is_loss_comparable
 
 
 def write_data(name: str, store: Path) -> dict[str, Any]:
     """The `data` of a job. Validation rows are a fixed sample with distinct prompts."""
-    data, paths = DATA[name], [store / f"{name}-{split}.jsonl" for split in ("train", "eval")]
+    data = DATA[name]
+    paths = [store / f"{name}-{split}.jsonl" for split in ("train", "eval")]
     for file, path, limit in zip(data.files, paths, (None, data.num_validation_rows), strict=True):
         with Path(os.environ["LMRAY_BENCH_DATA"], file).open(encoding="utf-8") as lines:
             rows = list(csv.DictReader(lines)) if file.endswith(".csv") else [json.loads(line) for line in lines]
@@ -222,7 +228,8 @@ def compare_quality(store: Path, rows: Measurements, arguments: argparse.Namespa
 
 
 def compare_time(store: Path, rows: Measurements, arguments: argparse.Namespace) -> Iterator[str]:
-    steps, found = arguments.steps, []
+    steps = arguments.steps
+    found = []
     yield f"| E2E, {steps} steps | CPU s | of dense | in steps | loss |\n|---|---|---|---|---|"
     for method in ("dense", "prune", "atp"):
         found.append(row := rows.get(("time", method, steps), lambda name=method: measure_time(store, name, steps)))

@@ -52,7 +52,8 @@ def losses(folder: Path, ids_T: torch.Tensor, dtype: str, scaling: RopeScaling |
 
 def windows(folder: Path, length: int, count: int) -> list[torch.Tensor]:
     """The first `count` windows of `length` tokens of the joined documents."""
-    tokenizer, spec = load_tokenizer(folder, chat=False), DataSpec(train=(DataSource(source=SOURCE),))
+    tokenizer = load_tokenizer(folder, chat=False)
+    spec = DataSpec(train=(DataSource(source=SOURCE),))
     documents = [tokenize_example(tokenizer, example) for example in read_examples(spec).train]
     rows = [
         row

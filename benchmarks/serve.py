@@ -57,7 +57,8 @@ CONTENDERS: dict[str, Callable[[int, int], bool]] = {
     "continuous batching": lambda batch, distinct: distinct == 0,
 }
 """For which batch sizes and distinct adapters each is measured."""
-NUM_IN, NUM_OUT = 128, 64
+NUM_IN = 128
+NUM_OUT = 64
 
 
 @dataclass(frozen=True)
@@ -134,7 +135,8 @@ def table(found: dict[tuple[str, int, int], list[Measured]]) -> str:
 def measure_batches(arguments: argparse.Namespace) -> str:
     folder = find_model("smollm2-135m", None).folder
     chosen = cases(arguments.batches, arguments.adapters, arguments.contenders)
-    turns, found = Turns(arguments.rows), {case: [] for case in chosen}
+    turns = Turns(arguments.rows)
+    found = {case: [] for case in chosen}
     for turn in range(arguments.rounds):
         for name, batch, distinct in random.Random(turn).sample(chosen, len(chosen)):
             case = {"round": turn, "contender": name, "batch": batch, "adapters": distinct}

@@ -39,7 +39,9 @@ from tests.on_ray.endpoints import (  # noqa: E402
 from tests.on_ray.local import local_ray  # noqa: E402
 from tests.unit.serve.stored_jobs import keep_version, make_job  # noqa: E402
 
-MAX_TOKENS, EVERY_S, LINE_S = 32, 60.0, 60.0
+MAX_TOKENS = 32
+EVERY_S = 60.0
+LINE_S = 60.0
 NOTICED_S = 60.0
 """After a promotion, requests that start may get the version before for so long."""
 ENDPOINT = {"autoscaling.min_replicas": 2, "autoscaling.max_replicas": 2}
@@ -84,7 +86,8 @@ class Soak:
 
     def promote(self) -> None:
         """The next adapter in turn, to the version of a seed of no other, and later back."""
-        names, extra = list(self.versions), [seed for seed in self.known if seed > len(self.versions)]
+        names = list(self.versions)
+        extra = [seed for seed in self.known if seed > len(self.versions)]
         number = self.done.count("promote") // 2
         name = names[number % len(names)]
         back = self.done.count("promote") % 2
@@ -145,30 +148,37 @@ class Report:
     num_acts: int = 0
 
     def count(self) -> Tally:
-        outcomes, latest = self.load.outcomes[self.num_seen :], Tally()
+        outcomes = self.load.outcomes[self.num_seen :]
+        latest = Tally()
         self.num_seen += len(outcomes)
         for tally in (self.total, latest):
             tally.add(outcomes, self.soak.versions)
         return latest
 
     def line(self, minute: int) -> None:
-        acts, self.num_acts = self.soak.done[self.num_acts :], len(self.soak.done)
+        acts = self.soak.done[self.num_acts :]
+        self.num_acts = len(self.soak.done)
         told = f"{self.count().line()}; {memory(self.soak.job)}; done: {', '.join(acts) or 'nothing'}"
         print(f"minute {minute}: {told}", flush=True)
 
 
 def run_events(soak: Soak, report: Report, *, minutes: float) -> None:
     """Does one thing after another, and tells of each minute, until the time is over and the last thing is done."""
-    turns, line, began = itertools.cycle(("kill", "promote", "update", "scale")), 1, time.monotonic()
-    end, every_s = began + 60 * minutes, min(EVERY_S, 60 * minutes / 6)
-    due, running = began + every_s / 2, Future[None]()
+    turns = itertools.cycle(("kill", "promote", "update", "scale"))
+    line = 1
+    began = time.monotonic()
+    end = began + 60 * minutes
+    every_s = min(EVERY_S, 60 * minutes / 6)
+    due = began + every_s / 2
+    running = Future[None]()
     running.set_result(None)
     with ThreadPoolExecutor(1) as hand:
         while (now := time.monotonic()) < end or not running.done():
             if running.done():
                 running.result()
                 if due <= now < end:
-                    due, running = now + every_s, hand.submit(soak.act, next(turns))
+                    due = now + every_s
+                    running = hand.submit(soak.act, next(turns))
             if now >= began + line * LINE_S:
                 report.line(line)
                 line += 1
@@ -187,12 +197,14 @@ def run(root: Path, *, minutes: float, num_adapters: int, at_once: int) -> tuple
         assert len(set(texts.values())) == len(texts), "else nothing would tell adapters apart"
         known = dict(enumerate(texts.values(), 1))
         versions = {name: Versions([(time.monotonic(), texts[name])]) for name in names}
-        told, before = Soak(root, service, job, known, versions), memory(job)
+        told = Soak(root, service, job, known, versions)
+        before = memory(job)
         with Load(service.url, names, at_once=at_once, max_tokens=MAX_TOKENS) as load:
             report = Report(told, load)
             run_events(told, report, minutes=minutes)
         report.count()
-        total, after = report.total, memory(told.job)
+        total = report.total
+        after = memory(told.job)
     well = not total.lost and not total.wrong and total.broken <= told.killed * job.engine.max_batch_size
     for one in (*total.lost, *total.wrong)[:10]:
         print(f"{one.model}: {one.error or one.text!r}", flush=True)

@@ -46,7 +46,8 @@ from speculation_data import DATA, QUESTIONS, Data, evenly, read_rows, write_dat
 
 MAX_LENGTH = 1024
 TASKS = DATA | {"copy": Data("pubmedqa", (), (), 64)}
-MAX_PASSAGE_WORDS, WORDS_PER_TYPO = 60, 12
+MAX_PASSAGE_WORDS = 60
+WORDS_PER_TYPO = 12
 WARM_UP_TOKENS = 8
 Prompts = Sequence[tuple[int, ...]]
 

@@ -15,7 +15,9 @@ from typing import Any
 
 from lmray.storage.files import write_atomic
 
-TRAIN, HELD_OUT, QUESTIONS = "train.jsonl", "held-out.jsonl", "questions.jsonl"
+TRAIN = "train.jsonl"
+HELD_OUT = "held-out.jsonl"
+QUESTIONS = "questions.jsonl"
 LABELS = ("yes", "no", "maybe")
 Row = dict[str, str]
 """`prompt` and `completion`."""

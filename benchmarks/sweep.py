@@ -91,7 +91,8 @@ def outcome(folder: Path) -> dict[str, Any]:
 def warm(trials: int, steps: int) -> str:
     """Trials in one sweep, and as commands of their own."""
     with tempfile.TemporaryDirectory() as folder:
-        root, search = Path(folder), {"name": "random", "num_trials": trials}
+        root = Path(folder)
+        search = {"name": "random", "num_trials": trials}
         space = {"adapter.r": {"choice": [4, 8, 16]}, "train.learning_rate": {"loguniform": [2e-4, 6e-3]}}
         tree = sweep_of(steps, space, search=search, scheduler={"name": "none"})
         whole = run(root, tree)
@@ -117,7 +118,9 @@ def warm(trials: int, steps: int) -> str:
 
 def halving(steps: int) -> str:
     """A grid, whole and by successive halving."""
-    space, lines, found = {key: {"choice": values, "grid": True} for key, values in GRID.items()}, [], {}
+    space = {key: {"choice": values, "grid": True} for key, values in GRID.items()}
+    lines = []
+    found = {}
     for name, scheduler in (
         ("full grid", {"name": "none"}),
         ("ASHA", {"name": "asha", "grace_steps": max(1, steps // 8), "reduction_factor": 4}),
@@ -138,7 +141,8 @@ def halving(steps: int) -> str:
 def measure_hypervolume(trials: Sequence[Trial], worst: tuple[float, float]) -> float:
     """The area that the finished `trials` dominate, up to the parameters and the loss `worst`."""
     done = (trial.metrics for trial in trials if trial.state == "finished")
-    area, ceiling = 0.0, worst[1]
+    area = 0.0
+    ceiling = worst[1]
     for size, loss in sorted((metrics["model.parameters"], metrics["eval.loss"]) for metrics in done):
         area += (worst[0] - size) * max(0.0, ceiling - loss)
         ceiling = min(ceiling, loss)
@@ -166,13 +170,12 @@ def front(store: Path | None, num_trials: int = 8) -> str:
         }
     done = [trial.metrics for trials in sweeps.values() for trial in trials if trial.state == "finished"]
     size, loss = (1.05 * max(metrics[name] for metrics in done) for name in ("model.parameters", "eval.loss"))
-    goal, lines = measure_hypervolume(sweeps["optuna"], (size, loss)), []
+    goal = measure_hypervolume(sweeps["optuna"], (size, loss))
+    lines = []
     for name, trials in sweeps.items():
         for count in range(1, len(trials) + 1):
-            seconds, area = (
-                sum(trial.seconds for trial in trials[:count]),
-                measure_hypervolume(trials[:count], (size, loss)),
-            )
+            seconds = sum(trial.seconds for trial in trials[:count])
+            area = measure_hypervolume(trials[:count], (size, loss))
             lines.append(f"| `{name}` | {count} | {seconds:.0f} | {area / goal:.2f} |")
     return "| search | trials | worker-seconds | hypervolume |\n|---|---|---|---|\n" + "\n".join(lines) + "\n"
 

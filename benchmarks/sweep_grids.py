@@ -23,9 +23,11 @@ from lmray.storage.files import write_atomic
 from lmray.sweep.record import Trial, read_trials
 
 RECORD = Path(__file__).with_suffix(".json")
-RANK, RATE = "adapter.r", "train.learning_rate"
+RANK = "adapter.r"
+RATE = "train.learning_rate"
 GRID = {RANK: [1, 4, 16, 64], RATE: [2.5e-4, 5e-4, 1e-3, 2e-3, 4e-3]}
-STEPS, RUNG = 24, 8
+STEPS = 24
+RUNG = 8
 DATA = {
     "e2e": ("e2e_nlg/test.jsonl", {"prompt": "mr", "completion": "ref"}, {"split": 0.0034, "by": "mr"}),
     "banking77": ("banking77/test.csv", {"prompt": "text", "completion": "category"}, {"split": 0.0078}),

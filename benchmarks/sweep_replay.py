@@ -23,7 +23,9 @@ import lmray
 from lmray.sweep.uncertainty import compute_interval, resample_losses
 
 SEARCHERS = ("staged", "optuna", "random")
-NUM_SEEDS, WORKERS, TOLERANCE = 20, 2, 0.005
+NUM_SEEDS = 20
+WORKERS = 2
+TOLERANCE = 0.005
 Curves = dict[tuple[int, float], dict[int, float]]
 """The validation loss by step, for each rank and rate. A cell that is missing has diverged."""
 JOB = lmray.load(Path(__file__).parents[1] / "configs/train/demo.yaml", f"{RANK}=16", f"{RATE}=5e-4")
@@ -41,7 +43,8 @@ def replay(curves: Curves, name: str, *, seed: int, num_trials: int) -> Iterator
     searcher = lmray.StagedSearcher(JOB, name=name, seed=seed, num_trials=num_trials)
     space = {key: tune.choice(sorted({cell[index] for cell in curves})) for index, key in enumerate((RANK, RATE))}
     searcher.set_search_properties("eval.loss", "min", space)
-    scheduler, running = lmray.SizeScheduler(JOB, sizes=(), grace_steps=RUNG), deque[Running]()
+    scheduler = lmray.SizeScheduler(JOB, sizes=(), grace_steps=RUNG)
+    running = deque[Running]()
     started = spent = 0
     while True:
         config = searcher.suggest(str(started)) if started < num_trials and len(running) < WORKERS else None
@@ -58,7 +61,8 @@ def replay(curves: Curves, name: str, *, seed: int, num_trials: int) -> Iterator
         if step is None:
             searcher.on_trial_complete(trial.trial_id, error=True)
             continue
-        spent, trial.step = spent + step - trial.step, step
+        spent = spent + step - trial.step
+        trial.step = step
         result = {"step": step, "eval.loss": losses[step]}
         searcher.on_trial_result(trial.trial_id, result)
         if step == STEPS:
@@ -96,7 +100,8 @@ def compare_on_recorded() -> str:
     """Steps until a trial finishes near the best cell: within the range of that cell's three seeds, or within 1 %."""
     lines = [f"| median steps | within | {' | '.join(f'`{name}`' for name in SEARCHERS)} |", "|---" * 5 + "|"]
     for task, grid in json.loads(RECORD.read_bytes()).items():
-        rungs, seeds = range(RUNG, STEPS + 1, RUNG), grid["seeds"]
+        rungs = range(RUNG, STEPS + 1, RUNG)
+        seeds = grid["seeds"]
         curves = {(rank, rate): dict(zip(rungs, losses, strict=False)) for rank, rate, *losses in grid["cells"]}
         runs = [
             [list(replay(curves, name, seed=seed, num_trials=len(curves))) for seed in range(NUM_SEEDS)]
@@ -114,9 +119,11 @@ def count_steps(run: list[tuple[int, float]], target: float) -> float:
 
 def simulate_equal_trials(num_sweeps: int = 400, num_trials: int = 12, num_examples: int = 50) -> str:
     """How often the best of equal trials is called significantly better than the first."""
-    generator, wins = np.random.default_rng(0), np.zeros(2)
+    generator = np.random.default_rng(0)
+    wins = np.zeros(2)
     for _ in range(num_sweeps):
-        tokens, difficulty = generator.integers(5, 60, num_examples), generator.lognormal(0, 0.5, num_examples)
+        tokens = generator.integers(5, 60, num_examples)
+        difficulty = generator.lognormal(0, 0.5, num_examples)
         losses = tokens * difficulty * generator.lognormal(0, 0.1, (num_trials, num_examples))
         best, first = (resample_losses(np.stack([row, tokens], 1)) for row in (min(losses, key=sum), losses[0]))
         wins += [(compute_interval(best, first, num_trials=count) or (0, 0))[1] < 0 for count in (num_trials, 2)]

@@ -130,7 +130,8 @@ class Turns:
 
     def __init__(self, path: Path | None, key: list[Any]):
         """`key` (JSON types): the settings that measurements belong to."""
-        self.path, self.key = path, key
+        self.path = path
+        self.key = key
         lines = _rows(path) if path and path.is_file() else []
         kept = [line for line in lines if line["key"] == key]
         self.made = {(line["round"], line["contender"]): Measured(**line["measured"]) for line in kept}
@@ -170,7 +171,8 @@ def main() -> None:
                 one = turns.once(turn, name, lambda name=name: measure(name, settings, tokens))
                 print(f"round {turn + 1}  {name}: {one.tokens_per_s:.0f} tokens/s", file=sys.stderr, flush=True)
     found = {name: [turns.made[turn, name] for turn in range(arguments.rounds)] for name in names}
-    flops, speeds = _flops_per_token(supervised), gemm_speeds(arguments.threads)
+    flops = _flops_per_token(supervised)
+    speeds = gemm_speeds(arguments.threads)
     head = (
         f"{arguments.data}, {arguments.steps} steps of {size} rows, {sum(tokens)} tokens ({supervised:.0%} "
         f"supervised), {arguments.rounds} rounds; {describe(arguments.threads, speeds)}"
@@ -186,7 +188,8 @@ def main() -> None:
 
 def _flops_per_token(supervised: float) -> float:
     """Of SmolLM2-135M with frozen weights: forward and the inputs' gradients, 4 a weight; the head where supervised."""
-    layers, head = 106.2e6, 28.3e6
+    layers = 106.2e6
+    head = 28.3e6
     return 4 * (layers + supervised * head)
 
 

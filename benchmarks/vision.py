@@ -82,7 +82,8 @@ def render_table(measured: dict[str, list[dict[str, Any]]], epochs: int) -> str:
     totals = {name: [sum(one["seconds"]) for one in rounds] for name, rounds in measured.items()}
     lines = ["| | seconds (range) | speed | first epoch | each later epoch | peak memory |", "|---" * 6 + "|"]
     for name, rounds in measured.items():
-        total, steps = statistics.median(totals[name]), len(rounds[0]["seconds"]) // epochs
+        total = statistics.median(totals[name])
+        steps = len(rounds[0]["seconds"]) // epochs
         first = statistics.median(sum(one["seconds"][:steps]) for one in rounds)
         cells = [f"{total:.1f} ({min(totals[name]):.1f}-{max(totals[name]):.1f})"]
         cells += [f"{statistics.median(totals['TRL']) / total:.2f}", f"{first:.1f} s"]

@@ -180,12 +180,18 @@ class LocalContext:
         """`run_storage`: the run's durable storage; by default `folder` itself."""
         self.has_report = has_report
         self.run_storage = run_storage or FolderRunStorage(folder)
-        self.folder, self.scratch, self.device, self.threads = folder, scratch, device, threads
-        self._stop, self._preemption_notice = stop, preemption_notice
-        self.retry, self.uploads_checkpoints = retry or Retry(), not self.run_storage.is_shared
+        self.folder = folder
+        self.scratch = scratch
+        self.device = device
+        self.threads = threads
+        self._stop = stop
+        self._preemption_notice = preemption_notice
+        self.retry = retry or Retry()
+        self.uploads_checkpoints = not self.run_storage.is_shared
         folder.mkdir(parents=True, exist_ok=True)
         scratch.mkdir(parents=True, exist_ok=True)
-        self._events, self._progress = EventLog(folder / "events.jsonl"), ProgressFile(folder)
+        self._events = EventLog(folder / "events.jsonl")
+        self._progress = ProgressFile(folder)
         self._last: Path | None = None
         self._is_storage_down = False
 

@@ -86,7 +86,8 @@ class _OldMember:
     """A descriptor that forwards an attribute's old name to its new one."""
 
     def __init__(self, label: str, new: str):
-        self.label, self.new = label, new
+        self.label = label
+        self.new = new
 
     def __get__(self, instance: Any, owner: type) -> Any:
         _warn(self.label, self.new)

@@ -27,7 +27,10 @@ class LmrayError(Exception):
 
     def __init__(self, where: str, found: str, *, allowed: str | None = None, hint: str | None = None):
         super().__init__(where, found)
-        self.where, self.found, self.allowed, self.hint = where, found, allowed, hint
+        self.where = where
+        self.found = found
+        self.allowed = allowed
+        self.hint = hint
 
     def __reduce__(self):
         return _rebuild, (type(self), self.__dict__)

@@ -18,7 +18,8 @@ class Heartbeat:
         self.step = 0
         """The current optimizer step."""
         self.activity = "starting"
-        self._num_suspended, self._lock = 0, Lock()
+        self._num_suspended = 0
+        self._lock = Lock()
 
     def beat(self, activity: str, *, step: int | None = None) -> None:
         """Records that `activity` begins, in the same optimizer step unless `step` is given."""

@@ -33,7 +33,8 @@ def run_program(job: Any, ctx: RunContext, **options: Any) -> Result:
     elif job.kind in ("generate", "synthesize"):
         from lmray.generate.program import run_batch_inference as program
     else:
-        found, hint = f"a `{job.kind}` job cannot run in a single process", "`lmray run` starts it on Ray"
+        found = f"a `{job.kind}` job cannot run in a single process"
+        hint = "`lmray run` starts it on Ray"
         raise ConfigError(f"job `{job.name}`", found, allowed="train, evaluate, generate, synthesize", hint=hint)
     return program(job, ctx, **options)
 

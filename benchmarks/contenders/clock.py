@@ -15,7 +15,8 @@ class Clock(TrainerCallback):
     """Times every optimizer step, data loading included, and keeps the logged losses."""
 
     def __init__(self):
-        self.ends, self.losses = [], []
+        self.ends = []
+        self.losses = []
 
     def on_train_begin(self, *_, **__):
         self.ends.append(time.time())

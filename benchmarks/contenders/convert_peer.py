@@ -32,7 +32,10 @@ def main() -> None:
         importlib.import_module("peft")
         sys.modules["torchaudio"] = types.ModuleType("torchaudio")
         sys.modules["torchaudio"].__spec__ = importlib.machinery.ModuleSpec("torchaudio", None)
-    rows, losses, step, log = [], [], Trainer.training_step, Trainer.log
+    rows = []
+    losses = []
+    step = Trainer.training_step
+    log = Trainer.log
 
     def record_step(self, model, inputs, *arguments, **options):
         for ids, labels, mask in zip(inputs["input_ids"], inputs["labels"], inputs["attention_mask"], strict=True):
@@ -43,7 +46,8 @@ def main() -> None:
         losses.extend([float(logs["loss"])] if "loss" in logs else [])
         return log(self, logs, *arguments, **options)
 
-    Trainer.training_step, Trainer.log = record_step, record_log
+    Trainer.training_step = record_step
+    Trainer.log = record_log
     for config in configs:
         run(tool, config)
         Path(f"{config}.json").write_text(json.dumps({"rows": rows, "loss": losses[0]}))

@@ -40,7 +40,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         context = LocalContext(Path(folder), scratch=Path(folder) / "scratch", threads=settings["threads"])
         policy = make_policy(job, make_plan(job, prepared), prepared, context)
-        seconds, losses = [], []
+        seconds = []
+        losses = []
         for step in range(settings["steps"]):
             start = time.perf_counter()
             rows = prepared.sequences[step * size : (step + 1) * size]

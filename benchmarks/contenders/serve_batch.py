@@ -81,7 +81,10 @@ def run_at_once(core: PagedCore, prompts: list[Prompt], settings: dict[str, Any]
     salts = map(str, itertools.count())  # another each time, so that no prompt is found in the cache
 
     def run(num_out: int) -> Timed:
-        salt, start, first, waiting = next(salts), time.perf_counter(), 0.0, set(range(len(prompts)))
+        salt = next(salts)
+        start = time.perf_counter()
+        first = 0.0
+        waiting = set(range(len(prompts)))
         for index, (prompt, adapter) in enumerate(zip(prompts, adapters_of(settings, len(prompts)), strict=True)):
             core.add(Request(str(index), prompt, SamplingParams(num_out), adapter, cache_salt=salt))
         while core.has_unfinished_requests:
@@ -102,12 +105,16 @@ def run_in_turn(core: PagedCore, prompts: list[Prompt], settings: dict[str, Any]
     batch = settings["batch"]
 
     def run(num_out: int) -> Timed:
-        salt, adapters = next(salts), adapters_of(settings, len(prompts))
+        salt = next(salts)
+        adapters = adapters_of(settings, len(prompts))
         lengths = [
             max(1, num_out * (index + 1) // batch) if index < batch else num_out for index in range(len(prompts))
         ]
         came: dict[str, float] = {}
-        waits, num_tokens, start, end = [], 0, 0.0, 0.0
+        waits = []
+        num_tokens = 0
+        start = 0.0
+        end = 0.0
         coming = iter(range(len(prompts)))
         for index in itertools.islice(coming, batch):
             core.add(
@@ -126,7 +133,8 @@ def run_in_turn(core: PagedCore, prompts: list[Prompt], settings: dict[str, Any]
                 if index is None:
                     end = now
                     continue
-                start, came[str(index)] = start or now, now
+                start = start or now
+                came[str(index)] = now
                 request = Request(
                     str(index), prompts[index], SamplingParams(lengths[index]), adapters[index], cache_salt=salt
                 )
@@ -190,7 +198,8 @@ def main() -> None:
     torch.set_num_threads(settings["threads"])
     model: Any = load_model(Path(settings["model"]), settings["dtype"])
     source = random.Random(0)
-    vocabulary, in_turn = model.config.vocab_size, settings["contender"] == "lmray in turn"
+    vocabulary = model.config.vocab_size
+    in_turn = settings["contender"] == "lmray in turn"
     count = settings["batch"] * (1 + TURNS * in_turn)
     prompts = [tuple(source.randrange(vocabulary) for _ in range(settings["num_in"])) for _ in range(count)]
     with tempfile.TemporaryDirectory() as root:

@@ -44,8 +44,11 @@ from lmray.storage.store import open_store
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
 
-MODEL, ADAPTER = "HuggingFaceTB/SmolLM2-135M-Instruct", "adapter"
-OURS, NATIVE, BARE = "lmray llama_cpp", "lmray native", "llama-server"
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+ADAPTER = "adapter"
+OURS = "lmray llama_cpp"
+NATIVE = "lmray native"
+BARE = "llama-server"
 MAX_LENGTH = 512
 MIN_REQUESTS = 2
 """Per measurement; a single client sends them one after the other."""
@@ -87,7 +90,8 @@ class Server:
 
 def measure(settings: Settings) -> str:
     """The table of results, in Markdown."""
-    program, model = find_program(SERVER), find_model(MODEL)
+    program = find_program(SERVER)
+    model = find_model(MODEL)
     stop_id = load_tokenizer(model.folder).eos_token_id
     speeds = {(name, clients): [] for clients in settings.clients for name in (OURS, BARE, NATIVE)}
     with tempfile.TemporaryDirectory(prefix="serve-") as folder, ExitStack() as stack:
@@ -136,7 +140,8 @@ def register_adapter(root: Path, model: ResolvedModel, adapter: str = ADAPTER, *
 
 
 def _run_endpoint(root: Path, name: str, settings: Settings):
-    engine, port = name.split()[1], free_port()
+    engine = name.split()[1]
+    port = free_port()
     job = {
         "kind": "serve",
         "name": engine.replace("_", "-"),
@@ -157,7 +162,8 @@ def _run_endpoint(root: Path, name: str, settings: Settings):
 def _run_bare_server(root: Path, program: str, model: ResolvedModel, settings: Settings):
     write_gguf(model.folder, root / "model.gguf", type="q8_0", name="model")
     write_gguf_adapter(root / ADAPTER, load_empty_model(model.folder), root / "adapter.gguf", name=ADAPTER)
-    port, slots = free_port(), max(settings.clients)
+    port = free_port()
+    slots = max(settings.clients)
     command = [program, "--model", root / "model.gguf", "--lora", root / "adapter.gguf", "--host", "127.0.0.1"]
     command += ["--port", port, "--threads", settings.threads, "--parallel", slots, "--ctx-size", slots * MAX_LENGTH]
     return run_server([*map(str, command)], port, root / "bare.log")

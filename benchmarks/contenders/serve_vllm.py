@@ -44,7 +44,9 @@ from lmray.models.loading.source import find_model
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
 
-OURS, BARE, ADAPTERS = "lmray vllm", "vLLM", ("first", "second")
+OURS = "lmray vllm"
+BARE = "vLLM"
+ADAPTERS = ("first", "second")
 INSTALLED = Path(__file__).resolve().parents[2] / ".venv" / "vllm" / "bin" / "python"
 ROLES = {"replica": ":engine", "gateway": ":gateway", "proxy": "ProxyActor"}
 """By a part of the process's title."""
@@ -53,13 +55,17 @@ IDLE_S = 5.0
 
 def measure(settings: Settings) -> str:
     """The table of results, in Markdown."""
-    model, speeds, costs = find_model(MODEL), defaultdict(list), defaultdict(list)
-    stop_id, gpus = load_tokenizer(model.folder).eos_token_id, min(torch.cuda.device_count(), 1)
+    model = find_model(MODEL)
+    speeds = defaultdict(list)
+    costs = defaultdict(list)
+    stop_id = load_tokenizer(model.folder).eos_token_id
+    gpus = min(torch.cuda.device_count(), 1)
     engine = {"python": os.environ.get("LMRAY_VLLM_PYTHON", str(INSTALLED)), "max_lora_rank": 16}
     engine |= {"max_batch_size": max(settings.clients), "max_length": MAX_LENGTH, "max_adapters": len(ADAPTERS)}
     engine["arguments"] = ["--gpu-memory-utilization=0.4"] if gpus else ["--enforce-eager"]
     with tempfile.TemporaryDirectory(prefix="serve-") as folder, ExitStack() as stack:
-        root, servers = Path(folder), {}
+        root = Path(folder)
+        servers = {}
         for seed, adapter in enumerate(ADAPTERS):
             register_adapter(root, model, adapter, seed=seed)
         for name, run, route in ((OURS, _run_endpoint, "/ready"), (BARE, _run_bare_server, "/health")):
@@ -93,7 +99,8 @@ def _measure_cores(server: Server, work):
                 seconds.update({role: sum(process.cpu_times()[:2]) for role, part in ROLES.items() if part in title})
         return seconds
 
-    before, started_s = read_cpu_s(), time.perf_counter()
+    before = read_cpu_s()
+    started_s = time.perf_counter()
     result = work()
     elapsed_s = time.perf_counter() - started_s
     return result, Counter({role: seconds / elapsed_s for role, seconds in (read_cpu_s() - before).items()})
@@ -103,7 +110,8 @@ def _render(speeds, costs, settings: Settings) -> str:
     roles = " | ".join(f"{role}: CPU ms per token (tokens/s per core)" for role in ROLES)
     lines = [f"| clients | {OURS}, tokens/s | {BARE}, tokens/s | ratio | {roles} |", "|---" * (4 + len(ROLES)) + "|"]
     for clients in settings.clients:
-        ours, bare = speeds[OURS, clients], speeds[BARE, clients]
+        ours = speeds[OURS, clients]
+        bare = speeds[BARE, clients]
         cells = [f"{statistics.median(rounds):.1f} ({min(rounds):.1f}-{max(rounds):.1f})" for rounds in (ours, bare)]
         cells.append(f"{statistics.median(ours) / statistics.median(bare):.2f}")
         for cost_s in (statistics.median(costs[role, clients]) for role in ROLES):
@@ -130,11 +138,11 @@ def _run_endpoint(root: Path, engine: dict, settings: Settings, gpus: int):
 
 
 def _run_bare_server(root: Path, engine: dict, settings: Settings, gpus: int):
-    config, placement, port = Vllm(**engine), Placement(gpus), free_port()
-    model, installation = (
-        load_empty_model(find_model(MODEL).folder, dtype=settings.dtype),
-        find_installation(config.python),
-    )
+    config = Vllm(**engine)
+    placement = Placement(gpus)
+    port = free_port()
+    model = load_empty_model(find_model(MODEL).folder, dtype=settings.dtype)
+    installation = find_installation(config.python)
     command = [
         *installation.command,
         *list_arguments(config, model, placement),

@@ -40,7 +40,8 @@ def make_grpo(settings: dict[str, Any], config: dict[str, Any], **options: Any) 
 def main() -> None:
     settings = read_settings()
     torch.set_num_threads(settings["threads"])
-    train, dtype = settings["job"]["train"], settings["options"]["dtype"]
+    train = settings["job"]["train"]
+    dtype = settings["options"]["dtype"]
     config = {name: train[name] for name in ("per_device_train_batch_size", "max_steps", "learning_rate")}
     config |= {"model_init_kwargs": {"dtype": dtype}, "bf16": dtype == "bfloat16", "gradient_checkpointing": False}
     config |= {"output_dir": settings["folder"], "use_cpu": True, "save_strategy": "no", "report_to": "none"}
@@ -50,7 +51,8 @@ def main() -> None:
     if settings["part"] == "grpo":
         make_grpo(settings, config, **options).train()
     else:
-        args, dataset = DPOConfig(**config, train_sampling_strategy="sequential"), Dataset.from_list(settings["rows"])
+        args = DPOConfig(**config, train_sampling_strategy="sequential")
+        dataset = Dataset.from_list(settings["rows"])
         DPOTrainer(settings["model"], args=args, train_dataset=dataset, **options).train()
 
 

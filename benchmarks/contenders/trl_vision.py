@@ -34,7 +34,8 @@ def main() -> None:
         report_to="none",
         disable_tqdm=True,
     )
-    lora, clock = LoraConfig(r=8, lora_alpha=16, target_modules=LANGUAGE_MODEL, task_type="CAUSAL_LM"), Clock()
+    lora = LoraConfig(r=8, lora_alpha=16, target_modules=LANGUAGE_MODEL, task_type="CAUSAL_LM")
+    clock = Clock()
     SFTTrainer(settings["model"], args=config, train_dataset=dataset, peft_config=lora, callbacks=[clock]).train()
     clock.print()
 

@@ -20,12 +20,14 @@ class TurnClock:
     line on stdin. The process ends when stdin does."""
 
     def __init__(self, steps: int):
-        self.steps, self.started = steps, time.perf_counter()
+        self.steps = steps
+        self.started = time.perf_counter()
 
     def end_step(self, step: int) -> None:
         if (step - 1) % self.steps:
             return
-        seconds, status = time.perf_counter() - self.started, Path("/proc/self/status").read_text(encoding="utf-8")
+        seconds = time.perf_counter() - self.started
+        status = Path("/proc/self/status").read_text(encoding="utf-8")
         peak = 1024 * int(status.partition("VmHWM:")[2].split()[0])  # `ru_maxrss` starts at the parent's
         print(f"\n{MARK}{json.dumps({'seconds': seconds, 'peak_bytes': peak})}", flush=True)
         if not sys.stdin.readline():

@@ -29,7 +29,11 @@ from lmray.serve.shared import flush_documents
 from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 
-NUM_REQUESTS, NUM_REPORTS, NUM_CLIENTS, NUM_KEYS, NUM_TOKENS = 100_000, 10, 64, 8, 2
+NUM_REQUESTS = 100_000
+NUM_REPORTS = 10
+NUM_CLIENTS = 64
+NUM_KEYS = 8
+NUM_TOKENS = 2
 NUM_SYNCS = 200
 PADDING = " " * 256
 """To the tiny tokenizer a prompt is one word. `tokenizers` would cache 10,000 shorter ones per thread, 7 MiB."""
@@ -56,7 +60,8 @@ def make_job(root: Path) -> ServeJob:
 
 def _register_versions(root: Path, stages: Sequence[str]) -> None:
     """Registers a version of `adapter` for each of `stages`."""
-    model, artifacts = root / "tiny", Artifacts(open_store(str(root / "store")))
+    model = root / "tiny"
+    artifacts = Artifacts(open_store(str(root / "store")))
     base = {"source": str(model), "revision": None, "digest": find_model(str(model)).digest}
     for seed, stage in enumerate(stages, 1):
         folder = tiny_adapter_folder(model, root / f"seed-{seed}", seed=seed)
@@ -88,7 +93,8 @@ def _build_app(root: Path) -> Any:
 
 
 async def _ask_many(app: Any) -> list[tuple[float, int]]:
-    step, sizes = NUM_REQUESTS // NUM_REPORTS, []
+    step = NUM_REQUESTS // NUM_REPORTS
+    sizes = []
 
     async def ask_in_turn(numbers: Iterator[int]) -> None:
         for number in numbers:
@@ -99,7 +105,8 @@ async def _ask_many(app: Any) -> list[tuple[float, int]]:
             numbers = iter(range(start, start + step))
             await asyncio.gather(*(ask_in_turn(numbers) for _ in range(NUM_CLIENTS)))
             gc.collect()
-            mib, num_blocks = psutil.Process().memory_info().rss / 2**20, sys.getallocatedblocks()
+            mib = psutil.Process().memory_info().rss / 2**20
+            num_blocks = sys.getallocatedblocks()
             print(f"{start + step} requests: {mib:.1f} MiB, {num_blocks} blocks", file=sys.stderr, flush=True)
             sizes.append((mib, num_blocks))
     return sizes
@@ -107,11 +114,14 @@ async def _ask_many(app: Any) -> list[tuple[float, int]]:
 
 async def _ask(app: Any, number: int) -> int:
     """The status of one request. A third of them stream, a fifth are chats; every 30th client leaves after a chunk."""
-    path, prompt = "/v1/completions", {"prompt": [67, 68, 69]}
+    path = "/v1/completions"
+    prompt = {"prompt": [67, 68, 69]}
     if number % 5 == 0:
-        path, prompt = "/v1/chat/completions", {"messages": [{"role": "user", "content": f"Say {number}.{PADDING}"}]}
+        path = "/v1/chat/completions"
+        prompt = {"messages": [{"role": "user", "content": f"Say {number}.{PADDING}"}]}
     body = {"model": "adapter", "stream": number % 3 == 0, **prompt}
-    inbox, statuses = asyncio.Queue[dict[str, Any]](), []
+    inbox = asyncio.Queue[dict[str, Any]]()
+    statuses = []
     inbox.put_nowait({"type": "http.request", "body": json.dumps(body).encode()})
 
     async def send(message: dict[str, Any]) -> None:
@@ -127,13 +137,15 @@ async def _ask(app: Any, number: int) -> int:
 def measure_store(root: Path, *, storage: str | None = None) -> dict[str, float]:
     """Medians of one sync of a key whose three windows are full, in a folder or in `storage`."""
     key = ApiKey(name="bench", sha256="0" * 64, tokens_per_minute=10**9, **LIMITS)
-    store, now_s = open_store(storage or str(root), retry=None), time.time()
+    store = open_store(storage or str(root), retry=None)
+    now_s = time.time()
     limiters = RateLimiters((key,), lambda: now_s, store=store, endpoint=root.parent.name)
 
     async def sync_once() -> tuple[float, float]:
         await limiters.prepare_admit(key)
         with limiters.admit(key, lambda: 200):
-            began_s, cpu_s = time.perf_counter(), time.process_time()
+            began_s = time.perf_counter()
+            cpu_s = time.process_time()
         await flush_documents()
         return time.perf_counter() - began_s, time.process_time() - cpu_s
 

@@ -47,7 +47,8 @@ def run_endpoint(job_file: Path, checkout: Path) -> Iterator[Startup]:
     """Serves `job_file` on a local Ray within the block, with the package in the folder `checkout`."""
     url, log = f"http://127.0.0.1:{load(job_file).http.port}", job_file.with_suffix(".log")  # type: ignore[union-attr]
     variables = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
-    command, began = [sys.executable, "-m", "lmray", "run", str(job_file)], time.monotonic()
+    command = [sys.executable, "-m", "lmray", "run", str(job_file)]
+    began = time.monotonic()
     with log.open("wb") as output, httpx.Client(base_url=url) as client:
         variables["PYTHONPATH"] = str(checkout)
         process = subprocess.Popen(command, cwd=checkout, env=variables, stdout=output, stderr=output)

@@ -29,8 +29,11 @@ from lmray.testing.waiting import wait_until
 Figures = dict[str, float]
 LOADS = {"16 streams at 50 tokens/s": (16, 50), "32 streams at 8 tokens/s": (32, 8), "1 stream at 8 tokens/s": (1, 8)}
 """At 50 tokens per second, the default `http.stream_interval_s` coalesces five; at 8, none."""
-LEAD_S, STREAM_S, MARGIN_S = 1.0, 4.0, 0.25
-NUM_REQUESTS, NUM_CLIENTS = 160, 8
+LEAD_S = 1.0
+STREAM_S = 4.0
+MARGIN_S = 0.25
+NUM_REQUESTS = 160
+NUM_CLIENTS = 8
 KEY = "bench"
 LIMITS = {"requests_per_minute": 10**6, "max_concurrent_requests": 1000, "tokens_per_day": 10**10}
 MESSAGES = [{"role": "user", "content": paced.TEXT * 16}]
@@ -65,7 +68,8 @@ def _run_lmray(root: Path, model: str, engine_url: str, checkout: Path) -> Itera
 
 @contextmanager
 def _run_bare(root: Path) -> Iterator[str]:
-    url, log = f"http://127.0.0.1:{(port := free_port())}", root / "bare.log"
+    url = f"http://127.0.0.1:{(port := free_port())}"
+    log = root / "bare.log"
 
     def is_ready() -> bool:
         assert process.poll() is None, log.read_text()
@@ -85,7 +89,8 @@ def _run_bare(root: Path) -> Iterator[str]:
 
 
 async def _measure(url: str, rounds: int) -> list[dict[str, Figures]]:
-    headers, connector = {"authorization": f"Bearer {KEY}"}, aiohttp.TCPConnector(limit=0)
+    headers = {"authorization": f"Bearer {KEY}"}
+    connector = aiohttp.TCPConnector(limit=0)
     async with aiohttp.ClientSession(url, headers=headers, connector=connector, raise_for_status=True) as session:
         async with session.get("/v1/models") as response:
             client = _Client(session, (await response.json())["data"][0]["id"])
@@ -99,7 +104,8 @@ async def _measure(url: str, rounds: int) -> list[dict[str, Figures]]:
 
 class _Client:
     def __init__(self, session: aiohttp.ClientSession, model: str):
-        self._session, self._model = session, model
+        self._session = session
+        self._model = model
         titles = {}
         for process in psutil.Process().children(recursive=True):
             with suppress(psutil.Error):
@@ -120,7 +126,8 @@ class _Client:
             await asyncio.sleep(STREAM_S - 2 * MARGIN_S)
             ended_s = time.monotonic()
         chunks = [chunk for stream in await streams for chunk in stream]
-        num_chunks, late_ms = sum(began_s <= at_s < ended_s for at_s, _ in chunks), sorted(ms for _, ms in chunks)
+        num_chunks = sum(began_s <= at_s < ended_s for at_s, _ in chunks)
+        late_ms = sorted(ms for _, ms in chunks)
         figures = {f"{name} chunks/core-s": num_chunks / seconds for name, seconds in cpu_s.items()}
         return figures | {"p50 ms": statistics.median(late_ms), "p99 ms": late_ms[int(0.99 * len(late_ms))]}
 

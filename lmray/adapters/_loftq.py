@@ -42,7 +42,8 @@ def init_loftq(adapted: Any) -> None:
 def _set_factors_from_svd(layer: Any, residual_EI: torch.Tensor) -> None:
     """Sets A and B from the truncated SVD of `residual_EI`, each taking the square root of the singular values. Ranks
     beyond the matrix's smaller dimension are left unchanged and contribute zero."""
-    a_rI, b_Er = layer.lora_A[ADAPTER_NAME].weight, layer.lora_B[ADAPTER_NAME].weight
+    a_rI = layer.lora_A[ADAPTER_NAME].weight
+    b_Er = layer.lora_B[ADAPTER_NAME].weight
     left, values, right = torch.linalg.svd(residual_EI, full_matrices=False)
     rank = min(len(a_rI), len(values))
     roots = (values[:rank] / layer.scaling[ADAPTER_NAME]).sqrt()

@@ -23,7 +23,8 @@ from lmray.models.precision import upcast_to_float32
 from lmray.models.tensors import check_same_shapes, save_tensors
 from lmray.storage.files import write_json
 
-CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
+CONFIG = "adapter_config.json"
+WEIGHTS = "adapter_model.safetensors"
 ADAPTER_NAME = "default"
 """PEFT's name for a model's only adapter."""
 

@@ -37,8 +37,10 @@ class PromptAdapter(PeftAdapter):
 
     def config_for(self, model: Any) -> PeftConfig:
         """Raises ConfigError if `model` cannot take the virtual tokens."""
-        config, text_config = self.config(), model.config.get_text_config()
-        is_prefix, found = config.peft_type == PeftType.PREFIX_TUNING, None
+        config = self.config()
+        text_config = model.config.get_text_config()
+        is_prefix = config.peft_type == PeftType.PREFIX_TUNING
+        found = None
         if is_prefix and "linear_attention" in (getattr(text_config, "layer_types", None) or ()):
             found = "its recurrent layers have no keys and values"
         if not is_prefix and getattr(text_config, "hidden_size_per_layer_input", None):

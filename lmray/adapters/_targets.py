@@ -101,7 +101,8 @@ class TargetResolver:
                 routers = tuple(f"{layer.router}." for layer in self.experts)
                 stacked += [name for name in names if name.startswith(routers)]
                 known = sorted({".".join(name.split(".")[-3:]).lstrip("0123456789.") for name in stacked})
-                found, hint = f"`{target}` matches no matrix of the model", did_you_mean(target, known or names)
+                found = f"`{target}` matches no matrix of the model"
+                hint = did_you_mean(target, known or names)
                 raise ConfigError("adapter.target_parameters", found, allowed=", ".join(known) or None, hint=hint)
             selected.update(matched)
         return selected
@@ -116,7 +117,8 @@ class TargetResolver:
     def _match(self, config: Any, targets: str | Collection[str]) -> set[str]:
         if targets == ALL_LINEAR:
             return set(filter(self.is_allowed, self._list_linears(config)))
-        modules, selected = dict(self.model.named_modules()), set[str]()
+        modules = dict(self.model.named_modules())
+        selected = set[str]()
         for target in [targets] if isinstance(targets, str) else sorted(targets):
             matches = self._make_matcher(config, target if isinstance(targets, str) else {target})
             for name in self.select(filter(None, modules), matches, "adapter.target_modules", target):
@@ -133,7 +135,8 @@ class TargetResolver:
 
     def _list_linears(self, config: Any) -> list[str]:
         """All linear layers but the output head, routers, `modules_to_save`, and those that PEFT forbids."""
-        head, routers = self.model.get_output_embeddings(), tuple(f"{layer.router}." for layer in self.experts)
+        head = self.model.get_output_embeddings()
+        routers = tuple(f"{layer.router}." for layer in self.experts)
         return [
             name
             for name, module in self.model.named_modules()
@@ -152,7 +155,8 @@ class TargetResolver:
 
     def _resolve_modules_to_save(self, config: Any) -> None:
         """Spells out the `modules_to_save` that also match in a frozen part."""
-        names, resolved = [name for name, _ in self.model.named_modules()], []
+        names = [name for name, _ in self.model.named_modules()]
+        resolved = []
         for target in config.modules_to_save or ():
             matched = [name for name in names if f".{name}".endswith(f".{target}")]
             allowed = self.select(matched, bool, "adapter.modules_to_save", target)

@@ -136,7 +136,8 @@ class Adalora(PeftAdapter):
     def load(self, model: Any, folder: Path) -> None:
         """Pruned ranks are restored as zeros."""
         pattern = json.loads((folder / CONFIG).read_text(encoding="utf-8"))["rank_pattern"] or {}
-        full, saved = self._state(model), load_file(folder / WEIGHTS)
+        full = self._state(model)
+        saved = load_file(folder / WEIGHTS)
         check_same_shapes(folder / WEIGHTS, saved, _drop_pruned_ranks(full, pattern))
         for name, tensor in saved.items():
             if tensor.shape != full[name].shape:
@@ -160,7 +161,8 @@ class Adalora(PeftAdapter):
 def _keep_all_ranks(model: Any) -> Iterator[None]:
     """Stops PEFT from dropping pruned ranks within the block."""
     config: Any = get_attached_config(model)
-    pattern, config.rank_pattern = config.rank_pattern, None
+    pattern = config.rank_pattern
+    config.rank_pattern = None
     try:
         yield
     finally:

@@ -38,7 +38,8 @@ class Ia3(PeftAdapter):
     def config(self) -> IA3Config:
         if not self.target_modules:
             return IA3Config(task_type="CAUSAL_LM")
-        targets, feedforward = list(self.target_modules), list(self.feedforward_modules)
+        targets = list(self.target_modules)
+        feedforward = list(self.feedforward_modules)
         return IA3Config(target_modules=targets, feedforward_modules=feedforward, task_type="CAUSAL_LM")
 
     def _resolve_targets(self, config: Any, resolver: TargetResolver) -> None:

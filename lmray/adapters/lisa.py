@@ -31,7 +31,8 @@ class Lisa(FullModelAdapter):
         seeded: Any = model
         count = len(find_decoder_layer_list(model))
         if self.lisa_activated_layers > count:
-            found, allowed = f"is {self.lisa_activated_layers}", f"1 to {count}, the model's layers"
+            found = f"is {self.lisa_activated_layers}"
+            allowed = f"1 to {count}, the model's layers"
             raise ConfigError("adapter.lisa_activated_layers", found, allowed=allowed)
         self._unfreeze(model, self._list_allowed(model))
         seeded.lisa_seed = seed

@@ -309,7 +309,8 @@ def _int_if_integral(alpha: float) -> int | float:
 def _find_trainable_token_indices(model: Any, config: LoraConfig, ids: Sequence[int]) -> dict[str, list[int]] | None:
     """PEFT's `trainable_token_indices` for `ids` in the input and output embeddings, except those in `modules_to_save`.
     A tied head shares the input embedding's rows. Raises ConfigError if `peft` cannot train single rows."""
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    embedding = model.get_input_embeddings()
+    head = model.get_output_embeddings()
     if getattr(head, "bias", None) is not None:
         found = "the model's output head has a bias, so `peft` cannot train single rows of it"
         raise ConfigError("model.add_tokens", found, hint="use `adapter: full`")

@@ -31,7 +31,8 @@ class TrimmedMean(Aggregator):
             raise ConfigError("aggregator.share", problem, hint="add sites, or use `median`")
 
     def aggregate_layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
-        b_KOr, trimmed = torch.stack([part.b_Or for part in parts]).sort(dim=0).values, self._count_trimmed(len(parts))
+        b_KOr = torch.stack([part.b_Or for part in parts]).sort(dim=0).values
+        trimmed = self._count_trimmed(len(parts))
         return LowRank(b_KOr[trimmed : len(parts) - trimmed].mean(0), parts[0].a_rI)
 
     def _count_trimmed(self, count: int) -> int:

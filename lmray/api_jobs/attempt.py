@@ -46,8 +46,10 @@ class Attempt(Generic[Q]):
 
     def __init__(self, cls: type[Q], arguments: Sequence[str]):
         location, self.endpoint, self._team, self._id, number = arguments
-        self.store, self._number = open_store(location), int(number)
-        self.files, self._records = Files(self.store, self.endpoint), Records(self.store, self.endpoint, cls)
+        self.store = open_store(location)
+        self._number = int(number)
+        self.files = Files(self.store, self.endpoint)
+        self._records = Records(self.store, self.endpoint, cls)
         self.record = self._records.get(self._team, self._id)
         self.submission = get_current_submission()
         retries = self.submission.retries if self.submission else 0
@@ -74,7 +76,8 @@ class Attempt(Generic[Q]):
     def run_job(self, job: Mapping[str, Any], *, on_change: Callable[[JobRecord], object]) -> Mapping[str, Any]:
         """Runs the job with the tree `job`, and returns the output of `lmray run --json`, which a failed job has too.
         `on_change` follows its job record, in a thread. Raises KeyboardInterrupt if it was stopped."""
-        current, tracker = self.submission, self.tracker
+        current = self.submission
+        tracker = self.tracker
         with tempfile.TemporaryDirectory(prefix="lmray-job-") as folder, tracker.follow(on_change):
             path = Path(folder) / "job.yaml"
             path.write_text(json.dumps(job, ensure_ascii=False), encoding="utf-8")  # as JSON, all text stays text

@@ -67,7 +67,9 @@ def run_batch(attempt: BatchAttempt) -> None:
 
 
 def _generate(attempt: BatchAttempt, file: FileRecord, *, num_requests: int) -> None:
-    record, store, counts = attempt.record, attempt.store, RequestCounts(total=num_requests)
+    record = attempt.record
+    store = attempt.store
+    counts = RequestCounts(total=num_requests)
     attempt.update(lambda one: one.advance("in_progress", counts=counts) if one.status == "validating" else one)
     if not attempt.should_run:
         return
@@ -88,7 +90,8 @@ def _generate(attempt: BatchAttempt, file: FileRecord, *, num_requests: int) -> 
 @contextmanager
 def _report_progress(attempt: BatchAttempt) -> Iterator[None]:
     """Keeps the record's counts in line with the finished shards during the block."""
-    shards, is_done = dict[str, Any](), threading.Event()
+    shards = dict[str, Any]()
+    is_done = threading.Event()
 
     def report() -> None:
         keys = [key for key in attempt.store.list(f"runs/{attempt.record.id}/shards") if key.endswith(".json")]
@@ -113,18 +116,21 @@ def _report_progress(attempt: BatchAttempt) -> Iterator[None]:
 
 def _finish(attempt: BatchAttempt, shards: ShardStore, lines: Sequence[RequestLine]) -> None:
     """Writes the files and the usage, then the final status."""
-    record, files = attempt.record, attempt.files
+    record = attempt.record
+    files = attempt.files
     status = "cancelled" if record.status == "cancelling" else "failed" if record.error else "completed"
     paths = {role: files.make_spool_path(record.team) for role in ("output", "error")}
     key = record.key_name
-    usage, ids = Usage(key, record.usage_model), dict[str, str]()
+    usage = Usage(key, record.usage_model)
+    ids = dict[str, str]()
     num_lines = dict.fromkeys(paths, 0)
     with ExitStack() as stack:
         for path in paths.values():
             stack.callback(path.unlink, missing_ok=True)
         with open(paths["output"], "wb") as output, open(paths["error"], "wb") as errors:
             for row in _collect_rows(shards, lines, status):
-                has_failed, tokens = row["error"] is not None, row.pop("usage", {})
+                has_failed = row["error"] is not None
+                tokens = row.pop("usage", {})
                 (errors if has_failed else output).write(json.dumps(row).encode() + b"\n")  # ASCII: safe to split
                 num_lines["error" if has_failed else "output"] += 1
                 if row["response"] is not None:

@@ -94,7 +94,8 @@ def _make_first_tree(
     record: FineTuningRecord, sources: Mapping[str, str], storage: str, warn: Callable[[str], None]
 ) -> Tree:
     """The template with the names, the files and the method's settings."""
-    request, requested = record.request, record.request.requested
+    request = record.request
+    requested = record.request.requested
     data: Tree = {"train": [make_source(sources["training_file"], request, warn)], "eval": {"split": 0.5}}
     if "validation_file" in sources:
         data["eval"] = {"sources": [make_source(sources["validation_file"], request, warn)]}
@@ -112,7 +113,9 @@ def _add_data_settings(tree: Tree, requested: Tree) -> tuple[Tree, Tree]:
     """Adds the validation split, the sequence length, packing, and the validation loss. Also returns the fields of
     `evaluate` that would score completions, other than those that the template sets."""
     job = _load(tree)
-    model, rollouts, has_split = find_job_model(job), job.method.rollout_config, "split" in tree["data"]["eval"]
+    model = find_job_model(job)
+    rollouts = job.method.rollout_config
+    has_split = "split" in tree["data"]["eval"]
     whole = job.model_copy(update={"data": job.data.model_copy(update={"eval": None})}) if has_split else job
     examples = read_job_examples(whole, takes_images=model.find_image_processor())
     sides = ChosenRejected(examples.train) if job.method.data_kind == "pairs" else None
@@ -144,7 +147,9 @@ def _add_data_settings(tree: Tree, requested: Tree) -> tuple[Tree, Tree]:
 def _add_batch(tree: Tree, job: TrainJob, batch_size: int | None, max_micro_batch: int | None) -> tuple[Tree, int]:
     """Adds the micro-batch size and the gradient accumulation; also returns the examples per step. A step of
     `reinforcement` trains on all completions of its prompts."""
-    workers, rollouts, own = job.resources.workers.max, job.method.rollout_config, tree["train"]
+    workers = job.resources.workers.max
+    rollouts = job.method.rollout_config
+    own = tree["train"]
     limit = own.get("per_device_train_batch_size")
     if batch_size is not None:
         size = batch_size

@@ -55,7 +55,8 @@ def _validate_in_child(record: FineTuningRecord, location: str, endpoint: str, c
 
 def fine_tune(attempt: JobAttempt, *, validate: Callable[..., Validation] = _validate_in_child) -> None:
     """Raises KeyboardInterrupt if the job is stopped; after any other error, another attempt may succeed."""
-    record, store = attempt.record, attempt.store
+    record = attempt.record
+    store = attempt.store
     key = record.get_validation_key(attempt.endpoint)
     if (stored := store.get(key)) is None:
         logger.info(f"validating {', '.join(record.file_ids)} by `lmray check`")
@@ -113,7 +114,8 @@ def _record_progress(attempt: JobAttempt, redact: Callable[[str], str], job: Job
 
 def _record_result(attempt: JobAttempt, result: Mapping[str, Any], *, loads_best: bool) -> None:
     """The model answers from the moment its version is registered, which the job has done."""
-    record, artifact = attempt.record, Artifacts(attempt.store).find(result["artifact"])
+    record = attempt.record
+    artifact = Artifacts(attempt.store).find(result["artifact"])
     if artifact.num_bytes > record.max_adapter_bytes:
         sizes = (
             f"has {human_bytes(artifact.num_bytes)}, and the endpoint serves {human_bytes(record.max_adapter_bytes)}"
@@ -121,7 +123,8 @@ def _record_result(attempt: JobAttempt, result: Mapping[str, Any], *, loads_best
         attempt.update(lambda one: one.fail(f"the adapter {sizes}; an administrator must raise `adapter_cache`"))
         return
     record.model_ref.save(attempt.store)
-    steps, metrics = [*read_steps(attempt.store, record)][::-1], result["metrics"]
+    steps = [*read_steps(attempt.store, record)][::-1]
+    metrics = result["metrics"]
     last_step = int(metrics["train.steps"])
     outcome = {
         "version": artifact.id,
@@ -144,7 +147,8 @@ def _record_result(attempt: JobAttempt, result: Mapping[str, Any], *, loads_best
 
 def _save_metrics(attempt: JobAttempt, steps: list[Any]) -> FileRecord:
     """The job's results file: a row for each step."""
-    record, rows = attempt.record, [{"step": step["step"], **select_metrics(step)} for step in steps]
+    record = attempt.record
+    rows = [{"step": step["step"], **select_metrics(step)} for step in steps]
     columns = ["step", *(name for name in METRIC_NAMES.values() if any(name in row for row in rows))]
     with tempfile.NamedTemporaryFile("w", encoding="utf-8", newline="") as file:
         writer = csv.DictWriter(file, columns, extrasaction="ignore")

@@ -19,15 +19,18 @@ from lmray.units import human_bytes, human_seconds
 
 MAX_MEMORY_FRACTION = 0.5
 """Of the machine's memory. Files that are mapped, such as weights, do not count."""
-POLL_S, GRACE_S = 0.25, 60.0
+POLL_S = 0.25
+GRACE_S = 60.0
 
 
 @contextmanager
 def limit_resources(timeout_s: float) -> Iterator[None]:
     """Raises CapacityError in the block once it exceeds a limit; for the main thread of a process of its own. If the
     block does not give way within GRACE_S of its time, the process ends."""
-    max_bytes, deadline = MAX_MEMORY_FRACTION * psutil.virtual_memory().total, time.monotonic() + timeout_s
-    main_thread, is_active = threading.get_ident(), True
+    max_bytes = MAX_MEMORY_FRACTION * psutil.virtual_memory().total
+    deadline = time.monotonic() + timeout_s
+    main_thread = threading.get_ident()
+    is_active = True
 
     def find_excess() -> str | None:
         memory: Any = psutil.Process().memory_info()

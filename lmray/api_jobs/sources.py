@@ -27,7 +27,8 @@ def make_source(
 ) -> dict[str, Any]:
     """An entry of `data.train`, whose rows may embed images but not name files. `warn` is told of guessed columns.
     Raises DataError."""
-    columns, reading = request.lmray.columns or DataColumns(), request.lmray.model_dump(include=READER_FIELDS)
+    columns = request.lmray.columns or DataColumns()
+    reading = request.lmray.model_dump(include=READER_FIELDS)
     if (mapping := _map_columns(columns)) is None:
         head = read_head(location, **reading)[1]
         mapping = _guess(head, warn, has_completions=request.method.type != "reinforcement")
@@ -40,7 +41,9 @@ def make_source(
 
 
 def _map_columns(columns: DataColumns) -> Mapping | None:
-    prompt, completion, system = columns.prompt or "prompt", columns.completion or "completion", columns.system
+    prompt = columns.prompt or "prompt"
+    completion = columns.completion or "completion"
+    system = columns.system
     if columns.messages:
         return Messages(column=columns.messages)
     if columns.chosen and columns.rejected:

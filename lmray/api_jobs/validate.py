@@ -23,7 +23,9 @@ from lmray.serve.fine_tuning.jobs import CHECK_TIMEOUT_S
 from lmray.serve.fine_tuning.record import FineTuningRecord, JobError, Validation
 from lmray.storage.store import open_store
 
-NUM_EXAMPLES, NUM_HELD_OUT, MAX_HELD_OUT_CHARS = 3, 50, 20_000
+NUM_EXAMPLES = 3
+NUM_HELD_OUT = 50
+MAX_HELD_OUT_CHARS = 20_000
 MAX_MESSAGE_CHARS = 8000
 WARNING_LABELS = ("warning", "unused")
 """Labels of the check's lines that a client must not overlook."""
@@ -44,9 +46,11 @@ def validate(
     except RemoteError:
         raise
     except LmrayError as error:
-        param, message = inputs.find_param(str(error)), inputs.redact(str(error))[:MAX_MESSAGE_CHARS]
+        param = inputs.find_param(str(error))
+        message = inputs.redact(str(error))[:MAX_MESSAGE_CHARS]
         return Validation(error=JobError(code=f"invalid_{param or 'job'}", message=message, param=param))
-    lines, warnings = list(draft.notes), list(draft.warnings)
+    lines = list(draft.notes)
+    warnings = list(draft.warnings)
     if (longest := report.value["data"]["tokens_max"]) > (record.served_length or longest):
         found = f"the longest row has {longest} tokens, and this endpoint serves {record.served_length}"
         warnings.append(f"{found} for prompt and answer together: shorten the rows, or ask its operator for more")

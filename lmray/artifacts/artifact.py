@@ -111,7 +111,9 @@ class Artifacts:
     and those of stages with `audit_details`."""
 
     def __init__(self, store: Store, *, actor: str | None = None, audit_details: Mapping[str, Any] | None = None):
-        self.store, self.actor, self._audit_details = store, actor, audit_details
+        self.store = store
+        self.actor = actor
+        self._audit_details = audit_details
 
     def register(
         self,
@@ -142,8 +144,10 @@ class Artifacts:
                 allowed = " ".join(ALLOWED_FILES)
                 raise ArtifactError(str(folder / path), "this file type cannot be registered", allowed=allowed)
         content = {"kind": kind, "base": dict(base), "files": files, "parents": list(parents), "run_key": run_key}
-        version, created = sha256_json(content), round(time.time(), 3)
-        metrics, origin = dict(metrics or {}), dict(origin or {})
+        version = sha256_json(content)
+        created = round(time.time(), 3)
+        metrics = dict(metrics or {})
+        origin = dict(origin or {})
         artifact = Artifact(name, version, kind, dict(base), files, parents, run_key, metrics, created, origin)
 
         put = self.store.link if link and isinstance(self.store, FileStore) else self.store.put
@@ -174,7 +178,8 @@ class Artifacts:
     def find(self, ref: ArtifactRef | str) -> Artifact:
         """The version that `ref` names; for a bare name, the latest. Raises ArtifactError, listing the choices."""
         ref = ArtifactRef.parse(ref) if isinstance(ref, str) else ref
-        where, versions = f"artifact `{ref}`", self.versions(ref.name)
+        where = f"artifact `{ref}`"
+        versions = self.versions(ref.name)
         if not versions:
             names = self.names()
             allowed = ", ".join(names) or "nothing is registered yet"

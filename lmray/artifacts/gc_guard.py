@@ -39,11 +39,14 @@ def wait_until_idle(
     store: Store, *, clock: Callable[[], float] = time.monotonic, sleep: Callable[[float], None] = time.sleep
 ) -> bytes | None:
     """Waits until no collection is running and returns the content of KEY."""
-    seen, since, polled = None, 0.0, 0.0
+    seen = None
+    since = 0.0
+    polled = 0.0
     while _is_running(document := store.get(KEY)):
         now = clock()
         if document != seen or now - polled > TTL_S / 4:  # an outage that stalled us may stall the owner too
-            seen, since = document, now
+            seen = document
+            since = now
         elif now - since >= TTL_S:
             store.compare_and_swap(KEY, document, _new_state(running=False))
             continue

@@ -28,8 +28,11 @@ class StageLog:
     """The stage history of one artifact. Changes are also recorded in the audit log, under the name `actor`."""
 
     def __init__(self, store: Store, name: str, actor: str | None = None, details: Mapping[str, Any] | None = None):
-        self._actor, self._details = actor, details or {}
-        self._store, self._name, self._key = store, name, f"artifacts/{name}/stages.json"
+        self._actor = actor
+        self._details = details or {}
+        self._store = store
+        self._name = name
+        self._key = f"artifacts/{name}/stages.json"
 
     def entries(self) -> StageEntries:
         """Oldest first."""
@@ -45,7 +48,8 @@ class StageLog:
         actor = self._actor or get_default_actor()
         while True:
             log, document = self._read()
-            current, version = _current_versions(log).get(stage), choose(log)
+            current = _current_versions(log).get(stage)
+            version = choose(log)
             if version == current:
                 return version
             entry = {"action": action, "stage": stage, "version": version, "previous": current}

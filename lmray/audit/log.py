@@ -22,7 +22,8 @@ from lmray.errors import ConfigError, LmrayError
 from lmray.logs import get_logger
 from lmray.storage.store import Store, read_all
 
-LOG, HEAD = "audit/log", "audit/head.json"
+LOG = "audit/log"
+HEAD = "audit/head.json"
 ACTOR_VARIABLE = "LMRAY_ACTOR"
 """Names the actor of a process that works for somebody else, such as a submitted job."""
 ENTRIES_PER_FOLDER = 1000
@@ -120,7 +121,8 @@ class AuditLog:
 
     def read(self, *, newest_first: bool = False) -> Iterator[Entry]:
         """All entries, read lazily. A corrupt one is skipped with a warning."""
-        seen, sequences = set[str](), self._list_sequences()
+        seen = set[str]()
+        sequences = self._list_sequences()
         for sequence, content in self._read_objects(sequences[::-1] if newest_first else sequences):
             if (entry := Entry.decode(content)) is None:
                 logger.warning("%s/%s is not an audit entry, and is skipped", self.store.location, to_key(sequence))
@@ -135,7 +137,9 @@ class AuditLog:
         sequences = self._list_sequences()
         if sequences and len(sequences) < sequences[-1]:  # a listing may miss an entry that is appended meanwhile
             sequences = [sequence for sequence in self._list_sequences() if sequence <= sequences[-1]]
-        head, problems, claimed = Anchor(), list[str](), {anchor.sequence for anchor, _ in claims}
+        head = Anchor()
+        problems = list[str]()
+        claimed = {anchor.sequence for anchor, _ in claims}
         found = {0: head}
         for sequence, content in self._read_objects(sequences):
             problems += _check_link(head, sequence, Entry.decode(content))
@@ -168,7 +172,8 @@ class AuditLog:
 
 def _check_link(before: Anchor, sequence: int, entry: Entry | None) -> Iterator[str]:
     """The problems of `entry`, which is stored as number `sequence`, after the entry `before`."""
-    first, last = before.sequence + 1, sequence - 1
+    first = before.sequence + 1
+    last = sequence - 1
     if first <= last:
         yield f"entry {first} is missing" if first == last else f"entries {first} to {last} are missing"
     if entry is None or entry.sequence != sequence:

@@ -27,14 +27,18 @@ class AuditWriter:
     """The audit entries and usage of one process of `endpoint`. What the store refuses is kept for the next flush."""
 
     def __init__(self, store: Store, endpoint: str, *, clock: Callable[[], float] = time.time):
-        self._store, self._endpoint, self._clock = store, endpoint, clock
+        self._store = store
+        self._endpoint = endpoint
+        self._clock = clock
         self._id = secrets.token_hex(8)
         self._pending: deque[Entry] = deque()
         self._usage: dict[int, dict[tuple[str, str], Usage]] = {}
         """Day since the epoch -> key and model -> totals."""
         self._saved: dict[int, list[Usage]] = {}
         self._today = self._swept_day = 0
-        self._counting, self._flushing, self._wake = threading.Lock(), threading.Lock(), threading.Event()
+        self._counting = threading.Lock()
+        self._flushing = threading.Lock()
+        self._wake = threading.Event()
         self._is_failing = False
         self._thread: threading.Thread | None = None
 
@@ -51,7 +55,8 @@ class AuditWriter:
     def count(self, usage: Usage) -> None:
         """Adds `usage` to today's."""
         with self._counting:
-            totals, group = self._usage.setdefault(self._get_today(), {}), (usage.key, usage.model)
+            totals = self._usage.setdefault(self._get_today(), {})
+            group = (usage.key, usage.model)
             totals[group] = totals[group] + usage if group in totals else usage
             self._start()
 
@@ -82,7 +87,8 @@ class AuditWriter:
 
     def _flush_usage(self, final: bool) -> None:
         with self._counting:
-            today, days = self._get_today(), {day: list(totals.values()) for day, totals in self._usage.items()}
+            today = self._get_today()
+            days = {day: list(totals.values()) for day, totals in self._usage.items()}
         for day, usage in days.items():
             if final or day < today:
                 close_usage(self._store, self._make_entry(day, usage))

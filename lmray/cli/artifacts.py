@@ -80,7 +80,8 @@ def add(
     if stage is not None:
         check_stage(stage)
     options = [word for flag, value in (("--stage", stage), ("--store", store)) if value for word in (flag, value)]
-    registry, request = _open_registry(store), ImportRequest(source, name, base, tuple(options))
+    registry = _open_registry(store)
+    request = ImportRequest(source, name, base, tuple(options))
     with clean_stdout(as_json):
         added = import_artifact(registry, request, check_served=read_adapter_folder)
     if stage is not None:
@@ -214,7 +215,8 @@ def export(
             value = export_compressed(registry, version, target, quantize, job_file=job, compare=compare)
             emit(value, str(target), as_json=as_json)
             return
-        format, gguf_type = "gguf", str(quantize)
+        format = "gguf"
+        gguf_type = str(quantize)
     options: dict[str, Any] = {"dtype": dtype, "gguf_type": gguf_type, "compare": compare}
     if push is not None:
         url = _publish(registry, version, push, format, private=private, **options)

@@ -107,7 +107,8 @@ def verify(
     from lmray.audit.log import LOG, Anchor, AuditLog
     from lmray.storage.store import open_store
 
-    anchors, opened = [Anchor.parse(text) for text in anchor or ()], open_store(store)
+    anchors = [Anchor.parse(text) for text in anchor or ()]
+    opened = open_store(store)
     head, problems = AuditLog(opened).verify(anchors)
     if problems:
         hint = "compare it with a backup of the store; new entries are still recorded"

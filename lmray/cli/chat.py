@@ -134,8 +134,10 @@ class Conversation:
     ) -> ChatResponse:
         """Streams the response into `on_text`, until Ctrl-C. An empty response adds nothing to the history."""
         content = [*self.images, {"type": "text", "text": prompt}] if self.images else prompt
-        messages, self.images = [*self.history, {"role": "user", "content": content}], []
-        system, response = [{"role": "system", "content": self.system}] if self.system else [], ChatResponse()
+        messages = [*self.history, {"role": "user", "content": content}]
+        self.images = []
+        system = [{"role": "system", "content": self.system}] if self.system else []
+        response = ChatResponse()
         try:
             with closing(self.backend.stream(self.model, [*system, *messages])) as chunks:
                 for chunk in chunks:
@@ -198,7 +200,8 @@ class Conversation:
             case "/system":
                 self.system = text
             case "/reset":
-                self.history, self.images = [], []
+                self.history = []
+                self.images = []
             case "/help":
                 print_stderr(HELP)
             case _:

@@ -114,7 +114,8 @@ def _make_image_reader() -> ImageReader:
     from lmray.models.vision.image import DEFAULT_LIMITS
     from lmray.serve.protocol.images import ImageReader
 
-    max_bytes, max_pixels = DEFAULT_LIMITS.max_bytes * MAX_LENGTH, DEFAULT_LIMITS.max_pixels
+    max_bytes = DEFAULT_LIMITS.max_bytes * MAX_LENGTH
+    max_pixels = DEFAULT_LIMITS.max_pixels
     return ImageReader(HttpLimits(max_images=MAX_LENGTH, max_image_bytes=max_bytes, max_image_pixels=max_pixels))
 
 
@@ -157,7 +158,8 @@ class _LocalBackend:
             chat.set_images(await self.images.read(sources, get_image_processor(self.tokenizer)))
         adapter = None if name == self.source else name
         [(request, prompt)] = make_engine_requests(chat, adapter, self.engine.capabilities.max_length)
-        completion, num_tokens = chat.make_builder(prompt, ()), 0
+        completion = chat.make_builder(prompt, ())
+        num_tokens = 0
         async with aclosing(self.engine.submit(request)) as events:
             async for event in events:
                 num_tokens += event.num_tokens

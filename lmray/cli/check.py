@@ -166,7 +166,8 @@ def _describe(cls: Any, *, with_old_names: bool) -> dict[str, Any]:
     """Summary and fields of a component. `with_old_names` also lists renamed fields under their former key."""
     from lmray.config.field_docs import read_field_docs
 
-    fields, strings = {}, read_field_docs(cls)
+    fields = {}
+    strings = read_field_docs(cls)
     for name, field in cls.model_fields.items():
         default = None if field.is_required() else field.get_default(call_default_factory=True)
         entry = {"type": _format_type(field.annotation), "default": default, "help": strings.get(name, "")}
@@ -178,7 +179,8 @@ def _describe(cls: Any, *, with_old_names: bool) -> dict[str, Any]:
 
 def _format_type(annotation: Any) -> str:
     """A type as the author of a job file sees it: values and alternatives, without validation metadata."""
-    origin, parts = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    parts = get_args(annotation)
     if origin is Annotated:
         return _format_type(parts[0])
     if origin is Literal:

@@ -39,7 +39,8 @@ UNSEEN_EXAMPLE = (
 
 def main() -> None:
     """Runs the demo; stops at the first error."""
-    started, tree = time.monotonic(), read_document(shipped_jobs() / "train" / "demo.yaml").tree
+    started = time.monotonic()
+    tree = read_document(shipped_jobs() / "train" / "demo.yaml").tree
     run_supervised(_run_steps, (started,), tree, as_json=False, is_one_job=False)
 
 
@@ -102,7 +103,8 @@ def format_sample_completions(folder: Path) -> str:
     from lmray.evaluate.completions import read_completions
 
     completions = read_completions(folder)
-    before, after = completions["base"], completions["tuned"]
+    before = completions["base"]
+    after = completions["tuned"]
     order = sorted(range(len(after)), key=lambda index: (-after[index].scores["json_match"], index))[:3]
     blocks = []
     for base, tuned in ((before[index], after[index]) for index in order):

@@ -40,7 +40,9 @@ def list_(
     from lmray.on_ray.jobs.submission import fetch_records, list_jobs
     from lmray.storage.store import open_store
 
-    infos, published, failure = [], {}, None
+    infos = []
+    published = {}
+    failure = None
     try:
         infos = list_jobs(address)
         finished = [info for info in infos if info.status.is_terminal()][-MAX_FINISHED:]

@@ -60,7 +60,9 @@ def train(
 
     Example: lmray new train faq.csv > job.yaml
     """
-    data, documents, unlabeled = data or [], documents or [], unlabeled or []
+    data = data or []
+    documents = documents or []
+    unlabeled = unlabeled or []
     if not (data or documents or unlabeled):
         raise ConfigError(
             "DATA", "is missing", hint="name a file of examples, `--documents FOLDER` or `--unlabeled FILE`"

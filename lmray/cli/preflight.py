@@ -155,8 +155,10 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     check_run_writable(job)
     values = find_largest_trial(job)
     largest = check_train(with_values(get_train_job(job), values), cluster=cluster, examples=examples, trial=True)
-    trials, concurrent = job.num_trials, min(job.max_concurrent_trials, job.num_trials)
-    preflight, steps = largest.value["preflight"], largest.value["steps"]
+    trials = job.num_trials
+    concurrent = min(job.max_concurrent_trials, job.num_trials)
+    preflight = largest.value["preflight"]
+    steps = largest.value["steps"]
     on_gpu = job.job.resources.gpus_per_worker > 0  # trials on CPUs share the cores of a machine
     sharing = 1.0 if on_gpu else max(1.0, concurrent / len(preflight["machines"]))
     longest = -(-trials // concurrent) * sharing * preflight["total_seconds"][1]
@@ -174,7 +176,8 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
         lines.insert(3, f"           then up to {3 * job.confirm_seeds} whole runs for `confirm_seeds`")
     if job.time_budget_s is not None:
         lines.insert(3, f"           at most {human_seconds(job.time_budget_s)} by `time_budget_s`")
-    needed, available = concurrent * largest.value["memory_bytes"]["total"], preflight["worker_memory_bytes"]
+    needed = concurrent * largest.value["memory_bytes"]["total"]
+    available = preflight["worker_memory_bytes"]
     if available is not None and len(preflight["machines"]) == 1 and needed > available:
         warning = f"{concurrent} concurrent trials need about {human_bytes(needed)} of {human_bytes(available)}"
         largest.value["warnings"].append(f"{warning}: lower `max_concurrent_trials`")
@@ -193,7 +196,8 @@ def check_federate(job: FederateJob, *, cluster: bool, examples: int) -> CheckRe
 
     check_federation(job, pull_run_folder(job))
     check_run_writable(job)
-    on_gpu, names = any(site.gpus for site in job.sites), ", ".join(site.name for site in job.sites)
+    on_gpu = any(site.gpus for site in job.sites)
+    names = ", ".join(site.name for site in job.sites)
     head = f"federate   {len(job.sites)} sites, {job.rounds} rounds of {job.local_steps} steps, {job.aggregator.name}"
     if job.superlink is not None:
         check_aggregator(job)
@@ -202,8 +206,10 @@ def check_federate(job: FederateJob, *, cluster: bool, examples: int) -> CheckRe
     with sample_large_data(enabled=False):  # the sites' plans need their true sizes
         setup = prepare_federation(job, find_machines(on_gpu=on_gpu, cluster=cluster, speed_in=job.job.model.dtype))
     plans = plan_sites(job, setup.capacities)
-    slowest, sent = max(plan.seconds for plan in plans.values()), sum(plan.num_bytes for plan in plans.values())
-    per_round, total = human_seconds(slowest), human_seconds(job.rounds * slowest)
+    slowest = max(plan.seconds for plan in plans.values())
+    sent = sum(plan.num_bytes for plan in plans.values())
+    per_round = human_seconds(slowest)
+    total = human_seconds(job.rounds * slowest)
     lines = [
         head,
         f"           with one machine per site: about {per_round} per round, {total} in total;",
@@ -235,7 +241,8 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
     takes_images = prepared.model.find_image_processor(trust_remote_code=job.model.trust_remote_code)
     read = read_retrieval_examples if job.evaluate.is_pooling else partial(read_examples, takes_images=takes_images)
     dataset = read(job.data) if job.data else None  # from the cache
-    skipped, empty = dataset and dataset.skipped_rows, dataset and dataset.findings["empty_rows"]
+    skipped = dataset and dataset.skipped_rows
+    empty = dataset and dataset.findings["empty_rows"]
     check_run_writable(job)
     args = job.evaluate
     held_out = len(prepared.held_out.examples)
@@ -271,7 +278,8 @@ def _plan_judges(job: EvaluateJob, available: int | None, *, cluster: bool) -> l
     from lmray.models.precision import choose_common_dtype
     from lmray.tasks._judge.plan import find_judges, plan_judge
 
-    on_gpu, lines = job.resources.gpus_per_worker > 0, []
+    on_gpu = job.resources.gpus_per_worker > 0
+    lines = []
     for judge in find_judges(job.evaluate.tasks):
         machines = find_machines(on_gpu=on_gpu, cluster=cluster, resources=job.resources)
         plan = plan_judge(judge, storage=job.storage, dtype=choose_common_dtype("auto", machines, on_gpu=on_gpu)[0])
@@ -286,10 +294,12 @@ def check_serve(job: ServeJob, *, cluster: bool, examples: int) -> CheckReport:
     from lmray.serve.prepare import locate_model_errors, prepare_models
     from lmray.serve.summary import describe_endpoint, describe_model, describe_total
 
-    plans, checks = prepare_models(job), {}
+    plans = prepare_models(job)
+    checks = {}
     value, lines = describe_endpoint(job, next(iter(plans.values())))
     for name, one in job.split().items():
-        plan, shape = plans[name], {"rows": one.engine.max_batch_size, "tokens": one.engine.max_length}
+        plan = plans[name]
+        shape = {"rows": one.engine.max_batch_size, "tokens": one.engine.max_length}
         folder = find_model(plan.source, plan.revision, storage=plan.store, weights=False).folder
         replicas = max(1, one.autoscaling.min_replicas) * (1 + len(plan.merged))  # one set per merged model
         with locate_model_errors(job, name):
@@ -339,7 +349,8 @@ def check_pipeline(job: PipelineJob, *, cluster: bool, examples: int) -> CheckRe
 
     steps = dump(job)["steps"]
     check_gates(job, steps, list(steps))
-    values, lines = {}, format_graph(job)
+    values = {}
+    lines = format_graph(job)
     for name, step in steps.items():
         if job.steps[name].job is None:
             continue
@@ -364,17 +375,20 @@ def _estimate_generation(
     on_gpu = job.resources.gpus_per_worker > 0
     machines = find_machines(on_gpu=on_gpu, cluster=cluster, resources=job.resources)
     footprint = estimate_footprint(job, folder, machines, num_seqs=rows, num_tokens=tokens)
-    dtype, reason = footprint.dtype, footprint.reason
+    dtype = footprint.dtype
+    reason = footprint.reason
     check_resources(job.resources, machines)
     process = CUDA_PROCESS_BYTES if on_gpu else get_process_bytes()
     parts = {"weights": footprint.weights_bytes, "cache": footprint.cache_bytes, "process": process}
     workers = replicas or job.resources.workers.max
-    total, share = sum(parts.values()), job.resources.gpu_fraction or 1
+    total = sum(parts.values())
+    share = job.resources.gpu_fraction or 1
     available = get_worker_memory(machines, workers=math.ceil(workers * share), on_gpu=on_gpu, share=share)
     overall = f", {human_bytes(workers * total)} for {workers} of them" if workers > 1 else ""
     each = "per worker"
     if footprint.num_gpus > 1:
-        each, overall = f"on each of a worker's {footprint.num_gpus} GPUs", ""
+        each = f"on each of a worker's {footprint.num_gpus} GPUs"
+        overall = ""
     text = ", ".join(f"{part} {human_bytes(size)}" for part, size in parts.items())
     lines = [
         f"precision  {dtype}: {reason}",

@@ -58,7 +58,8 @@ def run_job_file(config: str, overrides: Sequence[str], restart: bool, as_json: 
     from lmray.job import load
     from lmray.launcher.supervised import SupervisedProcess
 
-    read_job, restart = partial(load, config, *overrides), restart and not SupervisedProcess.is_restarted()
+    read_job = partial(load, config, *overrides)
+    restart = restart and not SupervisedProcess.is_restarted()
     with clean_stdout(as_json):
         result = run_to_completion(read_job(), again=read_job, restart=restart)
     print_result_and_exit(result, as_json=as_json)

@@ -73,7 +73,8 @@ def remove(
         artifact_note = f"; artifact {run.artifact} is not removed" if run.artifact else ""
         resume_note = "; it cannot be resumed afterwards" if run.state in ("unfinished", "stopped") else ""
         print_stderr(f"{run.name}  {cells['kind']}, {run.state}, {cells['size']}{artifact_note}{resume_note}")
-    names, total = [run.name for run in selected], sum(run.num_bytes for run in selected)
+    names = [run.name for run in selected]
+    total = sum(run.num_bytes for run in selected)
     confirm_removal(f"Remove {', '.join(names)}? It frees {human_bytes(total)}.", yes=yes)
     for name in names:
         remove_run(opened, name)

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 
 NAME = "console"
 """The endpoint's name, under which the store keeps its files and jobs from one start to the next."""
-HOST, PORTS = "127.0.0.1", range(8000, 8100)
+HOST = "127.0.0.1"
+PORTS = range(8000, 8100)
 POLL_S = 0.5
 MODEL_HELP = f"A base model to offer: a Hub id, or a folder. May be repeated. Default: {DEFAULT_MODEL}."
 
@@ -47,7 +48,8 @@ def ui(
     With --address, or with only the --store of runs that no console has made, it loads no model: --views-only."""
     if views_only or address is not None or (store is not None and not (models or overrides) and _has_only_runs(store)):
         if models or overrides:
-            found, hint = "shows the views only, and serves no model", "leave out --model and a.b=c, or that option"
+            found = "shows the views only, and serves no model"
+            hint = "leave out --model and a.b=c, or that option"
             raise ConfigError("--views-only" if views_only else "--address", found, hint=hint)
         _serve_views(store, address, _find_free_port() if port is None else port, opens_browser=browser)
         return
@@ -78,7 +80,8 @@ def _serve_views(location: str | None, address: str | None, port: int, *, opens_
     from lmray.storage.store import open_store
 
     check_port(HOST, port)
-    store, stopped = open_store(location, retry=None), threading.Event()
+    store = open_store(location, retry=None)
+    stopped = threading.Event()
     app = make_views_app(store, address)
     print_stderr(f"showing {store.location}; `lmray ui --model MODEL` also fine-tunes and serves")
     threading.Thread(target=app.state.store_routes.index.list_runs, daemon=True).start()
@@ -178,7 +181,8 @@ def _count_gpus() -> int:
     """Without torch, which the endpoint's driver does not import."""
     from lmray.runner.select import DEVICES
 
-    present, visible = len(list(DEVICES.glob("nvidia[0-9]*"))), os.environ.get("CUDA_VISIBLE_DEVICES")
+    present = len(list(DEVICES.glob("nvidia[0-9]*")))
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     return present if visible is None else min(present, sum(part not in ("", "-1") for part in visible.split(",")))
 
 

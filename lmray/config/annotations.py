@@ -56,7 +56,8 @@ def dump_for_run_key(config: Config) -> dict[str, Any]:
     """`dump(config)` without the `OmitFromRunKey` fields, and the `OmitDefaultFromRunKey` ones at their default."""
     tree = dump(config)
     for place, value, mark in reversed([*find_annotated(config, OmitDefaultFromRunKey)]):  # inner fields first
-        holder, plain = config, tree
+        holder = config
+        plain = tree
         for key in place[:-1]:
             holder = getattr(holder, str(key)) if isinstance(holder, Config) else holder[key]
             plain = plain[key]  # type: ignore[index]

@@ -155,7 +155,8 @@ class Component(ClassSelector):
     """
 
     def __init__(self, component_type: ComponentType, *, default: str | None = None):
-        self.component_type, self.default = component_type, default
+        self.component_type = component_type
+        self.default = default
 
     def __get_pydantic_core_schema__(self, source: type, handler):
         return core_schema.no_info_plain_validator_function(
@@ -166,7 +167,8 @@ class Component(ClassSelector):
         )
 
     def __get_pydantic_json_schema__(self, schema, handler) -> dict[str, Any]:
-        options, classes = [], load_components(self.component_type)
+        options = []
+        classes = load_components(self.component_type)
         for name, cls in classes.items():
             body = handler.resolve_ref_schema(handler(cls.__pydantic_core_schema__))
             annotate_schema(body, cls)

@@ -34,7 +34,8 @@ def get_root(spec: ModuleSpec) -> Path:
 
 def list_files(spec: ModuleSpec, pattern: str = "*.py") -> dict[PurePath, Path]:
     """The file of a module, or a package's files that match `pattern`, by their path below an import root."""
-    origin, place = Path(str(spec.origin)), PurePath(*spec.name.split("."))
+    origin = Path(str(spec.origin))
+    place = PurePath(*spec.name.split("."))
     if spec.submodule_search_locations is None:
         return {place.with_name(origin.name): origin}
     files = {file.relative_to(origin.parent): file for file in origin.parent.rglob(pattern) if file.is_file()}
@@ -55,7 +56,8 @@ def hash_sources(specs: Iterable[ModuleSpec]) -> str:
 
 def follow_imports(first: ModuleSpec, folders: Collection[Path]) -> list[ModuleSpec]:
     """`first` and all that it imports from `folders`, directly or not."""
-    found, waiting = {first.name: first}, [first]
+    found = {first.name: first}
+    waiting = [first]
     while waiting:
         for name in {name for item in list_files(waiting.pop()).items() for name in _list_imports(*item)}:
             if name.partition(".")[0] in ("lmray", "__main__", *sys.stdlib_module_names):

@@ -99,7 +99,8 @@ def load_component(kind: ComponentType, name: str, *, digest: Any = None) -> typ
             found = f"{_describe_origin(entry)} takes the name of the built-in {kind.label} `{name}`, and is ignored"
             _warn_once(f"{found}; hint: rename its entry point, or write `name: {entry.value}`")
         return kind.load(name)
-    permission, cls = _get_permission("any"), _CLASSES.get((kind.group, name))
+    permission = _get_permission("any")
+    cls = _CLASSES.get((kind.group, name))
     is_reference = re.fullmatch(REFERENCE, name) is not None
     entry = _find_entry(kind, name) if cls is None and not is_reference else None
     if not (cls is not None if permission == "loaded" else permission == "any" or name in permission):
@@ -268,7 +269,8 @@ def _get_reference(entry: EntryPoint) -> str:
 
 def _register(kind: ComponentType, cls: type) -> None:
     """Records `cls`, unless it cannot be imported by its name. An entry point that leads to it gives it its name."""
-    module, folders = cls.__module__, list_job_folders()
+    module = cls.__module__
+    folders = list_job_folders()
     reference = f"{module}:{cls.__qualname__}"
     if module == "__main__" or _find_imported(reference) is not cls or (source := find_source(module)) is None:
         return
@@ -294,7 +296,8 @@ def _find_entry(kind: ComponentType, name: str) -> EntryPoint:
     """Raises ConfigError unless exactly one installed package has the entry point `name`."""
     if name not in _list_entries(kind).names:  # it may have been installed since
         _scan_entries.cache_clear()
-    entries, known = list(_list_entries(kind).select(name=name)), list_names(kind)
+    entries = list(_list_entries(kind).select(name=name))
+    known = list_names(kind)
     if not entries:
         hint = did_you_mean(name, known) or "name a class of your own as `MODULE:CLASS`, or install its package"
         raise ConfigError(kind.label, f"unknown {kind.label} `{name}`", allowed=", ".join(known), hint=hint)

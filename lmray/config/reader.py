@@ -91,7 +91,8 @@ def read_config_text(path: Path) -> str:
 def parse_document(text: str, path: str, *, allow_duplicates: bool = False) -> Document:
     """The YAML mapping `text` of the file `path`. With `allow_duplicates`, the last of equal keys wins, as in PyYAML.
     Raises ConfigError."""
-    document, loader = Document(path, {}), _make_loader(text, path)
+    document = Document(path, {})
+    loader = _make_loader(text, path)
     loader.allows_duplicates = allow_duplicates
     try:
         node = loader.get_single_node()
@@ -140,7 +141,8 @@ def _to_tree(node: yaml.Node, path: Path_, document: Document, loader: _Loader, 
         return [_to_tree(one, (*path, at), document, loader, depth=depth + 1) for at, one in enumerate(node.value)]
     if not isinstance(node, yaml.MappingNode):
         return _construct_scalar(node, loader, where)
-    tree, merged = dict[str, Any](), list[yaml.Node]()
+    tree = dict[str, Any]()
+    merged = list[yaml.Node]()
     for key_node, value_node in node.value:
         here = f"{document.source}:{key_node.start_mark.line + 1}"
         if not isinstance(key_node, yaml.ScalarNode):
@@ -206,7 +208,8 @@ def _merge_parent(document: Document, prefix: tuple[str, ...], path: Path, child
 
 
 def _apply_changes(document: Document, name: str) -> Document:
-    step, place = document.tree["steps"][name], ("steps", name, "changes")
+    step = document.tree["steps"][name]
+    place = ("steps", name, "changes")
     changes = step.pop("changes", None)
     if changes is None:
         return document

@@ -163,7 +163,8 @@ class SearchConfig(_Named):
     @field_validator("name")
     @classmethod
     def _check_name(cls, name: str):
-        names, parts = (*BUILT_IN, *SEARCHERS), name.replace(":", ".", 1).split(".")
+        names = (*BUILT_IN, *SEARCHERS)
+        parts = name.replace(":", ".", 1).split(".")
         if name not in names and (len(parts) < 2 or not all(map(str.isidentifier, parts))):
             hint = did_you_mean(name.lower(), names) or f"write an import path like `{SEARCHERS['hyperopt'][0]}`"
             raise ValueError(f"unknown searcher `{name}`; allowed: {', '.join(names)}, or an import path; hint: {hint}")

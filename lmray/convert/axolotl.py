@@ -186,10 +186,8 @@ def _translate_tokens(c: Conversion) -> None:
 
 
 def _translate_adapter(c: Conversion) -> None:
-    targets, is_lora = (
-        c.get("lora_target_modules", []),
-        c.choose("adapter", {"lora": True, "qlora": True}, "`adapter: lora`"),
-    )
+    targets = c.get("lora_target_modules", [])
+    is_lora = c.choose("adapter", {"lora": True, "qlora": True}, "`adapter: lora`")
     if is_lora:
         args.translate_lora(c, "adapter")
         c.copy({f"peft_{name}": f"adapter.{name}" for name in ("layers_to_transform", "init_lora_weights")})
@@ -214,7 +212,8 @@ def _translate_adapter(c: Conversion) -> None:
         args.translate_unfrozen_tower(c, not is_lora or c.is_on("lora_target_linear"), "processor_type")
     bits = 4 if c.is_on("load_in_4bit") else 8 if c.is_on("load_in_8bit") else 0
     c.open("bnb_config_kwargs")
-    double, kind = "bnb_config_kwargs.bnb_4bit_use_double_quant", "bnb_config_kwargs.bnb_4bit_quant_type"
+    double = "bnb_config_kwargs.bnb_4bit_use_double_quant"
+    kind = "bnb_config_kwargs.bnb_4bit_quant_type"
     keys = ("load_in_4bit", "load_in_8bit", double)
     args.translate_quantization(c, bits if is_lora else 0, *keys, kind=kind, is_double=c.get(double) is not False)
     if is_lora and not bits:

@@ -51,13 +51,15 @@ FAMILIES = {
 
 
 def translate_data(c: Conversion) -> None:
-    is_pretraining, templates = c.is_on("pretraining_dataset"), dict[str, str | None]()
+    is_pretraining = c.is_on("pretraining_dataset")
+    templates = dict[str, str | None]()
     trains_on_inputs = c.is_on("train_on_inputs") and c.fields["method.name"] == "sft"
     train = "pretraining_dataset" if is_pretraining else "datasets"
     if not isinstance(c.require(train), list):
         c.config.values[train] = [{"path": c.get(train)}]
     for key, field in ((train, "data.train"), ("test_datasets", "data.eval.sources")):
-        sources, keys = list[dict[str, Any]](), ["train_on_inputs"]
+        sources = list[dict[str, Any]]()
+        keys = ["train_on_inputs"]
         role = "train" if key == train else "validation"
         for item in c.open(key):
             c.open(item)
@@ -91,7 +93,8 @@ def translate_data(c: Conversion) -> None:
 
 def _translate_type(c: Conversion, item: str, templates: dict[str, str | None]) -> tuple[Any, list[str]]:
     """The mapping of the dataset `item`, and the names of the keys that it used. Adds its chat template, by key."""
-    key, method = f"{item}.type", c.fields["method.name"]
+    key = f"{item}.type"
+    method = c.fields["method.name"]
     kind = c.get(key, "pretrain" if method == "pretrain" else None)
     family, _, variant = str(kind).partition(".")
     if kind in ("completion", "pretrain") and method in ("sft", "pretrain"):
@@ -138,8 +141,10 @@ def _make_alpaca_template(c: Conversion, kind: str) -> str:
 
 def _translate_turns(c: Conversion, item: str, *, is_pair: bool) -> tuple[Any, list[str]]:
     used = ["field_messages", "message_property_mappings", "message_field_role", "message_field_content", "roles"]
-    column, names = c.get(f"{item}.field_messages", "messages"), c.get(f"{item}.message_property_mappings", {})
-    names, roles = names if isinstance(names, dict) else {"": ""}, c.get(f"{item}.roles", {})
+    column = c.get(f"{item}.field_messages", "messages")
+    names = c.get(f"{item}.message_property_mappings", {})
+    names = names if isinstance(names, dict) else {"": ""}
+    roles = c.get(f"{item}.roles", {})
     tags = tuple(c.get(f"{item}.message_field_{name}") or names.get(name, name) for name in ("role", "content"))
     if names.keys() - {"role", "content"} or (is_pair and tags not in (("role", "content"), ("from", "value"))):
         c.refuse(f"{item}.message_property_mappings", "turns with `role` and `content`, or `from` and `value`")

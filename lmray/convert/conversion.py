@@ -41,7 +41,9 @@ class Conversion:
     """Reads the keys of `config`, and collects the job's fields. Reading a key does not account for it."""
 
     def __init__(self, config: ToolConfig, tables: Tables):
-        self.config, self.tables, self.defaults = config, tables, dict(tables.defaults)
+        self.config = config
+        self.tables = tables
+        self.defaults = dict(tables.defaults)
         self.fields = dict[str, Any]()
         """The job, by dotted key."""
         self.origins = dict[str, list[str]]()

@@ -122,7 +122,8 @@ def _translate_model_parallelism(c: Conversion, *, is_data_parallel: bool) -> No
 def translate_sharding(c: Conversion) -> None:
     fsdp = [*c.open("fsdp_config"), *c.open("launcher.fsdp_config")]
     fsdp += [key for key in c.config.values if key.startswith("dist_config.")]
-    zero, prefix = c.open("launcher.deepspeed_config"), "launcher.deepspeed_config."
+    zero = c.open("launcher.deepspeed_config")
+    prefix = "launcher.deepspeed_config."
     for key, field in (("gradient_accumulation_steps",) * 2, ("gradient_clipping", "max_grad_norm")):
         if c.get(prefix + key) in ("auto", c.fields.get(f"train.{field}", 1)):
             c.ignore(prefix + key, "the same as the job's")
@@ -169,7 +170,8 @@ def _translate_zero(c: Conversion, stage: Any, offload: dict[str, Any], *keys: s
 
 def _translate_deepspeed_file(c: Conversion, key: str) -> None:
     c.put("sharding.name", "auto", comment="chosen to fit")
-    settings, path = c.get(key), None
+    settings = c.get(key)
+    path = None
     if not isinstance(settings, dict):
         if (path := c.config.find_path(str(settings))) is None:
             c.refuse(key, "`sharding: {name: deepspeed, stage: N}`, as this file was not found")
@@ -202,7 +204,8 @@ def _get_section(settings: dict[str, Any], name: str) -> dict[str, Any]:
 
 def reconcile_sharding(c: Conversion, job: TrainJob) -> None:
     """Changes the sharding, or the optimizer's precision, where lmray cannot combine the two that the config names."""
-    sharded, optim = job.sharding.sharded_state, job.train.optim
+    sharded = job.sharding.sharded_state
+    optim = job.train.optim
     is_adamw = optim.name in ("adamw_8bit", "paged_adamw_8bit", "paged_adamw_32bit")
     conflicts = {
         "these quantized weights": job.model.quantization and "weights" in sharded and not job.can_shard_quantized,

@@ -230,7 +230,8 @@ def translate_method(c: Conversion) -> str:
 def _translate_data(c: Conversion, method: str) -> list[DatasetInfoEntry]:
     c.require("dataset")
     named = f"{c.get('dataset_dir')}/dataset_info.json"
-    registry, entries = c.config.find_path(named), list[DatasetInfoEntry]()
+    registry = c.config.find_path(named)
+    entries = list[DatasetInfoEntry]()
     if registry is None:
         c.refuse("dataset_dir", f"a local `{named}`, which was not found, or files and `hf:` sources in `data.train`")
     options: dict[str, Any] = {"max_rows": c.get("max_samples")} if c.has("max_samples") else {}
@@ -282,7 +283,8 @@ def _translate_template(c: Conversion, entries: list[DatasetInfoEntry]) -> None:
         if c.has("default_system"):
             c.refuse("default_system", instead)
         return
-    chat, keys = chat.with_system(str(c.get("default_system", chat.default_system))), ["template", "default_system"]
+    chat = chat.with_system(str(c.get("default_system", chat.default_system)))
+    keys = ["template", "default_system"]
     if chat.reasoning:
         is_last_only = c.get("stage") != "sft" or c.is_on("mask_history")
         chat = replace(chat, reasoning=c.is_on("enable_thinking"), last_reasoning_only=is_last_only)

@@ -131,7 +131,9 @@ def _translate_entry(c: Conversion, name: str, entry: dict[str, Any]) -> dict[st
     def refuse(found: str, instead: str) -> None:
         c.refuse("train_dataset", f"{instead}, as the dataset `{name}` {found}")
 
-    location, split, converter = str(entry["path"]), entry.get("split", "train"), str(entry.get("converter"))
+    location = str(entry["path"])
+    split = entry.get("split", "train")
+    converter = str(entry.get("converter"))
     is_local = entry.get("source", "hf_hub") != "hf_hub"
     source = (c.config.find_path(location) or location) if is_local else f"hf:{location}:{split}"
     if converter not in CONVERTERS:
@@ -145,10 +147,12 @@ def _translate_entry(c: Conversion, name: str, entry: dict[str, Any]) -> dict[st
         refuse("has media", "`image_folder` beside the source, and `model.vision`")
     if converter == "sharegpt":
         c.note("a conversation is one example; the v1 trainer makes one of each response, and so takes more steps")
-    size, weight = entry.get("size") or 0, entry.get("weight") or 1
+    size = entry.get("size") or 0
+    weight = entry.get("weight") or 1
     if not all(isinstance(number, int | float) for number in (size, weight)):
         refuse("has a `size` or `weight` that is no number", "a `weight` beside the source")
-        size, weight = 0, 1
+        size = 0
+        weight = 1
     if size and converter != "sharegpt" and (num_rows := count_rows(source)):
         weight *= size / num_rows
     elif size:
@@ -195,5 +199,6 @@ def _translate_precision(c: Conversion) -> None:
         c.ignore("bf16", "the v1 trainer reads it with a `dist_config` only")
     default_bits = c.choose("quant_config.name", {"bnb": 4, "auto": 0}) or 0
     keys = ("quantization_bit", "quant_config.name", "double_quantization")
-    bits, is_double = c.get_number("quantization_bit", default_bits), c.is_on("double_quantization")
+    bits = c.get_number("quantization_bit", default_bits)
+    is_double = c.is_on("double_quantization")
     args.translate_quantization(c, bits, *keys, kind="quantization_type", is_double=is_double)

@@ -38,10 +38,8 @@ def convert_file(
             )
             for key, instead in c.unsupported.items()
         ]
-        found, hint = (
-            "is not converted: the job would learn something else",
-            "`--force` writes it, with these keys as comments",
-        )
+        found = "is not converted: the job would learn something else"
+        hint = "`--force` writes it, with these keys as comments"
         raise ConfigError.of([*problems, Problem(config.source, found, None, hint)])
     return Scaffold(render_job(c), tuple(map(to_one_line, _list_findings(c))))
 
@@ -82,7 +80,8 @@ def _derive_name(config: ToolConfig) -> str:
 def _list_findings(c: Conversion) -> list[str]:
     num_translated = len(c.config.values.keys() - c.no_effect.keys() - c.unsupported.keys())
     counts = f"{num_translated} keys translated, {len(c.no_effect)} of no effect here, {len(c.unsupported)} unsupported"
-    size, steps = c.fields["train.per_device_train_batch_size"], c.fields["train.gradient_accumulation_steps"]
+    size = c.fields["train.per_device_train_batch_size"]
+    steps = c.fields["train.gradient_accumulation_steps"]
     workers = c.fields["resources.workers"]
     return [
         f"read       {c.config.source}: {c.config.tool}, {c.fields['method.name']}; {counts}",

@@ -24,7 +24,8 @@ SECTIONS = (
     "output",
     "report_to",
 )
-COMMENT_COLUMN, WIDTH = 48, 120
+COMMENT_COLUMN = 48
+WIDTH = 120
 _SECRET = re.compile(r"(?<!eos_)(?<!bos_)token$|secret|passw|key$|webhook|credential|^env\b|kwargs", re.IGNORECASE)
 
 
@@ -76,12 +77,16 @@ def _render_section(c: Conversion, section: dict[str, Any], prefix: str) -> Iter
             yield from _render_section(c, value, f"{field}.")
             continue
         field, value = (field, value) if field in c.fields else (f"{field}.name", value["name"])
-        head, body = f" {to_inline_yaml(value)}", []
+        head = f" {to_inline_yaml(value)}"
+        body = []
         if isinstance(value, list) and value and isinstance(value[0], dict):
-            head, body = "", [f"- {to_inline_yaml(item)}" for item in value]
+            head = ""
+            body = [f"- {to_inline_yaml(item)}" for item in value]
         elif isinstance(value, str) and _is_block(value):
-            head, body = " |-", value.split("\n")
-        line, comment = f"{indent}{key}:{head}", _describe_origin(c, field)
+            head = " |-"
+            body = value.split("\n")
+        line = f"{indent}{key}:{head}"
+        comment = _describe_origin(c, field)
         yield f"{line:<{COMMENT_COLUMN - 2}}  # {comment}" if comment else line
         yield from (f"{indent}  {text}" for text in body)
 
@@ -92,7 +97,8 @@ def _is_block(text: str) -> bool:
 
 
 def _describe_origin(c: Conversion, field: str) -> str:
-    keys, comment = ", ".join(dict.fromkeys(c.origins[field])), c.comments[field]
+    keys = ", ".join(dict.fromkeys(c.origins[field]))
+    comment = c.comments[field]
     if not (keys or comment or field in ("kind", "name", "output.artifact")):
         return f"{c.config.tool}'s default"
     return to_one_line(": ".join(filter(None, (keys, comment))))

@@ -58,7 +58,8 @@ def read_commands(text: str, source: str) -> list[Command]:
 
 def _from_windows(text: str) -> str:
     """A command for PowerShell or `cmd` in the syntax of `sh`; any other text as it is."""
-    line_end, assignment = r" [`^][ \t]*\r?\n", r"(?im)^(?:\$env:|set )(\w+) *= *"
+    line_end = r" [`^][ \t]*\r?\n"
+    assignment = r"(?im)^(?:\$env:|set )(\w+) *= *"
     if not (re.search(line_end, text) or re.search(assignment, text)):
         return text
     return re.sub(assignment, r"\1=", re.sub(line_end, " \\\\\n", text.replace("\\", "/")))
@@ -66,7 +67,10 @@ def _from_windows(text: str) -> str:
 
 def _split_statements(text: str, source: str) -> Iterator[tuple[list[Word], bool]]:
     """Each statement's words, unexpanded, and whether it follows `&&` or `||`. Redirections are left out."""
-    position, line, words, is_conditional = 0, 1, list[Word](), False
+    position = 0
+    line = 1
+    words = list[Word]()
+    is_conditional = False
     while position < len(text):
         if (token := _TOKEN.match(text, position)) is None:
             found = f"cannot be read as a shell script from `{text[position:].splitlines()[0][:20]}` on"
@@ -76,8 +80,10 @@ def _split_statements(text: str, source: str) -> Iterator[tuple[list[Word], bool
             words.append(Word(token[0], line))
         elif (token["operator"] or token["heredoc"]) and words:
             yield words, is_conditional
-            words, is_conditional = [], token[0] in ("&&", "||")
-        position, line = token.end(), line + token[0].count("\n")
+            words = []
+            is_conditional = token[0] in ("&&", "||")
+        position = token.end()
+        line = line + token[0].count("\n")
     yield words, is_conditional
 
 
@@ -93,7 +99,8 @@ class _Block:
 class _Shell:
     def __init__(self) -> None:
         self.variables = {"#": "0", "@": "", "*": ""}
-        self.blocks, self.commands = list[_Block](), list[Command]()
+        self.blocks = list[_Block]()
+        self.commands = list[Command]()
         self.is_in_condition = False
         self.has_included = False
         """Whether another file may have set variables."""
@@ -109,7 +116,8 @@ class _Shell:
         elif first in ("if", "while", "until", "for", "case", "{"):
             self._open_block(first, words[1:])
         elif first in ("elif", "else") and self.blocks:
-            block, test = self.blocks[-1], first == "else" or self._test(words[1:])
+            block = self.blocks[-1]
+            test = first == "else" or self._test(words[1:])
             block.has_run = _any_of(block.has_run, block.runs)
             block.runs = False if block.has_run or test is False else None if None in (block.has_run, test) else True
             if first == "else":
@@ -146,7 +154,8 @@ class _Shell:
     def _read_simple(self, words: list[Word], *, is_certain: bool) -> None:
         assigned = dict[str, str]()
         while words and (match := _ASSIGNMENT.fullmatch(words[0].text)):
-            (name, appends, text), words = match.groups(), words[1:]
+            (name, appends, text) = match.groups()
+            words = words[1:]
             is_array = text.startswith("(")
             value = self._expand_array(text) if is_array else self._expand(text, split=False)
             before = self.variables.get(name, "") + (_SPLIT if is_array else "") if appends else ""

@@ -22,7 +22,9 @@ def locate_datasets(
     c: Conversion, path: str, name: str, split: str, data_files: str = "", *, role: Split = "train"
 ) -> list[str]:
     """The sources for the keys that hold these arguments. `role`: what the job uses them for."""
-    location, part, files = str(c.require(path)), str(c.get(split, "train")), c.get(data_files, [])
+    location = str(c.require(path))
+    part = str(c.get(split, "train"))
+    files = c.get(data_files, [])
     is_by_split = isinstance(files, dict)
     files = files.get(part.partition("[")[0], []) if isinstance(files, dict) else files
     files = [str(file) for file in (files if isinstance(files, list) else [files])]

@@ -37,14 +37,13 @@ class ChatFormat:
         return replace(self, default_system=default_system)
 
     def to_jinja(self) -> str:
-        system, prompt = _to_expression(self.system), _to_expression(self.generation_prompt)
+        system = _to_expression(self.system)
+        prompt = _to_expression(self.generation_prompt)
         first = f"{{{{- {system} if text else '' }}}}"
         opening = "message['content']"
         if not self.has_system_turn:
-            first, opening = (
-                f"{{%- set system = {system} if text else '' %}}",
-                f"(system if loop.first else '') + {opening}",
-            )
+            first = f"{{%- set system = {system} if text else '' %}}"
+            opening = f"(system if loop.first else '') + {opening}"
         generation_prompt = _to_expression(
             self.generation_prompt + (EMPTY_REASONING if self.reasoning is False else "")
         )

@@ -59,9 +59,11 @@ class ToolConfig:
 def read_tool_config(argument: str) -> ToolConfig:
     """Reads a file, `-` for stdin, or a command line. Raises ConfigError if it is of no known tool."""
     if argument == "-" or (not os.path.exists(argument) and detect_script_tool(argument)):
-        path, text = None, sys.stdin.read(MAX_BYTES) if argument == "-" else argument
+        path = None
+        text = sys.stdin.read(MAX_BYTES) if argument == "-" else argument
     else:
-        path, text = Path(argument), read_config_text(Path(argument))
+        path = Path(argument)
+        text = read_config_text(Path(argument))
     text = text.removeprefix("\ufeff")
     if tool := detect_config_tool(text):
         config = ToolConfig(tool, path)
@@ -128,7 +130,8 @@ def _find_start(command: Command, tool: str) -> Iterator[tuple[Command, int, int
 
 def _group_options(words: Sequence[Word]) -> dict[str, list[Word]]:
     """Each `--key` with the words that follow it; under the empty key, a placeholder and those before the first."""
-    key, options = "", {"": [Word("", 0)]}
+    key = ""
+    options = {"": [Word("", 0)]}
     for word in words:
         if word.text.startswith("--"):
             name, equals, value = word.text[2:].partition("=")

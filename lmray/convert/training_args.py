@@ -223,7 +223,8 @@ def translate_targets(c: Conversion, targets: str | list[str], *keys: str) -> No
     if not targets and "adapter.target_parameters" not in c.fields:
         model = str(c.get("model_name_or_path")).lower()
         known = next((names for pattern, names in PEFT_TARGETS.items() if re.search(pattern, model)), None)
-        targets, comment = known or ["q_proj", "v_proj"], "PEFT's default"
+        targets = known or ["q_proj", "v_proj"]
+        comment = "PEFT's default"
         if known is None:
             c.note("LoRA is on `q_proj` and `v_proj`, PEFT's default for Llama; this architecture's may be another")
     c.put("adapter.target_modules", targets, *keys, comment=comment)

@@ -71,7 +71,8 @@ REWARDS: dict[str, dict[str, Any]] = {
 } | {"get_soft_overlong_punishment": {"name": "length", "short": 1024, "long": 1280}}
 """The last differs from TRL's by a constant, which leaves advantages the same."""
 TRANSCRIPT = ChatFormat("\n\nHuman: {}", "\n\nAssistant:", " {}{last_eos}")
-MAX_PROMPT_LENGTH, UNLIMITED_LENGTH = 1024, 32768
+MAX_PROMPT_LENGTH = 1024
+UNLIMITED_LENGTH = 32768
 
 
 def translate(c: Conversion) -> None:
@@ -91,7 +92,8 @@ def translate(c: Conversion) -> None:
         args.translate_full(c, "use_peft")
     args.translate_precision(c, c.get("torch_dtype") or c.get("dtype"), "dtype", "torch_dtype")
     bits = 4 if c.is_on("load_in_4bit") else 8 if c.is_on("load_in_8bit") else 0
-    keys, is_double = ("load_in_4bit", "load_in_8bit", "use_bnb_nested_quant"), c.is_on("use_bnb_nested_quant")
+    keys = ("load_in_4bit", "load_in_8bit", "use_bnb_nested_quant")
+    is_double = c.is_on("use_bnb_nested_quant")
     args.translate_quantization(c, bits, *keys, kind="bnb_4bit_quant_type", is_double=is_double)
     args.translate_training(c)
     c.copy_flags({"activation_checkpointing": "train.gradient_checkpointing"})
@@ -204,7 +206,9 @@ def translate_rollouts(c: Conversion) -> None:
 
 
 def _translate_data(c: Conversion, method: str) -> None:
-    keys, sources, held_out = ["dataset_name", "dataset_config", "dataset_train_split"], list[str](), list[str]()
+    keys = ["dataset_name", "dataset_config", "dataset_train_split"]
+    sources = list[str]()
+    held_out = list[str]()
     for item in c.open("datasets"):
         c.open(item)
         sources += locate_datasets(c, *(f"{item}.{key}" for key in ("path", "name", "split", "data_files")))
@@ -249,9 +253,11 @@ def _translate_sft(c: Conversion, row: dict[str, Any] | None) -> dict[str, Any]:
             "the data is taken to be conversations or text, of which TRL masks no prompt by default; "
             "for `prompt` and `completion` columns, remove `assistant_only_loss: false`"
         )
-        is_text, has_completion = column != "text", c.is_on("completion_only_loss")
+        is_text = column != "text"
+        has_completion = c.is_on("completion_only_loss")
     else:
-        is_text, has_completion = not row.keys() & {"prompt", "messages", "conversations"}, "prompt" in row
+        is_text = not row.keys() & {"prompt", "messages", "conversations"}
+        has_completion = "prompt" in row
     if is_text:
         c.note(args.TEXT_DIFFERENCE)
         return {"mapping": {"name": "text", "column": column}}

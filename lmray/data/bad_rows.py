@@ -51,7 +51,9 @@ class BadRowCollector:
 
     def __init__(self, policy: BadRows, *, can_skip: bool = True):
         self.can_skip = can_skip
-        self.policy, self.count, self.errors = policy, 0, list[DataError]()
+        self.policy = policy
+        self.count = 0
+        self.errors = list[DataError]()
 
     def add(self, error: DataError) -> None:
         self.count += 1

@@ -36,7 +36,9 @@ class Detokenizer:
         text = self._decode(self._window[-_CONTEXT_TOKENS:])
         if _count_incomplete(text) == num_held:
             num_unsent = len(self._text) - self._num_sent
-            self._window, self._text, self._num_sent = self._window[-_CONTEXT_TOKENS:], text, len(text) - num_unsent
+            self._window = self._window[-_CONTEXT_TOKENS:]
+            self._text = text
+            self._num_sent = len(text) - num_unsent
 
     def finish(self) -> str:
         """Flushes the text that was held back."""
@@ -68,7 +70,8 @@ class StopStrings:
         text = self._held + delta
         matches = [(start + len(stop), start) for stop in self._stops if (start := text.find(stop)) >= 0]
         if matches:
-            self.stopped, self._held = True, ""
+            self.stopped = True
+            self._held = ""
             _, start = min(matches)
             return text[:start]
         num_held = count_partial_match(text, self._stops)
@@ -77,7 +80,8 @@ class StopStrings:
 
     def finish(self) -> str:
         """Flushes the text that was held back."""
-        held, self._held = self._held, ""
+        held = self._held
+        self._held = ""
         return held
 
 
@@ -85,7 +89,8 @@ class CompletionText:
     """The streamed text of one completion, and its finish reason."""
 
     def __init__(self, decode: Callable[[list[int]], str], stops: Sequence[str] = ()):
-        self._text, self._stops = Detokenizer(decode), StopStrings(stops)
+        self._text = Detokenizer(decode)
+        self._stops = StopStrings(stops)
         self.num_chars = 0
         """Characters decoded so far, including those held back."""
 

@@ -134,7 +134,8 @@ def read_examples(
 
 def _load_splits(folder: Path, metadata: Mapping[str, Any]) -> DatasetSplits:
     check_unchanged(folder)
-    store, splits = ExampleStore(folder, metadata), map_arrays(folder / SPLITS_FILE)
+    store = ExampleStore(folder, metadata)
+    splits = map_arrays(folder / SPLITS_FILE)
     train, validation = (StoredExamples(store, splits[name]) for name in ("train", "eval"))
     mixture = tuple((name, count) for name, count in metadata["mixture"])
     summary = DatasetSummary(
@@ -157,14 +158,20 @@ class _DatasetReader:
         takes_images: TakesImages = False,
         max_rows: int | None = None,
     ):
-        self.train, self.eval_sources = spec.train, spec.eval.sources if spec.eval is not None else ()
+        self.train = spec.train
+        self.eval_sources = spec.eval.sources if spec.eval is not None else ()
         self.split = spec.eval if spec.eval is not None and spec.eval.split is not None else None
         self.options = RowOptions(preferences, require_completion, spec.eval)
         self.shard_rows = parallel.IMAGE_SHARD_ROWS if takes_images else parallel.SHARD_ROWS
-        self.reads_pieces, self.unreadable = parallel.has_pool() or is_sampling(), list[DataError]()
-        self.num_shards, self.samples = 0, list[dict[str, Any]]()
-        self.fraction, self.seed, self.max_rows = spec.train_fraction, spec.seed, max_rows
-        self.bad_rows, self.image_files = BadRowCollector(spec.bad_rows), make_image_files(takes_images)
+        self.reads_pieces = parallel.has_pool() or is_sampling()
+        self.unreadable = list[DataError]()
+        self.num_shards = 0
+        self.samples = list[dict[str, Any]]()
+        self.fraction = spec.train_fraction
+        self.seed = spec.seed
+        self.max_rows = max_rows
+        self.bad_rows = BadRowCollector(spec.bad_rows)
+        self.image_files = make_image_files(takes_images)
         self.takes_images = takes_images
         parts: dict[Split, Sequence[DataSource]] = {"train": self.train, "validation": self.eval_sources}
         open_rows = partial(open_source, bad_row=self.unreadable.append if self.reads_pieces else self.bad_rows.add)
@@ -211,10 +218,8 @@ class _DatasetReader:
         return metadata | summary | content | {"bad_rows": self.bad_rows.to_dict(), "samples": self.samples}
 
     def _read_source(self, opened: OpenedSource, source: DataSource) -> SourceStats:
-        num_bad_before, max_rows = (
-            self.bad_rows.count,
-            min(filter(None, (self.max_rows, source.max_rows)), default=None),
-        )
+        num_bad_before = self.bad_rows.count
+        max_rows = min(filter(None, (self.max_rows, source.max_rows)), default=None)
         rows = islice(opened.rows, max_rows)
         if not self.reads_pieces:
             state = self._map_rows(rows, opened, source)
@@ -233,7 +238,8 @@ class _DatasetReader:
 
     def _map_rows(self, rows: Iterator[DataRow], opened: OpenedSource, source: DataSource) -> SourceState:
         """Finds the format of the source from the first of `rows`, and maps all of them in this process."""
-        head, require_completion = list(islice(rows, HEAD_ROWS)), self.options.require_completion
+        head = list(islice(rows, HEAD_ROWS))
+        require_completion = self.options.require_completion
         if not head:
             self.bad_rows.check(num_good=0)
             raise DataError(f"data source `{source.source}`", "is empty: it has no rows")
@@ -262,7 +268,8 @@ class _DatasetReader:
         ahead = list(islice(shards, max(2, parallel.MAX_SMALL_SHARDS + 1 - self.num_shards)))
         self.num_shards += len(ahead)
         is_large = len(ahead) > 1 and self.num_shards > parallel.MAX_SMALL_SHARDS
-        shards, first = chain(iter(ahead), shards), len(self.mapper.writer)
+        shards = chain(iter(ahead), shards)
+        first = len(self.mapper.writer)
         del ahead
 
         def iter_start() -> Iterator[DataRow]:
@@ -302,7 +309,8 @@ class _DatasetReader:
         if omitted := sum(stats.omitted for stats in counts):
             dropped["by `train_fraction`"] = omitted
         dropped["by a weight below 1"] = num_accepted - len(self.mapper.empty) - excluded - omitted - num_used
-        prompts, names = np.array(self.mapper.prompts), [item.source for item in (*self.train, *self.eval_sources)]
+        prompts = np.array(self.mapper.prompts)
+        names = [item.source for item in (*self.train, *self.eval_sources)]
         unused = {name: item.unused_columns for name, item in zip(names, counts, strict=True) if item.unused_columns}
         findings = {
             "unused_columns": unused,
@@ -327,12 +335,14 @@ class _DatasetReader:
         ends = np.cumsum([stats.accepted for stats in counts])
         num_eval = sum(stats.accepted for stats in counts[len(self.train) :])
         is_eval = np.zeros(ends[-1] - num_eval, dtype=bool)
-        generated, empty = np.array([*self.mapper.parents], dtype=np.int64), np.array(self.mapper.empty, dtype=np.int64)
+        generated = np.array([*self.mapper.parents], dtype=np.int64)
+        empty = np.array(self.mapper.empty, dtype=np.int64)
         groups = np.array(self.mapper.groups, dtype=np.uint64)
         if self.split:
             is_eval = select_real_validation(groups[: len(is_eval)], generated, self.split)
         held_out = np.concatenate([np.flatnonzero(is_eval), np.arange(len(is_eval), ends[-1])])
-        eval_indices, unused = np.setdiff1d(held_out, np.union1d(empty, generated)), empty
+        eval_indices = np.setdiff1d(held_out, np.union1d(empty, generated))
+        unused = empty
         if self.mapper.parents:
             relatives = find_relatives(self.mapper.parents, eval_indices, open_store().__getitem__)
             in_group = generated[np.isin(groups[generated], groups[eval_indices])] if self.split else relatives
@@ -340,7 +350,9 @@ class _DatasetReader:
             for stats, end in zip(counts, ends, strict=True):
                 stats.excluded = int(((end - stats.accepted <= excluded) & (excluded < end)).sum())
             unused = np.union1d(empty, excluded)
-        train, formats, mixture = [], [], []
+        train = []
+        formats = []
+        mixture = []
         available = np.setdiff1d(np.flatnonzero(~is_eval), unused, assume_unique=True)
         selected = self._select_fraction(available, open_store)
         for stats, source, end in zip(counts, self.train, ends, strict=False):
@@ -359,7 +371,8 @@ class _DatasetReader:
             found = "every row is model-generated; evaluation uses real rows only"
             raise DataError("data.eval.sources", found, hint="name real rows, or set `data.eval=null`")
         if self.split and not len(eval_indices):
-            found, hint = "every validation row has an empty completion", "raise `split`, or change `seed`"
+            found = "every validation row has an empty completion"
+            hint = "raise `split`, or change `seed`"
             raise DataError("data.eval", found, hint=hint)
         return {"train": np.concatenate(train), "eval": eval_indices}, {"formats": formats, "mixture": mixture}
 
@@ -367,7 +380,8 @@ class _DatasetReader:
         """The `train_fraction` of the examples at `indices`, without those that were made from an omitted real one."""
         if self.fraction == 1.0 or not len(indices):
             return indices
-        store, by = open_store(), self.split.by if self.split else None
+        store = open_store()
+        by = self.split.by if self.split else None
         groups = np.fromiter((hash_prompt(store[index], by) for index in indices.tolist()), np.uint64, len(indices))
         is_selected = select_fraction(groups, self.fraction, self.seed)
         if not self.mapper.parents:
@@ -410,9 +424,11 @@ def _iter_pieces(rows: Iterable[Piece], unreadable: list[DataError]) -> Iterator
 
 def make_no_examples_error(source: DataSource, stats: SourceStats) -> DataError:
     if stats.empty:
-        found, hint = f"has an empty completion in all {stats.empty} rows", "name the completion column in `mapping`"
+        found = f"has an empty completion in all {stats.empty} rows"
+        hint = "name the completion column in `mapping`"
     elif stats.undesirable:
-        found, hint = f"labels all {stats.undesirable} completions as undesirable", "add rows whose label is true"
+        found = f"labels all {stats.undesirable} completions as undesirable"
+        hint = "add rows whose label is true"
     else:
         found = f"has no row that the mapping `{stats.detected.mapping.name}` accepts"
         hint = "check whether the rows are blank"

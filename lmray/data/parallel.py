@@ -87,7 +87,8 @@ def map_shards(
 def _compute_shards(
     function: Callable[[_Shard], Arrays], shards: Iterable[_Shard], locate: Callable[[_Shard], Path]
 ) -> Iterator[tuple[_Shard, Arrays]]:
-    open_pool, pending = _OPEN_POOL.get(), deque[_Shard]()
+    open_pool = _OPEN_POOL.get()
+    pending = deque[_Shard]()
     assert open_pool is not None
 
     def submit() -> Iterator[_Shard]:
@@ -117,7 +118,8 @@ def _load_result(path: Path) -> bytes | None:
     """None if the file is missing, or was cut short by a kill."""
     with suppress(OSError):
         content = path.read_bytes()
-        checksum, result = content[:CHECKSUM_BYTES], content[CHECKSUM_BYTES:]
+        checksum = content[:CHECKSUM_BYTES]
+        result = content[CHECKSUM_BYTES:]
         if hashlib.sha256(result).digest() == checksum:
             return result
     return None

@@ -38,7 +38,8 @@ from lmray.errors import DataError
 from lmray.metrics.counter import ProgressCounter
 from lmray.storage.files import sha256_json
 
-ROWS_FILE, OFFSETS_FILE = "prompts.jsonl", "starts.safetensors"
+ROWS_FILE = "prompts.jsonl"
+OFFSETS_FILE = "starts.safetensors"
 
 
 @dataclass(frozen=True)
@@ -98,11 +99,16 @@ class _PromptReader:
     """Reads the sources of one job."""
 
     def __init__(self, spec: PromptSpec, opened: list[OpenedSource], image_files: ImageFiles | None):
-        self.spec, self.opened, self.image_files = spec, opened, image_files
+        self.spec = spec
+        self.opened = opened
+        self.image_files = image_files
         self.first_image: str | None = None
         self.bad_rows = BadRowCollector("error", can_skip=False)
-        self.starts, self.digest = array("q", [0]), hashlib.sha256()
-        self.has_chats, self.features, self.adapters = False, set[str](), dict[str, str]()
+        self.starts = array("q", [0])
+        self.digest = hashlib.sha256()
+        self.has_chats = False
+        self.features = set[str]()
+        self.adapters = dict[str, str]()
 
     def make(self, folder: Path) -> dict[str, Any]:
         """Fills `folder` and returns the metadata that `PromptDataset` needs."""
@@ -115,7 +121,8 @@ class _PromptReader:
         return metadata | {"formats": formats, "adapters": self.adapters, "first_image": self.first_image}
 
     def _read_source(self, source: PromptSource, opened: OpenedSource) -> str:
-        before, where = len(self.starts), f"data source `{source.source}`"
+        before = len(self.starts)
+        where = f"data source `{source.source}`"
         head = list(islice(opened.rows, HEAD_ROWS))
         if not head:
             raise DataError(where, "is empty: it has no rows")

@@ -33,7 +33,8 @@ MARKERS = (
     ReasoningMarkers("<seed:think>", "</seed:think>"),
 )
 MARKER_TOKENS = frozenset(token for markers in MARKERS for token in (markers.open, markers.close))
-CHANNEL, MESSAGE = "<|channel|>", "<|message|>"
+CHANNEL = "<|channel|>"
+MESSAGE = "<|message|>"
 FINAL_HEADER = f"{CHANNEL}final{MESSAGE}"
 _MESSAGE_ENDS = ("<|end|>", "<|call|>", "<|return|>", "<|start|>")
 CHANNEL_TOKENS = frozenset((CHANNEL, MESSAGE, "<|constrain|>", *_MESSAGE_ENDS))
@@ -87,7 +88,8 @@ class ReasoningStream:
     """Streaming `split_reasoning`. Emitted text cannot be retracted, so the first close marker counts."""
 
     def __init__(self, opened: ReasoningMarkers | None = None):
-        self._markers, self._held = opened, ""
+        self._markers = opened
+        self._held = ""
         self._state = "start" if opened is None else "reasoning"
         self._strips = opened is not None
 
@@ -99,7 +101,8 @@ class ReasoningStream:
         reasoning = self._take_reasoning(last) if self._state == "reasoning" else ""
         if self._state != "answer":
             return reasoning, ""
-        answer, self._held = self._strip_start(self._held), ""
+        answer = self._strip_start(self._held)
+        self._held = ""
         return reasoning, answer
 
     def _start(self, last: bool) -> None:
@@ -107,14 +110,17 @@ class ReasoningStream:
         if not last and any((pair.open + pair.lead).startswith(text) for pair in MARKERS):
             return
         self._markers = next((pair for pair in MARKERS if text.startswith(pair.open)), None)
-        self._state, self._strips = "reasoning" if self._markers else "answer", self._markers is not None
+        self._state = "reasoning" if self._markers else "answer"
+        self._strips = self._markers is not None
         self._held = _strip_opening(self._held, self._markers) if self._markers else self._held
 
     def _take_reasoning(self, last: bool) -> str:
         assert self._markers is not None
         text, close, rest = self._strip_start(self._held).partition(self._markers.close)
         if close:
-            self._state, self._held, self._strips = "answer", rest, True
+            self._state = "answer"
+            self._held = rest
+            self._strips = True
             return text.rstrip()
         sent = text[: len(text) - (0 if last else count_partial_match(text, [self._markers.close]))].rstrip()
         self._held = text[len(sent) :]
@@ -131,7 +137,9 @@ class ChannelStream:
     which a message to `functions.NAME` becomes a tool call in the Hermes format."""
 
     def __init__(self) -> None:
-        self._held, self._state, self._function = "", "start", ""
+        self._held = ""
+        self._state = "start"
+        self._function = ""
         self._parts = {"reasoning": "", "answer": ""}
         self._separators = {"reasoning": "", "answer": ""}
         """Text before the next piece of each part: a blank line between two messages."""
@@ -147,7 +155,8 @@ class ChannelStream:
                 self._state = "answer"
         while self._state != "start" and (self._read_header() if self._state == "header" else self._read_body(last)):
             pass
-        parts, self._parts = self._parts, dict.fromkeys(self._parts, "")
+        parts = self._parts
+        self._parts = dict.fromkeys(self._parts, "")
         return parts["reasoning"], parts["answer"]
 
     def _read_header(self) -> bool:
@@ -155,13 +164,15 @@ class ChannelStream:
         header, is_complete, rest = self._held.partition(MESSAGE)
         if is_complete:
             recipient = _RECIPIENT.search(header)
-            self._held, self._function = rest, recipient[1] if recipient else ""
+            self._held = rest
+            self._function = recipient[1] if recipient else ""
             self._state = "call" if recipient else "reasoning" if f"{CHANNEL}analysis" in header else "answer"
         return bool(is_complete)
 
     def _read_body(self, last: bool) -> bool:
         """Returns whether the message is complete."""
-        text, end = self._held, _MESSAGE_END.search(self._held)
+        text = self._held
+        end = _MESSAGE_END.search(self._held)
         if end is None and not last:
             if self._state != "call":
                 num_sent = len(text) - count_partial_match(text, _MESSAGE_ENDS)

@@ -68,8 +68,10 @@ def sample_replay(
     held_out = {hash_prompt(example, None) for example in examples.eval}
     is_held_out = np.fromiter((hash_prompt(row, None) in held_out for row in rows.train), bool, len(rows.train))
     pool = pool.filter(~is_held_out[pool.sources])
-    own, fraction = int(train.supervised.sum()), spec.replay.fraction
-    needed, available = own * fraction / (1 - fraction), int(pool.supervised.sum())
+    own = int(train.supervised.sum())
+    fraction = spec.replay.fraction
+    needed = own * fraction / (1 - fraction)
+    available = int(pool.supervised.sum())
     if available < needed:
         found = f"`fraction: {fraction}` needs {needed:.0f} tokens, and {len(rows.train)} row(s) give {available}"
         hint = "lower the fraction, or raise `data.replay.max_rows` if the source has more rows"
@@ -91,7 +93,9 @@ def _list_tokens(example: TokenizedExample) -> list[list[int]]:
 
 def append_replay(train: TokenTable, sample: ReplaySample) -> TokenTable:
     """`train` followed by the sample, whose source indices continue those of `train`."""
-    (shard,), first, second = sample.table.shards, train.locations, sample.table.locations
+    (shard,) = sample.table.shards
+    first = train.locations
+    second = sample.table.locations
     shifted = replace(shard, sources_M=shard.sources_M + len(first))
     files = np.concatenate([first.files_M, second.files_M + len(first.names)])
     locations = RowLocations(first.names + second.names, files, np.concatenate([first.rows_M, second.rows_M]))

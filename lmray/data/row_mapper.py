@@ -63,10 +63,16 @@ class RowMapper:
     """Writes the examples of rows to `writer`, and keeps a few bytes of each for the split."""
 
     def __init__(self, options: RowOptions, writer: ExampleStoreWriter, bad_rows: BadRowCollector):
-        self.options, self.writer, self.bad_rows = options, writer, bad_rows
+        self.options = options
+        self.writer = writer
+        self.bad_rows = bad_rows
         self.split = options.eval if options.eval is not None and options.eval.split is not None else None
-        self.groups, self.prompts, self.empty = array("Q"), array("Q"), array("q")
-        self.has_chats, self.features, self.empty_rows = False, set[str](), list[str]()
+        self.groups = array("Q")
+        self.prompts = array("Q")
+        self.empty = array("q")
+        self.has_chats = False
+        self.features = set[str]()
+        self.empty_rows = list[str]()
         self.parents = dict[int, tuple[int, ...]]()
         """The parents of each model-generated example, by its index."""
 
@@ -93,7 +99,8 @@ class RowMapper:
 
     def _to_example(self, row: DataRow, state: SourceState) -> Example | None:
         """None for a row that is labeled as undesirable."""
-        mapping, require_completion = state.stats.detected.mapping, self.options.require_completion
+        mapping = state.stats.detected.mapping
+        require_completion = self.options.require_completion
         if state.is_detected and state.stats.num_rows <= HEAD_ROWS:
             check_format(row, mapping, require_completion=require_completion)
         example = _map_row(row, mapping, is_detected=state.is_detected, require_completion=require_completion)
@@ -108,7 +115,8 @@ class RowMapper:
         return example
 
     def _track_example(self, example: Example, stats: SourceStats) -> None:
-        index, features = len(self.writer), find_features(example.messages, example.tools)
+        index = len(self.writer)
+        features = find_features(example.messages, example.tools)
         stats.accepted += 1
         stats.has_tools = stats.has_tools or not features.isdisjoint((TOOLS, TOOL_CALLS, TOOL_RESULT))
         self.has_chats = self.has_chats or example.text is None
@@ -146,7 +154,9 @@ class RowMapper:
         failed, met a new column, or did not see the image files that this process sees."""
         if not shard:
             return False
-        facts, stats, first = decode_json(shard["facts"]), state.stats, len(self.writer)
+        facts = decode_json(shard["facts"])
+        stats = state.stats
+        first = len(self.writer)
         has_other_paths = facts["images"]["files"] and facts["folders"] != _list_folders(state.source)
         if has_other_paths or not state.columns.knows(facts["columns"]) or not stats.images.merge(facts["images"]):
             return False
@@ -167,7 +177,8 @@ class RowMapper:
 
 def map_shard(options: RowOptions, start: SourceState, pieces: Iterable[Piece]) -> Arrays:
     """A worker's part: parses and maps one shard. `start` is a fork of the source's state."""
-    state, bad_rows = start.fork(), BadRowCollector("skip")
+    state = start.fork()
+    bad_rows = BadRowCollector("skip")
     with tempfile.TemporaryDirectory() as folder, ExampleStoreWriter(Path(folder)) as writer:
         mapper = RowMapper(options, writer, bad_rows)
         for row in parse_pieces(pieces, bad_rows.add):

@@ -81,7 +81,9 @@ def _refuse() -> NoReturn:
 def draw_sample(pieces: Iterable[Piece], *, shard_rows: int) -> tuple[list[Piece], int]:
     """The first rows, which tell the format, and a seeded random sample of the others, in order; and the number of all
     rows. Only sampled rows are parsed."""
-    chance, rate, drawn = random.Random(0), 1.0, list[_Draw]()
+    chance = random.Random(0)
+    rate = 1.0
+    drawn = list[_Draw]()
     num_rows = num_bytes = 0
     for piece in pieces:
         if isinstance(piece, ReadFailure):

@@ -48,7 +48,8 @@ def select_validation(groups_M: np.ndarray, spec: EvalData) -> np.ndarray:
 def select_real_validation(groups_M: np.ndarray, generated: np.ndarray, spec: EvalData) -> np.ndarray:
     """Like `select_validation`, as if the model-generated examples at the indices `generated` were not there. Raises
     DataError if there are no others."""
-    is_real_M, is_eval_M = ~np.isin(np.arange(len(groups_M)), generated), np.zeros(len(groups_M), dtype=bool)
+    is_real_M = ~np.isin(np.arange(len(groups_M)), generated)
+    is_eval_M = np.zeros(len(groups_M), dtype=bool)
     if not is_real_M.any():
         hint = "add real rows to `data.train`, name them in `data.eval.sources`, or set `data.eval=null`"
         raise DataError("data.eval.split", "every row is model-generated; evaluation uses real rows only", hint=hint)

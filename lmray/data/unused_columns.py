@@ -19,7 +19,9 @@ class UnusedColumns:
     """Tracks the columns that `read`, a mapping's conversion, accesses in the rows of one source."""
 
     def __init__(self, read: Callable[[DataRow], object], *, used: Iterable[str] = ()):
-        self._read, self._used, self._unused = read, set(used), dict[str, None]()
+        self._read = read
+        self._used = set(used)
+        self._unused = dict[str, None]()
         self._known = set(self._used)
 
     @property

@@ -38,9 +38,11 @@ def estimate_footprint(
     """Estimate the footprint of the model in `folder` for `num_seqs` sequences of `num_tokens`. `job` has `model`,
     `resources` and optionally `engine`. Raises ConfigError if the engine cannot run it on the GPUs of `machines`."""
     engine: EngineConfig | None = getattr(job, "engine", None)
-    gpus, trust_remote_code = job.resources.gpus_per_worker, job.model.trust_remote_code
+    gpus = job.resources.gpus_per_worker
+    trust_remote_code = job.model.trust_remote_code
     planned, reason = choose_common_dtype(job.model.dtype, machines, on_gpu=gpus > 0)
-    dtype, num_gpus = planned, 1
+    dtype = planned
+    num_gpus = 1
     pooling = engine.choose_pooling(folder, job.model.source) if engine is not None else None
     if job.kind == "evaluate" and job.evaluate.is_pooling:
         pooling = find_pooling_task(folder)
@@ -51,7 +53,8 @@ def estimate_footprint(
         cache = num_seqs * count_cache_bytes(config, num_tokens, own.cache_item_bytes)
         return Footprint(own.name, own.reason, 1, int(full_bytes * own.bits_per_weight / 32), cache)
     if engine is not None and gpus:
-        (dtype, why), num_gpus = engine.choose_gpu_dtype(planned, config), engine.count_gpus(math.ceil(gpus), config)
+        (dtype, why) = engine.choose_gpu_dtype(planned, config)
+        num_gpus = engine.count_gpus(math.ceil(gpus), config)
         reason = f"instead of {planned} ({reason}): {why}" if why else reason
     sized_as = "bfloat16" if dtype == "float16" else dtype
     shape = read_shape(

@@ -31,7 +31,8 @@ class ImageTokens:
         """The positions of each image's tokens in the prompt. Raises DataError unless images and tokens match."""
         if self.token_id is None:
             return []
-        where, positions = f"request {request.id}", self._find(request.prompt_ids)
+        where = f"request {request.id}"
+        positions = self._find(request.prompt_ids)
         with encoding_images(request):
             expanded = [expand_ids(self.processor, image.width, image.height) for image in request.images]
         runs = [_measure_runs(self._find(ids)) for ids in expanded]  # an image may have one run for each tile or row

@@ -35,15 +35,18 @@ class PoolingEngine:
     """See `lmray.engines.base.Engine`."""
 
     def __init__(self, config: EngineConfig, model: Any, tokenizer: Any, *, threads: int):
-        folder, task = Path(model.name_or_path), get_pooling_task(model.config)
+        folder = Path(model.name_or_path)
+        task = get_pooling_task(model.config)
         assert task is not None
-        self._model, self._pooler = model, Pooler(folder, TextEncoder(read_pooling_spec(folder, task), tokenizer))
+        self._model = model
+        self._pooler = Pooler(folder, TextEncoder(read_pooling_spec(folder, task), tokenizer))
         self.capabilities = Capabilities(config.max_batch_size, 0, config.max_length, model.config.vocab_size)
         self._thread = ThreadPoolExecutor(1, "lmray-pooling", initializer=torch.set_num_threads, initargs=(threads,))
         self._waiting: list[tuple[_Pending, int, EncodedInput]] = []
         """Oldest first, each with its position in its request."""
         self._worker: asyncio.Task[None] | None = None
-        self._num_running, self._failure = 0, None
+        self._num_running = 0
+        self._failure = None
 
     async def submit(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
         inputs = check_pooling_request(request, self.capabilities)

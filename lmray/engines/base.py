@@ -405,7 +405,8 @@ def check_request(
     request: Request, capabilities: Capabilities, adapters: Collection[str], *, running: Collection[str] = ()
 ) -> None:
     """Raise DataError or ArtifactError for a request that the engine cannot run. `running` holds active request ids."""
-    where, num_tokens = f"request {request.id}", len(request.prompt_ids)
+    where = f"request {request.id}"
+    num_tokens = len(request.prompt_ids)
     if request.id in running:
         raise DataError(where, "is already running", hint="give every request its own id")
     if request.adapter is not None and request.adapter not in adapters:
@@ -436,7 +437,9 @@ def check_request(
 
 def check_pooling_request(request: Request, capabilities: Capabilities) -> list[EncodedInput]:
     """The inputs of `request`. Raises DataError unless an embedder or a reranker can run them."""
-    where, inputs, start = f"request {request.id}", [], 0
+    where = f"request {request.id}"
+    inputs = []
+    start = 0
     if request.pooling is None:
         raise DataError(where, "asks for a completion, and the model generates no text")
     for length, first_length in request.pooling.lengths:

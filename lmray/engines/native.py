@@ -116,7 +116,8 @@ class Native(EngineConfig):
         from lmray.engines._native.cache import find_window
         from lmray.engines._native.decoder import find_unsupported_reason
 
-        reason, window = find_unsupported_reason(model), find_window(model.config)
+        reason = find_unsupported_reason(model)
+        window = find_window(model.config)
         if reason is None and window is not None and window < self.max_length:
             return f"`max_length` {self.max_length} exceeds its sliding window of {window} tokens"
         return reason

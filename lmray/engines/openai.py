@@ -100,7 +100,8 @@ class Openai(EngineConfig):
         if self.tokens == "text" and (tokenizer is None or not supports_piecewise_tokenization(tokenizer)):
             problem = "the model's tokenizer changes text that is tokenized piece by piece"
             raise ConfigError("engine.tokens", problem, allowed="ids")
-        by_id, by_text = partial(TokenIdCodec, stop_token_ids=stop_token_ids), partial(TextCodec, tokenizer=tokenizer)
+        by_id = partial(TokenIdCodec, stop_token_ids=stop_token_ids)
+        by_text = partial(TextCodec, tokenizer=tokenizer)
         codec = by_id if self.tokens == "ids" else by_text
         remote = RemoteSettings(self.name, model, self.model, codec, self.adapters, stop_token_ids=stop_token_ids)
         return RemoteEngine(ServerClient(address), remote, self.capabilities(model))

@@ -199,7 +199,8 @@ def _parse_component(option: str, text: str) -> Any:
     name, sign, fields = text.strip().partition(":")
     if not sign:
         return name
-    document, where = Document("command line", {"name": name}), f"{option} {name}"
+    document = Document("command line", {"name": name})
+    where = f"{option} {name}"
     for key, value in _parse_pairs(where, re.split(r":(?=\s*[\w.]+\s*=)", fields)).items():
         document = set_value(document, key.split("."), value, where)
     return document.tree

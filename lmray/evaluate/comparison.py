@@ -40,7 +40,9 @@ def write_comparison(
 
 
 def _render_metrics(details: Mapping[str, Any]) -> Iterator[str]:
-    targets, reference, deltas = details["targets"], details["reference"], details["deltas"]
+    targets = details["targets"]
+    reference = details["reference"]
+    deltas = details["deltas"]
     labels = [reference, *(label for label in targets if label != reference)]
     yield render_heading("Metrics")
     rows = []
@@ -70,7 +72,8 @@ def _cell(name: str, metrics: Mapping[str, float], delta: Mapping[str, float] | 
 def comparison_rows(details: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:
     """Header and rows of the same table as plain text: one row per metric, with each other target's difference from the
     reference and its 95 % confidence interval."""
-    targets, reference = details["targets"], details["reference"]
+    targets = details["targets"]
+    reference = details["reference"]
     header = ["", reference]
     names = _list_metrics(targets)
     rows = [[format_name(name), format_metric(name, targets[reference])] for name in names]

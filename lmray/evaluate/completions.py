@@ -70,7 +70,8 @@ def completions_path(folder: Path, label: str) -> Path:
 
 def save_completions(completions: Sequence[CompletionRecord], path: Path) -> None:
     """Write one JSON line per completion."""
-    lines, optional = map(asdict, completions), ("log_likelihoods", "images", "judge_replies", "judge_failure")
+    lines = map(asdict, completions)
+    optional = ("log_likelihoods", "images", "judge_replies", "judge_failure")
     compact = ({key: value for key, value in line.items() if key not in optional or value} for line in lines)
     write_atomic(path, "".join(json.dumps(line, ensure_ascii=False) + "\n" for line in compact))
 

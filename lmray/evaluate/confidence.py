@@ -53,7 +53,8 @@ def compute_deltas(
         observed = {label: task.aggregate(values) for label, values in scores.items()}
         for label in others:
             for name in observed[label].keys() & observed[reference].keys():
-                own, other = resampled[label][name], resampled[reference][name]
+                own = resampled[label][name]
+                other = resampled[reference][name]
                 differences = [own[draw] - other[draw] for draw in own.keys() & other.keys()]
                 low, high = np.quantile(differences, [(1 - CONFIDENCE_LEVEL) / 2, (1 + CONFIDENCE_LEVEL) / 2])
                 delta = observed[label][name] - observed[reference][name]

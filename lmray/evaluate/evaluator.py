@@ -108,7 +108,8 @@ class ModelEvaluator:
         """Log-likelihood of each choice of each example."""
         items = [(example, task.choices(example)) for example in examples]
         options = [choices for _, choices in items]
-        key, inputs = f"choices {task.name} {sha256_json(options)[:16]}", (self.model, self.tokenizer, items)
+        key = f"choices {task.name} {sha256_json(options)[:16]}"
+        inputs = (self.model, self.tokenizer, items)
         settings: dict[str, Any] = {"batch_size": batch_size, "device": self.device, "losses_fn": self.losses_fn}
         compute = partial(choice_log_likelihoods, *inputs, shots=self.shots, **settings)
         with _with_adapter(self.model, self.adapter):
@@ -269,7 +270,8 @@ def choice_log_likelihoods(
     stop token. `shots` are few-shot examples; `progress` receives the number of scored choices."""
     rows = tokenize_choices(tokenizer, items, shots)
     order = sorted(range(len(rows)), key=lambda index: -len(rows[index]))  # batch similar lengths
-    ordered, pad = [(rows[index],) for index in order], get_pad_token_id(tokenizer)
+    ordered = [(rows[index],) for index in order]
+    pad = get_pad_token_id(tokenizer)
     losses = losses_fn(model, ordered, batch_size=batch_size, pad_token_id=pad, device=device, progress=progress)
     likelihoods = {index: -loss for index, (loss, _) in zip(order, losses, strict=True)}
     values = iter(likelihoods[index] for index in range(len(rows)))
@@ -284,7 +286,8 @@ def tokenize_choices(
     rows = []
     for example, choices in items:
         messages = [*few_shot, *example.prompt]
-        prompt, images = encode_prompt(tokenizer, messages, example.tools), list_images(messages)
+        prompt = encode_prompt(tokenizer, messages, example.tools)
+        images = list_images(messages)
         if (block := find_prompt_block(tokenizer, prompt)) is not None:  # close the reasoning block first
             prompt = (*prompt, *encode(tokenizer, block.finish("")))
         for choice in choices:

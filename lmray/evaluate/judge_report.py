@@ -28,7 +28,8 @@ def render_judge_section(folder: Path) -> Iterator[str]:
     """The section of the run in `folder`; empty if it has no judge."""
     if (summary := read_judge_summary(folder)) is None:
         return
-    is_pairwise, targets = summary["against"] is not None, summary["targets"]
+    is_pairwise = summary["against"] is not None
+    targets = summary["targets"]
     yield render_heading("Model-judged scores")
     yield render_paragraph(f"Judged by the model {summary['judge']}, not by people. Rubric: {summary['rubric']}")
     head = [_name_metric(summary), "scored", "no verdict", "verdicts", *["both orders agree"] * is_pairwise]

@@ -46,10 +46,12 @@ def judge_targets(
     task = next((task for task in args.tasks if isinstance(task, Judge)), None)
     if task is None:
         return dict(results)
-    examples, reference = sample_evenly(examples, args.max_examples), reference_label([*results])
+    examples = sample_evenly(examples, args.max_examples)
+    reference = reference_label([*results])
     for label, result in results.items():
         save_completions(result.completions, completions_path(folder, label))
-    judged, summaries = dict[str, TargetResult](), dict[str, Any]()
+    judged = dict[str, TargetResult]()
+    summaries = dict[str, Any]()
     with closing(JudgeSession(task, storage=storage, device=device, cache=folder / REPLIES)) as session:
         for label, result in results.items():
             items = map(partial(_make_item, task), examples, result.completions, results[reference].completions)
@@ -76,7 +78,8 @@ def _make_item(task: Judge, example: Example, own: CompletionRecord, base: Compl
 
 
 def _add_judgments(task: Judge, result: TargetResult, judgments: Sequence[Judgment], *, prefix: str) -> TargetResult:
-    records, scored = [], []
+    records = []
+    scored = []
     for record, judgment in zip(result.completions, judgments, strict=True):
         score = {} if judgment.score is None else {task.metric: judgment.score}
         failure = {"judge_failure": judgment.failure} if judgment.failure else {}

@@ -46,7 +46,8 @@ def held_out_batches(
 ) -> Iterator[tuple[int, Batch]]:
     """Batches of `rows` in order, each with the number of rows finished after it."""
     one_row = is_padding_free(model)
-    padded, by_length = make_length_bucketer(model, device), uses_dynamic_rope(model.config)
+    padded = make_length_bucketer(model, device)
+    by_length = uses_dynamic_rope(model.config)
     for first in range(0, len(rows), batch_size):
         batch_rows = rows[first : first + batch_size]
         HEARTBEAT.beat(f"held-out row {first + 1} of {len(rows)}")

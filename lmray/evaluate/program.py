@@ -91,7 +91,8 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
         return _prepare_retrieval(job)
     check_no_prompts(job.model)
     adapters = [target.adapter for target in job.targets if target.adapter and target.model is None]
-    base, examples = find_job_model(job, adapters), DatasetSplits((), (), ())
+    base = find_job_model(job, adapters)
+    examples = DatasetSplits((), (), ())
     if job.data:
         examples = read_examples(
             job.data, takes_images=base.find_image_processor(trust_remote_code=job.model.trust_remote_code)
@@ -140,7 +141,8 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
 def _prepare_retrieval(job: EvaluateJob) -> PreparedEvaluation:
     """The targets may have different tokenizers, but are all embedders or all rerankers."""
     assert job.data is not None
-    base, examples = find_job_model(job), read_retrieval_examples(job.data)
+    base = find_job_model(job)
+    examples = read_retrieval_examples(job.data)
     _warn_of_unread(job, examples, base)
     task = require_pooling_task(base.folder, base.source)
     models = {target.label: _resolve_model(job, target, base) for target in job.targets}
@@ -181,7 +183,8 @@ def _list_request_lengths(
     job: EvaluateJob, prepared: PreparedEvaluation, max_positions: int | None
 ) -> Iterator[tuple[int, int]]:
     """The prompt tokens and new tokens of every request. A server generates one token even to score a prompt."""
-    tokenizer, args = prepared.tokenizer, job.evaluate
+    tokenizer = prepared.tokenizer
+    args = job.evaluate
     examples = sample_evenly(prepared.held_out.examples, args.max_examples)
     shots = select_shortest(prepared.few_shot_pool, max(target.num_fewshot for target in job.targets))
     if any(task.needs == "answers" for task in args.tasks):
@@ -344,7 +347,8 @@ def _evaluate_on_model(
 def _evaluate_retrieval(
     resolved: ResolvedModel, dtype: str, job: EvaluateJob, held_out: EvalData, ctx: RunContext, label: str
 ) -> TargetResult:
-    folder, trust_remote_code = resolved.folder, job.model.trust_remote_code
+    folder = resolved.folder
+    trust_remote_code = job.model.trust_remote_code
     spec = read_pooling_spec(folder, require_pooling_task(folder, resolved.source), job.model)
     tokenizer = load_tokenizer(folder, chat=False, trust_remote_code=trust_remote_code)
     model = load_model(folder, dtype, device=ctx.device, trust_remote_code=trust_remote_code, pooling=spec.task)
@@ -419,7 +423,8 @@ def _check_tokenizer(other: ResolvedModel, tokenizer: Any, model: ResolvedModel,
     other_tokenizer = load_tokenizer(other.folder, chat=False, trust_remote_code=trust_remote_code)
     other_tokenizer.chat_template = remove_template_shims(other_tokenizer.chat_template)
     if hash_tokenizer(other_tokenizer) != hash_tokenizer(tokenizer):
-        problem, hint = f"has a different tokenizer than `{model.source}`", "evaluate it separately, as `model.source`"
+        problem = f"has a different tokenizer than `{model.source}`"
+        hint = "evaluate it separately, as `model.source`"
         allowed = "models that share tokenizer and template"
         raise ArtifactError(f"model `{other.source}`", problem, allowed=allowed, hint=hint)
 

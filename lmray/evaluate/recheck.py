@@ -62,10 +62,12 @@ class EvaluationStatus:
 def get_evaluation_statuses(job: EvaluateJob, *, now: float) -> list[EvaluationStatus]:
     """The status of each artifact target's current version. `now` is a Unix time; records far in the future come from a
     wrong clock and are ignored. Raises the errors of `resolve_versions`."""
-    evaluations, labels = Evaluations(open_store(job.storage)), resolve_versions(job)
+    evaluations = Evaluations(open_store(job.storage))
+    labels = resolve_versions(job)
     statuses = []
     for target in [item for item in job.targets if item.label in labels]:
-        version, settings = labels[target.label], _settings_digest(job, target)
+        version = labels[target.label]
+        settings = _settings_digest(job, target)
         records = evaluations.newest_first(version.partition("@")[0])
         matching = (item for item in records if (item.version, item.asked) == (version, settings))
         last = next((item for item in matching if item.time < now + MAX_CLOCK_SKEW_S), None)
@@ -82,12 +84,14 @@ def check_regressions(
 ) -> list[str]:
     """Record the metrics of the targets in `pinned_versions` (label -> `NAME@VERSION`) and describe each regression
     beyond `job.tolerances`. Raises ConfigError for a tolerance on a metric that was not evaluated."""
-    evaluations, messages = Evaluations(open_store(job.storage)), []
+    evaluations = Evaluations(open_store(job.storage))
+    messages = []
     targets = [target for target in job.targets if target.label in pinned_versions]
     names = {version.partition("@")[0] for version in pinned_versions.values()}
     history = {name: evaluations.history(name) for name in names}  # before this run adds to them
     for target in targets:
-        version, metrics = pinned_versions[target.label], metrics_by_label[target.label]
+        version = pinned_versions[target.label]
+        metrics = metrics_by_label[target.label]
         settings = _settings_digest(job, target)
         _check_tolerances(job.tolerances, metrics)
         baseline = _find_baseline(history[version.partition("@")[0]], version, settings)

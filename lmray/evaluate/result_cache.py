@@ -37,7 +37,9 @@ class ResultCache:
     ):
         """`key` (JSON-serializable) covers everything that the outputs depend on; a different key discards the cache.
         `write` runs each write, for example with retries."""
-        self._path, self._key, self._write = path, sha256_json(key), write or (lambda action: action())
+        self._path = path
+        self._key = sha256_json(key)
+        self._write = write or (lambda action: action())
         stored = _read(path) if path else {}
         self.values: dict[str, Any] = stored["made"] if stored.get("key") == self._key else {}
 

@@ -22,11 +22,13 @@ def tokenize_retention(
     task: Retention, tokenizer: PreTrainedTokenizerBase, *, max_positions: int | None = None
 ) -> list[TokenizedExample]:
     """The task's sequences. Plain text has no EOS: chat tuning changes its probability without any forgetting."""
-    examples, max_length = _select_examples(task), min(task.max_length, max_positions or task.max_length)
+    examples = _select_examples(task)
+    max_length = min(task.max_length, max_positions or task.max_length)
     table = tokenize_all(tokenizer, examples, max_length=max_length, over_long="truncate").examples
     sequences = []
     for index in sample_evenly(range(len(table)), task.max_sequences):
-        item, is_text = table[index], examples[int(table.sources[index])].text is not None
+        item = table[index]
+        is_text = examples[int(table.sources[index])].text is not None
         if is_text and len(item) > 2 and item.input_ids[-1] == tokenizer.eos_token_id:
             item = replace(item, input_ids=item.input_ids[:-1], labels=item.labels[:-1])
         sequences.append(item)

@@ -117,7 +117,8 @@ def _tally(
     for index, choice in votes.items():
         if choice in ("left", "right"):
             outcomes[index] = "win" if (choice == "left") == (key.left[index] == target) else "loss"
-    counts, num_bad = Counter(outcomes.values()), [*votes.values()].count("bad")
+    counts = Counter(outcomes.values())
+    num_bad = [*votes.values()].count("bad")
     pairs = sample_evenly([*zip(by_label.get(target, ()), by_label.get(against, ()), strict=False)], len(key.left))
     agreement = measure_agreement((outcome, *pairs[index]) for index, outcome in outcomes.items() if pairs)
     rate = (counts["win"] + counts["tie"] / 2) / len(votes)
@@ -131,7 +132,8 @@ def _read_votes(path: Path, key: ReviewKey) -> dict[int, str]:
     shape = '{"sheet": ..., "votes": [{"question": 1, "choice": "left"}, ...]}'
     try:
         value = json.loads(path.read_text(encoding="utf-8"))
-        sheet, listed = value["sheet"], [(vote["question"], vote["choice"]) for vote in value["votes"]]
+        sheet = value["sheet"]
+        listed = [(vote["question"], vote["choice"]) for vote in value["votes"]]
     except OSError as error:
         raise DataError(str(path), f"cannot be read: {error.strerror}") from None
     except (ValueError, KeyError, TypeError):
@@ -239,7 +241,8 @@ def measure_agreement(votes: Iterable[tuple[str, CompletionRecord, CompletionRec
     pairs = [pair for pair in outcomes if pair[1] is not None]
     if not pairs:
         return None
-    count, (people, judge) = len(pairs), (Counter(side) for side in zip(*pairs, strict=True))
+    count = len(pairs)
+    (people, judge) = (Counter(side) for side in zip(*pairs, strict=True))
     rate = sum(first == second for first, second in pairs) / count
     chance = sum(people[outcome] * judge[outcome] for outcome in people) / count**2
     kappa = (rate - chance) / (1 - chance) if chance < 1 else None

@@ -33,7 +33,8 @@ def render_thumbnails(digests: Sequence[str], run: Path | None, *, max_images: i
     """The images with `digests` in a row, embedded. Those beyond `max_images` or without a thumbnail are named."""
     parts = []
     for number, digest in enumerate(digests[:max_images], 1):
-        name, path = f"image {number}, {digest[:12]}", run and _find_thumbnail(run, digest)
+        name = f"image {number}, {digest[:12]}"
+        path = run and _find_thumbnail(run, digest)
         if path is None:
             parts.append(render_paragraph(f"{name}: no thumbnail", "quiet"))
         else:
@@ -49,7 +50,8 @@ def _find_thumbnail(run: Path, digest: str) -> Path | None:
 
 def _make_thumbnail(image: Image) -> tuple[str, bytes]:
     """The format that gives the smaller file, and that file: PNG for icons and diagrams, JPEG for photos."""
-    pixels, files = image.decode(), {format: BytesIO() for format in _FORMATS}
+    pixels = image.decode()
+    files = {format: BytesIO() for format in _FORMATS}
     pixels.thumbnail((MAX_SIDE, MAX_SIDE))
     pixels.info = {}  # color profiles and comments can outweigh the pixels
     for format, file in files.items():

@@ -101,7 +101,8 @@ class ProductAggregation(AggregationMode):
         return save({name: tensor.to(self.dtype) for name, tensor in load_file(folder / WEIGHTS).items()})
 
     def make_round_inputs(self, request: TrainRequest, own_adapter: Path | None, scratch: Path) -> dict[str, Any]:
-        global_layers, own_layers = deserialize_deltas(request.together), {}
+        global_layers = deserialize_deltas(request.together)
+        own_layers = {}
         if own_adapter is not None:
             config = json.loads((own_adapter / CONFIG).read_text(encoding="utf-8"))
             own_layers = scale_factors(parse_factors(load(self.serialize(own_adapter)), str(own_adapter)), config)
@@ -130,7 +131,8 @@ class FactorAggregation(AggregationMode):
 
     def __init__(self, aggregator: Aggregator, privacy: Privacy | None = None, num_sites: int = 1):
         super().__init__(aggregator)
-        self.privacy, self.num_sites = privacy, num_sites
+        self.privacy = privacy
+        self.num_sites = num_sites
 
     def serialize(self, folder: Path) -> bytes:
         return (folder / WEIGHTS).read_bytes()

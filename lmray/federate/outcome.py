@@ -58,7 +58,8 @@ def finalize_federation(
         reason = rounds[-1].words or "none improved on the base model"
         hint = f"see {folder}/report.html; lower `job.train.learning_rate` or `local_steps`"
         raise LmrayError(f"federation `{job.name}`", f"no round was accepted: {reason}", hint=hint)
-    best_adapter, adapter = get_round_folder(folder, best_round) / ADAPTER_FOLDER, folder / ADAPTER_FOLDER
+    best_adapter = get_round_folder(folder, best_round) / ADAPTER_FOLDER
+    adapter = folder / ADAPTER_FOLDER
     replace_folder(best_adapter, adapter)
     save_tokenizer(setup.tokenizer, adapter)
     if job.job.model.rope_scaling is not None:
@@ -91,6 +92,7 @@ def _average_metrics(by_site: Sequence[Mapping[str, float]]) -> dict[str, float]
 
 def _summarize_rounds(rounds: tuple[RoundRecord, ...]) -> dict[str, float]:
     best = [record.best_loss for record in rounds if record.best_loss is not None]
-    virtual, sent = sum(record.virtual_seconds for record in rounds), sum(record.num_bytes for record in rounds)
+    virtual = sum(record.virtual_seconds for record in rounds)
+    sent = sum(record.num_bytes for record in rounds)
     totals = {"federate.seconds": round(virtual, 3), "federate.bytes": sent}
     return ({"eval.loss": best[-1]} if best else {}) | totals

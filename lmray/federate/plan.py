@@ -128,7 +128,8 @@ def plan_sites(job: FederateJob, capacities: Sequence[SiteCapacity]) -> dict[str
     batch_size = micro * args.gradient_accumulation_steps
     for capacity in capacities:
         if not capacity.fits_in_memory:
-            needs, has = human_bytes(capacity.fixed_bytes + capacity.row_bytes), human_bytes(capacity.memory_bytes or 0)
+            needs = human_bytes(capacity.fixed_bytes + capacity.row_bytes)
+            has = human_bytes(capacity.memory_bytes or 0)
             quantize = "install `lmray[quant]` there for 4-bit weights; " if job.plan and capacity.bits > 8 else ""
             hint = f"{quantize}give it more memory, lower `job.data.max_length`, or use a smaller model"
             problem = f"needs {needs} at batch size 1"
@@ -195,7 +196,8 @@ def _fit_micro_batch(capacity: SiteCapacity, rows: int) -> int:
 
 def _fit_plan(job: FederateJob, capacity: SiteCapacity, batch_size: int, time_s: float) -> SitePlan:
     adapter: Any = job.job.adapter
-    rank, unequal = adapter.r, job.aggregator.averages == "products"
+    rank = adapter.r
+    unequal = job.aggregator.averages == "products"
     sending = capacity.site.estimate_transfer_s(_count_round_bytes(job, capacity))
     limits = []
     if unequal and sending > MAX_TRANSFER_FRACTION * time_s:
@@ -248,7 +250,8 @@ def allocate_ranks(updates: Sequence[LoraDeltas], levels: Sequence[int], rank: i
     sizes = {name: len(pair.b_Or) + pair.a_rI.shape[1] for changes in updates for name, pair in changes.items()}
     importance = {name: sum(_compute_update_norm(changes, name) for changes in updates) for name in sizes}
     ranks = sorted(set(levels))
-    budget, level_of = rank * sum(sizes.values()) - ranks[0] * sum(sizes.values()), dict.fromkeys(sizes, 0)
+    budget = rank * sum(sizes.values()) - ranks[0] * sum(sizes.values())
+    level_of = dict.fromkeys(sizes, 0)
     heap = [(-gain, name) for name in sizes for gain in _compute_gain(importance[name], sizes[name], ranks, 0)]
     heapq.heapify(heap)
     while heap:
@@ -256,7 +259,8 @@ def allocate_ranks(updates: Sequence[LoraDeltas], levels: Sequence[int], rank: i
         cost = (ranks[level_of[name] + 1] - ranks[level_of[name]]) * sizes[name]
         if cost > budget:
             continue
-        budget, level_of[name] = budget - cost, level_of[name] + 1
+        budget = budget - cost
+        level_of[name] = level_of[name] + 1
         for gain in _compute_gain(importance[name], sizes[name], ranks, level_of[name]):
             heapq.heappush(heap, (-gain, name))
     return {name: ranks[level] for name, level in level_of.items()}
@@ -272,7 +276,8 @@ def _compute_update_norm(changes: LoraDeltas, name: str) -> float:
 def _compute_gain(importance: float, size: int, levels: Sequence[int], level: int) -> Iterator[float]:
     """Yields the utility per parameter of the next rank level, if there is one."""
     if level + 1 < len(levels):
-        low, high = levels[level], levels[level + 1]
+        low = levels[level]
+        high = levels[level + 1]
         utility = math.log1p(high / RANK_UTILITY_SCALE) - math.log1p(low / RANK_UTILITY_SCALE)
         yield importance * utility / ((high - low) * size)
 

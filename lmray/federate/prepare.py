@@ -95,8 +95,11 @@ def prepare_federation(job: FederateJob, machines: Sequence[Machine]) -> Federat
             if not job.dealt:
                 error.where = f"site `{site.name}`: {error.where}"
             raise
-    capacities, first, model = tuple(info.capacity for info in infos), infos[0], find_job_model(job.job)
-    layers, config = read_adapted_shapes(job.job, model, steps=job.steps), make_adapter_config(job, model)
+    capacities = tuple(info.capacity for info in infos)
+    first = infos[0]
+    model = find_job_model(job.job)
+    layers = read_adapted_shapes(job.job, model, steps=job.steps)
+    config = make_adapter_config(job, model)
     return FederationSetup(capacities, first.base, config, first.tokenizer, layers, first.digest)
 
 
@@ -134,7 +137,8 @@ def _make_unpartitioned_job(job: FederateJob, site: Site) -> TrainJob:
 def _estimate_capacity(site: Site, plan: TrainPlan, machines: Sequence[Machine], *, rows: int) -> SiteCapacity:
     slowest = min(machines, key=lambda machine: _get_flops(machine, plan.dtype) / max(1.0, machine.cpus))
     share = site.gpus if site.gpus else site.cpus / max(1.0, slowest.cpus)
-    speed, memory = share * _get_flops(slowest, plan.dtype), min(machine.memory_bytes for machine in machines)
+    speed = share * _get_flops(slowest, plan.dtype)
+    memory = min(machine.memory_bytes for machine in machines)
     if site.gpus:
         memory = min((machine.gpu_memory_bytes for machine in machines if machine.gpu_memory_bytes), default=memory)
     return SiteCapacity.from_plan(site, plan, flops_per_s=speed, memory_bytes=memory, rows=rows)
@@ -161,7 +165,8 @@ def check_aggregator(job: FederateJob) -> None:
 
 def _check_secure(job: FederateJob) -> None:
     """Raises ConfigError for settings that need to see individual updates."""
-    rule, protect = get_aggregator(job), job.protect
+    rule = get_aggregator(job)
+    protect = job.protect
     conflicts = {
         "aggregator": (not rule.supports_secure_aggregation, "fedavg, ffa", f"`{rule.name}` needs each site's update"),
         "sites": (len(job.sites) < 2, "at least two sites", "the sum of one site is its update"),

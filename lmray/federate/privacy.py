@@ -33,7 +33,8 @@ def compute_epsilon(privacy: Privacy, rounds: int) -> float:
 
     def excess_delta(spent: float) -> float:
         """The delta at epsilon `spent`, minus the allowed delta."""
-        near, far = norm.cdf(-spent / mu + mu / 2), norm.logcdf(-spent / mu - mu / 2)
+        near = norm.cdf(-spent / mu + mu / 2)
+        far = norm.logcdf(-spent / mu - mu / 2)
         return float(near - math.exp(min(700.0, spent + far)) - privacy.delta)
 
     if excess_delta(0.0) <= 0:

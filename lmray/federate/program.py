@@ -98,7 +98,8 @@ def run_federation(job: FederateJob, sites: Sites, setup: FederationSetup) -> Re
 
     Raises LmrayError if no site responds for several rounds, or if no round improves on the base model.
     """
-    started, folder = time.monotonic(), open_run_storage(job).folder
+    started = time.monotonic()
+    folder = open_run_storage(job).folder
     stored = check_federation(job, folder)
     (folder / RESULT_FILE).unlink(missing_ok=True)
     write_atomic(folder / JOB_FILE, yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
@@ -127,8 +128,12 @@ class Coordinator:
     """Runs the rounds and records their results."""
 
     def __init__(self, job: FederateJob, sites: Sites, setup: FederationSetup, folder: Path):
-        self.job, self.sites, self.setup, self.folder = job, sites, setup, folder
-        self.mode, done = make_aggregation_mode(job), read_rounds(folder)
+        self.job = job
+        self.sites = sites
+        self.setup = setup
+        self.folder = folder
+        self.mode = make_aggregation_mode(job)
+        done = read_rounds(folder)
         self.last = done[-1] if done else RoundRecord(0, False, None, 0)
         plans = _load_or_make_plans(job, setup, folder)
         states = self.last.standing
@@ -171,7 +176,9 @@ class Coordinator:
         return True
 
     def _run_round(self, pool: ThreadPoolExecutor, number: int) -> None:
-        started, global_adapter, plans = time.monotonic(), self.global_adapter, self.plans
+        started = time.monotonic()
+        global_adapter = self.global_adapter
+        plans = self.plans
 
         def send_request(name: str) -> None:
             request = make_train_request(self.job, self.states[name], plans[name], number, global_adapter)
@@ -198,14 +205,16 @@ class Coordinator:
         record = replace(record, sites=outcomes, standing=states, seconds=round(time.monotonic() - started, 3))
         record = replace(record, standing=states | self._replan(record, accepted))
         write_round(self.folder, record)
-        self.last, self.states = record, dict(record.standing)
+        self.last = record
+        self.states = dict(record.standing)
         self.norms = [entry.norm for entry in accepted] or self.norms
         self._log_round(record)
 
     def _replan(self, record: RoundRecord, accepted: Sequence[CheckedUpdate]) -> dict[str, SiteState]:
         """New states of the sites that are replanned: those whose round time was off, and, once layer importance is
         known, those whose ranks can be reallocated."""
-        planning, plans = self.job.plan, get_plans(record.standing)
+        planning = self.job.plan
+        plans = get_plans(record.standing)
         if planning is None:
             return {}
         counted = {name: entry.numbers for name, entry in record.sites.items() if entry.state == "counted"}
@@ -225,7 +234,10 @@ class Coordinator:
 
     def _collect_replies(self, started: float, send_request: Callable[[str], None]) -> dict[str, RequestAndReply]:
         """The replies that arrive in time; stragglers stay in flight. A site that has lost its state is restarted."""
-        patience, total, replies, deadline = self.job.protect.patience, len(self.in_flight), {}, math.inf
+        patience = self.job.protect.patience
+        total = len(self.in_flight)
+        replies = {}
+        deadline = math.inf
         while self.in_flight and (time.monotonic() < deadline or not replies):
             futures = {future: name for name, (_, future) in self.in_flight.items()}
             for future in wait(futures, timeout=POLL_S, return_when=FIRST_COMPLETED).done:
@@ -285,7 +297,8 @@ class Coordinator:
     ) -> dict[str, float]:
         site = self.sites_by_name[name]
         metrics = dict(result.numbers)
-        up, down = len(result.adapter), len(request.together)
+        up = len(result.adapter)
+        down = len(request.together)
         work_s = metrics["seconds"] if site.gpus else metrics["cpu_seconds"] / site.cpus
         step_s = work_s * metrics["step_seconds"] / max(1e-9, metrics["seconds"])
         overhead_s = site.estimate_transfer_s(up + down)
@@ -326,7 +339,9 @@ class Coordinator:
     ) -> RoundRecord:
         """Aggregates `updates` from `num_sites` sites and evaluates the result. The round is accepted if the held-out
         loss is no worse than the best; if it is only slightly worse, the next round still starts from it."""
-        previous, protect, global_adapter = self.last, self.job.protect, self.global_adapter
+        previous = self.last
+        protect = self.job.protect
+        global_adapter = self.global_adapter
         rejected = RoundRecord(number, False, None, previous.good, previous.ahead, previous.losses)
         self.num_empty_rounds = 0 if updates else self.num_empty_rounds + 1
         if self.num_empty_rounds == MAX_EMPTY_ROUNDS:
@@ -335,7 +350,8 @@ class Coordinator:
         if num_sites < protect.min_sites:
             return replace(rejected, words=f"{num_sites} site(s) contributed, {protect.min_sites} are required")
         may_halve = self.mode.aggregator.averages == "products" and protect.tolerance is not None
-        loss, folder = math.nan, get_round_folder(self.folder, number)
+        loss = math.nan
+        folder = get_round_folder(self.folder, number)
         for share in (1.0, 0.5) if may_halve else (1.0,):
             merged = self.mode.aggregate(global_adapter, updates, fraction=share)
             self.mode.write(folder / ADAPTER_FOLDER, merged, self.setup.config)
@@ -384,7 +400,8 @@ def make_train_request(
 def _get_schedule_overrides(job: FederateJob, plan: SitePlan, number: int) -> dict[str, Any]:
     """Overrides for a run that starts in round `number`: it continues the learning-rate schedule of a run that started
     in round 1, and shuffles the data differently."""
-    args, done = job.job.train, (number - 1) * job.local_steps
+    args = job.job.train
+    done = (number - 1) * job.local_steps
     peak = args.learning_rate * plan.rate
     if number == 1:
         return {"train.max_steps": job.rounds * plan.steps, "train.learning_rate": peak}

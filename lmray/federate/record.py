@@ -15,7 +15,10 @@ from typing import Any, Literal
 
 from lmray.storage.files import write_json
 
-ROUNDS_FOLDER, ROUND_FILE, GLOBAL_ADAPTER_FILE, ADAPTER_FOLDER = "rounds", "round.json", "together", "adapter"
+ROUNDS_FOLDER = "rounds"
+ROUND_FILE = "round.json"
+GLOBAL_ADAPTER_FILE = "together"
+ADAPTER_FOLDER = "adapter"
 SiteStatus = Literal["counted", "refused", "failed", "late"]
 
 

@@ -66,7 +66,8 @@ def _has_loss(record: RoundRecord, site: str) -> bool:
 
 def _render_body(job: FederateJob, rounds: Sequence[RoundRecord], result: Result | None, png: bytes) -> Iterator[str]:
     yield page.render_heading(job.name, 1)
-    counted, last = sum(record.counts for record in rounds), rounds[-1] if rounds else None
+    counted = sum(record.counts for record in rounds)
+    last = rounds[-1] if rounds else None
     summary = f"{len(job.sites)} sites, {counted} of {len(rounds)} rounds accepted, {job.aggregator.name}"
     yield page.render_paragraph(summary, "quiet")
     if last is not None and last.best_loss is not None:

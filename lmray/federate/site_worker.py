@@ -53,7 +53,9 @@ class SiteWorker:
     def __init__(
         self, place: str, mode: AggregationMode, machine: Machine | None = None, *, memory_bytes: int | None = None
     ):
-        self._place, self._mode, self._memory_bytes = place, mode, memory_bytes
+        self._place = place
+        self._mode = mode
+        self._memory_bytes = memory_bytes
         self._machines = (machine,) if machine else ()
         self._cached: _PreparedJob | None = None
 
@@ -62,7 +64,8 @@ class SiteWorker:
         output, metrics_file = self.get_output_paths(job, request)
         job = job.changed(dict(request.changes))
         place = f"{self._place}/from-{request.since:04d}"
-        folder, store = open_run_storage(job, place).folder, open_run_storage(job, self._place).folder
+        folder = open_run_storage(job, place).folder
+        store = open_run_storage(job, self._place).folder
         own_adapter = store / request.own if request.own else None
         if own_adapter is not None and not own_adapter.is_dir():
             return TrainResult()
@@ -82,7 +85,8 @@ class SiteWorker:
         return folder / f"{request.ends:08d}", folder / f"{request.ends:08d}.json"
 
     def _train(self, job: TrainJob, request: TrainRequest, place: str, own_adapter: Path | None, output: Path) -> None:
-        started, cpu = time.monotonic(), time.process_time()
+        started = time.monotonic()
+        cpu = time.process_time()
         cached = self._prepare(job, place)
         with open_local_context(job, place, has_report=False, as_worker=True) as context:
             inputs = self._mode.make_round_inputs(request, own_adapter, context.scratch / "given")

@@ -43,14 +43,16 @@ def apply_filters(
     index = SimilarityIndex(held_out)
     for row in _list_kept(rows):
         if match := index.find(find_user_text(row.example.prompt), job.filters.max_similarity):
-            row.reason, row.detail = "near a held-out row", f"ROUGE-L {match[1]:.2f} with {match[0]}"
+            row.reason = "near a held-out row"
+            row.detail = f"ROUGE-L {match[1]:.2f} with {match[0]}"
     _apply_rewards(_list_kept(rows), job, tokenizer)
     seen = {
         _normalize_prompt(example): example.where for example in train if example.text is None and not example.images
     }
     for row in _list_kept(rows):
         if (key := _normalize_prompt(row.example)) in seen:
-            row.reason, row.detail = "duplicate", f"the prompt of {seen[key]}"
+            row.reason = "duplicate"
+            row.detail = f"the prompt of {seen[key]}"
         else:
             seen[key] = f"a new row from {row.example.where}"
 
@@ -68,7 +70,8 @@ def _normalize_prompt(example: Example) -> str:
 def _apply_rewards(rows: Sequence[NewRow], job: SynthesizeJob, tokenizer: Any) -> None:
     if job.filters.min_reward is None or not rows:
         return
-    items, totals = list[RewardInput](), np.zeros(len(rows))
+    items = list[RewardInput]()
+    totals = np.zeros(len(rows))
     for row in rows:
         text = row.example.completion.encode("utf-8", "replace").decode()  # lone surrogates break tokenizers
         ids = tuple(tokenizer(text, add_special_tokens=False)["input_ids"])
@@ -76,7 +79,8 @@ def _apply_rewards(rows: Sequence[NewRow], job: SynthesizeJob, tokenizer: Any) -
     for reward in job.filters.rewards:
         for index, value in enumerate(reward.score_new_rows(items, storage=job.storage, folder=run_folder(job))):
             if isinstance(value, str):
-                rows[index].reason, rows[index].detail = "no verdict", value
+                rows[index].reason = "no verdict"
+                rows[index].detail = value
             else:
                 totals[index] += reward.weight * value
     judges = [name_judge(judge) for judge in find_judges(job.filters.rewards)]
@@ -86,7 +90,8 @@ def _apply_rewards(rows: Sequence[NewRow], job: SynthesizeJob, tokenizer: Any) -
             continue
         row.provenance |= {"reward": total} | ({"judges": judges} if judges else {})
         if not total >= job.filters.min_reward:
-            row.reason, row.detail = "low reward", f"reward {total:.4g}{note}"
+            row.reason = "low reward"
+            row.detail = f"reward {total:.4g}{note}"
 
 
 class SimilarityIndex:
@@ -94,7 +99,8 @@ class SimilarityIndex:
     longest common subsequence, so few pairs need to be aligned."""
 
     def __init__(self, examples: Sequence[Example]):
-        self._examples, self._postings = examples, dict[tuple[str, int], list[int]]()
+        self._examples = examples
+        self._postings = dict[tuple[str, int], list[int]]()
         self._words = [split_words(item.text or find_user_text(item.messages)) for item in examples]
         self._lengths = np.array([len(words) for words in self._words])
         for index, words in enumerate(self._words):
@@ -103,7 +109,8 @@ class SimilarityIndex:
 
     def find(self, text: str, threshold: float) -> tuple[str, float] | None:
         """The location and similarity of an example that reaches `threshold`, if there is one."""
-        words, shared = split_words(text), np.zeros(len(self._words))
+        words = split_words(text)
+        shared = np.zeros(len(self._words))
         for key in _number_repeats(words):
             shared[self._postings.get(key, [])] += 1
         totals = np.maximum(self._lengths + len(words), 1)
@@ -120,7 +127,8 @@ def _number_repeats(words: Sequence[str]) -> Iterator[tuple[str, int]]:
 
 def _measure_lcs(first: Sequence[str], second: Sequence[str]) -> int:
     """Length of the longest common subsequence, bit-parallel: rouge-score fills a table in Python for every pair."""
-    masks, row = dict[str, int](), (1 << len(first)) - 1
+    masks = dict[str, int]()
+    row = (1 << len(first)) - 1
     for position, word in enumerate(first):
         masks[word] = masks.get(word, 0) | 1 << position
     for word in second:

@@ -107,12 +107,14 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     if plan is not None:
         job = job.model_copy(update={"model": job.model.model_copy(update={"source": plan.model["source"]})})
     model = find_job_model(job, [job.adapter] if job.adapter else ())
-    pooling, prompts = _plan_pooling(job, model), _read_input(job, model, plan)
+    pooling = _plan_pooling(job, model)
+    prompts = _read_input(job, model, plan)
     tokenizer = load_tokenizer(model.folder, chat=prompts.has_chats, trust_remote_code=job.model.trust_remote_code)
     add_template_shims(tokenizer, prompts.features)
     pinned = {text: adapter["name"] for text, adapter in plan.adapters.items()} if plan else {}
     adapters = _resolve_adapters(job, model, prompts, pinned)
-    trust_remote_code, scaling = job.model.trust_remote_code, job.model.rope_scaling
+    trust_remote_code = job.model.trust_remote_code
+    scaling = job.model.rope_scaling
     meta_model = load_empty_model(
         model.folder, trust_remote_code=trust_remote_code, rope_scaling=scaling, pooling=pooling and pooling.task
     )
@@ -148,7 +150,8 @@ def resolve_engine(job: BatchJob) -> EngineConfig:
 
 def _asks_for_json(job: SynthesizeJob, model: ResolvedModel, plan: GeneratePlan | None) -> bool:
     """Whether the teacher writes its pairs by JSON schema. A run that has begun keeps its choice."""
-    recipe, stored = job.recipe, run_folder(job) / PLAN
+    recipe = job.recipe
+    stored = run_folder(job) / PLAN
     if not isinstance(recipe, PairRecipe):
         return False
     if recipe.structured_output is not None:
@@ -186,7 +189,8 @@ def make_plan(job: BatchJob, prepared: PreparedGeneration) -> GeneratePlan:
     fields = _identity_fields(job)
     model = {"source": prepared.model.source, "digest": prepared.model.digest}
     adapters = {text: {"name": item.name, "digest": item.digest} for text, item in sorted(prepared.adapters.items())}
-    digests, prompts = {text: adapter["digest"] for text, adapter in adapters.items()}, prepared.prompts
+    digests = {text: adapter["digest"] for text, adapter in adapters.items()}
+    prompts = prepared.prompts
     data: dict[str, Any] = {"digest": prompts.digest, "rows": len(prompts), "formats": list(prompts.formats)}
     if isinstance(job, SynthesizeJob) and isinstance(prompts, TeacherPrompts):
         data["synthesis"] = prompts.summarize(job)
@@ -205,7 +209,8 @@ def _identity_fields(job: BatchJob) -> dict[str, Any]:
     parts = ("model", "requests") if "requests" in tree else ("model", "data", "sampling")
     if isinstance(job, SynthesizeJob):  # the real data counts through the prompts' digest
         recipe = {name: value for name, value in tree["recipe"].items() if name not in job.recipe.excluded_from_run_key}
-        parts, tree["recipe"] = ("model", "recipe", "sampling"), recipe | {"needs_logprobs": job.recipe.needs_logprobs}
+        parts = ("model", "recipe", "sampling")
+        tree["recipe"] = recipe | {"needs_logprobs": job.recipe.needs_logprobs}
     fields |= {f"{part}.{name}": value for part in parts for name, value in tree[part].items()}
     engine = {name: value for name, value in tree["engine"].items() if name not in job.engine.excluded_from_run_key}
     fields |= {f"engine.{name}": value for name, value in engine.items()}

@@ -71,7 +71,8 @@ def generate_in_process(
 
 def load_finished_result(job: BatchJob, plan: GeneratePlan) -> Result | None:
     """The stored result, as `already-done`, if the run has finished and all its files are intact."""
-    path, manifest = run_folder(job) / RESULT, output_folder(job) / MANIFEST
+    path = run_folder(job) / RESULT
+    manifest = output_folder(job) / MANIFEST
     has_result = path.is_file() and manifest.is_file()
     if not has_result or len(open_shard_store(job, plan).find_finished()) < plan.num_shards:
         return None
@@ -88,7 +89,8 @@ def generate(
     """Generate every unfinished shard. Writes `job.yaml`, `plan.json` and `events.jsonl` to the run folder, and
     `run.json` (first) and `manifest.json` (last) to the output folder. Raises the workers' errors; finished shards
     remain, and the same job resumes from them."""
-    started, folder = time.time(), run_folder(job)
+    started = time.time()
+    folder = run_folder(job)
     shards = open_shard_store(job, plan)
     write_atomic(folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
     write_json(folder / PLAN, plan.to_json())
@@ -112,10 +114,12 @@ class _ProgressReporter:
     def __init__(
         self, folder: Path, plan: GeneratePlan, done: Mapping[int, ShardRecord], display: ProgressDisplay | None
     ) -> None:
-        self._total, self._display = plan.data["rows"], display
+        self._total = plan.data["rows"]
+        self._display = display
         self._log = EventLog(folder / "events.jsonl")
         self._log.begin_attempt(len(done), world_size=1)
-        self._started, self._initial = time.time(), aggregate_shard_metrics([*done.values()])
+        self._started = time.time()
+        self._initial = aggregate_shard_metrics([*done.values()])
         self._estimate = EtaEstimator()
         state = self._estimate("rows", int(self._initial["generate.rows"]), self._total)
         if display is not None and done:
@@ -147,7 +151,9 @@ def aggregate_shard_metrics(records: Sequence[ShardRecord]) -> dict[str, float]:
 
 
 def _write_result(job: BatchJob, plan: GeneratePlan, records: Sequence[ShardRecord], seconds: float) -> Result:
-    metrics, output, folder = aggregate_shard_metrics(records), output_folder(job), run_folder(job)
+    metrics = aggregate_shard_metrics(records)
+    output = output_folder(job)
+    folder = run_folder(job)
     files = {name: entry for record in records for name, entry in record.files.items()}
     totals: dict[str, Any] = {name.removeprefix("generate."): value for name, value in metrics.items()}
     totals["seconds"] = round(busy_seconds(records), 3)
@@ -157,7 +163,8 @@ def _write_result(job: BatchJob, plan: GeneratePlan, records: Sequence[ShardReco
     if isinstance(job, SynthesizeJob):
         started = time.time()
         counts, details = write_rows(job, plan, open_shard_store(job, plan).read_rows(), metrics)
-        metrics, seconds = counts | metrics, seconds + time.time() - started
+        metrics = counts | metrics
+        seconds = seconds + time.time() - started
     write_json(output / MANIFEST, {**header, **totals, "digest": digest, "files": dict(sorted(files.items()))})
     metrics["run.seconds"] = round(seconds, 3)
     result = Result("succeeded", str(folder), metrics=metrics, seconds=seconds, details=details)

@@ -23,11 +23,13 @@ class RequestFile:
     """An image that the model cannot take fails its own request."""
 
     def __init__(self, spec: BatchRequests, store: Store):
-        self._spec, self._path = spec, _localize(spec.source, store)
+        self._spec = spec
+        self._path = _localize(spec.source, store)
         self.model = find_model_name(self._path, spec.endpoint, spec.limits, where=f"{WHERE} `{spec.source}`")
         lines = read_lines(self._path, spec.endpoint, spec.limits, model=self.model)
         self._lines = [replace(line, body=None) for line in lines]
-        self.digest, self.adapters = sha256_file(self._path), dict[str, str]()
+        self.digest = sha256_file(self._path)
+        self.adapters = dict[str, str]()
         self.has_chats = spec.endpoint in ("/v1/chat/completions", "/v1/responses")
         num_bad = sum(line.error is not None for line in self._lines)
         self.formats = (f"{spec.source}: {len(self)} requests to {spec.endpoint}, {num_bad} of them malformed",)
@@ -50,7 +52,8 @@ def _localize(source: str, store: Store) -> Path:
         key = source.removeprefix(f"{store.location}/")
         if key == source or ".." in key.split("/"):
             raise DataError(WHERE, f"`{source}` is a URL", allowed="a file, or an object below the job's `storage`")
-        path, stamp = store.root / key, store.stamp(key)
+        path = store.root / key
+        stamp = store.stamp(key)
         is_stale = stamp is not None and (not path.is_file() or path.stat().st_mtime_ns < int(stamp[0]) + 10**9)
         if is_stale and store.fetch(key, temporary := make_temporary_path(path)):
             os.replace(temporary, path)

@@ -53,7 +53,8 @@ class Responder:
         version: str = "",
     ):
         assert job.requests is not None
-        self._requests, self._endpoint = requests, job.requests.endpoint
+        self._requests = requests
+        self._endpoint = job.requests.endpoint
         self._backend = _EngineBackend(engine, adapter and adapter.name)
         self._max_concurrent = 2 * job.engine.max_batch_size  # a second batch is tokenized meanwhile
         if adapter is not None and (adapter.folder / TEMPLATE).is_file():
@@ -109,12 +110,14 @@ class _EngineBackend:
     """An engine as the gateway's `Backend`, with one model."""
 
     def __init__(self, engine: Engine, adapter: str | None):
-        self._engine, self._adapter = engine, adapter
+        self._engine = engine
+        self._adapter = adapter
         self.failure: LmrayError | None = None
         """An error that ends the run. The gateway turns it into a response, which must not become an output line."""
 
     async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
-        pauses_s, has_started = iter(BACKOFF_S), False
+        pauses_s = iter(BACKOFF_S)
+        has_started = False
         while True:
             try:
                 async with aclosing(self._engine.submit(replace(request, adapter=self._adapter))) as events:

@@ -57,8 +57,11 @@ class ShardStore:
     """The shards of a run on disk."""
 
     def __init__(self, run: Path, answers: Path, *, num_rows: int, size: int, suffixes: Sequence[str] = ("jsonl",)):
-        self.folder, self.output_folder = run / "shards", answers
-        self.num_rows, self.size, self.suffixes = num_rows, size, tuple(suffixes)
+        self.folder = run / "shards"
+        self.output_folder = answers
+        self.num_rows = num_rows
+        self.size = size
+        self.suffixes = tuple(suffixes)
 
     def __len__(self) -> int:
         return -(-self.num_rows // self.size)
@@ -140,7 +143,8 @@ class ShardStore:
 
 def busy_seconds(records: Sequence[ShardRecord]) -> float:
     """Wall-clock time during which at least one shard was running, over all attempts and workers."""
-    total, until = 0.0, float("-inf")
+    total = 0.0
+    until = float("-inf")
     for began, ended in sorted((record.began, record.ended) for record in records):
         total += max(0.0, ended - max(began, until))
         until = max(until, ended)
@@ -158,7 +162,8 @@ def _to_jsonl(outputs: Sequence[OutputRow]) -> bytes:
 
 def _to_parquet(outputs: Sequence[OutputRow]) -> bytes:
     schema = SCHEMA.append(_IMAGES) if any(_IMAGES.name in row for row in outputs) else SCHEMA
-    table, file = pa.Table.from_pylist(list(outputs), schema=schema), io.BytesIO()
+    table = pa.Table.from_pylist(list(outputs), schema=schema)
+    file = io.BytesIO()
     pq.write_table(table, file)
     return file.getvalue()
 

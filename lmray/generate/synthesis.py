@@ -29,9 +29,13 @@ from lmray.recipes.base import TeacherRequest, TeacherSample, find_user_text
 from lmray.storage.files import sha256_file, write_atomic
 from lmray.storage.store import run_folder
 
-ROWS, DROPPED = "train.jsonl", "dropped.jsonl"
+ROWS = "train.jsonl"
+DROPPED = "dropped.jsonl"
 REPORT = "report.html"
-NUM_KEPT_SHOWN, NUM_DROPPED_SHOWN, MAX_SKIPPED_SHOWN, MAX_CELL_CHARS = 20, 5, 100, 600
+NUM_KEPT_SHOWN = 20
+NUM_DROPPED_SHOWN = 5
+MAX_SKIPPED_SHOWN = 100
+MAX_CELL_CHARS = 600
 STYLE = "td { white-space: pre-wrap }"
 
 
@@ -42,14 +46,17 @@ def write_rows(
     are the teacher's completions, `spent` their metrics. Raises DataError if no row is kept, and rewards' errors."""
     prepared = prepare_generation(job, plan)
     check_worker_plan(plan, make_plan(job, prepared))
-    prompts, folder = prepared.prompts, output_folder(job)
+    prompts = prepared.prompts
+    folder = output_folder(job)
     assert isinstance(prompts, TeacherPrompts)
-    rows, num_samples = list[NewRow](), 0
+    rows = list[NewRow]()
+    num_samples = 0
     for request, output in zip(prompts.requests, outputs, strict=True):
         rows += _make_rows(job, plan, request, _read_samples(output, job.sampling.n))
         num_samples += len(output["choices"])
     apply_filters(rows, job, train=prompts.train, held_out=prompts.held_out, tokenizer=prepared.tokenizer)
-    kept, dropped = [row for row in rows if row.reason is None], [row for row in rows if row.reason is not None]
+    kept = [row for row in rows if row.reason is None]
+    dropped = [row for row in rows if row.reason is not None]
     reasons = dict(Counter(str(row.reason) for row in dropped).most_common())
     metrics: dict[str, float] = {"synthesize.samples": num_samples, "synthesize.rows": len(kept)}
     metrics |= {"synthesize.dropped": len(dropped), "synthesize.yield": len(kept) / len(rows)}
@@ -68,7 +75,8 @@ def write_rows(
 
 def has_current_rows(job: SynthesizeJob, plan: GeneratePlan, details: Mapping[str, Any]) -> bool:
     """Whether the rows of the result with `details` are intact, and were selected as `plan` says."""
-    path, is_current = output_folder(job) / ROWS, details.get("selection") == plan.data["synthesis"]["selection"]
+    path = output_folder(job) / ROWS
+    is_current = details.get("selection") == plan.data["synthesis"]["selection"]
     return is_current and path.is_file() and sha256_file(path) == details.get("data_sha256")
 
 
@@ -86,7 +94,8 @@ def _read_samples(output: OutputRow, count: int) -> list[TeacherSample]:
 def _make_rows(
     job: SynthesizeJob, plan: GeneratePlan, request: TeacherRequest, samples: Sequence[TeacherSample]
 ) -> Iterator[NewRow]:
-    where, inherited = request.prompt.where, request.seed.columns if request.seed is not None else {}
+    where = request.prompt.where
+    inherited = request.seed.columns if request.seed is not None else {}
     facts = {"source": where, "recipe": job.recipe.name, "teacher": _name_teacher(job, plan), "run": job.name}
     passage = {} if request.passage is None else {"passage": request.passage}
     by = job.data.eval.by if job.data.eval is not None else None
@@ -153,7 +162,8 @@ def _list_figures(metrics: Mapping[str, float]) -> Iterator[tuple[str, str]]:
 
 def _render_rows(rows: Sequence[NewRow], count: int, last_column: str) -> str:
     """A table of up to `count` evenly spaced rows."""
-    lines, count = [], min(count, len(rows))
+    lines = []
+    count = min(count, len(rows))
     for row in (rows[index * len(rows) // count] for index in range(count)):
         example = row.example
         texts = (find_user_text(example.prompt), example.completion) if example.messages else ("", "")

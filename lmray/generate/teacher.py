@@ -33,7 +33,8 @@ class TeacherPrompts(LazySequence[PromptRow]):
     """The teacher's prompts, with the attributes of a `PromptDataset`, and the real data that filters compare with.
     Raises DataError for unreadable input or if no prompt is left, and ConfigError for an unusable reward."""
 
-    has_chats, has_images = True, False
+    has_chats = True
+    has_images = False
     first_image: str | None = None
 
     def __init__(self, job: SynthesizeJob, *, asks_for_json: bool = False):
@@ -51,7 +52,9 @@ class TeacherPrompts(LazySequence[PromptRow]):
         if not self.requests:
             found = f"`{job.recipe.name}` has nothing to work on; skipped: {'; '.join(describe_skipped(data.skipped))}"
             raise DataError("recipe", found, allowed="text-only conversations whose prompts are not held out")
-        self.formats, self.skipped, self.adapters = tuple(data.lines), data.skipped, dict[str, str]()
+        self.formats = tuple(data.lines)
+        self.skipped = data.skipped
+        self.adapters = dict[str, str]()
         self.digest = hash_splits([(Example(request.prompt.messages, "") for request in self.requests)])
         self.features = frozenset(name for item in self.requests for name in find_features(item.prompt.messages, None))
 

@@ -59,7 +59,8 @@ class GenerateWorker:
         """`flush` returns once writes to the run folder are visible to other workers."""
         limit_onednn_cache()
         self._flush = flush
-        self._job, self._prepared = job, prepare_generation(job, plan)
+        self._job = job
+        self._prepared = prepare_generation(job, plan)
         check_worker_plan(plan, make_plan(job, self._prepared))
         self._shards = open_shard_store(job, plan)
         self._loop = asyncio.Runner()
@@ -68,7 +69,8 @@ class GenerateWorker:
         self._responder: Responder | None = None
         if isinstance(job, GenerateJob) and isinstance(requests := self._prepared.prompts, RequestFile):
             adapter = self._prepared.adapters.get(job.adapter or "")
-            model, pooling = self._prepared.model, self._prepared.pooling
+            model = self._prepared.model
+            pooling = self._prepared.pooling
             settings: Any = (
                 {"pooling": pooling, "version": format_version(model.source, model.digest)} if pooling else {}
             )
@@ -94,7 +96,8 @@ class GenerateWorker:
             await self._engine.add_adapter(name, folder)
 
     async def _run_shard(self, index: int) -> list[OutputRow]:
-        rows, prompts = self._shards.rows(index), self._prepared.prompts
+        rows = self._shards.rows(index)
+        prompts = self._prepared.prompts
         if not isinstance(prompts, RequestFile):
             return await self._run_rows({row: prompts[row] for row in rows}, str(index))
         assert self._responder is not None
@@ -110,7 +113,8 @@ class GenerateWorker:
         named = item.adapter or self._job.adapter
         adapter = self._prepared.adapters[named].name if named else None
         output: OutputRow = {"index": row, "id": item.id, "adapter": adapter, "choices": []}
-        usage, images = {"prompt_tokens": 0, "completion_tokens": 0}, item.prompt.images
+        usage = {"prompt_tokens": 0, "completion_tokens": 0}
+        images = item.prompt.images
         if self._prepared.prompts.has_images:
             output["images"] = [image.digest for image in images]
         try:
@@ -140,7 +144,10 @@ class GenerateWorker:
 
     async def _complete(self, request: Request) -> tuple[dict[str, Any], int]:
         """One completion's text, finish reason and, if requested, mean log-probability; and its token count."""
-        tokenizer, pieces, count, logprobs = self._prepared.tokenizer, list[str](), 0, list[float]()
+        tokenizer = self._prepared.tokenizer
+        pieces = list[str]()
+        count = 0
+        logprobs = list[float]()
         text = CompletionText(lambda ids: decode_output(tokenizer, ids), self._job.sampling.stop)
         async with aclosing(self._engine.submit(request)) as events:
             async for event in events:

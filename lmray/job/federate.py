@@ -156,7 +156,8 @@ class FederateJob(Job):
         """If the sites have their own data, `job.data.train` is optional."""
         if not isinstance(value, Mapping) or not isinstance(value.get("job"), Mapping):
             return value
-        job, sites = value["job"], value.get("sites") or ()
+        job = value["job"]
+        sites = value.get("sites") or ()
         data = job.get("data") or {}
         first = next((site["data"] for site in sites if isinstance(site, Mapping) and site.get("data")), None)
         if value.get("superlink") and isinstance(

@@ -14,7 +14,8 @@ GRAMMAR = (
 )
 PRODUCTION = "production."
 
-_METRIC, _NUMBER = r"[A-Za-z][\w.\-]*", r"\d+(?:\.\d*)?(?:[eE][+-]?\d+)?|\.\d+"
+_METRIC = r"[A-Za-z][\w.\-]*"
+_NUMBER = r"\d+(?:\.\d*)?(?:[eE][+-]?\d+)?|\.\d+"
 _GATE = re.compile(
     rf"\s*(?P<metric>{_METRIC})\s*(?P<operator>>=|<=|>|<)\s*"
     rf"(?:(?P<number>[+-]?(?:{_NUMBER}))|(?:production\.(?P<production>{_METRIC})|(?P<base>base\.{_METRIC}))"

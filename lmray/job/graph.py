@@ -100,7 +100,8 @@ def find_dependencies(steps: Mapping[str, Tree]) -> dict[str, tuple[str, ...]]:
 
 
 def _find_ancestors(name: str, needed: Mapping[str, Sequence[str]]) -> set[str]:
-    found, remaining = set[str](), [name]
+    found = set[str]()
+    remaining = [name]
     while remaining:
         one = remaining.pop()
         if one not in found:
@@ -112,7 +113,9 @@ def _find_ancestors(name: str, needed: Mapping[str, Sequence[str]]) -> set[str]:
 def sort_into_levels(steps: Mapping[str, Tree]) -> list[list[str]]:
     """The steps in topological order, grouped into levels of independent steps. Steps in or behind a cycle are left
     out."""
-    needed, done, found = find_dependencies(steps), set[str](), []
+    needed = find_dependencies(steps)
+    done = set[str]()
+    found = []
     while level := [name for name in steps if name not in done and done.issuperset(needed[name])]:
         found.append(level)
         done.update(level)
@@ -144,7 +147,8 @@ def _get_output(job: Tree) -> str | None:
 
 def list_metrics(job: Tree) -> tuple[str, ...]:
     """Patterns of the metrics that a job reports."""
-    kind, args = str(job.get("kind", "")), job.get("evaluate")
+    kind = str(job.get("kind", ""))
+    args = job.get("evaluate")
     found = DEFAULT_METRICS.get(kind, ())
     if kind in ("federate", "sweep") and isinstance(job.get("job"), Mapping):
         args = job["job"].get("evaluate")
@@ -192,7 +196,8 @@ def _find_cycle(remaining: Sequence[str], needed: Mapping[str, Sequence[str]]) -
 
 def _check_references(steps: Mapping[str, Tree], name: str) -> Iterator[GraphProblem]:
     for place, text in find_references(steps[name]):
-        where, parts = (name, *place), _parse_reference(text)
+        where = (name, *place)
+        parts = _parse_reference(text)
         if parts is None:
             yield GraphProblem(where, f"`${{{text}}}` is not a valid reference", "${steps.NAME.artifact} and the like")
         elif parts[0] not in steps:
@@ -215,7 +220,8 @@ def _check_after(steps: Mapping[str, Tree], name: str) -> Iterator[GraphProblem]
 
 
 def _check_gates(steps: Mapping[str, Tree], name: str) -> Iterator[GraphProblem]:
-    job, gates = steps[name].get("job"), steps[name].get("gate")
+    job = steps[name].get("job")
+    gates = steps[name].get("gate")
     if not isinstance(job, Mapping) or not isinstance(gates, list | tuple):
         return
     for index, text in enumerate(gates):

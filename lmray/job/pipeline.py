@@ -185,7 +185,8 @@ def _name_jobs(value: Any) -> Any:
         return value
     steps = {}
     for key, step in value["steps"].items():
-        name, job = f"{value.get('name')}.{key}", step.job if isinstance(step, Step) else None
+        name = f"{value.get('name')}.{key}"
+        job = step.job if isinstance(step, Step) else None
         if job is not None:
             steps[key] = step.model_copy(update={"job": job.model_copy(update={"name": name})})
         elif isinstance(step, Mapping) and isinstance(step.get("job"), Mapping):

@@ -83,7 +83,8 @@ def enumerate_combinations(
 
 def list_combinations(job: TrainJob, space: Mapping[str, Space]) -> list[dict[str, Any]] | None:
     """All combinations; None if they are continuous or too many."""
-    size, listed = 1, dict[str, Sequence[Any]]()
+    size = 1
+    listed = dict[str, Sequence[Any]]()
     for key, one in space.items():
         if (values := one.values) is None or (size := size * len(values)) > MAX_ENUMERATED:
             return None

@@ -26,8 +26,10 @@ EARLY_STOPPING_METRIC = "eval.loss"
 """The metric by which schedulers stop trials early: the only one known before a trial ends."""
 SIZE_METRICS = ("model.parameters", "model.trainable_parameters", "model.bytes")
 """Objectives that follow from a trial's values."""
-FRACTION_KEY, SEED_KEY = "data.train_fraction", "train.seed"
-QUANTIZE_KEY, SPEED_METRIC = "output.quantize", "eval.decode_tokens_per_s"
+FRACTION_KEY = "data.train_fraction"
+SEED_KEY = "train.seed"
+QUANTIZE_KEY = "output.quantize"
+SPEED_METRIC = "eval.decode_tokens_per_s"
 CURVE_FRACTIONS = (0.125, 0.25, 0.5, 1.0)
 """The sizes of a learning curve, as fractions of the job's own training set."""
 

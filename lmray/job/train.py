@@ -195,7 +195,8 @@ class TrainJob(Job):
 
     @model_validator(mode="after")
     def _check_rollouts(self):
-        rollout, num_workers = self.method.rollout_config, self.resources.rollout_workers
+        rollout = self.method.rollout_config
+        num_workers = self.resources.rollout_workers
         if num_workers and rollout is None:
             found = f"`resources.rollout_workers` needs an online method (`grpo`, `raft`), not `{self.method.name}`"
             raise ValueError(f"{found}; hint: remove it")
@@ -215,7 +216,8 @@ class TrainJob(Job):
     def _check_weight_averaging(self):
         if self.train.weight_averaging is None:
             return self
-        adapter, optim = self.adapter, self.train.optim
+        adapter = self.adapter
+        optim = self.train.optim
         changes_weights = type(adapter).after_step is not Adapter.after_step
         for applies, name, reason, instead in (
             (

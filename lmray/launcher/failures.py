@@ -40,7 +40,8 @@ def unwrap_errors() -> Iterator[None]:
 
 def find_lmray_error(error: BaseException) -> LmrayError | None:
     """The LmrayError that `error` is, or wraps as a cause or a worker's failure."""
-    pending, seen = [error], set()
+    pending = [error]
+    seen = set()
     while pending:
         current = pending.pop(0)
         if id(current) in seen:

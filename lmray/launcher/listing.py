@@ -64,7 +64,9 @@ def merge_jobs(
     infos: Sequence[Any], published: Mapping[str, JobRecord], stored: Sequence[JobRecord]
 ) -> list[dict[str, Any]]:
     """Rows in the order of their start. `infos`: Ray's `JobDetails`. `published`: their records, from the cluster."""
-    by_id, records, others = {info.submission_id: info for info in infos}, {}, []
+    by_id = {info.submission_id: info for info in infos}
+    records = {}
+    others = []
     active_names = {(info.metadata or {}).get("lmray.name") for info in infos if not info.status.is_terminal()}
     for record in stored:
         info = by_id.get(record.id)
@@ -81,15 +83,21 @@ def _make_row(record: JobRecord | None, info: Any | None) -> dict[str, Any]:
     """None where a value is unknown. Ray knows best whether a submission has ended."""
     if info is None:
         assert record is not None
-        status, state, metadata = STATUSES.get(record.state, record.state), record.state, {}
-        started, ended = record.created_at, record.updated_at if record.has_ended else None
+        status = STATUSES.get(record.state, record.state)
+        state = record.state
+        metadata = {}
+        started = record.created_at
+        ended = record.updated_at if record.has_ended else None
     else:
-        status, metadata = info.status.value.lower(), info.metadata or {}
+        status = info.status.value.lower()
+        metadata = info.metadata or {}
         is_current = record is not None and not record.has_ended and not info.status.is_terminal()
         state = record.state if record is not None and is_current else status
-        started, ended = (info.start_time or 0) / 1000, info.end_time and info.end_time / 1000
+        started = (info.start_time or 0) / 1000
+        ended = info.end_time and info.end_time / 1000
     record = record or JobRecord(info.submission_id, started)  # type: ignore[union-attr]  # one of them is given
-    is_active, progress = status in ("pending", "running"), record.progress
+    is_active = status in ("pending", "running")
+    progress = record.progress
     was_cut_short = status == "stopped" and record.state == "lost"  # Ray killed it before it recorded its stop
     request = parse_request(record.resources or metadata)
     return {

@@ -54,7 +54,8 @@ class EvaluatePreamble:
     def __init__(self, job: EvaluateJob):
         from lmray.evaluate.program import prepare_evaluation
 
-        self.prepared, self.storage = prepare_evaluation(job), open_run_storage(job)
+        self.prepared = prepare_evaluation(job)
+        self.storage = open_run_storage(job)
         check_writable(self.storage.folder)
 
 
@@ -88,7 +89,8 @@ def lock_run(storage: RunStorage, *, progress: bool = False, remote: bool = Fals
 
 def _report_resumes(folder: Path, *, is_logged: bool) -> AbstractContextManager[None]:
     """Says from which step a training goes on, whoever has restarted its workers."""
-    report, known = get_reporter(), _read_last_attempt(folder)
+    report = get_reporter()
+    known = _read_last_attempt(folder)
 
     def poll() -> None:
         nonlocal known

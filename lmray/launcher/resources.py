@@ -35,7 +35,9 @@ def resolve_resources(job: Any, machines: Sequence[NodeCapacity] = ()) -> Any:
 
 
 def check_workers_fit(resources: Resources, machines: Sequence[NodeCapacity]) -> None:
-    cpus, gpus, memory_bytes = resources.cpus_per_worker, resources.gpus_per_worker, resources.memory_bytes
+    cpus = resources.cpus_per_worker
+    gpus = resources.gpus_per_worker
+    memory_bytes = resources.memory_bytes
     check_worker_capacity(machines, workers=resources.workers, cpus=cpus, gpus=gpus, memory_bytes=memory_bytes)
 
 
@@ -57,5 +59,6 @@ def make_gpu_variables(resources: Resources, *, spans_gpus: bool = False) -> dic
     A worker whose engine `spans_gpus` would take all that it sees, so it sees only its own, as on Ray."""
     if resources.gpus_per_worker and not spans_gpus:
         return {}
-    count, visible = math.ceil(resources.gpus_per_worker), os.environ.get("CUDA_VISIBLE_DEVICES")
+    count = math.ceil(resources.gpus_per_worker)
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     return {"CUDA_VISIBLE_DEVICES": ",".join(visible.split(",")[:count] if visible else map(str, range(count)))}

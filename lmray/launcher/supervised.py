@@ -36,7 +36,9 @@ class SupervisedProcess:
     """None in an unsupervised process."""
 
     def __init__(self, connection: Connection, *, parent: int, attempt: int, scratch: Path, forwards_logs: bool):
-        self.attempt, self.scratch, self._connection = attempt, scratch, connection
+        self.attempt = attempt
+        self.scratch = scratch
+        self._connection = connection
         self._lock = threading.Lock()
         self.stop_requested = False
         self.saves_on_stop = False
@@ -49,7 +51,8 @@ class SupervisedProcess:
         SupervisedProcess.current = self
         if forwards_logs:
             root = logging.getLogger(ROOT)
-            root.handlers, root.propagate = [_ForwardingHandler()], False
+            root.handlers = [_ForwardingHandler()]
+            root.propagate = False
 
     @classmethod
     def get(cls) -> SupervisedProcess:

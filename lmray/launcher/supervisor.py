@@ -110,7 +110,8 @@ class ExitInfo:
 
     def make_error(self) -> LmrayError:
         """The error to raise for a child that died."""
-        started, hint = self.started, f"{OOM_KILL_HINT}; " if self.code == -signal.SIGKILL else ""
+        started = self.started
+        hint = f"{OOM_KILL_HINT}; " if self.code == -signal.SIGKILL else ""
         if started is None:
             found = f"ended by {self.cause} before the work began"
             return RemoteError("the job's process", found, hint=hint[:-2] or None)
@@ -131,7 +132,9 @@ def supervise(
     """Makes `call` in a child, and again for as long as the job's record asks for a driver. The first SIGINT or SIGTERM
     asks the child to stop, the second kills it. With a `tracker`, the child is the driver of that job, and reports to
     it. Returns the exit of the last child."""
-    is_driver, tracker, exit_info = tracker is not None, tracker or JobTracker(), ExitInfo()
+    is_driver = tracker is not None
+    tracker = tracker or JobTracker()
+    exit_info = ExitInfo()
     with collect_signals() as signals:
         while True:
             if signals:
@@ -171,12 +174,16 @@ class _Monitor:
     """Follows one child."""
 
     def __init__(self, connection: Connection, tracker: JobTracker, log: Callable[[LogLine], None]):
-        self._connection, self._tracker, self._log = connection, tracker, log
+        self._connection = connection
+        self._tracker = tracker
+        self._log = log
         self._exit_info = ExitInfo()
 
     def wait(self, child: subprocess.Popen[bytes], signals: list[int], *, forwards_first: bool) -> ExitInfo:
         """Receives the child's messages and forwards signals until it exits."""
-        exit_info, num_forwarded, idle = self._exit_info, 0, threading.Event()
+        exit_info = self._exit_info
+        num_forwarded = 0
+        idle = threading.Event()
         while (code := child.poll()) is None:
             if len(signals) > num_forwarded:
                 num_forwarded = len(signals)
@@ -191,7 +198,8 @@ class _Monitor:
             if not self._receive(POLL_S):
                 idle.wait(POLL_S / 10)  # it is about to exit
         self._drain()
-        exit_info.code, exit_info.num_signals = code, len(signals)
+        exit_info.code = code
+        exit_info.num_signals = len(signals)
         return exit_info
 
     def _drain(self) -> None:

@@ -20,7 +20,8 @@ from lmray.metrics.polling import polling
 from lmray.metrics.progress_state import PROGRESS_LISTENER
 from lmray.storage.retry import StoreUnavailableError
 
-POLL_S, RETRY_S = 0.25, 2.0
+POLL_S = 0.25
+RETRY_S = 2.0
 STORE_INTERVAL_S = 10.0
 """Interval at which mere progress is written to the store. Any other change is written at once."""
 FINAL_WRITE_S = 30.0
@@ -36,8 +37,10 @@ class JobTracker:
 
     def __init__(self, submission_id: str | None = None, *, retries: int = 0):
         self.record = make_record(submission_id or f"run-{secrets.token_hex(4)}", retries=retries)
-        self._is_submitted, self._storage = submission_id is not None, ""
-        self._lock, self._writers = threading.RLock(), ExitStack()
+        self._is_submitted = submission_id is not None
+        self._storage = ""
+        self._lock = threading.RLock()
+        self._writers = ExitStack()
 
     def apply(self, event: Event) -> None:
         with self._lock:
@@ -77,9 +80,12 @@ class _Writer:
     raises, or returns False, is tried again."""
 
     def __init__(self, write: Callable[[JobRecord], object], interval_s: float):
-        self._write, self._interval_s = write, interval_s
+        self._write = write
+        self._interval_s = interval_s
         self._written: JobRecord | None = None
-        self._written_at, self._retry_at, self._has_warned = time.monotonic(), 0.0, False
+        self._written_at = time.monotonic()
+        self._retry_at = 0.0
+        self._has_warned = False
 
     def poll(self, record: JobRecord) -> None:
         if not self._is_due(record):
@@ -93,7 +99,8 @@ class _Writer:
             time.sleep(RETRY_S)
 
     def _is_due(self, record: JobRecord) -> bool:
-        written, age_s = self._written, time.monotonic() - self._written_at
+        written = self._written
+        age_s = time.monotonic() - self._written_at
         if time.monotonic() < self._retry_at and not record.has_ended:
             return False
         if written is None or age_s >= (HEARTBEAT_S if record == written else self._interval_s):
@@ -103,7 +110,9 @@ class _Writer:
     def _try_write(self, record: JobRecord) -> Exception | None:
         try:
             if self._write(replace(record, updated_at=time.time())) is not False:
-                self._written, self._written_at, self._has_warned = record, time.monotonic(), False
+                self._written = record
+                self._written_at = time.monotonic()
+                self._has_warned = False
         except Exception as error:  # a full disk, an outage, a bad URL: the job itself decides whether it can go on
             return error
         return None

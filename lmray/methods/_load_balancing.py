@@ -44,12 +44,14 @@ class LoadBalancing:
     if the model has no router."""
 
     def __init__(self, model: Any, coefficient: float):
-        base, top_k = unwrap_peft(model), get_top_k(model.config)
+        base = unwrap_peft(model)
+        top_k = get_top_k(model.config)
         routers = [base.get_submodule(layer.router) for layer in find_expert_layers(model) if layer.router]
         if not routers or top_k is None:
             found = f"is set, but `{model.config.model_type}` has no routed experts that lmray knows"
             raise ConfigError("train.router_aux_loss_coef", found, hint="remove it")
-        self.coefficient, self._top_k = coefficient, top_k
+        self.coefficient = coefficient
+        self._top_k = top_k
         recorder = (getattr(base.get_decoder(), "_can_record_outputs", None) or {}).get("router_logits")
         self._index: int = getattr(recorder, "index", 0)
         self._logits: list[torch.Tensor] | None = None
@@ -83,7 +85,8 @@ class LoadBalancing:
     ) -> dict[str, float]:
         """The mean loss, without the coefficient, of the step that just ran `num_batches` micro-batches on this rank,
         of which the last `num_dummy` do not count. Collective."""
-        losses, self._losses = self._losses[-num_batches:][: num_batches - num_dummy], []
+        losses = self._losses[-num_batches:][: num_batches - num_dummy]
+        self._losses = []
         total = all_reduce_sum(float(sum(weighted.double() for weighted, _ in losses)))
         count = all_reduce_sum(sum(count for _, count in losses))
         return {"train.router_aux_loss": total / count} if count else {}

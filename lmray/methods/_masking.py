@@ -48,8 +48,11 @@ class Masking(MethodCallback):
         *,
         distill: float,
     ):
-        self.collectives, self.structure, self.budget = collectives, structure, budget
-        self.decider, self.distill = decider, distill
+        self.collectives = collectives
+        self.structure = structure
+        self.budget = budget
+        self.decider = decider
+        self.distill = distill
         self.gates = MaskGates(collectives.model, structure)
         self.search_steps = decider.search_steps
         self.masks_frozen = self._uses_label_loss = False
@@ -155,7 +158,8 @@ class PruningFinalizer:
     def write_metadata(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
         """Writes `pruning.json`: the remaining units, the parent model, and the requested and actual size."""
         counts = WeightCounts(before=self.num_parameters_before, after=num_parameters(model))
-        requested, shape = self.budget.remaining, self.budget.shape
+        requested = self.budget.remaining
+        shape = self.budget.shape
         make_pruning_record(
             self.structure.sizes, self.units, shape=shape, asked=requested, parent=parent, parameters=counts
         ).save(folder)

@@ -141,7 +141,8 @@ class PruningMethod(Method):
             check_adapted(structure.layers(model), structure)
         sizes = structure.sizes
         if self.shape != "padded" and self.multiple_of > sizes.channels:
-            problem, allowed = f"is {self.multiple_of}", f"1 to {sizes.channels}, the width of the MLP"
+            problem = f"is {self.multiple_of}"
+            allowed = f"1 to {sizes.channels}, the width of the MLP"
             raise ConfigError("method.multiple_of", problem, allowed=allowed)
         if sizes.groups % self.tensor_parallel:
             problem = f"{self.tensor_parallel} devices do not divide {sizes.groups} key-value heads"
@@ -159,10 +160,12 @@ class PruningMethod(Method):
         check_exportable(model, structure, budget.min_groups)
         if self.remaining < (fewest := budget.min_remaining):
             problem = f"{self.remaining:g} is below the smallest model that can be saved"
-            width, hint = 1, None
+            width = 1
+            hint = None
             if self.shape != "padded":
                 smaller = ["`method.multiple_of`", *(["`method.tensor_parallel`"] if self.tensor_parallel > 1 else [])]
-                width, hint = self.multiple_of, f"a smaller {' or '.join(smaller)} allows less"
+                width = self.multiple_of
+                hint = f"a smaller {' or '.join(smaller)} allows less"
             allowed = f"{fewest:.3f} to 1: {budget.min_groups} key-value head(s) and {width} MLP channel(s)"
             raise ConfigError("method.remaining", problem, allowed=allowed, hint=hint)
 

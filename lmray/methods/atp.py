@@ -86,7 +86,8 @@ class Atp(PruningMethod):
 
     def count_steps_to_budget(self, steps: int) -> int:
         """The first step whose masks meet `remaining`, or a later one of the search."""
-        search, ramp = self.count_joint_steps(steps), CALIBRATION_FRACTION + (1 - CALIBRATION_FRACTION) * RAMP_FRACTION
+        search = self.count_joint_steps(steps)
+        ramp = CALIBRATION_FRACTION + (1 - CALIBRATION_FRACTION) * RAMP_FRACTION
         return {"warm_start": 0, "progressive": search, "at once": min(search, math.ceil(ramp * search) + 1)}[
             self.schedule
         ]

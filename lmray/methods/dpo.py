@@ -57,7 +57,8 @@ class Dpo(PreferenceMethod):
             return (margin_P - 1 / (2 * self.beta)) ** 2
         if self.loss == "hinge":
             return torch.relu(1 - self.beta * margin_P)
-        loss_P, flipped_loss_P = -logsigmoid(self.beta * margin_P), -logsigmoid(-self.beta * margin_P)
+        loss_P = -logsigmoid(self.beta * margin_P)
+        flipped_loss_P = -logsigmoid(-self.beta * margin_P)
         smoothing = self.label_smoothing
         if self.loss == "robust":
             return ((1 - smoothing) * loss_P - smoothing * flipped_loss_P) / (1 - 2 * smoothing)

@@ -51,14 +51,16 @@ class Kto(Method):
         return torch.where(is_desirable_E, desirable_loss_E, self.undesirable_weight * (1 - torch.sigmoid(-margin_E)))
 
     def _loss(self, policy: Policy, batch: Batch) -> torch.Tensor:
-        log_ratios_E, is_desirable_E = self._log_ratios(policy, batch)[:, 0], batch.to_device(batch.is_desirable[::2])
+        log_ratios_E = self._log_ratios(policy, batch)[:, 0]
+        is_desirable_E = batch.to_device(batch.is_desirable[::2])
         return self.losses(log_ratios_E, is_desirable_E, policy.baseline).sum()
 
     def _kl_estimate(self, policy: Policy, batch: Batch) -> torch.Tensor:
         return self._log_ratios(policy, batch)[:, 1].sum()
 
     def _eval_metrics(self, policy: Policy, batch: Batch) -> Mapping[str, torch.Tensor]:
-        log_ratios_E, is_desirable_E = self._log_ratios(policy, batch)[:, 0], batch.to_device(batch.is_desirable[::2])
+        log_ratios_E = self._log_ratios(policy, batch)[:, 0]
+        is_desirable_E = batch.to_device(batch.is_desirable[::2])
         margin_E = log_ratios_E - _clamp(policy.baseline)
         return {
             "eval.preference_loss": self.losses(log_ratios_E, is_desirable_E, policy.baseline),

@@ -42,7 +42,8 @@ class Sft(Method):
         return Objective("sft", self._loss_with_kl if self.kl_to_base else sft_loss, lambda batch: batch.num_supervised)
 
     def _loss_with_kl(self, policy: Policy, batch: Batch) -> torch.Tensor:
-        base, loss = policy.reference_targets(batch), DistillationLoss(weight=self.kl_to_base)
+        base = policy.reference_targets(batch)
+        loss = DistillationLoss(weight=self.kl_to_base)
         return supervised_distillation_loss(policy.model, batch.inputs, batch.targets, base, loss)
 
 

@@ -23,8 +23,12 @@ class ProgressCounter:
         stream: TextIO | None = None,
         clock: Callable[[], float] = time.monotonic,
     ):
-        self.label, self.total, self.unit, self.clock = label, total, unit, clock
-        self._started, self._display = clock(), make_display(stream, clock=clock)
+        self.label = label
+        self.total = total
+        self.unit = unit
+        self.clock = clock
+        self._started = clock()
+        self._display = make_display(stream, clock=clock)
         self._estimate = EtaEstimator(clock)
         self._estimate(label, 0, total)
 

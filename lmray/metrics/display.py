@@ -39,15 +39,19 @@ class LineDisplay:
     """Rate-limited plain lines; the first and the last line of each task are always printed."""
 
     def __init__(self, stream: TextIO, *, clock: Callable[[], float] = time.monotonic):
-        self._stream, self._clock = stream, clock
-        self._started, self._due, self._quiet_until = clock(), 0.0, 0.0
+        self._stream = stream
+        self._clock = clock
+        self._started = clock()
+        self._due = 0.0
+        self._quiet_until = 0.0
         self._printed: dict[str, int] = {}
         """The last printed count of each task."""
         self._latest: ProgressState | None = None
 
     def show(self, state: ProgressState) -> None:
         self._latest, now = state, self._clock()
-        is_first, is_last = state.what not in self._printed, state.done == state.total
+        is_first = state.what not in self._printed
+        is_last = state.done == state.total
         is_overdue = now >= self._quiet_until and not is_last
         if is_first or is_overdue or ((is_last or now >= self._due) and self._has_changed(state)):
             self._print(state)
@@ -64,14 +68,16 @@ class LineDisplay:
         print(state.format_line(now - self._started), file=self._stream, flush=True)
         self._printed[state.what] = state.done
         interval_s = (now - self._started) * LINE_INTERVAL_FRACTION
-        self._due, self._quiet_until = now + max(MIN_LINE_INTERVAL_S, interval_s), now + max(REPEAT_AFTER_S, interval_s)
+        self._due = now + max(MIN_LINE_INTERVAL_S, interval_s)
+        self._quiet_until = now + max(REPEAT_AFTER_S, interval_s)
 
 
 class BarDisplay:
     """One progress bar per task; the bars remain after the end."""
 
     def __init__(self, stream: TextIO):
-        left, details = TextColumn("{task.fields[left]}"), TextColumn("{task.fields[facts]}")
+        left = TextColumn("{task.fields[left]}")
+        details = TextColumn("{task.fields[facts]}")
         columns = TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn()
         self._progress = Progress(*columns, left, details, console=Console(file=stream))
         self._tasks: dict[str, TaskID] = {}
@@ -91,7 +97,9 @@ class _ListenedDisplay:
     """Passes what `display` shows on to `listener`: every POLL_S, when a task is complete, and the last state."""
 
     def __init__(self, display: ProgressDisplay, listener: Callable[[ProgressState], None]):
-        self._display, self._listener, self._due = display, listener, 0.0
+        self._display = display
+        self._listener = listener
+        self._due = 0.0
         self._latest: ProgressState | None = None
 
     def show(self, state: ProgressState) -> None:
@@ -136,7 +144,8 @@ def display_progress(
     *, stream: TextIO | None = None, clock: Callable[[], float] = time.monotonic
 ) -> Iterator[ProgressCallback]:
     """Yields a `ProgressCallback` for work in this process, which is displayed once it has taken DELAY_S."""
-    started, estimate = clock(), EtaEstimator(clock)
+    started = clock()
+    estimate = EtaEstimator(clock)
     with closing(make_display(stream, clock=clock)) as display:
 
         def report(task: str, done: int, total: int) -> None:

@@ -53,7 +53,8 @@ class EventLog:
 
     def add(self, step: int, metrics: Mapping[str, float]) -> None:
         """Buffers a report until the next `flush`."""
-        attempt, now = self.attempt, round(time.time(), 3)
+        attempt = self.attempt
+        now = round(time.time(), 3)
         header = {"step": step, "time": now, "attempt": attempt.attempt, "world_size": attempt.world_size}
         header |= {"replayed": True} if step <= attempt.reported else {}
         line = json.dumps({**header, **metrics}, ensure_ascii=False)
@@ -73,7 +74,8 @@ class EventLog:
                 file.flush()
                 if durable:
                     os.fsync(file.fileno())
-            self._buffer, self._valid_bytes = [], None
+            self._buffer = []
+            self._valid_bytes = None
 
     def read(self) -> list[dict[str, Any]]:
         """All complete lines."""

@@ -112,7 +112,8 @@ def render_stacked_bar(parts: Sequence[tuple[str, float, str]]) -> str:
     """A stacked bar with its legend, from triples of name, size and formatted size."""
     colors = ("#9bb8d9", "#1f4e8c", "#c8502d", "#c9d0d8")
     total = sum(size for _, size, _ in parts) or 1.0
-    segments, legend = [], []
+    segments = []
+    legend = []
     for (name, size, text), color in zip(parts, colors, strict=False):
         segments.append(f'<span style="width:{size / total:.2%};background:{color}" title="{escape(name)}"></span>')
         legend.append(f'<span class="key" style="background:{color}"></span> {escape(name)} {escape(text)}')

@@ -114,9 +114,11 @@ def plot_learning_curve(curve: Mapping[str, Any], *, title: str) -> bytes:
         runs = [(point["examples"], value) for point in points for value in point["trials"].values()]
         axis.plot(*zip(*runs, strict=True), "x", color=blue, alpha=0.6, markersize=4, label="single seeds")
     if forecast is not None:
-        sizes, change = [*sizes, forecast["examples"]], forecast["change"]
+        sizes = [*sizes, forecast["examples"]]
+        change = forecast["change"]
         errors = [[change["value"] - change["low"]], [change["high"] - change["value"]]]
-        expected, label = values[-1] + change["value"], "forecast, with the interval of the change"
+        expected = values[-1] + change["value"]
+        label = "forecast, with the interval of the change"
         axis.plot(sizes[-2:], [values[-1], expected], ":", color=red)
         axis.errorbar(sizes[-1:], [expected], errors, fmt="o", color=red, markerfacecolor="w", capsize=4, label=label)
     axis.set_xscale("log", base=2)
@@ -137,7 +139,8 @@ def extract_series(events: Sequence[Mapping[str, Any]], name: str) -> tuple[list
 
 def cumulative_tokens(events: Sequence[Mapping[str, Any]], steps: Sequence[int]) -> list[float]:
     """Tokens trained on up to each of `steps`."""
-    totals, total = {}, 0.0
+    totals = {}
+    total = 0.0
     for event in events:
         total += event.get("train.tokens", 0.0)
         totals[event["step"]] = total
@@ -162,8 +165,11 @@ def _make_figure(size: tuple[float, float]) -> tuple[Figure, Any]:
 
 def smooth(values: Sequence[float], decay: float = 0.85) -> list[float]:
     """Exponential moving average with bias correction, so that the first value is unchanged."""
-    mean, weight, result = 0.0, 0.0, []
+    mean = 0.0
+    weight = 0.0
+    result = []
     for value in values:
-        mean, weight = decay * mean + (1 - decay) * value, decay * weight + (1 - decay)
+        mean = decay * mean + (1 - decay) * value
+        weight = decay * weight + (1 - decay)
         result.append(mean / weight)
     return result

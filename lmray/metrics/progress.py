@@ -27,7 +27,9 @@ class EventTail:
     """Tails an event log, also across rewrites of the file."""
 
     def __init__(self, path: Path):
-        self.path, self._inode, self._offset = path, 0, 0
+        self.path = path
+        self._inode = 0
+        self._offset = 0
 
     def read_new(self) -> list[dict[str, Any]]:
         """Complete events added since the last call."""
@@ -35,7 +37,8 @@ class EventTail:
             with open(self.path, "rb") as file:
                 stat = self.path.stat()
                 if stat.st_ino != self._inode or stat.st_size < self._offset:
-                    self._inode, self._offset = stat.st_ino, 0
+                    self._inode = stat.st_ino
+                    self._offset = 0
                 file.seek(self._offset)
                 content = file.read()
         except OSError:  # not created yet, or the store is unavailable
@@ -72,7 +75,8 @@ class StepProgress:
             self.step = event["step"]
             self.latest |= extract_metrics(event)
             first = self.pace[:1] if event.get("attempt") == self.attempt else []
-            self.attempt, self.pace = event.get("attempt"), [*first, (event["step"], event["time"])]
+            self.attempt = event.get("attempt")
+            self.pace = [*first, (event["step"], event["time"])]
 
     def state(self) -> ProgressState | None:
         """None before the first step."""
@@ -96,13 +100,16 @@ class RunProgress:
     """Reads a run's progress from its folder: its steps and other long tasks."""
 
     def __init__(self, folder: Path):
-        self._folder, self._steps = folder, StepProgress()
-        self._events, self._progress = EventTail(folder / "events.jsonl"), ProgressTail(folder)
+        self._folder = folder
+        self._steps = StepProgress()
+        self._events = EventTail(folder / "events.jsonl")
+        self._progress = ProgressTail(folder)
         self._latest: list[ProgressState] = []
 
     def poll(self) -> list[ProgressState]:
         """New states, latest last; if there are none, the latest one again."""
-        states, events = self._progress.read_new(), self._events.read_new()
+        states = self._progress.read_new()
+        events = self._events.read_new()
         self._steps.add(events)
         if self._steps.total is None and self._steps.step:
             self._steps.total = read_total_steps(self._folder)

@@ -94,7 +94,9 @@ class EtaEstimator:
         return ProgressState(task, done, total, left_s=None if total is None else self._estimate_left_s(total))
 
     def _estimate_left_s(self, total: int) -> float | None:
-        (_, started), (first_done, first_s), (done, last_s) = self._start, self._first, self._last
+        (_, started) = self._start
+        (first_done, first_s) = self._first
+        (done, last_s) = self._last
         if done == total:
             return 0.0
         is_early = done < min(FEW_ITEMS, total / 2)
@@ -107,8 +109,11 @@ class ProgressFile:
     """Writes `progress.json` on a best-effort basis: write errors never interrupt the work."""
 
     def __init__(self, folder: Path, *, clock: Callable[[], float] = time.monotonic):
-        self.path, self._clock, self._due = folder / PROGRESS_FILE, clock, float("-inf")
-        self._estimate, self._states = EtaEstimator(clock), dict[str, ProgressState]()
+        self.path = folder / PROGRESS_FILE
+        self._clock = clock
+        self._due = float("-inf")
+        self._estimate = EtaEstimator(clock)
+        self._states = dict[str, ProgressState]()
 
     def report(self, task: str, done: int, total: int) -> None:
         """A rate-limited `ProgressCallback`; a task's completion is always written."""
@@ -140,5 +145,6 @@ class ProgressTail:
             states = [ProgressState(**state) for state in json.loads(self.path.read_text(encoding="utf-8"))]
         except (OSError, ValueError):  # not created yet, or the store is unavailable
             return []
-        known, self._known = self._known, states
+        known = self._known
+        self._known = states
         return [state for state in states if state not in known]

@@ -85,7 +85,8 @@ def plot_pareto(rows: Sequence[Mapping[str, Any]], *, title: str) -> bytes:
     `remaining`, `loss`, and optionally other keys of AXES. The Pareto front is filled and joined by a line."""
     set_fonts()
     shown = [name for name in AXES if any(name in row for row in rows)]
-    across, down = min(MAX_COLUMNS, len(shown)), -(-len(shown) // MAX_COLUMNS)
+    across = min(MAX_COLUMNS, len(shown))
+    down = -(-len(shown) // MAX_COLUMNS)
     figure = Figure(figsize=(1.2 + 4.2 * across, 0.6 + 3.6 * down), layout="constrained")
     figure.suptitle(title)
     methods = list(dict.fromkeys(row["method"] for row in rows))

@@ -28,7 +28,8 @@ class ExpertLayer:
 
 def find_expert_layers(model: Any) -> list[ExpertLayer]:
     """The language model's layers with stacked experts. `model` may be on the meta device or wrapped by PEFT."""
-    base, layers = unwrap_peft(model), []
+    base = unwrap_peft(model)
+    layers = []
     for name, module in base.named_modules():
         parent, _, last = name.rpartition(".")
         if last != "experts" or find_parts(base).find_part(name) != "language":

@@ -86,7 +86,9 @@ class ImageTextToText(CausalLm):
     def find_parts(self, model: Any) -> ModelParts:
         model = unwrap_peft(model)
         names = {module: name for name, module in model.named_modules()}
-        body, decoder, tower = model.base_model, model.get_decoder(), model.get_encoder(modality="image")
+        body = model.base_model
+        decoder = model.get_decoder()
+        tower = model.get_encoder(modality="image")
         known = (decoder, tower, model.get_output_embeddings())
         rest = [names[part] for part in body.children() if part not in known and _has_weights(part)]
         other = tuple(name for name in rest if "audio" in name)
@@ -149,7 +151,8 @@ def get_image_inputs(model: Any) -> ImageInputs | None:
 def enable_feature_cache(model: Any, *identity: object, trained_parts: Collection[str] = ()) -> None:
     """Caches image features on disk, if `model` has a tower that is not among `trained_parts`. `identity`: JSON values
     that determine its weights, such as digest, dtype and quantization. A part with an adapter is never cached."""
-    inputs, parts = get_image_inputs(model), find_parts(model)
+    inputs = get_image_inputs(model)
+    parts = find_parts(model)
     if inputs is None or inputs.processor is None or "tower" in trained_parts:
         return
     inputs.caches_projector = "projector" not in trained_parts

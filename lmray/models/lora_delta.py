@@ -19,7 +19,8 @@ from lmray.models.tensors import save_tensors
 from lmray.ops.low_rank_mean import LowRank
 from lmray.storage.files import write_json
 
-CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
+CONFIG = "adapter_config.json"
+WEIGHTS = "adapter_model.safetensors"
 PREFIX = "base_model.model."
 """PEFT's prefix of adapted layer names."""
 FACTOR = re.compile(re.escape(PREFIX) + r"(?P<layer>.+)\.lora_(?P<side>[AB])\.weight")
@@ -91,7 +92,8 @@ def compute_delta_norm(deltas: LoraDeltas) -> float:
     """The Frobenius norm over all layers, without materializing the matrices."""
     total = 0.0
     for delta in deltas.values():
-        b_Or, a_rI = delta.b_Or.double(), delta.a_rI.double()
+        b_Or = delta.b_Or.double()
+        a_rI = delta.a_rI.double()
         total += float(((b_Or.T @ b_Or) * (a_rI @ a_rI.T)).sum())
     return math.sqrt(max(total, 0.0))
 
@@ -118,7 +120,8 @@ def apply_deltas(model: torch.nn.Module, deltas: LoraDeltas) -> None:
 
 def _make_delta_hook(delta: LowRank, device: torch.device) -> Callable[..., torch.Tensor]:
     """A forward hook that adds `delta` applied to the layer's input to its output."""
-    b_Or, a_rI = delta.b_Or.to(device), delta.a_rI.to(device)
+    b_Or = delta.b_Or.to(device)
+    a_rI = delta.a_rI.to(device)
 
     def add_delta(module: Any, inputs: Sequence[torch.Tensor], output: torch.Tensor) -> torch.Tensor:
         return output + linear(linear(inputs[0].to(a_rI.dtype), a_rI), b_Or).to(output.dtype)

@@ -85,10 +85,12 @@ def _copy_weight(weight: torch.Tensor) -> nn.Parameter:
 
 def untie_embeddings(model: Any, copy: Callable[[torch.Tensor], nn.Parameter] = _copy_weight) -> None:
     """Gives a tied output head its own copy of the weight, if either embedding is adapted."""
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    embedding = model.get_input_embeddings()
+    head = model.get_output_embeddings()
     if not any(isinstance(module, PEFT_WRAPPERS) for module in (embedding, head)):
         return
-    base_embedding, base_head = _unwrap(embedding), _unwrap(head)
+    base_embedding = _unwrap(embedding)
+    base_head = _unwrap(head)
     if base_head.weight is base_embedding.weight:
         base_head.weight = copy(base_embedding.weight)
         _set_tied_flag(model, False)
@@ -102,7 +104,8 @@ def _unwrap(module: Any) -> Any:
 
 def _retie_if_equal(model: Any) -> None:
     """Ties the embeddings again if they are equal; otherwise marks them as untied."""
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    embedding = model.get_input_embeddings()
+    head = model.get_output_embeddings()
     if isinstance(head, PEFT_WRAPPERS):  # `peft` could not merge it
         return
     tied = head.weight is embedding.weight or torch.equal(head.weight, embedding.weight)

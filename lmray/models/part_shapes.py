@@ -62,10 +62,12 @@ class VisionShape:
 
 def read_expert_shape(model: Any) -> ExpertShape | None:
     """Of `model` with its adapter; None if it has no stacked experts."""
-    base, layers = unwrap_peft(model), [layer for layer in find_expert_layers(model) if layer.weights]
+    base = unwrap_peft(model)
+    layers = [layer for layer in find_expert_layers(model) if layer.weights]
     if not layers:
         return None
-    text_config, modules = base.config.get_text_config(), [base.get_submodule(layer.name) for layer in layers]
+    text_config = base.config.get_text_config()
+    modules = [base.get_submodule(layer.name) for layer in layers]
     weights = [weight for layer in layers for weight in layer.weights.values()]
     wrappers: list[Any] = [part for module in modules for part in module.modules() if hasattr(part, "parameter_name")]
     routers = [base.get_submodule(layer.router) for layer in layers if layer.router]
@@ -86,7 +88,8 @@ def read_expert_shape(model: Any) -> ExpertShape | None:
 
 def count_by_part(model: Any) -> dict[str, int]:
     """Parameters of `model` in `language`, `tower`, `projector` and `other`."""
-    parts, counts = find_parts(model), {"language": 0, "tower": 0, "projector": 0, "other": 0}
+    parts = find_parts(model)
+    counts = {"language": 0, "tower": 0, "projector": 0, "other": 0}
     for name, weight in unwrap_peft(model).named_parameters():
         counts[parts.find_part(name)] += weight.numel()
     return counts

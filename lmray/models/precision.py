@@ -47,7 +47,8 @@ def with_measured_flops(machine: Machine, dtype: str, *, on_gpu: bool) -> Machin
 @contextmanager
 def allow_tf32() -> Iterator[None]:
     """Within the block, float32 matmuls on a GPU may run in TF32."""
-    before, torch.backends.cuda.matmul.allow_tf32 = torch.backends.cuda.matmul.allow_tf32, True
+    before = torch.backends.cuda.matmul.allow_tf32
+    torch.backends.cuda.matmul.allow_tf32 = True
     try:
         yield
     finally:

@@ -11,7 +11,8 @@ from transformers import logging
 @contextmanager
 def quiet() -> Iterator[None]:
     """Shows only the errors of `transformers` within the block."""
-    verbosity, bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
+    verbosity = logging.get_verbosity()
+    bars = logging.is_progress_bar_enabled()
     logging.set_verbosity_error()
     logging.disable_progress_bar()
     try:

@@ -153,7 +153,8 @@ def _get_rope_parameters(text: Any) -> Mapping[str, Any]:
 def get_max_positions(config: Any) -> int | None:
     """The longest sequence, in tokens, whose positions do not depend on batching; None if there is no limit."""
     text = config.get_text_config()
-    limit, rope = getattr(text, "max_position_embeddings", None), _get_rope_parameters(text)
+    limit = getattr(text, "max_position_embeddings", None)
+    rope = _get_rope_parameters(text)
     if rope.get("rope_type") == LONGROPE:
         return rope.get("original_max_position_embeddings") or limit
     if limit is not None and rope.get("rope_type") == DYNAMIC:
@@ -168,7 +169,8 @@ def uses_dynamic_rope(config: Any) -> bool:
 
 def check_positions(config: Any, max_length: int, scaling: RopeScaling | None = None) -> None:
     """Raises ConfigError if `max_length` exceeds the context length of `config`, which already has `scaling`."""
-    limit, rope = get_max_positions(config), _get_rope_parameters(config.get_text_config())
+    limit = get_max_positions(config)
+    rope = _get_rope_parameters(config.get_text_config())
     if limit is None or max_length <= limit:
         return
     hint = "lower it"

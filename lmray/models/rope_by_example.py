@@ -51,7 +51,8 @@ class _PerExampleRope(torch.nn.Module):
 
     def _forward_one_length(self, x: torch.Tensor, position_ids: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Resets the cached frequencies first, which `transformers` does only after a short sequence."""
-        self.inv_freq, self.max_seq_len_cached = self.original_inv_freq, self.original_max_seq_len
+        self.inv_freq = self.original_inv_freq
+        self.max_seq_len_cached = self.original_max_seq_len
         return super().forward(x, position_ids)  # type: ignore[misc]
 
 

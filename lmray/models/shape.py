@@ -153,14 +153,17 @@ def read_shape(
             _check_weights(folder, model)
             full_load_reason = find_full_load_reason(model, folder)
             model = with_head(model)
-            counts, dense_width = count_by_part(model), _get_dense_width(model)
+            counts = count_by_part(model)
+            dense_width = _get_dense_width(model)
             embeddings = {id(embedding.weight): embedding.weight.numel() for embedding in _list_embeddings(model)}
             saved = count_saved_bytes(model, quantization, embeddings) if quantization else 0
             loaded_bytes = sum(parameter.nbytes for parameter in model.parameters()) - saved
             model = model if attach is None else attach(model)
-    text_config, head = config.get_text_config(), find_linear_head(model)
+    text_config = config.get_text_config()
+    head = find_linear_head(model)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    base, experts = sum(counts.values()), read_expert_shape(model)
+    base = sum(counts.values())
+    experts = read_expert_shape(model)
     return ModelShape(
         base=base,
         added=sum(parameter.numel() for parameter in model.parameters()) - base,
@@ -205,7 +208,8 @@ def _find_unsupported_reasons(model: Any, quantization: str | None) -> dict[str,
 
 def _group_adapted(model: Any, embeddings: Container[int]) -> dict[str, Any]:
     """The `adapted` fields of `ModelShape`."""
-    layers, parts = _list_adapted_layers(model, embeddings), find_parts(model)
+    layers = _list_adapted_layers(model, embeddings)
+    parts = find_parts(model)
     return {
         "adapted": tuple(layer for layer in layers if parts.find_part(layer.name) == "language"),
         "adapted_outside": tuple(layer for layer in layers if parts.find_part(layer.name) != "language"),

@@ -38,7 +38,8 @@ def endpoint(args: dict[str, Any]) -> Application:
 def _load_job(args: dict[str, Any]) -> ServeJob:
     if not isinstance(args.get("job"), str):
         raise ConfigError("args", "has no `job`", hint="add `job: PATH`, a file that all nodes can read")
-    path, overrides = args["job"], {key: value for key, value in args.items() if key != "job"}
+    path = args["job"]
+    overrides = {key: value for key, value in args.items() if key != "job"}
     job = load(path, *(f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in overrides.items()))
     if not isinstance(job, ServeJob):
         raise ConfigError(path, f"is a job of kind `{job.kind}`", allowed="serve")

@@ -98,7 +98,8 @@ class ClusterResources:
             raise CapacityError("resources.accelerator_type", found, allowed=allowed, hint=hint)
         keys = request.label_selector
         labels = {f"{key}={node.labels[key]}" for node in self.nodes for key in keys if key in node.labels}
-        found, allowed = f"no node fits {request.describe()}", ", ".join(sorted(labels)) or "no node has these labels"
+        found = f"no node fits {request.describe()}"
+        allowed = ", ".join(sorted(labels)) or "no node has these labels"
         hint = "`ray start --labels KEY=VALUE` labels a node"
         raise CapacityError("resources.label_selector", found, allowed=allowed, hint=hint)
 
@@ -173,7 +174,8 @@ def get_job_api() -> JobApi | None:
 @contextmanager
 def _announce_job_api() -> Iterator[None]:
     """Logs how to reach a local Ray's Jobs API. Within the block, a generated token is in a file for this user only."""
-    api, variable = get_job_api(), ""
+    api = get_job_api()
+    variable = ""
     if api is None:
         raise RemoteError("local Ray", "its Jobs API did not start", hint="is the machine busy? try again")
     with tempfile.NamedTemporaryFile("w", encoding="ascii", prefix="lmray-token-") as file:
@@ -270,7 +272,9 @@ def _select_processes(*, job_api: bool) -> Iterator[None]:
 def _block_sigterm() -> Iterator[None]:
     """Children inherit the mask, so a SIGTERM to the process group (Slurm, `timeout`) leaves the local Ray up until its
     workers have saved. Meanwhile a thread receives it for this process, since Ray's own handler would abort."""
-    handler, done, received = signal.getsignal(signal.SIGTERM), threading.Event(), list[int]()
+    handler = signal.getsignal(signal.SIGTERM)
+    done = threading.Event()
+    received = list[int]()
     previous = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     has_handler = callable(handler) and threading.current_thread() is threading.main_thread()
 

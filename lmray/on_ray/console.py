@@ -54,7 +54,9 @@ def add_cluster_routes(app: FastAPI, get_address: Address) -> None:
 
 class _ClusterRoutes:
     def __init__(self, runs: StoreRoutes, get_address: Address):
-        self._runs, self._store, self._get_address = runs, runs.store, get_address
+        self._runs = runs
+        self._store = runs.store
+        self._get_address = get_address
 
     async def get_sweep(self, http: Request, name: str) -> dict[str, Any]:
         await self._runs.check_run(http, name)
@@ -114,7 +116,9 @@ class _ClusterRoutes:
 
     def _describe_cluster(self) -> dict[str, Any]:
         stored, num_older = read_stored_jobs(self._store, limit=MAX_RECORDS)
-        infos, published, facts = [], {}, {"resources": [], "dashboard": None, "error": None}
+        infos = []
+        published = {}
+        facts = {"resources": [], "dashboard": None, "error": None}
         try:
             if (address := self._get_address()) is not None:
                 from lmray.on_ray.jobs.submission import fetch_records, list_jobs
@@ -156,7 +160,8 @@ def _read_endpoints(address: str) -> list[dict[str, Any]]:
     from lmray.on_ray.jobs.client import connect, query_dashboard, query_jobs
 
     client = connect(address)
-    details, host = query_dashboard(client, SERVE_PATH) or {}, urlsplit(client.get_address()).hostname or ""
+    details = query_dashboard(client, SERVE_PATH) or {}
+    host = urlsplit(client.get_address()).hostname or ""
     return [asdict(endpoint) for endpoint in list_endpoints(details, query_jobs(client) or (), host=host)]
 
 

@@ -66,7 +66,8 @@ def _add_job_nodes(job: Any) -> int:
 
 def _map(function: Callable[[Any], bytes], shards: Iterable[Any], *, num_workers: int) -> Iterator[bytes]:
     """A dataset cannot grow while it runs, so each one takes the next few shards."""
-    remaining, function_ref = iter(shards), ray.put(function)
+    remaining = iter(shards)
+    function_ref = ray.put(function)
     context = make_data_context()
     context.execution_options.preserve_order = True
     context.execution_options.resource_limits = ExecutionResources.for_limits(cpu=num_workers)  # adds no nodes

@@ -49,7 +49,8 @@ def federate(job: FederateJob, *, progress: bool = True) -> Result:
     check_federation(job, storage.folder)
     if (done := read_finished_result(job, storage.folder)) is not None:
         return done
-    on_gpu, setup = any(site.gpus for site in job.sites), None
+    on_gpu = any(site.gpus for site in job.sites)
+    setup = None
     if not joins_existing_cluster():
         machines = (with_measured_flops(get_local_machine(), job.job.model.dtype, on_gpu=on_gpu),)
         setup = prepare_federation(job, machines)
@@ -80,7 +81,8 @@ def _check_capacity(job: FederateJob) -> None:
         candidates = [node for node in nodes if node[0] >= site.cpus and node[1] >= site.gpus]
         memory = _get_reserved_bytes(site)
         if not candidates:
-            cpus, gpus = sum(peer.cpus for peer in job.sites), sum(peer.gpus for peer in job.sites)
+            cpus = sum(peer.cpus for peer in job.sites)
+            gpus = sum(peer.gpus for peer in job.sites)
             total = f"{cpus:g} cores and {gpus:g} GPU(s)"
             problem = f"its {site.cpus:g} core(s) and {site.gpus:g} GPU(s) do not fit; all sites need {total}"
             cluster = read_cluster_resources()
@@ -103,7 +105,8 @@ class SiteActors:
     """Implements `lmray.federate.program.Sites` with Ray actors. A dead actor is restarted at its next request."""
 
     def __init__(self, job: FederateJob):
-        self._job, self._lock = job, threading.Lock()
+        self._job = job
+        self._lock = threading.Lock()
         self._actors: dict[str, Any] = {}
         self._closed = False
         for storage in self._list_run_storages():  # clear the stop requests of an earlier attempt

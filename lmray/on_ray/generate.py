@@ -44,7 +44,8 @@ def generate(job: BatchJob, *, progress: bool = True) -> Result:
     preamble = GeneratePreamble(job, logs_plan=progress)
     if preamble.result is not None:
         return preamble.result
-    storage, attempt = preamble.storage, secrets.token_hex(8)
+    storage = preamble.storage
+    attempt = secrets.token_hex(8)
     with connect_ray(job):
         with reserve_workers(job, storage) as job:
             pass  # the pool holds the nodes from here on
@@ -85,8 +86,11 @@ class _GenerateActor:
     """An actor of the pool. Returns an LmrayError as data, since Ray Data keeps only an exception's text."""
 
     def __init__(self, job: BatchJob, plan: GeneratePlan, folder: str, attempt: str):
-        self._job, self._plan, self._folder = job, plan, folder
-        self._storage, self._attempt = open_run_storage(job), attempt
+        self._job = job
+        self._plan = plan
+        self._folder = folder
+        self._storage = open_run_storage(job)
+        self._attempt = attempt
         self._worker: GenerateWorker | None = None
 
     def __call__(self, batch: dict[str, Any]) -> dict[str, list[str]]:

@@ -67,7 +67,9 @@ class RunGauges:
     """Gauges of one training run, on rank 0."""
 
     def __init__(self, folder: Path):
-        self._folder, self._labels, self._steps = folder, {"run": to_ascii_label(folder.name)}, StepProgress()
+        self._folder = folder
+        self._labels = {"run": to_ascii_label(folder.name)}
+        self._steps = StepProgress()
         self._names = {name: f"lmray_{name.replace('.', '_')}" for name in EXPORTED_TRAIN_METRICS}
         names = ("lmray_train_step", "lmray_train_steps", "lmray_train_left_seconds")
         self._gauges = RefreshedGauges((*names, *self._names.values()), ("run",))
@@ -89,7 +91,8 @@ class SweepGauges:
     """Gauges of one sweep, in its driver."""
 
     def __init__(self, run: str):
-        self._run, self._states = to_ascii_label(run), set[str]()
+        self._run = to_ascii_label(run)
+        self._states = set[str]()
         self._trials = RefreshedGauges(("lmray_sweep_trials",), ("run", "state"))
         self._best = RefreshedGauges(("lmray_sweep_best",), ("run",))
 
@@ -115,7 +118,8 @@ class JobGauges:
     def __init__(self, poll: Callable[[], Iterable[JobDetails]]):
         self._jobs = RefreshedGauges(("lmray_jobs",), ("run", "kind", "state"))
         self._ended = _make_metric(ray_metrics.Counter, "lmray_jobs_ended_total", ("kind", "state"))
-        self._poll, self._waiting = poll, set[tuple[str, str]]()
+        self._poll = poll
+        self._waiting = set[tuple[str, str]]()
 
     def report_waiting(self) -> None:
         """Errors are ignored; the next poll retries."""
@@ -146,7 +150,8 @@ class JobGauges:
 @contextmanager
 def export_job_metrics(job: Any) -> Iterator[None]:
     """Exports metrics for this driver's job and for the waiting jobs within the block."""
-    gauges, done = JobGauges(list_jobs), threading.Event()
+    gauges = JobGauges(list_jobs)
+    done = threading.Event()
 
     def poll() -> None:
         while not done.wait(POLL_S):

@@ -31,7 +31,8 @@ from lmray.storage.retry import Retry, log_line
 
 def pipeline(job: PipelineJob, *, run: Callable[..., Result], progress: bool = True) -> Result:
     """Runs or resumes `job`. The first SIGINT or SIGTERM asks running steps to save and exit; the second kills them."""
-    storage, log = open_run_storage(job), log_line if progress else lambda text: None
+    storage = open_run_storage(job)
+    log = log_line if progress else lambda text: None
     storage.pull()
     check_writable(storage.folder)
     log("\n".join(format_graph(job)))
@@ -51,7 +52,8 @@ def _run_step(
     job: Job, /, *, run: Callable[..., Result], machine: _LocalCapacity | None, report: Reporter, restart: bool = False
 ) -> Result:
     """A step is a job with its own record. The pipeline's, through `report`, shows its wait and its progress too."""
-    name, wait_reason = job.name.rpartition(".")[2], ""
+    name = job.name.rpartition(".")[2]
+    wait_reason = ""
 
     def pass_on(record: JobRecord) -> None:
         nonlocal wait_reason
@@ -73,7 +75,8 @@ class _LocalCapacity:
         visible = os.environ.get("CUDA_VISIBLE_DEVICES")
         count = torch.cuda.device_count()  # allocates no GPU memory
         self._free = visible.split(",")[:count] if visible else [str(index) for index in range(count)]
-        self._capacity, self._lock = ComputeResources(count_local_cores(), count), threading.Lock()
+        self._capacity = ComputeResources(count_local_cores(), count)
+        self._lock = threading.Lock()
 
     def fits(self, job: Job | None, running: Sequence[Job | None]) -> bool:
         return has_capacity(job, running, self._capacity)
@@ -85,7 +88,8 @@ class _LocalCapacity:
             return
         with self._lock:
             count = int(required_resources(job, self._capacity).gpus)
-            assigned, self._free = self._free[:count], self._free[count:]
+            assigned = self._free[:count]
+            self._free = self._free[count:]
         try:
             yield {"CUDA_VISIBLE_DEVICES": ",".join(assigned)}
         finally:

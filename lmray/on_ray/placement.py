@@ -39,7 +39,8 @@ def to_options(request: ResourceRequest) -> dict[str, Any]:
 
 def get_own_groups() -> dict[str, dict[str, Any]]:
     """This Ray job's live placement groups by id, which ends with the job's id."""
-    job_id, groups = ray.get_runtime_context().get_job_id(), placement_group_table().items()
+    job_id = ray.get_runtime_context().get_job_id()
+    groups = placement_group_table().items()
     return {id: group for id, group in groups if id.endswith(job_id) and group["state"] != "REMOVED"}
 
 

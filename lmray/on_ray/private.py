@@ -65,7 +65,8 @@ def limit_to_job_api() -> Iterator[None]:
     agent on a free port, where Ray's fixed one would collide with another Ray on this machine."""
     from ray._private import ray_constants, services
 
-    start_process, start_raylet = services.start_ray_process, services.start_raylet
+    start_process = services.start_ray_process
+    start_raylet = services.start_raylet
 
     def start(command: list[str], process_type: str, **options: Any) -> Any:
         if process_type == ray_constants.PROCESS_TYPE_DASHBOARD:
@@ -79,7 +80,8 @@ def limit_to_job_api() -> Iterator[None]:
     try:
         yield
     finally:
-        services.start_ray_process, services.start_raylet = start_process, start_raylet
+        services.start_ray_process = start_process
+        services.start_raylet = start_raylet
 
 
 @contextmanager

@@ -33,7 +33,8 @@ def resolve_on_cluster(job: Any) -> Any:
     """`job` with its resources resolved for the current nodes. Raises CapacityError if its workers do not fit."""
     selected = read_cluster_resources().select(job.resources)
     job = resolve_resources(job, selected.nodes)
-    request, resources = to_request(job.resources), job.resources
+    request = to_request(job.resources)
+    resources = job.resources
     fit = selected.count_workers(cpus=request.cpus or 1, gpus=request.gpus, memory_bytes=request.memory_bytes)
     if fit < request.workers:
         found = f"{resources.rollout_workers} in addition to {resources.workers} training worker(s), but only {fit} fit"
@@ -77,7 +78,8 @@ def reserve(
         while not group.wait(POLL_S):
             if should_stop():
                 raise RemoteError("resources", "the job was stopped while it waited for them")
-            cluster, now = read_cluster(), time.monotonic()
+            cluster = read_cluster()
+            now = time.monotonic()
             if now - started < QUIET_S:
                 continue
             if not wait.reason:

@@ -33,7 +33,8 @@ PROBE_TIMEOUT_S = 60.0
 
 def survey_machines(resources: Resources, *, speed_in: str | None = None) -> tuple[Machine, ...]:
     """The nodes that a job would run on, for a check. If an autoscaler has yet to add them, one stands in for all."""
-    request, cluster = to_request(resources), read_cluster()
+    request = to_request(resources)
+    cluster = read_cluster()
     options: dict[str, Any] = {"on_gpu": request.gpus > 0, "speed_in": speed_in, "resources": resources}
     if has_nodes(request, cluster):
         return probe_machines(**options)
@@ -58,7 +59,8 @@ def probe_machines(
     live = [(node, total) for node, total in live if on_gpu and total.gpus] or live
     request = ResourceRequest() if resources is None else to_request(resources)
     nodes = [node for node, total in live if request.count_workers(total)] or [node for node, _ in live]
-    cwd, replies = os.getcwd(), zip(nodes, _probe_nodes(nodes, speed_in, on_gpu), strict=True)
+    cwd = os.getcwd()
+    replies = zip(nodes, _probe_nodes(nodes, speed_in, on_gpu), strict=True)
     os.chdir(cwd)  # a second node on this machine unpacks a submitted job's working directory again, in the same place
     machines = [_apply_logical_resources(node, machine) for node, machine in replies if machine is not None]
     if nodes and not machines:

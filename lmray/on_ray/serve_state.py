@@ -74,7 +74,8 @@ def list_endpoints(details: Details, jobs: Iterable[Mapping[str, Any]], *, host:
         status = next((status for status in statuses if status != "running"), "running")
         http = DEFAULT_HTTP | details["http_options"]
         url = format_url(http["host"], http["port"], application["route_prefix"] or "/", local=host)
-        gateways, is_declared = _summarize(application, GATEWAY), application["source"] == "declarative"
+        gateways = _summarize(application, GATEWAY)
+        is_declared = application["source"] == "declarative"
         found[name] = EndpointStatus(name, status, url, drivers.get(name), gateways, models, is_declared)
     return [found[name] for name in sorted(found)]
 
@@ -108,7 +109,8 @@ def check_address(job: ServeJob, details: Details) -> None:
     if details.get("http_options") is None:
         return
     http = {"host": job.http.host, "port": job.http.port} | details["http_options"]  # the driver learns the defaults
-    applications, prefix = dict(details["applications"]), job.http.route_prefix
+    applications = dict(details["applications"])
+    prefix = job.http.route_prefix
     if (own := applications.pop(job.name, None)) is not None:
         _check_own_application(job, own)
     routes = {name: one["route_prefix"] for name, one in applications.items() if one["status"] != "DELETING"}
@@ -145,7 +147,8 @@ def _hides(route: str, prefix: str) -> bool:
 
 
 def _suggest_prefix(name: str, routes: Iterable[str | None]) -> str:
-    stem, taken = re.sub(r"[^A-Za-z0-9]+", "-", name).strip("-") or "endpoint", set(routes)
+    stem = re.sub(r"[^A-Za-z0-9]+", "-", name).strip("-") or "endpoint"
+    taken = set(routes)
     candidates = [f"/{stem}", *(f"/{stem}-{number}" for number in range(2, len(taken) + 3))]
     return next(prefix for prefix in candidates if prefix not in taken and prefix[1:] not in ROUTE_SEGMENTS)
 
@@ -159,7 +162,8 @@ def _get_models(application: Mapping[str, Any]) -> Mapping[str, Any] | None:
 def _summarize(application: Mapping[str, Any], name: str) -> DeploymentStatus:
     if (deployment := application.get("deployments", {}).get(name)) is None:
         return DeploymentStatus("unhealthy", message="it is not deployed")
-    scaling, target = deployment["deployment_config"].get("autoscaling_config") or {}, deployment["target_num_replicas"]
+    scaling = deployment["deployment_config"].get("autoscaling_config") or {}
+    target = deployment["target_num_replicas"]
     num_running = sum(replica["state"] == "RUNNING" for replica in deployment["replicas"])
     bounds = scaling.get("min_replicas", target), scaling.get("max_replicas", target)
     return DeploymentStatus(deployment["status"].lower(), num_running, *bounds, deployment["message"])

@@ -25,7 +25,8 @@ class SiteActor:
         machine = get_local_machine()
         limits = {"name": site.name, "cpus": max(1, int(site.cpus)), "gpus": site.gpus}
         machine = replace(machine, **limits, memory_bytes=site.memory_bytes or machine.memory_bytes)
-        self._folder, self._worker = folder, SiteWorker(place, mode, machine, memory_bytes=site.memory_bytes)
+        self._folder = folder
+        self._worker = SiteWorker(place, mode, machine, memory_bytes=site.memory_bytes)
 
     def pid(self) -> int:
         return os.getpid()

@@ -23,7 +23,8 @@ logger = get_logger(__name__)
 def make_job_environment(job: Job | None, *, working_dir: Path | None = None) -> dict[str, Any]:
     """The runtime environment that uploads this package and the plug-ins of `job`. Those from the user's working
     directory are copied into `working_dir`, if there is one. Raises ConfigError for one that has been edited."""
-    environment, plugins = make_package_environment(), job.list_plugins() if isinstance(job, Job) else []
+    environment = make_package_environment()
+    plugins = job.list_plugins() if isinstance(job, Job) else []
     files = {plugin: found for plugin in plugins if (found := _list_uploaded_files(plugin))}
     if not files:
         return environment

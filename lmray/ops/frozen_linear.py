@@ -16,7 +16,8 @@ class FrozenLinear:
     """A linear layer with a weight [O, I] and an optional bias [O]."""
 
     def __init__(self, weight_OI: torch.Tensor, bias_O: torch.Tensor | None):
-        self.weight_OI, self.bias_O = weight_OI, bias_O
+        self.weight_OI = weight_OI
+        self.bias_O = bias_O
 
     def __call__(self, x_NI: torch.Tensor) -> torch.Tensor:
         return F.linear(x_NI, self.weight_OI, self.bias_O)

@@ -87,9 +87,11 @@ def _iterate_chunks(
     with torch.autocast(hidden_ND.device.type, enabled=False):
         stop = 0
         for targets_M in targets:
-            stop, raw_targets_M1 = stop + len(targets_M), targets_M[:, None]
+            stop = stop + len(targets_M)
+            raw_targets_M1 = targets_M[:, None]
             rows = slice(stop - len(targets_M), stop)
-            targets_M1, valid_M1 = raw_targets_M1.clamp(min=0), raw_targets_M1 != IGNORE_INDEX
+            targets_M1 = raw_targets_M1.clamp(min=0)
+            valid_M1 = raw_targets_M1 != IGNORE_INDEX
             exp_MV = _shift_logits(hidden_ND[rows], weight_VD, bias_V)
             target_M1 = exp_MV.gather(1, targets_M1)
             sum_M1 = exp_MV.exp_().sum(-1, keepdim=True)
@@ -159,5 +161,6 @@ class _UnreducedCrossEntropy(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
-        (jacobian_ND,), (grad_N,) = ctx.saved_tensors, grads
+        (jacobian_ND,) = ctx.saved_tensors
+        (grad_N,) = grads
         return None if jacobian_ND is None else (jacobian_ND * grad_N[:, None]).to(ctx.dtype), None, None, None

@@ -47,7 +47,8 @@ class LoraGroup:
         ):
             self.stacked_MI[first_rank + rank : first_rank + rank + width].copy_(a_rI)
             self.block_diag_OR[row : row + size, rank : rank + width] = b_Or * scale
-            row, rank = row + size, rank + width
+            row = row + size
+            rank = rank + width
 
 
 def make_group(
@@ -57,7 +58,8 @@ def make_group(
     scales: Sequence[float],
 ) -> LoraGroup:
     """Builds a group from copies of the layers' frozen weights."""
-    total, width = sum(len(weight) for weight in weights_OI), weights_OI[0].shape[1]
+    total = sum(len(weight) for weight in weights_OI)
+    width = weights_OI[0].shape[1]
     stacked = weights_OI[0].new_zeros(total + sum(ranks), width)
     torch.cat([weight.detach() for weight in weights_OI], out=stacked[:total])
     bias = None
@@ -79,26 +81,32 @@ class _LoraLinear(torch.autograd.Function):
     def forward(ctx: Any, x_NI: torch.Tensor, group: LoraGroup, *factors: torch.Tensor) -> torch.Tensor:
         group.load_factors(factors)
         both_NM = torch.mm(x_NI, group.stacked_MI.T)
-        y_NO, u_NR = both_NM[:, : group.num_outputs], both_NM[:, group.num_outputs :]
+        y_NO = both_NM[:, : group.num_outputs]
+        u_NR = both_NM[:, group.num_outputs :]
         y_NO.addmm_(u_NR, group.block_diag_OR.T)
         if group.bias_O is not None:
             y_NO += group.bias_O
         ctx.save_for_backward(x_NI, u_NR.contiguous())
-        ctx.group, ctx.types = group, [factor.dtype for factor in factors]
+        ctx.group = group
+        ctx.types = [factor.dtype for factor in factors]
         return y_NO
 
     @staticmethod
     def backward(ctx: Any, *grads: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
-        (x_NI, u_NR), (dy_NO,), group = ctx.saved_tensors, grads, ctx.group
+        (x_NI, u_NR) = ctx.saved_tensors
+        (dy_NO,) = grads
+        group = ctx.group
         du_NR = torch.mm(dy_NO, group.block_diag_OR)
         dx_NI = None
         if ctx.needs_input_grad[0]:
             dx_NI = torch.mm(dy_NO, group.stacked_MI[: group.num_outputs])
             dx_NI.addmm_(du_NR, group.stacked_MI[group.num_outputs :])
-        da_RI, dblock_diag_OR = torch.mm(du_NR.T, x_NI), torch.mm(dy_NO.T, u_NR)
+        da_RI = torch.mm(du_NR.T, x_NI)
+        dblock_diag_OR = torch.mm(dy_NO.T, u_NR)
         factors: list[torch.Tensor] = []
         row = rank = 0
         for size, width, scale in zip(group.sizes, group.ranks, group.scales, strict=True):
             factors += [da_RI[rank : rank + width], dblock_diag_OR[row : row + size, rank : rank + width] * scale]
-            row, rank = row + size, rank + width
+            row = row + size
+            rank = rank + width
         return dx_NI, None, *(grad.to(dtype) for grad, dtype in zip(factors, ctx.types, strict=True))

@@ -62,7 +62,8 @@ class MatmulSegment:
     """Consecutive rows of one adapter, computed by matmuls."""
 
     def __init__(self, rows: slice, slots: range):
-        self.rows, self.slots = rows, slice(slots.start, slots.stop)
+        self.rows = rows
+        self.slots = slice(slots.start, slots.stop)
         self.num_slots = slots.stop
 
 
@@ -72,7 +73,8 @@ class LookupSegment:
     def __init__(self, start: int, slots: Sequence[range], device: torch.device):
         self.rows = slice(start, start + len(slots))
         self.num_slots = max(run.stop for run in slots)
-        self._slots, self._device = slots, device
+        self._slots = slots
+        self._device = device
         self._lookups: dict[StackLayout, _LookupIndices] = {}
 
     def lookup(self, layout: StackLayout) -> _LookupIndices:
@@ -143,7 +145,8 @@ class LowRankStack:
     """Stacked adapters of the linear layers that share an input; `sizes` are the layers' output sizes."""
 
     def __init__(self, sizes: Sequence[int], num_inputs: int, like: torch.Tensor):
-        self.sizes, chunk = tuple(sizes), math.gcd(*sizes)
+        self.sizes = tuple(sizes)
+        chunk = math.gcd(*sizes)
         parts_C = tuple(part for part, size in enumerate(sizes) for _ in range(size // chunk))
         self._layout = StackLayout(num_inputs, chunk, parts_C, len(sizes))
         ends = accumulate(sizes)
@@ -160,7 +163,8 @@ class LowRankStack:
         self._reserve(slots.stop)
         self._is_adapted[part] = True
         for first, slot in zip(range(0, len(a_RI), SLOT_RANK), slots, strict=False):
-            some_RI, some_OR = a_RI[first : first + SLOT_RANK], b_OR[:, first : first + SLOT_RANK]
+            some_RI = a_RI[first : first + SLOT_RANK]
+            some_OR = b_OR[:, first : first + SLOT_RANK]
             self.a_SIW[slot, :, part * SLOT_RANK : part * SLOT_RANK + len(some_RI)] = some_RI.T
             self.b_SRO[slot, : len(some_RI), self._columns[part]] = some_OR.T
 
@@ -182,14 +186,16 @@ class LowRankStack:
         """Adds the adapters' outputs for `x_NI` to `y_NO`, in place."""
         for segment in segments:
             self._reserve(segment.num_slots)  # the last slot may belong to an adapter of other layers
-            y_nO, x_nI = y_NO[segment.rows], x_NI[segment.rows]
+            y_nO = y_NO[segment.rows]
+            x_nI = x_NI[segment.rows]
             if isinstance(segment, MatmulSegment):
                 self._multiply(y_nO, x_nI, segment.slots)
             else:
                 self._look_up(y_nO, x_nI, segment.lookup(self._layout))
 
     def _multiply(self, y_nO: torch.Tensor, x_nI: torch.Tensor, slots: slice) -> None:
-        a_kIW, b_RO = self.a_SIW[slots], self.b_SRO[slots].flatten(0, 1)
+        a_kIW = self.a_SIW[slots]
+        b_RO = self.b_SRO[slots].flatten(0, 1)
         # a batched matmul of size one took four times as long as `mm`, in bfloat16 on a CPU
         u_knW = torch.mm(x_nI, a_kIW[0])[None] if len(a_kIW) == 1 else torch.matmul(x_nI, a_kIW)
         for part, columns in enumerate(self._columns):

@@ -46,5 +46,6 @@ def truncate_rank(matrix: LowRank, *, max_rank: int, energy: float = 1.0) -> Low
     needed = int((squares < energy * squares[-1]).sum()) + 1 if energy < 1 else len(values)
     rank = max(1, min(needed, max_rank, int((values > values[0] * 1e-12).sum())))
     roots = values[:rank].sqrt()
-    b_Or, a_rI = left_OR @ u[:, :rank] * roots, (right_IR @ v[:rank].T * roots).T
+    b_Or = left_OR @ u[:, :rank] * roots
+    a_rI = (right_IR @ v[:rank].T * roots).T
     return LowRank(b_Or.to(matrix.b_Or.dtype), a_rI.to(matrix.a_rI.dtype).contiguous())

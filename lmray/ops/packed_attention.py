@@ -104,7 +104,8 @@ def _round_up(length: int) -> int:
 
 
 def _make_group(paths: Sequence[TokenPath]) -> LengthGroup:
-    own, offsets = [path.indices[path.num_shared :] for path in paths], [path.num_shared for path in paths]
+    own = [path.indices[path.num_shared :] for path in paths]
+    offsets = [path.num_shared for path in paths]
     keys = _make_padding([path.indices for path in paths], [0] * len(paths))
     if not _needs_mask(paths[0]):
         return LengthGroup(_make_padding(own, offsets) if any(offsets) else keys, keys, None)
@@ -175,18 +176,22 @@ class _PackedAttention(torch.autograd.Function):
         cos, sin = (tensor[:, None, : tensor.shape[-1] // 2] for tensor in angles_ND)
         num_rotated = heads.num_heads + heads.num_kv_heads
         heads_NHD = qkv_NE.unflatten(-1, (num_rotated + heads.num_kv_heads, -1))
-        rotated, values = _apply_rope(heads_NHD[:, :num_rotated], cos, sin, 1), heads_NHD[:, num_rotated:]
+        rotated = _apply_rope(heads_NHD[:, :num_rotated], cos, sin, 1)
+        values = heads_NHD[:, num_rotated:]
         queries, keys = rotated.split([heads.num_heads, heads.num_kv_heads], dim=1)
         out_NHD = queries.new_zeros(queries.shape)  # a tree's padding is in no group
         saved = []
         for block in blocks:
-            q, k, v = block.queries.pad(queries), block.keys.pad(keys), block.keys.pad(values)
+            q = block.queries.pad(queries)
+            k = block.keys.pad(keys)
+            v = block.keys.pad(values)
             mask = block.mask_B1TT
             out, lse = _attend(q, k, v, 0.0, mask is None, attn_mask=mask, scale=heads.scale)
             out_NHD.index_copy_(0, block.queries.tokens_M, block.queries.unpad(out))
             saved += [q, k, v, out, lse]
         ctx.save_for_backward(cos, sin, *saved)
-        ctx.blocks, ctx.heads = blocks, heads
+        ctx.blocks = blocks
+        ctx.heads = heads
         return out_NHD.flatten(1)
 
     @staticmethod

@@ -93,7 +93,8 @@ class PagedAttention:
     """
 
     def __init__(self, blocks_2KBE: torch.Tensor, head_dim: int):
-        self.blocks_2KBE, self.head_dim = blocks_2KBE, head_dim
+        self.blocks_2KBE = blocks_2KBE
+        self.head_dim = head_dim
         self._layers: dict[tuple[int, int], tuple[torch.Tensor, torch.Tensor]] = {}
         self._buffer = blocks_2KBE.new_empty(0)
         self._views: dict[tuple[int, int, int], tuple[torch.Tensor, ...]] = {}

@@ -25,7 +25,8 @@ class _Swiglu(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *grads: torch.Tensor) -> torch.Tensor:
-        (gate_up_NE,), (dy_NF,) = ctx.saved_tensors, grads
+        (gate_up_NE,) = ctx.saved_tensors
+        (dy_NF,) = grads
         gate_NF, up_NF = gate_up_NE.chunk(2, dim=-1)
         dgate_up_NE = torch.empty(gate_up_NE.shape, dtype=gate_up_NE.dtype, device=gate_up_NE.device)
         dgate_NF, dup_NF = dgate_up_NE.chunk(2, dim=-1)

@@ -80,7 +80,8 @@ def register_projector_hooks(
             for param_state in (loaded.state[parameter] for parameter in group["params"] if parameter in loaded.state):
                 if "projector" in param_state:
                     settings = {name: group[name] for name in ("update_proj_gap", "scale", "proj_type")}
-                    values, param_state["projector"] = param_state["projector"], make(group["rank"], **settings)
+                    values = param_state["projector"]
+                    param_state["projector"] = make(group["rank"], **settings)
                     vars(param_state["projector"]).update(values)
 
     def compact_projectors(stepped: torch.optim.Optimizer, *_: Any) -> None:

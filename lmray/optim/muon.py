@@ -50,7 +50,9 @@ class _MuonAdamw(Optimizer):
         start = 0
         for part in self.parts:
             stop = start + len(part.param_groups)
-            part.param_groups, part.state, start = self.param_groups[start:stop], self.state, stop
+            part.param_groups = self.param_groups[start:stop]
+            part.state = self.state
+            start = stop
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         super().load_state_dict(state_dict)  # replaces the shared groups and state with new objects

@@ -83,7 +83,8 @@ def _job_for_version(job: EvaluateJob, version: Artifact) -> EvaluateJob:
 def check_gates(job: PipelineJob, tree: Mapping[str, Any], names: Sequence[str]) -> None:
     """Raises ConfigError if a gate of the steps `names` compares with a metric that the production version lacks."""
     for name in names:
-        step, artifact = job.steps[name], artifact_of(tree, name)
+        step = job.steps[name]
+        artifact = artifact_of(tree, name)
         has_references = any(path[:2] != ("job", "targets") for path, _ in find_references(tree[name]))
         if step.job is None or artifact is None or has_references:  # its evaluation settings are not known yet
             continue

@@ -22,7 +22,11 @@ COLORS = {
     STOPPED: ("#fdf6e3", "#a67c1e"),
 }
 """Fill and border color of a box, by the state of its step."""
-BOX_HEIGHT, GAP_X, GAP_Y, MARGIN, CHAR_WIDTH = 66, 46, 18, 2, 8.4
+BOX_HEIGHT = 66
+GAP_X = 46
+GAP_Y = 18
+MARGIN = 2
+CHAR_WIDTH = 8.4
 
 
 def direct_dependencies(tree: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
@@ -39,7 +43,8 @@ def direct_dependencies(tree: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
 def format_graph(job: PipelineJob) -> list[str]:
     """The steps in execution order, at most `WIDTH` columns wide; steps with the same number can run concurrently."""
     tree = dump(job)["steps"]
-    parents, width = direct_dependencies(tree), max(map(len, tree))
+    parents = direct_dependencies(tree)
+    width = max(map(len, tree))
     lines = []
     for number, level in enumerate(sort_into_levels(tree), start=1):
         for name in level:
@@ -60,7 +65,8 @@ def _describe_step(job: PipelineJob, name: str, tree: Mapping[str, Any]) -> str:
 
 def render_graph(tree: Mapping[str, Any], records: Mapping[str, StepRecord], links: Mapping[str, str]) -> str:
     """An SVG with a box per step (kind, state, duration, link from `links`); concurrent steps share a column."""
-    columns, parents = sort_into_levels(tree), direct_dependencies(tree)
+    columns = sort_into_levels(tree)
+    parents = direct_dependencies(tree)
     widths = [max(150, *(int(CHAR_WIDTH * len(name)) + 26 for name in level)) for level in columns]
     lefts = [MARGIN + sum(widths[:column]) + column * GAP_X for column in range(len(columns))]
     height = 2 * MARGIN + max(len(level) for level in columns) * (BOX_HEIGHT + GAP_Y) - GAP_Y
@@ -78,8 +84,10 @@ def render_graph(tree: Mapping[str, Any], records: Mapping[str, StepRecord], lin
 
 
 def _edge(source: tuple[int, int, int], target: tuple[int, int, int]) -> str:
-    x, y = source[0] + source[2], source[1] + BOX_HEIGHT // 2
-    to_x, to_y = target[0], target[1] + BOX_HEIGHT // 2
+    x = source[0] + source[2]
+    y = source[1] + BOX_HEIGHT // 2
+    to_x = target[0]
+    to_y = target[1] + BOX_HEIGHT // 2
     middle = (x + to_x) // 2
     tip = f'<path d="M{to_x - 7} {to_y - 4} L{to_x} {to_y} L{to_x - 7} {to_y + 4} Z" fill="#66707c"/>'
     return f'<path d="M{x} {y} C{middle} {y} {middle} {to_y} {to_x - 6} {to_y}" fill="none" stroke="#66707c"/>{tip}'

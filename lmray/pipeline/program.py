@@ -42,7 +42,8 @@ from lmray.units import human_seconds
 logger = get_logger(__name__)
 
 POLL_INTERVAL_S = 0.2
-JOB, RESULT = "job.yaml", "result.json"
+JOB = "job.yaml"
+RESULT = "result.json"
 REPORTS = ("report.html", "comparison.html", "sweep.png")
 """The report files of the different job kinds."""
 SHOWN_PREFIXES = ("eval.", "generate.", "synthesize.", "train.loss")
@@ -80,7 +81,9 @@ def pipeline(job: PipelineJob, ctx: RunContext, executor: StepExecutor) -> Resul
 
 class _Pipeline:
     def __init__(self, job: PipelineJob, ctx: RunContext, executor: StepExecutor):
-        self._job, self._ctx, self._executor = job, ctx, executor
+        self._job = job
+        self._ctx = ctx
+        self._executor = executor
         self._tree = dump(job)["steps"]
         self._needs = find_dependencies(self._tree)
         self._order = [name for level in sort_into_levels(self._tree) for name in level]
@@ -88,7 +91,8 @@ class _Pipeline:
         self._records: dict[str, StepRecord] = {}
         """Steps that this attempt has started or found complete."""
         self._running: dict[Future[StepRecord], str] = {}
-        self._started, self._has_run_step = time.time(), False
+        self._started = time.time()
+        self._has_run_step = False
 
     def run(self) -> Result:
         complete = {name for name, record in self._earlier.items() if record.state == SUCCEEDED}

@@ -13,7 +13,11 @@ from lmray.runs.archive import RESTART_HINT
 from lmray.storage.files import read_json, write_json
 
 STEPS = "steps"
-WAITING, RUNNING, SUCCEEDED, FAILED, STOPPED = "waiting", "running", "succeeded", "failed", "stopped"
+WAITING = "waiting"
+RUNNING = "running"
+SUCCEEDED = "succeeded"
+FAILED = "failed"
+STOPPED = "stopped"
 
 
 @dataclass(frozen=True)

@@ -107,7 +107,8 @@ STAGE_EMBEDDER = """\
   promote:  # not to production: its vectors do not compare with those in your index
     promote: {artifact: "${steps.train.artifact}", stage: staging}
 """
-PASSAGE_CHARS, QUESTIONS_PER_PASSAGE = 800, 4
+PASSAGE_CHARS = 800
+QUESTIONS_PER_PASSAGE = 4
 MAX_PAIR_TOKENS = 128
 """Maximum tokens of a question with its answer."""
 MAX_LABEL_TOKENS = 256
@@ -145,12 +146,15 @@ def scaffold_pipeline(inputs: PipelineInputs, *, model: str, teacher: str, name:
     """A pipeline file that trains `model` on the labeled rows and on those that `teacher` writes. If there are real
     rows to validate on, it promotes the adapter to production behind a gate, else to staging. Raises DataError for
     unusable data and ArtifactError for an unusable model."""
-    real, resolved = _draft_labeled(inputs.labeled, model, inputs.options), _find_teacher(teacher)
+    real = _draft_labeled(inputs.labeled, model, inputs.options)
+    resolved = _find_teacher(teacher)
     values: dict[str, Any] = real.values if real else _make_default_values(model)
     values = {**values, **BATCH, "name": name, "packing": False}
     num_train, num_eval = _count_rows(real)
     real_data = fill_template(REAL_DATA, **values) + render_eval(values) if real else ""
-    shared, steps, drafts = {"teacher": teacher, "gpus": values["gpus"]}, [], dict[str, _Synthesis]()
+    shared = {"teacher": teacher, "gpus": values["gpus"]}
+    steps = []
+    drafts = dict[str, _Synthesis]()
     if inputs.documents:
         drafts["questions"] = _draft_questions(inputs.documents, resolved, shared)
     if inputs.unlabeled:
@@ -249,7 +253,8 @@ def _limit_length(length: int, model: ResolvedModel) -> int:
 
 
 def _draft_questions(sources: Sequence[str], teacher: ResolvedModel, shared: Mapping[str, Any]) -> _Synthesis:
-    documents, data = tuple(DocumentSource(source=source) for source in sources), RecipeInput(())
+    documents = tuple(DocumentSource(source=source) for source in sources)
+    data = RecipeInput(())
     requests = DocumentQa(documents=documents, max_passage_chars=PASSAGE_CHARS).make_requests(data)
     length = _measure_prompts([request.prompt.messages for request in _sample(requests)], teacher)
     values = {"documents": [{"source": source} for source in sources], "passage_chars": PASSAGE_CHARS}

@@ -41,7 +41,8 @@ class ReadyStep:
 
 def find_cached_record(step: ReadyStep) -> StepRecord | None:
     """The earlier record if the step succeeded with the same key; gates that it has not passed are checked again."""
-    earlier, gates = step.earlier, step.pipeline.steps[step.name].gate
+    earlier = step.earlier
+    gates = step.pipeline.steps[step.name].gate
     if earlier is None or earlier.state != SUCCEEDED or earlier.key != step.key:
         return None
     passed = {verdict.gate for verdict in earlier.verdicts if verdict.passed}
@@ -76,7 +77,8 @@ def _get_base(result: Result) -> dict[str, float]:
 
 
 def _with_verdicts(step: ReadyStep, record: StepRecord) -> StepRecord:
-    gates, artifact = step.pipeline.steps[step.name].gate, artifact_of(step.tree, step.name)
+    gates = step.pipeline.steps[step.name].gate
+    artifact = artifact_of(step.tree, step.name)
     assert isinstance(step.config, Job) or not gates
     if not gates:
         return record
@@ -90,7 +92,8 @@ def _record_gates(step: ReadyStep, checked: StepRecord) -> None:
     last = step.config.targets[-1] if isinstance(step.config, EvaluateJob) else None
     evaluated = last and (last.adapter or (last.model or "").removeprefix("artifact:"))
     target = checked.gives.get("artifact") or evaluated or step.pipeline.name
-    action, verdicts = "gate.fail" if checked.failed_gate else "gate.pass", [one.describe() for one in checked.verdicts]
+    action = "gate.fail" if checked.failed_gate else "gate.pass"
+    verdicts = [one.describe() for one in checked.verdicts]
     store = open_store(step.pipeline.storage)
     record_in_audit_log(store, action, target, pipeline=step.pipeline.name, step=step.name, gates=verdicts)
 
@@ -112,7 +115,8 @@ def _run_job(job: Job, run: JobRunner) -> Result:
 
 def _run_export(step: ReadyStep, config: Export, started: StepRecord, call: Callable[..., Any]) -> StepRecord:
     """Exports are atomic: an interrupted attempt's output is complete. A different export's output is archived."""
-    folder, earlier = export_folder(step.pipeline, step.name), step.earlier
+    folder = export_folder(step.pipeline, step.name)
+    earlier = step.earlier
     changes = {"gives": {"folder": str(folder)}}
     is_ours = earlier is not None and earlier.gives.get("folder") == str(folder)
     has_output = is_ours and folder.is_dir() and any(folder.iterdir())

@@ -47,8 +47,15 @@ def calibrate(
 ) -> Calibration:
     """Runs the rows of `gradients_of` with all units retained; backward too only `with_saliency`. Collective. Raises
     DivergenceError, on all ranks, if the loss or a statistic is not finite."""
-    model, structure, token_mask = gates.model, gates.structure, lambda: gates.token_mask_BT
-    columns, influence_L, masks = zero_inputs(structure), zero_influence(model), make_full_masks(structure.sizes)
+    model = gates.model
+    structure = gates.structure
+
+    def token_mask() -> torch.Tensor | None:
+        return gates.token_mask_BT
+
+    columns = zero_inputs(structure)
+    influence_L = zero_influence(model)
+    masks = make_full_masks(structure.sizes)
     leaves = [masks[kind].requires_grad_() for kind in UNIT_KINDS] if with_saliency else []
     with gates.calibrating(), gates.with_masks(masks), ExitStack() as hooks:
         if with_saliency:

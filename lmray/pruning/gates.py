@@ -30,14 +30,16 @@ class MaskGates:
 
     def __init__(self, model: Any, structure: PrunableStructure):
         """Raises ConfigError unless every linear layer of a prunable unit has LoRA."""
-        self.model, self.structure = model, structure
+        self.model = model
+        self.structure = structure
         self.layers = structure.layers(model)
         self.masks: Masks = make_full_masks(structure.sizes)
         self.is_frozen = False
         """True once the masks are frozen: training then uses the evaluation form, and no pruned unit is restored."""
         self.token_mask_BT: torch.Tensor | None = None
         """Mask of the non-padding tokens of the current batch, if known."""
-        self.is_enabled, self.is_calibrating = True, False
+        self.is_enabled = True
+        self.is_calibrating = False
         self.gated: dict[Any, tuple[UnitKind, int]] = {}
         """The kind and layer index of every linear layer whose outputs are masked."""
         self.device = next(model.parameters()).device
@@ -120,7 +122,8 @@ class MaskGates:
     @contextmanager
     def with_masks(self, masks: Masks) -> Iterator[None]:
         """Temporarily applies other masks, such as soft ones that require gradients."""
-        previous, self.masks = self.masks, masks
+        previous = self.masks
+        self.masks = masks
         try:
             yield
         finally:

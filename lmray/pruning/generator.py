@@ -19,7 +19,10 @@ from torch import nn
 
 from lmray.pruning.structure import UNIT_KINDS, LayerSizes, UnitKind
 
-WIDTH, HEADS, FEEDFORWARD_WIDTH, DEPTH = 64, 4, 256, 2
+WIDTH = 64
+HEADS = 4
+FEEDFORWARD_WIDTH = 256
+DEPTH = 2
 TEMPERATURE = 0.4
 GUMBEL_MEDIAN = -math.log(math.log(2))
 """Median of the Gumbel distribution."""

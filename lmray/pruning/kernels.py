@@ -35,7 +35,8 @@ class MaskedKernels(FusedKernels):
             yield
 
     def _make_linear(self, *layers: Any) -> Callable[[Tensor], Tensor]:
-        unmasked, gates = super()._make_linear(*layers), self.gates
+        unmasked = super()._make_linear(*layers)
+        gates = self.gates
         if not any(layer in gates.gated for layer in layers):
             return unmasked
 
@@ -50,7 +51,8 @@ class MaskedKernels(FusedKernels):
         return forward
 
     def _make_mlp(self, module: Any) -> Callable[..., Any]:
-        masked, gates = super()._make_mlp(module), self.gates
+        masked = super()._make_mlp(module)
+        gates = self.gates
 
         def forward(hidden: Tensor) -> Tensor:
             if not (gates.is_frozen and gates.is_enabled):

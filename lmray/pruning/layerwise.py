@@ -48,7 +48,8 @@ def write_pruned_model(
     states = _prune_layers(dense, pruned.eval(), structure, kept, sizes, reconstructor, device, progress)
     names = {module: name for name, module in pruned.named_modules()}
     prefixes = tuple(f"{names[layer]}." for layer in find_decoder_layers(pruned))
-    others, pending = dense.model.state_dict(), dict[str, torch.Tensor]()
+    others = dense.model.state_dict()
+    pending = dict[str, torch.Tensor]()
 
     def read(name: str, rank: int) -> torch.Tensor:
         if not name.startswith(prefixes):
@@ -78,7 +79,8 @@ def _prune_layers(
     for index, layer in enumerate(structure.layers(dense.model)):
         progress("pruning layers", index, structure.sizes.layers)
         state = {key: dense.read(weight).to(device, weight.dtype) for key, weight in layer.state_dict().items()}
-        position, small = positions.get(index), None
+        position = positions.get(index)
+        small = None
         if position is not None:
             units = {kind: kept[kind][index] for kind in UNIT_KINDS}
             small = _copy_with(shells[position], slice_layer(state, structure, units, sizes, position))

@@ -23,7 +23,10 @@ class OneShot(MaskScheduler):
     has no state to resume: every checkpoint is written after its decision."""
 
     def __init__(self, budget: PruningBudget, criterion: Criterion, ranks: SearchCollectives, *, calibration_rows: int):
-        self.budget, self.criterion, self.ranks, self.calibration_rows = budget, criterion, ranks, calibration_rows
+        self.budget = budget
+        self.criterion = criterion
+        self.ranks = ranks
+        self.calibration_rows = calibration_rows
         self.calibration: Calibration | None = None
 
     def calibrate(self, gates: MaskGates, gradients_of: GradientFn) -> None:
@@ -31,7 +34,8 @@ class OneShot(MaskScheduler):
         self.calibration = calibrate(gates, gradients_of, self.ranks.all_reduce_tensor, **wanted)
 
     def decide(self, step: int, gates: MaskGates, gradients_of: GradientFn) -> MaskDecision:
-        scores, budget = self._compute_scores(gates), self.budget
+        scores = self._compute_scores(gates)
+        budget = self.budget
         if budget.layers is not None and budget.layer_fraction < 1:
             assert self.calibration is not None
             retained = most_influential(self.calibration.influence_L.tolist(), budget.layers)

@@ -118,8 +118,11 @@ class MaskSearch(MaskScheduler):
     """Learns the masks with a generator network."""
 
     def __init__(self, budget: PruningBudget, args: SearchArgs, ranks: SearchCollectives):
-        self.budget, self.args, self.ranks = budget, args, ranks
-        self.search_steps, self.calibration_rows = args.steps, args.warm_start_rows
+        self.budget = budget
+        self.args = args
+        self.ranks = ranks
+        self.search_steps = args.steps
+        self.calibration_rows = args.warm_start_rows
         self.generator = MaskGenerator(budget.sizes, seed=args.seed)
         self.calibration_steps = 0 if args.warm_start_rows else math.ceil(CALIBRATION_FRACTION * args.steps)
         self.update_steps = args.steps - self.calibration_steps
@@ -259,7 +262,9 @@ class MaskSearch(MaskScheduler):
 
     def _target(self, step: int) -> float:
         """The fraction to retain after `step`. With a single stage, layers are dropped at the first update."""
-        goal, stages, update = self.budget.remaining, self.args.stages, step - self.calibration_steps
+        goal = self.budget.remaining
+        stages = self.args.stages
+        update = step - self.calibration_steps
         if self.args.warm_start_rows:
             return goal
         if stages == 1:

@@ -46,7 +46,8 @@ def compute_pruned_sizes(
     structure: PrunableStructure, kept: KeptUnits, shape: Shape, *, multiple_of: int = 1
 ) -> PrunedSizes:
     """The saved sizes for the units `kept`; MLP widths are rounded up to `multiple_of`, capped at the original."""
-    unit_widths, widest = structure.sizes.widths("channels"), structure.sizes.channels
+    unit_widths = structure.sizes.widths("channels")
+    widest = structure.sizes.channels
     retained = [max(1, sum(unit_widths[unit] for unit in units)) for units in kept["channels"]]
     widths = [min(widest, -(-width // multiple_of) * multiple_of) for width in retained]
     if shape != "hetero":

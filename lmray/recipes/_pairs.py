@@ -120,7 +120,8 @@ def _is_whole(answer: str, following: Pair) -> bool:
 def _parse_json(text: str) -> list[Pair]:
     """The pairs of all JSON values in `text`, up to a broken one. Numbers keep their digits."""
     decoder = json.JSONDecoder(parse_int=str, parse_float=str, strict=False)
-    pairs, position = list[Pair](), 0
+    pairs = list[Pair]()
+    position = 0
     while start := _JSON_START.search(text, position):
         try:
             value, position = decoder.raw_decode(text, start.start())

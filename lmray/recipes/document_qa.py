@@ -64,7 +64,8 @@ class DocumentQa(PairRecipe):
         ]
 
     def _read(self, source: DocumentSource, data: RecipeInput, bad_files: BadRowCollector) -> Iterator[Passage]:
-        (files, others), count = find_documents(source.source), 0
+        (files, others) = find_documents(source.source)
+        count = 0
         for file in others:
             data.skip(str(file), "not a document")
         for file in files:

@@ -76,7 +76,8 @@ class Label(Recipe):
             return
         majority = max(votes.values(), key=len)
         chosen = max(majority, key=lambda sample: sample.logprob or 0.0)
-        facts, reason = {"agreement": len(majority) / len(samples)}, None
+        facts = {"agreement": len(majority) / len(samples)}
+        reason = None
         if chosen.logprob is not None:
             facts["confidence"] = math.exp(chosen.logprob)
         if facts["agreement"] < (self.min_agreement or 0.0):

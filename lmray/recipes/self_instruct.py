@@ -38,9 +38,11 @@ class SelfInstruct(PairRecipe):
     needs_examples: ClassVar[bool] = True
 
     def make_requests(self, data: RecipeInput) -> list[TeacherRequest]:
-        seeds, generator = data.select(data.examples, _find_reason), random.Random(data.random_seed)
+        seeds = data.select(data.examples, _find_reason)
+        generator = random.Random(data.random_seed)
         generator.shuffle(seeds)
-        by_system, requests = dict[str, list[Example]](), list[TeacherRequest]()
+        by_system = dict[str, list[Example]]()
+        requests = list[TeacherRequest]()
         for seed in seeds:
             by_system.setdefault(_get_system(seed), []).append(seed)
         for index in range(self.num_prompts if seeds else 0):

@@ -56,7 +56,8 @@ def check_worker_capacity(
     nodes: Sequence[NodeCapacity], *, workers: Workers, cpus: int | None, gpus: float, memory_bytes: int = 0
 ) -> None:
     """Raises CapacityError if even the minimum number of `workers` can never run at the same time."""
-    cores, all_gpus = sum(node.cpus for node in nodes), sum(node.gpus for node in nodes)
+    cores = sum(node.cpus for node in nodes)
+    all_gpus = sum(node.gpus for node in nodes)
     available = f"{cores:g} cores and {all_gpus:g} GPUs on {len(nodes)} machine(s)"
     if gpus and not all_gpus:
         hint = "set `resources.gpus_per_worker=0` to use CPUs, or RAY_ADDRESS to the cluster with the GPUs"

@@ -25,7 +25,8 @@ def check_cuda() -> None:
     CPU-only build, whose own error only mentions a missing function."""
     if not (num_gpus := len(list(DEVICES.glob("nvidia[0-9]*")))) or torch.cuda.is_available():
         return
-    where, version = f"{num_gpus} NVIDIA GPU(s)", torch.__version__
+    where = f"{num_gpus} NVIDIA GPU(s)"
+    version = torch.__version__
     if torch.version.cuda is None and torch.version.hip is None:
         found = f"PyTorch {version} was built without CUDA and cannot use them"
         raise CapacityError(where, found, hint=format_cuda_install_command())

@@ -54,7 +54,8 @@ def count_bytes(paths: Iterable[Path]) -> int:
 
 def is_same_file_system(first: Path, second: Path) -> bool:
     """Whether two folders are known to be on one file system."""
-    first_space, second_space = _read_space(first), _read_space(second)
+    first_space = _read_space(first)
+    second_space = _read_space(second)
     return first_space is not None and second_space is not None and first_space[0] == second_space[0]
 
 

@@ -160,7 +160,8 @@ def measure_flops(dtype: str, device: str = "cpu", *, seconds: float = 0.5, size
     left, right = (torch.randn(size, size, device=device).to(getattr(torch, dtype)) for _ in range(2))
     product = left @ right
     float(product[0, 0])  # warmup: the first matmul loads kernels
-    shortest_s, end = float("inf"), time.perf_counter() + seconds
+    shortest_s = float("inf")
+    end = time.perf_counter() + seconds
     while (start := time.perf_counter()) < end or shortest_s == float("inf"):
         for _ in range(count):
             torch.mm(left, right, out=product)

@@ -48,7 +48,8 @@ def _measure_peak_flops(device: str, dtype: str, settings: object) -> float:
     """The fastest of a few square matmuls, once per process and `settings`. Draws no random numbers."""
     peak = 0.0
     for size in MATMUL_SIZES:
-        matrix, fastest_s = torch.full((size, size), 0.01, dtype=getattr(torch, dtype), device=device), math.inf
+        matrix = torch.full((size, size), 0.01, dtype=getattr(torch, dtype), device=device)
+        fastest_s = math.inf
         for _ in range(4):  # the first loads kernels
             started = time.perf_counter()
             float((matrix @ matrix)[0, 0])  # reading a value synchronizes the device

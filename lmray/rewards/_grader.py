@@ -57,7 +57,8 @@ def _render(template: str, completion: RewardInput) -> str:
     """Raises LookupError if the completion is not JSON with the keys that `template` reads."""
 
     def replace(match: re.Match[str]) -> str:
-        path, text = match[1].strip(), completion.final_answer.strip()
+        path = match[1].strip()
+        text = completion.final_answer.strip()
         if path.startswith("item"):
             return _look_up(path, dict(completion.example.columns))
         try:
@@ -95,7 +96,8 @@ class Grader(Reward):
                     _look_up(path, dict(example.columns))
                 except LookupError:
                     known = [f"item.{name}" for name in example.columns]
-                    found, hint = f"has no `{path}` for the reward `{self.name}`", did_you_mean(path, {*known} - {path})
+                    found = f"has no `{path}` for the reward `{self.name}`"
+                    hint = did_you_mean(path, {*known} - {path})
                     raise DataError(example.where, found, allowed=", ".join(known), hint=hint) from None
 
     def score(self, completion: RewardInput) -> float:

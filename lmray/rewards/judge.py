@@ -48,7 +48,8 @@ class Judge(JudgeConfig, Reward):
         return self.against == "reference"
 
     def make_scorer(self, *, storage: str | None, device: str) -> RewardFn:
-        session, window = JudgeSession(self, storage=storage, device=device), deque[Judgment](maxlen=MAX_WINDOW)
+        session = JudgeSession(self, storage=storage, device=device)
+        window = deque[Judgment](maxlen=MAX_WINDOW)
 
         def score(completions: Sequence[RewardInput]) -> list[float]:
             opponents = [item.example.completion if self.against else None for item in completions]

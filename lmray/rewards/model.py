@@ -31,7 +31,8 @@ class Model(Reward):
 
     def make_scorer(self, *, storage: str | None, device: str) -> RewardFn:
         folder = find_model(self.source, storage=storage).folder
-        tokenizer, model = load_tokenizer(folder), load_classifier(folder, device=device)
+        tokenizer = load_tokenizer(folder)
+        model = load_classifier(folder, device=device)
         padding = get_classifier_pad_id(model.config)
 
         def score_batch(completions: Sequence[RewardInput]) -> list[float]:

@@ -53,7 +53,8 @@ class Python(Reward):
         return _FunctionScorer(self.function, self._import_function(), self.conversational)
 
     def _import_function(self) -> Callable[..., Any]:
-        where, (module, _, name) = "reward `python`", self.function.partition(":")
+        where = "reward `python`"
+        (module, _, name) = self.function.partition(":")
         try:
             function = getattr(import_module(module), name)
         except Exception as error:  # importing runs user code
@@ -68,7 +69,9 @@ class _FunctionScorer:
     """Calls a reward function; the first call determines whether it gets messages or strings."""
 
     def __init__(self, name: str, function: Callable[..., Any], conversational: bool | None):
-        self._where, self._function, self._conversational = f"reward `{name}`", function, conversational
+        self._where = f"reward `{name}`"
+        self._function = function
+        self._conversational = conversational
         self._runner = asyncio.Runner()  # one event loop for all calls: async clients are bound to theirs
 
     def __call__(self, completions: Sequence[RewardInput]) -> list[float]:
@@ -77,7 +80,8 @@ class _FunctionScorer:
         if self._conversational is not None:
             return self._call(completions, list if self._conversational else None)
         # Earlier releases always passed texts, and functions written for them keep getting texts.
-        uses, failure = set[str](), None
+        uses = set[str]()
+        failure = None
         try:
             rewards = self._call(completions, _make_watched_list(uses))
             if uses != {"text"}:
@@ -86,7 +90,8 @@ class _FunctionScorer:
         except ConfigError as error:
             failure = error
         try:
-            rewards, self._conversational = self._call(completions, None), False
+            rewards = self._call(completions, None)
+            self._conversational = False
         except ConfigError as error:
             raise failure or error from None
         return rewards

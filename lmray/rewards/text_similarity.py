@@ -38,7 +38,8 @@ class TextSimilarity(Grader):
             example = Example(({"role": "assistant", "content": reference},), "reference")
             return Bleu().for_examples([example]).score(example, text)["bleu"]
         if self.evaluation_metric == "gleu":
-            ours, theirs = _count_ngrams(text), _count_ngrams(reference)
+            ours = _count_ngrams(text)
+            theirs = _count_ngrams(reference)
             return (ours & theirs).total() / max(ours.total(), theirs.total(), 1)
         name = "rouge" + self.evaluation_metric[-1].upper()
         scorer = RougeScorer([name], tokenizer=SimpleNamespace(tokenize=split_words))

@@ -39,7 +39,8 @@ def _list_run_outputs(job: Any) -> list[Any]:
 def _list_generate_outputs(job: Any) -> list[Any]:
     from lmray.generate.plan import output_folder, read_output_owner
 
-    (storage,), folder = _list_run_outputs(job), output_folder(job)
+    (storage,) = _list_run_outputs(job)
+    folder = output_folder(job)
     return [storage, folder] if folder.parent != storage.folder and read_output_owner(folder) == job.name else [storage]
 
 

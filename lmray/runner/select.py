@@ -17,7 +17,8 @@ DEVICES = Path("/dev")
 
 def load_launcher(job: Any) -> Launcher:
     """Chooses and imports the launcher of `job`. A process that is already connected to Ray uses it."""
-    kind, is_connected = JOB_KINDS[job.kind], "ray" in sys.modules and sys.modules["ray"].is_initialized()
+    kind = JOB_KINDS[job.kind]
+    is_connected = "ray" in sys.modules and sys.modules["ray"].is_initialized()
     if kind.load_local_launcher is not None and not is_connected and can_run_locally(job):
         return kind.load_local_launcher()
     return kind.load_ray_launcher()

@@ -39,7 +39,9 @@ class BucketCheckpoints:
     """The checkpoints of the run at `prefix` of `store`; `folder` is the local mirror they are fetched into."""
 
     def __init__(self, store: Bucket, prefix: str, folder: Path):
-        self._store, self._prefix, self._folder = store, prefix, folder
+        self._store = store
+        self._prefix = prefix
+        self._folder = folder
         self._uploaded = set[tuple[str, int, int, int]]()
         """Files of the latest checkpoint that are already uploaded, so that a retry skips them."""
         self._verified = set[tuple[Path, str, int, int]]()
@@ -58,7 +60,8 @@ class BucketCheckpoints:
         self._corrupt.pop(name, None)
         self._uploaded = {entry for entry in self._uploaded if entry[0].startswith(self._key(name, ""))}
         for path in sorted(entry for entry in part.rglob("*") if entry.is_file()):
-            file, stat = path.relative_to(part).as_posix(), path.stat()
+            file = path.relative_to(part).as_posix()
+            stat = path.stat()
             key = self._key(name, part_manifest_name(rank) if file == MANIFEST else file)
             identity = (key, stat.st_size, stat.st_mtime_ns, stat.st_ino)
             if identity not in self._uploaded:
@@ -120,7 +123,8 @@ class BucketCheckpoints:
 
     def _fetch_manifest(self, name: str) -> dict[str, str]:
         """Returns each file's digest, and removes unlisted local files, which another attempt wrote."""
-        folder, where = self._folder / name, f"{self._store.location}/{self._prefix}/{name}"
+        folder = self._folder / name
+        where = f"{self._store.location}/{self._prefix}/{name}"
         content = self._store.get(self._key(name, MANIFEST))
         if content is None:
             raise ArtifactError(where, "has no manifest", hint="the checkpoint is incomplete")
@@ -139,13 +143,15 @@ class BucketCheckpoints:
 
     def _download(self, name: str, file: str, digest: str) -> None:
         """Fetches `file` unless an intact local copy exists."""
-        path, key = self._folder / name / file, self._key(name, file)
+        path = self._folder / name / file
+        key = self._key(name, file)
         with HEARTBEAT.suspend(f"fetching {file}"), FileLock(self._folder / FILE_LOCKS / sha256_json(file)):
             if self._is_intact(path, digest):
                 return
             path.unlink(missing_ok=True)
             if not self._store.fetch(key, path) or not self._is_intact(path, digest):
-                problem, hint = "is missing or does not match its manifest", "restore it, or remove the checkpoint"
+                problem = "is missing or does not match its manifest"
+                hint = "restore it, or remove the checkpoint"
                 raise ArtifactError(f"{self._store.location}/{key}", problem, hint=hint)
 
     def _is_intact(self, path: Path, digest: str) -> bool:
@@ -159,7 +165,8 @@ class BucketCheckpoints:
 
     def find_latest_valid(self, log: Callable[[str], None]) -> str | None:
         """Cleans up and fetches the latest valid checkpoint; see `checkpoints`. Requires the write lock."""
-        where, verify = f"{self._store.location}/{self._prefix}", partial(self.fetch_all, reverify=True)
+        where = f"{self._store.location}/{self._prefix}"
+        verify = partial(self.fetch_all, reverify=True)
         latest = select_latest_valid(self.clean_up(), verify, self.reject, log, run=where)
         self.remove_old()
         return latest

@@ -32,9 +32,12 @@ class BucketRunStorage:
 
     def __init__(self, store: Bucket, prefix: str, *, retry: Retry | None = None):
         """`store` must not retry by itself. `retry` covers the operations outside `syncing_up`."""
-        self._store, self._prefix, self._retry = store, prefix, retry or Retry()
+        self._store = store
+        self._prefix = prefix
+        self._retry = retry or Retry()
         self._mirror = RunMirror(store, prefix)
-        self.folder, self.location = self._mirror.folder, f"{store.location}/{prefix}"
+        self.folder = self._mirror.folder
+        self.location = f"{store.location}/{prefix}"
         self.checkpoints = BucketCheckpoints(store, prefix, self.folder)
         self._lease: Lease | None = None
 
@@ -113,7 +116,8 @@ class BucketRunStorage:
 
     @contextmanager
     def syncing_down(self) -> Iterator[None]:
-        log, action = self._retry.log, f"reading {self.location}"
+        log = self._retry.log
+        action = f"reading {self.location}"
         try:
             with _PeriodicSync(lambda: self._mirror.pull(background=True), log=log, action=action, log_outages=False):
                 yield
@@ -192,7 +196,10 @@ class _PeriodicSync:
     ones only with `log_outages`), and the recovery once."""
 
     def __init__(self, sync: Callable[[], None], *, log: Callable[[str], None], action: str, log_outages: bool = True):
-        self._sync, self._log, self._action, self._log_outages = sync, log, action, log_outages
+        self._sync = sync
+        self._log = log
+        self._action = action
+        self._log_outages = log_outages
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="lmray-copy", daemon=True)
 
@@ -204,7 +211,8 @@ class _PeriodicSync:
         self._thread.join()
 
     def _run(self) -> None:
-        pause_s, reported = SYNC_INTERVAL_S, set[str]()
+        pause_s = SYNC_INTERVAL_S
+        reported = set[str]()
         while not self._stopped.wait(pause_s):
             started = time.monotonic()
             try:

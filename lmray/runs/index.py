@@ -20,7 +20,8 @@ from lmray.storage.store import Store
 FILES = ("job.yaml", "result.json", "diverged.json", "events.jsonl")
 IDLE_AFTER_S = 24 * 3600
 """A run that has not written for this long is taken for not running, without a look at its locks."""
-MAX_POINTS, MAX_CACHED_CURVES = 400, 32
+MAX_POINTS = 400
+MAX_CACHED_CURVES = 32
 Curve = list[tuple[int, float]]
 
 
@@ -51,7 +52,8 @@ class RunIndex:
     """Thread-safe. All I/O blocks."""
 
     def __init__(self, store: Store):
-        self._store, self._lock = store, threading.Lock()
+        self._store = store
+        self._lock = threading.Lock()
         self._entries: dict[str, tuple[object, IndexedRun]] = {}
         self._read_curves = lru_cache(MAX_CACHED_CURVES)(self._parse_curves)
 
@@ -70,7 +72,8 @@ class RunIndex:
         job, result, diverged = (parse_file(key, self._store.get(key) or b"") for key in keys[:3])
         event = {} if result else parse_last_event(self._store.get(keys[3]) or b"")
         metrics = select_finite(result.get("metrics") or {key: value for key, value in event.items() if "." in key})
-        step, settings = metrics.get("train.steps", event.get("step")), dict(flatten(job))
+        step = metrics.get("train.steps", event.get("step"))
+        settings = dict(flatten(job))
         written_ns = max((int(stamp[0]) for key in keys if (stamp := self._store.stamp(key))), default=0)
         state = result.get("status") or ("failed" if diverged else "unfinished")
         text = " ".join([path, *(f"{key}={value}" for key, value in settings.items())]).lower()

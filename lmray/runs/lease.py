@@ -59,18 +59,26 @@ class Lease:
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ):
-        self._store, self._key, self._location = store, key, location
-        self._clock, self._sleep = clock, sleep
+        self._store = store
+        self._key = key
+        self._location = location
+        self._clock = clock
+        self._sleep = sleep
         token = secrets.token_hex(8)
         self._owner = {"host": platform.node(), "pid": os.getpid(), "machine": _machine_id(), "token": token}
-        self._beats, self._written, self._lock = 0, b"", threading.Lock()
+        self._beats = 0
+        self._written = b""
+        self._lock = threading.Lock()
 
     def acquire(self, *, wait_s: float = 0) -> None:
         """Blocks until this process holds the lease. Raises CapacityError if a live owner has not released it within
         `wait_s`; finding out whether the owner is alive takes up to TTL_S."""
-        started, seen, since = self._clock(), None, 0.0
+        started = self._clock()
+        seen = None
+        since = 0.0
         while True:
-            stored, now = self._store.get(self._key), self._clock()
+            stored = self._store.get(self._key)
+            now = self._clock()
             owner = _owner(stored)
             if owner is not None and owner["token"] == self._owner["token"]:
                 self._written = stored or b""  # our write succeeded, but its response was lost
@@ -85,7 +93,8 @@ class Lease:
                 if seen is None:
                     ttl = human_seconds(TTL_S)
                     logger.info(f"{self._location} is locked by {_describe(owner)}; waiting up to {ttl} for its lease")
-                seen, since = stored, now
+                seen = stored
+                since = now
             self._sleep(POLL_INTERVAL_S)
 
     def renew(self) -> None:
@@ -122,7 +131,8 @@ class LeaseRenewer:
     logged as a warning, as is each other error that is not transient."""
 
     def __init__(self, lease: Lease):
-        self._lease, self._stopped = lease, threading.Event()
+        self._lease = lease
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="lmray-lease", daemon=True)
 
     def __enter__(self) -> Lease:

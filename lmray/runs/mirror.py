@@ -62,7 +62,9 @@ class RunMirror:
     """Mirror of the folder at `prefix` of `store`. Processes on one machine share it and sync one at a time."""
 
     def __init__(self, store: Bucket, prefix: str):
-        self.store, self.prefix, self.folder = store, prefix, store.root / prefix
+        self.store = store
+        self.prefix = prefix
+        self.folder = store.root / prefix
 
     def pull(self, *, attempt: str | None = None, subfolder: str = "", background: bool = False) -> None:
         """Downloads remote changes and applies remote deletions.
@@ -77,7 +79,8 @@ class RunMirror:
             for name, tag in remote.items():
                 if reset and name == PROGRESS:
                     continue
-                synced, path = index.files.get(name), self.folder / name
+                synced = index.files.get(name)
+                path = self.folder / name
                 if synced is None or synced[0] != tag or (reset and synced[1] != _stamp(path)):
                     self._download(name, path)
                     index.files[name] = [tag, _stamp(path)]

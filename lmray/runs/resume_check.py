@@ -33,7 +33,8 @@ def check_same_plan(
     `run_key`, `fields` (those that affect the result), `model` and `data` with a `digest`, and `extra_keys`."""
     if is_same_plan(stored, current, extra_keys=extra_keys):
         return
-    old, new = stored["fields"], current["fields"]
+    old = stored["fields"]
+    new = current["fields"]
     keys = sorted({*old, *new})
     changed = [f"{key}: {old.get(key)} -> {new.get(key)}" for key in keys if old.get(key) != new.get(key)]
     changed += [f"{part} digest" for part in DIGESTED_PARTS if stored[part]["digest"] != current[part]["digest"]]

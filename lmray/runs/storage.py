@@ -115,7 +115,8 @@ class FolderRunStorage:
     is_shared = True
 
     def __init__(self, folder: Path):
-        self.folder, self.location = folder, str(folder)
+        self.folder = folder
+        self.location = str(folder)
 
     def pull(self) -> None:
         return

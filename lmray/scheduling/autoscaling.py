@@ -78,7 +78,8 @@ class TokenPolicy:
     `tokens_per_request` and `first_token_s`."""
 
     def __init__(self, preset: str, max_batch_size: int):
-        self._preset, self._max_batch_size = PRESETS[preset], max_batch_size
+        self._preset = PRESETS[preset]
+        self._max_batch_size = max_batch_size
 
     def __call__(self, context: Any) -> tuple[int, dict[str, Any]]:
         load = aggregate_load(
@@ -99,7 +100,8 @@ def aggregate_load(
     def values(name: str) -> list[float]:
         return [value for value in reported.get(name, {}).values() if value > 0]
 
-    speeds, sizes = values("tokens_per_s"), values("tokens_per_request")
+    speeds = values("tokens_per_s")
+    sizes = values("tokens_per_request")
     size = sum(sizes) / len(sizes) if sizes else 0.0
     return AggregateLoad(
         replicas=replicas,

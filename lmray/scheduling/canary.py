@@ -88,7 +88,8 @@ class VersionStats:
 
     def summary(self) -> dict[str, float | int | None]:
         """Counts and means for reports."""
-        latency, scores = self.log_first_token_s, self.scores
+        latency = self.log_first_token_s
+        scores = self.scores
         return {
             "requests": self.requests,
             "errors": self.errors,
@@ -110,15 +111,18 @@ def find_rollback_reason(rule: RollbackRule, current: VersionStats, canary: Vers
     if canary.lost >= MIN_LOST and _exceeds(*_smoothed_rate(canary.lost, tried), rule.max_error_increase):
         return f"no response to {canary.lost} of {tried} requests that the current version served"
     if min(current.requests, canary.requests) >= rule.min_requests:
-        before, now = (current.errors, current.requests), (canary.errors, canary.requests)
+        before = (current.errors, current.requests)
+        now = (canary.errors, canary.requests)
         if _has_more_errors(before, now, rule.max_error_increase):
             return f"errors: {now[0]} of {now[1]} requests, current version {before[0]} of {before[1]}"
-    old, new = current.log_first_token_s, canary.log_first_token_s
+    old = current.log_first_token_s
+    new = canary.log_first_token_s
     if min(old.count, new.count) >= rule.min_requests:
         variance = old.variance_of_mean + new.variance_of_mean
         if _exceeds(new.mean - old.mean, variance, math.log1p(rule.max_latency_increase)):
             return f"TTFT {math.exp(new.mean):.3f} s, current version {math.exp(old.mean):.3f} s"
-    old, new = current.scores, canary.scores
+    old = current.scores
+    new = canary.scores
     if min(old.count, new.count) >= rule.min_requests:
         variance = old.variance_of_mean + new.variance_of_mean
         if _exceeds(old.mean - new.mean, variance, rule.max_score_drop):
@@ -128,7 +132,8 @@ def find_rollback_reason(rule: RollbackRule, current: VersionStats, canary: Vers
 
 def _has_more_errors(current: tuple[int, int], canary: tuple[int, int], allowed: float) -> bool:
     """Whether the error rate has grown significantly by more than `allowed`."""
-    (old, old_variance), (new, new_variance) = _smoothed_rate(*current), _smoothed_rate(*canary)
+    (old, old_variance) = _smoothed_rate(*current)
+    (new, new_variance) = _smoothed_rate(*canary)
     return _exceeds(new - old, new_variance + old_variance, allowed)
 
 

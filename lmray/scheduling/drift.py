@@ -57,7 +57,8 @@ def _difference(before: Sequence[float], now: Sequence[float], level: float) -> 
 
 def kolmogorov_smirnov(a: Sequence[float], b: Sequence[float]) -> float:
     """Largest distance between the empirical distribution functions of two samples."""
-    first, second = sorted(a), sorted(b)
+    first = sorted(a)
+    second = sorted(b)
     points = {*first, *second}
     return max(abs(bisect_right(first, x) / len(first) - bisect_right(second, x) / len(second)) for x in points)
 
@@ -70,7 +71,9 @@ def compute_ks_threshold(n: int, m: int, level: float) -> float:
 def log_fisher(hits_a: int, n: int, hits_b: int, m: int) -> float:
     """Natural log of the two-sided p-value of Fisher's exact test; the p-value itself may underflow."""
     hits = hits_a + hits_b
-    low, high, ways = max(0, hits - m), min(n, hits), _log_comb(n + m, hits)
+    low = max(0, hits - m)
+    high = min(n, hits)
+    ways = _log_comb(n + m, hits)
 
     def log_tail(counts: range) -> float:
         logs = [_log_comb(n, count) + _log_comb(m, hits - count) - ways for count in counts]

@@ -12,7 +12,8 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-PREFIX, SHARED = "lmray.", "shared"
+PREFIX = "lmray."
+SHARED = "shared"
 WAIT_PREFIX, DEQUEUED_MESSAGE, PLACED_MESSAGE = "waits for ", "its turn has come", "its resources are available"
 """Log lines of a waiting job, of one that leaves the queue, and of one that has its nodes."""
 _COUNTS = ("workers", "most", "cpus", "gpus", "parts")
@@ -158,7 +159,8 @@ def find_wait_reason(
 ) -> WaitReason | None:
     """None if the job may start. `ahead`: the requests of earlier unfinished jobs, oldest first; None if unpublished.
     With unknown node types the first job that does not fit starts anyway: only its request makes the autoscaler act."""
-    free, waiting = _FreeResources(cluster.list_possible_nodes()), 0
+    free = _FreeResources(cluster.list_possible_nodes())
+    waiting = 0
     for other in ahead:
         waiting += other is None or not free.take(other)
     if not waiting and (free.take(request) or cluster.has_unknown_node_types):
@@ -203,7 +205,9 @@ class _FreeResources:
 
     def take(self, request: ResourceRequest) -> bool:
         """Places as many workers as fit, up to the maximum, provided that the minimum fits."""
-        cpus, left, count = count_cores(request, self.machines), list(self._left), 0
+        cpus = count_cores(request, self.machines)
+        left = list(self._left)
+        count = 0
         selected = [index for index, machine in enumerate(left) if request.selects(machine)]
 
         def fits(node: NodeSpec) -> bool:
@@ -235,7 +239,8 @@ def count_cores(request: ResourceRequest, machines: Sequence[NodeSpec]) -> int:
 
 
 def _describe_shortage(request: ResourceRequest, free: _FreeResources) -> str:
-    cpus, fewest = count_cores(request, free.machines), replace(request, cpus=0, most=request.workers)
+    cpus = count_cores(request, free.machines)
+    fewest = replace(request, cpus=0, most=request.workers)
     if request.gpus and not copy(free).take(replace(fewest, memory_bytes=0)):
         return _format_count(request.workers * request.gpus, f"{request.accelerator_type or ''} GPU".lstrip())
     if request.memory_bytes and not free.take(fewest):

@@ -32,7 +32,8 @@ class SlidingWindow:
     this gateway's since."""
 
     def __init__(self, limit: int, span_s: float):
-        self.limit, self._span_s = limit, span_s
+        self.limit = limit
+        self._span_s = span_s
         self._slot_s = span_s / NUM_SLOTS
         self._slots: Counter[int] = Counter()
         self.unsynced: Counter[int] = Counter()
@@ -54,7 +55,8 @@ class SlidingWindow:
     def rebase(self, stored: Mapping[int, int], written: Counter[int]) -> None:
         """Adopts the `stored` usage, which includes the part `written` of the unsynced usage."""
         self.unsynced -= written
-        self._slots, self.has_synced = Counter(stored) + self.unsynced, True
+        self._slots = Counter(stored) + self.unsynced
+        self.has_synced = True
 
     def wait_s(self, now_s: float, amount: int = 1) -> float:
         """Seconds until `amount`, which must not exceed the limit, fits; 0 if it fits now."""

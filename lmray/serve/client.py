@@ -12,7 +12,8 @@ import httpx
 
 from lmray.errors import RemoteError
 
-CONNECT_TIMEOUT_S, READ_TIMEOUT_S = 10.0, 300.0
+CONNECT_TIMEOUT_S = 10.0
+READ_TIMEOUT_S = 300.0
 RETRYABLE_STATUSES = (408, 409, 425, 429)
 """4xx statuses that may succeed on a retry."""
 
@@ -56,7 +57,8 @@ def stream_chat_events(
     body |= {"stream_options": {"include_usage": True}}
     body |= {"max_tokens": max_tokens} if max_tokens is not None else {}
     timeout = httpx.Timeout(READ_TIMEOUT_S, connect=CONNECT_TIMEOUT_S)
-    route, headers = f"{_base_url(url)}/v1/chat/completions", _headers(api_key)
+    route = f"{_base_url(url)}/v1/chat/completions"
+    headers = _headers(api_key)
     with (
         _translate_errors(url),
         httpx.Client(timeout=timeout) as client,

@@ -20,7 +20,8 @@ from pydantic import Field, ValidationInfo, field_validator, model_validator
 from lmray.config import Config, decode, read_document
 from lmray.errors import ConfigError
 
-API_FIELD, ADMIN_FIELD = "http.api_keys_file", "http.admin_keys_file"
+API_FIELD = "http.api_keys_file"
+ADMIN_FIELD = "http.admin_keys_file"
 Limit = Annotated[int, Field(ge=1)] | None
 LOCAL_TEAM = "local"
 """The team of all requests to an endpoint without keys."""
@@ -114,7 +115,8 @@ def read_keys(path: str | None, *, field: str = API_FIELD) -> tuple[ApiKey, ...]
     if not keys:
         hint = "list them under `keys`" if has_names(file) else "write one key per line"
         raise ConfigError(field, f"{path} contains no key", hint=hint)
-    keys.path, keys.field = file, field
+    keys.path = file
+    keys.field = field
     return keys
 
 

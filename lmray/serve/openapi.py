@@ -41,7 +41,8 @@ _ERRORS = {
 }
 _RETRY_HEADER = {"Retry-After": {"description": "Seconds.", "schema": {"type": "integer", "minimum": 1}}}
 _IGNORED_HEADER = {IGNORED_HEADER: {"description": "Request fields that were ignored.", "schema": {"type": "string"}}}
-_POST_ERRORS, _GET_ERRORS = (400, 401, 403, 404, 408, 413, 429, 500, 503, 504), (401, 429, 500, 503)
+_POST_ERRORS = (400, 401, 403, 404, 408, 413, 429, 500, 503, 504)
+_GET_ERRORS = (401, 429, 500, 503)
 
 
 def openapi_document(*, version: str, has_keys: bool) -> dict[str, Any]:

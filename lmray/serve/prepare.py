@@ -37,7 +37,8 @@ def prepare_models(
     embedder or a reranker keeps its version until its `model.source` or `revision` changes.
     Raises ArtifactError, ConfigError, CapacityError.
     """
-    settings, plans = _prepare_gateway(job, is_running=is_running), {}
+    settings = _prepare_gateway(job, is_running=is_running)
+    plans = {}
     running_jobs, running_plans = (previous[0].split(), previous[1]) if previous else ({}, {})
     for name, one in job.split().items():
         if name and name in running_plans and _is_same_model(one, running_jobs[name]):

@@ -66,7 +66,8 @@ def scaffold_serve_job(names: Sequence[str], *, name: str) -> Scaffold:
     registry = Artifacts(open_store())
     artifacts = _find_artifacts(registry, names)
     main = next(iter(artifacts)) if names else max(artifacts, key=lambda ref: artifacts[ref].created)
-    model, identity = _model_section(main, artifacts[main]), _identify(main, artifacts[main])
+    model = _model_section(main, artifacts[main])
+    identity = _identify(main, artifacts[main])
     skipped = [str(ref) for ref, artifact in artifacts.items() if _identify(ref, artifact) != identity]
     if names and skipped:
         hint = f"write a job for each model: lmray new serve {skipped[0]}"

@@ -31,7 +31,8 @@ SYNC_INTERVAL_S = 1.0
 SYNC_TIMEOUT_S = 2.0
 """Duration of a sync after which the store counts as unavailable, until a sync succeeds."""
 RETRY_INTERVAL_S = 5.0
-MAX_CONFLICTS, MAX_JITTER_S = 20, 0.02
+MAX_CONFLICTS = 20
+MAX_JITTER_S = 0.02
 _EXECUTOR = ThreadPoolExecutor(16, thread_name_prefix="lmray-shared")
 """Not the event loop's threads, all of which a store that hangs would take."""
 _SYNCING: dict[asyncio.Task[None], SharedDocument] = {}
@@ -43,7 +44,9 @@ class SharedDocument(ABC, Generic[State]):
     """One gateway's copy of the document at `key`, a dataclass whose fields have defaults. Use it on one event loop."""
 
     def __init__(self, store: Store, key: str, state_type: type[State]):
-        self._store, self._key, self._state_type = store, key, state_type
+        self._store = store
+        self._key = key
+        self._state_type = state_type
         self._writer = uuid.uuid4().hex[:12]
         self.state = state_type()
         """The stored document as of the last sync."""
@@ -52,7 +55,8 @@ class SharedDocument(ABC, Generic[State]):
         self._is_due = False
         self._num_started = self._num_finished = 0
         self._task: asyncio.Task[None] | None = None
-        self._hurry, self._progress = asyncio.Event(), asyncio.Event()
+        self._hurry = asyncio.Event()
+        self._progress = asyncio.Event()
 
     @abstractmethod
     async def _exchange(self) -> None:

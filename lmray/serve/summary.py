@@ -42,7 +42,8 @@ def describe_endpoint(job: ServeJob, plan: ServePlan) -> tuple[dict[str, Any], l
 def describe_total(job: ServeJob, checks: Mapping[str, Mapping[str, Any]]) -> tuple[dict[str, Any], list[str]]:
     """What the base models need while all are running, from their checks. It is only a warning if that exceeds the
     machines: models at zero need nothing, and an autoscaler may add nodes."""
-    needs, machines = {"memory_bytes": 0, "gpus": 0}, {}
+    needs = {"memory_bytes": 0, "gpus": 0}
+    machines = {}
     for name, one in job.split().items():
         check = checks[name]
         machines |= {machine["name"]: machine for machine in check["machines"]}

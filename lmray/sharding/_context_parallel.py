@@ -45,7 +45,9 @@ class _Split:
     """The parts of a sequence. If the ranks do not divide its length, the last are padded."""
 
     def __init__(self, group: Any):
-        self.group, self.rank, self.size = group, group.rank(), group.size()
+        self.group = group
+        self.rank = group.rank()
+        self.size = group.size()
         self._length = 0
 
     def enter_layer(self, _layer: Any, args: Any, kwargs: dict[str, Any], *, is_first: bool) -> Any:

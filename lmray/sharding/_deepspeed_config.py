@@ -55,7 +55,8 @@ def read_config(path: str) -> dict[str, Any]:
 
 def get_job_values(train: Mapping[str, Any], *, workers: int, dtype: str) -> dict[str, tuple[Any, str]]:
     """The keys that a file may repeat, each with the job's value and field. `train`: the job's `train` section."""
-    size, steps = train["per_device_train_batch_size"], train["gradient_accumulation_steps"]
+    size = train["per_device_train_batch_size"]
+    steps = train["gradient_accumulation_steps"]
     return {
         "bf16.enabled": (dtype == "bfloat16", "model.dtype"),
         "bfloat16.enabled": (dtype == "bfloat16", "model.dtype"),
@@ -91,7 +92,8 @@ def check_config(config: Mapping[str, Any], job_values: Mapping[str, tuple[Any, 
         elif section == "fp16" and key != "fp16.enabled":  # loss scaling, which stock files list beside `"auto"`
             continue
         elif section in JOB_CONTROLLED:
-            expected, allowed = AUTO, '"auto", or no such key'
+            expected = AUTO
+            allowed = '"auto", or no such key'
         else:
             continue
         if actual in (AUTO, expected):
@@ -114,7 +116,8 @@ def build_engine_config(
     merged over its `zero_optimization`. Sizes are in elements. `num_trained`: trainable weights; `num_live`: weights
     that may be gathered at a time; `num_largest`: the largest weight, if anything is offloaded to NVMe."""
     allowed = {key: value for key, value in _without_auto(config).items() if key not in JOB_CONTROLLED}
-    sizes, on_disk = _sizes(zero["stage"], num_trained, num_live), {}
+    sizes = _sizes(zero["stage"], num_trained, num_live)
+    on_disk = {}
     if num_largest is not None:
         on_disk = _disk_sizes(num_largest, num_trained)
         sizes["sub_group_size"] = on_disk["sub_group_size"]

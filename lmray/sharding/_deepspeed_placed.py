@@ -32,14 +32,19 @@ class DeepspeedModel(DistributedCollectives):
 
     def __init__(self, deepspeed: ModuleType, engine: Any, *, on_disk: bool = False):
         self._deepspeed: Any = deepspeed
-        self.engine, self.model, self.optimizer, self.device = engine, engine.module, engine.optimizer, engine.device
-        self.rank, self.world_size = torch.distributed.get_rank(), torch.distributed.get_world_size()
+        self.engine = engine
+        self.model = engine.module
+        self.optimizer = engine.optimizer
+        self.device = engine.device
+        self.rank = torch.distributed.get_rank()
+        self.world_size = torch.distributed.get_world_size()
         self.is_replicated: bool = engine.zero_optimization_stage() < 3
         self.extra_weights: dict[str, torch.Tensor] = {}
         self.saves_independently = False
         self.context_parallel = 1
         self.can_abort_step = self.can_retry_step = False  # the engine would be left amid its buckets and fetches
-        self._limit, self._on_disk = math.inf, on_disk
+        self._limit = math.inf
+        self._on_disk = on_disk
 
     @property
     def trainable_parameters(self) -> dict[str, torch.nn.Parameter]:

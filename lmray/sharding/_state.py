@@ -29,7 +29,8 @@ from lmray.models.tensors import check_same_shapes, save_tensors
 from lmray.optim._state import load_optimizer, save_optimizer, save_optimizer_state
 from lmray.runs.shards import assign_files, list_files
 
-WEIGHTS, SHARDS = "weights.safetensors", "shards"
+WEIGHTS = "weights.safetensors"
+SHARDS = "shards"
 METADATA = f"{SHARDS}/.metadata"
 Weights = Mapping[str, torch.Tensor]
 SET_BY_JOB = frozenset({"lr", "initial_lr", "lr_scale", "weight_decay"})
@@ -146,7 +147,8 @@ def _plan_reads(
     Replicated state, such as Adam's `step`, was saved once, spread over the files of all ranks. If every rank read it,
     every rank would need every file.
     """
-    stored, parameters = _stored_tensors(metadata), _parameters(optimizer)
+    stored = _stored_tensors(metadata)
+    parameters = _parameters(optimizer)
     entries = _weight_entries(weights)
     saved = {key: torch.empty(item.size, device="meta") for key, item in stored.items() if key.startswith("weights.")}
     check_same_shapes(folder / SHARDS, saved, entries)

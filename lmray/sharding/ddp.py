@@ -79,7 +79,8 @@ def _buckets(gradients: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
     for gradient in gradients:
         if bucket and (bucket[0].dtype != gradient.dtype or size + gradient.nbytes > BUCKET_BYTES):
             yield bucket
-            bucket, size = [], 0
+            bucket = []
+            size = 0
         bucket.append(gradient)
         size += gradient.nbytes
     if bucket:

@@ -178,7 +178,8 @@ def _num_live(model: torch.nn.Module) -> int | None:
 def _import_deepspeed(device: str) -> ModuleType:
     """Imports deepspeed and binds it to `device` and the current process group (or a single-process one), so that it
     writes nothing to stdout and compiles nothing."""
-    kind, index = torch.device(device).type, torch.device(device).index
+    kind = torch.device(device).type
+    index = torch.device(device).index
     os.environ["DS_ACCELERATOR"] = kind
     os.environ["LOCAL_RANK"] = str(index or 0)  # the index among the visible devices
     ensure_process_group(device)

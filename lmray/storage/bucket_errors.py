@@ -32,7 +32,8 @@ def translate_error(
     """Translates an obstore error of the bucket at `location`. `had_credentials`: an earlier request succeeded, so an
     unreachable credential service is down, rather than absent as on a machine outside a cloud."""
     text, _, debug_info = str(error).partition("Debug source")
-    status, code = re.search(r"status code: (\d+)([\w ]*)", text), re.search(r"<Code>(\w+)</Code>", text)
+    status = re.search(r"status code: (\d+)([\w ]*)", text)
+    code = re.search(r"<Code>(\w+)</Code>", text)
     status_code = int(status.group(1)) if status else None
     response = f"{status_code}{status.group(2).rstrip()}" + (f" ({code.group(1)})" if code else "") if status else ""
     set_credentials = f"set {CREDENTIALS[location.partition('://')[0]]}"

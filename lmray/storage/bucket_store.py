@@ -64,14 +64,17 @@ class BucketStore:
         outage; with None, StoreUnavailableError is raised at once. Raises ConfigError for an invalid URL."""
         self.location = validate_bucket_url(url)
         self.root = cache_root() / "buckets" / hashlib.sha256(self.location.encode()).hexdigest()[:16]
-        self._retry, self._retries = retry, retries
+        self._retry = retry
+        self._retries = retries
         self._upload_clients: dict[int, ObjectStore] = {}
         self._is_checked = False
-        self._part_bytes, self._connections = PART_BYTES, CONNECTIONS
+        self._part_bytes = PART_BYTES
+        self._connections = CONNECTIONS
 
     def limit_memory(self) -> BucketStore:
         limited = copy(self)
-        limited._part_bytes, limited._connections = LOW_MEMORY_PART_BYTES, LOW_MEMORY_CONNECTIONS
+        limited._part_bytes = LOW_MEMORY_PART_BYTES
+        limited._connections = LOW_MEMORY_CONNECTIONS
         return limited
 
     def get(self, key: str) -> bytes | None:
@@ -80,7 +83,8 @@ class BucketStore:
 
     def put(self, key: str, content: bytes | Path) -> None:
         size = len(content) if isinstance(content, bytes) else content.stat().st_size
-        part, connections = max(self._part_bytes, -(-size // MAX_PARTS)), self._connections
+        part = max(self._part_bytes, -(-size // MAX_PARTS))
+        connections = self._connections
         action = f"writing {self.location}/{key}"
         HEARTBEAT.beat(action)
         if size <= SMALL_UPLOAD_BYTES:
@@ -121,7 +125,8 @@ class BucketStore:
     def digest(self, key: str) -> str | None:
         def read() -> str | None:
             HEARTBEAT.beat(f"reading {self.location}/{key}")
-            response, digest = self._open(key), hashlib.sha256()
+            response = self._open(key)
+            digest = hashlib.sha256()
             for part in response.stream(PART_BYTES) if response else ():
                 digest.update(part)
                 HEARTBEAT.beat(f"reading {self.location}/{key}")
@@ -265,7 +270,8 @@ class BucketStore:
         response = self._open(key)
         if response is None:
             return False
-        size, version = response.meta["size"], response.meta["e_tag"]
+        size = response.meta["size"]
+        version = response.meta["e_tag"]
         os.ftruncate(file, size)
         if size <= self._part_bytes:
             os.pwrite(file, response.bytes(), 0)

@@ -33,7 +33,8 @@ def run_while_alive(
     """Runs `request` to completion. Cancels it and raises StoreUnavailableError if `is_alive` stays false or hangs."""
 
     async def run() -> None:
-        running, silence = asyncio.ensure_future(request()), asyncio.ensure_future(_wait_for_silence(is_alive))
+        running = asyncio.ensure_future(request())
+        silence = asyncio.ensure_future(_wait_for_silence(is_alive))
         await asyncio.wait([running, silence], return_when=asyncio.FIRST_COMPLETED)
         if running.done():
             running.result()

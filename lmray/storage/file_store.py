@@ -25,7 +25,8 @@ class FileStore:
     """A store whose keys are files below `root`. On a shared file system it serves a whole cluster."""
 
     def __init__(self, root: Path):
-        self.root, self.location = root, str(root)
+        self.root = root
+        self.location = str(root)
 
     def get(self, key: str) -> bytes | None:
         try:

@@ -19,7 +19,8 @@ logger = get_logger(__name__)
 
 RETRY_TIMEOUT_S = 600.0
 """Total time for which one operation is retried."""
-INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.5, 30.0
+INITIAL_BACKOFF_S = 0.5
+MAX_BACKOFF_S = 30.0
 TRANSIENT_ERRNOS = frozenset(
     getattr(errno, name)
     for name in (
@@ -55,12 +56,16 @@ class Retry:
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ):
-        self.log, self.total_s, self._clock, self._sleep = log, total_s, clock, sleep
+        self.log = log
+        self.total_s = total_s
+        self._clock = clock
+        self._sleep = sleep
 
     def __call__(self, action: str, operation: Callable[[], T], *, hint: str) -> T:
         """Runs `operation`, which must be safe to repeat after a partial failure; `action` describes it ("writing
         FILE"). Raises CheckpointError with `hint` after `total_s`. Non-transient errors propagate unchanged."""
-        started, backoff_s = None, INITIAL_BACKOFF_S
+        started = None
+        backoff_s = INITIAL_BACKOFF_S
         while True:
             try:
                 result = operation()

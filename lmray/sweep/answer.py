@@ -12,7 +12,8 @@ from lmray.sweep.record import Trial
 from lmray.sweep.staged import SIZE, is_numeric, shift
 from lmray.sweep.uncertainty import find_runner_up
 
-MIN_TRIALS_FOR_BIAS, MIN_EXAMPLES_PER_TRIAL = 8, 10
+MIN_TRIALS_FOR_BIAS = 8
+MIN_EXAMPLES_PER_TRIAL = 10
 
 
 def describe_answer(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
@@ -50,7 +51,8 @@ def _describe_difference(job: SweepJob, other: Trial) -> str:
     metric = job.quality_metric
     if other.interval is None:
         return f"there is no interval, as {metric} has no per-example scores"
-    low, high = -other.interval[1], -other.interval[0]
+    low = -other.interval[1]
+    high = -other.interval[0]
     is_better = (high < 0) == (job.objectives[metric] == "min")
     verdict = "within the noise" if low <= 0 <= high else f"significantly {'better' if is_better else 'worse'}"
     return f"its {metric} is {verdict} (difference {low:+z.3g} to {high:+z.3g})"

@@ -23,7 +23,8 @@ def find_baseline(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
 
 def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
     """A sentence that compares the best trial with the baseline, or says why there is none."""
-    best, baseline = pick_best(job, trials), find_baseline(job, trials)
+    best = pick_best(job, trials)
+    baseline = find_baseline(job, trials)
     if best is None:
         return None
     if baseline is None:

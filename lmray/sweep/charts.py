@@ -16,8 +16,13 @@ from lmray.sweep.formatting import format_value
 COLORS = {"finished": "#1f4e8c", "stopped": "#9aa5b1", "failed": "#b03a2e", "oom": "#c98a1b", "unfinished": "#c9d0d8"}
 """By trial state."""
 BEST_COLOR = "#c8502d"
-WIDTH, LEFT, RIGHT, TOP, BOTTOM = 900, 74, 24, 30, 44
-CHAR_WIDTH, ROW_HEIGHT = 7.2, 40
+WIDTH = 900
+LEFT = 74
+RIGHT = 24
+TOP = 30
+BOTTOM = 44
+CHAR_WIDTH = 7.2
+ROW_HEIGHT = 40
 
 
 @dataclass(frozen=True)
@@ -53,7 +58,8 @@ class Axis:
         """An axis that covers `values`, with a margin."""
         finite = [value for value in values if math.isfinite(value)] or [0.0, 1.0]
         whole = all(isinstance(value, int) for value in finite)
-        low, high = min(finite), max(finite)
+        low = min(finite)
+        high = max(finite)
         if log and low > 0:
             margin = (high / low) ** 0.04 if high > low else 1.5
             return cls(name, low / margin, high * margin, log=True)
@@ -98,7 +104,8 @@ def draw_scatter(
 ) -> str:
     """A scatter plot with one point per trial. `front`: connect the Pareto front with a step line. `bars`: intervals
     of `y`, by trial."""
-    height, parts = 380, []
+    height = 380
+    parts = []
     marked = [(across, up) for mark, across, up in points if mark.is_on_front]
     on_front = sorted(place for across, up in marked if (place := _to_pixels(x, y, across, up, height)))
     if front and len(on_front) > 1:
@@ -126,7 +133,8 @@ def draw_heat_map(
     """A trial and its score for each (x, y); darker is better. A trial without a score shows its state."""
     axes = [Axis(name, choices=[*map(format_value, sorted({at[n] for at in cells}))]) for n, name in enumerate((x, y))]
     scores = sorted({score for _, score in cells.values() if score is not None}, reverse=is_lower_better)
-    height, parts = TOP + BOTTOM + ROW_HEIGHT * len(axes[1].choices), []
+    height = TOP + BOTTOM + ROW_HEIGHT * len(axes[1].choices)
+    parts = []
     width = (WIDTH - LEFT - RIGHT) / len(axes[0].choices)
     for at, (mark, score) in cells.items():
         right, down = _to_pixels(axes[0], axes[1], *at, height) or (0.0, 0.0)
@@ -159,17 +167,21 @@ def draw_curves(lines: Sequence[tuple[TrialMark, Mapping[int, float]]], *, label
 
 def draw_parallel_coordinates(axes: Sequence[Axis], lines: Sequence[tuple[TrialMark, Sequence[Any]]]) -> str:
     """A parallel-coordinates plot with one line per trial, broken where the trial has no value."""
-    height, gap = 360, (WIDTH - 2 * LEFT) / max(1, len(axes) - 1)
-    top, bottom = TOP + 18, height - 16
+    height = 360
+    gap = (WIDTH - 2 * LEFT) / max(1, len(axes) - 1)
+    top = TOP + 18
+    bottom = height - 16
     parts = []
     for place, axis in enumerate(axes):
-        right, anchor = LEFT + place * gap, "end" if place == len(axes) - 1 else "middle" if place else "start"
+        right = LEFT + place * gap
+        anchor = "end" if place == len(axes) - 1 else "middle" if place else "start"
         parts.append(f'<line x1="{right:.1f}" x2="{right:.1f}" y1="{top}" y2="{bottom}" stroke="#66707c"/>')
         end = WIDTH - 4 if anchor == "end" else 4 if anchor == "start" else right
         parts.append(_draw_text(end, top - 16 - 15 * (place % 2), axis.name, anchor, weight=600))
         parts += [_draw_text(right + 6, bottom - at * (bottom - top) + 4, text, "start") for at, text in axis.ticks()]
     for mark, values in lines:
-        path, is_on = "", False
+        path = ""
+        is_on = False
         for place, (axis, value) in enumerate(zip(axes, values, strict=True)):
             if (at := axis.locate(value)) is not None:
                 path += f"{'L' if is_on else 'M'}{LEFT + place * gap:.1f} {bottom - at * (bottom - top):.1f} "
@@ -184,7 +196,8 @@ def draw_parallel_coordinates(axes: Sequence[Axis], lines: Sequence[tuple[TrialM
 def draw_bars(shares: Mapping[str, float]) -> str:
     """A bar chart of `shares`, largest first."""
     widest = CHAR_WIDTH * max(map(len, shares)) + 16
-    max_width, parts = WIDTH - widest - 60, []
+    max_width = WIDTH - widest - 60
+    parts = []
     for place, (name, share) in enumerate(sorted(shares.items(), key=lambda item: -item[1])):
         top = 6 + place * 26
         size = f'x="{widest:.0f}" y="{top}" width="{max(1.0, max_width * share):.1f}" height="18"'
@@ -195,14 +208,17 @@ def draw_bars(shares: Mapping[str, float]) -> str:
 
 
 def _to_pixels(x: Axis, y: Axis, across: Any, up: Any, height: int) -> tuple[float, float] | None:
-    right, high = x.locate(across), y.locate(up)
+    right = x.locate(across)
+    high = y.locate(up)
     if right is None or high is None:
         return None
     return LEFT + right * (WIDTH - LEFT - RIGHT), height - BOTTOM - high * (height - TOP - BOTTOM)
 
 
 def _draw_axes(x: Axis, y: Axis, height: int, *, has_grid: bool = True) -> str:
-    parts, wide, high = [], WIDTH - LEFT - RIGHT, height - TOP - BOTTOM
+    parts = []
+    wide = WIDTH - LEFT - RIGHT
+    high = height - TOP - BOTTOM
     stroke = "#e6eaef" if has_grid else "none"
     for at, text in x.ticks():
         right = LEFT + at * wide

@@ -38,11 +38,14 @@ def estimate_total_steps(trials: int, steps: int, scheduler: SchedulerConfig | N
     """The expected total optimizer steps of `trials` trials of `steps` steps, with early stopping by `scheduler`."""
     if scheduler is None:
         return float(trials * steps)
-    done, total, surviving = 0, 0.0, float(trials)
+    done = 0
+    total = 0.0
+    surviving = float(trials)
     while done < steps:
         rung = min(steps, get_next_rung(scheduler, done))
         total += surviving * (rung - done)
         factor = scheduler.reduction_factor if scheduler.name == "asha" else 2
         # Early trials have few competitors, so more than one in `factor` are promoted.
-        done, surviving = rung, min(surviving, max(1.0, surviving / factor + math.log(surviving) * (1 - 1 / factor)))
+        done = rung
+        surviving = min(surviving, max(1.0, surviving / factor + math.log(surviving) * (1 - 1 / factor)))
     return total

@@ -31,7 +31,8 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
     if sweep.job.data.eval is None:
         raise ConfigError("job.data.eval", "is missing, so trials cannot be compared", hint="add `eval: {split: 0.1}`")
     check_space(sweep.job, sweep.space)
-    stored, ignore = read_sweep(folder), [*PLACEMENT_FIELDS, *MUTABLE_FIELDS]
+    stored = read_sweep(folder)
+    ignore = [*PLACEMENT_FIELDS, *MUTABLE_FIELDS]
     if stored is not None and stored.job.quantization_settings != sweep.job.quantization_settings:
         ignore.remove("job.output")
     if stored is not None and stored.is_learning_curve != sweep.is_learning_curve:
@@ -96,7 +97,8 @@ def make_timing_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
     tasks = tuple(task for task in sweep.job.evaluate.tasks if task.needs_idle_machine and _produces_any(task, wanted))
     if not tasks or trial.details is None or value_of(sweep.job, QUANTIZE_KEY, trial.values) not in (None, "merged"):
         return None
-    kind, job = trial.details["kind"], get_train_job(sweep)
+    kind = trial.details["kind"]
+    job = get_train_job(sweep)
     model = job.model
     if kind == "model":
         overrides = {"source": trial.details["model"], "chat_template": None, "add_tokens": (), "rope_scaling": None}

@@ -38,7 +38,8 @@ INTERVAL_COLUMNS = ("minus winner, low", "minus winner, high")
 
 def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, status: str, artifact: str | None) -> None:
     """Writes all outputs to the run folder; `best.yaml` only if there is a best trial. `trials` must be ranked."""
-    best, (metric, mode) = pick_best(job, trials), next(iter(job.objectives.items()))
+    best = pick_best(job, trials)
+    (metric, mode) = next(iter(job.objectives.items()))
     if best is not None:
         text = yaml.safe_dump(dump(make_best_job(job, best)), sort_keys=False, allow_unicode=True)
         write_atomic(folder / "best.yaml", text)
@@ -99,7 +100,8 @@ def log_table(job: SweepJob, trials: Sequence[Trial]) -> None:
 
 def make_no_eligible_trial_error(job: SweepJob, trials: Sequence[Trial], folder: Path) -> LmrayError:
     """The error that explains why none of `trials`, which must not be empty, is eligible."""
-    where, closest = f"sweep `{job.name}`", find_least_violating(job, trials)
+    where = f"sweep `{job.name}`"
+    closest = find_least_violating(job, trials)
     if closest is None:
         reason = next((trial.error for trial in trials if trial.error), "none finished")
         return LmrayError(where, f"all {len(trials)} trials failed: {reason}", hint=f"see {folder}/trials")
@@ -154,7 +156,8 @@ def _plot_key(axis: Axes, key: str, space: Space, trials: Sequence[Trial], metri
             x, y = zip(*points, strict=True)
             axis.scatter(x, y, s=42, facecolors=face, edgecolors=BLUE, linewidths=1.2, label=label, zorder=3)
     if trials and trials[0].state == "finished":
-        x, y = _get_x(trials[0], key, choices), trials[0].metrics[metric]
+        x = _get_x(trials[0], key, choices)
+        y = trials[0].metrics[metric]
         axis.scatter(x, y, s=170, facecolors="none", edgecolors=RED, linewidths=1.8, label="best", zorder=4)
 
 

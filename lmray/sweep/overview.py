@@ -20,7 +20,8 @@ def describe_sweep(folder: Path) -> dict[str, Any]:
     """Trials from best to worst. `interval`: of a trial's quality metric minus the winner's."""
     job = _read_job(folder)
     trials = rank_trials(job, compare_trials(job, folder, read_trials(folder)))
-    best, front = pick_best(job, trials), {trial.id for trial in find_pareto_front(job, trials)}
+    best = pick_best(job, trials)
+    front = {trial.id for trial in find_pareto_front(job, trials)}
     return {
         "objectives": dict(job.objectives),
         "quality_metric": job.quality_metric,
@@ -50,7 +51,8 @@ def promote_trial(folder: Path, trial_id: str, registry: Artifacts) -> Artifact:
 
 
 def register_trial(job: SweepJob, trial: Trial, registry: Artifacts) -> Artifact:
-    output, details = job.job.output, trial.details
+    output = job.job.output
+    details = trial.details
     assert output is not None and details is not None
     return registry.register(
         output.artifact,

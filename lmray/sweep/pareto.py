@@ -113,7 +113,8 @@ def _pick_cheapest_tied(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
 def rank_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[Trial, ...]:
     """The trials, best first: the selected one, the Pareto front, other finished trials by the first objective, stopped
     trials by how far they got, then the rest."""
-    best, optimal = pick_best(job, trials), [trial.id for trial in find_pareto_front(job, trials)]
+    best = pick_best(job, trials)
+    optimal = [trial.id for trial in find_pareto_front(job, trials)]
     states = ("finished", "stopped", "unfinished", "oom", "failed")
 
     def sort_key(trial: Trial) -> tuple:

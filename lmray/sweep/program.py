@@ -97,7 +97,8 @@ def run_sweep(
 
     Raises LmrayError if no trial finishes or none satisfies the constraints.
     """
-    started, folder = time.monotonic(), open_run_storage(job).folder
+    started = time.monotonic()
+    folder = open_run_storage(job).folder
     TrialStore(job).pull()
     only_picks = _is_done(job, folder, SEARCH_FIELDS) and not job.confirm_seeds  # else there may be new finalists
     log = logger.info if progress else lambda text: None
@@ -122,7 +123,8 @@ def _measure_speed(job: SweepJob, engine: SweepEngine, folder: Path) -> None:
     """Runs the tasks whose result depends on a machine's load: after all trials, one at a time."""
     trials = TrialStore(job)
     for trial in read_trials(folder):
-        evaluation, storage = make_timing_job(job, trial), trials.get_storage(trial.id)
+        evaluation = make_timing_job(job, trial)
+        storage = trials.get_storage(trial.id)
         if evaluation is None or (storage.folder / TIMED_METRICS_FILE).is_file():
             continue
         metrics = dict(engine.evaluate(evaluation, f"{trials.get_place(trial.id)}/measured").metrics)
@@ -168,7 +170,8 @@ def _finalize_curve(job: SweepJob, folder: Path, stop_reason: StopReason | None,
     if stop_reason == "interrupt":
         return Result("stopped", str(folder), seconds=time.monotonic() - started, details=details)
     curve = read_curve(job, folder, trials)
-    details["curve"], metrics = curve.to_json(), {curve.metric: curve.fit.points[-1].value}
+    details["curve"] = curve.to_json()
+    metrics = {curve.metric: curve.fit.points[-1].value}
     write_curve(folder, job.name, details["curve"])
     result = Result("succeeded", str(folder), None, metrics, time.monotonic() - started, details)
     write_json(folder / RESULT_FILE, result.to_json())
@@ -199,7 +202,8 @@ def summarize_progress(
     job: SweepJob, trials: Sequence[Trial], pace: Callable[[str, int, int], ProgressState]
 ) -> ProgressState:
     """The number of ended trials, and the metrics of the best one."""
-    ended, best = sum(trial.state != "unfinished" for trial in trials), pick_best(job, trials)
+    ended = sum(trial.state != "unfinished" for trial in trials)
+    best = pick_best(job, trials)
     facts = ", ".join(f"{name} {format_value(best.metrics[name])}" for name in job.objectives) if best else ""
     state = pace("trials", ended, max(job.num_trials, len(trials)))
     loss = best.metrics.get("eval.loss") if best else None

@@ -18,7 +18,10 @@ from lmray.metrics.events import read_events
 from lmray.storage.files import write_json
 
 TrialStatus = Literal["finished", "stopped", "failed", "oom", "unfinished"]
-TRIAL_FILE, STOPPED_FILE, ERROR_FILE, RESULT_FILE = "trial.json", "stopped.json", "error.json", "result.json"
+TRIAL_FILE = "trial.json"
+STOPPED_FILE = "stopped.json"
+ERROR_FILE = "error.json"
+RESULT_FILE = "result.json"
 TIMED_METRICS_FILE = "measured.json"
 """Metrics of a finished trial that were evaluated after all trials had ended."""
 REPEAT_INFIX = "-seed"
@@ -107,8 +110,10 @@ def read_repeats(folder: Path, trial_id: str) -> tuple[Trial, ...]:
 
 
 def read_trial(folder: Path) -> Trial:
-    events, stored = read_events(folder / "events.jsonl"), _read_optional_json(folder / TRIAL_FILE) or {}
-    result, error = _read_optional_json(folder / RESULT_FILE), _read_optional_json(folder / ERROR_FILE) or {}
+    events = read_events(folder / "events.jsonl")
+    stored = _read_optional_json(folder / TRIAL_FILE) or {}
+    result = _read_optional_json(folder / RESULT_FILE)
+    error = _read_optional_json(folder / ERROR_FILE) or {}
     last = {name: value for event in events for name, value in event.items() if "." in name}
     stopped = None if result or error else _read_optional_json(folder / STOPPED_FILE)
     late_metrics = _read_optional_json(folder / TIMED_METRICS_FILE) or {}

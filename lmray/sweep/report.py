@@ -60,7 +60,8 @@ def write_report(path: Path, job: SweepJob, trials: Sequence[Trial]) -> None:
 
 
 def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial]) -> Iterator[str]:
-    best, marks = pick_best(job, trials), _make_marks(job, trials)
+    best = pick_best(job, trials)
+    marks = _make_marks(job, trials)
     yield page.render_heading(job.name, 1)
     yield from map(page.render_paragraph, describe_answer(job, trials))
     if best is not None:
@@ -96,7 +97,8 @@ def _render_heat_map(job: SweepJob, trials: Sequence[Trial], marks: Sequence[Tri
     """The best trial for each rank and rate, among those of the winner's size. `trials` must be ranked."""
     if not {RANK, RATE} <= job.space.keys() or not trials:
         return
-    size, cells = trials[0].values.get(SIZE), dict[tuple[float, float], tuple[TrialMark, float | None]]()
+    size = trials[0].values.get(SIZE)
+    cells = dict[tuple[float, float], tuple[TrialMark, float | None]]()
     for mark, trial in zip(marks, trials, strict=True):
         if {RANK, RATE} <= trial.values.keys() and trial.values.get(SIZE) == size:
             score = get_mean_metrics(job, trial).get(job.quality_metric) if trial.state == "finished" else None
@@ -172,7 +174,8 @@ def _get_objectives(job: SweepJob, trial: Trial) -> list[float | None]:
 
 
 def _make_marks(job: SweepJob, trials: Sequence[Trial]) -> list[TrialMark]:
-    best, on_front = pick_best(job, trials), {trial.id for trial in find_pareto_front(job, trials)}
+    best = pick_best(job, trials)
+    on_front = {trial.id for trial in find_pareto_front(job, trials)}
     marks = []
     for trial in trials:
         facts = [f"trial {trial.id}: {STATE_LABELS.get(trial.state, trial.state)}, step {trial.step}"]

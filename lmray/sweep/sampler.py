@@ -46,7 +46,8 @@ def sample_next_values(job: SweepJob, trials: Sequence[Trial], *, num_seeded: in
             return start
         if (values := propose_staged(job, trials, start, num_seeded=num_seeded)) is not None:
             return values
-    tried, history = [dict(trial.values) for trial in trials], _to_optuna_trials(job, trials)
+    tried = [dict(trial.values) for trial in trials]
+    history = _to_optuna_trials(job, trials)
     is_startup = job.search.name == "optuna" and len(trials) < _count_startup_trials(job)
     for attempt in range(MAX_SAMPLES):
         if is_startup:
@@ -93,7 +94,8 @@ def get_next_grid_point(job: SweepJob, trials: Sequence[Trial]) -> dict[str, Any
 def get_first_values(job: SweepJob, fixed: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """The job's own value for each key that is not `fixed`. For one outside the search space, `staged` takes the
     nearest number, and the other searchers a quasi-random value."""
-    points, values = Halton(len(job.space), scramble=True, rng=job.search.seed).random(1)[0], dict[str, Any]()
+    points = Halton(len(job.space), scramble=True, rng=job.search.seed).random(1)[0]
+    values = dict[str, Any]()
     for (key, space), point in zip(job.space.items(), points, strict=True):
         if not is_varied(job.job, space, values):
             continue
@@ -149,7 +151,8 @@ def _sample_optuna(
 ) -> dict[str, Any]:
     study = optuna.create_study(directions=[StudyDirection.MINIMIZE] * len(job.objectives), sampler=sampler)
     study.add_trials(history)
-    trial, values = study.ask(), dict[str, Any]()
+    trial = study.ask()
+    values = dict[str, Any]()
     for key, space in job.space.items():
         if key in fixed:
             values[key] = fixed[key]
@@ -193,11 +196,13 @@ def _to_optuna_trials(job: SweepJob, trials: Sequence[Trial]) -> list[FrozenTria
 
 def _to_optuna_trial(job: SweepJob, trial: Trial, keys: Sequence[str], values: Sequence[float] | None) -> FrozenTrial:
     """`trial` as an Optuna trial, which is pruned if it has no `values`."""
-    distributions, params = dict[str, BaseDistribution](), dict[str, Any]()
+    distributions = dict[str, BaseDistribution]()
+    params = dict[str, Any]()
     for key in keys:
         param = _to_optuna(job.space[key], value_of(job.job, key, trial.values))
         if param is not None:
-            distributions[key], params[key] = _to_distribution(job.space[key]), param
+            distributions[key] = _to_distribution(job.space[key])
+            params[key] = param
     sign = -1.0 if "max" in job.objectives.values() else 1.0
     return create_trial(
         state=TrialState.PRUNED if values is None else TrialState.COMPLETE,

@@ -18,8 +18,11 @@ from lmray.sweep.staged import ALPHA, RANK, RATE, SIZE
 from lmray.train.planning.plan import count_steps
 from lmray.units import human_seconds
 
-NUM_TRIALS, NUM_PRUNING_TRIALS, MAX_TRIALS = 8, 12, 64
-LORA_RATES, RANKS = (1e-4, 4e-3), (4, 8, 16, 32, 64, 128)
+NUM_TRIALS = 8
+NUM_PRUNING_TRIALS = 12
+MAX_TRIALS = 64
+LORA_RATES = (1e-4, 4e-3)
+RANKS = (4, 8, 16, 32, 64, 128)
 SCHEMES = (None, "w8a8", "w4a16")
 STEP_FRACTION = 0.7
 """The fraction of all steps that a sweep with early stopping is expected to take."""
@@ -126,8 +129,10 @@ def _list_changes(job: TrainJob, *, prune: bool, remaining: float = 0.8) -> list
 
 
 def _list_space(job: TrainJob, *, prune: bool) -> list[Line]:
-    rate, adapter = job.train.learning_rate, job.adapter
-    rank, alpha = getattr(adapter, "r", None), getattr(adapter, "lora_alpha", None)
+    rate = job.train.learning_rate
+    adapter = job.adapter
+    rank = getattr(adapter, "r", None)
+    alpha = getattr(adapter, "lora_alpha", None)
     rates = (rate / 8, rate * 8)
     if rank and job.method.rollout_config is None:
         rates = (min(rate / 4, LORA_RATES[0]), max(rate * 4, LORA_RATES[1]))
@@ -142,7 +147,8 @@ def _list_space(job: TrainJob, *, prune: bool) -> list[Line]:
 
 
 def _count_workers(job: TrainJob) -> int:
-    machine, resources = get_local_machine(), job.resources
+    machine = get_local_machine()
+    resources = job.resources
     if resources.gpus_per_worker:
         return max(1, int(machine.gpus / resources.gpus_per_worker / resources.workers.max))
     return 2

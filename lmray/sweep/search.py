@@ -49,8 +49,12 @@ class SearchState:
         log: Callable[[str], None],
         on_change: Callable[[Sequence[Trial]], None],
     ):
-        self.job, self.log, self._propose, self._on_change = job, log, propose, on_change
-        self._folder, self._trials = open_run_storage(job).folder, TrialStore(job)
+        self.job = job
+        self.log = log
+        self._propose = propose
+        self._on_change = on_change
+        self._folder = open_run_storage(job).folder
+        self._trials = TrialStore(job)
         self._stored = sorted(read_trials(self._folder), key=self._order_replay)
         self._running: dict[str, float] = {}
         """Start time of each running trial's current step."""
@@ -87,7 +91,8 @@ class SearchState:
 
     def record_report(self, trial_id: str, report: TuneReport) -> None:
         """Records a report after the scheduler's decision: a trial that is `done` at a rung was stopped early."""
-        started, self._running[trial_id] = self._running[trial_id], time.monotonic()
+        started = self._running[trial_id]
+        self._running[trial_id] = time.monotonic()
         storage = self._trials.get_storage(trial_id)
         if not report["replayed"]:
             with storage.syncing_up(Retry()):
@@ -101,7 +106,8 @@ class SearchState:
 
     def record_failure(self, trial_id: str, *, is_oom: bool, is_last: bool) -> None:
         """Records that the trial's worker raised or died. `is_last`: Tune does not retry it."""
-        started, self._running[trial_id] = self._running[trial_id], time.monotonic()
+        started = self._running[trial_id]
+        self._running[trial_id] = time.monotonic()
         storage = self._trials.get_storage(trial_id)
         with storage.syncing_up(Retry()):
             add_seconds(storage.folder, time.monotonic() - started)
@@ -158,7 +164,8 @@ class SearchState:
         is_full = len(trials) >= self.job.num_trials and not self.job.is_learning_curve
         if is_full or (values := self._propose(trials)) is None:
             return None
-        taken, number = {trial.id for trial in trials}, len(trials) + 1
+        taken = {trial.id for trial in trials}
+        number = len(trials) + 1
         while f"{number:03d}" in taken:
             number += 1
         summary = ", ".join(f"{key}={format_value(value)}" for key, value in values.items())

@@ -18,11 +18,15 @@ from lmray.job.space import RATIO, is_varied, value_of
 from lmray.sweep.pareto import compute_violation, get_score
 from lmray.sweep.record import Trial
 
-RATE, RANK, ALPHA, SIZE = "train.learning_rate", "adapter.r", "adapter.lora_alpha", "method.remaining"
+RATE = "train.learning_rate"
+RANK = "adapter.r"
+ALPHA = "adapter.lora_alpha"
+SIZE = "method.remaining"
 AXES = (RATE, RANK, ALPHA, RATIO, SIZE)
 MIN_FACTOR = 1.3
 """A step that the end of a range cuts to less than this factor is not taken."""
-MIN_SIZES, MIN_SIZE_GAP = 3, 0.02
+MIN_SIZES = 3
+MIN_SIZE_GAP = 0.02
 Values = dict[str, Any]
 
 
@@ -58,7 +62,8 @@ def shift(space: Space, value: float, factor: float) -> Any:
 
 class _Search:
     def __init__(self, job: SweepJob, trials: Sequence[Trial], start: Values, num_seeded: int):
-        self.job, self.trials = job, trials
+        self.job = job
+        self.trials = trials
         varied = [key for key, space in job.space.items() if not space.grid and is_varied(job.job, space, start)]
         self.axes = {key: job.space[key] for key in AXES if key in varied and is_numeric(job.space[key])}
         if len(job.objectives) == 1:  # no front to fill
@@ -97,7 +102,8 @@ class _Search:
 
     def _iter_front(self) -> Iterator[Values]:
         """A third of the trials tune the first size, and up to half open a new size; the others refine the rates."""
-        budget, by_size = self.job.num_trials, dict[float, list[Trial]]()
+        budget = self.job.num_trials
+        by_size = dict[float, list[Trial]]()
         for trial in self.trials:
             if self.axes[SIZE].contains(size := trial.values.get(SIZE)):
                 by_size.setdefault(size or 0.0, []).append(trial)
@@ -120,7 +126,8 @@ class _Search:
         space = self.axes[SIZE]
         scores = {size: min(self._rank(trial)[1] for trial in group) for size, group in by_size.items()}
         finite = [score for score in scores.values() if math.isfinite(score)] or [0.0]
-        low, high = min(space.corners), max(space.corners)
+        low = min(space.corners)
+        high = max(space.corners)
 
         def measure(gap: tuple[float, float]) -> float:
             rise = scores[gap[1]] - scores[gap[0]]

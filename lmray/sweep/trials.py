@@ -11,7 +11,8 @@ class TrialStore:
     """Locates the trials of one sweep in its store."""
 
     def __init__(self, sweep: SweepJob):
-        self._place, self._prefix = sweep.storage, f"runs/{sweep.name}/trials"
+        self._place = sweep.storage
+        self._prefix = f"runs/{sweep.name}/trials"
         self._is_shared = open_run_storage(sweep).is_shared
 
     def get_place(self, trial_id: str) -> str:

@@ -40,7 +40,8 @@ class Resampled:
 
 def resample_losses(losses_N2: np.ndarray) -> Resampled:
     """`losses_N2`: each example's summed loss and its number of tokens."""
-    count, generator = len(losses_N2), np.random.default_rng(0)
+    count = len(losses_N2)
+    generator = np.random.default_rng(0)
     batches = (generator.integers(0, count, (RESAMPLE_BATCH, count)) for _ in range(NUM_RESAMPLES // RESAMPLE_BATCH))
     sums = np.concatenate([losses_N2[indices].sum(1) for indices in batches])
     return Resampled(sums[:, 0] / sums[:, 1].clip(1), count, (float(np.divide(*losses_N2.sum(0))),))
@@ -58,7 +59,8 @@ def compute_interval(
     if num_repeats := sum(len(scores) - 1 for scores in repeated):
         pooled = sum(variance(scores) * (len(scores) - 1) for scores in repeated) / num_repeats
         parts.append((pooled * (1 / len(trial.seeds) + 1 / len(other.seeds)), num_repeats))
-    total, delta = sum(part for part, _ in parts), fmean(trial.seeds) - fmean(other.seeds)
+    total = sum(part for part, _ in parts)
+    delta = fmean(trial.seeds) - fmean(other.seeds)
     freedom = total**2 / sum(part**2 / degrees for part, degrees in parts) if total else 1.0  # Welch-Satterthwaite
     half = math.sqrt(total) * float(student_t.isf((1 - CONFIDENCE_LEVEL) / 2 / max(1, num_trials - 1), freedom))
     return delta - half, delta + half
@@ -66,7 +68,9 @@ def compute_interval(
 
 def compare_trials(job: SweepJob, folder: Path, trials: Sequence[Trial], *, with_seeds: bool = True) -> list[Trial]:
     """`trials`, those of the sweep in `folder`, with their `seed_scores`, `is_tied` and `interval`."""
-    metric, resampled, compared = job.quality_metric, dict[str, Resampled](), list[Trial]()
+    metric = job.quality_metric
+    resampled = dict[str, Resampled]()
+    compared = list[Trial]()
     finalists = [trial.id for trial in list_finalists(job, folder, trials)] if with_seeds else []
     for trial in trials:
         repeats = read_repeats(folder, trial.id)[: job.confirm_seeds] if trial.id in finalists else ()

@@ -28,7 +28,8 @@ class LabelTask(Task):
         references = {example.completion.strip(): example.where for example in reversed(examples)}
         if not self.labels:
             if len(references) > MAX_LABELS:
-                allowed, hint = f"at most {MAX_LABELS} labels", "`exact_match` and `f1` score free text"
+                allowed = f"at most {MAX_LABELS} labels"
+                hint = "`exact_match` and `f1` score free text"
                 where = f"task `{self.name}`"
                 raise DataError(where, f"{len(references)} distinct reference answers", allowed=allowed, hint=hint)
             return self.model_copy(update={"labels": tuple(sorted(references))})

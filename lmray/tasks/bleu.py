@@ -52,7 +52,8 @@ class Bleu(SacrebleuTask):
 
 def _choose_tokenizer(examples: Sequence[Example]) -> str:
     tokens = [token for example in examples for token in example.completion.split()]
-    text, unspaced = "".join(tokens), [character for token in tokens for character in UNSPACED.findall(token)]
+    text = "".join(tokens)
+    unspaced = [character for token in tokens for character in UNSPACED.findall(token)]
     is_segmented = len(text) < 2.5 * len(tokens)
     if len(unspaced) <= 0.2 * len(text) or is_segmented:
         return "13a"

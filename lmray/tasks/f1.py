@@ -19,7 +19,8 @@ class F1(Task):
     needs = "answers"
 
     def score(self, example: Example, completion: str) -> dict[str, float]:
-        predicted, expected = tokenize_answer(completion), tokenize_answer(example.completion)
+        predicted = tokenize_answer(completion)
+        expected = tokenize_answer(example.completion)
         if not predicted or not expected:
             return {"f1": float(completion.strip() == example.completion.strip())}
         common = (Counter(predicted) & Counter(expected)).total()

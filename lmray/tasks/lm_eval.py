@@ -128,7 +128,8 @@ def flatten_results(results: Mapping[str, Mapping[str, Any]]) -> dict[str, float
         for key, value in values.items():
             metric, sign, filter_name = key.partition(",")
             if sign and isinstance(value, int | float) and value == value:
-                bare, error = metric.removesuffix("_stderr"), "_stderr" if metric.endswith("_stderr") else ""
+                bare = metric.removesuffix("_stderr")
+                error = "_stderr" if metric.endswith("_stderr") else ""
                 name = ".".join(["lm_eval", benchmark, bare, *([] if filter_name == "none" else [filter_name])])
                 metrics[name + error] = float(value)
     return metrics

@@ -59,7 +59,9 @@ class Retrieval(Task):
         if len(rows) > self.max_corpus_rows:
             logger.warning(f"retrieval: {self.max_corpus_rows} of {len(rows)} corpus rows are used (`max_corpus_rows`)")
             rows = [rows[index * len(rows) // self.max_corpus_rows] for index in range(self.max_corpus_rows)]
-        corpus, classes, judged = dict[str, None](), dict[str, dict[str, float]](), dict[str, dict[str, float]]()
+        corpus = dict[str, None]()
+        classes = dict[str, dict[str, float]]()
+        judged = dict[str, dict[str, float]]()
         for row in (*(row for row in held_out if not row.is_class), *rows):
             texts = [row.text] if row.text else [get_query(row)] if row.is_class else dict(list_documents(row))
             corpus |= dict.fromkeys(texts)

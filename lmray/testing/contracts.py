@@ -76,7 +76,8 @@ def check_method(method: Method) -> None:
         tuple(TokenizedExample(np.arange(6) + one, np.arange(6) + one, extras=extras) for one in (at, at + 9))
         for at in (10, 40, 80)
     ]
-    objective, config = method.objective(), method.teacher_config
+    objective = method.objective()
+    config = method.teacher_config
     with tempfile.TemporaryDirectory() as scratch:
         folder = tiny_model_folder(Path(scratch) / "model")
         teacher = config and Teacher(load_model(folder, "float32"), config, num_tokens=259)
@@ -84,7 +85,8 @@ def check_method(method: Method) -> None:
         parallel = Single().parallelize(model, lambda _: None, "cpu")  # type: ignore[arg-type]
         policy = Policy(parallel, objective, max_grad_norm=1.0, teacher=teacher)
         whole, *parts = (collate(part, pad_token_id=0) for part in (rows, rows[:1], rows[1:]))
-        loss, total = objective.loss(policy, whole), sum(objective.loss(policy, part).item() for part in parts)
+        loss = objective.loss(policy, whole)
+        total = sum(objective.loss(policy, part).item() for part in parts)
     assert loss.requires_grad, "the loss has no gradient"
     is_sum = math.isclose(loss.item(), total, rel_tol=1e-5, abs_tol=1e-12)
     assert is_sum, f"the loss is not a sum: {loss.item()} for a batch, {total} for its two parts"
@@ -173,10 +175,13 @@ def check_filter(text_filter: TextFilter, text: str) -> None:
     text_filter.check()
 
     def run(pieces: Sequence[str]) -> tuple[str, list[str], bool]:
-        stream, emitted, kinds = text_filter.open_stream(), "", list[str]()
+        stream = text_filter.open_stream()
+        emitted = ""
+        kinds = list[str]()
         for number, piece in enumerate(pieces, start=1):
             safe, found = stream.push(piece, last=number == len(pieces))
-            emitted, kinds = emitted + safe, [*kinds, *found]
+            emitted = emitted + safe
+            kinds = [*kinds, *found]
             if stream.stopped:
                 break
         return emitted, kinds, stream.stopped
@@ -237,8 +242,10 @@ def check_callback(callback: Callback) -> None:
     same step, as one that is not."""
     check_component(callback)
     with tempfile.TemporaryDirectory() as scratch:
-        folder, logs = Path(scratch), []
-        model, data = tiny_model_folder(folder / "model"), write_jsonl(folder / "data.jsonl", tiny_rows())
+        folder = Path(scratch)
+        logs = []
+        model = tiny_model_folder(folder / "model")
+        data = write_jsonl(folder / "data.jsonl", tiny_rows())
         for name, stops in (("whole", [None]), ("resumed", [2, None])):
             job = tiny_job(model, data, folder / "store", name=name, callbacks=[callback], train__eval_steps=2)
             for stop_at in stops:

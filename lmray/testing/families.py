@@ -105,7 +105,8 @@ def _make_idefics3(ids: dict[str, int]) -> Any:
 
 
 def _make_llava(ids: dict[str, int]) -> Any:
-    text, tower = {**_TEXT, "model_type": "llama"}, {**_TOWER, "model_type": "clip_vision_model"}
+    text = {**_TEXT, "model_type": "llama"}
+    tower = {**_TOWER, "model_type": "clip_vision_model"}
     return _make_config("llava", text_config=text, vision_config=tower, image_token_index=ids["image_token"])
 
 
@@ -202,7 +203,8 @@ def tiny_family_folder(folder: Path, family: str, *, seed: int = 0) -> Path:
         for name, parameter in model.named_parameters():  # large enough that greedy output varies
             if parameter.dim() > 1:
                 torch.nn.init.normal_(parameter, std=0.05 if "embed_tokens" in name and "gemma" in family else 0.3)
-        model.generation_config.eos_token_id, model.generation_config.pad_token_id = 2, 0
+        model.generation_config.eos_token_id = 2
+        model.generation_config.pad_token_id = 0
         model.save_pretrained(folder)
     tokenizer.save_pretrained(folder)
     return folder

@@ -38,7 +38,8 @@ def fake_flash_attention() -> Iterator[list[torch.Tensor | None]]:
         dropout_p: float = 0.0,
     ) -> torch.Tensor:
         calls.append(cu_seqlens_q)
-        sizes_q, sizes_k = cu_seqlens_q.diff().tolist(), cu_seqlens_k.diff().tolist()
+        sizes_q = cu_seqlens_q.diff().tolist()
+        sizes_k = cu_seqlens_k.diff().tolist()
         if max(sizes_q) > max_seqlen_q or max(sizes_k) > max_seqlen_k or sum(sizes_q) != len(q):
             raise ValueError(f"{sizes_q} of {len(q)} tokens, at most {max_seqlen_q}: the kernel would skip tokens")
         options: dict[str, Any] = {"scale": softmax_scale, "causal": causal, "window": window_size, "softcap": softcap}
@@ -49,7 +50,8 @@ def fake_flash_attention() -> Iterator[list[torch.Tensor | None]]:
         q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, softmax_scale: float | None = None, **options: Any
     ) -> Any:
         calls.append(None)
-        causal, softcap = options.get("causal", False), options.get("softcap", 0.0)
+        causal = options.get("causal", False)
+        softcap = options.get("softcap", 0.0)
         window = options.get("window_size", (-1, -1))
         settings: dict[str, Any] = {"scale": softmax_scale, "causal": causal, "window": window, "softcap": softcap}
         return torch.stack([_attend(*row, **settings) for row in zip(q, k, v, strict=True)])

@@ -80,7 +80,8 @@ def _decode_with_changes(kind: type[J], tree: dict[str, Any], changes: dict[str,
 
 def run_here(job: TrainJob, scratch: Path, *, stop_at: int | None = None) -> Result:
     """Trains `job` in this process; `stop_at` requests a stop after that many steps of this attempt."""
-    polls, storage = iter(range(1, 10**9)), open_run_storage(job)
+    polls = iter(range(1, 10**9))
+    storage = open_run_storage(job)
     stop = lambda: stop_at is not None and next(polls) >= stop_at  # noqa: E731
     context = LocalContext(storage.folder, scratch=scratch, stop=stop, run_storage=storage)
     with storage.syncing_up(context.retry):

@@ -29,7 +29,8 @@ class _KillInjector:
     """Counts file operations below `root`, and raises Killed from operation `kill_at` on."""
 
     def __init__(self):
-        self.root, self.kill_at = "", 0
+        self.root = ""
+        self.kill_at = 0
         self.seen: list[tuple[str, str]] = []
         sys.addaudithook(self._on_event)
 
@@ -60,7 +61,9 @@ def file_operations(root: Path, run: Callable[[], object], *, kill_at: int = 0) 
     """The file operations of `run` below `root`, as `(event, path)` with numbers in paths normalized. Raises Killed at
     operation `kill_at`, counted from 1; temporary files then look as if their writer had died."""
     injector = _injector()
-    injector.root, injector.kill_at, injector.seen = str(root), kill_at, []
+    injector.root = str(root)
+    injector.kill_at = kill_at
+    injector.seen = []
     writer = f"{files.platform.node()}-{DEAD_PID}" if kill_at else files._writer_id()
     try:
         with patch.object(files, "_writer_id", lambda: writer):

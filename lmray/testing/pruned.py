@@ -28,7 +28,8 @@ def make_mask_log(*, layers: int, steps: int, every: int, frozen: int) -> list[d
         kept = [max(0.1, 1 - fraction + noise * (rng.random() - 0.5)) for fraction in lost]
         groups = [max(1, round(4 * fraction)) for fraction in kept]
         channels = [64 * max(1, round(24 * fraction)) for fraction in kept]
-        remaining, phase = sum(kept) / layers, "frozen" if step >= frozen else "search"
+        remaining = sum(kept) / layers
+        phase = "frozen" if step >= frozen else "search"
         lines.append({"step": step, "remaining": remaining, "groups": groups, "channels": channels, "phase": phase})
     return lines
 

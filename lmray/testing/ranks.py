@@ -73,7 +73,9 @@ def collect_outcomes(
     `function` must be importable. If a rank hangs, kills all of them and raises TimeoutError. Calls with the same
     non-empty `pool` reuse the processes, so they must leave them in a compatible state.
     """
-    port, is_reusable, idle = free_port(), False, _IDLE[pool]
+    port = free_port()
+    is_reusable = False
+    idle = _IDLE[pool]
     ranks = [idle.pop(0) if idle else _Rank() for _ in range(count)]
     try:
         for rank, process in enumerate(ranks):
@@ -147,7 +149,8 @@ def _train_and_die(rank: int, job: TrainJob, last: int) -> None:
 
 
 def _train(rank: int, job: TrainJob, stop_at: int | None) -> Result:
-    polls, storage = iter(range(1, 10**9)), open_run_storage(job)
+    polls = iter(range(1, 10**9))
+    storage = open_run_storage(job)
     stop = lambda: stop_at is not None and next(polls) >= stop_at  # noqa: E731
     with torchrun_context(storage.folder, stop=stop, run_storage=storage) as ctx:
         return train(job, ctx)

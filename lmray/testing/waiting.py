@@ -11,7 +11,8 @@ POLL_S = 0.02
 
 def wait_until(condition: Callable[[], object], what: str, *, timeout_s: float = 300.0) -> None:
     """Returns as soon as `condition()` is true. Raises TimeoutError with the description `what`."""
-    tick, deadline = threading.Event(), time.monotonic() + timeout_s
+    tick = threading.Event()
+    deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
             raise TimeoutError(f"timed out after {timeout_s:.0f} s waiting for: {what}")

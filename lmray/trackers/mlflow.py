@@ -76,7 +76,8 @@ class _MlflowSession:
     """Every call has reached the server when it returns."""
 
     def __init__(self, client: Any, run_id: str):
-        self.id, self._client = run_id, client
+        self.id = run_id
+        self._client = client
         history = client.get_metric_history(run_id, "train.loss")
         self.last_step = max((point.step for point in history), default=0)
 

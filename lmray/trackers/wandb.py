@@ -45,7 +45,8 @@ class _WandbSession:
     """Metrics are on disk when `log` returns; the library uploads them from there."""
 
     def __init__(self, run: Any):
-        self.id, self._run = run.id, run
+        self.id = run.id
+        self._run = run
         self.last_step = max(0, run.step - 1)  # `run.step` is the next step
 
     def log(self, step: int, time_s: float, metrics: Mapping[str, float]) -> None:

@@ -93,7 +93,8 @@ def save_weights(
 def save_sharded_model(target: Path, parallel: ParallelModel, ctx: RunContext) -> None:
     """Saves a sharded full model as `target` in the run folder, atomically, one module at a time. The ranks write
     different files in parallel; with a bucket, rank 0 writes all. Collective. Raises CheckpointError on all ranks."""
-    model, errors = parallel.model, list[LmrayError]()
+    model = parallel.model
+    errors = list[LmrayError]()
     staging = ctx.folder / ctx.broadcast_from_rank0(lambda: make_temporary_path(target).name)
     hint = f"once {ctx.folder} can be written, the same command resumes"
 
@@ -105,7 +106,8 @@ def save_sharded_model(target: Path, parallel: ParallelModel, ctx: RunContext) -
             errors.append(error)
 
     parallel.reshard()
-    state, dtype = model.state_dict(keep_vars=True), get_compute_dtype(model)
+    state = model.state_dict(keep_vars=True)
+    dtype = get_compute_dtype(model)
     ranks: dict[str, Any] = {"rank": ctx.rank, "num_writers": 1 if ctx.uploads_checkpoints else ctx.world_size}
 
     def read(name: str, rank: int) -> torch.Tensor | None:
@@ -162,7 +164,8 @@ def _save_callback_state(state_dict: Mapping[str, Any], folder: Path, name: str)
 
 
 def _load_callback_state(folder: Path, name: str) -> dict[str, Any]:
-    tensor_file, json_file = folder / f"{name}.safetensors", folder / f"{name}.json"
+    tensor_file = folder / f"{name}.safetensors"
+    json_file = folder / f"{name}.json"
     others = json.loads(json_file.read_text(encoding="utf-8")) if json_file.is_file() else {}
     return others | (load_file(tensor_file) if tensor_file.is_file() else {})
 

@@ -50,7 +50,8 @@ class CheckpointWriter:
     on all ranks together: in `poll` once rank 0 knows of it, in `submit`, or at the end of the block."""
 
     def __init__(self, ctx: RunContext, *, is_async: bool):
-        self._ctx, self._is_async = ctx, is_async
+        self._ctx = ctx
+        self._is_async = is_async
         self._snapshots = ctx.scratch / "snapshots"
         self._folders = cycle(self._snapshots / str(turn) for turn in range(2 if is_async else 1))
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="lmray-commit")
@@ -96,11 +97,13 @@ class CheckpointWriter:
             return
         with HEARTBEAT.suspend("committing a checkpoint"):
             self._in_flight.exception()  # waits; if this is interrupted, the commit stays in flight
-        done, self._in_flight = self._in_flight, None
+        done = self._in_flight
+        self._in_flight = None
         done.result()
 
     def _commit(self, snapshot: CheckpointSnapshot) -> None:
-        ctx, state = self._ctx, snapshot.state
+        ctx = self._ctx
+        state = snapshot.state
         best = get_best_folder(ctx.folder, state.monitor["best_step"])
 
         def commit_best() -> None:

@@ -59,7 +59,8 @@ def save_final_model(trained: TrainedModel, ctx: RunContext) -> None:
 
 def quantize_final_model(trainer: Trainer, trained: TrainedModel) -> None:
     """Frees the saved model, and makes its quantized copy the one that is evaluated."""
-    job, ctx = trainer.job, trainer.ctx
+    job = trainer.job
+    ctx = trainer.ctx
 
     def progress(activity: str, done: int, total: int) -> None:
         ctx.report_progress(activity, done, total)
@@ -75,7 +76,8 @@ def quantize_final_model(trainer: Trainer, trained: TrainedModel) -> None:
 
 def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str, TargetResult]:
     """Evaluates the saved `tuned` model and, if the job asks, the `base` model."""
-    job, ctx = trainer.job, trainer.ctx
+    job = trainer.job
+    ctx = trainer.ctx
     if not job.evaluate.tasks:
         return {}
     with naming_saved_model(job, ctx), catch_oom(None, activity=EVALUATING):
@@ -102,7 +104,8 @@ def get_held_out(prepared: PreparedTraining) -> EvalData:
 
 
 def _save_model(trained: TrainedModel, run_folder: Path) -> None:
-    job, folder = trained.job, run_folder / trained.job.kept
+    job = trained.job
+    folder = run_folder / trained.job.kept
     run_folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
     if trained.weights != folder:
         for older in folder.glob("model*.safetensors*"):  # may be linked to an artifact, and so not be overwritten
@@ -124,8 +127,12 @@ def _write(ctx: RunContext, write: Callable[[], object], *, action: str = "writi
 def _evaluate_targets(trainer: Trainer, trained: TrainedModel) -> dict[str, TargetResult]:
     """Tasks that need the whole model on this device come first. It is freed before `evaluate.engine` starts, and the
     other tasks find their losses in the result caches."""
-    job, plan, prepared, ctx = trainer.job, trainer.plan, trainer.prepared, trainer.ctx
-    tasks, examples = job.evaluate.tasks, prepared.examples.eval
+    job = trainer.job
+    plan = trainer.plan
+    prepared = trainer.prepared
+    ctx = trainer.ctx
+    tasks = job.evaluate.tasks
+    examples = prepared.examples.eval
     if any(task.needs in ("answers", "choices") for task in tasks):
         _write(ctx, partial(save_thumbnails, sample_evenly(examples, job.evaluate.max_examples), ctx.folder))
     unsharded = list_unsharded_tasks(job, plan.loading)
@@ -144,7 +151,8 @@ def _evaluate_targets(trainer: Trainer, trained: TrainedModel) -> dict[str, Targ
 def _evaluate_loaded(trainer: Trainer, trained: TrainedModel, tasks: Sequence[Task]) -> dict[str, TargetResult]:
     """For the base model the adapter is disabled; if that does not restore it, it is reloaded once the trained model is
     freed."""
-    job, ctx = trainer.job, trainer.ctx
+    job = trainer.job
+    ctx = trainer.ctx
     if must_reload_base(job):
         tuned = _evaluate(trainer, "tuned", trained.load(), tasks)
         trained.release(ctx.folder / job.kept)
@@ -157,7 +165,8 @@ def _evaluate_loaded(trainer: Trainer, trained: TrainedModel, tasks: Sequence[Ta
 
 def _evaluate(trainer: Trainer, label: str, model: Any, tasks: Sequence[Task]) -> TargetResult:
     """Losses are computed with the micro-batch size and the attention of training."""
-    job, ctx = trainer.job, trainer.ctx
+    job = trainer.job
+    ctx = trainer.ctx
 
     def progress(activity: str, done: int, total: int) -> None:
         ctx.report_progress(f"{label}: {activity}", done, total)
@@ -187,10 +196,13 @@ def _get_model_options(job: TrainJob) -> dict[str, Any]:
 
 def _make_engine(trainer: Trainer, label: str) -> EngineFn | None:
     """Generation for target `label` on `evaluate.engine`, from the files of the base model and of the result."""
-    job, ctx = trainer.job, trainer.ctx
+    job = trainer.job
+    ctx = trainer.ctx
     if (engine := job.evaluate.engine) is None:
         return None
-    folder, adapter, options = trainer.prepared.model.folder, None, _get_model_options(job)
+    folder = trainer.prepared.model.folder
+    adapter = None
+    options = _get_model_options(job)
     quantization = None if label == "tuned" and job.quantize else job.model.quantization
     if label == "tuned" and job.result_folder != "adapter":
         folder = ctx.folder / job.result_folder
@@ -203,7 +215,8 @@ def _make_engine(trainer: Trainer, label: str) -> EngineFn | None:
 
 def _judge(trainer: Trainer, results: Mapping[str, TargetResult]) -> dict[str, TargetResult]:
     """Runs the task `judge`, if the job has it."""
-    job, ctx = trainer.job, trainer.ctx
+    job = trainer.job
+    ctx = trainer.ctx
 
     def progress(activity: str, done: int, total: int) -> None:
         ctx.report_progress(activity, done, total)

@@ -60,6 +60,7 @@ def _gather(own: torch.Tensor, parallel: ParallelModel) -> tuple[torch.Tensor, i
     counts = torch.zeros(dist.get_world_size(), dtype=torch.int64)
     counts[dist.get_rank()] = len(own)
     counts = parallel.all_reduce_tensor(counts)
-    start, table = int(counts[: dist.get_rank()].sum()), own.new_zeros(int(counts.sum()), *own.shape[1:])
+    start = int(counts[: dist.get_rank()].sum())
+    table = own.new_zeros(int(counts.sum()), *own.shape[1:])
     table[start : start + len(own)] = own
     return parallel.all_reduce_tensor(table), start

@@ -44,8 +44,10 @@ class GroupContext(LocalContext):
 
     def __init__(self, folder: Path, *, rank: int, world_size: int, **settings: Any):
         super().__init__(folder, **settings)
-        self.rank, self.world_size = rank, world_size
-        self._steps, self._commits = ControlGroup(rank, world_size), ControlGroup(rank, world_size)
+        self.rank = rank
+        self.world_size = world_size
+        self._steps = ControlGroup(rank, world_size)
+        self._commits = ControlGroup(rank, world_size)
 
     def report(self, step: int, metrics: Mapping[str, float]) -> None:
         if self.rank == 0:
@@ -78,7 +80,8 @@ class GroupContext(LocalContext):
         """The ranks work in parallel and together verify every file; corruption on one rank makes all fall back. From
         a bucket, each rank has only the files that `assign_files` gives it; `localize` fetches any other."""
         if isinstance(self.run_storage, BucketRunStorage):
-            bucket, own_files = self.run_storage.checkpoints, self._assign_files(with_shared=True)
+            bucket = self.run_storage.checkpoints
+            own_files = self._assign_files(with_shared=True)
             name = self._find_latest_valid(bucket.clean_up, lambda name: bucket.fetch(name, own_files), bucket.reject)
             self.broadcast_from_rank0(lambda: self._retry_reading(bucket.remove_old))
         else:
@@ -161,7 +164,8 @@ class ControlGroup:
     """Collectives for control messages, over a separate gloo group. Creating one is itself collective."""
 
     def __init__(self, rank: int, world_size: int):
-        self.rank, self.world_size = rank, world_size
+        self.rank = rank
+        self.world_size = world_size
         self._group: Any = dist.new_group(backend="gloo", timeout=CONTROL_TIMEOUT) if world_size > 1 else None
 
     def broadcast_from_rank0(self, fn: Callable[[], T]) -> T:

@@ -36,7 +36,8 @@ def check_initial_adapter(job: TrainJob, model_digest: str) -> None:
     folder = Artifacts(open_store(job.storage)).checkout(artifact)
     stored = json.loads((folder / "adapter_config.json").read_text(encoding="utf-8"))
     for name in SCALE_FIELDS:
-        own, theirs = getattr(job.adapter, name), stored.get(name)
+        own = getattr(job.adapter, name)
+        theirs = stored.get(name)
         if (own or theirs) and own != theirs:
             found = f"is {own}, and `{artifact.ref}` has {theirs}"
             raise ConfigError(f"adapter.{name}", found, hint=f"`adapter.{name}={json.dumps(theirs)}`")

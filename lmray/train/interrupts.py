@@ -50,16 +50,21 @@ class InterruptCheck:
         save_interval_s: float | None = None,
         clock: Callable[[], float] = time.monotonic,
     ):
-        self._ctx, self._clock = ctx, clock
-        self._has_unsaved_step, self._can_retry_step = has_unsaved_step, can_retry_step
+        self._ctx = ctx
+        self._clock = clock
+        self._has_unsaved_step = has_unsaved_step
+        self._can_retry_step = can_retry_step
         self._num_points, self._step_s = 0, 0.0
         """Abort points and duration of the last step. Like the signals, they matter on rank 0 only."""
         self._signal: StopSignal = "continue"
         self._polled: StopSignal = "continue"
         """The highest-priority signal polled since the last `sync_stop_signal`."""
-        self._num_passed, self._next_poll, self._started = 0, 0, clock()
+        self._num_passed = 0
+        self._next_poll = 0
+        self._started = clock()
         self._pending: Callable[[], int] | None = None
-        self._save_interval_s, self._saved_at = save_interval_s or math.inf, self._started
+        self._save_interval_s = save_interval_s or math.inf
+        self._saved_at = self._started
         self.is_save_overdue = False
         """Whether the interval since the last save had passed when this step began, by rank 0's clock."""
 
@@ -84,7 +89,8 @@ class InterruptCheck:
         self._num_points, self._step_s = self._num_passed, self._clock() - self._started
 
     def record_save(self) -> None:
-        self._saved_at, self.is_save_overdue = self._clock(), False
+        self._saved_at = self._clock()
+        self.is_save_overdue = False
 
     def check(self) -> None:
         """An abort point. Raises StepAbortedError if the run must stop, or save its last step before a preemption."""
@@ -105,7 +111,8 @@ class InterruptCheck:
 
     def _poll(self) -> int:
         """Polls the signal. Encodes it in one integer with the number of abort points between the next two polls."""
-        seconds, signal = self._clock() - self._started, self._signal
+        seconds = self._clock() - self._started
+        signal = self._signal
         if seconds < FIRST_POLL_S / 2:
             signal = "continue"
         else:

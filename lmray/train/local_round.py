@@ -54,7 +54,8 @@ class LocalRound:
 
 
 def _limit_memory(trainer: Trainer, max_bytes: int) -> None:
-    previous_check, device = trainer.policy.abort_check, trainer.ctx.device
+    previous_check = trainer.policy.abort_check
+    device = trainer.ctx.device
 
     def check() -> None:
         check_memory(max_bytes, device)

@@ -49,13 +49,15 @@ class LossMonitor:
 
     def record_step(self, metrics: Mapping[str, float], args: TrainArgs) -> str | None:
         """Records an optimizer step. Returns a description of the divergence, if there is one."""
-        loss, norm = metrics["train.loss"], metrics["train.grad_norm"]
+        loss = metrics["train.loss"]
+        norm = metrics["train.grad_norm"]
         if not math.isfinite(loss) or not math.isfinite(norm):
             problem = f"the loss is {loss}" if not math.isfinite(loss) else f"the gradient norm is {norm}"
             return f"{problem}; the step was not applied"
         limit = self.spike_threshold(args)
         if loss <= limit:
-            self.streak, self.losses = 0, [*self.losses, loss][-WINDOW_STEPS:]
+            self.streak = 0
+            self.losses = [*self.losses, loss][-WINDOW_STEPS:]
             return None
         self.streak += 1
         if self.streak < DIVERGED_STEPS:
@@ -79,7 +81,8 @@ class LossMonitor:
         improved = self.best_loss is None or self.best_loss - loss > args.early_stopping_threshold
         self.without_improvement = 0 if improved else self.without_improvement + 1
         if self.best_loss is None or loss < self.best_loss:
-            self.best_step, self.best_loss = step, loss
+            self.best_step = step
+            self.best_loss = loss
         return None
 
 

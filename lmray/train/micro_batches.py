@@ -37,7 +37,9 @@ class SamplerBatchSource:
     can_prefetch = True
 
     def __init__(self, rows: Rows, plan: TrainPlan, *, seed: int):
-        self._rows, self._plan, self._sampler = rows, plan, ShuffleSampler(len(rows), seed)
+        self._rows = rows
+        self._plan = plan
+        self._sampler = ShuffleSampler(len(rows), seed)
 
     def get_batch(self, start: int) -> tuple[Rows, list[int]]:
         return self._rows, self._sampler.get_indices(start, min(start + self._plan.rows_per_step, self._plan.samples))
@@ -50,7 +52,9 @@ class MicroBatchCollator:
     """Collates rows into micro-batches for `policy`. Reads nothing that a step changes, so any thread may use it."""
 
     def __init__(self, policy: Policy, ctx: RunContext, *, pad_token_id: int, micro_batch: int):
-        self.policy, self.ctx, self.pad_token_id = policy, ctx, pad_token_id
+        self.policy = policy
+        self.ctx = ctx
+        self.pad_token_id = pad_token_id
         self.micro_batch = micro_batch
         """Rows per forward pass: the job's, or fewer after running out of memory."""
 

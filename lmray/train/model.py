@@ -83,7 +83,8 @@ def make_policy(
     torch.manual_seed(job.train.seed + ctx.rank)  # different dropout masks on each rank
 
     def make_optimizer(model: torch.nn.Module) -> torch.optim.Optimizer:
-        groups, args = job.adapter.parameter_groups(model), job.train
+        groups = job.adapter.parameter_groups(model)
+        args = job.train
         return args.optim.make_optimizer(groups, learning_rate=args.learning_rate, weight_decay=args.weight_decay)
 
     parallel = sharding.parallelize(adapted, make_optimizer, ctx.device, dtype=plan.dtype, **fill)
@@ -285,7 +286,9 @@ class TrainedModel:
     def _merge_on_disk(self, folder: Path) -> None:
         assert isinstance(self.weights, Path)
         write_merged(self.prepared.model.folder, self.weights, folder)
-        self.weights, self.finalizer, self.is_finalized = folder, None, True
+        self.weights = folder
+        self.finalizer = None
+        self.is_finalized = True
         self._num_finalized = load_empty_model(folder).num_parameters()
 
 
@@ -304,7 +307,8 @@ class RecoveryFinalizer:
 def choose_save_dtype(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining) -> torch.dtype:
     """The training dtype, or that of the base model's files if narrower: else a pruned model is no smaller."""
     config = prepared.load_config(job)
-    trained, stored = getattr(torch, plan.dtype), get_stored_dtype(config)
+    trained = getattr(torch, plan.dtype)
+    stored = get_stored_dtype(config)
     return stored if stored.itemsize < trained.itemsize else trained
 
 

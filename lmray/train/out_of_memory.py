@@ -50,7 +50,9 @@ class StepOutOfMemoryError(Exception):
 
     def __init__(self, step: int | None, message: str, *, activity: str):
         super().__init__(step, message)
-        self.step, self.message, self.activity = step, message, activity
+        self.step = step
+        self.message = message
+        self.activity = activity
 
     def to_json(self, *, micro_batch: int, rank: int) -> dict[str, Any]:
         """Its entry for the `history` in `memory.json`."""
@@ -100,7 +102,8 @@ def _halved_size(job: TrainJob, oom: Mapping[str, Any]) -> int | None:
 
 def choose_micro_batch_size(job: TrainJob, ctx: RunContext) -> int:
     """The micro-batch size for the next attempt. Logs a message if an earlier OOM has reduced it."""
-    configured, path = job.train.per_device_train_batch_size, ctx.folder / MEMORY
+    configured = job.train.per_device_train_batch_size
+    path = ctx.folder / MEMORY
     if job.resources.on_oom == "fail" or not path.is_file():
         return configured
     hint = f"once {path} can be read, the same command resumes"
@@ -117,7 +120,8 @@ def choose_micro_batch_size(job: TrainJob, ctx: RunContext) -> int:
 
 def _record(job: TrainJob, ctx: RunContext, oom: Mapping[str, Any]) -> None:
     """Appends `oom` to `memory.json`. Of ranks that fail in one step (same entry but for the rank), the last wins."""
-    path, rows = ctx.folder / MEMORY, oom["micro_batch"]
+    path = ctx.folder / MEMORY
+    rows = oom["micro_batch"]
     next_size = rows if oom["step"] is None else max(1, rows // 2)
 
     def write() -> None:
@@ -137,7 +141,8 @@ def _read(path: Path) -> dict[str, Any]:
 
 def describe_oom(oom: Mapping[str, Any]) -> str:
     """The step or activity, and the worker, of an entry of `history`."""
-    step, rows = oom["step"], oom["micro_batch"]
+    step = oom["step"]
+    rows = oom["micro_batch"]
     when = f"at step {step} with micro-batch size {rows}" if step else f"while {oom.get('doing', LOADING)}"
     return f"{when}, on worker {oom['rank']}"
 
@@ -145,12 +150,14 @@ def describe_oom(oom: Mapping[str, Any]) -> str:
 def _error(
     job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext, oom: Mapping[str, Any]
 ) -> OutOfMemoryError:
-    on_gpu, micro_batch = plan.device == "cuda", oom["micro_batch"]
+    on_gpu = plan.device == "cuda"
+    micro_batch = oom["micro_batch"]
     share = job.resources.gpu_fraction
     capacity = get_worker_memory([get_local_machine()], workers=ctx.world_size, on_gpu=on_gpu, share=share)
     peak = peak_memory_bytes(ctx.device)["train.peak_gpu_memory_bytes" if on_gpu else "train.peak_memory_bytes"]
     parts = ", ".join(f"{part} {human_bytes(size)}" for part, size in plan.memory_bytes.items() if part != "total")
-    configured, total = job.train.per_device_train_batch_size, human_bytes(plan.memory_bytes["total"])
+    configured = job.train.per_device_train_batch_size
+    total = human_bytes(plan.memory_bytes["total"])
     fewer = ""
     if micro_batch < configured:
         fewer = f", or {human_bytes(planned_bytes(job, plan, micro_batch))} with {micro_batch}"
@@ -200,7 +207,8 @@ def suggest_settings(
     bound = planned_bytes(job, plan, micro_batch)
     bound = bound if capacity is None else min(bound, USABLE_FRACTION * capacity)
     candidates = []
-    rows, per_step = find_smaller_micro_batch(job, plan, micro_batch, capacity), job.train.per_device_train_batch_size
+    rows = find_smaller_micro_batch(job, plan, micro_batch, capacity)
+    per_step = job.train.per_device_train_batch_size
     per_step *= job.train.gradient_accumulation_steps
     if steps and rows:
         setting = f"train.per_device_train_batch_size={rows} train.gradient_accumulation_steps={per_step // rows}"
@@ -220,7 +228,8 @@ def planned_bytes(job: TrainJob, plan: TrainPlan, micro_batch: int) -> int:
 def find_smaller_micro_batch(job: TrainJob, plan: TrainPlan, micro_batch: int, capacity: int | None) -> int:
     """The largest micro-batch size that fits into `capacity` bytes, is at most half of `micro_batch`, and divides the
     rows per step; 0 if not even one row fits."""
-    configured, limit = job.train.per_device_train_batch_size, micro_batch // 2
+    configured = job.train.per_device_train_batch_size
+    limit = micro_batch // 2
     if capacity is not None:
         total = plan.memory_bytes["total"]
         fitting = find_max_micro_batch(total, rows=configured, row_bytes=plan.row_bytes, memory_bytes=capacity)

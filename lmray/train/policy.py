@@ -107,11 +107,17 @@ class Policy:
         pooler: Pooler | None = None,
         device: str = "cpu",
     ):
-        self.load_balancing, self.teacher, self.pooler = load_balancing, teacher, pooler
+        self.load_balancing = load_balancing
+        self.teacher = teacher
+        self.pooler = pooler
         objective = load_balancing.wrap_objective(objective) if load_balancing else objective
-        self.parallel, self.max_grad_norm, self.method_callback = parallel, max_grad_norm, method_callback
+        self.parallel = parallel
+        self.max_grad_norm = max_grad_norm
+        self.method_callback = method_callback
         self.objective = method_callback.wrap_objective(objective) if method_callback else objective
-        self.adapter, self.fused, self.loss_contexts = adapter, fused, loss_contexts
+        self.adapter = adapter
+        self.fused = fused
+        self.loss_contexts = loss_contexts
         self.needs_cu_seqlens = is_padding_free(parallel.model)
         self.prefix_sharing = prefix_sharing
         if prefix_sharing is not None and self.needs_cu_seqlens:  # the plan has the cost of a mask, for a fallback
@@ -187,7 +193,9 @@ class Policy:
     def pool(self, batch: Batch) -> torch.Tensor:
         """(E, D) an embedder's vector or a reranker's logit for each example."""
         assert self.pooler is not None
-        width, firsts, spans = batch.input_ids_BT.shape[1], iter(batch.first_lengths), []
+        width = batch.input_ids_BT.shape[1]
+        firsts = iter(batch.first_lengths)
+        spans = []
         for row, lengths in enumerate(batch.lengths):
             starts = accumulate(lengths, initial=row * width)
             spans += [(start, length, next(firsts)) for start, length in zip(starts, lengths, strict=False)]
@@ -195,7 +203,8 @@ class Policy:
 
     @contextmanager
     def _as_reference(self) -> Iterator[None]:
-        training, runs_fused = self.model.training, self.fused is not None and self.fused.is_active
+        training = self.model.training
+        runs_fused = self.fused is not None and self.fused.is_active
         fused_disabled = self.fused.disable_adapter() if self.fused and runs_fused else nullcontext()
         self.model.eval()
         try:
@@ -211,7 +220,8 @@ class Policy:
     @torch.no_grad()
     def loss_no_grad(self, batch: Batch, loss: Callable[[Any, Batch], torch.Tensor] | None = None) -> torch.Tensor:
         """The same for `loss`, by default the objective's."""
-        training, abort_check = self.model.training, self.abort_check
+        training = self.model.training
+        abort_check = self.abort_check
         self.model.eval()
         self.abort_check = None
         value = self._loss(batch, loss)
@@ -279,7 +289,8 @@ class Policy:
         `MicroBatches`). The update is skipped if the loss or the gradient norm is not finite; otherwise `on_update` is
         called right after it. If scaled gradients overflowed, all ranks repeat the step at half the scale, so no rows
         are lost. If StepAbortedError is raised, call `abort_step`."""
-        micro_batches, last_scale = MicroBatches(batches, num_dummy), math.inf
+        micro_batches = MicroBatches(batches, num_dummy)
+        last_scale = math.inf
         while True:
             mean_loss = self.forward_backward(micro_batches)
             loss, grad_norm, scale = self._update_weights(learning_rate, mean_loss, step, on_update)
@@ -312,7 +323,8 @@ class Policy:
             with torch.no_grad():
                 sums = [self._loss(batch, self.objective.baseline) for batch in micro_batches.batches]
             self.baseline = self._sum_over_ranks(sums[: len(micro_batches.real_batches)]) / count
-        losses, loss_sums = [], self._iterate_losses(micro_batches)
+        losses = []
+        loss_sums = self._iterate_losses(micro_batches)
         for number in range(1, len(micro_batches.batches) + 1):
             HEARTBEAT.beat(f"micro-batch {number} of {len(micro_batches.batches)}")
             if self.abort_check is not None:
@@ -325,7 +337,8 @@ class Policy:
 
     def _iterate_losses(self, micro_batches: MicroBatches) -> Iterator[torch.Tensor]:
         """A summed loss for each micro-batch, computed when it is asked for."""
-        batches, num_real = micro_batches.batches, len(micro_batches.real_batches)
+        batches = micro_batches.batches
+        num_real = len(micro_batches.real_batches)
         if (step_losses := self.objective.step_losses) is None:
             return (self._loss(batch) * (index < num_real) for index, batch in enumerate(batches))
         pool = partial(self._loss, loss=Policy.pool)

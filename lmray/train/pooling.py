@@ -30,7 +30,10 @@ class PoolingBatchSource(SamplerBatchSource):
         seed: int,
     ):
         super().__init__(prepared.sequences, plan, seed=seed)
-        self._method, self._collator, self._held_out, self._seed = method, collator, prepared.eval_sequences, seed
+        self._method = method
+        self._collator = collator
+        self._held_out = prepared.eval_sequences
+        self._seed = seed
         self.example_losses: list[tuple[float, int]] = []
 
     def get_batch(self, start: int) -> tuple[Rows, list[int]]:
@@ -39,9 +42,12 @@ class PoolingBatchSource(SamplerBatchSource):
 
     def evaluate(self) -> dict[str, float]:
         """The ranks split the groups of rows, unless they need each other's weights: then each computes all."""
-        rows, parallel = self._held_out, self._collator.policy.parallel
+        rows = self._held_out
+        parallel = self._collator.policy.parallel
         rank, world_size = self._collator.shard if parallel.is_replicated else (0, 1)
-        num_groups, losses, owners = math.ceil(len(rows) / VALIDATION_ROWS), [], []
+        num_groups = math.ceil(len(rows) / VALIDATION_ROWS)
+        losses = []
+        owners = []
         for number in range(num_groups):
             HEARTBEAT.beat(f"validation group {number + 1} of {num_groups}")
             self._collator.ctx.report_progress("held-out loss", number * len(rows) // num_groups, len(rows))
@@ -55,7 +61,8 @@ class PoolingBatchSource(SamplerBatchSource):
         return {"eval.loss": float(all_losses.double().mean())}
 
     def _compute_losses(self, indices: Sequence[int]) -> torch.Tensor:
-        collator, size = self._collator, self._collator.micro_batch
+        collator = self._collator
+        size = self._collator.micro_batch
         chunks = (indices[first : first + size] for first in range(0, len(indices), size))
         batches = [collator.collate(self._held_out, chunk).to(collator.ctx.device) for chunk in chunks]
         outputs = [collator.policy.loss_no_grad(batch, lambda policy, batch: policy.pool(batch)) for batch in batches]

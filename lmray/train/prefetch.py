@@ -21,7 +21,8 @@ class Prefetcher(Generic[S, T]):
     block. An error from `load` is raised when its item is due. `device`: the device for which memory is pinned."""
 
     def __init__(self, load: Callable[[S], T], keys: Iterable[S], *, device: str):
-        self._load, self._keys = load, iter(keys)
+        self._load = load
+        self._keys = iter(keys)
         # A new thread defaults to GPU 0, where pinning would allocate memory.
         set_device = partial(torch.cuda.set_device, device) if device.startswith("cuda") else None
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="lmray-feed", initializer=set_device)

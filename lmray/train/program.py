@@ -162,7 +162,8 @@ def _attempt(
     if part is not None:
         part.begin(trainer)
     ctx.begin_attempt(trainer.last_logged_step)
-    prepare_s, result = time.time() - started, None
+    prepare_s = time.time() - started
+    result = None
     try:
         with watch_for_hangs(ctx, job.resources.step_timeout_s):
             is_done = _run_trainer(trainer)
@@ -322,7 +323,9 @@ def _resume_hint(ctx: RunContext) -> str:
 
 def _make_trained_model(trainer: Trainer, recovery: Recovery | None) -> TrainedModel:
     """Collective."""
-    job, policy, device = trainer.job, trainer.policy, trainer.ctx.device
+    job = trainer.job
+    policy = trainer.policy
+    device = trainer.ctx.device
     weights = trainer.gather_weights() or policy.model
     if recovery is not None:
         is_saved = weights == trainer.ctx.folder / job.kept
@@ -335,7 +338,8 @@ def _make_trained_model(trainer: Trainer, recovery: Recovery | None) -> TrainedM
 def _finish_together(trainer: Trainer, trained: TrainedModel) -> bool:
     """Evaluates a sharded model as far as its shards can, after saving it, and frees the optimizer and the shards.
     Returns whether the model is saved. Collective."""
-    job, ctx = trainer.job, trainer.ctx
+    job = trainer.job
+    ctx = trainer.ctx
     ctx.broadcast_from_rank0(partial(cache_final_losses, trainer))
     on_shards = evaluates_on_shards(job, trainer.plan.loading)
     if on_shards:
@@ -421,12 +425,15 @@ def _save_result(
     started: float,
 ) -> Result:
     """Registers the saved model, and writes the report and, last, `result.json`. Idempotent."""
-    job, plan, folder = trainer.job, trainer.plan, trainer.ctx.folder
+    job = trainer.job
+    plan = trainer.plan
+    folder = trainer.ctx.folder
     folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
     for label, entry in evaluations.items():
         if entry.completions:
             save_completions(entry.completions, completions_path(folder, label))
-    kind, result_folder = "model" if job.quantize else job.kept, folder / job.result_folder
+    kind = "model" if job.quantize else job.kept
+    result_folder = folder / job.result_folder
     metrics: dict[str, float] = {"model.parameters": trained.num_parameters}
     metrics |= {"model.trainable_parameters": plan.model["trainable_parameters"], **_train_metrics(trainer)}
     if job.quantize:
@@ -450,11 +457,13 @@ def _save_result(
     details["peak_memory_bytes_by_worker"] = list(peaks)
     details["deltas"] = deltas_json({label: entry.task_scores for label, entry in evaluations.items()})
     files = (path for path in result_folder.rglob("*") if path.is_file() and path.name != MANIFEST)
-    ref, metrics["model.bytes"] = None, sum(path.stat().st_size for path in files)
+    ref = None
+    metrics["model.bytes"] = sum(path.stat().st_size for path in files)
     if job.output is not None and job.output.registry:
         origin |= {"base": job.output.extend_base(base), "origin": details["origin"]}
         artifact = _register(job, job.output.artifact, folder, metrics, origin)
-        ref, metrics["model.bytes"] = artifact.ref, artifact.num_bytes
+        ref = artifact.ref
+        metrics["model.bytes"] = artifact.num_bytes
     result = Result("succeeded", str(folder), ref, metrics, time.time() - started, details)
     if trainer.ctx.has_report:
         write_report(folder, result)

@@ -71,7 +71,8 @@ class QuantizedResult:
 
     @cached_property
     def _unquantized(self) -> Path:
-        job, saved = self.job, self.ctx.folder / self.job.kept
+        job = self.job
+        saved = self.ctx.folder / self.job.kept
         if job.kept == "model":
             return saved
         base = self.prepared.model
@@ -84,10 +85,12 @@ class QuantizedResult:
 
     def write(self, step: int) -> None:
         """Writes the weights of `step` atomically, unless an earlier attempt has."""
-        scheme, facts = str(self.job.quantize), {"step": step, "quantize": self.job.quantization_settings}
+        scheme = str(self.job.quantize)
+        facts = {"step": step, "quantize": self.job.quantization_settings}
         if (path := self.folder / MANIFEST).is_file() and facts.items() <= json.loads(path.read_bytes()).items():
             return
-        source, staging = self._unquantized, make_temporary_path(self.folder)
+        source = self._unquantized
+        staging = make_temporary_path(self.folder)
         try:
             if scheme in SCHEMES:
                 sequences = list_calibration_sequences(self.job, self.prepared)
@@ -134,9 +137,11 @@ def export_quantized(
         found = f"`{scheme}` needs calibration data, and the run of `{artifact.ref}` is not in the store"
         raise ConfigError("--quantize", found, hint="add `--job job.yaml`, or use `fp8`, which needs none")
     prepared = job and prepare_training(job)
-    device, facts = "cuda" if torch.cuda.is_available() else "cpu", dict[str, Any](type=scheme)
+    device = "cuda" if torch.cuda.is_available() else "cpu"
+    facts = dict[str, Any](type=scheme)
     with tempfile.TemporaryDirectory(dir=target.absolute().parent, prefix=".export-") as scratch:
-        source, written = Path(scratch, "merged"), Path(scratch, "quantized")
+        source = Path(scratch, "merged")
+        written = Path(scratch, "quantized")
         export(artifacts, artifact, source, progress=progress)
         if is_compressed(load_config(source)):
             hint = f"export `{name_unquantized(artifact.name)}` instead"

@@ -15,7 +15,11 @@ from lmray.metrics.events import Attempt, extract_metrics, read_attempts, read_e
 from lmray.storage.files import write_atomic
 from lmray.train.planning.plan import TrainPlan
 
-RESULT, PLAN, JOB, DATA, DIVERGED = "result.json", "plan.json", "job.yaml", "data.json", "diverged.json"
+RESULT = "result.json"
+PLAN = "plan.json"
+JOB = "job.yaml"
+DATA = "data.json"
+DIVERGED = "diverged.json"
 MEMORY = "memory.json"
 EXAMPLE_LOSSES = "losses.json"
 """The summed validation loss and the tokens of each example, at the step whose weights are the result."""

@@ -51,7 +51,8 @@ from lmray.train.planning.shape import compute_shape
 from lmray.train.trainer import Trainer
 from lmray.train.watchdog import watch_for_hangs
 
-PRUNED, SEARCH = "pruned", "search"
+PRUNED = "pruned"
+SEARCH = "search"
 SEARCH_STATE = "state.safetensors"
 TrainJointly = Callable[[TrainJob, TrainPlan, int], Trainer]
 """Trains a job under masks up to a step, or until it is asked to stop."""
@@ -131,7 +132,8 @@ def _freeze_masks(trainer: Trainer, step: int) -> PruningFinalizer | None:
     """Ends a joint search after `step`, and saves its adapter in rank 0's scratch folder. None if it stopped before."""
     if trainer.last_logged_step < step and not trainer.control.should_stop:
         return None
-    ctx, policy = trainer.ctx, trainer.policy
+    ctx = trainer.ctx
+    policy = trainer.policy
     masking = cast(Masking, policy.method_callback)
     masking.freeze()
     log_masks(masking, ctx, step + 1)
@@ -152,7 +154,8 @@ def _search_on_frozen_weights(
     collator = MicroBatchCollator(
         policy, ctx, pad_token_id=get_pad_token_id(prepared.tokenizer), micro_batch=micro_batch
     )
-    callback, step = PruningCallback(masking, masked, plan, prepared, collator=collator), 0
+    callback = PruningCallback(masking, masked, plan, prepared, collator=collator)
+    step = 0
     if ctx.broadcast_from_rank0((ctx.folder / SEARCH / SEARCH_STATE).is_file):
         state = load_file(ctx.localize(ctx.folder / SEARCH) / SEARCH_STATE)
         step = int(state.pop("step"))
@@ -190,7 +193,8 @@ def _prune(
     adapter: Path | None,
 ) -> bool:
     """Writes `pruned/` on rank 0, with `adapter` merged in. False if the run was asked to stop first."""
-    method, folder = cast(PruningMethod, job.method), prepared.model.folder
+    method = cast(PruningMethod, job.method)
+    folder = prepared.model.folder
     is_refitted = method.reconstruct and method.remaining < 1
     rows = select_calibration_rows(prepared.sequences, job, method.calibration_rows if is_refitted else 0)
     examples = (example for index in rows for example in prepared.sequences[index])

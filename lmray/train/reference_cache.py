@@ -26,7 +26,9 @@ class ReferenceCache(TrainerCallback):
     """Supplies the reference log-probabilities of the policy of `collator`, for the `num_rows` pairs of `source`."""
 
     def __init__(self, collator: MicroBatchCollator, source: BatchSource, *, num_rows: int, rows_per_step: int):
-        self._collator, self._source, self._rows_per_step = collator, source, rows_per_step
+        self._collator = collator
+        self._source = source
+        self._rows_per_step = rows_per_step
         self._is_known_M = np.zeros(num_rows, dtype=bool)
         self._logprobs_M2 = torch.zeros(num_rows, 2, device=collator.ctx.device)
         self._held_out: dict[Hashable, torch.Tensor] = {}
@@ -48,8 +50,10 @@ class ReferenceCache(TrainerCallback):
         new = [index for index in dict.fromkeys(indices) if not self._is_known_M[index]]
         if not new:
             return
-        collator, slots = self._collator, {index: slot for slot, index in enumerate(new)}
-        local, found_M2 = collator.split(rows, new, collator.micro_batch), self._logprobs_M2.new_zeros(len(new), 2)
+        collator = self._collator
+        slots = {index: slot for slot, index in enumerate(new)}
+        local = collator.split(rows, new, collator.micro_batch)
+        found_M2 = self._logprobs_M2.new_zeros(len(new), 2)
         for number, batch in enumerate(local.batches, 1):
             HEARTBEAT.beat(f"reference model, micro-batch {number} of {len(local.batches)}")
             logprobs_E = collator.policy.loss_no_grad(

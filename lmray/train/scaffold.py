@@ -116,7 +116,8 @@ def scaffold_train_job(
     unusable data and ArtifactError for an unusable model."""
     if vision_model is not None and any(has_images(source, **options) for source in sources):
         model = vision_model
-    draft, machine = draft_data(sources, model, **options), get_local_machine()
+    draft = draft_data(sources, model, **options)
+    machine = get_local_machine()
     values = draft.values | {"name": name, "rows": BATCH_SIZE, "accumulation": 1}
     first = _decode(values, None)
     prepared = prepare_training(first)
@@ -131,7 +132,8 @@ def scaffold_train_job(
 
 def draft_data(sources: Sequence[str], model: str, **options: Any) -> DataDraft:
     """Reads `sources`, and chooses how `model` is trained on them. Raises like `scaffold_train_job`."""
-    found, on_gpu = find_model(model, weights=False), get_local_machine().gpus > 0
+    found = find_model(model, weights=False)
+    on_gpu = get_local_machine().gpus > 0
     takes_images = has_image_processor(found.folder)
     guesses = [guess_source(source, takes_images=takes_images, **options) for source in sources]
     specs = tuple(source for source, _ in guesses)
@@ -184,7 +186,8 @@ def derive_name(source: str) -> str:
 
 def choose_max_length(lengths: np.ndarray, positions: int | None) -> int:
     """A `max_length` that covers the longest example, or the 99th percentile if there are outliers."""
-    p99, longest = int(np.quantile(lengths, 0.99, method="higher")), int(lengths.max())
+    p99 = int(np.quantile(lengths, 0.99, method="higher"))
+    longest = int(lengths.max())
     length = longest if longest <= 1.5 * p99 else p99
     return min(math.ceil(length / 64) * 64, positions or length)
 
@@ -303,7 +306,8 @@ def _plan_with_free_name(values: Mapping[str, Any], chosen: Hyperparameters, pre
 
 
 def _summarize(plan: TrainPlan, estimates: Preflight, chosen: Hyperparameters, *, time_scale: float) -> list[str]:
-    data, times = plan.data, [human_seconds(time_scale * seconds) for seconds in estimates.total_seconds]
+    data = plan.data
+    times = [human_seconds(time_scale * seconds) for seconds in estimates.total_seconds]
     return [
         f"lengths    {data['tokens_median']} (median), {data['tokens_max']} (longest) tokens per example, "
         f"{data['dropped']} longer ones dropped",

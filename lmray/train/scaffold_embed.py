@@ -47,7 +47,8 @@ MAX_FULL_BYTES = 2 * 2**30
 def render_embed_job(sources: Sequence[Any], held_out: Any, *, model: str, name: str, num_rows: int) -> str:
     """The job for about `num_rows` rows of `sources`, without `kind` and `name`. Raises ArtifactError unless `model` is
     an embedder or a reranker."""
-    found, on_gpu = find_model(model, weights=False), get_local_machine().gpus > 0
+    found = find_model(model, weights=False)
+    on_gpu = get_local_machine().gpus > 0
     task = require_pooling_task(found.folder, model)
     is_large = read_shape(found.folder, dtype="float32", pooling=task).weights_bytes > MAX_FULL_BYTES
     lora = {"name": "lora", "r": 16, "lora_alpha": 32, "target_modules": "all-linear"}

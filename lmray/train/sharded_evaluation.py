@@ -24,7 +24,8 @@ from lmray.train.trainer import Trainer
 
 def evaluate_on_shards(trainer: Trainer) -> None:
     """Collective. Raises EvaluationStoppedError on all ranks."""
-    job, ctx = trainer.job, trainer.ctx
+    job = trainer.job
+    ctx = trainer.ctx
     if not any(map(needs_forward_only, job.evaluate.tasks)):
         return
     is_adapter = job.adapter.artifact_kind == "adapter"
@@ -39,7 +40,9 @@ def evaluate_on_shards(trainer: Trainer) -> None:
 
 
 def _evaluate(trainer: Trainer, label: str, adapter: str | None) -> None:
-    job, ctx, parallel = trainer.job, trainer.ctx, trainer.policy.parallel
+    job = trainer.job
+    ctx = trainer.ctx
+    parallel = trainer.policy.parallel
 
     def progress(activity: str, done: int, total: int) -> None:
         ctx.report_progress(f"{label}: {activity}", done, total)
@@ -75,7 +78,8 @@ def _defer(trainer: Trainer, folder: Path) -> DeferredModel:
 
 
 def _load_model(trainer: Trainer, folder: Path) -> None:
-    stored, dtype = _defer(trainer, folder).stored, getattr(torch, trainer.plan.dtype)
+    stored = _defer(trainer, folder).stored
+    dtype = getattr(torch, trainer.plan.dtype)
     for name, weight in _list_trained(trainer).items():
         trainer.policy.parallel.set_weight(weight, lambda rows, name=name: stored.read(name, rows).to(dtype))
 

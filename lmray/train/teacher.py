@@ -47,13 +47,18 @@ class Teacher:
     """`model` as a teacher of the first `num_tokens` token ids; further rows of its head are padding."""
 
     def __init__(self, model: Any, config: TeacherConfig, *, num_tokens: int, cache: TopKCache | None = None):
-        self.model, self.config, self.num_tokens, self.cache = model, config, num_tokens, cache
+        self.model = model
+        self.config = config
+        self.num_tokens = num_tokens
+        self.cache = cache
         self._bucket_length = make_length_bucketer(model, "cpu")  # on GPUs too, so that examples share a pass
 
     @classmethod
     def load(cls, prepared: PreparedTeacher, *, dtype: str, device: str) -> Teacher:
         """Raises the errors of `load_model`."""
-        config, folder, quantization = prepared.config, prepared.model.folder, prepared.config.spec.quantization
+        config = prepared.config
+        folder = prepared.model.folder
+        quantization = prepared.config.spec.quantization
         trust_remote_code = prepared.trust_remote_code
         model = load_model(folder, dtype, quantization=quantization, device=device, trust_remote_code=trust_remote_code)
         settings = [prepared.digest, dtype, quantization, prepared.num_tokens, config.top_k, config.temperature]
@@ -64,7 +69,8 @@ class Teacher:
     @torch.no_grad()
     def predict(self, batch: Batch) -> SoftTargets:
         """The predictions for the supervised tokens of `batch`, on its device."""
-        examples, device = _split_examples(batch), batch.input_ids_BT.device
+        examples = _split_examples(batch)
+        device = batch.input_ids_BT.device
         if self.config.top_k is None:
             parts = self._forward(examples)
             return replace(parts[0], values_NX=torch.cat([part.values_NX for part in parts]))
@@ -80,7 +86,8 @@ class Teacher:
 
     def _forward(self, examples: Sequence[TokenizedExample]) -> list[LazyLogits]:
         """Each example's logits. Examples of the same length bucket run together."""
-        buckets, found = defaultdict(list), {}
+        buckets = defaultdict(list)
+        found = {}
         for index, example in enumerate(examples):
             buckets[self._bucket_length(len(example))].append(index)
         for indices in buckets.values():

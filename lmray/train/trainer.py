@@ -66,9 +66,16 @@ class Trainer:
         until: int | None = None,
         num_dense_steps: int = 0,
     ):
-        policy, ctx = collator.policy, collator.ctx
-        self.job, self.plan, self.prepared, self.policy, self.ctx = job, plan, prepared, policy, ctx
-        self.callbacks, self.control, self.until = list(callbacks), TrainerControl(), until
+        policy = collator.policy
+        ctx = collator.ctx
+        self.job = job
+        self.plan = plan
+        self.prepared = prepared
+        self.policy = policy
+        self.ctx = ctx
+        self.callbacks = list(callbacks)
+        self.control = TrainerControl()
+        self.until = until
         self.micro_batch = collator.micro_batch
         self.shard = collator.shard
         self.metric_for_best = policy.objective.metric_for_best
@@ -86,14 +93,16 @@ class Trainer:
             save_interval_s=job.train.save_interval_s,
         )
         policy.abort_check = self._interrupts.check if policy.parallel.can_abort_step else None
-        self._collator, self._source = collator, source
+        self._collator = collator
+        self._source = source
         starts = range(self.state.samples, plan.samples, plan.rows_per_step) if source.can_prefetch else ()
         self._prefetcher = Prefetcher(self._load_micro_batches, starts, device=ctx.device)
         self._loaded: MicroBatches | None = None
         """The current step's micro-batches; an aborted step is repeated with them."""
         is_async = job.resources.async_checkpoints or ctx.uploads_checkpoints or plan.stages_checkpoints
         self._writer = CheckpointWriter(ctx, is_async=is_async)
-        self._is_save_postponed, self._will_compile = False, job.train.torch_compile
+        self._is_save_postponed = False
+        self._will_compile = job.train.torch_compile
         self._samples_per_epoch = count_epoch_samples(job, len(prepared.sequences), plan.rows_per_step)
         self.final_loss: float | None = None
         """Held-out loss of the final model, if it was computed."""
@@ -145,12 +154,15 @@ class Trainer:
         if self.is_done and self.best_folder is not None:
             if self.policy.parallel.is_replicated:
                 self.job.adapter.load(self.policy.model, self.ctx.localize(self.best_folder))
-            self.final_loss, self.final_losses = self.monitor.best_loss, None
+            self.final_loss = self.monitor.best_loss
+            self.final_losses = None
         return self.is_done
 
     def _train_step(self) -> None:
         """Takes one optimizer step, and leaves its metrics in `state.pending_metrics`."""
-        step, started, args = self.state.step + 1, time.perf_counter(), self.job.train
+        step = self.state.step + 1
+        started = time.perf_counter()
+        args = self.job.train
         warmup_ratio = args.get_warmup_ratio(self.plan.steps)
         lr = compute_learning_rate(
             args.lr_scheduler_type, step, steps=self.plan.steps, peak=args.learning_rate, warmup_ratio=warmup_ratio
@@ -179,7 +191,8 @@ class Trainer:
         self.state = replace(self.state, step=step, samples=samples, seconds=self.state.seconds + seconds)
         metrics = self._step_metrics(report, lr, seconds)
         if self._will_compile:
-            metrics["train.compile_seconds"], self._will_compile = seconds, False
+            metrics["train.compile_seconds"] = seconds
+            self._will_compile = False
         for callback in self.callbacks:
             callback.on_step_end(self.state, metrics, self.control)
         self._check_divergence(self.monitor.record_step(metrics, args), metrics)
@@ -205,7 +218,8 @@ class Trainer:
             raise
 
     def _step_metrics(self, report: StepReport, lr: float, seconds: float) -> dict[str, float]:
-        per_token, per_supervised = self.plan.flops["token"], self.plan.flops["supervised_token"]
+        per_token = self.plan.flops["token"]
+        per_supervised = self.plan.flops["supervised_token"]
         flops = report.num_computed_tokens * per_token + report.num_supervised * per_supervised
         return {
             "train.loss": report.loss,
@@ -242,7 +256,8 @@ class Trainer:
     def _evaluate_log_save(self, *, force_save: bool) -> None:
         """Completes the last step: evaluates if that is due, logs the metrics, and saves if that is due."""
         assert self.state.pending_metrics is not None
-        step, metrics = self.state.step, dict(self.state.pending_metrics)
+        step = self.state.step
+        metrics = dict(self.state.pending_metrics)
         if evaluates := self._should_evaluate(step):
             metrics |= self._evaluate()
             value = self.metric_sign * metrics[self.metric_for_best]
@@ -265,7 +280,8 @@ class Trainer:
             self._writer.poll()
 
     def _save_example_losses(self) -> None:
-        step, path = self.state.step, self.ctx.folder / EXAMPLE_LOSSES
+        step = self.state.step
+        path = self.ctx.folder / EXAMPLE_LOSSES
         is_result = self.monitor.best_step == step if self.job.train.load_best_model_at_end else True
         if self.ctx.rank == 0 and self._example_losses and is_result:
             text = json.dumps({"step": step, "losses": self._example_losses})
@@ -312,11 +328,15 @@ class Trainer:
     def _evaluate_objective(self) -> dict[str, float]:
         """Means of the objective's own metrics over the held-out rows. The rows are split over the ranks, and dummy
         rows give every rank the same number of forward passes."""
-        rows, ctx, model = self.prepared.eval_sequences, self.ctx, self.policy.model
+        rows = self.prepared.eval_sequences
+        ctx = self.ctx
+        model = self.policy.model
         rank, num_shards = self.shard
         local = rows[rank::num_shards]
         dummies = rows[: -(-len(rows) // num_shards) - len(local)]
-        total, sums, pad = len(local) + len(dummies), Counter[str](), self._collator.pad_token_id
+        total = len(local) + len(dummies)
+        sums = Counter[str]()
+        pad = self._collator.pad_token_id
         ctx.report_progress("held-out rows", 0, total)
         for part, is_real in ((local, True), (dummies, False)):
             for done, batch in held_out_batches(model, part, self.micro_batch, pad_token_id=pad, device=ctx.device):
@@ -344,7 +364,9 @@ class Trainer:
             self._writer.wait()
         snapshot = CheckpointSnapshot(self._writer.next_folder(), self.state)
         shutil.rmtree(snapshot.folder, ignore_errors=True)
-        write, parallel, adapter = self._retrying_write(snapshot.folder), self.policy.parallel, self.job.adapter
+        write = self._retrying_write(snapshot.folder)
+        parallel = self.policy.parallel
+        adapter = self.job.adapter
         with self.ctx.sync_errors():  # so that no rank waits for one whose disk is full
             with self._using_result_weights() if is_best else nullcontext():
                 if is_best and self._is_sharded_model:
@@ -354,7 +376,8 @@ class Trainer:
             options: dict[str, Any] = {"write": write, "callbacks": self.callbacks, "is_async": is_async}
             finish = save_checkpoint(snapshot.checkpoint, self.state, parallel, adapter, self.ctx, **options)
         self._writer.submit(replace(snapshot, finish=finish))
-        self._saved_state, self.control.should_save = self.state, False
+        self._saved_state = self.state
+        self.control.should_save = False
         self._interrupts.record_save()
         for callback in self.callbacks:
             callback.on_save(self.state)
@@ -369,10 +392,12 @@ class Trainer:
         return lambda write: self.ctx.retry(f"writing {folder}", write, hint=hint)
 
     def _resume(self, num_dense_steps: int) -> TrainerState:
-        folder, run_key = self.ctx.resume_from(), self.plan.run_key
+        folder = self.ctx.resume_from()
+        run_key = self.plan.run_key
         if folder is None:
             return TrainerState(run_key, 0, 0, 0.0)
-        parallel, adapter = self.policy.parallel, self.job.adapter
+        parallel = self.policy.parallel
+        adapter = self.job.adapter
         options: dict[str, Any] = {"callbacks": self.callbacks, "num_dense_steps": num_dense_steps}
         return load_checkpoint(folder, run_key, parallel, adapter, self.ctx, **options)
 

@@ -56,11 +56,18 @@ class Watchdog:
         sleep: Callable[[float], None] = time.sleep,
         exit_process: Callable[[int], object] = os._exit,
     ):
-        self.ctx, self.timeout_s, self.heartbeat = ctx, timeout_s, heartbeat
-        self._clock, self._sleep, self._exit_process = clock, sleep, exit_process
+        self.ctx = ctx
+        self.timeout_s = timeout_s
+        self.heartbeat = heartbeat
+        self._clock = clock
+        self._sleep = sleep
+        self._exit_process = exit_process
         self.poll_interval_s = min(timeout_s / 4, MAX_POLL_INTERVAL_S)
-        self._beats, self._idle_s, self._last_poll = heartbeat.num_beats, 0.0, clock()
-        self._training_thread, self._finished = threading.get_ident(), threading.Event()
+        self._beats = heartbeat.num_beats
+        self._idle_s = 0.0
+        self._last_poll = clock()
+        self._training_thread = threading.get_ident()
+        self._finished = threading.Event()
         self._thread = threading.Thread(target=self._work, name="lmray-watchdog", daemon=True)
 
     def __enter__(self) -> Watchdog:
@@ -85,10 +92,12 @@ class Watchdog:
     def poll(self) -> str | None:
         """The reason to end this process, or None. Time without a heartbeat counts as idle, except for overlong gaps
         between polls, during which the whole process was suspended."""
-        now, before = self._clock(), self._last_poll
+        now = self._clock()
+        before = self._last_poll
         self._last_poll = now
         if self.heartbeat.is_suspended or self.heartbeat.num_beats != self._beats:
-            self._beats, self._idle_s = self.heartbeat.num_beats, 0.0
+            self._beats = self.heartbeat.num_beats
+            self._idle_s = 0.0
         else:
             self._idle_s += min(now - before, 2 * self.poll_interval_s)
         if not self._idle_s and not self.heartbeat.is_suspended:
@@ -108,7 +117,8 @@ class Watchdog:
             self._exit_process(EXIT_HUNG)
 
     def _dump_and_wait(self, reason: str) -> None:
-        ctx, path = self.ctx, self.ctx.folder / f"{PREFIX}{self.ctx.rank}.txt"
+        ctx = self.ctx
+        path = self.ctx.folder / f"{PREFIX}{self.ctx.rank}.txt"
         position = f"rank {ctx.rank} of {ctx.world_size} at step {self.heartbeat.step}, {self.heartbeat.activity}"
         text = "\n".join([f"{position}: {reason}", "", *self._format_stacks()])
         try:

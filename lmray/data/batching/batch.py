@@ -144,7 +144,9 @@ class PackedDataset(LazySequence[PackedSequence]):
     `example_indices[offsets_R[r] : offsets_R[r + 1]]`."""
 
     def __init__(self, table: TokenTable, example_indices: np.ndarray, offsets_R: np.ndarray):
-        self.table, self.example_indices, self.offsets_R = table, example_indices, offsets_R
+        self.table = table
+        self.example_indices = example_indices
+        self.offsets_R = offsets_R
 
     def __len__(self) -> int:
         return len(self.offsets_R) - 1
@@ -194,11 +196,13 @@ def pack(examples: Sequence[TokenizedExample], *, max_length: int) -> PackedData
     for rank, length in enumerate(map(int, table.lengths[longest_first])):
         slot = bisect_left(capacities, length)
         if slot == len(capacities):
-            sequence, free = num_sequences, max_length - length
+            sequence = num_sequences
+            free = max_length - length
             num_sequences += 1
         else:
             capacity = capacities[slot]
-            sequence, free = heappop(by_capacity[capacity]), capacity - length
+            sequence = heappop(by_capacity[capacity])
+            free = capacity - length
             if not by_capacity[capacity]:
                 capacities.pop(slot)
         sequence_of[rank] = sequence

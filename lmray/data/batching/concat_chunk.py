@@ -24,7 +24,9 @@ class ChunkedDataset(LazySequence[tuple[TokenizedExample, ...]]):
     DataError for an example with an image."""
 
     def __init__(self, examples: Sequence[TokenizedExample], *, max_length: int, isolate_examples: bool):
-        self.examples, self.max_length, self.isolate_examples = examples, max_length, isolate_examples
+        self.examples = examples
+        self.max_length = max_length
+        self.isolate_examples = isolate_examples
         lengths = examples.lengths if isinstance(examples, TokenTable) else np.array(list(map(len, examples)))
         self._ends = np.cumsum(lengths)
         count = -(-int(self._ends[-1] - 1) // (max_length - 1))
@@ -44,7 +46,8 @@ class ChunkedDataset(LazySequence[tuple[TokenizedExample, ...]]):
         stop = min(start + self.max_length, int(self._ends[-1]))
         parts = []
         for index in range(int(np.searchsorted(self._ends, start, side="right")), len(self.examples)):
-            example, end = self.examples[index], int(self._ends[index])
+            example = self.examples[index]
+            end = int(self._ends[index])
             begin = end - len(example)
             if begin >= stop:
                 break

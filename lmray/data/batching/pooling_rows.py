@@ -37,7 +37,9 @@ class PoolingDataset(PackedDataset):
         """`table` has the texts of all rows in order, `sizes_R` of each. Its sources are indices into `examples`."""
         starts_R = np.cumsum(sizes_R) - sizes_R
         self._texts = PackedDataset(table, np.arange(len(table)), np.append(starts_R, len(table)))
-        self._examples, self._sources_R, self._is_reranker = examples, table.sources[starts_R], is_reranker
+        self._examples = examples
+        self._sources_R = table.sources[starts_R]
+        self._is_reranker = is_reranker
         counts_N = np.ones(len(table), np.int64)
         if not is_reranker:  # the text itself stands in for its positive, for the plan's sizes
             counts_N[starts_R[sizes_R == 1]] = 2
@@ -63,15 +65,19 @@ class PoolingDataset(PackedDataset):
         return dict(found)
 
     def item(self, index: int) -> PackedSequence:
-        example, texts = self._get_example(index), self._texts[index]
-        query, documents = get_query(example), list_documents(example)
+        example = self._get_example(index)
+        texts = self._texts[index]
+        query = get_query(example)
+        documents = list_documents(example)
         if self._is_reranker:
             return tuple(_label(one, label=np.float32(label)) for one, (_, label) in zip(texts, documents, strict=True))
-        contents, group = [query, *(text for text, _ in documents)], _to_id(query)
+        contents = [query, *(text for text, _ in documents)]
+        group = _to_id(query)
         if example.is_class:
             group = _to_id(f"class {contents[1]}")
             rows, row = self._draw_positive(index, contents[1])
-            contents[1], texts = get_query(rows._get_example(row)), (*texts, *rows._texts[row])
+            contents[1] = get_query(rows._get_example(row))
+            texts = (*texts, *rows._texts[row])
         groups = [group, group, *[NO_GROUP] * len(example.negatives)]
         parts = zip(texts, contents, groups, strict=True)
         return tuple(_label(one, text_id=_to_id(text), group_id=group) for one, text, group in parts)
@@ -81,7 +87,8 @@ class PoolingDataset(PackedDataset):
 
     def _draw_positive(self, index: int, name: str) -> tuple[PoolingDataset, int]:
         """Another row of the class `name`, or this one if there is none."""
-        rows, draw = self.positives, hash64(f"{self._draw} {index}")
+        rows = self.positives
+        draw = hash64(f"{self._draw} {index}")
         members = rows.classes.get(name, [])
         if rows.table is not self.table:
             return (rows, members[draw % len(members)]) if members else (self, index)
@@ -129,7 +136,10 @@ def _tokenize_chunks(
 ) -> Iterator[TokenShard]:
     with ProgressCounter("tokenize", len(examples), unit="examples") as counter:
         for first in range(0, len(examples), CHUNK_EXAMPLES):
-            chunk, kept, sources, too_long = examples[first : first + CHUNK_EXAMPLES], [], [], []
+            chunk = examples[first : first + CHUNK_EXAMPLES]
+            kept = []
+            sources = []
+            too_long = []
             for source, (example, row) in enumerate(
                 zip(chunk, _encode_rows(encoder, chunk, max_length), strict=True), first
             ):

@@ -66,7 +66,8 @@ class PrefixSharing:
         self, batch: Batch, lengths_E: np.ndarray, shared_E: np.ndarray, pad_length: PadLength
     ) -> tuple[int, int] | None:
         """The examples per row and the row length of the cheapest tree; None if no tree saves enough."""
-        count, (num_sequences, width) = len(lengths_E), batch.input_ids_BT.shape
+        count = len(lengths_E)
+        (num_sequences, width) = batch.input_ids_BT.shape
         sizes = {count} if self.attention_cost is None else {-(-count // rows) for rows in range(1, count + 1)}
         is_masked = count > num_sequences  # causal attention without a mask skips half of the pairs
         unshared = self._estimate_cost(num_sequences, width, pairs=1.0 if is_masked else 0.5)
@@ -75,7 +76,8 @@ class PrefixSharing:
             firsts_R = np.arange(0, count, size)
             tokens_R = np.add.reduceat(lengths_E - shared_E, firsts_R) + shared_E[firsts_R]
             length = pad_length(int(tokens_R.max()))
-            cost, saving = self._estimate_cost(len(firsts_R), length), 1 - tokens_R.sum() / batch.num_tokens
+            cost = self._estimate_cost(len(firsts_R), length)
+            saving = 1 - tokens_R.sum() / batch.num_tokens
             has_more_scores = self.is_eager and len(firsts_R) * length**2 > num_sequences * width**2
             pays = min(saving, 1 - cost / unshared) >= self.min_saving and not has_more_scores
             if saving > 0 and (pays or not self.min_saving):
@@ -88,20 +90,25 @@ class PrefixSharing:
 
 def _build_tree(batch: Batch, spans: Sequence[slice], shared_E: np.ndarray, size: int, length: int) -> PrefixTree:
     """The tree of `size` examples per row of `length` tokens. `spans`: the sorted examples in the flattened batch."""
-    ids, num_rows = batch.input_ids_BT.numpy().ravel(), -(-len(spans) // size)
+    ids = batch.input_ids_BT.numpy().ravel()
+    num_rows = -(-len(spans) // size)
     tree_ids = np.full(num_rows * length, ids[0])  # any token serves as padding
-    positions, counts, indices = np.zeros_like(tree_ids), np.zeros_like(tree_ids), np.zeros_like(ids)
+    positions = np.zeros_like(tree_ids)
+    counts = np.zeros_like(tree_ids)
+    indices = np.zeros_like(ids)
     ends = np.tile(np.arange(1, length + 1), num_rows)
     paths: list[TokenPath] = []
     stop = 0
     for number, span in enumerate(spans):
-        row_start, is_first = number // size * length, number % size == 0
+        row_start = number // size * length
+        is_first = number % size == 0
         start, num_shared = (row_start, 0) if is_first else (stop, int(shared_E[number]))
         stop = start + span.stop - span.start - num_shared
         own = np.arange(start, stop)
         path = np.concatenate([paths[-1].indices[:num_shared], own]) if num_shared else own
         tree_ids[own], positions[own] = ids[span][num_shared:], np.arange(num_shared, len(path))
-        ends[path], indices[span] = stop - row_start, path
+        ends[path] = stop - row_start
+        indices[span] = path
         counts[path] += 1
         paths.append(TokenPath(path, num_shared))
     ids_RS, positions_RS, ends_RS, counts_RS = (

@@ -91,7 +91,8 @@ class ContentSpool:
         is_last[::READ_EXAMPLES] = True
         is_first = np.roll(is_last, 1)
         for first, last in zip(part[is_first], part[is_last], strict=True):
-            start, stop = self._starts[first], self._starts[last + 1] - 1
+            start = self._starts[first]
+            stop = self._starts[last + 1] - 1
             yield os.pread(self._file.fileno(), stop - start, start)
 
     def close(self) -> None:

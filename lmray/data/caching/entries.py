@@ -58,7 +58,8 @@ def get_shard_folder(kind: str, key: str) -> Path:
 def _write(folder: Path, make: Callable[[Path], Mapping[str, Any]]) -> None:
     for stale in folder.parent.glob(f".{folder.name}.*.tmp"):  # left by a killed process; we hold the lock
         shutil.rmtree(stale, ignore_errors=True)
-    temporary, shards = make_temporary_path(folder), get_shard_folder(folder.parent.name, folder.name)
+    temporary = make_temporary_path(folder)
+    shards = get_shard_folder(folder.parent.name, folder.name)
     temporary.mkdir()
     try:
         write_manifest(temporary, **make(temporary))

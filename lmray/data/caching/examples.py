@@ -28,7 +28,8 @@ from lmray.data.images.files import drop_embedded, dump_turns, load_turns
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
 from lmray.data.parallel import decode_json, encode_json
 
-ROWS_FILE, INDEX_FILE = "rows.jsonl", "numbers.safetensors"
+ROWS_FILE = "rows.jsonl"
+INDEX_FILE = "numbers.safetensors"
 _dump_json = json.JSONEncoder(
     ensure_ascii=False, separators=(",", ":"), default=lambda value: str(drop_embedded(value))
 ).encode
@@ -40,7 +41,8 @@ class ExampleStore:
     def __init__(self, folder: Path, metadata: Mapping[str, Any]):
         self._file = open(folder / ROWS_FILE, "rb", buffering=0)  # noqa: SIM115
         arrays = map_arrays(folder / INDEX_FILE)
-        self._starts, self.digests = arrays["starts"], arrays["digests"]
+        self._starts = arrays["starts"]
+        self.digests = arrays["digests"]
         self.locations = RowLocations(tuple(metadata["names"]), arrays["files"], arrays["rows"])
         self.decoder = RowDecoder(metadata["sources"])
 
@@ -98,7 +100,8 @@ class StoredExamples(LazySequence[Example]):
     """A view of `store` at `indices`, which may repeat or omit examples."""
 
     def __init__(self, store: ExampleStore, indices: np.ndarray):
-        self.store, self.indices = store, indices
+        self.store = store
+        self.indices = indices
 
     def __len__(self) -> int:
         return len(self.indices)
@@ -117,7 +120,9 @@ class CopiedExamples(LazySequence[Example]):
     """Examples with their lines in memory, for a process that cannot open the store."""
 
     def __init__(self, store: ExampleStore, indices: np.ndarray):
-        self._decoder, self._indices, self._locations = store.decoder, indices.tolist(), store.locations.select(indices)
+        self._decoder = store.decoder
+        self._indices = indices.tolist()
+        self._locations = store.locations.select(indices)
         self._lines = [store.read_line(index) for index in self._indices]
 
     def __len__(self) -> int:
@@ -169,8 +174,11 @@ class ExampleStoreWriter:
     """Streams examples into `folder`."""
 
     def __init__(self, folder: Path):
-        self.folder, self.sources = folder, list[dict[str, Any]]()
-        self._locations, self._starts, self._digests = RowLocationsBuilder(), array("q", [0]), bytearray()
+        self.folder = folder
+        self.sources = list[dict[str, Any]]()
+        self._locations = RowLocationsBuilder()
+        self._starts = array("q", [0])
+        self._digests = bytearray()
         self._file, self._contents = open(folder / ROWS_FILE, "wb"), ContentSpool(folder)  # noqa: SIM115
 
     def __enter__(self) -> ExampleStoreWriter:

@@ -14,7 +14,9 @@ class RowLocations(LazySequence[str]):
     """M locations: row `rows_M[i]` of file `names[files_M[i]]`. A location without a row number is just the name."""
 
     def __init__(self, names: tuple[str, ...], files_M: np.ndarray, rows_M: np.ndarray):
-        self.names, self.files_M, self.rows_M = names, files_M, rows_M
+        self.names = names
+        self.files_M = files_M
+        self.rows_M = rows_M
 
     @classmethod
     def from_strings(cls, locations: Iterable[str]) -> RowLocations:
@@ -27,7 +29,8 @@ class RowLocations(LazySequence[str]):
         return len(self.files_M)
 
     def item(self, index: int) -> str:
-        name, row = self.names[self.files_M[index]], int(self.rows_M[index])
+        name = self.names[self.files_M[index]]
+        row = int(self.rows_M[index])
         return name if row == NO_ROW else f"{name}:{row}"
 
     def select(self, indices: np.ndarray) -> RowLocations:
@@ -43,12 +46,14 @@ class RowLocationsBuilder:
 
     def __init__(self):
         self.names: dict[str, int] = {}
-        self._files, self._rows = array("i"), array("q")
+        self._files = array("i")
+        self._rows = array("q")
 
     def add(self, location: str) -> None:
         name, _, row = location.rpartition(":")
         if not (row.isascii() and row.isdigit() and str(int(row)) == row):  # would not round-trip as an int
-            name, row = location, NO_ROW
+            name = location
+            row = NO_ROW
         self._files.append(self.names.setdefault(name, len(self.names)))
         self._rows.append(int(row))
 
@@ -58,5 +63,6 @@ class RowLocationsBuilder:
         self._rows.extend(locations.rows_M.tolist())
 
     def build(self) -> RowLocations:
-        files, rows = np.array(self._files, dtype=np.int32), np.array(self._rows, dtype=np.int64)
+        files = np.array(self._files, dtype=np.int32)
+        rows = np.array(self._rows, dtype=np.int64)
         return RowLocations(tuple(self.names), files, rows)

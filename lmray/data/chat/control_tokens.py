@@ -86,10 +86,12 @@ def get_control_tokens(tokenizer: Any) -> ControlTokens:
 
 
 def _find_control_tokens(tokenizer: Any) -> ControlTokens:
-    text_tokens, added = set(tokenizer.init_kwargs.get(TEXT_TOKENS) or ()), tokenizer.added_tokens_decoder
+    text_tokens = set(tokenizer.init_kwargs.get(TEXT_TOKENS) or ())
+    added = tokenizer.added_tokens_decoder
     special = {token.content: id for id, token in added.items() if token.special}
     special |= dict(zip(tokenizer.all_special_tokens, tokenizer.all_special_ids, strict=False))
-    rendered, options = "", make_format_options(tokenizer)
+    rendered = ""
+    options = make_format_options(tokenizer)
     with suppress(Exception):  # a template can raise anything
         rendered = tokenizer.apply_chat_template(_PROBE, tokenize=False, add_generation_prompt=True, **options)
     bracketed = {token.content for token in added.values() if _BRACKETED.fullmatch(token.content)}

@@ -40,7 +40,8 @@ _WORDS = {feature: f"word{feature.replace('_', '')}" for feature in _FEATURES}
 FIXED_DATE = datetime(2025, 1, 1)
 _CLOCK = re.compile(r"""strftime_now\(\s*(['"])([^'"]*)\1\s*\)""")
 _PLAIN_KEYS = {"role", "content"}
-_USER_WORD, _ARG_WORD = "wordasked", "wordgiven"
+_USER_WORD = "wordasked"
+_ARG_WORD = "wordgiven"
 _CALL_IDS = {TOOL_CALLS: "a1b2c3d4e", PARALLEL_CALLS: "f6g7h8i9j"}
 
 
@@ -66,7 +67,8 @@ def render(
     its tokens. Control tokens in the input are escaped, so encode the result with
     `lmray.data.tokenization.spans.encode`."""
     control = get_control_tokens(tokenizer)
-    escaped, images = control.escape_messages(strip_weights(messages)), list_images(messages)
+    escaped = control.escape_messages(strip_weights(messages))
+    images = list_images(messages)
     processor = require_image_processor(tokenizer, "the conversation") if images else None
     options: Any = {
         **control.escape(template_kwargs),
@@ -98,7 +100,9 @@ def _apply_template(tokenizer: PreTrainedTokenizerBase, escaped: list[Turn], opt
 def _with_short_ids(messages: Messages) -> list[Turn]:
     """Gives every tool call and its result a nine-digit id, as Mistral's templates require. Results without an id are
     matched to the calls in order."""
-    ids, pending, changed = dict[str, str](), list[str](), list[Turn]()
+    ids = dict[str, str]()
+    pending = list[str]()
+    changed = list[Turn]()
     for message in messages:
         if calls := message.get("tool_calls"):
             pending = [f"{len(ids) + offset:09d}" for offset in range(len(calls))]
@@ -131,7 +135,8 @@ def find_features(messages: Messages, tools: Tools) -> set[str]:
 def add_template_shims(tokenizer: PreTrainedTokenizerBase, features: Collection[str]) -> None:
     """Prepends the fewest shims with which the tokenizer's chat template renders all `features`. If none are needed or
     none help, the template is unchanged; tokenization then reports the first row that loses content."""
-    template, features = tokenizer.chat_template, set(features) - {NAME}
+    template = tokenizer.chat_template
+    features = set(features) - {NAME}
     if not features or not isinstance(template, str):
         return
     if any(markers.close in template for markers in MARKERS[1:]):  # not `<think>`: see `restore_reasoning`

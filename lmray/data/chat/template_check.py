@@ -35,7 +35,9 @@ def check_nothing_dropped(
 def _iter_suspects(example: Example, index: int, text: str, *, is_last: bool) -> Iterator[tuple[str, Messages, Tools]]:
     """Yields each part that is not in `text` verbatim, and the conversation with that part changed. A template may
     format a part differently, and may drop the reasoning of earlier turns."""
-    messages, assistant, tools = example.messages[: index + 1], example.messages[index], example.tools
+    messages = example.messages[: index + 1]
+    assistant = example.messages[index]
+    tools = example.tools
     for call in assistant.get(TOOL_CALLS, ()):
         name = call["function"]["name"]
         if name not in text:

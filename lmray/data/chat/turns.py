@@ -56,7 +56,9 @@ SHAREGPT = Dialect("from", "value", {"human": "user", "gpt": "assistant", **CHAT
 REASONING_KEYS = ("reasoning_content", "reasoning", "thinking")
 """Keys under which datasets store reasoning content."""
 _EXTRA_KEYS = {"tool": ("name", "tool_call_id"), "user": ("name",)}
-_CALL, _RESULT, _THINKING = "tool_use", "tool_result", "thinking"
+_CALL = "tool_use"
+_RESULT = "tool_result"
+_THINKING = "thinking"
 
 
 def detect_dialect(value: Any) -> Dialect:
@@ -163,7 +165,8 @@ def _read_plain(turn: Any, dialect: Dialect) -> tuple[Turn] | None:
     """Fast path for a turn with only a role and a string."""
     if type(turn) is not dict or len(turn) != 2:
         return None
-    raw_role, content = turn.get(dialect.role), turn.get(dialect.content)
+    raw_role = turn.get(dialect.role)
+    content = turn.get(dialect.content)
     role = dialect.roles.get(raw_role) if type(raw_role) is str else None
     return ({"role": role, "content": content},) if role in ROLES and type(content) is str else None
 

@@ -57,14 +57,18 @@ class SegmentedStream:
     def __init__(self, search: Search, replace: Callable[[str], str] | None):
         """`replace` maps the kind of a match to its replacement. None: a match ends the text."""
         self.stopped = False
-        self._search, self._replace = search, replace
+        self._search = search
+        self._replace = replace
         self._held = ""
         self._in_match = False
         """The rest of the current word belongs to a match that was longer than a segment."""
 
     def push(self, piece: str, *, last: bool) -> tuple[str, list[str]]:
         """Returns the text that is safe to emit and the kinds of the new matches. `last` marks the final chunk."""
-        text, start, sent, kinds = self._held + piece, 0, [], []
+        text = self._held + piece
+        start = 0
+        sent = []
+        kinds = []
         normalized = normalize_text(text)
         while (segment := self._next_segment(normalized, start, last=last)) is not None:
             end, spans = segment
@@ -72,7 +76,8 @@ class SegmentedStream:
                 sent.append(text[start : span.start])
                 kinds.append(span.kind)
                 if self._replace is None:
-                    self.stopped, self._held = True, ""
+                    self.stopped = True
+                    self._held = ""
                     return "".join(sent), kinds
                 sent.append(self._replace(span.kind))
                 start = span.end
@@ -108,9 +113,12 @@ class SegmentedStream:
 
 def _find_segment_end(normalized: str, start: int, *, last: bool) -> int | None:
     """The end of the segment that starts at `start`; None if it is incomplete or too long."""
-    at, limit, before = start, start + MAX_LENGTH, False
+    at = start
+    limit = start + MAX_LENGTH
+    before = False
     while (match := _WORD.match(normalized, at, limit)) is not None and match.group(2):
-        word, at = match.group(1), match.end()
+        word = match.group(1)
+        at = match.end()
         joins = _is_number_part(word) if word else before
         if match.group(2) not in _INNER_SPACES or not (joins or before):
             return at

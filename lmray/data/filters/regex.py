@@ -45,12 +45,17 @@ class _RegexStream:
     def __init__(self, config: Regex):
         self.stopped = False
         self._matches = re.compile(config.pattern).finditer
-        self._kind, self._replacement, self._max_length = config.title, config.replacement, config.max_match_length
+        self._kind = config.title
+        self._replacement = config.replacement
+        self._max_length = config.max_match_length
         self._text, self._position = "", 0
         """The held-back text, preceded by recently sent text for lookbehind."""
 
     def push(self, piece: str, *, last: bool) -> tuple[str, list[str]]:
-        text, position, sent, kinds = self._text + piece, self._position, [], []
+        text = self._text + piece
+        position = self._position
+        sent = []
+        kinds = []
         safe = len(text)
         while match := next((candidate for candidate in self._matches(text, position) if candidate.group()), None):
             is_partial = len(text) - match.start() < self._max_length and not last  # the match may still grow or vanish
@@ -60,12 +65,15 @@ class _RegexStream:
             sent.append(text[position : match.start()])
             kinds.append(self._kind)
             if self._replacement is None:
-                self.stopped, self._text, self._position = True, "", 0
+                self.stopped = True
+                self._text = ""
+                self._position = 0
                 return "".join(sent), kinds
             sent.append(self._replacement)
             position = match.end()
         if not last:
             safe = min(safe, max(position, len(text) - self._max_length))
         keep_from = max(0, safe - self._max_length)
-        self._text, self._position = text[keep_from:], safe - keep_from
+        self._text = text[keep_from:]
+        self._position = safe - keep_from
         return "".join([*sent, text[position:safe]]), kinds

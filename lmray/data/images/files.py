@@ -26,9 +26,11 @@ from lmray.storage.files import make_temporary_path
 
 STATS_FILE = "image_files.jsonl"
 ALLOWED = "a path, a `data:` URL, or `{bytes, path}`"
-_MAX_SHOWN_CHARS, _MAX_PATH_CHARS = 100, 4096
+_MAX_SHOWN_CHARS = 100
+_MAX_PATH_CHARS = 4096
 _MAX_KEPT_BYTES = 1024
-_MIN_USUAL_SIDE, _MAX_USUAL_ASPECT = 64, 8
+_MIN_USUAL_SIDE = 64
+_MAX_USUAL_ASPECT = 8
 _FILE_URL = re.compile(r"file:(?:/{2}(?:localhost)?)?(?=/)", re.IGNORECASE)
 Turns = Sequence[dict[str, Any]]
 
@@ -95,7 +97,8 @@ class ImageFiles:
         return existing
 
     def _store(self, image: Image) -> Image:
-        path, data = data_cache_root() / "embedded_images" / image.digest[:2] / image.digest, image.read_bytes()
+        path = data_cache_root() / "embedded_images" / image.digest[:2] / image.digest
+        data = image.read_bytes()
         if str(path) not in self._stats and not (path.is_file() and path.read_bytes() == data):
             _write_file(path, data)
         self._stats[str(path)] = [len(data)]  # no times: another process may write the same file

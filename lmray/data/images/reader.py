@@ -80,7 +80,9 @@ class ImageReader:
         opened: OpenedSource,
         files: ImageFiles | None,
     ):
-        self.mapping, self.files, self.num_images = mapping, files, 0
+        self.mapping = mapping
+        self.files = files
+        self.num_images = 0
         self.used_columns = dict[str, None]()
         self._column = mapping.image if isinstance(mapping, ChatMapping) else False
         self._folder = Path(source.image_folder).expanduser().absolute() if source.image_folder else None
@@ -100,10 +102,12 @@ class ImageReader:
         )
         if may_guess and not self._joins_columns and opened.mapping is None:
             self._column = guess_image_column(head, exclude=self._mapped)
-        self._checks_links, self.num_linking_rows = is_on, 0
+        self._checks_links = is_on
+        self.num_linking_rows = 0
         self._has_parts = files is not None and {_find_style(mapping, row) for row in head} - {None} == {"parts"}
         """The source places images by parts alone, so `<image>` in a text-only row is no mark."""
-        self._first, self._is_column_seen = head[0], any(self._column in row.value for row in head)
+        self._first = head[0]
+        self._is_column_seen = any(self._column in row.value for row in head)
 
     def fork(self) -> ImageReader:
         """A reader for a shard of the same source, which has read nothing yet."""
@@ -253,7 +257,8 @@ def _place(messages: Turns, references: list[Any], where: str) -> Turns:
     """`messages` with the column's `references` in their turns."""
     if not list_images(messages):
         messages = _mark(messages, len(references), where)
-    num_marks, remaining = list_images(messages).count(None), iter(references)
+    num_marks = list_images(messages).count(None)
+    remaining = iter(references)
     if num_marks != len(references):
         hint = f'write one `{TEXT_MARK}` or one `{{"type": "image"}}` part for each image'
         raise DataError(where, f"has {len(references)} image(s) for {num_marks} image mark(s)", hint=hint)

@@ -46,7 +46,9 @@ class Bfcl(Mapping):
 
     def to_example(self, row: DataRow) -> Example:
         try:
-            ((call,), turns, functions) = row.value["ground_truth"], row.value["question"][0], row.value["function"]
+            (call,) = row.value["ground_truth"]
+            turns = row.value["question"][0]
+            functions = row.value["function"]
             ((name, accepted),) = call.items()
             request = "\n".join(turn["content"] for turn in turns)
             arguments = _pick_arguments(accepted)

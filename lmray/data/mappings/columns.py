@@ -51,7 +51,8 @@ class Columns(ChatMapping):
         return Example((*self._read_system(row), *turns), row.where, columns=row.value, tools=get_tools(row, "tools"))
 
     def to_prompt(self, row: DataRow) -> Prompt:
-        value, where = row.value.get(self.prompt), row.locate(self.prompt)
+        value = row.value.get(self.prompt)
+        where = row.locate(self.prompt)
         if isinstance(value, list):
             prompt = strip_completion(read_turns(value, where, detect_dialect(value)), where)
         else:

@@ -31,7 +31,8 @@ class Gemini(ChatMapping):
 
     def turns(self, row: DataRow) -> tuple[Turn, ...]:
         """The conversation, including its system message. Raises DataError with the number of the invalid turn."""
-        where, contents = row.locate(self.column), read_column(row, self.column)
+        where = row.locate(self.column)
+        contents = read_column(row, self.column)
         if not isinstance(contents, list) or not contents:
             raise DataError(where, f"holds {describe_type(contents)}", allowed="a list of {role, parts}")
         system = row.value.get("systemInstruction") or row.value.get("system_instruction")

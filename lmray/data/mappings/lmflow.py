@@ -38,7 +38,8 @@ class Lmflow(ChatMapping):
     def to_example(self, row: DataRow) -> Example:
         row_type = row.value.get("type")
         if row_type == "paired_conversation":
-            chosen, rejected = self._read_side(row, "chosen"), self._read_side(row, "rejected")
+            chosen = self._read_side(row, "chosen")
+            rejected = self._read_side(row, "rejected")
             return replace(chosen, where=row.where, columns=row.value, rejected=rejected.messages)
         if not isinstance(row_type, str) or row_type not in MAPPING_BY_TYPE:
             hint = did_you_mean(str(row_type), READABLE_TYPES)

@@ -68,7 +68,8 @@ class Preference(ChatMapping):
             label = label if self.use == "both" else None
             messages = self._read_conversation(row, self.completion)
             return Example(messages, row.where, row.value, tools=tools, label=label)
-        chosen, rejected = self._read_conversation(row, self.chosen), self._read_conversation(row, self.rejected)
+        chosen = self._read_conversation(row, self.chosen)
+        rejected = self._read_conversation(row, self.rejected)
         if chosen[0] != rejected[0]:
             where = f"{row.where}: columns `{self.chosen}`, `{self.rejected}`"
             raise DataError(where, "begin with different turns", allowed="two completions of one prompt")

@@ -75,14 +75,16 @@ def _try_delimiter(text: str, delimiter: str, file: DataFile, is_truncated: bool
     if not records:
         return CsvDialect(delimiter), 0
     table = records[0 if file.header_row else find_header(records, file) :]
-    header, widths = table[0].cells, {len(record.cells) for record in table}
+    header = table[0].cells
+    widths = {len(record.cells) for record in table}
     spaced = len(header) > 1 and all(name.startswith(" ") and name not in file.columns for name in header[1:])
     is_rectangular = len(widths) == 1 and widths != {1}
     return CsvDialect(delimiter, spaced, is_rectangular, file.count_known(header)), len(table) * is_rectangular
 
 
 def _read_records(reader: Any, file: DataFile) -> Iterator[Record]:
-    line, follows_blank = 1, False
+    line = 1
+    follows_blank = False
     while True:
         where = f"{file.name}:{line}"
         try:

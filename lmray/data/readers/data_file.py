@@ -61,12 +61,14 @@ class DataFile:
     def read_all(self) -> bytes:
         """The whole text. Raises LimitError if it decompresses to too large a size."""
         size = self.path.stat().st_size
-        limit, content = max(MAX_UNPACKED_BYTES, 4 * size), bytearray()
+        limit = max(MAX_UNPACKED_BYTES, 4 * size)
+        content = bytearray()
         with self.open() as file:
             while len(content) <= limit and (chunk := file.read(MAX_ROW_BYTES)):
                 content += chunk
         if len(content) > limit:
-            allowed, hint = f"{human_bytes(limit)} of JSON that is loaded at once", "decompress it, or use JSON lines"
+            allowed = f"{human_bytes(limit)} of JSON that is loaded at once"
+            hint = "decompress it, or use JSON lines"
             raise LimitError(f"{self.name}:1", "is too large when decompressed", allowed=allowed, hint=hint)
         return bytes(content)
 

@@ -53,8 +53,10 @@ def read_entry(source: str, job_mapping: Mapping | None) -> DatasetInfoEntry:
     DataError for an invalid file, an unknown name or an unsupported feature."""
     match = ENTRY.fullmatch(source)
     assert match is not None
-    path, name = Path(match["path"]).expanduser(), match["name"]
-    entry, where = _load_entry(path, name), f"{path}: {name}"
+    path = Path(match["path"]).expanduser()
+    name = match["name"]
+    entry = _load_entry(path, name)
+    where = f"{path}: {name}"
     layout = _read_layout(entry, where)
     if job_mapping is not None and not (isinstance(job_mapping, Preference) and isinstance(layout.mapping, Preference)):
         hint = "remove `mapping`; it may be `{name: preference, use: chosen}` for an entry with preferences"

@@ -67,7 +67,8 @@ def read_passages(path: Path, *, max_chars: int, encoding: str | None = None) ->
     except Exception as error:  # parsers raise anything for a damaged file
         found = f"is not a readable {suffix} file: {type(error).__name__}: {error}"
         raise DataError(str(path), found, hint="save it again, without a password") from None
-    passages, blank = list[Passage](), list[str]()
+    passages = list[Passage]()
+    blank = list[str]()
     for number, page in enumerate(pages, start=1):
         where = f"{path}, page {number}" if suffix == ".pdf" else str(path)
         pieces = split_text(_split_tables(_clean(page), max_chars), max_chars)
@@ -99,7 +100,8 @@ def _split_tables(text: str, max_chars: int) -> str:
     """`text` with each Markdown table as paragraphs that fit a passage, each under the table's header."""
 
     def split(table: re.Match[str]) -> str:
-        header, parts = table["header"], [table["header"]]
+        header = table["header"]
+        parts = [table["header"]]
         for row in table["rows"].splitlines(keepends=True):
             if len(header + row) >= max_chars:
                 parts += [_name_cells(header.partition("\n")[0], row), header]
@@ -135,7 +137,8 @@ def _import_parser(name: str, path: Path) -> Any:
     try:
         return import_module(name)
     except ImportError as error:
-        found, hint = f"needs the package `{error.name}`, which is not installed", "install `lmray[documents]`"
+        found = f"needs the package `{error.name}`, which is not installed"
+        hint = "install `lmray[documents]`"
         raise ConfigError(str(path), found, hint=hint) from None
 
 

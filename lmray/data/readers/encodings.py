@@ -86,7 +86,9 @@ class _Transcoder(io.RawIOBase):
 
     def __init__(self, file: BinaryIO, encoding: str):
         decoder = codecs.getincrementaldecoder(encoding)()
-        self._file, self._decoder, self._buffer = file, io.IncrementalNewlineDecoder(decoder, translate=True), b""
+        self._file = file
+        self._decoder = io.IncrementalNewlineDecoder(decoder, translate=True)
+        self._buffer = b""
 
     def readable(self) -> bool:
         return True
@@ -97,7 +99,8 @@ class _Transcoder(io.RawIOBase):
             chunk = self._file.read(_CHUNK)
             at_end = not chunk
             self._buffer = self._decoder.decode(chunk, final=at_end).encode("utf-8", "surrogatepass")
-        data, self._buffer = self._buffer[: len(buffer)], self._buffer[len(buffer) :]
+        data = self._buffer[: len(buffer)]
+        self._buffer = self._buffer[len(buffer) :]
         buffer[: len(data)] = data
         return len(data)
 
@@ -137,13 +140,15 @@ def decode_file(content: bytes, name: str) -> str:
         return content.decode("utf-8")
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
-        found, hint = f"is not UTF-8 at byte {error.start}", _suggest_encodings(content, error.start)
+        found = f"is not UTF-8 at byte {error.start}"
+        hint = _suggest_encodings(content, error.start)
         raise DataError(f"{name}:{line}", found, hint=hint) from None
 
 
 def _suggest_encodings(content: bytes, offset: int) -> str:
     """A hint that shows the word at `offset` in each plausible encoding, so that the user can pick one."""
-    before, after = content[max(0, offset - _CHUNK) : offset], content[offset : offset + _CHUNK]
+    before = content[max(0, offset - _CHUNK) : offset]
+    after = content[offset : offset + _CHUNK]
     word = _WORD.split(before)[-1] + _WORD.split(after)[0]
     is_eastern = 2 * sum(byte > 127 for byte in word) > len(word)
     readings: dict[str, str] = {}

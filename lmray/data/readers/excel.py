@@ -57,7 +57,8 @@ def _choose_sheet(book: Any, file: DataFile) -> Any:
     sheets = {sheet.title: sheet for sheet in book.worksheets}
     if file.sheet is not None:
         if file.sheet not in sheets:
-            allowed, hint = ", ".join(sheets), did_you_mean(file.sheet, sheets)
+            allowed = ", ".join(sheets)
+            hint = did_you_mean(file.sheet, sheets)
             raise DataError(file.name, f"has no sheet `{file.sheet}`", allowed=allowed, hint=hint)
         return sheets[file.sheet]
     first = next((name for name, sheet in sheets.items() if sheet.sheet_state == "visible"), next(iter(sheets)))
@@ -78,7 +79,8 @@ class _Layout:
 
 def _read_layout(sheet: Any) -> _Layout:
     """Merged cells are listed after all rows, and openpyxl reads them only if it holds the whole workbook in memory."""
-    layout, rest = _Layout(), b""
+    layout = _Layout()
+    rest = b""
     with sheet._get_source() as source:
         while chunk := source.read(2**22):
             tags, _, rest = (rest + chunk).rpartition(b">")
@@ -98,7 +100,8 @@ def _read_records(sheet: Any, layout: _Layout, file: DataFile) -> Iterator[Recor
     """The visible rows. Merged cells have their text in each of their rows, in their first column."""
     sheet.reset_dimensions()  # some programs write dimensions that are too small
     merged: dict[int, tuple[int, str, bool]] = {}  # by column: the last row, the text, and whether it is an error
-    follows_blank, has_noted = False, False
+    follows_blank = False
+    has_noted = False
     for number, row in enumerate(sheet.iter_rows(), start=1):
         cells = ["" if cell.value is None else _format_cell(cell, sheet.parent.epoch) for cell in row]
         errors = [column for column, cell in enumerate(row) if cell.data_type == "e"]

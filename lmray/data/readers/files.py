@@ -29,7 +29,8 @@ from lmray.errors import DataError
 TABLES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet", ".arrow", ".xlsx")
 TEXTS = (".txt", ".text", ".md")
 WITH_HEADER = (".csv", ".tsv", ".xlsx", ".txt", ".text")
-SPREADSHEETS, SPREADSHEET_HINT = (".xls", ".ods", ".numbers"), "save the sheet as .xlsx or CSV UTF-8"
+SPREADSHEETS = (".xls", ".ods", ".numbers")
+SPREADSHEET_HINT = "save the sheet as .xlsx or CSV UTF-8"
 ARCHIVES = (".zip", ".tar", ".tgz", ".7z", ".rar")
 SUFFIXES = (*TABLES, *TEXTS)
 BATCH_ROWS = 1024
@@ -92,15 +93,19 @@ def _read_text(file: DataFile) -> Iterator[DataRow]:
     if file.kind != ".md" and (rows := _try_read_table(file)):
         yield from rows
         return
-    name, chunk = file.name, list[str]()
-    size, first_line = 0, 1
+    name = file.name
+    chunk = list[str]()
+    size = 0
+    first_line = 1
     with file.open() as opened:
         for number, line in enumerate(iter_lines(opened, name), start=1):
             chunk.append(line.removesuffix("\r\n") + "\n" if line.endswith("\r\n") else line)
             size += len(line)
             if size >= TEXT_CHUNK_CHARS and (not line.strip() or size >= 4 * TEXT_CHUNK_CHARS):
                 yield DataRow(f"{name}:{first_line}", {"text": "".join(chunk)})
-                chunk, size, first_line = [], 0, number + 1
+                chunk = []
+                size = 0
+                first_line = number + 1
     if chunk:
         yield DataRow(f"{name}:{first_line}", {"text": "".join(chunk)})
 

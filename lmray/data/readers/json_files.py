@@ -25,7 +25,8 @@ _SPACE = re.compile(r"\s*")
 PANDAS_HINT = 'pandas writes rows with `to_json(path, orient="records", lines=True)`'
 _CELL_KEYS = {"role", "from", "content", "value", "text", "type"}
 """Keys that mark an object as a cell of one row rather than a column of a table."""
-BLOCK_LINES, BLOCK_BYTES = 250, 2**16
+BLOCK_LINES = 250
+BLOCK_BYTES = 2**16
 
 
 @dataclass(frozen=True)
@@ -109,7 +110,8 @@ def _parse_lines(file: DataFile, lines: Iterable[tuple[int, bytes]], *, is_singl
 def _read_objects(file: DataFile) -> Iterator[DataRow]:
     """Reads concatenated objects of any number of lines, or a single object that holds a table."""
     text = decode_file(file.read_all(), file.name)
-    values, offset = [], _skip_whitespace(text, 0)
+    values = []
+    offset = _skip_whitespace(text, 0)
     while offset < len(text):
         try:
             value, offset = _DECODER.raw_decode(text, offset)
@@ -167,7 +169,9 @@ def extract_rows(value: dict[str, Any], file: DataFile, where: str) -> Iterable[
     """The rows in `value`; None if it is itself a row."""
     if is_lmflow(value):
         return _read_instances(value, where)
-    data, columns, parts = value.get("data") or [], value.get("columns"), list(value.values())
+    data = value.get("data") or []
+    columns = value.get("columns")
+    parts = list(value.values())
     if _is_list_of(list, data) and isinstance(columns, list):  # orient="split"
         return [dict(zip(map(str, columns), row, strict=False)) for row in data]
     if _is_list_of(dict, data) and not {"role", "from"} & data[0].keys():  # orient="table"
@@ -200,7 +204,8 @@ def _is_list_of(kind: type, values: Any) -> bool:
 
 def _are_rows(value: dict[str, Any], file: DataFile) -> bool:
     """True if `value` maps row labels to rows (orient="index") rather than names to columns."""
-    outer, inner = file.count_known(list(value)), file.count_known(list(next(iter(value.values()))))
+    outer = file.count_known(list(value))
+    inner = file.count_known(list(next(iter(value.values()))))
     return not outer and (inner > 1 or all(label.isdigit() for label in value))
 
 

@@ -87,9 +87,11 @@ def _choose_section(number: Decimal, sections: Sequence[Tokens]) -> tuple[Tokens
 
 def _fill_digits(size: Decimal, tokens: Tokens) -> str:
     """Puts the digits of `size` into the placeholders among `tokens`."""
-    parts, point = list(map(_to_literal, tokens)), tokens.index(".") if "." in tokens else len(tokens)
+    parts = list(map(_to_literal, tokens))
+    point = tokens.index(".") if "." in tokens else len(tokens)
     places = [index for index, token in enumerate(tokens) if token in DIGITS]
-    whole, decimals = [index for index in places if index < point], [index for index in places if index > point]
+    whole = [index for index in places if index < point]
+    decimals = [index for index in places if index > point]
     is_grouped = False
     for index in (index for index, token in enumerate(tokens) if token == "," and places and index > places[0]):
         parts[index] = ""
@@ -134,7 +136,8 @@ def _format_fraction(size: Decimal, tokens: Tokens, match: re.Match[str]) -> str
 
 
 def _format_date(value: date | time | timedelta, tokens: Tokens) -> str:
-    start, codes = datetime(1899, 12, 31), [token.lower() for token in tokens]
+    start = datetime(1899, 12, 31)
+    codes = [token.lower() for token in tokens]
     if isinstance(value, timedelta):
         if value < timedelta(0):
             return f"-{_format_date(-value, tokens)}"
@@ -146,7 +149,8 @@ def _format_date(value: date | time | timedelta, tokens: Tokens) -> str:
     moment += timedelta(seconds=0.5 / 10 ** codes.count("0"))  # rounds the last digit of the seconds
     hour = (moment.hour % 12 or 12) if {"am/pm", "a/p"} & set(codes) else moment.hour
     units = "".join(code.strip("[")[0] if re.fullmatch(r"\[?([ymdhs])\1*\]?", code) else " " for code in codes)
-    parts, decimals = [], iter(f"{moment.microsecond:06d}")
+    parts = []
+    decimals = iter(f"{moment.microsecond:06d}")
     for index, (token, code, unit) in enumerate(zip(tokens, codes, units, strict=True)):
         is_minute = units[:index].rstrip().endswith("h") or units[index + 1 :].lstrip().startswith("s")
         if unit in "hms" and code.startswith("["):

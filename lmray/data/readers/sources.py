@@ -84,7 +84,9 @@ def open_source(
         path = find_module_file(source)
         return OpenedSource(read_module_texts(source, path), mapping, (source, _hash_file(path, None)))
     urls = download(source) if is_url(source) else dict.fromkeys(find_files(source, mapping))
-    files, notes, folder = tuple(urls), list[str](), Path(source).expanduser()
+    files = tuple(urls)
+    notes = list[str]()
+    folder = Path(source).expanduser()
     if not is_url(source) and folder.is_dir():
         files = files if split is None else tuple(select_split(folder, files, split))
         if others := sorted(urls.keys() - files):
@@ -143,7 +145,8 @@ def find_files(source: str, mapping: Mapping | None) -> tuple[Path, ...]:
     else:
         files = [path] if path.is_file() else glob_files(path)
     if not files:
-        where, allowed = f"data source `{source}`", " ".join(SUFFIXES)
+        where = f"data source `{source}`"
+        allowed = " ".join(SUFFIXES)
         if path.is_dir():
             raise DataError(where, "holds no data files", allowed=allowed, hint="give a folder with such files in it")
         hint = _suggest_file(path) or "use a file, folder, glob, URL, pypi:PACKAGE, hf:OWNER/NAME or python:MODULE"
@@ -204,7 +207,8 @@ def _find_in_wheel(source: str, mapping: Mapping | None) -> tuple[Path, ...]:
 
 def find_module_file(source: str) -> Path:
     """The source file of the module. Raises DataError if it is not in the standard library."""
-    where, name = f"data source `{source}`", source.removeprefix(MODULE_PREFIX)
+    where = f"data source `{source}`"
+    name = source.removeprefix(MODULE_PREFIX)
     allowed = "modules of the standard library, like `python:pydoc_data.topics`"
     if not _MODULE.fullmatch(name) or name.partition(".")[0] not in sys.stdlib_module_names:
         hint = did_you_mean(name.partition(".")[0], sys.stdlib_module_names)

@@ -93,14 +93,16 @@ def find_header(records: Sequence[Record], file: DataFile) -> int:
     candidates = range(min(len(records), MAX_HEADER_SEARCH))
     for index in candidates:
         if file.count_known(records[index].cells):
-            width, is_set_apart = len(records[index].filled), records[index].follows_blank
+            width = len(records[index].filled)
+            is_set_apart = records[index].follows_blank
             if all(len(above.filled) < width + (is_set_apart and width == 1) for above in records[:index]):
                 return index
     return next((index for index in reversed(candidates) if _is_header(records, index)), 0)
 
 
 def _is_header(records: Sequence[Record], index: int) -> bool:
-    header, below = records[index], records[index + 1 :]
+    header = records[index]
+    below = records[index + 1 :]
     is_table = header.follows_blank or 2 * sum(len(record.filled) > 1 for record in below) > len(below)
     if not (below and is_table) or _NUMBER.fullmatch(header.filled[0]):
         return False
@@ -110,7 +112,8 @@ def _is_header(records: Sequence[Record], index: int) -> bool:
 
 def _is_note(record: Record, header: Record, *, is_set_apart: bool) -> bool:
     """Whether `record` is a title, a note or a row of group names, if `header` is below it."""
-    texts, width = record.filled, len(header.filled)
+    texts = record.filled
+    width = len(header.filled)
     is_labeled = len(texts) == 2 and not texts[1].endswith(":")
     is_labeled = is_labeled and (texts[0].endswith(":") or _NUMBER.fullmatch(texts[1]) is not None)
     if len(texts) >= width:

@@ -110,7 +110,8 @@ def _tokenize_in_pool(
     folder: Path,
 ) -> Iterator[TokenShard]:
     """Like `tokenize_shards`, with the ranges between `bounds` tokenized by the pool and saved in `folder`."""
-    check, function = PlaceholderCheck(tokenizer), partial(_tokenize_range, tokenizer, options, _get_versions())
+    check = PlaceholderCheck(tokenizer)
+    function = partial(_tokenize_range, tokenizer, options, _get_versions())
     ranges = ((start, copy_examples(examples, start, stop)) for start, stop in pairwise(bounds))
     results = parallel.map_shards(function, ranges, lambda shard: folder / f"{shard[0]}+{len(shard[1])}")
     with ProgressCounter("tokenize", len(examples), unit="examples") as counter:
@@ -129,7 +130,8 @@ def _tokenize_range(
     part: tuple[int, Sequence[Example]],
 ) -> parallel.Arrays:
     """A worker's part. Empty if it lacks the driver's libraries or processor, and so might give other tokens."""
-    processor, check = get_image_processor(tokenizer), PlaceholderCheck(tokenizer)
+    processor = get_image_processor(tokenizer)
+    check = PlaceholderCheck(tokenizer)
     if versions != _get_versions() or (processor is not None and not processor.folder.is_dir()):
         return {}
     chunks = tokenize_chunks(tokenizer, part[1], options, check, first=part[0])
@@ -147,12 +149,14 @@ def _split_result(arrays: parallel.Arrays) -> list[TokenShard]:
 
 def _write_shards(folder: Path, shards: Iterator[TokenShard]) -> int:
     """Writes `shards`, merging small ones. Returns the number of files."""
-    count, pending = 0, list[TokenShard]()
+    count = 0
+    pending = list[TokenShard]()
     for shard in shards:
         pending.append(shard)
         if sum(len(item.ids_N) for item in pending) >= SHARD_TOKENS:
             save_arrays(vars(TokenShard.concatenate(pending)), _get_shard_path(folder, count))
-            count, pending = count + 1, []
+            count = count + 1
+            pending = []
     if pending:
         save_arrays(vars(TokenShard.concatenate(pending)), _get_shard_path(folder, count))
     return count + bool(pending)

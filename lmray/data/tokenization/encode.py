@@ -45,7 +45,8 @@ def encode_documents(tokenizer: PreTrainedTokenizerBase, documents: Sequence[Doc
     spans = list(chain.from_iterable(documents))
     contexts = {context: encode(tokenizer, context) for context in {span.context for span in spans}}
     texts = [span.context + span.text for span in spans]
-    ids, is_escaped_P = encode_all(tokenizer, texts), np.fromiter(map(is_escaped, texts), bool, len(texts))
+    ids = encode_all(tokenizer, texts)
+    is_escaped_P = np.fromiter(map(is_escaped, texts), bool, len(texts))
     for index in np.flatnonzero(is_escaped_P):
         ids[index] = encode(tokenizer, texts[index])
     straddles_P = np.zeros(len(spans), dtype=bool)

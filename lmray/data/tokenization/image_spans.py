@@ -53,7 +53,9 @@ def find_image_spans(tokenizer: Any, example: TokenizedExample) -> list[ImageSpa
 
 class _SpanFinder:
     def __init__(self, tokenizer: Any, ids_N: np.ndarray, where: str, max_length: int | None):
-        self.tokenizer, self.ids_N, self.max_length = tokenizer, ids_N, max_length
+        self.tokenizer = tokenizer
+        self.ids_N = ids_N
+        self.max_length = max_length
         self.processor = require_image_processor(tokenizer, where)
         special = [token_id for token_id, token in tokenizer.added_tokens_decoder.items() if token.special]
         self.special = [*special, *encode(tokenizer, self.processor.placeholder)]
@@ -61,7 +63,8 @@ class _SpanFinder:
         self.known: dict[str, np.ndarray] = {}
 
     def find(self, example: Example | TokenizedExample, start: int, stop: int) -> list[ImageSpan]:
-        spans, position = list[ImageSpan](), start
+        spans = list[ImageSpan]()
+        position = start
         for image in example.images:
             expected = self._encode_image(image)
             matches = np.flatnonzero(self.ids_N[position:stop] == expected[0])
@@ -94,7 +97,8 @@ class PlaceholderCheck:
     batch, the model could not tell them apart."""
 
     def __init__(self, tokenizer: Any):
-        self.tokenizer, self.has_images = tokenizer, False
+        self.tokenizer = tokenizer
+        self.has_images = False
         self._error: DataError | None = None
 
     @property

@@ -73,7 +73,8 @@ class TokenConventions:
         ids_of = {tokenizer.convert_ids_to_tokens(id): id for id in ids if isinstance(id, int)}
         stops = {text: id for text, id in ids_of.items() if isinstance(text, str) and encode(tokenizer, text) == [id]}
         starts = tokenizer("")["input_ids"][:1] == [tokenizer.bos_token_id]  # type: ignore[index]
-        bare, after = encode(tokenizer, "x"), encode(tokenizer, "\nx")
+        bare = encode(tokenizer, "x")
+        after = encode(tokenizer, "\nx")
         has_no_prefix_space = after[len(encode(tokenizer, "\n")) :] == bare
         return cls(stops, str(tokenizer.bos_token) if starts else None, "" if has_no_prefix_space else "\n")
 
@@ -98,23 +99,32 @@ def _split_conversation(
     example: Example, turns: Sequence[RenderedTurn], conventions: TokenConventions
 ) -> Iterator[Document]:
     spans: list[TextSpan] = []
-    consumed, last, first, supervise_all = "", "", 0, not example.assistant_only_loss
+    consumed = ""
+    last = ""
+    first = 0
+    supervise_all = not example.assistant_only_loss
     for turn in turns:
         if not turn.completed.startswith(turn.prompt):
             hint = "the rendered turn does not start with the generation prompt; set `model.chat_template=chatml`"
             raise DataError(turn.where, "cannot be located exactly in the chat template's output", hint=hint)
         if not turn.prompt.startswith(consumed):
             yield tuple(spans)
-            spans, consumed, last, first = [], "", "", 0
+            spans = []
+            consumed = ""
+            last = ""
+            first = 0
         completion, eos = _cut_after_eos(conventions.stops, turn)
         if not conventions.mask_after_eos:
             completion += "".join(takewhile(str.isspace, turn.completed[len(turn.prompt + completion) :]))
-        before, message = example.messages[first : turn.index], example.messages[turn.index]
+        before = example.messages[first : turn.index]
+        message = example.messages[turn.index]
         is_prompt_supervised = supervise_all and not any(map(is_masked, before))
         spans.append(TextSpan(turn.prompt[len(consumed) :], is_prompt_supervised, context=last))
         supervised = (supervise_all or turn.supervised) and not is_masked(message)
         spans.append(TextSpan(completion, supervised, context=conventions.anchor))
-        consumed, last, first = turn.prompt + completion, eos, turn.index + 1
+        consumed = turn.prompt + completion
+        last = eos
+        first = turn.index + 1
     yield tuple(spans)
 
 
@@ -147,7 +157,9 @@ def render_turns(
     prompts = _render_all(tokenizer, before_turns, as_prompt=True)
     completed = _render_all(tokenizer, [(example, index + 1) for example, index in before_turns], as_prompt=False)
     turns: list[list[RenderedTurn]] = [[] for _ in examples]
-    final, template, control = dict(positions), str(tokenizer.chat_template), get_control_tokens(tokenizer)
+    final = dict(positions)
+    template = str(tokenizer.chat_template)
+    control = get_control_tokens(tokenizer)
     has_reasoning = any(token in template for token in MARKER_TOKENS)
     for (number, index), before, through in zip(positions, prompts, completed, strict=True):
         where = f"{examples[number].where}, turn {index + 1}"
@@ -211,7 +223,8 @@ def _cut_after_eos(stops: Mapping[str, int], turn: RenderedTurn) -> tuple[str, s
 
 def _split_text(example: Example, conventions: TokenConventions) -> Document:
     """Plain text, with BOS if the tokenizer adds it, and exactly one EOS."""
-    text, start = example.text or "", conventions.bos
+    text = example.text or ""
+    start = conventions.bos
     stop = next(iter(conventions.stops), None)
     if stop is None:
         hint = "set `eos_token` in tokenizer_config.json"

@@ -133,7 +133,8 @@ class TokenShard:
         escaped_S: np.ndarray = NO_INDICES,
     ) -> TokenShard:
         """Builds a shard, deriving the per-example arrays from the tokens."""
-        starts, ends = offsets_M[:-1], offsets_M[1:]
+        starts = offsets_M[:-1]
+        ends = offsets_M[1:]
         has_loss = labels_N != IGNORED
         has_loss[starts] = False  # the first token is never predicted
         cumulative = np.concatenate([np.zeros(1, dtype=np.int64), np.cumsum(has_loss)])
@@ -174,7 +175,10 @@ class TokenTable(LazySequence[TokenizedExample]):
         images: Sequence[tuple[Image, ...]] = (),
     ):
         self.images = images
-        self.shards, self.locations, self.indices, self.is_desirable = tuple(shards), locations, indices, is_desirable
+        self.shards = tuple(shards)
+        self.locations = locations
+        self.indices = indices
+        self.is_desirable = is_desirable
         self._starts = np.cumsum([0, *map(len, shards)]).tolist()
 
     @classmethod
@@ -243,7 +247,8 @@ class TokenTable(LazySequence[TokenizedExample]):
     def item(self, index: int) -> TokenizedExample:
         position = index if self.indices is None else int(self.indices[index])
         shard_index = bisect_right(self._starts, position) - 1
-        shard, row = self.shards[shard_index], position - self._starts[shard_index]
+        shard = self.shards[shard_index]
+        row = position - self._starts[shard_index]
         start, stop = shard.offsets_M[row : row + 2].tolist()
         source = int(shard.sources_M[row])
         where = self.locations[source] if self.locations else ""

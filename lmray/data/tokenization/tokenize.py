@@ -48,7 +48,8 @@ CHUNK_CHARS = 4_000_000
 """Maximum characters of a chunk; encoding briefly takes a hundred bytes per character."""
 IMAGE_CHARS = 10_000
 """About the length of the text of one image's tokens."""
-MIN_CUT_CHARS, MAX_TOKEN_CHARS = 1_000_000, 256
+MIN_CUT_CHARS = 1_000_000
+MAX_TOKEN_CHARS = 256
 MAX_LISTED = 3
 """Number of rows listed in a message."""
 _Item = TypeVar("_Item")
@@ -184,7 +185,8 @@ def tokenize_chunks(
 def map_in_background(items: Iterable[_Item], work: Callable[[_Item], _Result]) -> Iterator[_Result]:
     """`map` that runs `work` in a thread while the next item is produced; it pays off if `work` releases the GIL. At
     most two items are in memory. An error from `items` is raised after the results of the earlier items."""
-    iterator, pending = iter(items), list[Future[_Result]]()
+    iterator = iter(items)
+    pending = list[Future[_Result]]()
     with ThreadPoolExecutor(1) as executor:
         while True:
             try:

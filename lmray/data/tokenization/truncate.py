@@ -37,7 +37,8 @@ def apply_max_length(chunk: EncodedChunk, options: TokenizeOptions, *, bos: Any)
     """Applies `max_length` to `chunk`. Plain text is cut into examples that overlap by one token, so that every token
     but the first is predicted once. A cut that would fall inside an image moves before it. Raises DataError for the
     first invalid document."""
-    encoded, sources_D = chunk.encoded, chunk.first + chunk.example_D
+    encoded = chunk.encoded
+    sources_D = chunk.first + chunk.example_D
     lengths = np.diff(encoded.offsets_D)
     is_text = np.array([example.text is not None for example in chunk.examples], bool)[chunk.example_D]
     is_over = ~is_text & (lengths > (np.inf if options.max_length is None else options.max_length))
@@ -72,13 +73,15 @@ def apply_max_length(chunk: EncodedChunk, options: TokenizeOptions, *, bos: Any)
 
 def _cut(offsets_D: np.ndarray, limit: int | None, is_text: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Document, start and end of each example: the first `limit` tokens, and for plain text all later chunks too."""
-    lengths, stride = np.diff(offsets_D), 1 if limit is None else limit - 1
+    lengths = np.diff(offsets_D)
+    stride = 1 if limit is None else limit - 1
     num_chunks = np.ones(len(lengths), np.int64)
     if limit is not None:
         num_chunks[is_text] = np.maximum(1, -(-(lengths[is_text] - 1) // stride))
     document_K = np.repeat(np.arange(len(lengths)), num_chunks)
     number_K = np.arange(len(document_K)) - np.repeat(np.cumsum(num_chunks) - num_chunks, num_chunks)
-    starts, ends = offsets_D[document_K] + number_K * stride, offsets_D[document_K + 1]
+    starts = offsets_D[document_K] + number_K * stride
+    ends = offsets_D[document_K + 1]
     return document_K, starts, ends if limit is None else np.minimum(starts + limit, ends)
 
 
@@ -92,7 +95,8 @@ def _concat_ranges(starts: np.ndarray, stops: np.ndarray) -> tuple[np.ndarray, n
 def _validate(chunk: EncodedChunk, options: TokenizeOptions, bos: Any, *, is_rejected: np.ndarray) -> None:
     """Raises DataError for the first document that has a token across the completion boundary, two BOS tokens or an id
     outside the vocabulary, or that is rejected for its length."""
-    encoded, starts = chunk.encoded, chunk.encoded.offsets_D[:-1]
+    encoded = chunk.encoded
+    starts = chunk.encoded.offsets_D[:-1]
     is_invalid = encoded.straddles_D | is_rejected
     if bos is not None:
         has_two = np.flatnonzero(np.diff(encoded.offsets_D) > 1)

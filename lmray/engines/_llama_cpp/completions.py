@@ -35,13 +35,17 @@ class Completion:
     """One request. `matcher` is that of its grammar, if it has one."""
 
     def __init__(self, request: Request, send: Send, stop_token_ids: Sequence[int], matcher: GrammarMatcher | None):
-        self._request, self._send, self._stops, self._matcher = request, send, stop_token_ids, matcher
+        self._request = request
+        self._send = send
+        self._stops = stop_token_ids
+        self._matcher = matcher
         seed = request.sampling.seed
         self._seeds = random.Random(None if seed is None else seed % 2**64)
 
     async def run(self, emit: Callable[[TokenEvent], None]) -> None:
         """Emit the request's events, up to the last one unless the server's response ends early."""
-        request, sampling = self._request, self._request.sampling
+        request = self._request
+        sampling = self._request.sampling
         prompt_logprobs = None if sampling.prompt_logprobs is None else await self._score_prompt()
         if sampling.max_tokens == 0:
             emit(TokenEvent(request.id, None, "length", None, prompt_logprobs))
@@ -68,7 +72,9 @@ class Completion:
                     yield _parse_token(chunk, sampling.logprobs)
 
     async def _sample_stepwise(self) -> AsyncGenerator[Sampled, None]:
-        sampling, matcher, ids = self._request.sampling, self._matcher, list(self._request.prompt_ids)
+        sampling = self._request.sampling
+        matcher = self._matcher
+        ids = list(self._request.prompt_ids)
         counts: Counter[int] = Counter()
         while True:
             body = self._make_body(ids, sampling) | {"logit_bias": make_logit_bias(sampling, counts)}
@@ -82,7 +88,8 @@ class Completion:
                 matcher.accept_token(token_id)
 
     async def _score_prompt(self) -> tuple[TokenLogprob | None, ...]:
-        ids, greedy = self._request.prompt_ids, SamplingParams(1, logprobs=self._request.sampling.prompt_logprobs)
+        ids = self._request.prompt_ids
+        greedy = SamplingParams(1, logprobs=self._request.sampling.prompt_logprobs)
         logprobs: list[TokenLogprob | None] = [None]
         for index in range(1, len(ids)):
             body = self._make_body(ids[:index], greedy) | {"grammar": f"root ::= [{get_character(ids[index])}]"}

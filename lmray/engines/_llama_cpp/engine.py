@@ -63,7 +63,8 @@ class LlamaCppEngine(StreamingEngine[Path]):
     def __init__(self, settings: LlamaSettings, capabilities: Capabilities):
         """Blocks until a server is ready. Raises RemoteError."""
         super().__init__("llama_cpp", capabilities)
-        self._settings, self._folder = settings, cache_root() / "gguf-adapters"
+        self._settings = settings
+        self._folder = cache_root() / "gguf-adapters"
         self._folder.mkdir(parents=True, exist_ok=True)
         remove_abandoned(self._folder)
         self._files: list[Path] = []
@@ -79,7 +80,9 @@ class LlamaCppEngine(StreamingEngine[Path]):
         return self._server.client.address.url
 
     async def _generate(self, request: Request, adapter: Path | None, emit: Emit) -> None:
-        grammar, grammars, matcher = request.sampling.grammar, self._settings.grammars, None
+        grammar = request.sampling.grammar
+        grammars = self._settings.grammars
+        matcher = None
         if grammar is not None and grammars is not None:
             matcher = await asyncio.to_thread(grammars.make_matcher, grammar)
         async with self._slots.acquire(adapter, request.cache_salt, request.prompt_ids) as slot:
@@ -142,7 +145,8 @@ class LlamaCppEngine(StreamingEngine[Path]):
     def _switch_server(self) -> None:
         if self._successor is not None and self._error is None:
             self._spawn(self._server.close())
-            self._server, self._successor = self._successor, None
+            self._server = self._successor
+            self._successor = None
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run `work` in a task that `close` waits for."""

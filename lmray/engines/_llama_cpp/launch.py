@@ -72,7 +72,8 @@ def _find_program(engine: Any, name: str) -> str:
 
 
 def _start_server(engine: Any, file: Path, threads: int, adapters: tuple[Path, ...]) -> LlamaServer:
-    key, port = secrets.token_urlsafe(32), find_free_port()
+    key = secrets.token_urlsafe(32)
+    port = find_free_port()
     url = f"http://127.0.0.1:{port}"
     command = [_find_program(engine, SERVER), "--model", str(file), "--host", "127.0.0.1", "--port", str(port)]
     if adapters:  # one line of CSV

@@ -96,7 +96,8 @@ class PeftAdapterBank:
         actual = {key: tuple(tensor.shape) for key, tensor in adapter.tensors.items()}
         if actual != expected:
             key, shape = min(set(expected.items()) ^ set(actual.items()))
-            where, hint = str(adapter.path / WEIGHTS), "its two files belong to different adapters"
+            where = str(adapter.path / WEIGHTS)
+            hint = "its two files belong to different adapters"
             raise ArtifactError(where, f"does not match its config, first at `{key}` {list(shape)}", hint=hint)
         set_peft_model_state_dict(self.peft, adapter.tensors, adapter_name=name, low_cpu_mem_usage=True)
         self.peft.eval()
@@ -151,7 +152,8 @@ class PeftAdapterBank:
         if not others:
             self._swap_wrappers({})
             self.peft.unload()
-            self.peft, self._active = None, None
+            self.peft = None
+            self._active = None
             return
         self.peft.set_adapter(others[0], inference_mode=True)
         self.peft.delete_adapter(name)

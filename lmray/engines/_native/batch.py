@@ -29,7 +29,8 @@ class ModelRunner:
     """A decoder with its paged KV cache."""
 
     def __init__(self, decoder: PagedDecoder, limits: SchedulerConfig):
-        self.decoder, self._block_size = decoder, limits.block_size
+        self.decoder = decoder
+        self._block_size = limits.block_size
         shape = (decoder.num_kv, limits.num_blocks, limits.block_size * decoder.head_dim)
         blocks_2KBE = torch.empty(shape, dtype=decoder.dtype, device=decoder.device)  # committed lazily
         self._attention = PagedAttention(blocks_2KBE, decoder.head_dim)
@@ -47,8 +48,13 @@ class ModelRunner:
 
     def make_batch(self, inputs: Sequence[SequenceInput]) -> ForwardBatch:
         """Build a batch without adapters. Decodes (one token) must come before longer inputs."""
-        size, device = self._block_size, self.decoder.device
-        ids, positions, slot_mapping, logit_indices, chunks = [], [], [], [], []
+        size = self._block_size
+        device = self.decoder.device
+        ids = []
+        positions = []
+        slot_mapping = []
+        logit_indices = []
+        chunks = []
         for tokens, start, blocks, num_logits in inputs:
             span = range(start, start + len(tokens))
             if len(span) > 1:
@@ -58,7 +64,8 @@ class ModelRunner:
             slot_mapping += [blocks[position // size] * size + position % size for position in span]
             logit_indices += range(len(ids) - num_logits, len(ids))
         decodes = [item for item in inputs if len(item.token_ids) == 1]
-        lengths, tables = [item.start + 1 for item in decodes], [item.block_table for item in decodes]
+        lengths = [item.start + 1 for item in decodes]
+        tables = [item.block_table for item in decodes]
         return ForwardBatch(
             ids_N=copy_to_device(ids, device),
             positions_N=copy_to_device(positions, device),

@@ -71,7 +71,8 @@ class BlockPool:
     def cache(self, block: int, digest: bytes) -> None:
         """Add a full block that is in use to the prefix cache. The first block cached under a hash wins."""
         if digest not in self._block_by_hash and block not in self._hash_by_block:
-            self._block_by_hash[digest], self._hash_by_block[block] = block, digest
+            self._block_by_hash[digest] = block
+            self._hash_by_block[block] = digest
 
     def release(self, blocks: Sequence[int]) -> None:
         """Drop one reference to each block of a sequence. Its prefix, the most likely to be shared, is evicted last."""

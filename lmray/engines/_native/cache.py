@@ -62,7 +62,9 @@ class _SlotLayer(CacheLayerMixin):
 
     def __init__(self, num_rows: int, capacity: int, cursor: _Cursor):
         CacheLayerMixin.__init__(self)
-        self.num_rows, self.capacity, self.cursor = num_rows, capacity, cursor
+        self.num_rows = num_rows
+        self.capacity = capacity
+        self.cursor = cursor
         self.num_zeroed = 0
         self._buffers: tuple[torch.Tensor, ...] = ()
 
@@ -90,7 +92,8 @@ class _SlotLayer(CacheLayerMixin):
         self, key_states: torch.Tensor, value_states: torch.Tensor, *args: Any, **kwargs: Any
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """[N, H, 1, D] in, [N, H, L, D] out."""
-        cursor, (keys_RHSD, values_RHSD) = self.cursor, self._buffers
+        cursor = self.cursor
+        (keys_RHSD, values_RHSD) = self._buffers
         self._zero_up_to(cursor.longest)
         indices_N = cursor.lengths_N % self.capacity
         keys_RHSD[cursor.rows_N, :, indices_N] = key_states[:, :, 0]
@@ -130,7 +133,8 @@ class _StateLayer(LinearAttentionLayer):
 
     def __init__(self, num_rows: int, cursor: _Cursor, number_of_states: int):
         LinearAttentionLayer.__init__(self, number_of_states=number_of_states)
-        self.num_rows, self.cursor = num_rows, cursor
+        self.num_rows = num_rows
+        self.cursor = cursor
         self._states: dict[tuple[str, int], torch.Tensor] = {}
         """The states of all rows, by the base class's attribute and the index in it."""
 
@@ -174,7 +178,9 @@ class SlotCache(Cache):
     """A `transformers` cache whose batch rows are requests of different lengths."""
 
     def __init__(self, config: Any, *, num_rows: int, max_length: int):
-        self.cursor, self._config, self._max_length = _Cursor(), config, max_length
+        self.cursor = _Cursor()
+        self._config = config
+        self._max_length = max_length
         layers: list[Any] = [self._make_layer(layer, num_rows) for layer in DynamicCache(config=config).layers]
         super().__init__(layers=layers)
         self._attention = {index: layer for index, layer in enumerate(layers) if isinstance(layer, _SlotLayer)}
@@ -214,7 +220,8 @@ class SlotCache(Cache):
     def make_mask(self, additive_dtype: torch.dtype | None) -> torch.Tensor | dict[str, torch.Tensor | None]:
         """The attention mask [N, 1, 1, L] of the prepared pass: boolean, or additive in the given dtype. Once the types
         of layers see different tokens, there is one for each type."""
-        lengths_N, longest = self.cursor.lengths_N, self.cursor.longest
+        lengths_N = self.cursor.lengths_N
+        longest = self.cursor.longest
 
         def make(layer_type: str, capacity: int) -> torch.Tensor:
             last_N = lengths_N % capacity if layer_type == "chunked_attention" else lengths_N

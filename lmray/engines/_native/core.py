@@ -106,7 +106,8 @@ class BatchSampler:
         """
         starts = list(accumulate((1 + len(draft_tokens) for _, draft_tokens in sequences), initial=0))
         outputs: list[list[StepOutput]] = [[] for _ in sequences]
-        active, position = list(range(len(sequences))), 0
+        active = list(range(len(sequences)))
+        position = 0
         while active:
             rows = {starts[number] + position: sequences[number][0] for number in active}
             accepted = []

@@ -81,7 +81,8 @@ class FusedLinear:
         self.matmuls: Sequence[FrozenLinear | PackedLinear] = [
             FrozenLinear(weight, bias) for weight, bias in zip(weights, biases, strict=False)
         ]
-        self._layers, self._like = layers, weights[0].new_empty(0)
+        self._layers = layers
+        self._like = weights[0].new_empty(0)
         self.stack: LowRankStack | None = None
         self.adapters: set[str] = set()
 
@@ -151,7 +152,8 @@ class _DecoderLayer:
     down: FusedLinear = field(init=False)
 
     def __post_init__(self) -> None:
-        attention, mlp = self.module.self_attn, self.module.mlp
+        attention = self.module.self_attn
+        mlp = self.module.mlp
         self.qkv = FusedLinear(f"{self.name}.self_attn", attention, QKV_PROJECTIONS)
         self.out = FusedLinear(f"{self.name}.self_attn", attention, ["o_proj"])
         self.gate_up = FusedLinear(f"{self.name}.mlp", mlp, GATE_UP_PROJECTIONS)
@@ -160,11 +162,13 @@ class _DecoderLayer:
         self.num_heads = self.qkv.sizes[0] // attention.head_dim
         self.head_dim: int = attention.head_dim
         self.head_norms = [_rms(attention.q_norm), _rms(attention.k_norm)] if hasattr(attention, "q_norm") else []
-        self.norm, self.mlp_norm = _rms(self.module.input_layernorm), _rms(self.module.post_attention_layernorm)
+        self.norm = _rms(self.module.input_layernorm)
+        self.mlp_norm = _rms(self.module.post_attention_layernorm)
         self.activation = mlp.act_fn
 
     def forward(self, x_NI: torch.Tensor, angles: Any, batch: ForwardBatch, attention: PagedAttention) -> torch.Tensor:
-        lora, ops = (batch.lora_segments, batch.adapters), self.ops
+        lora = (batch.lora_segments, batch.adapters)
+        ops = self.ops
         qkv_NED = self.qkv(ops.rms_norm(x_NI, *self.norm), *lora).unflatten(-1, (-1, self.head_dim))
         self._apply_rope(qkv_NED, angles)
         attention.write(self.kv, qkv_NED[:, self.num_heads :], batch.slot_mapping_N)
@@ -206,12 +210,14 @@ class PagedDecoder:
         prefix = _find_decoder_name(base)
         inner = base.get_submodule(prefix)
         self._embedding = inner.embed_tokens.weight.detach()
-        self._rotary, self._final_norm = inner.rotary_emb, _rms(inner.norm)
+        self._rotary = inner.rotary_emb
+        self._final_norm = _rms(inner.norm)
         self._ops = PointwiseOps().compile() if compiled else PointwiseOps()
         self.layers: list[_DecoderLayer] = []
         end = 0
         for index, module in enumerate(inner.layers):
-            start, end = end, end + 2 * unwrap_linear(module.self_attn.k_proj).out_features // module.self_attn.head_dim
+            start = end
+            end = end + 2 * unwrap_linear(module.self_attn.k_proj).out_features // module.self_attn.head_dim
             self.layers.append(_DecoderLayer(f"{prefix}.layers.{index}", module, slice(start, end), self._ops))
         self.head = FusedLinear("", base, ["lm_head"])
         self.num_kv = end
@@ -309,7 +315,8 @@ def _check_modules(base: Any, prefix: str) -> str | None:
 def _check_layers(base: Any, prefix: str) -> str | None:
     dims = set()
     for layer in base.get_submodule(_find_decoder_name(base)).layers:
-        attention, mlp = layer.self_attn, layer.mlp
+        attention = layer.self_attn
+        mlp = layer.mlp
         if type(attention).__name__ != f"{prefix}Attention" or type(mlp).__name__ != f"{prefix}MLP":
             return f"its layers have {type(attention).__name__} and {type(mlp).__name__}"
         parts = [getattr(attention, name) for name in (*QKV_PROJECTIONS, "o_proj")]

@@ -58,7 +58,8 @@ class GrammarMatcher:
     """The state of one completion in its grammar."""
 
     def __init__(self, matcher: Any, vocab_size: int):
-        self._matcher, self._vocab_size = matcher, vocab_size
+        self._matcher = matcher
+        self._vocab_size = vocab_size
 
     def compute_mask(self) -> np.ndarray:
         """Mask [V] of the tokens that may come next; at the end of the grammar, the stop tokens. Raises DataError if

@@ -28,14 +28,17 @@ class ImageEmbedder:
     """Runs tower and projector of the model of `adapters`, with each request's adapter."""
 
     def __init__(self, adapters: LoraBank):
-        self._adapters, self._base = adapters, adapters.base
+        self._adapters = adapters
+        self._base = adapters.base
         self._held: WeakKeyDictionary[Sequence, dict[int, torch.Tensor]] = WeakKeyDictionary()
 
     def embed(self, chunk: ScheduledChunk) -> list[ImageEmbeddings]:
         """The image tokens of `chunk`, by their index in it. Raises LmrayError if an image cannot be encoded."""
-        sequence, parts = chunk.sequence, []
+        sequence = chunk.sequence
+        parts = []
         for index, positions in enumerate(sequence.image_positions):
-            start, end = bisect_left(positions, chunk.start), bisect_left(positions, chunk.end)
+            start = bisect_left(positions, chunk.start)
+            end = bisect_left(positions, chunk.end)
             if start == end:
                 continue
             held = self._held.setdefault(sequence, {})
@@ -48,7 +51,9 @@ class ImageEmbedder:
 
     def _encode(self, request: Request, image: Image, num_tokens: int) -> torch.Tensor:
         inputs: Any = get_image_inputs(self._base)
-        cache, training, like = inputs.cache, self._base.training, self._base.get_input_embeddings().weight
+        cache = inputs.cache
+        training = self._base.training
+        like = self._base.get_input_embeddings().weight
         with encoding_images(request), self._adapters.adapt_vision(request.adapter) as is_adapted:
             inputs.cache = None if is_adapted else cache  # it holds the base model's features
             try:

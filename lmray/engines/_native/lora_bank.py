@@ -92,7 +92,8 @@ class LoraBank:
                 self._sizes[name] = module.in_features, module.out_features
         self._vision: dict[str | None, dict[str, _Factors]] = {}
         self._allocator = LoraSlotAllocator()
-        self._dtype, self._device = decoder.dtype, decoder.device
+        self._dtype = decoder.dtype
+        self._device = decoder.device
         self._num_loaded = 0
         self._cache_salts: dict[str, bytes] = {}
         for handle in model.peft_config if isinstance(model, PeftModel) else ():
@@ -183,7 +184,8 @@ def _read_factors(adapter: AdapterFolder, base: Any, sizes: Mapping[str, tuple[i
     actual = {key: tuple(tensor.shape) for key, tensor in adapter.tensors.items()}
     if actual != expected:
         key, shape = min(set(expected.items()) ^ set(actual.items()))
-        where, hint = str(adapter.path / WEIGHTS), "its two files belong to different adapters"
+        where = str(adapter.path / WEIGHTS)
+        hint = "its two files belong to different adapters"
         raise ArtifactError(where, f"does not match its config, first at `{key}` {list(shape)}", hint=hint)
     tensors = adapter.tensors
     return {
@@ -198,7 +200,8 @@ def _resolve_targets(config: LoraConfig, base: Any, modules: Mapping[str, Any]) 
     if config.target_modules is None:
         config.target_modules = TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING.get(base.config.model_type, set())
     config = expand_all_linear(config, base)  # type: ignore[assignment]
-    ranks, alphas = config.rank_pattern or {}, config.alpha_pattern or {}
+    ranks = config.rank_pattern or {}
+    alphas = config.alpha_pattern or {}
     targets = {}
     for name in modules:
         if not check_target_module_exists(config, name):

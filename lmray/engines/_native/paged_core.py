@@ -100,7 +100,8 @@ class PagedCore:
         """Run the scheduled decodes and prefill chunks in one forward pass; sample for each fully computed sequence."""
         scheduled = self.scheduler.schedule()
         images = self._embed_images(scheduled.chunks)
-        failures, self._failures = self._failures, {}
+        failures = self._failures
+        self._failures = {}
         if failures:
             chunks = [chunk for chunk in scheduled.chunks if chunk.sequence.request.id not in failures]
             scheduled = replace(scheduled, chunks=tuple(chunks))
@@ -137,7 +138,9 @@ class PagedCore:
 
     def _forward(self, chunks: list[ScheduledChunk], images: dict[str, list[ImageEmbeddings]]) -> torch.Tensor:
         """Logits [n, V], `num_logits` of each chunk."""
-        batch, offset, placed = self._make_batch(chunks), 0, []
+        batch = self._make_batch(chunks)
+        offset = 0
+        placed = []
         for chunk in chunks if images else ():
             for indices, embeddings_MI in images.get(chunk.sequence.request.id, ()):
                 placed.append(([offset + index for index in indices], embeddings_MI))
@@ -172,7 +175,8 @@ class PagedCore:
         indices: list[int] = []
         end = 0
         for chunk in chunks:
-            start, end = end, end + chunk.num_logits
+            start = end
+            end = end + chunk.num_logits
             if chunk.sequence.wants_prompt_logprobs:
                 chunk.sequence.sampler.record_prompt_logprobs(logits_nV[start:end], chunk.start)
             if chunk.is_last:

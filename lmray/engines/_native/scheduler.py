@@ -130,7 +130,8 @@ class Scheduler:
 
     def add(self, request: Request, cache_salt: bytes = b"", image_positions: list[list[int]] | None = None) -> None:
         sequence = Sequence(request, self.config.max_model_len, cache_salt=cache_salt)
-        sequence.token_ids, sequence.image_positions = list(request.prompt_ids), image_positions or []
+        sequence.token_ids = list(request.prompt_ids)
+        sequence.image_positions = image_positions or []
         self.waiting.append(sequence)
 
     def schedule(self) -> SchedulerOutput:
@@ -165,7 +166,8 @@ class Scheduler:
     def allocate_lookahead(self, chunk: ScheduledChunk, count: int) -> tuple[int, list[int]]:
         """Allocate lookahead slots for up to `count` draft tokens after `chunk`; return how many fit, and the new
         blocks. Never preempts. `free_lookahead` releases the blocks that turn out unneeded."""
-        sequence, size = chunk.sequence, self.config.block_size
+        sequence = chunk.sequence
+        size = self.config.block_size
         sampling = sequence.request.sampling
         remaining = sampling.max_tokens - sequence.num_generated, self.config.max_model_len - len(sequence.token_ids)
         count = max(0, min(count, *(limit - 1 for limit in remaining)))
@@ -176,7 +178,8 @@ class Scheduler:
 
     def free_lookahead(self, chunk: ScheduledChunk) -> None:
         """After verification, cache the blocks that accepted draft tokens filled and free those of rejected ones."""
-        sequence, needed = chunk.sequence, self._count_blocks(chunk.sequence)
+        sequence = chunk.sequence
+        needed = self._count_blocks(chunk.sequence)
         self._cache_full_blocks(sequence, chunk.end)
         self.pool.release(sequence.block_table[needed:])
         del sequence.block_table[needed:]
@@ -229,7 +232,8 @@ class Scheduler:
         """
         if not self.waiting or len(self.running) >= self.config.max_num_seqs:
             return None
-        sequence, size = self.waiting[0], self.config.block_size
+        sequence = self.waiting[0]
+        size = self.config.block_size
         # Tokens whose logits are needed cannot come from the prefix cache: the last, or all for prompt logprobs.
         max_cached = 0 if sequence.wants_prompt_logprobs else (len(sequence.token_ids) - 1) // size
         cached = self.pool.match_prefix(sequence.get_block_hashes(max_cached, size))
@@ -240,7 +244,8 @@ class Scheduler:
             return None
         self.running.append(self.waiting.popleft())
         sequence.start_prefill_timer()
-        sequence.block_table, sequence.num_computed_tokens = cached + allocated, len(cached) * size
+        sequence.block_table = cached + allocated
+        sequence.num_computed_tokens = len(cached) * size
         self.num_prefix_hit_tokens += sequence.num_computed_tokens
         new_blocks += allocated
         return sequence
@@ -258,4 +263,5 @@ class Scheduler:
 
     def _free(self, sequence: Sequence) -> None:
         self.pool.release(sequence.block_table)
-        sequence.block_table, sequence.num_computed_tokens = [], 0
+        sequence.block_table = []
+        sequence.num_computed_tokens = 0

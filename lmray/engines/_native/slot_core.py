@@ -74,7 +74,8 @@ class SlotCore:
         self.slots.clear()
 
     def stats(self) -> dict[str, Any]:
-        waiting, running = len(self.slots.waiting), len(self.slots.running)
+        waiting = len(self.slots.waiting)
+        running = len(self.slots.running)
         return {"waiting": waiting, "running": running, "forward": f"transformers: {self._reason}"}
 
     def add(self, request: Request) -> None:
@@ -97,7 +98,9 @@ class SlotCore:
         return outputs
 
     def _prefill(self, row: RequestState) -> list[tuple[str, StepOutput]]:
-        index, request, prefilled = len(self.slots.running) - 1, row.request, self._cache.prepare_prefill()
+        index = len(self.slots.running) - 1
+        request = row.request
+        prefilled = self._cache.prepare_prefill()
         try:
             self._image_tokens.locate(request)
             logits_1PV = self._run_with_images(row, prefilled) if request.images else self._run_prompt(row, prefilled)
@@ -111,7 +114,8 @@ class SlotCore:
         return self._sample([index], logits_1PV[:, -1])
 
     def _run_with_images(self, row: RequestState, cache: Any) -> torch.Tensor:
-        request, inputs = row.request, get_image_inputs(self.base)
+        request = row.request
+        inputs = get_image_inputs(self.base)
         assert inputs is not None
         with encoding_images(request):
             next_position = inputs.count_positions(self.base.base_model, request.prompt_ids, request.images)
@@ -144,7 +148,8 @@ class SlotCore:
 
     def _decode_rows(self, indices: Sequence[int]) -> torch.Tensor:
         """Logits [N, V] of the rows `indices`."""
-        rows, device = [self.slots.running[index] for index in indices], self.base.device
+        rows = [self.slots.running[index] for index in indices]
+        device = self.base.device
         self._cache.prepare_decode(indices, [row.num_computed_tokens for row in rows], device)
         is_additive = self.base.config.get_text_config(decoder=True)._attn_implementation == "eager"
         logits_N1V = self.adapters.forward(

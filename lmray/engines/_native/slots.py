@@ -71,7 +71,8 @@ class SlotScheduler:
     """At most `max_num_seqs` running requests of at most `max_length` tokens each, and a waiting queue."""
 
     def __init__(self, max_num_seqs: int, max_length: int):
-        self.max_num_seqs, self.max_length = max_num_seqs, max_length
+        self.max_num_seqs = max_num_seqs
+        self.max_length = max_length
         self.running: list[RequestState] = []
         self.waiting: deque[Request] = deque()
 

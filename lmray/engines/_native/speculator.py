@@ -18,7 +18,9 @@ class Speculator:
 
     def __init__(self, proposer: Proposer, scheduler: Scheduler, num_tokens: int):
         self.cost_model = SpeculationCostModel()
-        self._proposer, self._scheduler, self._num_tokens = proposer, scheduler, num_tokens
+        self._proposer = proposer
+        self._scheduler = scheduler
+        self._num_tokens = num_tokens
         self._started_s = 0.0
         self._requested_drafts = self._is_decode_only = False
 
@@ -28,13 +30,15 @@ class Speculator:
         chunks = [chunk for chunk in scheduled.chunks if chunk.is_decode]
         acceptances = [chunk.sequence.acceptance for chunk in chunks]
         counts = self.cost_model.choose_num_draft_tokens(len(chunks), acceptances, self._num_tokens)
-        new_blocks, requests = list(scheduled.new_blocks), []
+        new_blocks = list(scheduled.new_blocks)
+        requests = []
         for chunk, count in zip(chunks, counts, strict=True):
             num_slots, allocated = self._scheduler.allocate_lookahead(chunk, count)
             new_blocks += allocated
             if num_slots > 0:
                 requests.append((chunk, num_slots))
-        self._requested_drafts, self._is_decode_only = bool(requests), len(chunks) == len(scheduled.chunks)
+        self._requested_drafts = bool(requests)
+        self._is_decode_only = len(chunks) == len(scheduled.chunks)
         self._proposer.reset_blocks(new_blocks)
         proposals = self._proposer.propose([(chunk.sequence, num_slots) for chunk, num_slots in requests])
         proposed = {id(chunk): tuple(tokens) for (chunk, _), tokens in zip(requests, proposals, strict=True)}

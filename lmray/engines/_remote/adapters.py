@@ -17,7 +17,8 @@ logger = get_logger(__name__)
 
 def check_applied(adapter: AdapterFolder, model: Any) -> None:
     """Raise ArtifactError if vLLM would apply only part of `adapter`."""
-    parts, where = find_parts(model), str(adapter.path)
+    parts = find_parts(model)
+    where = str(adapter.path)
     for key, tensor in adapter.tensors.items():  # B stays zero in a tower that never saw an image
         if (part := parts.find_part(key)) != "language" and ".lora_B." in key and tensor.any():
             raise ArtifactError(where, f"adapts the {part} (`{key}`), which vLLM would ignore", hint=_HINT)

@@ -50,12 +50,14 @@ class TokenIdCodec:
     path: str = COMPLETIONS_PATH
 
     def __init__(self, request: Request, stop_token_ids: Sequence[int]):
-        self._request, self._stops = request, frozenset(stop_token_ids)
+        self._request = request
+        self._stops = frozenset(stop_token_ids)
         self._prompt_logprobs: Any = None
         self._is_first = True
 
     def make_body(self, model: str) -> dict[str, Any]:
-        request, sampling = self._request, self._request.sampling
+        request = self._request
+        sampling = self._request.sampling
         body = _make_common_body(request, model) | {name: getattr(sampling, name) for name in _NEUTRAL}
         body |= {"return_token_ids": True, "stop_token_ids": sorted(self._stops)}
         if sampling.logprobs is not None:
@@ -69,11 +71,13 @@ class TokenIdCodec:
         return body
 
     def parse(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
-        token_ids, reason = choice.get("token_ids"), _parse_finish_reason(choice)
+        token_ids = choice.get("token_ids")
+        reason = _parse_finish_reason(choice)
         if token_ids is None:
             hint = "vLLM does since 0.10.2; set `engine.tokens: text` for a server that returns only text"
             raise RemoteError("engine `openai`", "the server does not return token ids", hint=hint)
-        sampling, last = self._request.sampling, len(token_ids) - 1
+        sampling = self._request.sampling
+        last = len(token_ids) - 1
         raw = choice.get("prompt_logprobs")
         self._prompt_logprobs = None if raw is None else _prompt_logprobs(raw, self._request)
         if sampling.max_tokens == 0:  # one token was requested, the minimum that servers accept
@@ -96,7 +100,8 @@ class TokenIdCodec:
     def _make_event(
         self, token_id: int | None, reason: FinishReason | None, logprob: TokenLogprob | None = None
     ) -> TokenEvent:
-        prompt_logprobs, self._is_first = self._prompt_logprobs if self._is_first else None, False
+        prompt_logprobs = self._prompt_logprobs if self._is_first else None
+        self._is_first = False
         return TokenEvent(self._request.id, token_id, reason, logprob, prompt_logprobs)
 
 
@@ -111,7 +116,8 @@ class TextCodec:
         if sampling.logprobs is not None or sampling.prompt_logprobs is not None or sampling.max_tokens == 0:
             hint = "set `engine.tokens: ids` for a server that returns token ids, as vLLM does"
             raise DataError(f"request {request.id}", "log-probabilities need token ids", hint=hint)
-        self._request, self._tokenizer = request, tokenizer
+        self._request = request
+        self._tokenizer = tokenizer
 
     def make_body(self, model: str) -> dict[str, Any]:
         sampling = self._request.sampling
@@ -119,7 +125,8 @@ class TextCodec:
         return _make_common_body(self._request, model) | changed
 
     def parse(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
-        reason, token_ids = _parse_finish_reason(choice), tokenize_piece(self._tokenizer, choice["text"])
+        reason = _parse_finish_reason(choice)
+        token_ids = tokenize_piece(self._tokenizer, choice["text"])
         for index, token_id in enumerate(token_ids):
             yield TokenEvent(self._request.id, token_id, reason if index == len(token_ids) - 1 else None)
         if reason is not None and not token_ids:

@@ -69,7 +69,8 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
 
     def __init__(self, server: ServerClient, remote: RemoteSettings, capabilities: Capabilities):
         super().__init__(remote.name, capabilities)
-        self._server, self._remote = server, remote
+        self._server = server
+        self._remote = remote
         self._image_tokens = ImageTokens(remote.model)
         self._batch_slots = asyncio.Semaphore(capabilities.max_batch_size)
         self._progress_s = time.monotonic()
@@ -154,7 +155,9 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
     async def _load(self, adapter: _ServerAdapter) -> None:
         """Make the server load the adapter; another process may already have done so."""
         assert adapter.folder is not None
-        name, where, path = adapter.name, f"adapter `{adapter.name}`", str(adapter.folder.resolve())
+        name = adapter.name
+        where = f"adapter `{adapter.name}`"
+        path = str(adapter.folder.resolve())
         body = {"lora_name": name, "lora_path": path, **({"is_3d_lora_weight": True} if adapter.has_experts else {})}
         response = await self._server.post("/v1/load_lora_adapter", body)
         if response.status_code == 200 or (await self._server.list_models()).get(name, {}).get("root") == path:

@@ -51,7 +51,8 @@ class ImageCodec(TokenIdCodec):
 
     def parse(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
         if not self._is_verified:
-            ours, theirs = self._request.prompt_ids, tuple(choice.get("prompt_token_ids") or ())
+            ours = self._request.prompt_ids
+            theirs = tuple(choice.get("prompt_token_ids") or ())
             if theirs != ours:
                 found = f"expanded the images to another prompt: {len(theirs)} tokens, where the job's has {len(ours)}"
                 hint = "give it the processor files of the job's model, and no `--mm-processor-kwargs`"
@@ -73,25 +74,30 @@ def make_data_url(image: Image) -> str:
     is_upright = file.getexif().get(ExifTags.Base.Orientation, 1) == 1
     kind = str(file.format).lower()
     if kind not in ("png", "jpeg") or file.mode not in ("RGB", "L") or file.has_transparency_data or not is_upright:
-        output, pixels = BytesIO(), image.decode()
+        output = BytesIO()
+        pixels = image.decode()
         pixels.info.clear()
         pixels.save(output, "PNG", compress_level=1)
-        kind, data = "png", output.getvalue()
+        kind = "png"
+        data = output.getvalue()
     return f"data:image/{kind};base64,{base64.b64encode(data).decode()}"
 
 
 def collapse_images(request: Request, image_tokens: ImageTokens) -> list[int]:
     """The prompt as the chat template wrote it: with one placeholder for each image."""
-    processor, token_id = image_tokens.processor, image_tokens.token_id
+    processor = image_tokens.processor
+    token_id = image_tokens.token_id
     assert processor is not None and token_id is not None  # ensured by `check_request`
-    tokenizer, ids = _load_tokenizer(processor), list(request.prompt_ids)
+    tokenizer = _load_tokenizer(processor)
+    ids = list(request.prompt_ids)
     special = {index for index, token in tokenizer.added_tokens_decoder.items() if token.special} | {token_id}
     located = list(zip(request.images, image_tokens.locate(request), strict=True))
     for image, positions in reversed(located):  # from the end, so that earlier positions stay valid
         own = expand_ids(processor, image.width, image.height)
         marks = [index for index, token in enumerate(own) if token in special]
         image_marks = [index for index in marks if own[index] == token_id]
-        start, end = positions[0] - image_marks[0] + marks[0], positions[-1] - image_marks[-1] + marks[-1] + 1
+        start = positions[0] - image_marks[0] + marks[0]
+        end = positions[-1] - image_marks[-1] + marks[-1] + 1
         before = _strip_text(tokenizer, ids[:start], tokenizer.decode(own[: marks[0]]), at_end=True)
         after = _strip_text(tokenizer, ids[end:], tokenizer.decode(own[marks[-1] + 1 :]), at_end=False)
         if before is None or after is None:

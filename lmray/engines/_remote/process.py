@@ -38,7 +38,8 @@ class ServerProcess:
         self, command: Sequence[str], environment: Mapping[str, str], *, name: str, folder: Path | None = None
     ):
         """`folder` is removed after the process, however that ends."""
-        self.name, self.folder = name, folder
+        self.name = name
+        self.folder = folder
         self._log = tempfile.TemporaryFile()  # noqa: SIM115 (closed with the process)
         flags = fcntl.fcntl(self._log, fcntl.F_GETFL)
         fcntl.fcntl(self._log, fcntl.F_SETFL, flags | os.O_APPEND)  # writes go to the end even after truncation

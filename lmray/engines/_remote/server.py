@@ -18,7 +18,8 @@ from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, L
 
 SERVER = "the model's server"
 """The location in errors that reach clients, who must not learn the server's address."""
-COMPLETIONS_PATH, GENERATE_PATH = "/v1/completions", "/inference/v1/generate"
+COMPLETIONS_PATH = "/v1/completions"
+GENERATE_PATH = "/inference/v1/generate"
 
 
 @dataclass(frozen=True)

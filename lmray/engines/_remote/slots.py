@@ -34,7 +34,8 @@ class SlotScheduler:
     """
 
     def __init__(self, num_slots: int, on_idle: Callable[[], None]):
-        self._num_slots, self._on_idle = num_slots, on_idle
+        self._num_slots = num_slots
+        self._on_idle = on_idle
         self._free = [Slot(index) for index in range(num_slots)]
         """Least recently used first."""
         self._waiting: list[_Waiter] = []
@@ -68,9 +69,11 @@ class SlotScheduler:
             self._admit(self._waiting[0])
 
     def _admit(self, waiter: _Waiter) -> None:
-        owner, ids = (waiter.adapter, waiter.cache_salt), waiter.prompt_ids
+        owner = (waiter.adapter, waiter.cache_salt)
+        ids = waiter.prompt_ids
         slot = max(self._free, key=lambda free: _count_common(free.prompt_ids, ids) if free.owner == owner else 0)
-        slot.owner, slot.prompt_ids = owner if slot.owner == owner else None, ids
+        slot.owner = owner if slot.owner == owner else None
+        slot.prompt_ids = ids
         self._free.remove(slot)
         self._waiting.remove(waiter)
         waiter.slot = slot

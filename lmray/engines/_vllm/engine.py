@@ -22,7 +22,8 @@ POLL_S = 1.0
 """Interval between health checks, and the timeout of one."""
 MAX_MISSED_POLLS = 15
 """Health checks in a row, without an answer or a token, after which a server counts as hung."""
-DRAIN_POLL_S, MAX_DRAIN_POLLS = 0.05, 600
+DRAIN_POLL_S = 0.05
+MAX_DRAIN_POLLS = 600
 
 
 class VllmEngine(RemoteEngine):
@@ -48,7 +49,8 @@ class VllmEngine(RemoteEngine):
 
     async def _watch(self) -> None:
         """Counts polls rather than seconds: this event loop may itself stand still, as between rollouts."""
-        num_missed, was_stopped = 0, False
+        num_missed = 0
+        was_stopped = False
         while self._error is None:
             progress_s = self._progress_s
             await asyncio.sleep(POLL_S)
@@ -103,9 +105,11 @@ class VllmPoolingEngine(VllmEngine):
         assert request.pooling is not None
         if self._error is not None:
             raise self._error
-        path, body = "/v1/embeddings", {"input": [one.ids for one in inputs], "encoding_format": "base64"}
+        path = "/v1/embeddings"
+        body = {"input": [one.ids for one in inputs], "encoding_format": "base64"}
         if pairs := request.pooling.pairs:
-            path, body = "/v1/rerank", {"query": pairs[0][0], "documents": [document for _, document in pairs]}
+            path = "/v1/rerank"
+            body = {"query": pairs[0][0], "documents": [document for _, document in pairs]}
             body |= {"use_activation": False, "truncate_prompt_tokens": max(len(one.ids) for one in inputs)}
         try:
             async with self._admit(request):

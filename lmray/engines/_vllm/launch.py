@@ -105,7 +105,8 @@ def start_server(engine: Any, model: Any, placement: Placement, *, threads: int)
 
 def list_arguments(engine: Any, model: Any, placement: Placement) -> list[str]:
     """The server's command line, without the program and its address. Raises ConfigError."""
-    parallelism, dtype = _resolve_parallelism(engine, model, placement), str(model.dtype).removeprefix("torch.")
+    parallelism = _resolve_parallelism(engine, model, placement)
+    dtype = str(model.dtype).removeprefix("torch.")
     if torch.cuda.device_count():
         dtype, _ = engine.choose_gpu_dtype(dtype, model.config.get_text_config())
     arguments = ["serve", str(model.name_or_path), "--served-model-name", BASE_NAME, "--dtype", dtype]
@@ -178,6 +179,7 @@ def make_environment(engine: Any, installation: Installation, placement: Placeme
             for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):  # between nodes, the cluster's setting holds
                 variables[name] = interface if placement.host_ip == LOOPBACK else os.environ.get(name, interface)
     if placement.device is not None:
-        index, visible = torch.device(placement.device).index or 0, os.environ.get("CUDA_VISIBLE_DEVICES")
+        index = torch.device(placement.device).index or 0
+        visible = os.environ.get("CUDA_VISIBLE_DEVICES")
         variables["CUDA_VISIBLE_DEVICES"] = visible.split(",")[index] if visible else str(index)
     return variables

@@ -11,7 +11,8 @@ from lmray.engines._footprint import count_cache_bytes, count_stored_bytes
 from lmray.engines._vllm.arguments import Parallelism, has_option
 from lmray.engines.base import MAX_GPU_UTILIZATION, Placement
 
-UTILIZATION, CACHE_BYTES = "--gpu-memory-utilization", "--kv-cache-memory-bytes"
+UTILIZATION = "--gpu-memory-utilization"
+CACHE_BYTES = "--kv-cache-memory-bytes"
 BLOCK_TOKENS = 128
 """vLLM allocates the KV cache in blocks of up to this many tokens."""
 OVERHEAD_BYTES = 3 * 2**30

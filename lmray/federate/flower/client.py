@@ -27,7 +27,8 @@ def _answered(message: Any, handler: str) -> Any:
     try:
         reply, content = getattr(_here(head), handler)(head.get("asked", {}), body)
     except LmrayError as error:
-        reply, content = {"error": str(error), "final": error.final}, b""
+        reply = {"error": str(error), "final": error.final}
+        content = b""
     return import_flower("app").Message(to_record(reply, content), reply_to=message)
 
 

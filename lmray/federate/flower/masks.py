@@ -19,7 +19,8 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
 from lmray.errors import RemoteError
 from lmray.federate.flower.library import import_flower
 
-CLIENT_MODULE, SERVER_MODULE = "client.mod.secure_aggregation.secaggplus_mod", "server.workflow.secure_aggregation"
+CLIENT_MODULE = "client.mod.secure_aggregation.secaggplus_mod"
+SERVER_MODULE = "server.workflow.secure_aggregation"
 CLIPPING_RANGE = 4.0
 """Values are clipped to this magnitude, then quantized to 2^22 levels."""
 RECONSTRUCTION_THRESHOLD = 0.67
@@ -68,12 +69,15 @@ class SecureSum:
     """
 
     def __init__(self, exchange: Callable[[Any], Any], heads: Mapping[int, Mapping[str, Any]], max_weight: float):
-        self._exchange, self._heads, self._max_weight = exchange, heads, max_weight
+        self._exchange = exchange
+        self._heads = heads
+        self._max_weight = max_weight
         self._result: tuple[list[int], list[np.ndarray]] | None = None
 
     def run(self) -> tuple[list[int], list[np.ndarray]]:
         """The participating nodes and their example-weighted mean. Raises RemoteError if too many drop out."""
-        app, protocol = import_flower("app"), import_flower(f"{SERVER_MODULE}.secaggplus_workflow")
+        app = import_flower("app")
+        protocol = import_flower(f"{SERVER_MODULE}.secaggplus_workflow")
         protocol.pseudo_rand_gen = generate_masks
         state = app.RecordDict({"config": app.ConfigRecord({"current_round": 1}), "parameters": app.ArrayRecord()})
         plain = app.Context(run_id=0, node_id=0, node_config={}, state=state, run_config={})

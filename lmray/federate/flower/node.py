@@ -24,7 +24,8 @@ SCRIPT = "#!{python}\nfrom lmray.federate.flower.node import {entry}\n\n{entry}(
 
 def run_supernode(path: Path) -> NoReturn:
     """Replaces this process with a SuperNode for the policy file `path`. Raises ConfigError for an invalid policy."""
-    policy, bin_folder = read_policy(path), Path(sys.executable).parent
+    policy = read_policy(path)
+    bin_folder = Path(sys.executable).parent
     folder = cache_root() / "flower" / sha256_json(sys.executable)[:16]
     write_atomic(folder / COMMAND, SCRIPT.format(python=sys.executable, entry=run_client_app.__name__))
     (folder / COMMAND).chmod(0o700)

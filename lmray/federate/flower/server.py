@@ -48,10 +48,13 @@ class Nodes:
     """Implements `lmray.federate.program.Sites` by mapping site names to Flower node ids."""
 
     def __init__(self, grid: Any, job: FederateJob):
-        self._grid, self._job, self._lock = grid, job, threading.RLock()
+        self._grid = grid
+        self._job = job
+        self._lock = threading.RLock()
         self._sites: dict[str, int] = {}
         self._nodes: dict[int, str] = {}
-        self._job_tree, self._names = dump(job), {site.name for site in job.sites}
+        self._job_tree = dump(job)
+        self._names = {site.name for site in job.sites}
 
     def train(self, site: Site, request: TrainRequest) -> TrainResult:
         head = {name: value for name, value in asdict(request).items() if name != "together"}
@@ -94,7 +97,8 @@ class Nodes:
     def describe_sites(self) -> list[dict[str, Any]]:
         """Waits for all sites to connect and returns their descriptions. After a timeout `min_sites` are enough; with
         fewer it raises RemoteError."""
-        deadline, logged = time.monotonic() + WAIT_S, ""
+        deadline = time.monotonic() + WAIT_S
+        logged = ""
         while missing := sorted(self._names - self._refresh_sites().keys()):
             if time.monotonic() > deadline:
                 break
@@ -168,14 +172,18 @@ def setting_of(job: FederateJob, known: Iterable[Mapping[str, Any]]) -> Federati
     """The setup, from the sites' descriptions. Raises ConfigError for a site with a different model or tokenizer."""
     check_aggregator(job)
     model = find_job_model(job.job)
-    digest, capacities, base = compute_base_digest(job.job, model), list[SiteCapacity](), dict[str, Any]()
+    digest = compute_base_digest(job.job, model)
+    capacities = list[SiteCapacity]()
+    base = dict[str, Any]()
     for info in known:
         fields = info["means"] | {"site": Site(**info["means"]["site"])}
         if info["digest"] != digest:
             hint = f"`{job.job.model.source}` must have identical files at every site"
             raise ConfigError(f"site `{fields['site'].name}`", "has a different base model or tokenizer", hint=hint)
-        capacities, base = [*capacities, SiteCapacity(**fields)], info["base"]
-    tokenizer, layers = load_plain_tokenizer(job.job, model), read_adapted_shapes(job.job, model, steps=job.steps)
+        capacities = [*capacities, SiteCapacity(**fields)]
+        base = info["base"]
+    tokenizer = load_plain_tokenizer(job.job, model)
+    layers = read_adapted_shapes(job.job, model, steps=job.steps)
     return FederationSetup(tuple(capacities), base, make_adapter_config(job, model), tokenizer, layers, digest)
 
 

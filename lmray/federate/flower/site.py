@@ -57,5 +57,6 @@ class SiteHandler:
         if not has_per_site_eval(self.job):
             problem = "was asked to evaluate on data that the federation specifies"
             raise ConfigError(f"site `{self.site.name}`", problem, allowed="`job.data.eval.split` of its own data")
-        job, tasks = make_eval_job(self.job, self.site), self.job.job.evaluate.tasks
+        job = make_eval_job(self.job, self.site)
+        tasks = self.job.job.evaluate.tasks
         return self.worker.evaluate(job, EvalRequest(adapter=adapter, **request), tasks), b""

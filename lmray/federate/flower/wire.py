@@ -8,7 +8,9 @@ from typing import Any
 
 from lmray.federate.flower.library import import_flower
 
-HEAD, BODY, FORMAT = "head", "adapter", "safetensors"
+HEAD = "head"
+BODY = "adapter"
+FORMAT = "safetensors"
 
 
 def to_record(head: Mapping[str, Any], body: bytes = b"") -> Any:

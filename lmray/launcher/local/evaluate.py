@@ -17,7 +17,8 @@ from lmray.runs.storage import open_run_storage
 
 def evaluate(job: EvaluateJob, *, progress: bool = True) -> Result:
     """Evaluates `job` on this machine. An interrupted job resumes with the examples that are left."""
-    preamble, job = EvaluatePreamble(job), resolve_resources(job)
+    preamble = EvaluatePreamble(job)
+    job = resolve_resources(job)
     with lock_run(preamble.storage, progress=progress):
         if SupervisedProcess.current is not None:
             return _evaluate_supervised(job, preamble.prepared)

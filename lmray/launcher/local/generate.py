@@ -35,7 +35,8 @@ def generate(job: BatchJob, *, progress: bool = True) -> Result:
 
 
 def _generate_supervised(job: BatchJob, plan: GeneratePlan, progress: bool) -> Result:
-    child, storage = SupervisedProcess.get(), open_run_storage(job)
+    child = SupervisedProcess.get()
+    storage = open_run_storage(job)
 
     def run_shards(job: BatchJob, plan: GeneratePlan, shards: Sequence[int]) -> Iterator[ShardRecord]:
         for record in generate_in_process(job, plan, shards):

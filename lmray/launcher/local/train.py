@@ -25,7 +25,8 @@ def train(job: TrainJob, *, progress: bool = True) -> Result:
     preamble = TrainPreamble(job)
     if preamble.result is not None:
         return preamble.result
-    plan, job = preamble.make_plan(job), resolve_resources(job)
+    plan = preamble.make_plan(job)
+    job = resolve_resources(job)
     if progress and not SupervisedProcess.is_restarted():
         logger.info("\n".join(plan.summary_lines()))
     with lock_run(preamble.storage, progress=progress):
@@ -36,7 +37,8 @@ def train(job: TrainJob, *, progress: bool = True) -> Result:
 
 
 def _train_supervised(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining | None = None) -> Result:
-    child, folder = SupervisedProcess.get(), str(open_run_storage(job).folder)
+    child = SupervisedProcess.get()
+    folder = str(open_run_storage(job).folder)
     try:
         with (
             child.restart_on_error(Started(job.name, folder, job.resources.max_failures)),

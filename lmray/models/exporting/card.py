@@ -71,7 +71,8 @@ class ModelCard:
         kind = str(self._adapter.get("peft_type", "")).lower() or None
         tags = [tag for tag in ("lmray", method, kind) if tag]
         license = {"license": self.base.license} if self.base.license else {}
-        library, task = LIBRARIES[self.format], "image-text-to-text" if self._takes_images else "text-generation"
+        library = LIBRARIES[self.format]
+        task = "image-text-to-text" if self._takes_images else "text-generation"
         return {"library_name": library, **base, **license, "pipeline_tag": task, "tags": tags}
 
     def _render_summary(self) -> str:
@@ -90,7 +91,8 @@ class ModelCard:
         yield "## Usage\n\n" + "\n\n".join(self._render_usage())
 
     def _list_training_details(self) -> Iterator[tuple[str, str]]:
-        plan, fields = self._plan, self._fields()
+        plan = self._plan
+        fields = self._fields()
         if digest := self.artifact.base.get("digest"):
             yield "base model weights", f"SHA-256 `{digest}`"
         if fields:
@@ -113,14 +115,16 @@ class ModelCard:
         metrics = self.artifact.metrics
         for name, value in metrics.items():
             if name.startswith("eval.") and name != "eval.seconds":
-                base_value, metric = metrics.get("base." + name.removeprefix("eval.")), METRICS.get(name)
+                base_value = metrics.get("base." + name.removeprefix("eval."))
+                metric = METRICS.get(name)
                 shown = f"{base_value:.4g}" if base_value is not None else ""
                 yield name.removeprefix("eval."), f"{value:.4g}", shown, metric.help if metric else ""
 
     def _render_usage(self) -> Iterator[str]:
         if self.format.startswith("gguf"):
             (file,) = (path.name for path in self.folder.glob("*.gguf"))
-            merged, adapter = f"--hf-repo {self.repo} --hf-file {file}", f"--model BASE_MODEL.gguf --lora {file}"
+            merged = f"--hf-repo {self.repo} --hf-file {file}"
+            adapter = f"--model BASE_MODEL.gguf --lora {file}"
             yield f"```sh\nllama-cli {merged if self.format == 'gguf' else adapter}\n```"
             return
         base = self.base.id or "FOLDER OF THE BASE MODEL"

@@ -31,11 +31,13 @@ SCHEMES = ("fp8", "w8a8", "w4a16")
 CALIBRATED_SCHEMES = ("w8a8", "w4a16")
 GROUP_SIZES = (128, 64, 32)
 """Weights that share a scale in `w4a16`: the sizes of vLLM's kernels, best first."""
-PYTHON_VARIABLE, DEFAULT_PYTHON = "LMRAY_QUANTIZER_PYTHON", "~/llm-compressor/bin/python"
+PYTHON_VARIABLE = "LMRAY_QUANTIZER_PYTHON"
+DEFAULT_PYTHON = "~/llm-compressor/bin/python"
 INSTALL = "python -m venv ~/llm-compressor && ~/llm-compressor/bin/pip install llmcompressor==0.15.0"
 SCRIPT = Path(__file__).with_name("_llm_compressor.py")
 UNINHERITED_VARIABLES = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV", "RANK", "WORLD_SIZE", "LOCAL_RANK")
-POLL_S, NUM_LOG_LINES = 1.0, 4
+POLL_S = 1.0
+NUM_LOG_LINES = 4
 
 
 def find_quantizer() -> str:
@@ -87,7 +89,8 @@ def write_compressed(
     widths = list_input_widths(load_empty_model(source), where=scheme)
     group_size = choose_group_size(widths, where=scheme) if scheme == "w4a16" else 0
     with tempfile.TemporaryDirectory() as scratch:
-        rows, log = Path(scratch, "sequences.json"), Path(scratch, "log")
+        rows = Path(scratch, "sequences.json")
+        log = Path(scratch, "log")
         write_json(rows, sequences if scheme in CALIBRATED_SCHEMES else [])
         arguments = [SCRIPT, source.absolute(), target.absolute(), scheme, str(group_size), rows]
         code = _run([find_quantizer(), *arguments], log, device, progress)
@@ -112,7 +115,8 @@ def copy_metadata(source: Path, target: Path) -> None:
 def _run(command: Sequence[Any], log: Path, device: str, progress: ProgressCallback) -> int:
     variables = {name: value for name, value in os.environ.items() if name not in UNINHERITED_VARIABLES}
     variables |= {"PYTHONSAFEPATH": "1", "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": str(torch.get_num_threads())}
-    index, visible = torch.device(device).index or 0, os.environ.get("CUDA_VISIBLE_DEVICES")
+    index = torch.device(device).index or 0
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     gpu = visible.split(",")[index] if visible else str(index)
     variables["CUDA_VISIBLE_DEVICES"] = "" if device == "cpu" else gpu
     with (

@@ -60,7 +60,8 @@ def export(
         raise ArtifactError(f"artifact `{artifact.ref}`", "generates no text, and is not converted", hint=hint)
     check_new_folder(target)
     with tempfile.TemporaryDirectory(dir=target.absolute().parent, prefix=".export-") as scratch:
-        written, fidelity = Path(scratch, format), None
+        written = Path(scratch, format)
+        fidelity = None
         if artifact.gguf_file is not None:
             shutil.copytree(artifacts.checkout(artifact), written)
             (written / MODELFILE).write_text(render_modelfile(written, artifact.gguf_file), encoding="utf-8")
@@ -115,7 +116,8 @@ def check_export_options(artifact: Artifact, format: str, dtype: str, gguf_type:
     if gguf_type in K_QUANT_TYPES:
         find_program(QUANTIZE, where=f"type `{gguf_type}`")
     if format in ADAPTER_FORMATS and artifact.kind == "model":
-        found, hint = "is a full model, not a PEFT adapter", f"lmray artifacts export {artifact.ref} ..."
+        found = "is a full model, not a PEFT adapter"
+        hint = f"lmray artifacts export {artifact.ref} ..."
         raise ArtifactError(f"artifact `{artifact.ref}`", found, allowed="--format hf or gguf", hint=hint)
 
 
@@ -134,7 +136,8 @@ def _write_gguf_adapter(artifacts: Artifacts, artifact: Artifact, target: Path, 
     base = find_base(artifacts, artifact).folder
     check_architecture(base)
     if RopeScaling.from_record(artifact.base) is not None:
-        found, hint = "was trained with RoPE scaling, which a GGUF adapter cannot hold", "merge it: `--format gguf`"
+        found = "was trained with RoPE scaling, which a GGUF adapter cannot hold"
+        hint = "merge it: `--format gguf`"
         raise ArtifactError(f"artifact `{artifact.ref}`", found, hint=hint)
     target.mkdir()
     options = {"name": artifact.name, "type": "f32" if type == "auto" else type}

@@ -90,7 +90,8 @@ def _pad_left(sequences: list[list[int]]) -> tuple[torch.Tensor, torch.Tensor]:
 
 def compare_logits(original_TV: torch.Tensor, other_TV: torch.Tensor) -> tuple[float, float]:
     """Mean KL(original || other), and top-1 agreement."""
-    first_TV, second_TV = original_TV.float().log_softmax(-1), other_TV.float().log_softmax(-1)
+    first_TV = original_TV.float().log_softmax(-1)
+    second_TV = other_TV.float().log_softmax(-1)
     kl = torch.nn.functional.kl_div(second_TV, first_TV, reduction="batchmean", log_target=True)
     return max(float(kl), 0.0), float((first_TV.argmax(-1) == second_TV.argmax(-1)).double().mean())
 
@@ -98,7 +99,8 @@ def compare_logits(original_TV: torch.Tensor, other_TV: torch.Tensor) -> tuple[f
 @torch.no_grad()
 def load_dequantized(model: Any, file: Path, *, lazy: LazyModel | None = None) -> None:
     """Replaces the weights of `model` by those of its GGUF `file`; with `lazy`, they are read when they are used."""
-    stored, names = {tensor.name: tensor for tensor in GGUFReader(file).tensors}, make_name_map(model.config)
+    stored = {tensor.name: tensor for tensor in GGUFReader(file).tensors}
+    names = make_name_map(model.config)
     for name, parameter in model.named_parameters():
         tensor = stored[names.get_name(name, try_suffixes=(".weight", ".bias")) or name]
         rows = reorder_rows(torch.arange(len(parameter)), name.rpartition(".")[0], model.config)
@@ -121,7 +123,8 @@ def _sample(model: Any, tokenizer: Any, progress: ProgressCallback) -> list[tupl
     limit = model.config.max_position_embeddings // 2
     prompts = [_encode(tokenizer, prompt)[-limit:] for prompt in PROMPTS]
     ids, mask = _pad_left(prompts)
-    width, stops = ids.shape[1], get_stop_token_ids(model, tokenizer)
+    width = ids.shape[1]
+    stops = get_stop_token_ids(model, tokenizer)
     model.generation_config = GenerationConfig(
         do_sample=True, top_k=0, eos_token_id=list(stops) or None, pad_token_id=0
     )
@@ -135,7 +138,8 @@ def _sample(model: Any, tokenizer: Any, progress: ProgressCallback) -> list[tupl
     with torch.random.fork_rng(devices=[]), model.register_forward_hook(report):
         torch.manual_seed(0)
         output = model.generate(ids, attention_mask=mask, **options)
-    logits_BTV, samples = torch.stack(output.logits, dim=1), []
+    logits_BTV = torch.stack(output.logits, dim=1)
+    samples = []
     for prompt, completion, logits_TV in zip(prompts, output.sequences[:, width:].tolist(), logits_BTV, strict=True):
         length = next((index + 1 for index, token in enumerate(completion) if token in stops), len(completion))
         samples.append((prompt + completion[:length], logits_TV[:length]))

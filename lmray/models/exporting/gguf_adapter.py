@@ -30,10 +30,12 @@ def convert_adapter(folder: Path, model: Any) -> dict[str, torch.Tensor]:
     except ArtifactError as error:
         hint = _MERGE_HINT if "merge" in (error.hint or "") else error.hint
         raise ArtifactError(error.where, error.found, allowed=error.allowed, hint=hint) from None
-    config, where = model.config, str(folder)
+    config = model.config
+    where = str(folder)
     if adapter.config.target_parameters:
         raise ArtifactError(where, "has `target_parameters`, which llama.cpp cannot apply", hint=_MERGE_HINT)
-    names, tensors = make_name_map(config), {}
+    names = make_name_map(config)
+    tensors = {}
     for layer, delta in scale_factors(parse_factors(adapter.tensors, where), adapter.config.to_dict()).items():
         name = names.get_name(layer)
         if name is None or (layer == "lm_head" and config.tie_word_embeddings):

@@ -91,7 +91,8 @@ def write_weights(
     `llama-quantize`, if it is not on `PATH`."""
     model_type = check_architecture(folder)
     if type in K_QUANT_TYPES:
-        program, unquantized = find_program(QUANTIZE, folder=programs), target.with_suffix(".unquantized")
+        program = find_program(QUANTIZE, folder=programs)
+        unquantized = target.with_suffix(".unquantized")
         try:
             write_weights(folder, unquantized, type="auto", add_metadata=add_metadata, progress=progress)
             progress("quantizing", 0, 1)
@@ -155,8 +156,10 @@ def _add_hyperparameters(writer: GGUFWriter, config: Any, folder: Path) -> None:
 
 def check_rope(config: Any, folder: Path) -> None:
     """Raises ArtifactError if GGUF cannot express the RoPE scaling of `config`."""
-    rope, architecture = config.rope_parameters, get_architecture(config.model_type).gguf
-    kind, allowed = rope["rope_type"], [name for name in ROPE_TYPES if name != "llama3" or architecture == "llama"]
+    rope = config.rope_parameters
+    architecture = get_architecture(config.model_type).gguf
+    kind = rope["rope_type"]
+    allowed = [name for name in ROPE_TYPES if name != "llama3" or architecture == "llama"]
     custom = [key for key in ("attention_factor", "mscale", "mscale_all_dim") if rope.get(key) is not None]
     custom += ["truncate"] if rope.get("truncate") is False else []
     if kind not in allowed or custom:
@@ -234,7 +237,9 @@ def _choose_type(tensor: torch.Tensor, types: GgufTypes) -> GGMLQuantizationType
 
 def _rename_tensors(lazy: LazyModel) -> Iterator[tuple[str, torch.Tensor]]:
     """Lazy weights in GGUF's layout under their GGUF names, in layer order; a tied output head is skipped."""
-    model, config, names = lazy.model, lazy.model.config, make_name_map(lazy.model.config)
+    model = lazy.model
+    config = lazy.model.config
+    names = make_name_map(lazy.model.config)
 
     def read(name: str, tensor: torch.Tensor) -> torch.Tensor:
         return reorder_rows(lazy.read(tensor).to(tensor.dtype), name.rpartition(".")[0], config).contiguous()
@@ -303,7 +308,8 @@ def _list_tokens(tokenizer: Any, rows: int) -> tuple[list[str], list[TokenType]]
     """One token per embedding row; rows without a token are marked unused."""
     by_id = {index: token for token, index in tokenizer.get_vocab().items()}
     added = tokenizer.added_tokens_decoder
-    tokens, types = [], []
+    tokens = []
+    types = []
     for index in range(rows):
         tokens.append(by_id.get(index, f"[PAD{index}]"))
         if index in added:

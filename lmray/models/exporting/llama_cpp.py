@@ -10,7 +10,8 @@ from pathlib import Path
 from lmray.errors import ArtifactError, CapacityError
 from lmray.heartbeat import HEARTBEAT
 
-SERVER, QUANTIZE = "llama-server", "llama-quantize"
+SERVER = "llama-server"
+QUANTIZE = "llama-quantize"
 INSTALL_HINT = "install llama.cpp: `conda install -c conda-forge llama.cpp`, or `brew install llama.cpp`"
 NUM_LOG_LINES = 4
 BEAT_S = 5.0

@@ -22,7 +22,8 @@ from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 from lmray.storage.files import read_json
 
-CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
+CONFIG = "adapter_config.json"
+WEIGHTS = "adapter_model.safetensors"
 TASK = "CAUSAL_LM"
 Shapes = Mapping[str, tuple[int, ...]]
 T = TypeVar("T")
@@ -119,7 +120,8 @@ class ExternalAdapter:
             if saved[name] != expected[name]:
                 mismatch = f"`{name}` has shape {list(saved[name])}, not {list(expected[name])}"
                 raise self._make_mismatch_error(mismatch, suggest_base())
-        path, unexpected = str(self.folder / WEIGHTS), sorted(saved.keys() - expected.keys())
+        path = str(self.folder / WEIGHTS)
+        unexpected = sorted(saved.keys() - expected.keys())
         if unexpected:
             surplus = f"has `{unexpected[0]}`, which {CONFIG} does not declare"
             raise ArtifactError(path, surplus, hint="the two files belong to different adapters: copy both again")

@@ -61,13 +61,16 @@ def import_artifact(artifacts: Artifacts, request: ImportRequest, *, check_serve
     if content.kind == "model":
         _check_model(folder)
         base = find_named_base(request, storage=artifacts.store.location) if request.base else None
-        record, notes = _make_base_record(base), []
+        record = _make_base_record(base)
+        notes = []
     else:
         base, notes = _find_base(artifacts, folder, request)
         if (matched := match_adapter_to_base(folder, base.folder)) != folder:
-            folder, notes = matched, [*notes, "its weights were renamed to those of the whole multimodal model"]
+            folder = matched
+            notes = [*notes, "its weights were renamed to those of the whole multimodal model"]
         if (stacked := stack_expert_factors(folder, base.folder)) != folder:
-            folder, notes = stacked, [*notes, "the factors of its experts were stacked, as `peft` does on loading"]
+            folder = stacked
+            notes = [*notes, "the factors of its experts were stacked, as `peft` does on loading"]
         notes += _describe_uses(ExternalAdapter(folder, base), request.name, check_served)
         record = _make_base_record(base) | _read_base_changes(folder, base) | base.chat.to_record()
         if base.chat.vocabulary is not None:
@@ -116,7 +119,8 @@ def _link_files(folder: Path, content: FolderContent) -> Iterator[Path]:
 def _find_base(artifacts: Artifacts, folder: Path, request: ImportRequest) -> tuple[ResolvedModel, list[str]]:
     """Finds and validates the base model of the adapter in `folder`; also returns notes for the user."""
     suggest_base = partial(_suggest_base, artifacts, folder, request)
-    config, storage = read_adapter_config(folder), artifacts.store.location
+    config = read_adapter_config(folder)
+    storage = artifacts.store.location
     base, notes = find_adapter_base(folder, config, request, storage=storage, suggest_base=suggest_base)
     try:
         base = base.with_chat(ChatSettings(vocabulary=read_vocabulary(folder, base.folder)))
@@ -145,7 +149,8 @@ def _make_base_record(base: ResolvedModel | None) -> dict[str, Any]:
 
 def _read_base_changes(folder: Path, base: ResolvedModel) -> dict[str, Any]:
     """RoPE scaling and chat template that the adapter in `folder` was trained with, if not the base model's."""
-    scaling, template = RopeScaling.from_folder(folder), read_changed_template(folder, base.folder)
+    scaling = RopeScaling.from_folder(folder)
+    template = read_changed_template(folder, base.folder)
     return ({"rope_scaling": dump(scaling)} if scaling else {}) | ({"chat_template": template} if template else {})
 
 
@@ -155,7 +160,8 @@ def _check_model(folder: Path) -> None:
     load_tokenizer(folder, chat=False)
     if getattr(load_config(folder), "quantization_config", None) is not None:  # packed weights have other shapes
         return
-    num_expected, num_saved = read_shape(folder).base, 0
+    num_expected = read_shape(folder).base
+    num_saved = 0
     for path in folder.glob("model*.safetensors"):
         with safe_open(path, framework="pt") as file:
             shapes = [file.get_slice(name).get_shape() for name in file.keys()]  # noqa: SIM118

@@ -39,7 +39,8 @@ def find_adapter_base(
     `suggest_base` returns a hint on which other to try. Raises ArtifactError if it is not found."""
     if request.base:
         return find_named_base(request, storage=storage), ()
-    where, named = f"adapter in {folder}", config.get(FIELD)
+    where = f"adapter in {folder}"
+    named = config.get(FIELD)
     if not isinstance(named, str) or not named:
         raise ArtifactError(where, f"names no base model: `{FIELD}` is {named!r}", allowed=ALLOWED, hint=suggest_base())
     base = _parse_base_name(named, config.get("revision"), folder)

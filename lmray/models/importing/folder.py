@@ -135,7 +135,8 @@ def quote_path(*path: str | Path) -> str:
 def _make_pickle_error(kind: FolderLayout, request: ImportRequest, folder: str, file: str) -> ArtifactError:
     """The error for pickled weights, which are never loaded here. Its hint converts them without running their code."""
     where = request.subfolder(folder) if folder else request.source
-    source, fetch = where, ""
+    source = where
+    fetch = ""
     if source.startswith(HUB_PREFIX):
         hub = HubLocation.parse(source)
         source = str(Path(hub.repo.rpartition("/")[2], hub.folder))

@@ -77,7 +77,8 @@ def _can_fold(module: Any) -> bool:
     """Factors with hooks must be called as modules: ZeRO-3 gathers their weights in one."""
     if not is_plain_lora(module) or module.active_adapters != [ADAPTER_NAME]:
         return False
-    a, b = module.lora_A[ADAPTER_NAME], module.lora_B[ADAPTER_NAME]
+    a = module.lora_A[ADAPTER_NAME]
+    b = module.lora_B[ADAPTER_NAME]
     return b.bias is None and not _has_hooks(a) and not _has_hooks(b)
 
 

@@ -78,7 +78,8 @@ class FusedKernels:
     def __init__(self, model: torch.nn.Module):
         self.base: Any = _get_language_model(model.get_base_model())  # type: ignore[operator]
         self.length_groups: tuple[LengthGroup, ...] = ()
-        self.is_adapter_enabled, self.is_active = True, False
+        self.is_adapter_enabled = True
+        self.is_active = False
         makers = {"Attention": self._make_attention, "MLP": self._make_mlp, "RMSNorm": _make_norm}
         module_makers = [(module, makers.get(_get_module_kind(module) or "")) for module in self.base.modules()]
         self.forwards = {module: make(module) for module, make in module_makers if make is not None}
@@ -99,14 +100,17 @@ class FusedKernels:
     @contextmanager
     def reactivate(self) -> Iterator[None]:
         """`activate` with the last packed sequence, for recomputation under gradient checkpointing."""
-        attention, was_active = self.base.config._attn_implementation, self.is_active
-        self.base.config._attn_implementation, self.is_active = MASKLESS, True
+        attention = self.base.config._attn_implementation
+        was_active = self.is_active
+        self.base.config._attn_implementation = MASKLESS
+        self.is_active = True
         for module, forward in self.forwards.items():
             module.forward = forward
         try:
             yield
         finally:
-            self.base.config._attn_implementation, self.is_active = attention, was_active
+            self.base.config._attn_implementation = attention
+            self.is_active = was_active
             for module in self.forwards:
                 del module.forward
 
@@ -120,7 +124,8 @@ class FusedKernels:
             self.is_adapter_enabled = True
 
     def _make_attention(self, module: Any) -> Callable[..., Any]:
-        qkv, out = self._make_linear(module.q_proj, module.k_proj, module.v_proj), self._make_linear(module.o_proj)
+        qkv = self._make_linear(module.q_proj, module.k_proj, module.v_proj)
+        out = self._make_linear(module.o_proj)
         width = module.head_dim
         heads = HeadLayout(module.q_proj.out_features // width, module.k_proj.out_features // width, module.scaling)
 
@@ -132,7 +137,8 @@ class FusedKernels:
         return forward
 
     def _make_mlp(self, module: Any) -> Callable[..., Any]:
-        gate_up, down = self._make_linear(module.gate_proj, module.up_proj), self._make_linear(module.down_proj)
+        gate_up = self._make_linear(module.gate_proj, module.up_proj)
+        down = self._make_linear(module.down_proj)
         return lambda hidden: down(swiglu(gate_up(hidden[0])))[None]
 
     def _make_linear(self, *layers: Any) -> Callable[[torch.Tensor], torch.Tensor]:

@@ -104,7 +104,8 @@ class LazyLogits:
     """Logits beyond this many are dropped."""
 
     def __call__(self, rows: slice) -> torch.Tensor:
-        values_NX, head = self.values_NX[rows], self.head
+        values_NX = self.values_NX[rows]
+        head = self.head
         if head is not None:
             values_NX = torch.nn.functional.linear(values_NX.to(head.weight.dtype), head.weight, head.bias)
         return values_NX[:, : self.num_tokens]

@@ -157,7 +157,8 @@ def probe_packing_support(config: Any, *, trust_remote_code: bool = False) -> Pa
 
 
 def _find_varlen_limitation(model: Any, probe: _AttentionProbe) -> str | None:
-    text_config, traits = model.config.get_text_config(), probe.traits
+    text_config = model.config.get_text_config()
+    traits = probe.traits
     assert traits is not None
     if traits.needs_flex:
         return "the model has attention sinks or a soft cap"

@@ -31,7 +31,8 @@ _NOISE_FIELD = re.compile(r"(attention_dropout|jitter_noise)$")
 
 def find_unsupported_reason(model: Any) -> str | None:
     """The reason `model` with its adapter would give other results on a prefix tree, or None. Needs no weights."""
-    base, text = unwrap_peft(model), model.config.get_text_config()
+    base = unwrap_peft(model)
+    text = model.config.get_text_config()
     if has_recurrent_layers(base):
         return "the model has recurrent layers, which take no mask"
     architecture = get_architecture(base.config.model_type)
@@ -53,7 +54,8 @@ def share_prefixes(model: Any, tree: PrefixTree | None) -> Iterator[None]:
         yield
         return
     body = unwrap_peft(model).base_model
-    stock, patched = body.forward, vars(body).get("forward")
+    stock = body.forward
+    patched = vars(body).get("forward")
 
     def forward(input_ids: Any = None, **kwargs: Any) -> Any:
         kwargs["position_ids"] = tree.position_ids_RS
@@ -82,7 +84,8 @@ def _use_tree_masks(attention: str, tree: PrefixTree) -> Iterator[None]:
     if attention not in ALL_MASK_ATTENTION_FUNCTIONS:
         yield
         return
-    stock, positions_RS = ALL_MASK_ATTENTION_FUNCTIONS[attention], tree.position_ids_RS
+    stock = ALL_MASK_ATTENTION_FUNCTIONS[attention]
+    positions_RS = tree.position_ids_RS
 
     def make_mask(*, mask_function: Callable[..., Any], **kwargs: Any) -> Any:
         def attends(row: Any, head: Any, query: Any, key: Any) -> Any:

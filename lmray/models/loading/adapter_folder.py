@@ -22,7 +22,8 @@ from lmray.errors import ArtifactError
 from lmray.models.loading.adapter_keys import match_adapter_keys
 from lmray.models.peft_internals import get_pattern_key
 
-CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
+CONFIG = "adapter_config.json"
+WEIGHTS = "adapter_model.safetensors"
 MAX_RANK = 512
 _USED = {
     "r", "lora_alpha", "target_modules", "exclude_modules", "rank_pattern", "alpha_pattern", "use_rslora",
@@ -78,7 +79,8 @@ def read_adapter_folder(path: Path, base: nn.Module) -> AdapterFolder:
     """Reads the adapter in `path` and validates it against `base`. Raises ArtifactError on a mismatch."""
     config = _read_config(path / CONFIG)
     if hasattr(base, "config") and (matched := match_adapter_keys(path, base)) != path:
-        path, config = matched, _read_config(matched / CONFIG)
+        path = matched
+        config = _read_config(matched / CONFIG)
     weights = path / WEIGHTS
     if not weights.is_file():
         pickled = sorted(file.name for file in path.glob("*") if file.suffix in (".bin", ".pt", ".pth", ".pkl"))
@@ -166,7 +168,8 @@ def _check_shapes(
 def _find_parameter_shapes(base: nn.Module, config: LoraConfig) -> dict[str, tuple[int, int]]:
     """The factors of `target_parameters` by name. PEFT stacks the experts' factors along the rank, and wraps a module
     once for each of its matrices, the first one innermost."""
-    targets, ranks = tuple(f".{target}" for target in config.target_parameters or ()), config.rank_pattern or {}
+    targets = tuple(f".{target}" for target in config.target_parameters or ())
+    ranks = config.rank_pattern or {}
     shapes: dict[str, tuple[int, int]] = {}
     for path, module in base.named_modules() if targets else ():
         name = path.replace(".base_layer", "")

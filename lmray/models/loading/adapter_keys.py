@@ -54,7 +54,8 @@ def match_adapter_keys(adapter: Path, model: Any) -> Path:
     for old, new in names.items():
         module, is_lora, _ = new.replace(".base_layer", "").partition(".lora_")
         if is_lora and module not in layout.modules and ".experts." not in module:  # PEFT stacks single experts
-            found, hint = f"the model has no layer for `{old}`", "was it trained on another model?"
+            found = f"the model has no layer for `{old}`"
+            hint = "was it trained on another model?"
             raise ArtifactError(str(adapter / WEIGHTS), found, hint=hint)
     if all(old == new for old, new in names.items()):
         return adapter

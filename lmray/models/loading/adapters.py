@@ -61,7 +61,8 @@ def find_adapter(
 
 
 def _warn_if_other_processor(folder: Path, base: ResolvedModel) -> None:
-    own, used = ImageProcessor.find(folder), ImageProcessor.find(base.folder)
+    own = ImageProcessor.find(folder)
+    used = ImageProcessor.find(base.folder)
     if own and used and own.digest != used.digest:
         hint = "set `model.vision.processor_kwargs` as in training, or name the artifact"
         get_logger(__name__).warning("the adapter in %s was saved with other image settings; hint: %s", folder, hint)

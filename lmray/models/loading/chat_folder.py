@@ -31,7 +31,8 @@ SUPERSEDED_FILES = (LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE, "special_tokens_map.jso
 """Legacy files of a vision-language model that would override the saved chat template and EOS."""
 FALLBACK_EOS = "<|endoftext|>"
 """EOS for a tokenizer that has none."""
-PROBE_PROMPT, PROBE_COMPLETION = "lmray asks", "lmray answers"
+PROBE_PROMPT = "lmray asks"
+PROBE_COMPLETION = "lmray answers"
 SPECIAL_TOKEN_PATTERN = re.compile(r"<[^\s<>]+>|\[[^\s\[\]]+\]")
 """Text that looks like a special token."""
 
@@ -72,7 +73,8 @@ def _get_template_text(chat: ChatSettings) -> str | None:
 def _write(source: Path, target: Path, chat: ChatSettings, *, trust_remote_code: bool) -> None:
     tokenizer: Any = load_tokenizer(source, chat=False, trust_remote_code=trust_remote_code)
     if chat.vocabulary is not None and (wrong := chat.vocabulary.apply(tokenizer)):
-        found, hint = f"does not match the model's tokenizer: `{wrong[0]}`", "use the adapter merged: `artifact:NAME`"
+        found = f"does not match the model's tokenizer: `{wrong[0]}`"
+        hint = "use the adapter merged: `artifact:NAME`"
         raise ConfigError("model.vocabulary", found, hint=hint)
     known = sorted(set(tokenizer.get_vocab().values()))
     tokens = list(dict.fromkeys((*chat.tokens, *_find_missing_tokens(tokenizer, chat))))
@@ -116,7 +118,8 @@ def _with_defaults(template: Any, kwargs: Mapping[str, Any]) -> Any:
     """The template, or each of several, with `kwargs` as defaults. Raises ConfigError for an unused variable."""
     words = set(re.findall(r"\w+", str(template or "")))
     for name in kwargs.keys() - words:
-        found, hint = f"the chat template does not use `{name}`", did_you_mean(name, words) or "remove it"
+        found = f"the chat template does not use `{name}`"
+        hint = did_you_mean(name, words) or "remove it"
         raise ConfigError("model.chat_template_kwargs", found, hint=hint)
     lines = (f"{{%- set {name} = {name} if {name} is defined else {value!r} %}}\n" for name, value in kwargs.items())
     defaults = "".join(lines)
@@ -126,7 +129,8 @@ def _with_defaults(template: Any, kwargs: Mapping[str, Any]) -> Any:
 
 
 def _find_missing_tokens(tokenizer: Any, chat: ChatSettings) -> Sequence[str]:
-    template, vocabulary = chat.named_template, tokenizer.get_vocab()
+    template = chat.named_template
+    vocabulary = tokenizer.get_vocab()
     if template is None:
         return ()
     needed = template.tokens if template.stop or tokenizer.eos_token else (*template.tokens, FALLBACK_EOS)

@@ -30,7 +30,8 @@ HEAD = "lm_head"
 
 def add_score_head(model: Any) -> Any:
     """Replaces the causal LM's head with a score head. Raises ConfigError if there is no matching classifier class."""
-    name, head = type(model).__name__, find_linear_head(model)
+    name = type(model).__name__
+    head = find_linear_head(model)
     if head is None or getattr(model, HEAD, None) is not head:
         raise ConfigError("method.name", f"{name} post-processes its logits, which a classifier does not")
     try:

@@ -31,8 +31,10 @@ from lmray.storage.files import read_json, write_json
 logger = get_logger(__name__)
 T = TypeVar("T")
 METADATA_PATTERNS = ("*.json", "*.jinja", "*.model", "*.txt")
-INDEX, SINGLE = "model.safetensors.index.json", "model.safetensors"
-NUM_TRIES, MAX_WAIT_S = 5, 300.0
+INDEX = "model.safetensors.index.json"
+SINGLE = "model.safetensors"
+NUM_TRIES = 5
+MAX_WAIT_S = 300.0
 _SNAPSHOT = re.compile(r"/models--(?P<repo>[^/]+)/snapshots/(?P<commit>[0-9a-f]{40})/[^/]+$")
 
 
@@ -67,7 +69,8 @@ def download_model(repo: str, revision: str | None, *, code: bool, weights: bool
         revision = _resolve_commit(repo, revision)
         folder = Path(_retry(repo, lambda: snapshot_download(repo, revision=revision, allow_patterns=patterns)))
     commit = folder.name if re.fullmatch("[0-9a-f]{40}", folder.name) else None
-    shards, listed = list_shards(folder), _list_lfs_files(repo, commit) if commit else {}
+    shards = list_shards(folder)
+    listed = _list_lfs_files(repo, commit) if commit else {}
     missing = [name for name in shards if not (folder / name).is_file()]
     if missing and (weights or constants.HF_HUB_OFFLINE or not listed.keys() >= set(missing)):
         _download_shards(repo, commit or revision, missing)
@@ -141,7 +144,8 @@ def count_download(folder: Path) -> DownloadSize:
 def count_shards(repo: str, commit: str, names: Iterable[str] | None = None) -> DownloadSize:
     """`count_download` by Hub id and commit, for all shards or those in `names`. Makes no request."""
     root = Path(constants.HF_HUB_CACHE) / f"models--{repo.replace('/', '--')}"
-    folder, memo = root / "snapshots" / commit, _get_lfs_cache_path(commit)
+    folder = root / "snapshots" / commit
+    memo = _get_lfs_cache_path(commit)
     listed = read_json(memo, hint="remove it") if memo.is_file() else {}
     sizes = {name: listed[name]["size"] for name in names or list_shards(folder) if name in listed}
     # Partial files first: one that another process completes meanwhile must not count as missing.

@@ -96,7 +96,8 @@ def check_not_prequantized(
 ) -> None:
     """Raises ConfigError for pre-quantized weights that stay quantized: the planner would misjudge their size, and most
     have no backward pass. Also for those that are dequantized, if `quantization` asks to quantize them again."""
-    settings, bnb_type = get_stored_settings(config), get_bnb_type(config)
+    settings = get_stored_settings(config)
+    bnb_type = get_bnb_type(config)
     method = f"bitsandbytes {bnb_type}" if bnb_type else settings.get("quant_method", "unknown")
     is_dequantized = method in DEQUANTIZED_METHODS or (bnb_type is not None and not _has_bnb_experts(folder))
     if is_dequantized and quantization not in (None, bnb_type):

@@ -35,7 +35,8 @@ def write_resized_embeddings(
     weights = {id(parameter) for embedding in embeddings for parameter in embedding.parameters(recurse=False)}
     names = {name for name, parameter in model.named_parameters(remove_duplicate=False) if id(parameter) in weights}
     names |= _find_stored_names(model, names)
-    count, written = max(rows or len(embeddings[0].weight), max(new, default=0) + 1), set[str]()
+    count = max(rows or len(embeddings[0].weight), max(new, default=0) + 1)
+    written = set[str]()
     fetch_weights(source, {file for name, file in read_weight_map(source).items() if name in names} or None)
     for path in sorted(shard for shard in source.glob("*.safetensors") if shard.is_file()):
         with safe_open(path, framework="pt") as file:

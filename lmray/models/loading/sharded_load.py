@@ -62,7 +62,8 @@ class DeferredModel:
         rope_scaling: RopeScaling | None = None,
         pooling: PoolingTask | None = None,
     ):
-        self.folder, self.dtype = fetch_weights(folder), getattr(torch, dtype)
+        self.folder = fetch_weights(folder)
+        self.dtype = getattr(torch, dtype)
         config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling, pooling=pooling)
         check_not_prequantized(config, folder)
         vars(config).pop("quantization_config", None)  # the weights are dequantized as they are read
@@ -184,7 +185,8 @@ def _read_local(stored: StoredWeights, name: str, weight: torch.Tensor) -> torch
 def get_local_rows(weight: DTensor) -> slice:
     """The rows of `weight` on this rank. The mesh's last dimension shards them into equal chunks, of which the last
     ones may be shorter or empty."""
-    mesh, last = weight.device_mesh, weight.device_mesh.ndim - 1
+    mesh = weight.device_mesh
+    last = weight.device_mesh.ndim - 1
     chunk = -(-len(weight) // mesh.size(last))
     first = chunk * mesh.get_local_rank(last)
     return slice(min(first, len(weight)), min(first + chunk, len(weight)))

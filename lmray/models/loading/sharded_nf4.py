@@ -33,10 +33,12 @@ class ShardedNf4Linear(torch.nn.Linear):
 
     def quantize(self, rows_OI: torch.Tensor) -> torch.Tensor:
         """Returns this rank's rows of the sharded weight, packed. Collective: the ranks share their scales."""
-        functional, weight = import_bitsandbytes().functional, self.weight
+        functional = import_bitsandbytes().functional
+        weight = self.weight
         assert isinstance(weight, DTensor)
         num_blocks = self.in_features // NF4_BLOCK_SIZE
-        packed, absmax = rows_OI.new_empty(0), rows_OI.new_empty(0, dtype=torch.float32)
+        packed = rows_OI.new_empty(0)
+        absmax = rows_OI.new_empty(0, dtype=torch.float32)
         if len(rows_OI):
             packed, state = functional.quantize_4bit(rows_OI, quant_type="nf4", quant_storage=weight.dtype)
             absmax = state.absmax

@@ -48,7 +48,8 @@ class StoredWeights:
     `read` is called. Raises what `read_headers` raises."""
 
     def __init__(self, model: Any, folder: Path):
-        self._folder, self._config = folder, model.config
+        self._folder = folder
+        self._config = model.config
         self._expected = {name: torch.empty(item.shape, device="meta") for name, item in model.state_dict().items()}
         headers = read_headers(folder, _list_files(folder)).values()
         self._headers = {key: header for tensors in headers for key, header in tensors.items()}
@@ -59,7 +60,8 @@ class StoredWeights:
         self._shapes: dict[str, tuple[int, ...]] = {}
         for source in list(self._sources.values()):
             for name, shape in self._infer_shapes(source).items():
-                self._sources[name], self._shapes[name] = source, shape
+                self._sources[name] = source
+                self._shapes[name] = shape
 
     def __contains__(self, name: str) -> bool:
         return name in self._sources
@@ -109,7 +111,8 @@ class StoredWeights:
         """safetensors' own slices would read the whole tensor."""
         if rows == ALL_ROWS:
             return self._files[key].get_tensor(key)
-        (path, offset), header = self._locations[key], self._headers[key]
+        (path, offset) = self._locations[key]
+        header = self._headers[key]
         first, end, _ = rows.indices(header.shape[0])
         values = torch.empty((end - first, *header.shape[1:]), dtype=DTYPES[header.dtype])
         with path.open("rb") as file:
@@ -128,7 +131,8 @@ class StoredWeights:
         return key if f"{key}.absmax" in self._headers else None
 
     def _dequantize_bnb(self, key: str) -> torch.Tensor:
-        functional, prefix = import_bitsandbytes().functional, f"{key}."
+        functional = import_bitsandbytes().functional
+        prefix = f"{key}."
         parts = {name: self._read_stored(name, ALL_ROWS) for name in self._headers if name.startswith(prefix)}
         state = functional.QuantState.from_dict(parts, device=torch.device("cpu"))
         return functional.dequantize_4bit(self._read_stored(key, ALL_ROWS), state)
@@ -141,7 +145,8 @@ class StoredWeights:
         for key in sorted(self._headers, key=transformers_internals.dot_natural_key):
             name, pattern = transformers_internals.rename_source_key(key, renamings, converters, prefix, self._expected)
             if name not in self._expected:
-                name, pattern = key, None
+                name = key
+                pattern = None
             if name in self._expected:
                 source = sources.setdefault(name, _Source(name, by_pattern.get(pattern or "")))
                 source.keys.setdefault(pattern or key, []).append(key)

@@ -59,7 +59,8 @@ class ModelWriter:
     sharded or on the meta device."""
 
     def __init__(self, model: Any, dtype: torch.dtype):
-        self._model, self._dtype = model, dtype
+        self._model = model
+        self._dtype = dtype
         self._weights = _describe_weights(model, dtype)
         self.files = self._plan_files()
 
@@ -104,7 +105,8 @@ class ModelWriter:
         groups: dict[str, list[str]] = {}
         for name in self._weights:  # a stored tensor may hold sibling layers, such as q, k and v
             groups.setdefault(name.rsplit(".", 2)[0], []).append(name)
-        files, size = [WeightFile()], 0
+        files = [WeightFile()]
+        size = 0
         for group in groups.values():
             stored = self._to_stored({name: self._weights[name] for name in group})
             added = sum(tensor.nbytes for tensor in stored.values())
@@ -119,7 +121,8 @@ class ModelWriter:
         return {f"model-{number:05d}-of-{len(files):05d}.safetensors": file for number, file in enumerate(files, 1)}
 
     def _write_metadata(self, folder: Path) -> None:
-        model, config_dtype = self._model, self._model.config.dtype
+        model = self._model
+        config_dtype = self._model.config.dtype
         with quiet():
             model.config.dtype = self._dtype
             model.config.architectures = [type(model).__name__.removeprefix("FSDP")]
@@ -136,7 +139,8 @@ class ModelWriter:
 
 def _describe_weights(model: Any, dtype: torch.dtype) -> dict[str, torch.Tensor]:
     """The weights and buffers that are saved, as meta tensors. A tied weight is saved under its source's name only."""
-    state, tied = model.state_dict(keep_vars=True), getattr(model, "all_tied_weights_keys", {})
+    state = model.state_dict(keep_vars=True)
+    tied = getattr(model, "all_tied_weights_keys", {})
     skipped = {name for name, source in tied.items() if state.get(name) is state.get(source)}
     skipped |= set(model._keys_to_ignore_on_save or ())
     described = {}
@@ -151,10 +155,12 @@ class _TensorFile:
     """A safetensors file of the meta `tensors`, whose values arrive in any order."""
 
     def __init__(self, path: Path, tensors: Mapping[str, torch.Tensor]):
-        self.path, self._tensors = path, tensors
+        self.path = path
+        self._tensors = tensors
         self._exists = False
         self._entries: dict[str, Any] = {"__metadata__": {"format": "pt"}}
-        order, end = list(DTYPE_NAMES), 0
+        order = list(DTYPE_NAMES)
+        end = 0
         for name, tensor in sorted(tensors.items(), key=lambda item: (order.index(item[1].dtype), item[0])):
             offsets = [end, end + tensor.nbytes]
             self._entries[name] = {"dtype": DTYPE_NAMES[tensor.dtype], "shape": tensor.shape, "data_offsets": offsets}

@@ -43,7 +43,8 @@ class TextEncoder:
     """Thread-safe."""
 
     def __init__(self, spec: PoolingSpec, tokenizer: Any):
-        self.spec, self.tokenizer = spec, tokenizer
+        self.spec = spec
+        self.tokenizer = tokenizer
         tokenizer("")  # turns off the padding and truncation that its file may set
         self._template = _probe_template(tokenizer, is_pair=spec.task == "rerank")
 
@@ -64,7 +65,8 @@ class TextEncoder:
 
     def adopt_ids(self, ids: Ids, max_length: int) -> EncodedInput | None:
         """Token ids from a client, cut like a text. None if they lack this tokenizer's special tokens."""
-        before, after = self._template.before, self._template.after
+        before = self._template.before
+        after = self._template.after
         stop = len(ids) - len(after)
         is_framed = ids[: len(before)] == before and ids[stop:] == after and stop >= len(before)
         return self._frame(ids[len(before) : stop], max_length) if is_framed else None
@@ -93,7 +95,8 @@ class TextEncoder:
 
 def _probe_template(tokenizer: Any, *, is_pair: bool) -> _Template:
     encoding = tokenizer.backend_tokenizer.encode("a", "a" if is_pair else None)
-    ids, owners = encoding.ids, encoding.sequence_ids
+    ids = encoding.ids
+    owners = encoding.sequence_ids
     first, second = ([at for at, owner in enumerate(owners) if owner == number] for number in (0, 1))
     between = ids[first[-1] + 1 : second[0]] if is_pair else []
     has_types = any(encoding.type_ids) and "token_type_ids" in tokenizer.model_input_names

@@ -34,7 +34,8 @@ class Pooler:
     """What turns the transformer of the model in `folder`, trained or not, into an embedder or a reranker."""
 
     def __init__(self, folder: Path, encoder: TextEncoder):
-        self.encoder, self.task = encoder, encoder.spec.task
+        self.encoder = encoder
+        self.task = encoder.spec.task
         check_sentence_transformers(self.task)
         self._heads = []
         for name, path in list_modules(folder).items():
@@ -63,7 +64,8 @@ class Pooler:
     ) -> torch.Tensor:
         """`pool` for any number of `inputs`, at most `batch_size` in a pass."""
         groups = group_by_length([len(one.ids) for one in inputs], batch_size, torch.device(device).type)
-        outputs, num_done = [], 0
+        outputs = []
+        num_done = 0
         for group in groups:
             own = [inputs[index] for index in group]
             starts = np.cumsum([0, *(len(one.ids) for one in own)]).tolist()
@@ -94,7 +96,8 @@ def group_by_length(lengths: Sequence[int], max_size: int, device_type: str) -> 
     """The indices of `lengths` in groups, longest first. A group ends where padding the inputs that would still fit
     into it costs more than another pass."""
     order = sorted(range(len(lengths)), key=lambda index: -lengths[index])
-    overhead, groups = PASS_TOKENS.get(device_type, PASS_TOKENS["cuda"]), list[list[int]]()
+    overhead = PASS_TOKENS.get(device_type, PASS_TOKENS["cuda"])
+    groups = list[list[int]]()
     for position, index in enumerate(order):
         room = min(max_size - len(groups[-1]), len(order) - position) if groups else 0
         if not room or (lengths[groups[-1][0]] - lengths[index]) * min(room, len(groups[-1]) + 1) > overhead:

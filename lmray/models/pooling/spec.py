@@ -16,7 +16,9 @@ PoolingTask = Literal["embed", "rerank"]
 LABELS = {"embed": "an embedder", "rerank": "a reranker"}
 CONFIG_KEY = "lmray_pooling"
 """The attribute of a model's config that has its task, if it was loaded as a pooling model."""
-MODULES, SETTINGS, ENCODER = "modules.json", "config_sentence_transformers.json", "sentence_bert_config.json"
+MODULES = "modules.json"
+SETTINGS = "config_sentence_transformers.json"
+ENCODER = "sentence_bert_config.json"
 TOKENIZER = "tokenizer_config.json"
 HEADS = ("Pooling", "Normalize")
 """The modules that may follow the transformer."""
@@ -72,7 +74,8 @@ def read_pooling_spec(folder: Path, task: PoolingTask, model: ModelSpec | None =
     """`model`: the job's section, whose prompts replace the folder's. Raises ArtifactError for a model that needs more
     of sentence-transformers than lmray runs, and ConfigError for a setting that does not apply."""
     config, settings, encoder = (_read(folder, name) for name in ("config.json", SETTINGS, ENCODER))
-    modules, own = list_modules(folder), settings.get("prompts") or {}
+    modules = list_modules(folder)
+    own = settings.get("prompts") or {}
     document = next((own[name] for name in ("document", "passage", "corpus") if own.get(name)), "")
     prompts: dict[Role | None, str] = {"query": own.get("query") or "", "document": document}
     prompts[None] = own.get(settings.get("default_prompt_name")) or ""

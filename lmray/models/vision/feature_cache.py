@@ -33,7 +33,8 @@ class FeatureCache(TensorCache):
     def wrap_tower(self, tower: Any, digest: str, layers: Collection[int]) -> Iterator[None]:
         """Within the block, `tower` runs on the image `digest` only if its output is not cached. That is the input
         of a projector that is trained. `layers`: the hidden states that the projector reads besides the last."""
-        key, run = f"{digest}-tower", tower.forward
+        key = f"{digest}-tower"
+        run = tower.forward
 
         def forward(*args: Any, **kwargs: Any) -> Any:
             if (entry := self.get(key)) is None:

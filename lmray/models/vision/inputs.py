@@ -118,7 +118,8 @@ class ImageInputs:
             hint = "add the published model's `preprocessor_config.json` and `processor_config.json`"
             raise DataError(f"model folder {body.config.name_or_path}", "has no image processor", hint=hint)
         HEARTBEAT.beat("vision tower")
-        processed, device = self.processor.process(image), body.get_input_embeddings().weight.device
+        processed = self.processor.process(image)
+        device = body.get_input_embeddings().weight.device
         inputs = {
             name: copy_to_device(processed[name], device)
             for name in _list_arguments(body.get_image_features) & {*processed}
@@ -133,7 +134,8 @@ class ImageInputs:
     def _attach_dummies(self, _decoder: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
         """Adds the dummy images' features times zero to the embeddings, so that the backward pass reaches the tower.
         It also reaches the embeddings of a batch without images, because all ranks must pass the same layers."""
-        dummy_sum, self._dummy_sum = self._dummy_sum, None
+        dummy_sum = self._dummy_sum
+        self._dummy_sum = None
         if dummy_sum is not None:
             kwargs["inputs_embeds"] = kwargs["inputs_embeds"] + 0 * dummy_sum.to(kwargs["inputs_embeds"].dtype)
         if self.is_trained and torch.is_grad_enabled() and not kwargs["inputs_embeds"].requires_grad:
@@ -164,7 +166,8 @@ def _as_frozen(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
 
 def _make_inputs(body: Any, kwargs: dict[str, Any], features: Sequence[Features]) -> dict[str, Any]:
     """The model's arguments for the images with `features`, in the order of their tokens."""
-    ids_BT, arguments = kwargs["input_ids"], _list_arguments(body.forward)
+    ids_BT = kwargs["input_ids"]
+    arguments = _list_arguments(body.forward)
     columns = {key: [entry[key].to(ids_BT.device) for entry in features] for key in features[0]}
     pooled = torch.cat(columns[_STACKED]) if _STACKED in columns else columns[_LISTED]
     deepstack = [columns[f"{_DEEPSTACK}{index}"] for index in range(sum(_DEEPSTACK in key for key in columns))]
@@ -214,7 +217,8 @@ def _make_mrope_positions(
     device = ids_BT.device
     ids_BT = ids_BT.cpu()
     positions_BT = torch.arange(ids_BT.shape[1]).expand_as(ids_BT) if positions_BT is None else positions_BT.cpu()
-    positions_4BT, remaining = positions_BT.expand(4, *ids_BT.shape).clone(), iter(grids)
+    positions_4BT = positions_BT.expand(4, *ids_BT.shape).clone()
+    remaining = iter(grids)
     for row, ids_T in enumerate(ids_BT):
         starts = torch.nonzero(positions_BT[row] == 0)[:, 0].tolist()
         for start, stop in zip(starts, [*starts[1:], len(ids_T)], strict=True):

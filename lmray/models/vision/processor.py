@@ -23,7 +23,8 @@ from lmray.models.quiet import quiet
 from lmray.models.vision.image import Image
 from lmray.storage.files import sha256_json, write_json
 
-PROCESSOR_FILE, IMAGE_PROCESSOR_FILE = "processor_config.json", "preprocessor_config.json"
+PROCESSOR_FILE = "processor_config.json"
+IMAGE_PROCESSOR_FILE = "preprocessor_config.json"
 PROCESSOR_FILES = (PROCESSOR_FILE, IMAGE_PROCESSOR_FILE, "video_preprocessor_config.json")
 _ATTRIBUTE = "lmray_image_processor"
 _LOCK = Lock()
@@ -91,11 +92,13 @@ class ImageProcessor:
 
     def save_with(self, folder: Path, kwargs: Mapping[str, Any]) -> None:
         """Writes the processor's files into `folder`, changed by `kwargs`. Raises ConfigError for unknown names."""
-        processor, settings = _load(self), _read_settings(self.folder)
+        processor = _load(self)
+        settings = _read_settings(self.folder)
         own = {name for name in processor.to_dict() if name not in processor.get_attributes()} - {"processor_class"}
         for_images = set(processor.image_processor.valid_kwargs.__annotations__)
         for name in kwargs.keys() - own - for_images:
-            found, allowed = f"{type(processor).__name__} has no setting `{name}`", sorted(own | for_images)
+            found = f"{type(processor).__name__} has no setting `{name}`"
+            allowed = sorted(own | for_images)
             hint = did_you_mean(name, allowed)
             raise ConfigError("model.vision.processor_kwargs", found, allowed=", ".join(allowed), hint=hint)
         image_settings = _get_image_settings(settings) | {name: kwargs[name] for name in kwargs.keys() & for_images}
@@ -149,7 +152,8 @@ def _find_token_ids(processor: ImageProcessor) -> frozenset[int]:
 @lru_cache(maxsize=16)
 def _load(processor: ImageProcessor) -> Any:
     """Raises ArtifactError if the files are invalid, or if the processor needs a missing package."""
-    where, trust_remote_code = f"processor in {processor.folder}", processor.trust_remote_code
+    where = f"processor in {processor.folder}"
+    trust_remote_code = processor.trust_remote_code
     try:
         with quiet():
             return load_processor(processor.folder, trust_remote_code=trust_remote_code)

@@ -25,7 +25,8 @@ from lmray.on_ray.cluster_state import JOBS_PATH, add_published_metadata
 from lmray.on_ray.environment import read_user_token, restore_variables
 
 DEFAULT_URL = "http://127.0.0.1:8265"
-CONNECT_TIMEOUT_S, RESPONSE_TIMEOUT_S = 4.0, 30.0
+CONNECT_TIMEOUT_S = 4.0
+RESPONSE_TIMEOUT_S = 30.0
 AGENT_TIMEOUT_S, RETRY_INTERVAL_S = 60.0, 1.0
 """Timeout and retry interval for a starting cluster that has no job agent yet."""
 VERBOSE_LOGGERS = ("ray.dashboard.modules.dashboard_sdk", "ray.dashboard.modules.job.sdk", private.PACKAGING_LOGGER)
@@ -46,7 +47,8 @@ def connect(address: str | None = None) -> JobSubmissionClient:
     """A client for the cluster at `address`. Raises RemoteError if it is unreachable or refuses the token."""
     url = resolve_api_url(address)
     if url.startswith("ray://"):
-        allowed, hint = "http(s)://HOST:8265, HOST:6379, auto", "give the dashboard's address, like http://HOST:8265"
+        allowed = "http(s)://HOST:8265, HOST:6379, auto"
+        hint = "give the dashboard's address, like http://HOST:8265"
         raise ConfigError(f"address `{url}`", "is a Ray Client address", allowed=allowed, hint=hint)
     for name in VERBOSE_LOGGERS:
         logging.getLogger(name).setLevel(logging.WARNING)

@@ -55,7 +55,8 @@ logger = get_logger(__name__)
 
 RETRIES_KEY, DEFAULT_RETRIES = "lmray.retries", 3
 """Metadata key and default of the number of driver restarts."""
-FIRST_PAUSE_S, MAX_PAUSE_S = 1.0, 10.0
+FIRST_PAUSE_S = 1.0
+MAX_PAUSE_S = 10.0
 RESPONSE_TIMEOUT_S = 30.0
 PAUSE_PER_RESPONSE_TIME = 20
 """A cluster with a long history responds slowly: pause at least this many times its response time."""
@@ -144,8 +145,10 @@ class QueuePosition:
     may add count as present: the driver requests them after preparing the job."""
 
     def __init__(self, request: ResourceRequest, poll: Callable[[], tuple[Sequence[ResourceRequest | None], Cluster]]):
-        self._request, self._poll = request, poll
-        self._num_polls, self._missing_nodes_s = 0, 0.0
+        self._request = request
+        self._poll = poll
+        self._num_polls = 0
+        self._missing_nodes_s = 0.0
 
     def check(self) -> tuple[str, float] | None:
         """The wait reason and the pause in seconds; None once it may start. Raises CapacityError if it never can."""
@@ -171,7 +174,9 @@ class WaitLog:
     """Tells the log and the job's record what the job waits for, whenever that changes. `over`: the line at the end."""
 
     def __init__(self, over: str, report: Reporter | None = None):
-        self.reason, self._over, self._report = "", over, report or get_reporter()
+        self.reason = ""
+        self._over = over
+        self._report = report or get_reporter()
 
     def set(self, reason: str) -> None:
         """`reason` is empty when the wait is over."""

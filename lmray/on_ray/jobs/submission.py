@@ -48,7 +48,8 @@ ENDED = ("succeeded", "failed", "stopped")
 MAX_MISSED_POLLS = 10
 MAX_CONCURRENT_REQUESTS = 8
 logger = get_logger(__name__)
-VERSIONS_PATH, STATUS_PATH = "/api/v0/cluster_metadata", "/api/cluster_status"
+VERSIONS_PATH = "/api/v0/cluster_metadata"
+STATUS_PATH = "/api/cluster_status"
 MIN_VERSIONS = {"Python": ("pythonVersion", "3.11"), "Ray": ("rayVersion", "2.60")}
 """Minimum versions on the cluster, where the job runs; they need not match this machine's."""
 NEWEST_RAY = "2.61"  # the newest that is tested
@@ -81,7 +82,8 @@ class Run:
 
     def follow(self) -> Iterator[str]:
         """Streams its output from the beginning until it exits."""
-        loop, chunks = asyncio.new_event_loop(), self.client.tail_job_logs(self.id)
+        loop = asyncio.new_event_loop()
+        chunks = self.client.tail_job_logs(self.id)
         try:
             while True:
                 with convert_api_errors(f"run `{self.id}`"):
@@ -99,7 +101,8 @@ class Run:
         missed = 0
         while True:
             try:
-                status, missed = self.status(), 0
+                status = self.status()
+                missed = 0
                 if status in ENDED:
                     return status
             except RemoteError:
@@ -110,7 +113,8 @@ class Run:
 
     def result(self) -> Result:
         """Waits for the job's result. Raises RemoteError if it failed."""
-        status, record = self.wait(), self.read_record()
+        status = self.wait()
+        record = self.read_record()
         printed = (record.outcome if record else last_result(self.logs())) or {}
         if printed and printed["status"] != "failed":
             return Result(**printed)
@@ -146,7 +150,8 @@ def submit(
     check_cluster(client, job.request_resources())
     if isinstance(job, ServeJob):
         check_endpoint(client, job)
-    command, metadata = ENTRYPOINT + " --restart" * (restart or anew), _make_metadata(job, retries)
+    command = ENTRYPOINT + " --restart" * (restart or anew)
+    metadata = _make_metadata(job, retries)
     with tempfile.TemporaryDirectory() as folder:
         text = yaml.safe_dump(dump(job), allow_unicode=True, sort_keys=False)
         (Path(folder) / "job.yaml").write_text(text, encoding="utf-8")
@@ -236,7 +241,8 @@ def check_cluster(client: JobSubmissionClient, needs: ResourceRequest) -> None:
     where = client.get_address()
     if (response := query_dashboard(client, VERSIONS_PATH)) is not None:
         check_versions(where, response["data"])
-    nodes, status = query_dashboard(client, NODES_PATH), query_dashboard(client, STATUS_PATH) or {}
+    nodes = query_dashboard(client, NODES_PATH)
+    status = query_dashboard(client, STATUS_PATH) or {}
     report = ((status.get("data") or {}).get("clusterStatus") or {}).get("autoscalerReport")
     if nodes is not None and not is_autoscaled(report):  # else the job's supervisor knows more
         check_fits(needs, Cluster(parse_nodes(nodes)))

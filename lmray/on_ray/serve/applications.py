@@ -40,11 +40,14 @@ class ServeApplications:
     """`Deployments` implemented as Ray Serve applications. One that is as it should be is not deployed again."""
 
     def __init__(self, record: EndpointRecord, ended: Callable[[], bool]):
-        self._record, self._should_stop = record, ended
+        self._record = record
+        self._should_stop = ended
         self._runtime_env = _get_replica_environment()
 
     def put(self, serving: EndpointState, group: ReplicaGroup | None) -> bool:
-        name, digest, record = self._get_name(group), self._compute_digest(serving, group), self._record
+        name = self._get_name(group)
+        digest = self._compute_digest(serving, group)
+        record = self._record
         running = ray_serve.status().applications.get(name)
         is_running = running is not None and running.status != ApplicationStatus.DELETING
         if is_running and record.applications.get(name) == digest:
@@ -74,7 +77,8 @@ class ServeApplications:
         per_replica_s = START_TIMEOUT_S + compute_shutdown_timeout_s(serving.job.http.limits.answer_timeout_s)
         per_replica_s += 0 if group is None else getattr(group.job.engine, "start_timeout_s", 0)
         limit_s = (serving.job.http.gateways if group is None else group.job.autoscaling).max_replicas * per_replica_s
-        where, deadline = self._locate(group), time.monotonic() + limit_s
+        where = self._locate(group)
+        deadline = time.monotonic() + limit_s
         while (overview := self._read_status(group)).status != ApplicationStatus.RUNNING:
             if overview.status == ApplicationStatus.DEPLOY_FAILED:
                 raise RemoteError(where, f"did not start: {_get_failure_reason(overview)}")

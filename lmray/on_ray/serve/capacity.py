@@ -41,10 +41,12 @@ def share_cores(job: ServeJob, nodes: Sequence[NodeSpec], running: Mapping[str, 
 def size_replicas(job: ServeJob, running: Mapping[str, int] | None = None) -> tuple[dict[str, int], frozenset[str]]:
     """`share_cores` on the connected cluster, and the models that start idle: they scale to zero and do not fit beside
     the others. Raises CapacityError if the gateways and all `min_replicas` can never fit together."""
-    cluster, jobs = read_cluster(), job.split()
+    cluster = read_cluster()
+    jobs = job.split()
     num_cpus = share_cores(job, cluster.nodes, running)
     needs = {key: to_replica_needs(one, num_cpus[key]) for key, one in jobs.items()}
-    permanent, idle = _place_gateways(job, cluster), set()
+    permanent = _place_gateways(job, cluster)
+    idle = set()
     placed = list(permanent)
     for key in sorted(jobs, key=lambda key: (not jobs[key].autoscaling.min_replicas, -needs[key].gpus, -num_cpus[key])):
         with locate_model_errors(job, key):
@@ -85,7 +87,8 @@ def has_spare_capacity(request: ResourceRequest) -> bool:
 
 def _place_gateways(job: ServeJob, cluster: Cluster) -> list[ResourceRequest]:
     """The request of gateways that reserve cores. Raises CapacityError if no node can run them."""
-    needs, nodes = to_gateway_needs(job), cluster.list_possible_nodes()
+    needs = to_gateway_needs(job)
+    nodes = cluster.list_possible_nodes()
     fits = sum(map(needs.count_workers, nodes)) >= needs.workers if needs.cpus else any(map(needs.selects, nodes))
     if not fits and not cluster.has_unknown_node_types:
         found = f"{needs.describe().replace('worker', 'gateway', 1)} cannot be placed"

@@ -25,7 +25,8 @@ class Claim:
     """One attempt to hold `subject`."""
 
     def __init__(self, subject: str):
-        self._subject, self._prefix = subject, f"claim/{subject}/"
+        self._subject = subject
+        self._prefix = f"claim/{subject}/"
         self._token = f"{get_driver_id()}-{secrets.token_hex(4)}"
 
     @classmethod

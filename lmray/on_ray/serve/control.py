@@ -62,11 +62,14 @@ def call(command: DriverCommand) -> None:
 
 def stop(command: DriverCommand) -> None:
     """Blocks until the endpoint is gone. Each driver that it has meanwhile gets `command`."""
-    claim, told, deadline = Claim.of_endpoint(command.endpoint), None, time.monotonic() + DRIVER_TIMEOUT_S
+    claim = Claim.of_endpoint(command.endpoint)
+    told = None
+    deadline = time.monotonic() + DRIVER_TIMEOUT_S
     while not claim.acquire():
         if (driver := claim.find_holder()) != told:
             command.send()
-            told, deadline = driver, time.monotonic() + DRIVER_TIMEOUT_S
+            told = driver
+            deadline = time.monotonic() + DRIVER_TIMEOUT_S
         _pause(command, deadline)
     record = EndpointRecord.read(command.endpoint)
     if record.applications:

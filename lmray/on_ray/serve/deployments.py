@@ -71,7 +71,8 @@ def _bind_gateways(
     runtime_env: Mapping[str, Any] | None = None,
 ) -> ray_serve.Application:
     """`engines`, `places`: by model, the value for `GatewayModel.engines` and for `MODELS_KEY`."""
-    job, models = serving.job, []
+    job = serving.job
+    models = []
     for key, one in job.split().items():
         plan = serving.plans[key]
         own = {name: engines[name] for name in (plan.model_name, *plan.merged)}
@@ -130,8 +131,10 @@ def build_engine_application(
 ) -> ray_serve.Application:
     """The replicas of one model with its adapters. Running replicas of the same version stay. `is_running`: this is
     an update, which keeps their number."""
-    job, needs = group.job, to_replica_needs(group.job, group.num_cpus)
-    batch_size, num_gpus = job.engine.max_batch_size, job.resources.gpus_per_worker
+    job = group.job
+    needs = to_replica_needs(group.job, group.num_cpus)
+    batch_size = job.engine.max_batch_size
+    num_gpus = job.resources.gpus_per_worker
     router: dict[str, Any] = {"request_router_class": AdapterRouter}
     router["request_router_kwargs"] = {"light": max(batch_size // 2, 1), "batch_size": batch_size}
     engines = ray_serve.deployment(
@@ -191,7 +194,8 @@ def count_models(job: ServeJob) -> int:
 
 
 def _autoscaling_config(group: ReplicaGroup, *, is_running: bool) -> AutoscalingConfig:
-    job, scaling = group.job, group.job.autoscaling
+    job = group.job
+    scaling = group.job.autoscaling
     settings = {"preset": scaling.preset, "max_batch_size": job.engine.max_batch_size}
     policy = AutoscalingPolicy(policy_function=TokenPolicy, policy_kwargs=settings)
     bounds = {"min_replicas": scaling.min_replicas, "max_replicas": scaling.max_replicas}

@@ -35,7 +35,8 @@ class _Orders:
     """The signals and commands that the driver has received. Safe to change in a signal handler."""
 
     def __init__(self, endpoint: str):
-        self._endpoint, self.queue = endpoint, SimpleQueue[int | DriverCommand]()
+        self._endpoint = endpoint
+        self.queue = SimpleQueue[int | DriverCommand]()
         self.stoppers: list[str | None] = []
         """The actors that have asked it to stop; None for a signal."""
 
@@ -54,7 +55,9 @@ class _Orders:
 
 def serve(job: ServeJob, *, again: Callable[[], Job]) -> Result:
     """Serves until it is told to stop, then stops the endpoint. SIGUSR1 updates it to the result of `again`."""
-    started, process, orders = time.monotonic(), SupervisedProcess.current, _Orders(job.name)
+    started = time.monotonic()
+    process = SupervisedProcess.current
+    orders = _Orders(job.name)
     is_local = not joins_existing_cluster()
     # On an existing cluster the endpoint may be running already, and then needs no preflight.
     with start_preflight(job, is_running=False) if is_local else nullcontext() as plan:

@@ -58,9 +58,12 @@ class Service:
 
     def __init__(self, serving: EndpointState, record: EndpointRecord, claim: Claim, *, ended: Callable[[], bool]):
         job = serving.job
-        self.name, self.url = job.name, format_url(job.http.host, job.http.port, job.http.route_prefix)
-        self._record, self._claim = record, claim
-        self._stopping, self._stop_requested = threading.Event(), ended
+        self.name = job.name
+        self.url = format_url(job.http.host, job.http.port, job.http.route_prefix)
+        self._record = record
+        self._claim = claim
+        self._stopping = threading.Event()
+        self._stop_requested = ended
         self._rollout = RollingUpdater(ServeApplications(record, self._should_stop), serving, ended=self._should_stop)
         self._merged = MergedModelUpdater(self._rollout, self._stopping)
         self._evaluator = EvaluationScheduler(
@@ -142,7 +145,8 @@ def serve(job: ServeJob, *, ended: Callable[[], bool] = lambda: False, plan: Fut
     if not claim.acquire(wait_s=RESTART_TIMEOUT_S if SupervisedProcess.is_restarted() else 0.0):
         raise make_running_error(job.name)
     try:
-        details, record = inspect_ray_serve(), EndpointRecord.read(job.name)
+        details = inspect_ray_serve()
+        record = EndpointRecord.read(job.name)
         check_address(job, details)
         if is_deployed(job.name, details) and (serving := record.read_state()) is not None:
             service = _adopt(Service(serving, record, claim, ended=ended), job)
@@ -223,7 +227,8 @@ def evaluate_unreserved(job: EvaluateJob, *, ended: Callable[[], bool]) -> Resul
 
 def _await_ready(url: str) -> None:
     """Blocks until `url/ready` returns 200: the proxy learns of a new application shortly after it starts."""
-    last, deadline = "none", time.monotonic() + READY_TIMEOUT_S
+    last = "none"
+    deadline = time.monotonic() + READY_TIMEOUT_S
     while time.monotonic() < deadline:
         with suppress(httpx.HTTPError):
             response = httpx.get(f"{url}/ready", timeout=READY_TIMEOUT_S)

@@ -56,7 +56,8 @@ class Followers:
     """Starts the followers. Runs in the replica, which is in the first bundle."""
 
     def __init__(self, plan: ServePlan, config: Any, placement: Placement, *, dtype: str, num_cpus: int):
-        address, group = ray.util.get_node_ip_address(), ray.util.get_current_placement_group()
+        address = ray.util.get_node_ip_address()
+        group = ray.util.get_current_placement_group()
         assert group is not None
         self.placement = replace(placement, host_ip=address, master_addr=address, master_port=find_free_port())
         """The replica's own."""

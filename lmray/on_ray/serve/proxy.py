@@ -57,7 +57,9 @@ class _Attempt:
     """The first attempt of a request."""
 
     def __init__(self, receive: Any, send: Any):
-        self._receive, self._send, self._num_bytes = receive, send, 0
+        self._receive = receive
+        self._send = send
+        self._num_bytes = 0
         self.messages: deque[Any] | None = deque()
         """What the client has sent; None once the request cannot be repeated."""
 

@@ -49,7 +49,8 @@ def find_endpoint(name: str, address: str | None = None) -> EndpointStatus:
 def update_endpoint(job: ServeJob, address: str | None = None) -> EndpointStatus:
     """Blocks until the endpoint of the job's name serves `job`. One without a driver gets a new one. Raises as
     `find_endpoint`, and as `Service.update`: the previous job then keeps running."""
-    job, client = make_paths_absolute(job, folder=Path.cwd()), connect(address)
+    job = make_paths_absolute(job, folder=Path.cwd())
+    client = connect(address)
     endpoint = _find_managed_endpoint(client, job.name)
     if endpoint.driver is None:
         driver = submit(job, address=address)
@@ -93,7 +94,8 @@ def _list_endpoints(client: JobSubmissionClient) -> list[EndpointStatus]:
 def _find_endpoint(client: JobSubmissionClient, name: str) -> EndpointStatus:
     endpoints = {endpoint.name: endpoint for endpoint in _list_endpoints(client)}
     if name not in endpoints:
-        found, allowed = f"is not running on {client.get_address()}", ", ".join(endpoints) or "none is running"
+        found = f"is not running on {client.get_address()}"
+        allowed = ", ".join(endpoints) or "none is running"
         hint = did_you_mean(name, endpoints) or "`lmray submit CONFIG` starts an endpoint"
         raise ConfigError(f"endpoint `{name}`", found, allowed=allowed, hint=hint)
     return endpoints[name]
@@ -137,7 +139,8 @@ def _ends_soon(run: Run) -> bool:
 
 def _submit_control_job(client: JobSubmissionClient, action: str, name: str, job: ServeJob | None) -> Run:
     """It requests no resources, and does not wait in the queue."""
-    run_id, command = f"endpoints-{action}-{secrets.token_hex(5)}", ["python", "-m", control.__name__, action, name]
+    run_id = f"endpoints-{action}-{secrets.token_hex(5)}"
+    command = ["python", "-m", control.__name__, action, name]
     metadata = {"lmray.kind": f"endpoints {action}", "lmray.name": name, **ResourceRequest().to_metadata()}
     environment = {**make_package_environment(), "env_vars": {ACTOR_VARIABLE: get_default_actor(), "PYTHONUTF8": "1"}}
     with tempfile.TemporaryDirectory() as folder, convert_api_errors(client.get_address()):

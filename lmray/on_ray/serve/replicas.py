@@ -55,7 +55,8 @@ class EngineReplica:
 
     async def __init__(self, plan: ServePlan, config: EngineConfig, dtype: str, num_cpus: int, num_gpus: float):
         hide_unassigned_gpus()
-        self._interval_s, self._version = plan.stream_interval_s, plan.source.removeprefix(ARTIFACT_PREFIX)
+        self._interval_s = plan.stream_interval_s
+        self._version = plan.source.removeprefix(ARTIFACT_PREFIX)
         followers = None
         if config.num_nodes > 1:
             followers = Followers(plan, config, Placement(num_gpus), dtype=dtype, num_cpus=num_cpus)
@@ -133,7 +134,8 @@ class Gateway(AppBuilder):
     """The ingress. Its app is built in the replica, on the node that has the tokenizers' folders."""
 
     def __init__(self, models: Sequence[GatewayModel], settings: Gateways):
-        self._models, self._settings = models, settings
+        self._models = models
+        self._settings = settings
 
     def build_app(self) -> FastAPI:
         if self._settings.selects_nodes:
@@ -195,7 +197,8 @@ class RoutedReplicas:
 
     def __init__(self, engines: DeploymentHandle, *, timeout_s: float = BROADCAST_TIMEOUT_S):
         self._streaming = engines.options(stream=True)
-        self._engines, self._timeout_s = engines, timeout_s
+        self._engines = engines
+        self._timeout_s = timeout_s
 
     async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
         response: Any = self._streaming.stream.remote(request)
@@ -237,7 +240,8 @@ def _route_request_logs() -> None:
     files = get_replica_log_handlers()
     for log in (logging.getLogger(ACCESS_LOG), logging.getLogger(FILTERS_LOG)):
         log.setLevel(logging.INFO)
-        log.propagate, log.handlers = False, list(files)
+        log.propagate = False
+        log.handlers = list(files)
 
 
 def as_lmray_error(error: Exception) -> LmrayError:

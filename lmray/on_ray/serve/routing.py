@@ -24,7 +24,8 @@ class AdapterRouter(make_router_base()):
         """`batch_size`: concurrent requests per replica, below its limit for all calls. Up to as many again may wait
         there for an adapter to load."""
         super().initialize_state(**kwargs)
-        self._light, self._batch_size = light, batch_size
+        self._light = light
+        self._batch_size = batch_size
 
     def update_replicas(self, replicas: list[RunningReplica]) -> None:
         for replica in replicas:

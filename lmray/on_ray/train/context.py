@@ -29,7 +29,8 @@ class RayContext(GroupContext):
     """One Ray Train worker's `RunContext`."""
 
     def __init__(self, folder: Path, *, device: str, threads: int, storage: RunStorage | None = None):
-        train_context, storage = ray.train.get_context(), storage or FolderRunStorage(folder)
+        train_context = ray.train.get_context()
+        storage = storage or FolderRunStorage(folder)
         retry = Retry(log=lambda text: log_to_driver(storage.location, text))
         super().__init__(
             folder,
@@ -43,7 +44,8 @@ class RayContext(GroupContext):
             retry=retry,
             run_storage=storage,
         )
-        self._stack, self._gauges = ExitStack(), RunGauges(folder)
+        self._stack = ExitStack()
+        self._gauges = RunGauges(folder)
         self._last_notice: ray.train.PreemptionInfo | None = None
 
     def _has_new_preemption_notice(self) -> bool:

@@ -59,7 +59,8 @@ def train(job: TrainJob, *, progress: bool = True, place: str | None = None, unt
     preamble = TrainPreamble(job, place)
     if preamble.result is not None:
         return preamble.result
-    storage, plan = preamble.storage, None if joins_existing_cluster() else preamble.make_plan(job)
+    storage = preamble.storage
+    plan = None if joins_existing_cluster() else preamble.make_plan(job)
     with connect_ray(job):
         with reserve_workers(job, storage) as job:
             if plan is None:
@@ -108,7 +109,8 @@ def _work(
     job: TrainJob, plan: TrainPlan, place: str | None = None, *, until: int | None = None, names: Sequence[str] = ()
 ) -> WorkerFunction:
     """`names`: the rollout workers. The function takes no arguments, or Ray Train would pass it a config."""
-    worker, cwd = _worker, os.getcwd()
+    worker = _worker
+    cwd = os.getcwd()
     return lambda: call_in_workdir(cwd, worker, job, plan, place, until, names)
 
 
@@ -132,7 +134,8 @@ def _worker(
     except LmrayError as error:
         return error  # a retry would fail the same way
     join_process_group(device, job.resources.step_timeout_s)  # destroyed when the process exits
-    storage, failure = open_run_storage(job, place), None
+    storage = open_run_storage(job, place)
+    failure = None
     context = RayContext(storage.folder, device=device, threads=job.resources.cpus_per_worker or 1, storage=storage)
     context.remote_sampler = RolloutClient(names) if names else None
     try:
@@ -151,7 +154,9 @@ def _worker(
 def _fit(job: TrainJob, work: WorkerFunction, storage: RunStorage) -> Result:
     """Fits in a thread so that Ctrl-C reaches this one: Ray Train's own handler would abort without saving. Before the
     first step there is nothing to save, and the workers are abandoned."""
-    future, abandoned, folder = Future[ray.train.Result](), threading.Event(), storage.folder
+    future = Future[ray.train.Result]()
+    abandoned = threading.Event()
+    folder = storage.folder
     num_attempts = len(read_attempts(folder))
     fit_once = partial(_fit_with_controller_restarts, job, work, folder, abandoned=abandoned)
 

@@ -35,7 +35,9 @@ class RolloutActor:
     """An actor with one engine, which it replaces after a failure. Deployed KubeRay manifests match its class name."""
 
     def __init__(self, folder: str, job: TrainJob, dtype: str):
-        self._folder, self._job, self._dtype = folder, job, dtype
+        self._folder = folder
+        self._job = job
+        self._dtype = dtype
         self._sampler: RolloutSampler | None = None
 
     def start(self) -> None:
@@ -73,7 +75,8 @@ class RolloutActor:
 @contextmanager
 def start_rollout_workers(job: TrainJob, plan: TrainPlan) -> Iterator[Sequence[str]]:
     """Starts the rollout workers for the block, and yields their names."""
-    request, count = to_request(job.resources), job.resources.rollout_workers
+    request = to_request(job.resources)
+    count = job.resources.rollout_workers
     names = [f"lmray-rollouts-{secrets.token_hex(8)}" for _ in range(count)]
     actor: Any = RolloutActor
     workers = [actor.options(name=name, **to_options(request)).remote(os.getcwd(), job, plan.dtype) for name in names]

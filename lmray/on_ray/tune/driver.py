@@ -87,7 +87,8 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
             if not machines:
                 machines = probe_machines(on_gpu=resources.gpus_per_worker > 0, resources=resources)
                 make_plan(get_train_job(job), machines=machines)
-            engine, gauges = TuneEngine(resolved, machines, train), SweepGauges(job.name)
+            engine = TuneEngine(resolved, machines, train)
+            gauges = SweepGauges(job.name)
 
         def report(trials: Sequence[Trial]) -> None:
             best = pick_best(job, trials)
@@ -103,8 +104,11 @@ class TuneEngine:
     """Implements `lmray.sweep.program.SweepEngine` with Ray Tune."""
 
     def __init__(self, job: SweepJob, machines: Sequence[Machine], program: Program | None = None):
-        self._job, self._machines, self._program = job, machines, program
-        resources, nodes = job.job.resources, read_cluster().nodes
+        self._job = job
+        self._machines = machines
+        self._program = program
+        resources = job.job.resources
+        nodes = read_cluster().nodes
         needs = to_request(resources)
         smallest = min((node.cpus for node in nodes if needs.count_workers(node)), default=1.0)
         self._cpus = resources.cpus_per_worker or max(1, int(smallest // job.max_concurrent_trials))
@@ -125,7 +129,8 @@ class TuneEngine:
             self.grid = tuner.fit(search, type("SweepTrial", (SweepTrial,), attributes))
 
     def evaluate(self, job: EvaluateJob, place: str) -> Result:
-        self.grid, resources = None, job.resources
+        self.grid = None
+        resources = job.resources
         options = to_options(self._to_request(resources))
         task: Any = ray.remote(**options, max_retries=resources.max_failures)(call_in_workdir)
         return ray.get(task.remote(os.getcwd(), _evaluate_here, job, place, self._cpus))

@@ -34,7 +34,10 @@ class SizeScheduler(FIFOScheduler):
         self, job: TrainJob, *, sizes: Collection[str] = ("model.parameters",), mode: str = "min", **scheduler: Any
     ):
         super().__init__()
-        self._job, self._sizes, self._mode, self._config = job, sizes, mode, SchedulerConfig(**scheduler)
+        self._job = job
+        self._sizes = sizes
+        self._mode = mode
+        self._config = SchedulerConfig(**scheduler)
         self._by_size: dict[Size, TrialScheduler] = defaultdict(self._make_inner)
         self._best: dict[int, dict[Size, float]] = defaultdict(dict)
         """The lowest loss of each size, by step."""
@@ -60,14 +63,17 @@ class SizeScheduler(FIFOScheduler):
         self._by_size[self._get_size(trial)].on_trial_add(tune_controller, trial)
 
     def on_trial_result(self, tune_controller: Any, trial: TuneTrial, result: dict[str, Any]) -> str:
-        size, step, loss = self._get_size(trial), result["step"], result.get(EARLY_STOPPING_METRIC)
+        size = self._get_size(trial)
+        step = result["step"]
+        loss = result.get(EARLY_STOPPING_METRIC)
         if loss is not None and not math.isfinite(loss):
             return self.STOP
         if trial.trial_id not in self._first_steps:
             self._first_steps[trial.trial_id] = count_steps_to_size(self._job, self._get_values(trial))
         if loss is None or step < self._first_steps[trial.trial_id]:
             return self.CONTINUE
-        decision, best = self._by_size[size].on_trial_result(tune_controller, trial, result), self._best[step]
+        decision = self._by_size[size].on_trial_result(tune_controller, trial, result)
+        best = self._best[step]
         best[size] = min(best.get(size, math.inf), loss)
         smaller = min((value for other, value in best.items() if other.is_smaller(size)), default=math.inf)
         is_dominated = step >= self._config.grace_steps and smaller < loss - CLEAR_LEAD * abs(loss)

@@ -50,7 +50,8 @@ def check_searcher(job: SweepJob) -> None:
 
 def make_proposer(job: SweepJob, log: Callable[[str], None]) -> Propose:
     """The job's search algorithm, which stops proposing trials once the objective has plateaued."""
-    external, logged = None if job.search.name in BUILT_IN else _TuneSearcher(job, log), list[bool]()
+    external = None if job.search.name in BUILT_IN else _TuneSearcher(job, log)
+    logged = list[bool]()
     points = read_start_points(job)
 
     def propose(trials: Sequence[Trial]) -> Values | None:
@@ -81,7 +82,9 @@ class _TuneSearcher:
     """Adapts a Ray Tune Searcher to `Propose`."""
 
     def __init__(self, job: SweepJob, log: Callable[[str], None]):
-        self._job, self._log, self._ids = job, log, map(str, count())
+        self._job = job
+        self._log = log
+        self._ids = map(str, count())
         self._searcher: Searcher | None = None
         self._pending: dict[str, Values] = {}
         """Values of the trials whose results the Searcher awaits, by suggestion id."""
@@ -97,7 +100,8 @@ class _TuneSearcher:
             raise LmrayError(f"search `{self._job.search.name}`", f"failed: {_describe(error)}", hint=hint) from error
 
     def _propose(self, trials: Sequence[Trial]) -> Values | None:
-        job, tried = self._job, [dict(trial.values) for trial in trials]
+        job = self._job
+        tried = [dict(trial.values) for trial in trials]
         if self._searcher is None:
             self._start(trials)
         fixed = get_next_grid_point(job, trials) or {}
@@ -154,9 +158,11 @@ class _TuneSearcher:
 
 def _make_searcher(job: SweepJob, points: Sequence[Values], *, seed_offset: int) -> Searcher:
     """`seed_offset` keeps a resumed search from sampling its first points again."""
-    where, cls = f"search `{job.search.name}`", _import_searcher(job.search.name)
+    where = f"search `{job.search.name}`"
+    cls = _import_searcher(job.search.name)
     arguments = _make_arguments(job, cls, points, seed_offset=seed_offset)
-    metrics, modes = list(job.objectives), list(job.objectives.values())
+    metrics = list(job.objectives)
+    modes = list(job.objectives.values())
     try:
         searcher = _construct(job, cls, {"metric": metrics[0], "mode": modes[0], **arguments})
     except (ImportError, AssertionError, TypeError, ValueError, RuntimeError, NotImplementedError) as error:
@@ -188,12 +194,14 @@ def _construct(job: SweepJob, cls: type[Searcher], arguments: Values) -> Searche
 
 
 def _make_arguments(job: SweepJob, cls: type[Searcher], points: Sequence[Values], *, seed_offset: int) -> Values:
-    parameters, arguments = inspect.signature(cls).parameters, dict(job.search.args)
+    parameters = inspect.signature(cls).parameters
+    arguments = dict(job.search.args)
     allowed = [name for name in parameters if name not in ("space", "metric", "mode")]
     takes_any = any(entry.kind is entry.VAR_KEYWORD for entry in parameters.values())
     for name in arguments:
         if name in ("space", "metric", "mode") or (name not in allowed and not takes_any):
-            problem, hint = f"`{cls.__name__}` takes no `{name}` here", did_you_mean(name, allowed)
+            problem = f"`{cls.__name__}` takes no `{name}` here"
+            hint = did_you_mean(name, allowed)
             raise ConfigError("search.args", problem, allowed=", ".join(allowed), hint=hint)
     seed = next((name for name in SEED_ARGUMENTS if name in parameters), None)
     if seed is not None:
@@ -214,7 +222,8 @@ def _make_arguments(job: SweepJob, cls: type[Searcher], points: Sequence[Values]
 def _import_searcher(name: str) -> type[Searcher]:
     path = SEARCHERS[name][0] if name in SEARCHERS else name
     module_name, _, class_name = path.replace(":", ".").rpartition(".")
-    where, allowed = f"search `{name}`", f"{', '.join((*BUILT_IN, *SEARCHERS))}, or the import path of a Searcher"
+    where = f"search `{name}`"
+    allowed = f"{', '.join((*BUILT_IN, *SEARCHERS))}, or the import path of a Searcher"
     try:
         module = import_module(module_name)
     except Exception as error:  # importing a module may raise anything

@@ -101,18 +101,21 @@ class SweepTrial(_Training):
 
     @classmethod
     def default_resource_request(cls, config: dict[str, Any]) -> tune.PlacementGroupFactory:
-        job, values = cls.sweep.job, {key: value for key, value in config.items() if key.startswith("resources")}
+        job = cls.sweep.job
+        values = {key: value for key, value in config.items() if key.startswith("resources")}
         with suppress(ConfigError):  # the worker records it as the trial's failure
             job = with_values(job, values) if values else job
         return request_resources(job.resources, default_cpus=cls.default_cpus)
 
     def get_machines(self, job: TrainJob) -> Sequence[Machine]:
-        own, shared = job.resources, self.sweep.job.resources
+        own = job.resources
+        shared = self.sweep.job.resources
         same_nodes = (own.accelerator_type, own.label_selector) == (shared.accelerator_type, shared.label_selector)
         return self.machines if same_nodes else ()
 
     def setup(self, config: dict[str, Any]) -> None:
-        self._trial_id, self._reported_step = config[TRIAL_KEY], 0
+        self._trial_id = config[TRIAL_KEY]
+        self._reported_step = 0
 
     def step(self) -> dict[str, Any]:
         train = partial(self.run_training, driver=open_run_storage(self.sweep).location)
@@ -224,7 +227,8 @@ def _run_ray_train(job: TrainJob, place: str, until: int | None, *, driver: str)
 def _drive_ray_train(job: TrainJob, place: str, until: int | None, runtime_env: dict[str, Any]) -> Result:
     from lmray.on_ray.train.driver import train  # noqa: PLC0415  single-worker trials skip Ray Train
 
-    storage, interrupted = open_run_storage(job, place), list[bool]()
+    storage = open_run_storage(job, place)
+    interrupted = list[bool]()
 
     def forward_stop() -> None:
         """Workers that still wait for resources cannot see the request."""

@@ -58,7 +58,8 @@ class TrialSearcher(_NotSaved, Searcher):
 
     def __init__(self, next_trial: Callable[[], Trial | None], is_idle: Callable[[], bool]):
         super().__init__()
-        self._next_trial, self._is_idle = next_trial, is_idle
+        self._next_trial = next_trial
+        self._is_idle = is_idle
 
     def suggest(self, trial_id: str) -> Any:
         trial = self._next_trial()
@@ -78,7 +79,8 @@ class ReplayScheduler(_NotSaved, FIFOScheduler):
 
     def __init__(self, search: SearchState):
         super().__init__()
-        self._search, self._inner = search, _make_scheduler(search.job)
+        self._search = search
+        self._inner = _make_scheduler(search.job)
         self._seen_steps: dict[str, int] = {}
 
     def on_trial_add(self, tune_controller: Any, trial: TuneTrial) -> None:
@@ -111,7 +113,8 @@ class SearchCallback(_NotSaved, tune.Callback):
     """Forwards Tune's events, and stop requests from other threads, to the search."""
 
     def __init__(self, search: SearchState):
-        self._search, budget_s = search, search.job.time_budget_s
+        self._search = search
+        budget_s = search.job.time_budget_s
         # Not Tune's own `time_budget_s`, which kills trials before they can save.
         self._budget = None if budget_s is None else TimeoutStopper(budget_s)
         self.num_interrupts = 0
@@ -152,7 +155,8 @@ class _AfterSaving(_NotSaved, Stopper, tune.Callback):
     """Ends a stopped search once no trial is running; pending trials might wait for resources forever."""
 
     def __init__(self, search: SearchState):
-        self._search, self.trials = search, list[TuneTrial]()
+        self._search = search
+        self.trials = list[TuneTrial]()
 
     def on_step_begin(self, iteration: int, trials: list[TuneTrial], **info: Any) -> None:
         self.trials = trials
@@ -167,12 +171,15 @@ class _AfterSaving(_NotSaved, Stopper, tune.Callback):
 def fit(search: SearchState, trainable: type[tune.Trainable]) -> tune.ResultGrid | None:
     """Runs the search; returns None if it was stopped. The first interrupt makes running trials save and stop; the
     second is raised at once."""
-    job, recorder, stopper = search.job, SearchCallback(search), _AfterSaving(search)
+    job = search.job
+    recorder = SearchCallback(search)
+    stopper = _AfterSaving(search)
     searcher = TrialSearcher(search.next_trial, lambda: search.is_idle)
     config = _make_config(job, searcher, max_concurrent_trials=job.max_concurrent_trials)
     config.scheduler = ReplayScheduler(search)
     retries = tune.FailureConfig(max_failures=job.job.resources.max_failures)
-    future, existing_groups = Future[tune.ResultGrid](), set(placement_group_table())
+    future = Future[tune.ResultGrid]()
+    existing_groups = set(placement_group_table())
 
     def work() -> None:
         try:
@@ -202,7 +209,8 @@ def fit(search: SearchState, trainable: type[tune.Trainable]) -> tune.ResultGrid
 
 def replay(job: SweepJob, trials: Sequence[Trial]) -> tune.ResultGrid:
     """A ResultGrid of stored trials; trains nothing and reserves no core."""
-    waiting, reports = list(trials), {}
+    waiting = list(trials)
+    reports = {}
     for trial in trials:
         rungs = [report for report in replay_reports(job, trial) if report["state"] == "running"]
         reports[trial.id] = [*rungs, report_outcome(job, trial) | {"done": False}]
@@ -254,7 +262,8 @@ def _run_tuner(trainable: Any, config: tune.TuneConfig, callbacks: list[Any], **
 @contextmanager
 def _quiet_tune() -> Iterator[None]:
     """Silences Tune's tracebacks: the sweep reports failures itself."""
-    logger, before = logging.getLogger("ray.tune"), {name: os.environ.get(name) for name in TUNE_VARIABLES}
+    logger = logging.getLogger("ray.tune")
+    before = {name: os.environ.get(name) for name in TUNE_VARIABLES}
     level = logger.level
     logger.setLevel(logging.CRITICAL)
     os.environ.update(TUNE_VARIABLES)

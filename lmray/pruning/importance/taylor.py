@@ -63,7 +63,8 @@ def accumulate_saliency(model: Any, structure: PrunableStructure, saliency: Colu
 
 def compute_taylor_scores(structure: PrunableStructure, saliency: ColumnSums) -> Scores:
     """Scores of all units from the accumulated `saliency`."""
-    sizes, scores = structure.sizes, {}
+    sizes = structure.sizes
+    scores = {}
     for kind in UNIT_KINDS:
         sums_LU = torch.zeros(sizes.layers, sizes.units(kind), dtype=torch.float64)
         sums_LU.index_add_(1, sizes.unit_of(find_output_part(structure, kind)), saliency[kind])

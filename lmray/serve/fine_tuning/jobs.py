@@ -33,9 +33,12 @@ class FineTuningJobs:
     """The fine-tuning jobs of an endpoint. All methods but `check` block, and raise RequestError and HttpError."""
 
     def __init__(self, teams: Teams, plan: FineTuningPlan):
-        self._teams, self._plan, self._dispatcher = teams, plan, teams.add_dispatcher(FineTuningRecord)
+        self._teams = teams
+        self._plan = plan
+        self._dispatcher = teams.add_dispatcher(FineTuningRecord)
         self.records = self._dispatcher.records
-        self._check_lock, self._team_locks = asyncio.Lock(), defaultdict[str, asyncio.Lock](asyncio.Lock)
+        self._check_lock = asyncio.Lock()
+        self._team_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
 
     @property
     def base_models(self) -> list[str]:
@@ -43,11 +46,13 @@ class FineTuningJobs:
 
     def make_record(self, team: str, body: Any, *, may_use: Callable[[str], bool] = bool) -> FineTuningRecord:
         """The record of a new job, not stored yet. `may_use`: whether the key has access to a base model."""
-        request, allowed = parse_fine_tuning_request(body), list(filter(may_use, self._plan.bases))
+        request = parse_fine_tuning_request(body)
+        allowed = list(filter(may_use, self._plan.bases))
         parent = self._find_parent(team, request.model)
         base_name = request.model if parent is None else parent.model_ref.base
         if base_name not in allowed:
-            found, hint = f"`{request.model}` cannot be fine-tuned here", did_you_mean(request.model, allowed)
+            found = f"`{request.model}` cannot be fine-tuned here"
+            hint = did_you_mean(request.model, allowed)
             raise RequestError("model", found, allowed=", ".join(allowed) or "no model, with this key", hint=hint)
         for param in ("training_file", "validation_file"):
             id = getattr(request, param)
@@ -88,7 +93,8 @@ class FineTuningJobs:
 
     def _choose_model_endpoint(self, model: FineTunedModel) -> str:
         """This endpoint, unless its jobs under an earlier release began the model, whose versions then continue."""
-        store, endpoint = self._teams.store, self._teams.endpoint
+        store = self._teams.store
+        endpoint = self._teams.endpoint
         is_shared = model.locate(store, endpoint) == model and store.list(f"artifacts/{model.artifact}/versions")
         is_ours = is_shared and any(job.model_ref == model for job in self.records.iterate(model.team))
         return "" if is_ours else endpoint

@@ -47,7 +47,9 @@ def select_metrics(step: Step) -> dict[str, float]:
 
 def to_job_object(store: Store, record: FineTuningRecord) -> dict[str, Any]:
     """The `fine_tuning.job` object. Reads the run's log only while the job is unfinished."""
-    request, model, method = record.request, record.model_ref, record.request.method
+    request = record.request
+    model = record.model_ref
+    method = record.request.method
     latest = [] if record.is_finished else list(islice(read_steps(store, record), NUM_PACE_STEPS))
     hyperparameters = request.requested | record.hyperparameters
     settings = method.settings.model_dump() | {"hyperparameters": hyperparameters}

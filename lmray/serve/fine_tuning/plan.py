@@ -66,7 +66,8 @@ def plan_fine_tuning(section: FineTuning, served: Sequence[ServedBase]) -> FineT
     names = [base.name for base in served if base.generates]
     for name in section.base_models:
         if name not in names:
-            found, hint = f"`{name}` is not a language model that this endpoint serves", did_you_mean(name, names)
+            found = f"`{name}` is not a language model that this endpoint serves"
+            hint = did_you_mean(name, names)
             raise ConfigError("fine_tuning.base_models", found, allowed=", ".join(names), hint=hint)
     bases = {base.name: _plan_base(section, base) for base in served if base.name in (section.base_models or names)}
     batch_jobs = {
@@ -94,7 +95,9 @@ def _plan_base(section: FineTuning, base: ServedBase) -> BaseTemplates:
 
 def _make_template(section: FineTuning, method: MethodType, base: ServedBase) -> dict[str, Any]:
     defaults = DEFAULTS | {"resources": {"gpus_per_worker": min(1, base.job.resources.gpus_per_worker)}}
-    job, changes, model = dict(section.job), section.by_method.get(method, {}), _pin_model(base)
+    job = dict(section.job)
+    changes = section.by_method.get(method, {})
+    model = _pin_model(base)
     if _get_method_name(job) not in (None, METHODS[method]):  # the template of another method
         del job["method"]
     if _get_method_name(changes) not in (None, METHODS[method]):
@@ -104,10 +107,12 @@ def _make_template(section: FineTuning, method: MethodType, base: ServedBase) ->
     for layer in (job, changes):
         named = {key: {"name": layer[key]} for key in ("method", "adapter") if isinstance(layer.get(key), str)}
         tree = merge(tree, {key: value for key, value in (layer | named).items() if key != "name"})
-    own, data = _get_section(tree, "model"), _get_section(tree, "data")
+    own = _get_section(tree, "model")
+    data = _get_section(tree, "data")
     for key, value in own.items():
         if key not in (*TRAINING_FIELDS, "source", "revision") and value != model.get(key, ...):
-            found, allowed = f"differs from that of the served `{base.name}`", ", ".join(TRAINING_FIELDS)
+            found = f"differs from that of the served `{base.name}`"
+            allowed = ", ".join(TRAINING_FIELDS)
             raise ConfigError(f"fine_tuning.job.model.{key}", found, allowed=allowed, hint="remove it")
     tree["model"] = merge(model, {key: own[key] for key in TRAINING_FIELDS if key in own})
     tree["data"] = {key: value for key, value in data.items() if key not in ("train", "eval")}

@@ -169,15 +169,14 @@ def parse_fine_tuning_request(body: Any) -> FineTuningRequest:
     _check_grader_type(body)
     _check_names(body)
     request = FineTuningRequest.parse(body)
-    method, columns = request.method, request.lmray.columns
+    method = request.method
+    columns = request.lmray.columns
     for name, value in method.settings.hyperparameters.model_dump(exclude_defaults=True).items():
         if request.requested[name] != value:
             found = f"differs from `method.{method.type}.hyperparameters.{name}`"
             raise RequestError(f"hyperparameters.{name}", found, hint="give it in one place")
-    given, sets = (
-        set(columns.model_dump(exclude_none=True)) - {"image"} if columns else set(),
-        _COLUMN_SETS[method.type],
-    )
+    given = set(columns.model_dump(exclude_none=True)) - {"image"} if columns else set()
+    sets = _COLUMN_SETS[method.type]
     if given and not any(required <= given <= required | optional for required, optional in sets):
         allowed = "; or ".join(", ".join([*sorted(one), *(f"[{name}]" for name in sorted(more))]) for one, more in sets)
         raise RequestError(

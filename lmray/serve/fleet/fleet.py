@@ -50,10 +50,13 @@ class Fleet:
         clock: Callable[[], float] = time.monotonic,
     ):
         """`merged`: merged models, whose own replicas serve no adapters."""
-        self.replicas, self.catalog, self.canaries = replicas, catalog, canaries
+        self.replicas = replicas
+        self.catalog = catalog
+        self.canaries = canaries
         self._merged = dict(merged or {})
         self.observe: Observer = observe or (lambda request, is_merged: nullcontext(lambda event: None))
-        self._min_replicas, self._clock = min_replicas, clock
+        self._min_replicas = min_replicas
+        self._clock = clock
         self._stats_cache = SingleFlightCache(self._fetch_stats, clock=clock)
 
     async def ready(self) -> None:
@@ -80,9 +83,11 @@ class Fleet:
     async def stream(self, request: Request, group: RequestGroup | None = None) -> AsyncGenerator[TokenEvent, None]:
         """Streams the tokens of `request`, with the retries of `lmray.serve.fleet.retry`. Closing it cancels the
         request. Raises ArtifactError for an unknown adapter, and the error of the last attempt."""
-        replicas, is_merged = self.replicas, request.adapter in self._merged
+        replicas = self.replicas
+        is_merged = request.adapter in self._merged
         if is_merged:
-            replicas, request = self._merged[request.adapter or ""], replace(request, adapter=None)
+            replicas = self._merged[request.adapter or ""]
+            request = replace(request, adapter=None)
         attempts = Attempts(request, group or RequestGroup(), self.catalog, self.canaries, self._clock)
         while True:
             attempt = attempts.request

@@ -38,7 +38,9 @@ class MergedModelUpdater:
         self, rollout: RollingUpdater, stopping: threading.Event, *, clock: Callable[[], float] = time.monotonic
     ):
         """`stopping` is set when the endpoint stops."""
-        self._rollout, self._stopping, self._clock = rollout, stopping, clock
+        self._rollout = rollout
+        self._stopping = stopping
+        self._clock = clock
         self._thread = threading.Thread(target=self._follow, name="lmray-merged", daemon=True)
         self.failed: dict[str, FailedVersion] = {}
         """Merged model -> the version in its stage that cannot be served."""
@@ -66,7 +68,9 @@ class MergedModelUpdater:
     def _update(self, served: ServedAdapter, serving: EndpointState, base: ServePlan) -> None:
         """On failure, logs the error and keeps the served version. A failed merge is retried with backoff; other
         failures only after the stage has moved."""
-        name, source, message = served.artifact, "", self._errors.get(served.artifact, "")
+        name = served.artifact
+        source = ""
+        message = self._errors.get(served.artifact, "")
         try:
             source = find_merged_source(served, base)
             if source == base.merged[name].source and self._rollout.is_running(name):
@@ -93,7 +97,8 @@ class MergedModelUpdater:
 
     def _record_failure(self, name: str, source: str, *, retry: bool) -> None:
         """`retry` is off if its replicas did not start, since the attempt may have taken down the running ones."""
-        previous, wait_s = self.failed.get(name), RETRY_S
+        previous = self.failed.get(name)
+        wait_s = RETRY_S
         if previous is not None and previous.source == source:
             wait_s = min(2 * previous.wait_s, MAX_RETRY_S)
         self.failed[name] = FailedVersion(source, wait_s, self._clock() + wait_s if retry else math.inf)

@@ -58,8 +58,11 @@ class Attempts:
         canaries: Canaries,
         clock: Callable[[], float],
     ):
-        self._request, self._group = request, group
-        self._catalog, self._canaries, self._clock = catalog, canaries, clock
+        self._request = request
+        self._group = group
+        self._catalog = catalog
+        self._canaries = canaries
+        self._clock = clock
         self._has_started = False
         self._start_over()
 
@@ -74,7 +77,8 @@ class Attempts:
             return
         self._has_started = self._group.has_started = True
         if (comparison := self._comparison) is not None:
-            ttft_s, version = self._clock() - self._sent_s, self._version or ""
+            ttft_s = self._clock() - self._sent_s
+            version = self._version or ""
             self._canaries.record_first_token(comparison, version, request_id=self._request.id, first_token_s=ttft_s)
             if self._previous_was_lost:
                 self._canaries.record_lost(comparison, now_s=self._clock())
@@ -141,7 +145,8 @@ class Attempts:
 
     async def _find_replacement(self, error: LmrayError) -> list[str | None]:
         """The version to try, if any, after the last chosen one failed with `error`."""
-        name, version = self._request.adapter, self._version
+        name = self._request.adapter
+        version = self._version
         entry = self._catalog.get_entry(name or "")
         if name is None or version is None or entry is None or self._names_canary_stage(entry):
             return []

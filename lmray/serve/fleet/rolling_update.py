@@ -91,7 +91,9 @@ class RollingUpdater:
 
     def __init__(self, deployments: Deployments, serving: EndpointState, *, ended: Callable[[], bool]):
         """Nothing is started once `ended` returns True."""
-        self.serving, self.ended, self.lock = serving, ended, threading.Lock()
+        self.serving = serving
+        self.ended = ended
+        self.lock = threading.Lock()
         self._deployments = deployments
         self._failing: set[str | None] = set()
         """Groups whose last deployment failed."""
@@ -137,7 +139,8 @@ class RollingUpdater:
 
     def _roll_out(self, new: EndpointState) -> None:
         """Unchanged groups are not waited for, so that a broken model does not block the update of another."""
-        obsolete, deferred = self._deployments.list_obsolete(new), []
+        obsolete = self._deployments.list_obsolete(new)
+        deferred = []
         for group in new.list_groups():
             if not obsolete or self._deployments.has_capacity(group):
                 self._deploy(new, group)

@@ -21,7 +21,8 @@ class SingleFlightCache(Generic[T]):
 
     def __init__(self, fetch: Callable[[], Awaitable[T]], *, clock: Callable[[], float] = time.monotonic):
         """`fetch` may raise LmrayError."""
-        self._fetch, self._clock = fetch, clock
+        self._fetch = fetch
+        self._clock = clock
         self._started_s = float("-inf")
         self._task: asyncio.Task[None] | None = None
         self._result: T | LmrayError = RemoteError("endpoint", "no replica has responded yet", hint="retry shortly")

@@ -38,7 +38,8 @@ class ResponseScore(BaseModel):
     score: float
 
 
-REPLICA_ACTIONS, PIN_ACTIONS = ("load", "prewarm", "unload"), ("pin", "unpin")
+REPLICA_ACTIONS = ("load", "prewarm", "unload")
+PIN_ACTIONS = ("pin", "unpin")
 
 
 def add_admin(app: FastAPI, fleet: Fleet, plan: ServePlan, drift: DriftDetector | None = None) -> None:
@@ -71,7 +72,9 @@ def add_admin_routes(app: FastAPI, models: Sequence[tuple[Fleet, ServePlan]], dr
 class _Admin:
     def __init__(self, models: Sequence[tuple[Fleet, ServePlan]], router: ModelRouter, drift: DriftDetector | None):
         self._models = {plan.model_name: _ModelAdmin(fleet, plan) for fleet, plan in models}
-        self._router, self._drift, self._fleets = router, drift, [fleet for fleet, _ in models]
+        self._router = router
+        self._drift = drift
+        self._fleets = [fleet for fleet, _ in models]
 
     @property
     def _canaries(self) -> Canaries:
@@ -145,7 +148,8 @@ class _Admin:
 
     def _get_model(self, name: str) -> _ModelAdmin:
         if name not in self._models:
-            allowed, hint = ", ".join(self._models), did_you_mean(name, self._models)
+            allowed = ", ".join(self._models)
+            hint = did_you_mean(name, self._models)
             raise ArtifactError(f"base model `{name}`", "is not served", allowed=allowed, hint=hint)
         return self._models[name]
 
@@ -155,8 +159,10 @@ class _ModelAdmin:
 
     def __init__(self, fleet: Fleet, plan: ServePlan):
         store = open_store(plan.store, retry=None)
-        self._fleet, self._plan = fleet, plan
-        self._artifacts, self._pins = Artifacts(store), Pins(store, plan.endpoint)
+        self._fleet = fleet
+        self._plan = plan
+        self._artifacts = Artifacts(store)
+        self._pins = Pins(store, plan.endpoint)
 
     @property
     def catalog(self) -> AdapterCatalog:

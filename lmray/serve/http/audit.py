@@ -49,7 +49,8 @@ class _AuditMiddleware:
     """Reads each request's `RequestStats` once they are final."""
 
     def __init__(self, app: Any, *, writer: AuditWriter):
-        self._app, self._writer = app, writer
+        self._app = app
+        self._writer = writer
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         try:

@@ -46,7 +46,8 @@ class Authenticator:
 
     def find_admin(self, http: Request) -> ApiKey | None:
         """The request's admin key; None if it has none."""
-        stats, key = _open_stats(http), _find_key(http, self.admin_keyring)
+        stats = _open_stats(http)
+        key = _find_key(http, self.admin_keyring)
         # The two files are reloaded separately, so a key may end up in both; it then counts as a client key.
         if key is None or _find_key(http, self.keyring) is not None:
             return None

@@ -56,8 +56,10 @@ def build_endpoint_app(models: Sequence[ModelReplicas], *, queue: JobQueue | Non
     """The app with its API, monitoring and admin routes, in front of `models`. No replica is called. `queue`
     runs the jobs of an endpoint with `fine_tuning`."""
     plans = [model.plan for model in models]
-    plan, store = plans[0], open_store(plans[0].store, retry=None)
-    canaries, monitoring = Canaries(store, plan.endpoint), Monitoring(models[0].replicas, plan, None, store)
+    plan = plans[0]
+    store = open_store(plans[0].store, retry=None)
+    canaries = Canaries(store, plan.endpoint)
+    monitoring = Monitoring(models[0].replicas, plan, None, store)
     fine_tuned = FineTunedCatalog(store, {one.model_name: one.adapter_requirements for one in plans}, plan.endpoint)
     fleets = [_make_fleet(model, store, canaries) for model in models]
     load = partial(_load_tokenizers, store=store, fine_tuned=fine_tuned, monitoring=monitoring)

@@ -31,11 +31,14 @@ class MergedStreams(Generic[T]):
     """
 
     def __init__(self, http: Request, streams: Sequence[AsyncGenerator[T, None]], num_readers: int, timeout_s: float):
-        self._http, self._streams, self._timeout_s = http, streams, timeout_s
+        self._http = http
+        self._streams = streams
+        self._timeout_s = timeout_s
         self._num_readers = num_readers
         self._buffer: deque[tuple[int, T] | asyncio.Task[None]] = deque()
         """Items, and after its last item each reader that has ended."""
-        self._has_items, self._has_room = asyncio.Event(), asyncio.Event()
+        self._has_items = asyncio.Event()
+        self._has_room = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
         self._timer: asyncio.TimerHandle | None = None
         self._error: Exception | None = None
@@ -85,7 +88,8 @@ class MergedStreams(Generic[T]):
         await asyncio.shield(closing)
 
     def _start(self) -> None:
-        loop, queued = asyncio.get_running_loop(), enumerate(self._streams)
+        loop = asyncio.get_running_loop()
+        queued = enumerate(self._streams)
         readers = [loop.create_task(self._read(queued)) for _ in range(self._num_readers)]
         for reader in readers:
             reader.add_done_callback(self._put)
@@ -134,7 +138,8 @@ def merge_streams(
 
 async def await_unless_disconnected(http: Request, work: Awaitable[T]) -> T:
     """Awaits `work`. Raises ClientDisconnectedError once the client disconnects."""
-    disconnect, result = asyncio.ensure_future(_wait_for_disconnect(http)), asyncio.ensure_future(work)
+    disconnect = asyncio.ensure_future(_wait_for_disconnect(http))
+    result = asyncio.ensure_future(work)
     try:
         await asyncio.wait((disconnect, result), return_when=asyncio.FIRST_COMPLETED)
         if disconnect.done():

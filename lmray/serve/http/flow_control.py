@@ -27,7 +27,9 @@ class _Window:
     """The sender's side."""
 
     def __init__(self) -> None:
-        self._num_unacknowledged, self._changed, self.is_closed = 0, asyncio.Event(), False
+        self._num_unacknowledged = 0
+        self._changed = asyncio.Event()
+        self.is_closed = False
 
     async def wait(self) -> None:
         while self._num_unacknowledged >= WINDOW_BYTES and not self.is_closed:
@@ -55,12 +57,14 @@ class _Acknowledger:
     """The receiver's side."""
 
     def __init__(self, send: Send):
-        self._send, self._num_bytes = send, 0
+        self._send = send
+        self._num_bytes = 0
 
     async def add(self, message: Any) -> None:
         self._num_bytes += len(message.get("body", b""))
         if self._num_bytes >= ACK_BYTES:
-            num_bytes, self._num_bytes = self._num_bytes, 0
+            num_bytes = self._num_bytes
+            self._num_bytes = 0
             await self._send({"type": ACK, "bytes": num_bytes})
 
 
@@ -144,7 +148,8 @@ class GatewayFlowControl:
         await self._app(scope, receive_and_acknowledge, send)
 
     async def _download(self, scope: Any, receive: Receive, send: Send) -> None:
-        window, inbox = _Window(), asyncio.Queue[Any]()
+        window = _Window()
+        inbox = asyncio.Queue[Any]()
 
         async def send_in_window(message: Any) -> None:
             await window.wait()

@@ -87,10 +87,13 @@ def make_app(backend: Backend, tokenizer: PreTrainedTokenizerBase, settings: Gat
 def make_routed_app(router: ModelRouter, rate_limiters: RateLimiters | None = None) -> FastAPI:
     """Builds the app with the `/v1` routes, `/health`, `/ready`, `/metrics` and `/openapi.json`. Other routes find
     `auth`, `router`, `metrics` and the `openapi` document in `app.state`. Default rate limiters: this app's own."""
-    app, settings = FastAPI(docs_url=None, redoc_url=None, openapi_url=None), router.models[0].settings
+    app = FastAPI(docs_url=None, redoc_url=None, openapi_url=None)
+    settings = router.models[0].settings
     gateway = _Gateway(router, settings, rate_limiters or RateLimiters(settings.keys))
-    app.state.auth, app.state.keyring = gateway.auth, gateway.auth.keyring
-    app.state.router, app.state.metrics = router, gateway.metrics
+    app.state.auth = gateway.auth
+    app.state.keyring = gateway.auth.keyring
+    app.state.router = router
+    app.state.metrics = gateway.metrics
     app.state.openapi = openapi_document(version=__version__, has_keys=bool(settings.keys))
     app.add_api_route("/health", _health, methods=["GET"])
     app.add_api_route("/openapi.json", _openapi, methods=["GET"])
@@ -138,7 +141,8 @@ def check_task(route: Route, task: PoolingTask | None) -> None:
 
 class _Gateway:
     def __init__(self, router: ModelRouter, settings: GatewaySettings, rate_limiters: RateLimiters):
-        self._router, self._settings = router, settings
+        self._router = router
+        self._settings = settings
         self._created = int(time.time())
         self._images = ImageReader(settings.limits, settings.allowed_image_hosts)
         self.auth = Authenticator(settings.keys)
@@ -207,7 +211,8 @@ class _Gateway:
 
     async def _admit(self, http: Request) -> tuple[ApiKey | None, Callable[[int], Awaitable[None]]]:
         """Applies the key's request limits. Also returns what applies its token limits, once the prompts are known."""
-        key, stats = self.auth.authenticate(http), http.state.stats
+        key = self.auth.authenticate(http)
+        stats = http.state.stats
         await self._rate_limiters.prepare_admit(key)
         charge = stats.exit_stack.enter_context(self._rate_limiters.admit(key, lambda: stats.num_completion_tokens))
 
@@ -220,11 +225,14 @@ class _Gateway:
 
     async def _pool(self, http: Request, kind: type[PoolingRequest]) -> Response:
         """Handles a request to an embedder or a reranker. If one input is refused, none is run."""
-        (key, submit), stats, limits = await self._admit(http), http.state.stats, self._settings.limits
+        (key, submit) = await self._admit(http)
+        stats = http.state.stats
+        limits = self._settings.limits
         content = await read_body(http, limits)
         request = await self._run_briefly(http, len(content), lambda: parse_request(kind, parse_body(content)))
         route = await resolve_model(http, request.model, key)
-        model, stats.model = route.model, route.label
+        model = route.model
+        stats.model = route.label
         check_task(route, kind.task)
         filters = PromptFilters(self._settings.filters, (await model.get_tokenizers()).base)
         encoder = model.encoder
@@ -234,7 +242,8 @@ class _Gateway:
         encode = partial(request.make_engine_requests, encoder, limits, **sizes, rewrite=rewrite)
         parts = await self._run_briefly(http, len(content), encode)
         await submit(num_tokens := sum(len(part.prompt_ids) for part in parts))
-        group, outputs = RequestGroup(key=stats.key), [b""] * len(parts)
+        group = RequestGroup(key=stats.key)
+        outputs = [b""] * len(parts)
         streams = [model.stream(part, group) for part in parts]
         events = merge_streams(http, streams, max_concurrent=NUM_POOLING_PARTS, timeout_s=limits.answer_timeout_s)
         stats.exit_stack.push_async_callback(events.aclose)
@@ -260,14 +269,17 @@ class _Gateway:
     ) -> Response:
         """Handles a completion request. Request rate limits apply before the body is read, token rate limits after a
         worker thread has tokenized the prompts."""
-        (key, submit), stats, limits = await self._admit(http), http.state.stats, self._settings.limits
+        (key, submit) = await self._admit(http)
+        stats = http.state.stats
+        limits = self._settings.limits
         parsed = await self._read_request(http, parse)
         route = await resolve_model(http, parsed.request.model, key)
         stats.model = route.label
         check_task(route, None)
         api, requests = await self._tokenize(http, parsed, route)
         await submit(sum(len(request.prompt_ids) for request, _ in requests) // api.request.n)
-        filters, group = select_completion_filters(self._settings.filters), RequestGroup(route.stage, stats.key)
+        filters = select_completion_filters(self._settings.filters)
+        group = RequestGroup(route.stage, stats.key)
         streams = [
             _decode_stream(route.model.stream(request, group), api.make_builder(prompt, filters), stats)
             for request, prompt in requests
@@ -275,7 +287,8 @@ class _Gateway:
         max_concurrent = route.model.settings.max_concurrent_completions
         deltas = merge_streams(http, streams, max_concurrent=max_concurrent, timeout_s=limits.answer_timeout_s)
         stats.exit_stack.push_async_callback(deltas.aclose)
-        renderer, headers = make_renderer(api), ignored_header(api.ignored)
+        renderer = make_renderer(api)
+        headers = ignored_header(api.ignored)
         if not api.request.stream:
             is_slow = api.request.num_logprobs is not None or api.request.num_prompt_logprobs is not None
             response = await render_body(renderer, len(streams), deltas, stats, is_slow=is_slow)

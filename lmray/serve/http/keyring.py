@@ -52,12 +52,14 @@ class Keyring:
         """Reads the file, and applies it if the previous read gave the same keys."""
         if self._source is None:
             return
-        previous, self._last_read = self._last_read, self._read(self._source)
+        previous = self._last_read
+        self._last_read = self._read(self._source)
         if self._last_read is None or self._last_read != previous:
             return
         keys = self._last_read if has_names(self._source.path) else tuple(map(self._rename, self._last_read))
         if set(keys) != set(self._keys):
-            old, self._keys = self._keys, keys
+            old = self._keys
+            self._keys = keys
             logger.warning("%s: reloaded %s, which has %d key(s)", self._source.field, self._source.path, len(keys))
             self.on_reload(self._source.field, old, keys)
 
@@ -70,7 +72,8 @@ class Keyring:
             cause = f"cannot be read on {socket.gethostname()}: {error.strerror}"
             hint = "it must be at this path on the node that runs the gateway"
         except ConfigError as error:  # its text may quote a key that was pasted in place of a hash
-            cause, hint = f"is invalid ({error.where})", "`lmray check` on the endpoint's job prints the reason"
+            cause = f"is invalid ({error.where})"
+            hint = "`lmray check` on the endpoint's job prints the reason"
         else:
             self._last_error = ""
             return keys

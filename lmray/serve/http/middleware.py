@@ -28,7 +28,9 @@ class RequestMiddleware:
     """ASGI middleware that opens and closes each request's `RequestStats`."""
 
     def __init__(self, app: Any, *, metrics: GatewayMetrics, sends_request_id: bool):
-        self._app, self._metrics, self._sends_request_id = app, metrics, sends_request_id
+        self._app = app
+        self._metrics = metrics
+        self._sends_request_id = sends_request_id
 
     async def __call__(self, scope: Any, receive: Any, send: Send) -> None:
         if scope["type"] != "http":
@@ -42,7 +44,8 @@ class RequestMiddleware:
         try:
             await self._app(scope, receive, wrapped_send)
         except Exception as error:
-            disconnected, has_started = _is_disconnect(error), stats.status
+            disconnected = _is_disconnect(error)
+            has_started = stats.status
             if disconnected or has_started:
                 stats.status = CLIENT_CLOSED if disconnected else to_http_error(error).status
             if has_started and not disconnected:  # headers are sent: only closing the connection is left

@@ -27,7 +27,8 @@ from lmray.serve.protocol.failures import HttpError, RequestError, error_body
 from lmray.serve.shared import SharedDocument
 from lmray.storage.store import Store
 
-MINUTE_S, DAY_S = 60.0, 86_400.0
+MINUTE_S = 60.0
+DAY_S = 86_400.0
 REQUEST_SPANS_S = {"requests_per_minute": MINUTE_S}
 TOKEN_SPANS_S = {"tokens_per_minute": MINUTE_S, "tokens_per_day": DAY_S}
 LEASE_WAIT_S, LEASE_POLL_S = 2.0, 0.1
@@ -142,7 +143,8 @@ class SharedRateLimiter(RateLimiter, SharedDocument[KeyUsage]):
 
     async def prepare_admit(self) -> None:
         loop = asyncio.get_running_loop()
-        deadline_s, is_late = loop.time() + LEASE_WAIT_S, False
+        deadline_s = loop.time() + LEASE_WAIT_S
+        is_late = False
         while await self._catch_up(REQUEST_SPANS_S | TOKEN_SPANS_S) and not self.has_capacity():
             if is_late or self.num_running + self._num_waiting >= (self.max_concurrent or 0):
                 return
@@ -170,7 +172,8 @@ class SharedRateLimiter(RateLimiter, SharedDocument[KeyUsage]):
             await self.wait_for_sync()
 
     def publish(self) -> None:
-        windows, lease = self.windows.values(), self.state.leases.get(self._writer)
+        windows = self.windows.values()
+        lease = self.state.leases.get(self._writer)
         if self._num_needed:
             self._needed_s = self._clock()
         is_shrinking = (
@@ -184,9 +187,12 @@ class SharedRateLimiter(RateLimiter, SharedDocument[KeyUsage]):
         await super().close()
 
     async def _exchange(self) -> None:
-        now_s, windows = self._clock(), self.windows
+        now_s = self._clock()
+        windows = self.windows
         written = {name: window.unsynced.copy() for name, window in windows.items()}
-        pool, needed, target = self._pool, self._num_needed, self._compute_target(now_s)
+        pool = self._pool
+        needed = self._num_needed
+        target = self._compute_target(now_s)
         self._num_held = min(self._num_held, target)  # others may take the rest as soon as it is written
 
         def merge(usage: KeyUsage) -> None:
@@ -229,7 +235,9 @@ class RateLimiters:
         store: Store | None = None,
         endpoint: str = "",
     ):
-        self._clock, self._store, self._endpoint = clock, store, endpoint
+        self._clock = clock
+        self._store = store
+        self._endpoint = endpoint
         self._limiters = {key.name: self._make_limiter(key) for key in keys}
 
     async def prepare_admit(self, key: ApiKey | None) -> None:

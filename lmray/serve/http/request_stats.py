@@ -25,7 +25,8 @@ def _get_opt_in_logger(name: str) -> logging.Logger:
     return logger
 
 
-access_logger, filters_logger = _get_opt_in_logger(ACCESS_LOG), _get_opt_in_logger(FILTERS_LOG)
+access_logger = _get_opt_in_logger(ACCESS_LOG)
+filters_logger = _get_opt_in_logger(FILTERS_LOG)
 
 
 @dataclass
@@ -68,7 +69,8 @@ class RequestStats:
 
     def record_submission(self, num_prompt_tokens: int) -> None:
         """Marks the submission to the engine; the request counts as running until `close`."""
-        self.submitted_s, self.num_prompt_tokens = time.perf_counter(), num_prompt_tokens
+        self.submitted_s = time.perf_counter()
+        self.num_prompt_tokens = num_prompt_tokens
         model, _ = self._labels
         running = self.metrics.running.labels(model)  # decrement this same series, even if it is dropped meanwhile
         running.inc()

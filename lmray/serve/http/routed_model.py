@@ -38,7 +38,9 @@ class RoutedModel:
     """A base model that requests are routed to. While its tokenizers cannot be loaded, it alone is unavailable."""
 
     def __init__(self, backend: Backend, settings: GatewaySettings, load_tokenizers: Callable[[], ModelTokenizers]):
-        self.backend, self.settings, self.name = backend, settings, settings.model
+        self.backend = backend
+        self.settings = settings
+        self.name = settings.model
         self.catalog = backend.catalog if isinstance(backend, Fleet) else None
         self.image_processor: ImageProcessor | None = None
         self.encoder: TextEncoder | None = None

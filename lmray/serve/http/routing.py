@@ -55,7 +55,8 @@ class ModelRouter:
     """The base models of an endpoint, in the job's order."""
 
     def __init__(self, models: Sequence[RoutedModel], fine_tuned: FineTunedCatalog | None = None):
-        self.models, self._fine_tuned = tuple(models), fine_tuned
+        self.models = tuple(models)
+        self._fine_tuned = fine_tuned
         self._by_name = {model.name: model for model in models}
 
     async def resolve(self, name: str, key: ApiKey | None) -> Route:
@@ -117,7 +118,8 @@ class ModelRouter:
     async def stats(self) -> list[dict[str, Any]]:
         """The stats of all replicas, each with its base `model`. Raises LmrayError if no base model responds."""
         outcomes = await asyncio.gather(*(model.backend.stats() for model in self.models), return_exceptions=True)
-        stats, errors = [], []
+        stats = []
+        errors = []
         for model, outcome in zip(self.models, outcomes, strict=True):
             if not isinstance(outcome, BaseException):
                 stats += [{**replica, "model": model.name} for replica in outcome]
@@ -163,7 +165,8 @@ def _rank(route: Route) -> tuple[bool, bool]:
     """The sort key of the base models that serve one adapter."""
     if (catalog := route.model.catalog) is None:
         return False, False
-    served, entry = catalog.match(route.label), catalog.get_entry(route.label)
+    served = catalog.match(route.label)
+    entry = catalog.get_entry(route.label)
     return served is None or served.is_pattern, entry is not None and entry.is_superseded
 
 
@@ -176,5 +179,6 @@ async def _get_error(model: RoutedModel) -> LmrayError | None:
 
 
 def _format_names(names: Iterable[str]) -> str:
-    first, more = list(names)[:MAX_LISTED_MODELS], len(list(names)) - MAX_LISTED_MODELS
+    first = list(names)[:MAX_LISTED_MODELS]
+    more = len(list(names)) - MAX_LISTED_MODELS
     return ", ".join(first) + (f" and {more} more" if more > 0 else "")

@@ -19,7 +19,8 @@ class SendTimeoutMiddleware:
     `send_timeout_s`. The application sees an ordinary disconnect."""
 
     def __init__(self, app: Any, *, send_timeout_s: float):
-        self._app, self._send_timeout_s = app, send_timeout_s
+        self._app = app
+        self._send_timeout_s = send_timeout_s
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         transport = getattr(getattr(send, "__self__", None), "transport", None)
@@ -39,7 +40,8 @@ class SendTimeoutMiddleware:
 
     async def _flush(self, transport: Any) -> None:
         """Waits until the write buffer is empty: `send` waits for earlier data, not for its own."""
-        before, waited = transport.get_write_buffer_size(), 0
+        before = transport.get_write_buffer_size()
+        waited = 0
         while before and waited < NUM_BUFFER_CHECKS:
             await asyncio.sleep(self._send_timeout_s / NUM_BUFFER_CHECKS)
             left = transport.get_write_buffer_size()

@@ -73,7 +73,9 @@ class AdapterCache:
     """Leases on adapters. All methods are called on one event loop."""
 
     def __init__(self, loader: AdapterLoader, limits: CacheLimits, *, clock: Callable[[], float] = time.monotonic):
-        self._loader, self._limits, self._clock = loader, limits, clock
+        self._loader = loader
+        self._limits = limits
+        self._clock = clock
         self._entries: dict[str, _Entry] = {}
         self._failures: dict[str, tuple[float, LmrayError]] = {}
         self._capacity_lock = asyncio.Lock()  # FIFO: no load that waits for capacity is overtaken
@@ -169,7 +171,8 @@ class AdapterCache:
             else:
                 self.counts["hits"] += entry.state == "ready"
             self._num_uses += 1
-            entry.leases, entry.last_used = entry.leases + 1, self._num_uses
+            entry.leases = entry.leases + 1
+            entry.last_used = self._num_uses
             return entry
 
     def _start_load(self, handle: str) -> _Entry:
@@ -207,7 +210,8 @@ class AdapterCache:
                 self._check_fits_beside_pinned(entry.handle, num_bytes)
                 self._evict(num_bytes)
                 await self._changed.wait()
-            entry.num_bytes, entry.state = num_bytes, "loading"
+            entry.num_bytes = num_bytes
+            entry.state = "loading"
         finally:
             for other in self._entries.values():
                 other.draining = False

@@ -26,7 +26,8 @@ class Canaries:
     """All comparisons of one endpoint."""
 
     def __init__(self, store: Store, endpoint: str):
-        self._store, self._rollbacks = store, Rollbacks(store, endpoint)
+        self._store = store
+        self._rollbacks = Rollbacks(store, endpoint)
         self._comparisons: dict[str, CanaryComparison] = {}
 
     def choose(self, name: str, entry: CatalogEntry, keys: dict[str, str]) -> tuple[Artifact, CanaryComparison | None]:

@@ -64,10 +64,14 @@ class AdapterCatalog:
         clock: Callable[[], float] = time.monotonic,
     ):
         """`reserved`: the base model's name, which no adapter may take. `only`: restricts the index to these names."""
-        self._store, self._artifacts, self._requirements = store, Artifacts(store), fit
+        self._store = store
+        self._artifacts = Artifacts(store)
+        self._requirements = fit
         self._served = sorted(served, key=lambda adapter: adapter.is_pattern)  # exact names take precedence
         self._merged = tuple(adapter.artifact for adapter in served if adapter.merged)
-        self._reserved, self._only, self._clock = reserved, only, clock
+        self._reserved = reserved
+        self._only = only
+        self._clock = clock
         self._entries: dict[str, CatalogEntry] = {}
         self.names: tuple[str, ...] = ()
         """Names that are served, sorted."""
@@ -88,7 +92,8 @@ class AdapterCatalog:
 
     async def read_current(self, name: str) -> Artifact | None:
         """The current version of `name`, read from the store now instead of from the index."""
-        served, before = self.match(name), self._entries.get(name)
+        served = self.match(name)
+        before = self._entries.get(name)
         if served is None or before is None:
             return None
         entry = await asyncio.to_thread(self._load_entry, name, served)
@@ -104,7 +109,8 @@ class AdapterCatalog:
             return entry.current if entry is not None else None
         if entry.current.id in entry.rejected:
             return None
-        rejected, until_s = entry.rejected | {entry.current.id}, self._clock() + REJECT_S
+        rejected = entry.rejected | {entry.current.id}
+        until_s = self._clock() + REJECT_S
         earlier = await asyncio.to_thread(self._find_earlier, name, rejected)
         if self._entries.get(name) is entry:
             changed = replace(entry, error=why, rejected=rejected, until_s=until_s)

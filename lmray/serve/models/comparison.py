@@ -67,12 +67,16 @@ class CanaryComparison(SharedDocument[ComparisonRecord]):
     def __init__(self, store: Store, rollbacks: Rollbacks, *, current: str, canary: str, rule: RollbackRule):
         key = f"endpoints/{rollbacks.endpoint}/canaries/{canary}-{current.partition('@')[2]}.json"
         super().__init__(store, key, ComparisonRecord)
-        self.current, self.canary, self.rule, self._rollbacks = current, canary, rule, rollbacks
+        self.current = current
+        self.canary = canary
+        self.rule = rule
+        self._rollbacks = rollbacks
         self.stats = _make_empty_stats()
         """All gateways' as of the last sync, plus this gateway's since."""
         self._counted_s: dict[str, float] = {}
         """Version -> time of the last replica crash that this gateway counted."""
-        self._writing, self._unsynced = _make_empty_stats(), _make_empty_stats()
+        self._writing = _make_empty_stats()
+        self._unsynced = _make_empty_stats()
         self._crashes: list[_Crash] = []
         self._responses: deque[str] = deque(maxlen=MAX_SCORABLE_RESPONSES)
 
@@ -121,7 +125,9 @@ class CanaryComparison(SharedDocument[ComparisonRecord]):
 
     async def _exchange(self) -> None:
         self._writing = written = {arm: self._writing[arm] + self._unsynced[arm] for arm in ARMS}
-        self._unsynced, crashes, responses = _make_empty_stats(), list(self._crashes), list(self._responses)
+        self._unsynced = _make_empty_stats()
+        crashes = list(self._crashes)
+        responses = list(self._responses)
 
         def merge(record: ComparisonRecord) -> None:
             for arm in ARMS:
@@ -131,7 +137,8 @@ class CanaryComparison(SharedDocument[ComparisonRecord]):
             record.responses = (record.responses + "".join(responses))[-_ENTRY_CHARS * MAX_SCORABLE_RESPONSES :]
 
         await self._update(merge)
-        self._writing, stored = _make_empty_stats(), set(responses)
+        self._writing = _make_empty_stats()
+        stored = set(responses)
         del self._crashes[: len(crashes)]
         self._responses = deque((each for each in self._responses if each not in stored), MAX_SCORABLE_RESPONSES)
         self.stats = {arm: getattr(self.state, arm) + self._unsynced[arm] for arm in ARMS}

@@ -40,7 +40,8 @@ class AdapterRequirements:
         if artifact.kind != "adapter":
             hint = f"serve it as `model.source: artifact:{artifact.name}`"
             raise ArtifactError(where, f"is a {artifact.kind}", allowed="adapter", hint=hint)
-        digest, source = artifact.base.get("digest"), artifact.base.get("source")
+        digest = artifact.base.get("digest")
+        source = artifact.base.get("source")
         if digest != self.digest:
             hint = f"set `model.source: {source}`, or retrain it on this model"
             allowed = f"adapters of `{self.source}` ({self.digest[:12]})"
@@ -62,7 +63,8 @@ class AdapterRequirements:
     def check_size(self, artifact: Artifact, num_bytes: int) -> None:
         """Raises ArtifactError if `num_bytes` exceeds the limit."""
         if num_bytes > self.max_adapter_bytes:
-            where, allowed = f"artifact `{artifact.ref}`", f"up to {human_bytes(self.max_adapter_bytes)}"
+            where = f"artifact `{artifact.ref}`"
+            allowed = f"up to {human_bytes(self.max_adapter_bytes)}"
             hint = "raise `adapter_cache.max_adapter_bytes`, and `max_bytes` if that is lower"
             raise ArtifactError(where, f"has {human_bytes(num_bytes)}", allowed=allowed, hint=hint)
 
@@ -81,7 +83,9 @@ class StoredAdapters:
     """The compatible adapters of a store, by handle (`NAME@VERSION`). Its I/O is blocking."""
 
     def __init__(self, store: Store, fit: AdapterRequirements):
-        self._store, self._artifacts, self._requirements = store, Artifacts(store), fit
+        self._store = store
+        self._artifacts = Artifacts(store)
+        self._requirements = fit
 
     def find(self, handle: str) -> LocalAdapter:
         """Checks the adapter out to a local folder, verifying every digest. Raises ArtifactError."""

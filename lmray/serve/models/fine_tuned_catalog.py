@@ -47,7 +47,10 @@ class FineTunedCatalog:
         *,
         clock: Callable[[], float] = time.monotonic,
     ):
-        self._store, self._artifacts, self._bases, self._clock = store, Artifacts(store), bases, clock
+        self._store = store
+        self._artifacts = Artifacts(store)
+        self._bases = bases
+        self._clock = clock
         self._endpoint = endpoint
         self._entries: dict[FineTunedModel, _Versions] = {}
         """By the model as it is parsed from a name."""
@@ -109,12 +112,14 @@ class FineTunedCatalog:
 
     async def _refresh(self, model: FineTunedModel) -> bool:
         """Returns whether the store could be read; if not, the entry stays until the next poll."""
-        started_s, is_read = self._clock(), True
+        started_s = self._clock()
+        is_read = True
         try:
             entry = await asyncio.to_thread(self._read, model, started_s)
         except (OSError, ArtifactError) as error:
             logger.warning("artifact `%s` cannot be read: %s", model.artifact, error)
-            cached, is_read = self._entries.get(model), False
+            cached = self._entries.get(model)
+            is_read = False
             entry = cached and replace(cached, read_s=started_s)
         latest = self._entries.get(model)
         if latest is None or latest.read_s <= started_s:  # reads may finish out of order
@@ -134,7 +139,9 @@ class FineTunedCatalog:
         stamp = (self._store.stamp(f"artifacts/{name}/stages.json"), *keys)
         if cached is not None and cached.stamp == stamp:
             return replace(cached, read_s=now_s)
-        stages, served, errors = self._artifacts.stages(name), {}, {}
+        stages = self._artifacts.stages(name)
+        served = {}
+        errors = {}
         for artifact in self._artifacts.versions(name):
             names = [artifact.id[:VERSION_DIGITS], *(stage for stage in stages if stages[stage] == artifact.id)]
             try:

@@ -13,14 +13,16 @@ class Pins:
     """Names of artifacts that are pinned at one endpoint."""
 
     def __init__(self, store: Store, endpoint: str):
-        self._store, self._key = store, f"endpoints/{endpoint}/pins.json"
+        self._store = store
+        self._key = f"endpoints/{endpoint}/pins.json"
         self._stamp: object = None
         self._names: tuple[str, ...] = ()
 
     def names(self) -> tuple[str, ...]:
         """The sorted names, read again if the file changed. Raises ArtifactError for a corrupt file."""
         if (stamp := self._store.stamp(self._key)) != self._stamp:
-            self._names, self._stamp = self._decode(self._store.get(self._key)), stamp
+            self._names = self._decode(self._store.get(self._key))
+            self._stamp = stamp
         return self._names
 
     def change(self, name: str, *, pinned: bool) -> tuple[str, ...]:

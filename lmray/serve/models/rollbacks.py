@@ -15,7 +15,9 @@ class Rollbacks:
     """Raises ArtifactError for a corrupt file."""
 
     def __init__(self, store: Store, endpoint: str):
-        self._store, self._key, self.endpoint = store, f"endpoints/{endpoint}/canaries.json", endpoint
+        self._store = store
+        self._key = f"endpoints/{endpoint}/canaries.json"
+        self.endpoint = endpoint
         self.reasons = self._decode(store.get(self._key))
         """`NAME@VERSION` -> why it was rolled back, as far as this gateway knows."""
 

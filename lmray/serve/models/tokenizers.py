@@ -37,7 +37,10 @@ class AdapterTokenizers(Mapping[str, "PreTrainedTokenizerBase"]):
     ):
         """A model of `fine_tuned` goes by `NAME@VERSION`, and is left out of iteration."""
         self._fine_tuned = fine_tuned
-        self._base, self._merged, self._catalog, self._artifacts = base, merged, catalog, Artifacts(store)
+        self._base = base
+        self._merged = merged
+        self._catalog = catalog
+        self._artifacts = Artifacts(store)
         self._by_digest: dict[str, PreTrainedTokenizerBase] = {}
         for tokenizer in merged.values():
             set_image_processor(tokenizer, get_image_processor(tokenizer) or get_image_processor(base))

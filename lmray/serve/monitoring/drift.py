@@ -82,8 +82,10 @@ class Baseline(ScoreWindow):
         if state.window.count < settings.window:
             return None
         state.differences = compare(self.values, state.window.values, false_alarms=settings.false_alarms)
-        has_drifted, had_drifted = any(each.drifted for each in state.differences.values()), state.outcome == "alert"
-        state.window, state.outcome = ScoreWindow(), "alert" if has_drifted else "ok"
+        has_drifted = any(each.drifted for each in state.differences.values())
+        had_drifted = state.outcome == "alert"
+        state.window = ScoreWindow()
+        state.outcome = "alert" if has_drifted else "ok"
         state.alerts += has_drifted
         if has_drifted == had_drifted:
             return None
@@ -92,15 +94,19 @@ class Baseline(ScoreWindow):
         return {**event, "measures": measures, "time": state.sampled_s}
 
     def reset(self) -> None:
-        self.count, self.values = 0, {}
+        self.count = 0
+        self.values = {}
         for state in self.versions.values():
-            state.window, state.outcome, state.differences = ScoreWindow(), "learning", {}
+            state.window = ScoreWindow()
+            state.outcome = "learning"
+            state.differences = {}
 
 
 class _SharedBaseline(SharedDocument[Baseline]):
     def __init__(self, store: Store, key: str, events_folder: str, settings: Monitor):
         super().__init__(store, key, Baseline)
-        self._events_folder, self._settings = events_folder, settings
+        self._events_folder = events_folder
+        self._settings = settings
         self.unsynced: list[tuple[str, Mapping[str, float] | None]] = []
         """Versions with a completion's scores; None resets the baseline."""
         self.stamp: object = None
@@ -140,7 +146,8 @@ class DriftDetector(Collector):
     """Drift detection for all versions of one endpoint, by `NAME@VERSION`."""
 
     def __init__(self, store: Store, endpoint: str, settings: Monitor):
-        self._store, self._settings = store, settings
+        self._store = store
+        self._settings = settings
         self._folder = f"endpoints/{endpoint}"
         self._baselines: OrderedDict[str, _SharedBaseline] = OrderedDict()
         self._polled_s = -math.inf
@@ -233,7 +240,8 @@ class DriftDetector(Collector):
 
     def _list_recent(self) -> dict[str, object]:
         """The stamps of the baselines that changed most recently."""
-        folder, since_ns = f"{self._folder}/drift", (time.time() - RETIRED_S) * 1e9
+        folder = f"{self._folder}/drift"
+        since_ns = (time.time() - RETIRED_S) * 1e9
         listing = self._store.snapshot(folder)
         stamps = [(stamp, key) for key in listing.list(folder) if (stamp := listing.stamp(key))]
         return {key: stamp for stamp, key in sorted(stamps)[-MAX_VERSIONS:] if int(stamp[0]) > since_ns}

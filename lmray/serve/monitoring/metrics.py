@@ -22,7 +22,8 @@ from lmray.metrics.names import SERVE_METRICS
 T = TypeVar("T", Counter, Gauge, Histogram)
 TTFT_BUCKETS_S = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 INTER_TOKEN_BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
-MAX_MODELS, MAX_PAIRS = 50, 200
+MAX_MODELS = 50
+MAX_PAIRS = 200
 OTHER = "(other)"
 """No model and no key can have this name."""
 RefreshHook = Callable[[], Awaitable[None]]
@@ -37,7 +38,8 @@ class MostUsed(Generic[Name]):
     """The top `limit` names. `on_drop` is called with each name that is replaced."""
 
     def __init__(self, limit: int, on_drop: Callable[[Name], None]):
-        self._limit, self._on_drop = limit, on_drop
+        self._limit = limit
+        self._on_drop = on_drop
         self._uses: dict[Name, int] = {}
         self._top: dict[Name, None] = {}  # insertion order makes ties deterministic
         self._num_uses = 0
@@ -89,7 +91,8 @@ class GatewayMetrics:
         """Metrics that are the same on all gateways."""
         self.read_gateways: Callable[[], Awaitable[Mapping[str, list[Metric]]]] | None = None
         """Gives `collect_requests` of every gateway, by its id. None: this is the only gateway."""
-        model_labels, key_labels = ("model",), ("model", "key")
+        model_labels = ("model",)
+        key_labels = ("model", "key")
         self.requests = self._make(Counter, "lmray_serve_requests_total", ("path", *key_labels, "status"))
         self.running = self._make(Gauge, "lmray_serve_running_requests", model_labels)
         self.prompt_tokens = self._make(Counter, "lmray_serve_prompt_tokens_total", key_labels)

@@ -110,7 +110,8 @@ class EvaluationMetrics(Collector):
     """Exports the versions that the `scheduled` evaluations, whose jobs name their store, would evaluate now."""
 
     def __init__(self, scheduled: Sequence[ScheduledEvaluation], *, clock: Callable[[], float] = time.time):
-        self._scheduled, self._clock = scheduled, clock
+        self._scheduled = scheduled
+        self._clock = clock
         self._read_s = -READ_INTERVAL_S
         self._statuses: dict[str, list[EvaluationStatus]] = {}
         """Job name -> status of each target."""
@@ -125,7 +126,9 @@ class EvaluationMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         labels = ("model", "version", "evaluation", "target")
-        due, worse, scores = [], [], []
+        due = []
+        worse = []
+        scores = []
         for evaluation in self._scheduled:
             for status in self._statuses.get(evaluation.job.name, ()):
                 values = (*status.version.partition("@")[::2], evaluation.job.name, status.label)
@@ -140,7 +143,8 @@ class EvaluationMetrics(Collector):
 
     def _read(self) -> None:
         """A job whose records cannot be read keeps its previous values."""
-        statuses, errors = dict(self._statuses), {}
+        statuses = dict(self._statuses)
+        errors = {}
         for job in [evaluation.job for evaluation in self._scheduled]:
             try:
                 statuses[job.name] = get_evaluation_statuses(job, now=self._clock())
@@ -148,7 +152,8 @@ class EvaluationMetrics(Collector):
                 errors[job.name] = str(error)
                 if errors[job.name] != self._errors.get(job.name):
                     logger.warning("the results of evaluation `%s` cannot be read: %s", job.name, error)
-        self._statuses, self._errors = statuses, errors
+        self._statuses = statuses
+        self._errors = errors
 
 
 def _has_direction(metric_name: str) -> bool:
@@ -162,7 +167,8 @@ class ReplicaMetrics(Collector):
     def __init__(self, fetch: Callable[[], Awaitable[Sequence[Stats]]], *, models: Sequence[str] = ()):
         """`fetch` returns the stats of every replica, must be fast, and may raise LmrayError. `models`: the names
         of the base models."""
-        self._fetch, self._models = fetch, models
+        self._fetch = fetch
+        self._models = models
         self._stats: Sequence[Stats] = []
 
     async def refresh(self) -> None:

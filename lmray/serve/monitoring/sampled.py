@@ -27,7 +27,9 @@ class ScoringQueue:
     """Scores sampled completions one by one, but only while no request waits for its first token."""
 
     def __init__(self, drift: DriftDetector, scorer: CompletionScorer, *, sample_store: SampleStore | None = None):
-        self._drift, self._scorer, self._sample_store = drift, scorer, sample_store
+        self._drift = drift
+        self._scorer = scorer
+        self._sample_store = sample_store
         self._pending: deque[DriftSample] = deque()
         self._num_waiting = 0
         self._task: asyncio.Task[None] | None = None
@@ -75,8 +77,10 @@ class CompletionSampler:
     """Passes a random `fraction` of the completions to `scoring`."""
 
     def __init__(self, scoring: ScoringQueue, *, base_version: str, fraction: float, rng: random.Random | None = None):
-        self._scoring, self._base_version = scoring, base_version
-        self._fraction, self._rng = fraction, rng or random.Random()
+        self._scoring = scoring
+        self._base_version = base_version
+        self._fraction = fraction
+        self._rng = rng or random.Random()
 
     @contextmanager
     def observe(self, request: Request, is_merged: bool) -> Iterator[Callable[[TokenEvent], None]]:
@@ -89,7 +93,8 @@ class CompletionSampler:
         def on_event(event: TokenEvent) -> None:
             nonlocal has_started, is_complete, version
             if not has_started:
-                has_started, version = True, version or event.version
+                has_started = True
+                version = version or event.version
                 self._scoring.resume()
             if is_sampled and event.token_id is not None:
                 completion_ids.append(event.token_id)

@@ -77,7 +77,8 @@ class CompletionScorer:
     """Computes the drift metrics of a completion."""
 
     def __init__(self, replicas: Replicas, tokenizer: PreTrainedTokenizerBase, settings: Monitor):
-        self._replicas, self._tokenizer = replicas, tokenizer
+        self._replicas = replicas
+        self._tokenizer = tokenizer
         self._refusals = RefusalDetector(settings.refusals)
         self._computes_perplexity = settings.perplexity
 
@@ -102,7 +103,8 @@ class CompletionScorer:
         return {**record, "scores": scores, "time": round(time.time(), 3)}
 
     async def _log_perplexity(self, sample: DriftSample) -> float:
-        context, completion = sample.prompt_ids[-MAX_CONTEXT_TOKENS:], sample.completion_ids[:MAX_COMPLETION_TOKENS]
+        context = sample.prompt_ids[-MAX_CONTEXT_TOKENS:]
+        completion = sample.completion_ids[:MAX_COMPLETION_TOKENS]
         name = f"monitor-{uuid.uuid4().hex}"  # also the cache salt, so that it shares no prefix cache
         sampling = SamplingParams(max_tokens=0, prompt_logprobs=0)
         request = Request(name, (*context, *completion), sampling, cache_salt=name)
@@ -119,7 +121,9 @@ class SampleStore:
 
     def __init__(self, store: Store, endpoint: str, limit: int, filters: Sequence[TextFilter] = ()):
         """Text that the completion `filters` remove is not stored either."""
-        self._store, self._folder, self._limit = store, f"endpoints/{endpoint}/samples", limit
+        self._store = store
+        self._folder = f"endpoints/{endpoint}/samples"
+        self._limit = limit
         self._filters = select_completion_filters(filters)
         self._cursor = f"endpoints/{endpoint}/next-sample"
 
@@ -139,7 +143,8 @@ class SampleStore:
         """The filtered completion; tool calls are filtered after parsing."""
         if not self._filters:
             return completion
-        filtered, (text, calls) = FilterChain(self._filters), parse_tool_calls(completion)
+        filtered = FilterChain(self._filters)
+        (text, calls) = parse_tool_calls(completion)
         text, _ = filtered.push(text, last=True)
         passed = [] if filtered.stopped else [filter_tool_call(call, self._filters)[0] for call in calls]
         functions = [json.dumps(call["function"], ensure_ascii=False) for call in passed if call]

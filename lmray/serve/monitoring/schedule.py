@@ -51,7 +51,11 @@ class EvaluationScheduler:
         clock: Callable[[], float] = time.time,
     ):
         """`serving` returns the endpoint's current job; `stopping` is set when it stops; `reason` formats errors."""
-        self._serving, self._stopping, self._run, self._reason, self._clock = serving, stopping, run, reason, clock
+        self._serving = serving
+        self._stopping = stopping
+        self._run = run
+        self._reason = reason
+        self._clock = clock
         self._thread = threading.Thread(target=self._work, name="lmray-evaluations", daemon=True)
         self._attempts: dict[str, _Attempt] = {}
         """Job name -> its last attempt."""
@@ -83,7 +87,8 @@ class EvaluationScheduler:
         return not self._stopping.is_set() and evaluation in self._serving().evaluations
 
     def _run_if_due(self, evaluation: ScheduledEvaluation) -> None:
-        targets, message = None, ""
+        targets = None
+        message = ""
         try:
             targets = resolve_versions(evaluation.job)
             if self._is_due(evaluation, targets):
@@ -97,7 +102,9 @@ class EvaluationScheduler:
 
     def _is_due(self, evaluation: ScheduledEvaluation, targets: Mapping[str, str]) -> bool:
         """False if the same job and versions were attempted recently."""
-        job, now, every_s = evaluation.job, self._clock(), 3600 * evaluation.every_hours
+        job = evaluation.job
+        now = self._clock()
+        every_s = 3600 * evaluation.every_hours
         last = self._attempts.get(job.name)
         if last and (last.job, last.versions) == (job, targets) and abs(now - last.time) < min(every_s, RETRY_S):
             return False

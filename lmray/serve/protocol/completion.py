@@ -80,11 +80,14 @@ class CompletionBuilder:
     ):
         """`calls` and `reasoning` extract tool calls and reasoning content from the text. `echo` is a prompt to
         prepend, which `filters` do not see."""
-        self._reasoning, self._reasoning_filters = reasoning, FilterChain(filters)
-        self._tokenizer, self._is_reasoning = tokenizer, False
+        self._reasoning = reasoning
+        self._reasoning_filters = FilterChain(filters)
+        self._tokenizer = tokenizer
+        self._is_reasoning = False
         markers = {*(calls.markers if calls else ()), *(CHANNEL_TOKENS if isinstance(reasoning, ChannelStream) else ())}
         self._text = CompletionText(_make_decoder(tokenizer, _find_hidden_ids(tokenizer, markers)), stops)
-        self._filter_configs, self._filters = tuple(filters), FilterChain(filters)
+        self._filter_configs = tuple(filters)
+        self._filters = FilterChain(filters)
         self._calls = calls
         self._echo = echo
         self._start = len(echo.text) if echo is not None else 0
@@ -103,11 +106,13 @@ class CompletionBuilder:
             reason = "tool_calls" if self._calls.done else reason
             if reason is not None:
                 rest, last = self._calls.abort() if reason == "length" else self._calls.finish()
-                text, calls = text + rest, calls + last
+                text = text + rest
+                calls = calls + last
                 reason = "tool_calls" if self._calls.num_calls and reason == "stop" else reason
         text, calls, reason, matches = self._apply_filters(text, calls, reason)
         if self._echo is not None:
-            text, self._echo = self._echo.text + text, None
+            text = self._echo.text + text
+            self._echo = None
         return Delta(text, reason, calls, logprobs, event.prompt_logprobs or (), (*in_reasoning, *matches), reasoning)
 
     def _split_reasoning(self, text: str, *, last: bool) -> tuple[str, str, tuple[FilterMatch, ...]]:
@@ -141,7 +146,8 @@ class CompletionBuilder:
             passed.append(filtered)
         text, matches = self._filters.push(text, last=reason is not None)
         if self._filters.stopped:  # the completion ended before these calls
-            passed, reason = [], "content_filter"
+            passed = []
+            reason = "content_filter"
         return text, tuple(passed), reason, (*in_calls, *matches)
 
     def _token_logprobs(self, event: TokenEvent) -> tuple[TokenInfo, ...]:
@@ -150,7 +156,9 @@ class CompletionBuilder:
         current = () if event.logprob is None else (TokenInfo(event.logprob.token_id, position, event.logprob),)
         if self._echo is None or event.prompt_logprobs is None:
             return current
-        detokenizer, offset, echoed = Detokenizer(_make_decoder(self._tokenizer)), 0, []
+        detokenizer = Detokenizer(_make_decoder(self._tokenizer))
+        offset = 0
+        echoed = []
         for token_id, logprob in zip(self._echo.ids, event.prompt_logprobs, strict=True):
             echoed.append((token_id, offset, logprob))
             offset += len(detokenizer.push(token_id))

@@ -29,7 +29,9 @@ class HttpError(Exception):
 
     def __init__(self, status: int, body: dict[str, Any], headers: Mapping[str, str] | None = None):
         super().__init__(status, body)
-        self.status, self.body, self.headers = status, body, headers or {}
+        self.status = status
+        self.body = body
+        self.headers = headers or {}
 
 
 def error_body(

@@ -37,7 +37,8 @@ class UnsupportedField:
 
 
 _FORMAT = UnsupportedField("use `response_format`", ("",))
-_TEXT, _TOOLS = "this model only supports text", "use `tools`"
+_TEXT = "this model only supports text"
+_TOOLS = "use `tools`"
 _ADAPTER = UnsupportedField("pass the adapter as `model`", ("", []))
 UNSUPPORTED_FIELDS: Mapping[str, UnsupportedField] = {
     "adapter_id": _ADAPTER,

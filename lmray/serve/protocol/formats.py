@@ -94,11 +94,15 @@ class ApiFormat(Protocol):
 class ChatFormat:
     """`POST /v1/chat/completions`."""
 
-    param, response_object, chunk_object = "messages", "chat.completion", "chat.completion.chunk"
+    param = "messages"
+    response_object = "chat.completion"
+    chunk_object = "chat.completion.chunk"
 
     def __init__(self, body: ChatRequest, tokenizer: PreTrainedTokenizerBase, *, separate_reasoning: bool = False):
-        self.id, self._separate_reasoning = f"chatcmpl-{uuid.uuid4().hex}", separate_reasoning
-        self.request, self._tokenizer = body, tokenizer
+        self.id = f"chatcmpl-{uuid.uuid4().hex}"
+        self._separate_reasoning = separate_reasoning
+        self.request = body
+        self._tokenizer = tokenizer
         self._kwargs = _resolve_template_kwargs(tokenizer, body)
         self._has_channels = has_channels(str(tokenizer.chat_template))
         self.set_images(())
@@ -113,7 +117,8 @@ class ChatFormat:
 
     def set_images(self, images: Iterable[Image]) -> None:
         """Attach the images of `request.image_sources`. Must be called before `rewrite` and `tokenize_prompts`."""
-        messages, remaining = [], iter(images)
+        messages = []
+        remaining = iter(images)
         for item in self.request.messages:
             message = item.to_template_dict(developer=self._kwargs.developer_role)
             if attached := tuple(islice(remaining, len(item.image_urls))):
@@ -127,7 +132,8 @@ class ChatFormat:
 
     def rewrite(self, change: Callable[[str], str]) -> bool:
         """Covers messages and tool call arguments, but not tool definitions, which the application wrote."""
-        before, self._messages = self._messages, [_rewrite_message(message, change) for message in self._messages]
+        before = self._messages
+        self._messages = [_rewrite_message(message, change) for message in self._messages]
         return self._messages != before
 
     def tokenize_prompts(self) -> list[TokenizedPrompt]:
@@ -145,7 +151,8 @@ class ChatFormat:
 
     def _tokenize_checked(self, tokenize: Callable[..., tuple[int, ...]]) -> tuple[int, ...]:
         """Tokenize the chat. Raises RequestError if the template silently drops the tools or earlier tool calls."""
-        messages, tools = self._messages, self.request.offered_tools
+        messages = self._messages
+        tools = self.request.offered_tools
         ids = tokenize(messages, tools)
         if tools and tokenize(messages) == ids:
             hint = "remove them, or serve a model that was trained to call functions"
@@ -182,7 +189,9 @@ class ChatFormat:
 
     def make_builder(self, prompt: TokenizedPrompt, filters: Sequence[TextFilter]) -> CompletionBuilder:
         """Tool calls are parsed in the template's format, or in the one that a grammar enforces instead."""
-        request, calls, reasoning = self.request, None, None
+        request = self.request
+        calls = None
+        reasoning = None
         if request.offered_tools:
             functions = [tool.function for tool in request.tools]
             calls = self._tool_format.make_parser(functions, request.max_calls)
@@ -210,7 +219,8 @@ class ChatFormat:
             yield _chat_chunk(index, {}, finish_reason=delta.finish_reason)
 
     def make_choice(self, index: int, deltas: Sequence[Delta]) -> Choice:
-        text, calls = "".join(delta.text for delta in deltas), [call for delta in deltas for call in delta.calls]
+        text = "".join(delta.text for delta in deltas)
+        calls = [call for delta in deltas for call in delta.calls]
         message: dict[str, Any] = {"role": "assistant", "content": text, "refusal": None}
         if reasoning := "".join(delta.reasoning for delta in deltas):
             message["reasoning_content"] = reasoning
@@ -224,11 +234,14 @@ class ChatFormat:
 class CompletionFormat:
     """`POST /v1/completions`."""
 
-    param, response_object, chunk_object = "prompt", "text_completion", "text_completion"
+    param = "prompt"
+    response_object = "text_completion"
+    chunk_object = "text_completion"
 
     def __init__(self, body: CompletionRequest, tokenizer: PreTrainedTokenizerBase):
         self.id = f"cmpl-{uuid.uuid4().hex}"
-        self.request, self._tokenizer = body, tokenizer
+        self.request = body
+        self._tokenizer = tokenizer
         self._prompts = body.prompt
 
     @property
@@ -276,7 +289,8 @@ class CompletionFormat:
             yield self._make_choice(index, delta.text, delta.logprobs, delta.finish_reason)
 
     def make_choice(self, index: int, deltas: Sequence[Delta]) -> Choice:
-        text, tokens = "".join(delta.text for delta in deltas), [token for delta in deltas for token in delta.logprobs]
+        text = "".join(delta.text for delta in deltas)
+        tokens = [token for delta in deltas for token in delta.logprobs]
         choice = self._make_choice(index, text, tokens, deltas[-1].finish_reason)
         if self.request.prompt_logprobs is not None:
             choice["prompt_logprobs"] = prompt_logprobs(self._tokenizer, deltas[0].prompt_logprobs)
@@ -311,7 +325,8 @@ def make_engine_requests(
     """The engine requests in the order of `choices`: all completions of the first prompt, then of the next. Raises
     RequestError for a prompt that is invalid or too long."""
     requests: list[tuple[Request, TokenizedPrompt]] = []
-    prompts, body = form.tokenize_prompts(), form.request
+    prompts = form.tokenize_prompts()
+    body = form.request
     is_single = len(prompts) * body.n == 1
     for prompt in prompts:
         remaining = max_length - len(prompt.ids)
@@ -343,7 +358,8 @@ def _too_long_error(param: str, num_tokens: int, max_length: int) -> RequestErro
         "messages": ("the messages are", "remove earlier turns"),
         "prompt": ("the prompt is", "shorten it"),
     }[param]
-    problem, allowed = f"{subject} {num_tokens} tokens long", f"at most {max_length - 1} tokens"
+    problem = f"{subject} {num_tokens} tokens long"
+    allowed = f"at most {max_length - 1} tokens"
     return RequestError(param, problem, allowed=allowed, hint=hint)
 
 

@@ -52,7 +52,8 @@ def make_grammar(response_format: ResponseFormat) -> str | None:
 
 def check_format(response_format: ResponseFormat) -> None:
     """Raise RequestError for a schema that is missing, does not match `type`, or could take minutes to compile."""
-    kind, named = response_format.type, response_format.json_schema
+    kind = response_format.type
+    named = response_format.json_schema
     schema = response_format.schema_ if named is None else named.schema_
     if (kind == "json_schema" and schema is None) or (kind != "json_schema" and named):
         raise RequestError("response_format", "the field `json_schema` and the type `json_schema` require each other")
@@ -70,7 +71,9 @@ def get_schema_field(response_format: ResponseFormat) -> str:
 
 def check_schema(schema: dict[str, Any], *, where: str) -> None:
     """Raise RequestError at `where` if the schema could take minutes to compile."""
-    num_patterns, merges, pending = 0, False, [schema]
+    num_patterns = 0
+    merges = False
+    pending = [schema]
     while pending:
         part = pending.pop()
         if isinstance(part, list):

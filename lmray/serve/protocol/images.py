@@ -44,7 +44,8 @@ class ImageReader:
 
     def __init__(self, limits: HttpLimits, allowed_hosts: Collection[str] = ()):
         """`allowed_hosts`: each `HOST`, for the scheme's default port, or `HOST:PORT`."""
-        self._limits, self._hosts = limits, {host.lower() for host in allowed_hosts}
+        self._limits = limits
+        self._hosts = {host.lower() for host in allowed_hosts}
         self._executor = ThreadPoolExecutor(NUM_THREADS, thread_name_prefix="lmray-images")
         self._ssl_context = httpx.create_ssl_context() if allowed_hosts else None
 
@@ -57,7 +58,9 @@ class ImageReader:
             allowed = f"up to {self._limits.max_images} in all messages (`http.limits.max_images`)"
             raise RequestError("messages", f"have {len(sources)} images", allowed=allowed, hint="remove earlier turns")
         urls = [None if source.is_inline else self._check_url(source) for source in sources]
-        images, remaining, loop = list[Image](), self._limits.max_image_bytes, asyncio.get_running_loop()
+        images = list[Image]()
+        remaining = self._limits.max_image_bytes
+        loop = asyncio.get_running_loop()
         for source, url in zip(sources, urls, strict=True):
             if url is None:
                 data = await loop.run_in_executor(self._executor, _decode_data_url, source)
@@ -87,7 +90,8 @@ class ImageReader:
             url = httpx.URL(source.url)
             host = url.raw_host.decode()
         except (httpx.InvalidURL, ValueError):
-            url, host = httpx.URL(), ""
+            url = httpx.URL()
+            host = ""
         if url.scheme not in _DEFAULT_PORTS or not host or url.userinfo:
             allowed = _DATA_URL + (", or an HTTP(S) URL without credentials" if self._hosts else "")
             raise RequestError(source.param, "is not a supported URL", allowed=allowed, hint="send the file's bytes")
@@ -101,7 +105,8 @@ class ImageReader:
 
     async def _download(self, url: httpx.URL, param: str, max_bytes: int) -> bytes:
         """Without redirects, proxies or decompression. Reading stops beyond `max_bytes`."""
-        data, timeout_s = bytearray(), self._limits.image_timeout_s
+        data = bytearray()
+        timeout_s = self._limits.image_timeout_s
         try:
             async with (
                 asyncio.timeout(timeout_s),

@@ -331,7 +331,8 @@ def _check_num_parts(messages: Any, limits: HttpLimits, name: str) -> None:
         for field in _PART_FIELDS if isinstance(message, dict) else ():
             num_parts += len(message[field]) if isinstance(message.get(field), list) else 0
             if num_parts > limits.max_parts:
-                where, allowed = f"{name}.{index}.{field}", f"up to {limits.max_parts} in all messages"
+                where = f"{name}.{index}.{field}"
+                allowed = f"up to {limits.max_parts} in all messages"
                 raise RequestError(where, f"brings the total to {num_parts} parts and tool calls", allowed=allowed)
 
 

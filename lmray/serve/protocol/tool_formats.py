@@ -59,7 +59,8 @@ def make_fallback_format(tokenizer: Any) -> ToolCallFormat:
 
 def _find_tool_formats(tokenizer: Any) -> list[ToolCallFormat]:
     tools = [{"type": "function", "function": _PROBE.model_dump(exclude={"strict"})}]
-    template, added = tokenizer.get_chat_template(None, tools), tokenizer.added_tokens_decoder
+    template = tokenizer.get_chat_template(None, tools)
+    added = tokenizer.added_tokens_decoder
     formats = [type(form)(tokenizer.get_added_vocab()) for form in TOOL_FORMATS if form.matches_template(template)]
     if (completion := _render_probe(tokenizer, tools)) is None:
         return formats

@@ -26,7 +26,9 @@ class ToolCallParser(ABC):
     def __init__(self, names: Collection[str] | None = None, max_calls: int | None = None) -> None:
         """`names` are the known functions, which some formats need; a mapping also gives their parameters' schemas.
         Parsing stops after `max_calls` calls."""
-        self.num_calls, self._names, self._max_calls = 0, names, max_calls
+        self.num_calls = 0
+        self._names = names
+        self._max_calls = max_calls
 
     @abstractmethod
     def push(self, piece: str) -> tuple[str, ToolCalls]:

@@ -19,7 +19,9 @@ from lmray.serve.protocol.tools import DECODER, ToolCallFormat, ToolCallParser, 
 _SPACE = " \t\r\n"
 _TEXT = r"TEXT: /[^\s{\[](.|\n)*/"
 """Grammar rule for text that the parser does not hold back."""
-_CALLS, _CALL_ID, _ARGS = "[TOOL_CALLS]", "[CALL_ID]", "[ARGS]"
+_CALLS = "[TOOL_CALLS]"
+_CALL_ID = "[CALL_ID]"
+_ARGS = "[ARGS]"
 _MISTRAL_HEAD = re.compile(r"\s*\[TOOL_CALLS\]\s*(?:([^\s\[{]+)(?:\[CALL_ID\]\w*)?(?:\[ARGS\])?\s*)?")
 """What precedes a call's arguments, with its name; without a name, what precedes a list of calls."""
 
@@ -39,11 +41,13 @@ class BareJsonParser(ToolCallParser):
             self._is_json = stripped[0] in "{["
         if self._is_json is not False:
             return "", ()
-        text, self._buffer = self._buffer, ""
+        text = self._buffer
+        self._buffer = ""
         return text, ()
 
     def finish(self) -> tuple[str, ToolCalls]:
-        buffered, self._buffer = self._buffer, ""
+        buffered = self._buffer
+        self._buffer = ""
         values = _parse_values(buffered)
         if not values or not all(_is_call(value, self._names) for value in values):
             return buffered, ()
@@ -67,7 +71,8 @@ class MistralParser(BareJsonParser):
         return super().push(text[:start])
 
     def finish(self) -> tuple[str, ToolCalls]:
-        (values, rest), self._marked = _parse_marked(self._marked), ""
+        (values, rest) = _parse_marked(self._marked)
+        self._marked = ""
         text, calls = super().finish()
         return text + rest, calls + self._accept(map(_make_call, values))
 
@@ -115,7 +120,8 @@ class MistralToolFormat(BareJsonFormat):
 class MistralArgsToolFormat(ToolCallFormat):
     """The format of Mistral's tokenizers from v11 on: `[TOOL_CALLS]name[ARGS]{...}` for each call."""
 
-    parser, opening = MistralParser, _CALLS
+    parser = MistralParser
+    opening = _CALLS
 
     def matches_template(self, template: str) -> bool:
         return _CALLS in template and _ARGS in template
@@ -150,7 +156,8 @@ def _parse_marked(text: str) -> tuple[list[Any], str]:
         values = value if isinstance(value, list) else [value]
         if not values or not all(map(_is_call, values)):
             break
-        calls, text = calls + values, text[end:]
+        calls = calls + values
+        text = text[end:]
     return calls, text
 
 

@@ -30,5 +30,6 @@ class HarmonyToolFormat(ToolCallFormat):
         return True
 
     def make_call_rule(self, name: str, arguments: str) -> str:
-        header, constrain = quote_literal(f"commentary to=functions.{name} "), self._quote_marker("<|constrain|>")
+        header = quote_literal(f"commentary to=functions.{name} ")
+        constrain = self._quote_marker("<|constrain|>")
         return f'{header} {constrain}? "json" {self._quote_marker(MESSAGE)} {arguments}'

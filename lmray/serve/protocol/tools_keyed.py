@@ -20,7 +20,8 @@ from lmray.serve.protocol.tools_tagged import GLM_MARKER, OPEN, XML_MARKER, Herm
 _JSON_TYPES = {type(None): "null", bool: "boolean", int: "integer", float: "number", list: "array", dict: "object"}
 _CONSTANTS = {"true": True, "false": False, "null": None, "none": None}
 """Templates write them as in JSON or as in Python."""
-_GEMMA_TAGS, _GEMMA_QUOTE = ("<|tool_call>", "<tool_call|>"), '<|"|>'
+_GEMMA_TAGS = ("<|tool_call>", "<tool_call|>")
+_GEMMA_QUOTE = '<|"|>'
 _GEMMA_CALL = re.compile(r"\s*call:([^\s{]+)\s*(\{.*\})\s*", re.DOTALL)
 _GEMMA_PIECE = re.compile(
     r'<\|"\|>(?P<string>.*?)<\|"\|>|"(?:\\.|[^"\\])*"|(?<=[{,])\s*(?P<key>[^\s{}\[\],:"<][^{}\[\],:"<]*):|\bNone\b',
@@ -43,9 +44,11 @@ class KeyedParser(HermesParser):
         name, text = call.groups()
         schema = self._names.get(name, {}) if isinstance(self._names, Mapping) else {}
         properties = schema["properties"] if isinstance(schema.get("properties"), dict) else {}
-        arguments, position = {}, 0
+        arguments = {}
+        position = 0
         while argument := self.argument.match(text, position):
-            key, position = argument[1].strip(), argument.end()
+            key = argument[1].strip()
+            position = argument.end()
             types = _find_types(properties.get(key, schema.get("additionalProperties")), schema)
             arguments[key] = _restore_type(argument[2], types)
         return () if text[position:].strip() else (make_tool_call(name, arguments),)
@@ -96,7 +99,8 @@ class GemmaParser(HermesParser):
 class GemmaToolFormat(ToolCallFormat):
     """`<|tool_call>call:NAME{KEY:<|"|>TEXT<|"|>,KEY:1}<tool_call|>`."""
 
-    parser, opening = GemmaParser, _GEMMA_TAGS[0]
+    parser = GemmaParser
+    opening = _GEMMA_TAGS[0]
 
     def matches_template(self, template: str) -> bool:
         return all(tag in template for tag in _GEMMA_TAGS)
@@ -119,7 +123,9 @@ def _convert_to_json(piece: re.Match[str]) -> str:
 
 def _find_types(schema: Any, root: dict[str, Any]) -> set[str]:
     """The JSON types that `schema`, a part of `root`, names; empty if it names none."""
-    types, pending, seen = set[str](), [schema], set[int]()
+    types = set[str]()
+    pending = [schema]
+    seen = set[int]()
     while pending:
         part = pending.pop()
         if not isinstance(part, dict) or id(part) in seen:

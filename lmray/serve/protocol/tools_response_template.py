@@ -26,8 +26,11 @@ class ResponseTemplateParser(ToolCallParser):
 
     def __init__(self, start: Callable[[], ResponseParser], markers: Collection[str], max_calls: int | None) -> None:
         super().__init__(None, max_calls)
-        self.markers, self._start, self._parser = markers, start, start()
-        self._is_in_call, self._body = False, ""
+        self.markers = markers
+        self._start = start
+        self._parser = start()
+        self._is_in_call = False
+        self._body = ""
         self._pending = ""
         """The text that has been returned neither as text nor as a call."""
 
@@ -43,7 +46,8 @@ class ResponseTemplateParser(ToolCallParser):
         return (self._pending, ()) if self._is_in_call else self.finish()
 
     def _read(self, advance: Callable[[], Events]) -> tuple[str, ToolCalls]:
-        text, calls = "", ()
+        text = ""
+        calls = ()
         try:
             for event in advance():
                 if event["field"] == _FIELD:
@@ -76,7 +80,8 @@ class ResponseTemplateToolFormat(HermesToolFormat):
         """`markers`: the special tokens that the chat template writes for a call."""
         super().__init__()
         fields = {_FIELD: response_template["fields"][_FIELD], "content": {"content": "text"}}
-        self._template, self._markers = {**response_template, "fields": fields}, markers
+        self._template = {**response_template, "fields": fields}
+        self._markers = markers
 
     def make_parser(self, functions: Sequence[Function], max_calls: int | None = None) -> ToolCallParser:
         tools: Any = [{"name": function.name, "parameters": function.parameters} for function in functions]
@@ -86,7 +91,8 @@ class ResponseTemplateToolFormat(HermesToolFormat):
 
 def _make_call(call: Any) -> dict[str, Any]:
     """Raises one of `_PARSE_ERRORS` for anything but a call."""
-    name, arguments = call["function"]["name"], call["function"]["arguments"]
+    name = call["function"]["name"]
+    arguments = call["function"]["arguments"]
     arguments = parse_strict_json(arguments if isinstance(arguments, str) else json.dumps(arguments))
     if not isinstance(name, str) or not isinstance(arguments, dict):
         raise TypeError("a call needs a name and an object of arguments")

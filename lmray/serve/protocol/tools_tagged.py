@@ -11,7 +11,8 @@ from typing import Any
 from lmray.data.detokenize import count_partial_match
 from lmray.serve.protocol.tools import DECODER, ToolCallFormat, ToolCallParser, ToolCalls, make_tool_call
 
-OPEN, CLOSE = "<tool_call>", "</tool_call>"
+OPEN = "<tool_call>"
+CLOSE = "</tool_call>"
 XML_MARKER, GLM_MARKER = "<function=", "<arg_key>"
 """Mark templates that write something other than JSON between the same tags."""
 
@@ -29,7 +30,9 @@ class HermesParser(ToolCallParser):
         """Whether a call just ended, so that following whitespace is dropped."""
 
     def push(self, piece: str) -> tuple[str, ToolCalls]:
-        rest, text, parsed = self._buffer + piece, "", ()
+        rest = self._buffer + piece
+        text = ""
+        parsed = ()
         if self._after_call:
             rest = rest.lstrip()
             self._after_call = not rest
@@ -51,7 +54,8 @@ class HermesParser(ToolCallParser):
         return text + rest[: len(rest) - num_held], parsed
 
     def finish(self) -> tuple[str, ToolCalls]:
-        buffered, self._buffer = self._buffer, ""
+        buffered = self._buffer
+        self._buffer = ""
         return buffered, ()
 
     def _parse(self, content: str) -> ToolCalls:
@@ -60,7 +64,8 @@ class HermesParser(ToolCallParser):
 
 
 class HermesToolFormat(ToolCallFormat):
-    parser, opening = HermesParser, OPEN
+    parser = HermesParser
+    opening = OPEN
 
     def matches_template(self, template: str) -> bool:
         return OPEN in template and CLOSE in template and XML_MARKER not in template and GLM_MARKER not in template

@@ -15,7 +15,8 @@ class CoalescingBuffer(Generic[T]):
 
     def __init__(self, items: AsyncGenerator[T, None], interval_s: float):
         self._buffer: list[T] = []
-        self._interval_s, self._is_first = interval_s, True
+        self._interval_s = interval_s
+        self._is_first = True
         self._changed = asyncio.Event()
         self._filling = asyncio.ensure_future(self._fill(items))
         self._filling.add_done_callback(lambda _: self._changed.set())
@@ -31,7 +32,8 @@ class CoalescingBuffer(Generic[T]):
         while not self._buffer and not self._filling.done():
             await self._changed.wait()
             self._changed.clear()
-        batch, self._buffer = self._buffer, []
+        batch = self._buffer
+        self._buffer = []
         if not batch:
             await self._filling
         return batch

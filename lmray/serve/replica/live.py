@@ -40,7 +40,9 @@ class EngineLoader:
     """Loads adapters from the store into an engine."""
 
     def __init__(self, engine: Engine, adapters: StoredAdapters, share: ShareAdapter | None = None):
-        self._engine, self._adapters, self._share = engine, adapters, share
+        self._engine = engine
+        self._adapters = adapters
+        self._share = share
 
     async def find(self, handle: str) -> LocalAdapter:
         return await asyncio.to_thread(self._adapters.find, handle)
@@ -65,7 +67,8 @@ class LiveEngine:
     def __init__(
         self, engine: Engine, plan: ServePlan, *, store: Store | None = None, share_adapter: ShareAdapter | None = None
     ):
-        store, requirements = store or open_store(plan.store, retry=None), plan.adapter_requirements
+        store = store or open_store(plan.store, retry=None)
+        requirements = plan.adapter_requirements
         self.engine = engine
         limits = CacheLimits(engine.capabilities.max_adapters, plan.cache.max_bytes, plan.cache.missing_s)
         self.cache = AdapterCache(EngineLoader(engine, StoredAdapters(store, requirements), share_adapter), limits)
@@ -83,7 +86,8 @@ class LiveEngine:
         since, whose errors do not stop the replica."""
         await asyncio.to_thread(self._catalog.refresh)
         self._pinned = self._get_handles_to_pin()
-        planned, others = sorted(self._pinned & self._planned), sorted(self._pinned - self._planned)
+        planned = sorted(self._pinned & self._planned)
+        others = sorted(self._pinned - self._planned)
         for outcome in await asyncio.gather(*map(self.cache.pin, planned), return_exceptions=True):
             if outcome is not None:
                 raise outcome
@@ -176,13 +180,15 @@ class ReplicaLoad:
         self._prefills: deque[tuple[float, float, float, int]] = deque(maxlen=NUM_RECENT)
         """Per request: time of the first token, TTFT, prefill time, prompt tokens."""
         self._last_prefill_s = float("-inf")
-        self._num_requests, self._request_s = 0, 0.0
+        self._num_requests = 0
+        self._request_s = 0.0
         self._reported_s = self._counted_s = clock()
 
     @contextmanager
     def track_request(self, num_tokens: int) -> Iterator[Callable[[], None]]:
         """Counts a request while the block runs. Call the callback for each token; the first call ends the prefill."""
-        ticket, started_s = object(), self._clock()
+        ticket = object()
+        started_s = self._clock()
         self._waiting[ticket] = started_s, num_tokens
         self._count(+1)
 
@@ -204,7 +210,8 @@ class ReplicaLoad:
         ongoing wait); 0 if unknown."""
         now = self._count(0)
         requests = self._request_s / (now - self._reported_s) if now > self._reported_s else float(self._num_requests)
-        self._reported_s, self._request_s = now, 0.0
+        self._reported_s = now
+        self._request_s = 0.0
         recent = [entry for entry in self._prefills if now - entry[0] <= RECENT_S]
         tokens = sum(entry[3] for entry in self._prefills)
         busy_s = sum(entry[2] for entry in self._prefills)
@@ -222,5 +229,6 @@ class ReplicaLoad:
         """Adds `change` to the number of requests and returns the current time."""
         now = self._clock()
         self._request_s += self._num_requests * (now - self._counted_s)
-        self._counted_s, self._num_requests = now, self._num_requests + change
+        self._counted_s = now
+        self._num_requests = self._num_requests + change
         return now

@@ -30,7 +30,8 @@ def start_engine(
 
 def load_replica_model(plan: ServePlan, config: EngineConfig, *, dtype: str, num_gpus: float) -> Any:
     """The model of `plan` as `config` takes it. Raises as `check_out` and `load_model`."""
-    folder, device = check_out(plan), select_device(num_gpus)
+    folder = check_out(plan)
+    device = select_device(num_gpus)
     dtype, _ = resolve_dtype(dtype, device)  # type: ignore[arg-type]
     options: Any = {"quantization": plan.quantization, "rope_scaling": plan.rope_scaling}
     return load_model_for_engine(config, folder, dtype=dtype, device=device, **options)

@@ -52,7 +52,8 @@ class ResponseRenderer:
     """Implements `lmray.serve.http.rendering.Renderer` for one completion."""
 
     def __init__(self, api: ResponsesFormat):
-        self._api, self._numbers = api, count()
+        self._api = api
+        self._numbers = count()
         echoed = api.translation.request.model_dump(mode="json", include=_ECHOED, by_alias=True, exclude_none=True)
         self._head = {"id": api.id, "object": "response", "created_at": int(time.time()), "store": False, **echoed}
         self._output: list[Json] = []
@@ -108,7 +109,10 @@ class ResponseRenderer:
         yield self._make_event("failed", response=self._make_response("failed", error=error))
 
     def _flush_text(self) -> Iterator[Json]:
-        text, logprobs, self._blank, self._logprobs = self._blank, self._logprobs, "", []
+        text = self._blank
+        logprobs = self._logprobs
+        self._blank = ""
+        self._logprobs = []
         yield from self._add_text("output_text", text, logprobs)
 
     def _add_text(
@@ -127,7 +131,8 @@ class ResponseRenderer:
     def _close_item(self, status: str) -> Iterator[Json]:
         if (item := self._open) is None:
             return
-        part, self._open = item.make_part(), None
+        part = item.make_part()
+        self._open = None
         final = {name: part[name] for name in ("text", "logprobs") if name in part}
         yield self._make_part_event(item, f"{item.kind}.done", **final)
         yield self._make_part_event(item, "content_part.done", part=part)
@@ -135,7 +140,8 @@ class ResponseRenderer:
 
     def _add_call(self, call: Json) -> Iterator[Json]:
         yield from self._close_item("completed")
-        self._blank, self._logprobs = "", []
+        self._blank = ""
+        self._logprobs = []
         item = {"id": _make_id("fc"), "type": "function_call", "call_id": call["id"], **call["function"]}
         yield self._make_item_event("output_item.added", item=item | {"arguments": "", "status": "in_progress"})
         yield self._make_item_event("function_call_arguments.delta", item_id=item["id"], delta=item["arguments"])

@@ -72,7 +72,8 @@ class ChatTranslation:
         return path
 
     def _make_chat_body(self) -> dict[str, Any]:
-        request, choice = self.request, self.request.tool_choice
+        request = self.request
+        choice = self.request.tool_choice
         if request.instructions:
             self._add_message({"role": "system", "content": request.instructions}, "instructions")
         if isinstance(request.input, str):
@@ -138,7 +139,8 @@ class ResponsesFormat(ChatFormat):
 
     def __init__(self, translation: ChatTranslation, tokenizer: PreTrainedTokenizerBase):
         super().__init__(translation.chat, tokenizer, separate_reasoning=True)
-        self.id, self.translation = self.id.replace("chatcmpl-", "resp_"), translation
+        self.id = self.id.replace("chatcmpl-", "resp_")
+        self.translation = translation
 
     @property
     def ignored(self) -> Iterable[str]:

@@ -108,7 +108,8 @@ class Repeat:
     @classmethod
     def from_headers(cls, headers: Mapping[str, str]) -> Repeat:
         """OpenAI's clients send no idempotency key, but count their retries."""
-        key, retries = headers.get("idempotency-key"), headers.get("x-stainless-retry-count", "0")
+        key = headers.get("idempotency-key")
+        retries = headers.get("x-stainless-retry-count", "0")
         return cls(sha256_json(key) if key else None, retries != "0")
 
 
@@ -123,8 +124,10 @@ class Dispatcher(Generic[Q]):
     compare-and-swap decides about quotas and repeated requests."""
 
     def __init__(self, records: Records[Q], queue: JobQueue):
-        self.records, self._queue = records, queue
-        self._store, self._key = records.store, f"endpoints/{records.endpoint}/active-{records.cls.folder}.json"
+        self.records = records
+        self._queue = queue
+        self._store = records.store
+        self._key = f"endpoints/{records.endpoint}/active-{records.cls.folder}.json"
 
     def admit(self, record: Q, *, max_active: int | None = None, repeat: Repeat | None = None) -> Q:
         """Stores `record`, or returns the one that an earlier copy of its request made. Raises HttpError (429) if the

@@ -75,7 +75,9 @@ class Files:
 
     def __init__(self, store: Store, endpoint: str, forget: Callable[[FileRecord], None] = lambda record: None):
         self._forget = forget
-        self._store, self._endpoint, self._records = store, endpoint, Records(store, endpoint, FileRecord)
+        self._store = store
+        self._endpoint = endpoint
+        self._records = Records(store, endpoint, FileRecord)
 
     def get(self, team: str, id: str, param: str | None = None, *, or_expired: bool = False) -> FileRecord:
         """Raises HttpError (404), which names the request's field `param`. `or_expired`: for a job that uses it."""
@@ -158,7 +160,8 @@ class Files:
         remove_abandoned(self._store.root / self._get_folder(team))
         records = list(self._records.iterate(team))
         for key in set(self._store.list(self._get_folder(team))) - set(map(self.get_key, records)):
-            stamp, id = self._store.stamp(key), Path(key).stem
+            stamp = self._store.stamp(key)
+            id = Path(key).stem
             is_old = stamp is not None and time.time() - int(stamp[0]) / 1e9 > ORPHAN_AFTER_S
             if is_old and self._records.find(team, id) is None:  # raises for a corrupt record, whose content stays
                 self._store.remove(key)

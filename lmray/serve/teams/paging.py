@@ -24,7 +24,9 @@ class PageQuery:
     @classmethod
     def parse(cls, query: Mapping[str, str], *, default_limit: int = 20, max_limit: int = 100) -> PageQuery:
         """Reads `after`, `limit` and `order`. Raises RequestError."""
-        after, limit, order = query.get("after"), query.get("limit", str(default_limit)), query.get("order", "desc")
+        after = query.get("after")
+        limit = query.get("limit", str(default_limit))
+        order = query.get("order", "desc")
         if after is not None and not re.fullmatch(CURSOR_PATTERN, after):
             raise RequestError("after", f"`{after}` is not an id", allowed="the id of the previous page's last object")
         if not re.fullmatch(r"[0-9]{1,9}", limit) or not 1 <= int(limit) <= max_limit:

@@ -82,7 +82,9 @@ class Records(Generic[R]):
     """The records of one class at one endpoint. A corrupt record raises CheckpointError, and is left out of lists."""
 
     def __init__(self, store: Store, endpoint: str, cls: type[R]):
-        self.store, self.endpoint, self.cls = store, endpoint, cls
+        self.store = store
+        self.endpoint = endpoint
+        self.cls = cls
 
     def add(self, record: R) -> bool:
         """Writes `record` unless its id exists; returns whether it did."""
@@ -132,5 +134,6 @@ class Records(Generic[R]):
         try:
             return (None if stored is None else self.cls.model_validate_json(stored)), stored
         except ValidationError:
-            where, hint = f"{self.store.location}/{self._key(team, id)}", "restore it from a backup, or remove it"
+            where = f"{self.store.location}/{self._key(team, id)}"
+            hint = "restore it from a backup, or remove it"
             raise CheckpointError(where, f"the record of `{id}` is corrupt", hint=hint) from None

@@ -35,12 +35,16 @@ class Teams:
     """The files and the queued work of an endpoint's teams. Runs in every gateway, and keeps no state of its own."""
 
     def __init__(self, store: Store, endpoint: str, queue: JobQueue):
-        self.store, self.endpoint, self.queue = store, endpoint, queue
+        self.store = store
+        self.endpoint = endpoint
+        self.queue = queue
         self._dispatchers: list[Dispatcher[Any]] = []
         self.files = Files(store, endpoint, partial(_forget_file, self._dispatchers))
         self._executor = ThreadPoolExecutor(NUM_THREADS, thread_name_prefix="lmray-teams")
-        self._wake, self._closed = threading.Event(), threading.Event()
-        self._clean_up_due, self._errors = 0.0, set[str]()
+        self._wake = threading.Event()
+        self._closed = threading.Event()
+        self._clean_up_due = 0.0
+        self._errors = set[str]()
 
     def add_dispatcher(self, cls: type[Q]) -> Dispatcher[Q]:
         """The dispatcher of a class of records, which the thread follows from now on."""

@@ -63,7 +63,8 @@ class Uploads:
     """The uploads of all teams at one endpoint. Its methods raise RequestError and HttpError."""
 
     def __init__(self, store: Store, endpoint: str, files: Files):
-        self._records, self._files = Records(store, endpoint, UploadRecord), files
+        self._records = Records(store, endpoint, UploadRecord)
+        self._files = files
 
     def create(self, team: str, request: UploadRequest) -> UploadRecord:
         choose_suffix(request.filename)
@@ -81,7 +82,8 @@ class Uploads:
 
     def complete(self, team: str, id: str, request: CompleteRequest, max_stored_bytes: int | None) -> dict[str, Any]:
         """Makes the file. A repeated call, as after a lost response, returns it again."""
-        record, file_id = self._records.get(team, id), FileRecord.derive_id(id, "upload")
+        record = self._records.get(team, id)
+        file_id = FileRecord.derive_id(id, "upload")
         if record.status != "completed":
             self._join(self.get_pending(team, id), request, file_id, max_stored_bytes)
         return self.end(team, id, "completed").to_object(self._files.get(team, file_id))
@@ -98,12 +100,14 @@ class Uploads:
         return {part.id: part for part in parts if part.filename == upload.id}
 
     def _join(self, upload: UploadRecord, request: CompleteRequest, id: str, max_stored_bytes: int | None) -> None:
-        parts, declared = self._list_parts(upload), upload.request
+        parts = self._list_parts(upload)
+        declared = upload.request
         if (unknown := next((one for one in request.part_ids if one not in parts), None)) is not None:
             raise RequestError("part_ids", f"`{unknown}` is not a part of this upload")
         if (num_bytes := sum(parts[one].bytes for one in request.part_ids)) != declared.bytes:
             raise RequestError("part_ids", f"have {num_bytes} bytes", allowed=f"{declared.bytes}, as the upload said")
-        path, digest = self._files.make_spool_path(upload.team), hashlib.md5(usedforsecurity=False)
+        path = self._files.make_spool_path(upload.team)
+        digest = hashlib.md5(usedforsecurity=False)
         try:
             with open(path, "wb") as whole:
                 for one in request.part_ids:

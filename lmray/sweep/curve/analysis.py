@@ -76,7 +76,9 @@ def read_curve(job: SweepJob, folder: Path, trials: Sequence[Trial]) -> Learning
 def resample_metric(scores: Sequence[tuple[Task, Sequence[ScoredExample]]], name: str) -> np.ndarray:
     """The metric by resample and run; all runs get the same examples. Resamples on which it is undefined are left
     out."""
-    generator, count, rows = np.random.default_rng(0), len(scores[0][1]), []
+    generator = np.random.default_rng(0)
+    count = len(scores[0][1])
+    rows = []
     for _ in range(NUM_RESAMPLES):
         indices = generator.integers(0, count, count).tolist()
         rows.append([task.aggregate([scored[i] for i in indices]).get(name, math.nan) for task, scored in scores])
@@ -85,7 +87,8 @@ def resample_metric(scores: Sequence[tuple[Task, Sequence[ScoredExample]]], name
 
 
 def _find_trial(job: SweepJob, trials: Sequence[Trial], values: Mapping[str, Any]) -> Trial:
-    trial, metric = next((trial for trial in trials if trial.values == values), None), next(iter(job.objectives))
+    trial = next((trial for trial in trials if trial.values == values), None)
+    metric = next(iter(job.objectives))
     where = f"sweep `{job.name}`, trial with " + ", ".join(f"{key}={value}" for key, value in values.items())
     if trial is None or trial.state != "finished":
         hint = "the same command resumes it" if trial is None or trial.is_open else f"fix the job; {RESTART_HINT}"
@@ -110,7 +113,9 @@ def format_change(change: Mapping[str, float]) -> str:
 
 def _summarize(curve: LearningCurve) -> str:
     """What one more doubling is likely to bring, or why the curve cannot tell."""
-    fit, sizes, metric = curve.fit, [round(size) for size in curve.sizes], curve.metric
+    fit = curve.fit
+    sizes = [round(size) for size in curve.sizes]
+    metric = curve.metric
 
     def describe(change: Interval) -> str:
         return f"{change.value:+.2g} (95 % interval {change.low:+.2g} to {change.high:+.2g})"
@@ -119,7 +124,8 @@ def _summarize(curve: LearningCurve) -> str:
         change = describe(fit.changes[index])
         return f"from {sizes[index]:,} to {sizes[index + 1]:,} examples, {metric} changed by {change}"
 
-    last, is_max = describe_step(len(fit.changes) - 1), curve.job.objectives[metric] == "max"
+    last = describe_step(len(fit.changes) - 1)
+    is_max = curve.job.objectives[metric] == "max"
     if fit.forecast is not None:
         return (
             f"Doubling the data from {sizes[-1]:,} to {2 * sizes[-1]:,} examples is likely to change {metric}, now "
@@ -143,7 +149,8 @@ def _summarize(curve: LearningCurve) -> str:
 
 
 def _list_caveats(curve: LearningCurve) -> list[str]:
-    job, num_seeds = curve.job.job, len(curve.trials)
+    job = curve.job.job
+    num_seeds = len(curve.trials)
     intervals = f"Intervals: a bootstrap over {curve.num_eval_examples:,} validation examples, paired across sizes"
     if num_seeds == 1:
         notes = [f"{intervals}. They leave out the variance between seeds and subsets; `--seeds 3` adds it."]

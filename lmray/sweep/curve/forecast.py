@@ -56,11 +56,13 @@ class CurveFit:
 def fit_curve(sizes_S: np.ndarray, values_KS: np.ndarray, resampled_RKS: np.ndarray, *, mode: str) -> CurveFit:
     """Fits the metric `values_KS` at ascending `sizes_S`. In `resampled_RKS`, all runs of one resample are scored on
     the same examples. `mode` is `min` or `max`. Deterministic."""
-    generator, sign = np.random.default_rng(0), 1.0 if mode == "max" else -1.0
+    generator = np.random.default_rng(0)
+    sign = 1.0 if mode == "max" else -1.0
     values_S = values_KS.mean(axis=0)
     samples_RS = resampled_RKS.mean(axis=1) + _sample_seed_errors(values_KS, len(resampled_RKS), generator)
     per_doubling_G = sign / np.diff(np.log2(sizes_S))  # subsets of whole groups do not double exactly
-    gains_G, gains_RG = np.diff(values_S) * per_doubling_G, np.diff(samples_RS) * per_doubling_G
+    gains_G = np.diff(values_S) * per_doubling_G
+    gains_RG = np.diff(samples_RS) * per_doubling_G
     gain, misfit = extrapolate_gain(gains_G)
     next_R, _ = extrapolate_gain(gains_RG)
     errors_R, misfit_errors_R = generator.standard_normal((2, len(next_R)))
@@ -75,7 +77,8 @@ def fit_curve(sizes_S: np.ndarray, values_KS: np.ndarray, resampled_RKS: np.ndar
 def extrapolate_gain(gains_G: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """The term after three gains (last axis) of a geometric sequence, and how far it would move if the last gain were
     taken as measured instead of fitted. Sums of two gains are used, as they have the same noise as one."""
-    earlier, later = gains_G[..., 0] + gains_G[..., 1], gains_G[..., 1] + gains_G[..., 2]
+    earlier = gains_G[..., 0] + gains_G[..., 1]
+    later = gains_G[..., 1] + gains_G[..., 2]
     decay = np.clip(np.divide(later, earlier, out=np.ones_like(later), where=earlier > 0), *DECAY_RANGE)
     fitted = later * decay / (1 + decay)
     return fitted * decay, (gains_G[..., 2] - fitted) * decay
@@ -87,13 +90,15 @@ def _sample_seed_errors(values_KS: np.ndarray, count: int, generator: np.random.
     num_seeds, num_sizes = values_KS.shape
     if num_seeds == 1:
         return np.zeros((count, num_sizes))
-    degrees, variance = num_sizes * (num_seeds - 1), values_KS.var(axis=0, ddof=1).mean() / num_seeds
+    degrees = num_sizes * (num_seeds - 1)
+    variance = values_KS.var(axis=0, ddof=1).mean() / num_seeds
     scales = np.sqrt(variance * degrees / generator.chisquare(degrees, (count, 1)))
     return scales * generator.standard_normal((count, num_sizes))
 
 
 def _classify(gains_G: np.ndarray, gains_RG: np.ndarray, forecast: Interval, *, level: float) -> Verdict:
-    gains, negligible = [*map(Interval.from_samples, gains_G, gains_RG.T)], FLAT_FRACTION * level
+    gains = [*map(Interval.from_samples, gains_G, gains_RG.T)]
+    negligible = FLAT_FRACTION * level
     if any(gain.high < 0 and gain.value < -negligible for gain in gains):
         return "not monotone"
     if -negligible <= gains[-1].low and gains[-1].high <= negligible:

@@ -73,13 +73,15 @@ def _find_metric(tasks: list[Task], wanted: str | None) -> str:
     for name in (f"eval.{short}", f"eval.{main.get(short)}"):
         if is_metric(name) and any(fnmatchcase(name, pattern) for pattern in allowed):
             return name
-    problem, hint = "is not a metric of the job's tasks", did_you_mean(f"eval.{short}", allowed)
+    problem = "is not a metric of the job's tasks"
+    hint = did_you_mean(f"eval.{short}", allowed)
     for name in TASKS.names():
         task = TASKS.load(name)
         if any(fnmatchcase(short, pattern) for pattern in (name, *task.metrics)):
             hint = f"add `'evaluate.tasks=[{name}]'` to the command"
             if task.needs == "model":
-                problem, hint = "has no scores of single examples to bootstrap", None
+                problem = "has no scores of single examples to bootstrap"
+                hint = None
             break
     raise ConfigError(f"--metric {wanted}", problem, allowed=", ".join(allowed), hint=hint)
 
@@ -94,7 +96,8 @@ def check_curve(sweep: SweepJob, folder: Path) -> None:
         job = make_trial_job(sweep, largest.values, largest.id).model_copy(update={"name": sweep.name})
         load_stored_plan(job, prepare_training(job), folder / "trials" / largest.id)
         return
-    fractions, seed = sweep.space[FRACTION_KEY].corners, sweep.space[SEED_KEY].corners[0]
+    fractions = sweep.space[FRACTION_KEY].corners
+    seed = sweep.space[SEED_KEY].corners[0]
     jobs = [make_trial_job(sweep, {FRACTION_KEY: fraction, SEED_KEY: seed}, "0") for fraction in fractions]
     counts = [prepare_training(job).row_counts for job in jobs]
     _check_sizes(sweep, [count["trained"] for count in counts], counts[-1]["held_out"])
@@ -102,14 +105,16 @@ def check_curve(sweep: SweepJob, folder: Path) -> None:
 
 def _check_sizes(sweep: SweepJob, sizes: list[int], num_held_out: int) -> None:
     if sizes[-1] < MIN_TRAIN_EXAMPLES:
-        allowed, hint = f"at least {MIN_TRAIN_EXAMPLES}", "with so few, collect more before you measure"
+        allowed = f"at least {MIN_TRAIN_EXAMPLES}"
+        hint = "with so few, collect more before you measure"
         problem = f"has {sizes[-1]} training examples, too few to train on an eighth of them"
         raise DataError("data.train", problem, allowed=allowed, hint=hint)
     if any(larger <= smaller for smaller, larger in pairwise(sizes)):
         problem = f"subsets of whole groups have {', '.join(map(str, sizes))} examples: there are too few groups"
         hint = "group by a column with more values (`data.eval.by`), or try another `data.seed`"
         raise DataError("data.train", problem, allowed="four different sizes", hint=hint)
-    allowed, limit = f"at least {MIN_EVAL_EXAMPLES}", sweep.job.evaluate.max_examples
+    allowed = f"at least {MIN_EVAL_EXAMPLES}"
+    limit = sweep.job.evaluate.max_examples
     if num_held_out < MIN_EVAL_EXAMPLES:
         problem = f"has {num_held_out} validation examples, too few for an interval"
         raise DataError("data.eval", problem, allowed=allowed, hint="raise `data.eval.split`, or add validation rows")

@@ -22,7 +22,8 @@ class ChatJudge:
 
     def __init__(self, config: JudgeConfig, server: ChatServer):
         url = server.url.rstrip("/").removesuffix("/chat/completions")
-        self._url, self._key = url if urlsplit(url).path else f"{url}/v1", read_server_key(server)
+        self._url = url if urlsplit(url).path else f"{url}/v1"
+        self._key = read_server_key(server)
         self._client = ServerClient(ServerAddress(self._url, self._key, read_timeout_s=server.timeout_s))
         body = {"model": config.model, "temperature": 0, "max_tokens": config.max_tokens, **server.extra_body}
         self._body = {name: value for name, value in body.items() if value is not None}
@@ -49,7 +50,8 @@ class ChatJudge:
         status = response.status_code
         found = translate_status(status, self._hide_key(response.text).encode(), self._url).found
         if status in (429, 503):
-            error, after = RateLimitError(self._url, f"HTTP {status}, {found}"), response.headers.get("retry-after", "")
+            error = RateLimitError(self._url, f"HTTP {status}, {found}")
+            after = response.headers.get("retry-after", "")
             error.retry_after_s = float(after) if after.isdecimal() else 0.0
             return error
         if status in (400, 413, 422):

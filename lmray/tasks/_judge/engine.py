@@ -21,7 +21,8 @@ from lmray.models.precision import resolve_dtype
 from lmray.models.rope import get_max_positions
 from lmray.tasks._judge.config import JudgeConfig
 
-DEFAULT_BATCH_SIZE, DEFAULT_MAX_LENGTH = 8, 4096
+DEFAULT_BATCH_SIZE = 8
+DEFAULT_MAX_LENGTH = 4096
 
 
 @dataclass(frozen=True)
@@ -38,7 +39,8 @@ def find_judge_model(config: JudgeConfig, storage: str | None) -> JudgeModel:
     """Raises ArtifactError for an unusable model, and ConfigError if it has no chat template or too few positions."""
     try:
         resolved = find_model(config.model, storage=storage, weights=False)
-        model_config, tokenizer = load_config(resolved.folder), load_tokenizer(resolved.folder, chat=False)
+        model_config = load_config(resolved.folder)
+        tokenizer = load_tokenizer(resolved.folder, chat=False)
     except ArtifactError as error:
         hint = "; ".join(filter(None, [error.hint, "a hosted judge needs `server: {url: ...}`"]))
         raise ArtifactError(f"judge: {error.where}", error.found, allowed=error.allowed, hint=hint) from None
@@ -58,7 +60,8 @@ class EngineJudge:
     """Loads the model and decodes greedily."""
 
     def __init__(self, config: JudgeConfig, *, storage: str | None, device: str):
-        judge, (dtype, _) = find_judge_model(config, storage), resolve_dtype("auto", device)
+        judge = find_judge_model(config, storage)
+        (dtype, _) = resolve_dtype("auto", device)
         options = {"dtype": dtype, "device": device, "quantization": config.quantization}
         with torch.random.fork_rng(devices=[]):  # training must not depend on whether a judge was loaded
             model = load_model_for_engine(judge.engine, judge.resolved.folder, **options)
@@ -70,7 +73,9 @@ class EngineJudge:
             threads=torch.get_num_threads(),
             tokenizer=None if judge.engine.needs_weights else judge.tokenizer,
         )
-        self._tokenizer, self._sampling, self._ids = judge.tokenizer, SamplingParams(config.max_tokens), count()
+        self._tokenizer = judge.tokenizer
+        self._sampling = SamplingParams(config.max_tokens)
+        self._ids = count()
         self.max_concurrency = judge.engine.max_batch_size
 
     async def ask(self, prompt: str) -> tuple[str, bool]:
@@ -78,7 +83,8 @@ class EngineJudge:
         prompt_ids = encode_prompt(self._tokenizer, [{"role": "user", "content": prompt}], fixed_date=True)
         if len(prompt_ids) >= (limit := self._engine.capabilities.max_length):
             raise DataError("judge", f"the prompt has {len(prompt_ids)} tokens, and its `engine.max_length` is {limit}")
-        ids, is_truncated = list[int](), False
+        ids = list[int]()
+        is_truncated = False
         async with aclosing(self._engine.submit(Request(str(next(self._ids)), prompt_ids, self._sampling))) as events:
             async for event in events:
                 ids += [] if event.token_id is None else [event.token_id]

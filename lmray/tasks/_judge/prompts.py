@@ -17,7 +17,8 @@ from lmray.storage.files import sha256_json
 from lmray.tasks._judge.config import JudgeConfig
 
 ZERO_WIDTH_SPACE = "\u200b"
-MIN_RATING, MAX_RATING = 1, 5
+MIN_RATING = 1
+MAX_RATING = 5
 _LABEL = re.compile(r"(?<=s)(?=core[\s*_`]*:)|(?<=v)(?=erdict[\s*_`]*:)", re.IGNORECASE)
 _CONTROL_TOKEN = re.compile(r"(?<=<)(?=[^\s<>]{1,64}>)|(?<=\[)(?=/?g?[A-Z_]{3,32}\])")
 _END = r"\s*(?:$|[.,;(\u2013\u2014-](?!\s*(?:\d|(?:b|tie)\b)))"
@@ -69,7 +70,8 @@ def escape_control_tokens(text: str) -> str:
 
 
 def _render(config: JudgeConfig, item: JudgeItem, task: str, responses: Mapping[str, str], verdict: str) -> str:
-    example, sections = item.example, dict[str, str]()
+    example = item.example
+    sections = dict[str, str]()
     if example.tools:
         sections["TOOLS"] = json.dumps(example.tools, ensure_ascii=False)
     if item.passage:

@@ -28,7 +28,10 @@ MAX_RETRY_AFTER_S = 120.0
 MAX_CONSECUTIVE_FAILURES = 8
 """After this many requests in a row have used up their retries, the server counts as down."""
 MAX_LISTED = 3
-UNPARSABLE, TRUNCATED, REJECTED, UNANSWERED = "unparsable", "truncated", "request rejected", "request failed"
+UNPARSABLE = "unparsable"
+TRUNCATED = "truncated"
+REJECTED = "request rejected"
+UNANSWERED = "request failed"
 HINTS = {
     UNPARSABLE: "use a stronger judge, or raise its `max_unparsed`",
     TRUNCATED: "raise the judge's `max_tokens`, or set `explain: false`",
@@ -68,13 +71,17 @@ class JudgeSession:
     """A judge that starts with its first request. Replies are appended to the file `cache`, and read from it."""
 
     def __init__(self, config: JudgeConfig, *, storage: str | None, device: str, cache: Path | None = None):
-        self._config, self._storage, self._device, self._path = config, storage, device, cache
+        self._config = config
+        self._storage = storage
+        self._device = device
+        self._path = cache
         fields = dump_for_run_key(config)
         settings = [fields[name] for name in ("server", "engine", "quantization", "max_tokens")]
         self._identity = sha256_json([hash_judge(config, storage), settings])
         self._cached = _read_replies(cache) if cache else {}
         self._judge: ChatJudge | EngineJudge | None = None
-        self._loop, self._num_failures = asyncio.Runner(), 0
+        self._loop = asyncio.Runner()
+        self._num_failures = 0
 
     def judge(
         self, items: Sequence[JudgeItem], progress: Callable[[int, int], None] = lambda done, total: None
@@ -105,7 +112,8 @@ class JudgeSession:
     async def _ask_all(
         self, judge: ChatJudge | EngineJudge, keys: Mapping[str, str], progress: Callable[[int, int], None]
     ) -> dict[str, Reply]:
-        replies, pending = dict[str, Reply](), iter(keys)
+        replies = dict[str, Reply]()
+        pending = iter(keys)
 
         async def work() -> None:
             for prompt in pending:
@@ -143,7 +151,8 @@ class JudgeSession:
 
 
 def _decide(item: JudgeItem, replies: Sequence[Reply]) -> Judgment:
-    where, texts = item.example.where, tuple(text for text, _ in replies)
+    where = item.example.where
+    texts = tuple(text for text, _ in replies)
     verdicts = tuple(_read_verdict(reply, is_pairwise=item.opponent is not None) for reply in replies)
     if None in verdicts:
         return Judgment(where, None, replies[verdicts.index(None)][1] or UNPARSABLE, verdicts, texts)

@@ -12,7 +12,8 @@ from lmray.heartbeat import HEARTBEAT
 from lmray.storage.files import write_atomic
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 
-WARMUP_STEPS, TRACED_STEPS = 2, 3
+WARMUP_STEPS = 2
+TRACED_STEPS = 3
 
 
 def name_trace(rank: int) -> str:
@@ -24,7 +25,8 @@ class ProfilerCallback(TrainerCallback):
     enough left. A later attempt replaces the trace."""
 
     def __init__(self, ctx: RunContext, *, steps: int):
-        self._ctx, self._steps = ctx, steps
+        self._ctx = ctx
+        self._steps = steps
         self._profiler: profile | None = None
 
     def on_train_begin(self, state: TrainerState, control: TrainerControl) -> None:
@@ -48,14 +50,16 @@ class ProfilerCallback(TrainerCallback):
 
     def on_run_end(self, result: Result | None) -> None:
         """After an error the profiler is still running. Saving its trace could fail too, and hide that error."""
-        profiler, self._profiler = self._profiler, None
+        profiler = self._profiler
+        self._profiler = None
         if profiler is not None:
             profiler.stop()
 
     def _save(self, profiler: profile) -> None:
         if self._profiler is None:
             return
-        local, path = self._ctx.scratch / "trace.json", self._ctx.folder / name_trace(self._ctx.rank)
+        local = self._ctx.scratch / "trace.json"
+        path = self._ctx.folder / name_trace(self._ctx.rank)
         with HEARTBEAT.suspend("writing the profiler trace"):
             local.parent.mkdir(parents=True, exist_ok=True)
             profiler.export_chrome_trace(str(local))

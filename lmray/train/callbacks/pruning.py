@@ -47,7 +47,10 @@ class PruningCallback(TrainerCallback):
         *,
         collator: MicroBatchCollator,
     ):
-        self._masking, self._collator, self._ctx, self._job = masking, collator, collator.ctx, job
+        self._masking = masking
+        self._collator = collator
+        self._ctx = collator.ctx
+        self._job = job
         self._rows = prepared.search_sequences or ()
         self._rows_per_step = min(plan.rows_per_step, len(self._rows))
         self._train_rows = prepared.sequences
@@ -75,7 +78,8 @@ class PruningCallback(TrainerCallback):
         control.is_loss_comparable = self._was_frozen = self._masking.masks_frozen
 
     def on_step_begin(self, step: int) -> None:
-        masking, policy = self._masking, self._collator.policy
+        masking = self._masking
+        policy = self._collator.policy
         state = None if masking.masks_frozen else masking.state_dict()
         self._before_step = state and {key: value.clone() for key, value in state.items()}
         use_averaged_weights(policy.parallel.optimizer, False)
@@ -138,11 +142,13 @@ class PruningCallback(TrainerCallback):
 
     def on_step_end(self, state: TrainerState, metrics: dict[str, float], control: TrainerControl) -> None:
         metrics |= self._masking.metrics()
-        control.is_loss_comparable, self._before_step = self._masking.masks_frozen, None
+        control.is_loss_comparable = self._masking.masks_frozen
+        self._before_step = None
 
     def on_log(self, state: TrainerState, metrics: Mapping[str, float]) -> None:
         """Logs the masks at evaluations, when they freeze, and at regular steps before that."""
-        masking, was_frozen = self._masking, self._was_frozen
+        masking = self._masking
+        was_frozen = self._was_frozen
         self._was_frozen = masking.masks_frozen
         if is_log_due(masking, state.step) or was_frozen != masking.masks_frozen or "eval.seconds" in metrics:
             log_masks(masking, self._ctx, state.step)
@@ -154,7 +160,8 @@ class PruningCallback(TrainerCallback):
         if step > self._masking.search_steps or not self._rows:
             return MicroBatches()
         size = get_search_batch_size(self._collator.micro_batch)
-        rows, indices = self._rows, self._indices(step)
+        rows = self._rows
+        indices = self._indices(step)
         if getattr(self._job.method, "search_loss", None) == "all_tokens":
             rows = [tuple(replace(example, labels=example.input_ids) for example in rows[index]) for index in indices]
             indices = range(len(rows))
@@ -175,5 +182,6 @@ def is_log_due(masking: MethodCallback, step: int) -> bool:
 
 def log_masks(masking: MethodCallback, ctx: RunContext, step: int) -> None:
     if ctx.rank == 0:
-        path, line = ctx.folder / masking.LOG_FILE, {"step": step, **masking.log_entry()}
+        path = ctx.folder / masking.LOG_FILE
+        line = {"step": step, **masking.log_entry()}
         ctx.retry(f"writing {path}", lambda: append_step_line(path, line), hint=f"{path} needs free disk space")

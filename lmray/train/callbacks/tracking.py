@@ -34,7 +34,8 @@ class TrackingCallback(TrainerCallback):
     """Sends a run's metrics to `trackers`."""
 
     def __init__(self, trackers: Sequence[Tracker], run: TrackedRun):
-        self._trackers, self._run = trackers, run
+        self._trackers = trackers
+        self._run = run
         self._forwarders: list[_Forwarder] = []
 
     def on_train_begin(self, state: TrainerState, control: TrainerControl) -> None:
@@ -72,14 +73,19 @@ class _Forwarder:
     """The thread that feeds one tracker."""
 
     def __init__(self, tracker: Tracker, run: TrackedRun):
-        self.tracker, self.run, self._label = tracker, run, f"tracker `{tracker.name}`"
-        self._finished, self._status, self._final = threading.Event(), "failed", {}
+        self.tracker = tracker
+        self.run = run
+        self._label = f"tracker `{tracker.name}`"
+        self._finished = threading.Event()
+        self._status = "failed"
+        self._final = {}
         self._thread = threading.Thread(target=self._work, name=f"lmray-{tracker.name}", daemon=True)
         self._thread.start()
 
     def finish(self, status: str, metrics: Mapping[str, float]) -> None:
         """Lets the thread end once it has sent everything."""
-        self._status, self._final = status, dict(metrics)
+        self._status = status
+        self._final = dict(metrics)
         self._finished.set()
 
     def join(self) -> None:
@@ -100,7 +106,8 @@ class _Forwarder:
         session = self.tracker.open(self.run, session_id=cursor.session_id, after=cursor.step)
         cursor.session_id, cursor.step = session.id, max(cursor.step, session.last_step)
         cursor.save()
-        tail, is_finished = EventTail(self.run.folder / "events.jsonl"), False
+        tail = EventTail(self.run.folder / "events.jsonl")
+        is_finished = False
         while not is_finished:
             is_finished = self._finished.wait(POLL_S)  # checked first, so that the last poll follows the last event
             self._send(session, cursor, tail.read_new())

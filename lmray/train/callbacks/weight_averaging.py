@@ -25,7 +25,8 @@ class WeightAveragingCallback(TrainerCallback):
     run resumes: the average is saved and loaded with the weights."""
 
     def __init__(self, config: WeightAveraging, parallel: ParallelModel, *, steps: int):
-        self._parallel, self._start = parallel, steps - config.count_steps(steps)
+        self._parallel = parallel
+        self._start = steps - config.count_steps(steps)
         self._update = get_ema_multi_avg_fn(config.ema_decay) if config.ema_decay else get_swa_multi_avg_fn()
         self._pairs: list[tuple[torch.Tensor, torch.Tensor]] = []
         """Each weight with its average."""

@@ -80,7 +80,8 @@ class DataFacts(TypedDict):
 def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
     examples = prepared.train.examples
     lengths = np.sort(examples.lengths)
-    tokens, supervised = int(lengths.sum()), int(examples.supervised.sum())
+    tokens = int(lengths.sum())
+    supervised = int(examples.supervised.sum())
     percentiles = {name: int(lengths[-(-len(lengths) * share // 100) - 1]) for name, share in PERCENTILES.items()}
     facts = {
         "digest": prepared.digest,
@@ -168,7 +169,8 @@ def _summarize_replay(tokenizer: Any, replay: ReplaySample) -> dict[str, Any]:
 
 
 def _summarize_images(prepared: PreparedTraining) -> dict[str, int]:
-    train, validation = prepared.train.examples.image_counts, prepared.eval.examples.image_counts
+    train = prepared.train.examples.image_counts
+    validation = prepared.eval.examples.image_counts
     counts = {"train": train.num_images, "eval": validation.num_images, "distinct": prepared.image_counts.num_distinct}
     return counts | {"train_tokens": train.num_tokens, "eval_tokens": validation.num_tokens}
 
@@ -179,7 +181,8 @@ def describe_images(facts: Mapping[str, Any]) -> list[str]:
         return []
     counts = f"{images['train']} per epoch, {images['eval']} held out, {images['distinct']} distinct"
     tokens = f"{human_count(images['train_tokens'])} image tokens per epoch"
-    each, share = images["train_tokens"] / max(1, images["train"]), images["train_tokens"] / facts["train_tokens"]
+    each = images["train_tokens"] / max(1, images["train"])
+    share = images["train_tokens"] / facts["train_tokens"]
     if "sample" in facts:
         return [f"images     in the sample, {counts}; {each:.0f} tokens per image"]
     return [f"images     {counts}; {tokens} ({each:.0f} per image, {share:.0%} of all tokens)"]
@@ -187,7 +190,8 @@ def describe_images(facts: Mapping[str, Any]) -> list[str]:
 
 def _count_mixture(prepared: PreparedTraining) -> dict[str, int]:
     """Tokens per epoch by source; empty for a single source."""
-    table, sources = prepared.train.examples, prepared.examples.mixture
+    table = prepared.train.examples
+    sources = prepared.examples.mixture
     if prepared.replay is not None:
         sources = (*sources, (prepared.replay.facts["source"], len(prepared.replay.table)))
     if len(sources) < 2:
@@ -209,7 +213,8 @@ def _count_eos(tokenizer: Any, examples: TokenTable) -> dict[str, Any]:
 
 def _count_bos(tokenizer: Any, examples: TokenTable) -> dict[str, Any]:
     """The BOS token, and the number of examples that start with one or two of them."""
-    bos, counts = tokenizer.bos_token_id, (0, 0)
+    bos = tokenizer.bos_token_id
+    counts = (0, 0)
     if bos is not None:
         first, second = (examples.column(lambda shard, i=i: shard.borders_M4[:, i]) == bos for i in (0, 1))
         counts = int(first.sum()), int((first & second).sum())
@@ -220,7 +225,8 @@ def find_data_warnings(facts: DataFacts) -> list[str]:
     """Warnings about data that would train a bad model while the loss looks fine."""
     if "sample" in facts:
         return facts["sample"]["warnings"]
-    count, warnings = facts["train_examples"], []
+    count = facts["train_examples"]
+    warnings = []
     if "held_out_too" in facts:
         warnings.append(f"{facts['held_out_too']} training rows are also in the validation set and are not trained on")
     if "names_left_out" in facts:
@@ -308,7 +314,8 @@ def preview(prepared: PreparedTraining, count: int = 2, *, max_chars: int = 400)
 
 
 def _split_spans(tokenizer: Any, example: TokenizedExample, max_chars: int) -> list[PreviewSpan]:
-    images, spans = find_image_spans(tokenizer, example), []
+    images = find_image_spans(tokenizer, example)
+    spans = []
     for supervised, run in groupby(range(len(example)), key=lambda position: example.labels[position] != IGNORED):
         positions = list(run)
         text = _decode(tokenizer, example, positions[0], positions[-1] + 1, images)
@@ -323,7 +330,8 @@ def _decode(tokenizer: Any, example: TokenizedExample, start: int, stop: int, im
     for span in images:
         if start <= span.start < stop:
             note = f"[image {span.image.width}x{span.image.height}: {span.stop - span.start} tokens]"
-            text, start = text + decode(example.input_ids[start : span.start].tolist()) + note, span.stop
+            text = text + decode(example.input_ids[start : span.start].tolist()) + note
+            start = span.stop
     return text + decode(example.input_ids[start:stop].tolist())
 
 
@@ -340,5 +348,6 @@ def _escape(char: str) -> str:
 def _shorten(text: str, max_chars: int) -> str:
     if len(text) <= max_chars + 40:  # the omission note takes about 40 characters
         return text
-    head, tail = text[: max_chars * 2 // 3], text[-(max_chars // 3) :]
+    head = text[: max_chars * 2 // 3]
+    tail = text[-(max_chars // 3) :]
     return f"{head} … {len(text) - len(head) - len(tail)} characters … {tail}"

@@ -53,7 +53,8 @@ def estimate_disk(
     weights = 4 * shape.trained if sharding.has_master_weights else shape.trained_bytes
     optimizer = job.train.optim.state_bytes(shape.trained_shapes) * weights // (4 * max(1, shape.trained))
     saved = shape.trained_bytes if job.adapter.artifact_kind == "adapter" else shape.total * DTYPE_BYTES[dtype]
-    saves_best, every = job.train.load_best_model_at_end, job.train.save_steps
+    saves_best = job.train.load_best_model_at_end
+    every = job.train.save_steps
     is_in_store = "weights" in sharding.sharded_state and job.adapter.artifact_kind == "model"
     sizes = {
         "checkpoint": weights + optimizer + (4 * shape.trained if job.train.weight_averaging else 0),
@@ -88,7 +89,8 @@ def describe_disk(sizes: Mapping[str, int]) -> list[str]:
 
 def check_planned_disk(job: TrainJob, plan: DiskPlan, machines: Sequence[Machine]) -> None:
     """Raises CapacityError if a file store lacks space, or if this machine does and is the only one in `machines`."""
-    folder, is_here = run_folder(job), [machine.name for machine in machines] == [platform.node()]
+    folder = run_folder(job)
+    is_here = [machine.name for machine in machines] == [platform.node()]
     if not plan.disk_bytes or (folder / "result.json").is_file():
         return
 
@@ -104,7 +106,8 @@ def check_worker_disk(job: TrainJob, plan: DiskPlan, ctx: RunContext) -> None:
     """Raises CapacityError if this node lacks space for all its workers; rank 0 also checks the store."""
     if not plan.disk_bytes:
         return
-    has_rank0, neighbors = ctx.rank == 0, min(ctx.world_size, int(os.environ.get("LOCAL_WORLD_SIZE") or 1))
+    has_rank0 = ctx.rank == 0
+    neighbors = min(ctx.world_size, int(os.environ.get("LOCAL_WORLD_SIZE") or 1))
     share = _checkpoint_fraction(plan.disk_bytes, neighbors, ctx.world_size, has_rank0=has_rank0)
 
     def list_needs() -> list[DiskNeed]:
@@ -164,7 +167,9 @@ def _list_node_needs(
     job: TrainJob, plan: DiskPlan, scratch: Path, folder: Path, *, share: float, has_rank0: bool
 ) -> list[DiskNeed]:
     """Space needed on a node whose workers write `share` of a checkpoint."""
-    sizes, source, commit = plan.disk_bytes, plan.model["source"], plan.model["revision"]
+    sizes = plan.disk_bytes
+    source = plan.model["source"]
+    commit = plan.model["revision"]
     hint = "set TMPDIR on the workers to a larger volume"
     hint += ", or `resources.async_checkpoints=false`" if job.resources.async_checkpoints else ""
     needs = [DiskNeed("scratch", scratch, _count_scratch(job, sizes, share=share, has_rank0=has_rank0), hint)]

@@ -36,7 +36,8 @@ def estimate_flops(
     row_tokens = data["train_tokens"] / data["rows"]
     supervised = rows_per_step * data["supervised_tokens"] / data["rows"]
     sizes = {"tokens": rows_per_step * row_tokens, "supervised": supervised, "seq_length": row_tokens}
-    step, validation = count_step_flops(shape, **sizes), count_forward_flops(shape, tokens=data["eval_tokens"])
+    step = count_step_flops(shape, **sizes)
+    validation = count_forward_flops(shape, tokens=data["eval_tokens"])
     passes = 1 + (steps - 1) // job.train.eval_steps if job.train.eval_steps else 1
     passes += 2 * bool(job.evaluate.tasks and job.evaluate.base)  # the base model, and the tuned model per example
     total = job.method.estimate_step_cost(steps) * step + passes * validation
@@ -90,7 +91,8 @@ def count_image_flops(shape: ModelShape, *, tokens: float) -> tuple[float, float
         return 0.0, 0.0
     patches = tokens * vision.patches_per_token
     attention = 4 * vision.layers * min(patches, vision.tile_patches or patches) * vision.hidden
-    tower, projector = patches * (2 * vision.tower + attention), tokens * 2 * vision.projector
+    tower = patches * (2 * vision.tower + attention)
+    projector = tokens * 2 * vision.projector
     passes = 2 if vision.added else 3  # the backward pass costs one forward pass, and another for whole weights
     if "tower" in vision.trained_parts:
         return 0.0, passes * (tower + projector)

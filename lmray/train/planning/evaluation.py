@@ -66,7 +66,8 @@ def check_evaluation_fits(
     capacity = get_worker_memory(machines, workers=job.resources.workers.max, on_gpu=True)
     if capacity is None or shape.loaded_bytes <= capacity:
         return
-    allowed, size = f"{human_bytes(capacity)} per GPU", f"the unsharded weights take {human_bytes(shape.loaded_bytes)}"
+    allowed = f"{human_bytes(capacity)} per GPU"
+    size = f"the unsharded weights take {human_bytes(shape.loaded_bytes)}"
     if job.kept == "model" and job.adapter.artifact_kind == "adapter" and not merges_on_disk(job, loading):
         found = f"`{job.method.name}` merges its adapter on one GPU after training, and {size}"
         raise CapacityError("method", found, allowed=allowed, hint="use a smaller model, or larger GPUs")

@@ -35,7 +35,8 @@ def compute_identity(job: TrainJob, prepared: PreparedTraining, *, data_digest: 
     if prepared.teacher is not None:
         fields["method.teacher.digest"] = prepared.teacher.digest
     fields |= hash_judges(job)
-    model, data = prepared.model.digest, data_digest or prepared.digest
+    model = prepared.model.digest
+    data = data_digest or prepared.digest
     digests = {"model": {"digest": model}, "data": {"digest": data}}
     run_key = UNKNOWN if data == UNKNOWN else sha256_json([fields, model, data])
     return {"name": job.name, "run_key": run_key, "fields": fields, **digests}

@@ -60,7 +60,8 @@ def estimate_job_memory(
     job: TrainJob, shape: ModelShape, micro_batch: PlannedBatch, dtype: str, **settings: Any
 ) -> dict[str, int]:
     """`estimate_memory`, plus the KV cache's excess over a step if the worker samples rollouts itself."""
-    parts, rollouts = estimate_memory(shape, micro_batch, dtype, **settings), job.method.rollout_config
+    parts = estimate_memory(shape, micro_batch, dtype, **settings)
+    rollouts = job.method.rollout_config
     if rollouts is None or job.resources.rollout_workers:
         return parts
     num_concurrent = min(rollouts.engine.max_batch_size, rollouts.num_prompts * rollouts.num_generations)
@@ -97,7 +98,8 @@ def add_evaluation_memory(
     extra = needed // training.context_parallel - parts["activations"] - parts["logits"]
     tasks = list_unsharded_tasks(job, loading)
     if any(task.needs == "answers" for task in tasks):
-        args, lengths = job.evaluate, rows.table.lengths
+        args = job.evaluate
+        lengths = rows.table.lengths
         count = min(args.batch_size, args.max_examples or len(lengths), len(lengths))
         tokens = int(lengths.max()) + args.max_new_tokens
         needed = max(needed, estimate_generation_bytes(shape, dtype, rows=count, tokens=tokens))

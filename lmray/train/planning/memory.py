@@ -103,7 +103,8 @@ def count_saved_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, 
         return (2 if micro_batch.offloaded and device == "cuda" else shape.layers) * inputs + all_layers // shape.layers
     if micro_batch.fused:
         return micro_batch.count * micro_batch.tokens * shape.layers * _count_fused_bytes(shape, DTYPE_BYTES[dtype])
-    width, repeated = DTYPE_BYTES[dtype], micro_batch.packed and device == "cpu"
+    width = DTYPE_BYTES[dtype]
+    repeated = micro_batch.packed and device == "cpu"
     keys = shape.query_width if repeated else shape.key_value_width
     layer = width * (2 * shape.query_width + 2 * keys + 3 * shape.intermediate) + 4 * shape.heads
     layer += 2 * (4 * shape.hidden + 4)
@@ -291,7 +292,8 @@ def _logit_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, devic
     """Logits of the supervised tokens. With chunked cross-entropy: one chunk in the compute dtype and in float32, every
     token's hidden state and gradient, and for a trainable head its float32 gradient and one chunk's update. Otherwise:
     all logits in the compute dtype, and in float32 with their gradient."""
-    width, tokens = DTYPE_BYTES[dtype], micro_batch.count * micro_batch.supervised
+    width = DTYPE_BYTES[dtype]
+    tokens = micro_batch.count * micro_batch.supervised
     low = width if width < 4 else 0
     if micro_batch.distilled:
         return _count_distillation_bytes(shape, micro_batch.teacher or shape, tokens, width, device)

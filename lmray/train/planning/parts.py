@@ -33,7 +33,8 @@ def count_images(prepared: PreparedTraining) -> ImageLoad:
     counts = prepared.train.examples.image_counts if prepared.has_images else None
     if counts is None or not counts.num_images:
         return ImageLoad()
-    table, sequences = prepared.train.examples, prepared.sequences
+    table = prepared.train.examples
+    sequences = prepared.sequences
     largest = int((table.image_tokens // table.num_images.clip(min=1)).max())
     most = int(sequences.num_images.max()) if isinstance(sequences, PackedDataset) else 1
     in_sequence = min(most * largest, int(sequences.lengths.max()))
@@ -62,7 +63,8 @@ def resume_targets(adapter: Adapter, previous: Mapping[str, Any] | None) -> Adap
 
 def _choose_aux_loss_coef(job: TrainJob, shape: ModelShape, previous: Mapping[str, Any] | None) -> float:
     """The job's, or the config's if the router is trained. A resumed run keeps its own, and so its loss curve."""
-    requested, experts = job.train.router_aux_loss_coef, shape.experts
+    requested = job.train.router_aux_loss_coef
+    experts = shape.experts
     if requested and experts is None:
         found = f"is set, but `{job.model.source}` has no routed experts"
         raise ConfigError("train.router_aux_loss_coef", found, hint="remove it")

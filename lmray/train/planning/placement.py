@@ -57,7 +57,8 @@ class Planner:
 
     def place(self, job: TrainJob) -> Placement:
         """Raises ConfigError or CapacityError if the job cannot run with its strategy."""
-        shape, device = self.shape, "cuda" if job.resources.gpus_per_worker else "cpu"
+        shape = self.shape
+        device = "cuda" if job.resources.gpus_per_worker else "cpu"
         batch = find_largest_batch(job, self.prepared, shape, self.dtype, padding_free=self.attention in PADDING_FREE)
         settings = make_memory_settings(job, shape, self.dtype, device)
         sharding, why_sharding = choose_sharding(job, shape, batch, settings, self.machines)
@@ -95,7 +96,8 @@ class Planner:
         """Of a GPU worker; on a CPU all of this is in its `memory`."""
         if settings["device"] == "cpu":
             return {}
-        shape, state = self.shape, _count_state(self.shape, sharding, settings)
+        shape = self.shape
+        state = _count_state(self.shape, sharding, settings)
         parts = {"process": settings["process_bytes"]}
         parts |= {part: size for part, size in state.items() if sharding.offloaded_state.get(part) == "cpu"}
         if batch.offloaded:
@@ -199,7 +201,8 @@ def _apply(job: TrainJob, changes: Sequence[Change]) -> TrainJob:
 
 def _list_remedies(job: TrainJob) -> Iterator[list[Change]]:
     """Ways to save memory, cheapest first, each in increasing strength."""
-    size, workers = job.train.per_device_train_batch_size, job.resources.workers.max
+    size = job.train.per_device_train_batch_size
+    workers = job.resources.workers.max
     rows = size * job.train.gradient_accumulation_steps
     smaller = [count for count in range(size - 1, 0, -1) if rows % count == 0]
     yield [{"train.per_device_train_batch_size": n, "train.gradient_accumulation_steps": rows // n} for n in smaller]

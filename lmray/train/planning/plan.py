@@ -162,7 +162,9 @@ class TrainPlan:
 
     def lines(self) -> list[str]:
         """The plan as text, one fact per line."""
-        model, data, memory = self.model, self.data, self.memory_bytes
+        model = self.model
+        data = self.data
+        memory = self.memory_bytes
         share = model["trainable_parameters"] / model["parameters"]
         parts = ", ".join(f"{part} {human_bytes(size)}" for part, size in memory.items() if part != "total")
         empty = f"{data['empty']} without a completion token dropped: {', '.join(data['empty_rows'])}"
@@ -226,7 +228,8 @@ class TrainPlan:
         ]
 
     def _describe_mixture(self) -> list[str]:
-        tokens, total = self.data["mixture"], self.data["train_tokens"]
+        tokens = self.data["mixture"]
+        total = self.data["train_tokens"]
         shares = ", ".join(f"{source} {count / total:.1%}" for source, count in tokens.items())
         return [f"mixture    {shares} of the tokens"] if tokens else []
 
@@ -244,7 +247,8 @@ class TrainPlan:
         return [*self._describe_run(), machines, memory, *(f"warning    {line}" for line in self.warnings)]
 
     def _describe_run(self) -> list[str]:
-        model, data = self.model, self.data
+        model = self.model
+        data = self.data
         return [
             f"run        {self.name}, key {self.run_key[:12]}",
             f"model      {model['source']}, {human_count(model['parameters'])} parameters, "
@@ -257,7 +261,8 @@ class TrainPlan:
     def _describe_special_tokens(self) -> list[str]:
         if "pooling" in self.data:
             return []
-        eos, bos = self.data["stop"], self.data["bos"]
+        eos = self.data["stop"]
+        bos = self.data["bos"]
         bos_name = "no BOS token" if bos["id"] is None else f"{bos['token']} (id {bos['id']})"
         return [
             f"EOS        {eos['token']} (id {eos['id']}): the last supervised token of {eos['share']:.0%} of examples",
@@ -308,7 +313,8 @@ def _build_plan(
     check_evaluation_engine(job, prepared)
     check_rollouts(job, prepared.model.folder, shape, machines, rows_per_step=rows_per_step, steps=steps)
     placed = _place(job, Planner(prepared, shape, machines, dtype, attention))
-    sharding, micro_batch = placed.sharding, placed.micro_batch
+    sharding = placed.sharding
+    micro_batch = placed.micro_batch
     data = summarize_data(prepared, max_length=job.data.max_length)
     data["joined"] = job.method.concat_mode
     data["findings"]["unused_columns"] = find_unused_columns(job, data["findings"])
@@ -428,7 +434,8 @@ def _job_warnings(job: TrainJob, sharding: Sharding) -> Iterator[str]:
     if job.model.trust_remote_code:
         yield f"Python code shipped with `{job.model.source}` runs on every worker: `model.trust_remote_code` is true"
     yield from job.method.warnings()
-    optimizer, schedule = job.train.optim, job.train.lr_scheduler_type.name
+    optimizer = job.train.optim
+    schedule = job.train.lr_scheduler_type.name
     if optimizer.is_schedule_free and schedule != "constant":
         found = f"`{optimizer.name}` averages weights in place of a schedule, and `{schedule}` lowers its learning rate"
         yield f"{found}: set `train.lr_scheduler_type: constant`"

@@ -21,13 +21,15 @@ def choose_dtype(
 ) -> tuple[str, str]:
     """The compute dtype and the reason. A resumed run keeps its dtype. Raises ConfigError if that is `float16` and the
     job cannot train in it."""
-    on_gpu, conflict = job.resources.gpus_per_worker > 0, _find_float16_conflict(job)
+    on_gpu = job.resources.gpus_per_worker > 0
+    conflict = _find_float16_conflict(job)
     dtype, reason = choose_common_dtype(job.model.dtype, machines, on_gpu=on_gpu)
     if (job.model.dtype, dtype) == ("auto", "float32") and on_gpu and all(node.gpu_float16 for node in machines):
         if why_not := conflict or _find_overflowing_model(job, prepared):
             reason = f"{reason}; not float16, because {why_not}"
         else:
-            dtype, reason = "float16", f"{reason}, but fast fp16; the loss is scaled"
+            dtype = "float16"
+            reason = f"{reason}, but fast fp16; the loss is scaled"
     if previous is not None and previous["dtype"] != dtype:
         reason = f"{RESUMED_REASON}, to preserve its loss curve; a new run would use {dtype}: {reason}"
         dtype = previous["dtype"]

@@ -89,11 +89,13 @@ def _find_conflict(job: TrainJob, prepared: PreparedTraining, shape: ModelShape,
 
 
 def _sample_saved_fraction(job: TrainJob, prepared: PreparedTraining, sharing: PrefixSharing) -> float:
-    size, sampler = job.train.per_device_train_batch_size, ShuffleSampler(len(prepared.sequences), job.train.seed)
+    size = job.train.per_device_train_batch_size
+    sampler = ShuffleSampler(len(prepared.sequences), job.train.seed)
     total = computed = 0
     for start in range(0, min(NUM_SAMPLED * size, len(prepared.sequences)), size):
         rows = [prepared.sequences[index] for index in sampler.get_indices(start, start + size)]
         rows = flatten_sequences(rows) if sharing.attention_cost is None else rows
         batch = sharing.attach_tree(collate(rows, pad_token_id=0))
-        total, computed = total + batch.num_tokens, computed + batch.num_computed_tokens
+        total = total + batch.num_tokens
+        computed = computed + batch.num_computed_tokens
     return 1 - computed / total

@@ -92,9 +92,11 @@ def preflight(
     workers = count_workers(resources, machines)
     memory_at = partial(get_worker_memory, machines, on_gpu=on_gpu, share=resources.gpu_fraction)
     memory = memory_at(workers=workers)
-    warnings, max_batch = [], None
+    warnings = []
+    max_batch = None
     if memory is not None:
-        count, total_bytes = job.train.per_device_train_batch_size, plan.memory_bytes["total"]
+        count = job.train.per_device_train_batch_size
+        total_bytes = plan.memory_bytes["total"]
         max_batch = find_max_micro_batch(total_bytes, rows=count, row_bytes=plan.row_bytes, memory_bytes=memory)
         at_min_workers = memory_at(workers=resources.workers.min) or memory
         check_weights(plan.memory_bytes["weights"], at_min_workers, hint=_advise(plan, SMALLER_MODEL))
@@ -147,7 +149,9 @@ def compute_cost(resources: Resources, num_seconds: float, *, workers: int) -> f
 
 def check_resources(resources: Resources, machines: Sequence[Machine]) -> None:
     """Raises CapacityError if `machines` can never hold the minimum number of workers."""
-    cpus, gpus, memory = resources.cpus_per_worker, resources.gpus_per_worker, resources.memory_bytes
+    cpus = resources.cpus_per_worker
+    gpus = resources.gpus_per_worker
+    memory = resources.memory_bytes
     check_worker_capacity(machines, workers=resources.workers, cpus=cpus, gpus=gpus, memory_bytes=memory)
 
 
@@ -165,7 +169,8 @@ def check_weights(weights_bytes: int, memory_bytes: int, *, hint: str = SMALLER_
 
 def _check_teacher(plan: TrainPlan, memory_bytes: int) -> None:
     """Raises CapacityError if the weights of student and teacher together exceed a worker's memory."""
-    weights, teacher = plan.memory_bytes["weights"], plan.memory_bytes.get("teacher", 0)
+    weights = plan.memory_bytes["weights"]
+    teacher = plan.memory_bytes.get("teacher", 0)
     if weights + teacher > memory_bytes:
         found = f"every worker holds all its {human_bytes(teacher)}, beside the student's {human_bytes(weights)}"
         hint = "use a smaller teacher, or `method.teacher.quantization=nf4`"

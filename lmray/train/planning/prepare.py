@@ -136,7 +136,8 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
 
 def _prepare(job: TrainJob) -> PreparedTraining:
     _check_replay(job)
-    spec, model = job.model, find_job_model(job)
+    spec = job.model
+    model = find_job_model(job)
     if job.method.pooling:
         return PreparedTraining(**prepare_pooling(job, model))
     check_no_prompts(spec)
@@ -170,9 +171,11 @@ def _prepare(job: TrainJob) -> PreparedTraining:
     if data_kind in ("pairs", "unpaired"):
         splits = examples.train, examples.eval
         train, validation = (_encode_pairs(tokenizer, part, options, data_kind) for part in splits)
-        sequences, eval_sequences = pack_pairs(train.examples), pack_pairs(validation.examples)
+        sequences = pack_pairs(train.examples)
+        eval_sequences = pack_pairs(validation.examples)
         counts = count_rows(examples, {"trained": train.examples, "held_out": validation.examples}, paired=True)
-        no_search, chosen = (TokenizedData(TokenTable([])), None), select_chosen(validation.examples)
+        no_search = (TokenizedData(TokenTable([])), None)
+        chosen = select_chosen(validation.examples)
         parts = model, tokenizer, examples, train, validation, sequences, eval_sequences, *no_search
         return PreparedTraining(*parts, chosen_sequences=chosen, packing_support=support, row_counts=counts)
     train = tokenize_cached(tokenizer, examples.train, train_options)
@@ -267,7 +270,8 @@ def _reserve_search_data(
 
 
 def _make_sequences(job: TrainJob, train: TokenizedData) -> PackedDataset | ChunkedDataset:
-    length, concat_mode = job.data.max_length, job.method.concat_mode
+    length = job.data.max_length
+    concat_mode = job.method.concat_mode
     if get_data_kind(job.method) == "prompts":
         return make_unpacked(train.examples)
     if concat_mode is not None:

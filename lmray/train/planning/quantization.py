@@ -27,7 +27,8 @@ WHERE = "output.quantize"
 
 def describe_quantization(job: TrainJob, prepared: PreparedTraining) -> dict[str, str]:
     """The plan's reason `result`, if the job quantizes. Raises ConfigError or ArtifactError if it cannot."""
-    scheme, method = job.quantize, cast(PruningMethod, job.method)
+    scheme = job.quantize
+    method = cast(PruningMethod, job.method)
     if job.output is None or scheme in (None, "merged"):
         return {}
     if job.method.prunes and method.shape == "hetero":
@@ -37,7 +38,8 @@ def describe_quantization(job: TrainJob, prepared: PreparedTraining) -> dict[str
         return {"result": f"a GGUF file in {scheme}"}
     check_compressed_tensors(WHERE)
     model = load_empty_model(prepared.model.folder, trust_remote_code=job.model.trust_remote_code)
-    widths, text = list_input_widths(model, where=WHERE), f"compressed-tensors, {scheme}"
+    widths = list_input_widths(model, where=WHERE)
+    text = f"compressed-tensors, {scheme}"
     if scheme == "w4a16":
         size = choose_group_size(widths, where=WHERE)
         if job.method.prunes:

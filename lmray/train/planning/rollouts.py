@@ -39,7 +39,8 @@ def check_rollouts(
 
 
 def _check_engine(job: TrainJob, engine: EngineConfig) -> None:
-    where, hint = "method.engine", "use `native`"
+    where = "method.engine"
+    hint = "use `native`"
     if not engine.supports_logprobs or not engine.max_adapters:
         found = f"`{engine.name}` as configured lacks adapters or log-probabilities, which rollouts need"
         raise ConfigError(where, found, hint=f"{hint}, or `vllm` with `max_adapters` of at least 1")

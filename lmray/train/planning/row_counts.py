@@ -24,7 +24,8 @@ def count_rows(
     counts: dict[str, int] = {"trained": 0, "searched": 0, "held_out": 0, "escaped": 0}
     for split, names in ((examples.train, ("trained", "searched")), (examples.eval, ("held_out",))):
         rows = _map_sources(split, paired=paired)
-        is_remaining, table = np.bincount(rows) > 0, tables[names[0]]
+        is_remaining = np.bincount(rows) > 0
+        table = tables[names[0]]
         by_name = {name: tables[name].sources for name in names if name in tables}
         by_name["also held out"] = duplicates if split is examples.train else NO_INDICES
         by_name |= {"over max_length": table.collect("dropped_S"), "no token to learn": table.collect("empty_S")}

@@ -38,7 +38,8 @@ def _describe_rows(examples: TokenTable) -> dict[str, Any]:
     locations = sorted({examples.locations[int(row)] for row in chosen})
     stats: dict[str, Any] = {"rows": len(locations), "rows_digest": sha256_json(locations)}
     if len(locations) <= MAX_LISTED:
-        files, rows = examples.locations.files_M[chosen], examples.locations.rows_M[chosen]
+        files = examples.locations.files_M[chosen]
+        rows = examples.locations.rows_M[chosen]
         order = np.lexsort((rows, files))
         used, firsts = np.unique(files[order], return_index=True)
         parts = np.split(rows[order], firsts[1:])
@@ -76,7 +77,8 @@ def _describe_split(examples: TokenTable) -> dict[str, Any]:
 
 def make_histogram(lengths: Sequence[int] | np.ndarray) -> dict[str, list[int]]:
     """At most NUM_BINS equal bins; `counts[i]` is the number of `lengths` in `[edges[i], edges[i + 1])`."""
-    low, high = int(np.min(lengths)), int(np.max(lengths))
+    low = int(np.min(lengths))
+    high = int(np.max(lengths))
     width = max(1, -(-(high - low + 1) // NUM_BINS))
     counts = np.bincount((np.asarray(lengths) - low) // width).tolist()
     return {"edges": [low + width * index for index in range(len(counts) + 1)], "counts": counts}

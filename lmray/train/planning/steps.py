@@ -161,7 +161,8 @@ def check_context_parallel(
     job: TrainJob, shape: ModelShape, sharding: Sharding, *, has_images: bool, is_eager: bool
 ) -> None:
     """Raises ConfigError if workers cannot share a sequence, or form groups, in this job."""
-    size, where = sharding.context_parallel_size, "sharding.context_parallel"
+    size = sharding.context_parallel_size
+    where = "sharding.context_parallel"
     if job.resources.workers.elastic and (size > 1 or getattr(sharding, "dp_shard_size", None)):
         found = "`context_parallel` and `dp_shard_size` need a fixed number of workers"
         raise ConfigError("sharding", found, hint=f"set `resources.workers={job.resources.workers.max}`")

@@ -40,7 +40,8 @@ class PreparedTeacher:
         if quantization := self.config.spec.quantization:
             check_bitsandbytes("method.teacher.quantization")
         if dtype not in self._shapes:
-            folder, trust_remote_code = self.model.folder, self.trust_remote_code
+            folder = self.model.folder
+            trust_remote_code = self.trust_remote_code
             self._shapes[dtype] = read_shape(
                 folder, dtype=dtype, quantization=quantization, trust_remote_code=trust_remote_code
             )
@@ -52,7 +53,8 @@ class PreparedTeacher:
         return identity | {"summary": self._describe(dtype, data)}
 
     def _describe(self, dtype: str, data: Mapping[str, Any]) -> str:
-        config, size = self.config, human_count(self.get_shape(dtype).total)
+        config = self.config
+        size = human_count(self.get_shape(dtype).total)
         compared = f"all {self.num_tokens} logits" if config.top_k is None else f"top {config.top_k} logits"
         kept = "computed in every step"
         if config.top_k is not None and config.is_cached:  # an int32 and a float32 per logit, and the tail
@@ -75,7 +77,8 @@ def prepare_teacher(job: TrainJob, tokenizer: Any, student: Any, *, has_images: 
     if has_images:
         hint = "train `method: sft`, whose `kl_to_base` takes images"
         raise DataError("data", f"has images, and the teacher of `{job.method.name}` reads only text", hint=hint)
-    spec, trust_remote_code = config.spec, job.model.trust_remote_code
+    spec = config.spec
+    trust_remote_code = job.model.trust_remote_code
     try:
         model = find_model(
             spec.source, spec.revision, storage=job.storage, trust_remote_code=trust_remote_code, weights=False
@@ -132,5 +135,6 @@ def _check_sizes(job: TrainJob, config: TeacherConfig, model_config: Any, num_to
         raise ConfigError("data.max_length", found, allowed=f"up to {limit}", hint=f"`data.max_length={limit}`")
     if config.top_k is not None and config.top_k >= num_tokens:
         where = "method.teacher.top_k" if job.method.prunes else "method.top_k"
-        found, hint = f"is {config.top_k}, of {num_tokens} tokens", f"`{where}=null` compares them all"
+        found = f"is {config.top_k}, of {num_tokens} tokens"
+        hint = f"`{where}=null` compares them all"
         raise ConfigError(where, found, allowed=f"1 to {num_tokens - 1}", hint=hint)

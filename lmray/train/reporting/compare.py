@@ -61,7 +61,8 @@ class RunComparison:
 
     def best(self, name: str) -> frozenset[int]:
         """Indices of the runs with the best value of metric `name`; empty if no value is better than another."""
-        better, values = get_metric(name).better, [value for value in self.metrics[name] if value is not None]
+        better = get_metric(name).better
+        values = [value for value in self.metrics[name] if value is not None]
         if not better or len(set(values)) < 2 or name.startswith("base."):
             return frozenset()
         best = min(values) if better == "min" else max(values)

@@ -126,7 +126,8 @@ def _oom_section(run: RunRecord) -> Iterator[str]:
     for entry in run.memory["history"] if run.memory else ():
         yield render_paragraph(f"Out of memory {describe_oom(entry)}: {entry['found']}", "bad")
     if run.memory and run.result:
-        size, batch_size = run.result.details["micro_batch"], run.plan.rows_per_step
+        size = run.result.details["micro_batch"]
+        batch_size = run.plan.rows_per_step
         yield render_paragraph(f"Finished with micro-batch size {size}; the batch size stayed {batch_size}.")
 
 
@@ -214,12 +215,14 @@ def _pruning_section(run: RunRecord) -> Iterator[str]:
 
 
 def _format_range(counts: Sequence[int]) -> str:
-    low, high = min(counts), max(counts)
+    low = min(counts)
+    high = max(counts)
     return f"{low}" if low == high else f"{low} to {high}"
 
 
 def _resources_section(run: RunRecord) -> Iterator[str]:
-    metrics, details = run.metrics, run.result.details if run.result else {}
+    metrics = run.metrics
+    details = run.result.details if run.result else {}
     times = [(label, metrics[name], human_seconds(metrics[name])) for name, label in TIMES.items() if name in metrics]
     rows = [
         (f"worker {rank}, peak memory", number_cell(human_bytes(peak)))
@@ -276,7 +279,8 @@ def _describe_rows(part: str, stats: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _counts_row(label: str, stats: Mapping[str, int]) -> tuple[str | Cell, ...]:
-    examples, tokens = stats["examples"], stats["tokens"]
+    examples = stats["examples"]
+    tokens = stats["tokens"]
     share = stats["supervised_tokens"] / tokens
     return label, *map(number_cell, (f"{examples:,}", human_count(tokens), f"{tokens / examples:.0f}", f"{share:.0%}"))
 

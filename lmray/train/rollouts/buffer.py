@@ -68,8 +68,13 @@ class RolloutBuffer(TrainerCallback):
     def __init__(self, job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, collator: MicroBatchCollator):
         config = job.method.rollout_config
         assert config is not None
-        self.job, self.plan, self.prepared, self.ctx, self._config = job, plan, prepared, collator.ctx, config
-        self._collator, self._collector = collator, RolloutCollector(job, prepared.tokenizer, collator.policy, self.ctx)
+        self.job = job
+        self.plan = plan
+        self.prepared = prepared
+        self.ctx = collator.ctx
+        self._config = config
+        self._collator = collator
+        self._collector = RolloutCollector(job, prepared.tokenizer, collator.policy, self.ctx)
         self.dispatcher = self._collector.dispatcher
         if config.max_staleness and self.dispatcher is None:
             found = "needs rollout workers, and this run was started without them"
@@ -107,7 +112,9 @@ class RolloutBuffer(TrainerCallback):
         return {"eval.rollout_loss": self._evaluate_objective(rows)}
 
     def _evaluate_objective(self, rows: Sequence[PackedSequence]) -> float:
-        policy, total, count = self._collator.policy, 0.0, 0
+        policy = self._collator.policy
+        total = 0.0
+        count = 0
         for batch, loss in self._forward(rows, policy.loss_no_grad, "loss of held-out rollouts"):
             total += float(loss)
             count += policy.objective.count(batch)
@@ -135,7 +142,8 @@ class RolloutBuffer(TrainerCallback):
         del self._collator, self._collector
 
     def _load_or_collect(self, number: int) -> RolloutRound:
-        prompts, timing = self._prompts(number), dict[str, float]()
+        prompts = self._prompts(number)
+        timing = dict[str, float]()
         stored = self.ctx.broadcast_from_rank0(lambda: self._read_round(number))
         if self._config.max_staleness:
             self._submit(number)
@@ -143,7 +151,8 @@ class RolloutBuffer(TrainerCallback):
         if stored is None:
             rollouts = self._collector.collect(prompts, label=ROUND_LABEL.format(number + 1), **self._sampling)
             timing = self.dispatcher.last_metrics if self.dispatcher else {}
-            staleness, advantages_A = int(timing.get("train.staleness", 0)), self._advantages(rollouts)
+            staleness = int(timing.get("train.staleness", 0))
+            advantages_A = self._advantages(rollouts)
             old_AT = self._old_logprobs(prompts, rollouts, advantages_A)
             with self.ctx.sync_errors():
                 if self.ctx.rank == 0:
@@ -191,7 +200,8 @@ class RolloutBuffer(TrainerCallback):
         """A training row for each completion with a non-zero advantage."""
         for index in advantages_A.nonzero()[:, 0].tolist():
             example = prompts[index // self._config.num_generations]
-            prompt_ids, length = self._collector.encode_prompt(example), int(rollouts.lengths_A[index])
+            prompt_ids = self._collector.encode_prompt(example)
+            length = int(rollouts.lengths_A[index])
             ids = rollouts.ids_AT[index, :length].numpy()
             extras = {
                 "advantage": np.array([float(advantages_A[index])], dtype=np.float32),
@@ -199,7 +209,8 @@ class RolloutBuffer(TrainerCallback):
                 **({} if old_AT is None else {"old_logprobs": old_AT[index, :length].numpy()}),
             }
             labels = np.concatenate([np.full(len(prompt_ids), IGNORED), ids])
-            input_ids, images = np.concatenate([prompt_ids, ids]), list_images(example.prompt)
+            input_ids = np.concatenate([prompt_ids, ids])
+            images = list_images(example.prompt)
             yield (TokenizedExample(input_ids, labels, example.where, extras=extras, images=images),)
 
     def _old_logprobs(
@@ -209,7 +220,8 @@ class RolloutBuffer(TrainerCallback):
         gradient, which alone reads them, and for a fresh round of one step, whose own forward pass has them."""
         if not self._config.rewards or not (self._steps_per_round > 1 or self._config.max_staleness):
             return None
-        policy, rows = self._collator.policy, list(self._rows(prompts, rollouts, advantages_A, None))
+        policy = self._collator.policy
+        rows = list(self._rows(prompts, rollouts, advantages_A, None))
         old_AT = torch.zeros_like(rollouts.logprobs_AT)
         indices = advantages_A.nonzero()[:, 0].tolist()
         for batch, logprobs_N in self._forward(rows, policy.logprobs_no_grad, "log-probabilities of rollouts"):

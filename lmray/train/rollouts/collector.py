@@ -66,7 +66,11 @@ class RolloutCollector:
     def __init__(self, job: TrainJob, tokenizer: Any, policy: Policy, ctx: RunContext):
         config = job.method.rollout_config
         assert config is not None
-        self.job, self.tokenizer, self.policy, self.ctx, self.config = job, tokenizer, policy, ctx, config
+        self.job = job
+        self.tokenizer = tokenizer
+        self.policy = policy
+        self.ctx = ctx
+        self.config = config
         model: Any = policy.model
         self._stop_token_ids = get_stop_token_ids(model, tokenizer)
         # Training would take a sampled image token for the place of an image.
@@ -121,7 +125,8 @@ class RolloutCollector:
     ) -> list[SamplingInput]:
         requests: list[SamplingInput] = []
         for number in numbers:
-            prompt, images = self.encode_prompt(examples[number]), self._list_images(examples[number])
+            prompt = self.encode_prompt(examples[number])
+            images = self._list_images(examples[number])
             for repeat in range(num_generations):
                 requests.append((prompt, self._sampling(prompt, temperature, f"{label} {number} {repeat}"), images))
         return requests
@@ -178,11 +183,13 @@ class RolloutCollector:
         """(A, R) the scores of the completions in `tensors`. Each rank computes those of its prompts."""
         scores_AR = torch.zeros(len(examples) * num_generations, len(self._scorers), dtype=torch.float64)
         numbers = range(self.ctx.rank, len(examples), self.ctx.world_size)
-        indices, completions = _list_indices(numbers, num_generations), list[RewardInput]()
+        indices = _list_indices(numbers, num_generations)
+        completions = list[RewardInput]()
         with self.ctx.sync_errors():
             blocks = {at: find_prompt_block(self.tokenizer, self.encode_prompt(examples[at])) for at in numbers}
             for index in indices:
-                number, length = index // num_generations, int(tensors["lengths_A"][index])
+                number = index // num_generations
+                length = int(tensors["lengths_A"][index])
                 ids = tuple(tensors["ids_AT"][index, :length].tolist())
                 text = self.decode(ids[:-1] if tensors["finished_A"][index] else ids)
                 completions.append(RewardInput(examples[number], text, length, ids, blocks[number]))

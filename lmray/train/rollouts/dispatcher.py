@@ -45,7 +45,8 @@ class RolloutDispatcher(TrainerCallback):
     """Submits sampling tasks to the rollout workers, and waits for them. A task is known by its label."""
 
     def __init__(self, sampler: RemoteSampler, ctx: RunContext):
-        self._sampler, self._ctx = sampler, ctx
+        self._sampler = sampler
+        self._ctx = ctx
         self._tasks: dict[str, _Task] = {}
         self._executor = ThreadPoolExecutor(MAX_CONCURRENT_TASKS, thread_name_prefix="lmray-rollouts")
         self._step = 0
@@ -71,7 +72,8 @@ class RolloutDispatcher(TrainerCallback):
     def wait(self, label: str) -> list[SampledCompletion]:
         """The task's completions; none on the other ranks. Raises the workers' errors, and StepAbortedError on a stop
         request, on every rank. Collective."""
-        task, started = self._tasks[label], time.perf_counter()
+        task = self._tasks[label]
+        started = time.perf_counter()
         with HEARTBEAT.suspend("waiting for rollout workers"):
             while (status := self._ctx.broadcast_from_rank0(partial(self._poll, label))) == "running":
                 pass  # one short broadcast after another: none can time out, however long sampling takes

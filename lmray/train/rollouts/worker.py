@@ -22,10 +22,12 @@ class RolloutSampler:
     """The job's base model in its method's engine, computing in `dtype`. Raises the errors of loading and starting."""
 
     def __init__(self, job: TrainJob, *, dtype: str, device: str, threads: int):
-        config, spec = job.method.rollout_config, job.model
+        config = job.method.rollout_config
+        spec = job.model
         assert config is not None
         limit_onednn_cache()
-        engine, source = config.engine.model_copy(update={"max_length": job.data.max_length}), find_job_model(job)
+        engine = config.engine.model_copy(update={"max_length": job.data.max_length})
+        source = find_job_model(job)
         options = {"quantization": spec.quantization, "rope_scaling": spec.rope_scaling}
         model = load_model_for_engine(
             engine, source.folder, dtype=dtype, device=device, trust_remote_code=job.model.trust_remote_code, **options
@@ -34,7 +36,8 @@ class RolloutSampler:
             enable_feature_cache(model, source.digest, dtype, spec.quantization)
         tokenizer = load_tokenizer(source.folder, chat=False, trust_remote_code=job.model.trust_remote_code)
         stops = get_stop_token_ids(model, tokenizer)
-        self._loop, self._number = asyncio.Runner(), 0
+        self._loop = asyncio.Runner()
+        self._number = 0
         placement = Placement(job.resources.gpus_per_worker)
         self._engine = engine.start_on(placement, model, stop_token_ids=stops, threads=threads, tokenizer=tokenizer)
 

@@ -39,7 +39,8 @@ class Draft(SpeculationConfig):
         return self.model_copy(update={"model": str(folder)})
 
     def check(self, model: Any) -> None:
-        draft, hint = self._make_meta_model(), "use a smaller model of the same family"
+        draft = self._make_meta_model()
+        hint = "use a smaller model of the same family"
         if (reason := find_unsupported_reason(draft)) is not None:
             raise ConfigError(_WHERE, f"`{self.model}` cannot be a draft model: {reason}")
         expected, size = (int(each.get_input_embeddings().weight.shape[0]) for each in (model, draft))
@@ -100,9 +101,11 @@ class _DraftModelProposer:
 
     def _catch_up(self, sequences: Sequence_[Sequence]) -> dict[int, SequenceInput]:
         """The uncomputed tokens of each sequence, by index. A long backlog yields a prefill chunk without logits."""
-        budget, inputs = self._limits.max_prefill_tokens, {}
+        budget = self._limits.max_prefill_tokens
+        inputs = {}
         for index, sequence in enumerate(sequences):
-            start, end = self._count_computed(sequence), len(sequence.token_ids)
+            start = self._count_computed(sequence)
+            end = len(sequence.token_ids)
             can_draft = end - start <= _MAX_CATCH_UP_TOKENS
             if not can_draft:
                 end = min(end - 1, start + budget)

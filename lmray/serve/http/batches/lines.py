@@ -57,7 +57,8 @@ def split_lines(path: Path, limits: HttpLimits) -> Iterator[RawLine]:
     max_bytes = limits.max_body_bytes + limits.max_image_bytes * 7 // 5
     with open(path, "rb") as file:
         for number in count(1):
-            offset, content = file.tell(), file.readline(max_bytes + 1)
+            offset = file.tell()
+            content = file.readline(max_bytes + 1)
             if not content:
                 return
             is_too_long = len(content) > max_bytes
@@ -110,7 +111,8 @@ def find_model_name(path: Path, endpoint: str, limits: HttpLimits, *, where: str
     """The batch's model: the most frequent one at the start of the file, so that a mistyped name costs only its line.
     Raises DataError if no request there is valid."""
     head = takewhile(lambda raw: raw.offset < HEAD_BYTES, islice(split_lines(path, limits), HEAD_LINES))
-    models, first_problem = Counter[str](), ""
+    models = Counter[str]()
+    first_problem = ""
     for line in (parse_line(raw, endpoint, limits) for raw in head if not is_blank(raw)):
         if line.body is not None:
             models[line.body["model"]] += 1

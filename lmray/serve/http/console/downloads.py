@@ -26,7 +26,8 @@ from lmray.serve.protocol.failures import HttpError, RequestError, error_body
 
 SHEET_PROGRAM = "lmray.serve.http.console.sheet"
 ROLES = ("prompt", "context", "system")
-MAX_ANSWER_BYTES, CHUNK_BYTES = 32 * 2**20, 2**20
+MAX_ANSWER_BYTES = 32 * 2**20
+CHUNK_BYTES = 2**20
 ADAPTER_FORMATS = ("peft", "gguf-lora")
 EXPORT_TIMEOUT_S = 1800.0
 logger = get_logger(__name__)
@@ -34,7 +35,8 @@ logger = get_logger(__name__)
 
 class DownloadRoutes:
     def __init__(self, team: TeamRoutes, jobs: JobRecords, limits: HttpLimits):
-        self._team, self._jobs = team, jobs
+        self._team = team
+        self._jobs = jobs
         self._limits = limits.model_copy(update={"max_body_bytes": MAX_ANSWER_BYTES})
         self._exporting = asyncio.Lock()
 

@@ -18,13 +18,15 @@ from lmray.serve.http.page import summarize_load
 from lmray.serve.keys import LOCAL_TEAM
 from lmray.storage.store import Store
 
-NUM_DAYS, NUM_ENTRIES = 30, 100
+NUM_DAYS = 30
+NUM_ENTRIES = 100
 COUNTS = ("requests", "errors", "prompt_tokens", "completion_tokens", "training_tokens")
 
 
 async def get_endpoint(http: Request) -> dict[str, Any]:
     authorize_admin(http)
-    state, latency = http.app.state, {}
+    state = http.app.state
+    latency = {}
     for label, histogram in (
         ("Time to first token", state.metrics.first_token_s),
         ("Time per token", state.metrics.inter_token_s),
@@ -50,7 +52,8 @@ async def get_history(http: Request) -> dict[str, Any]:
 
 def _read_history(store: Store, teams: Mapping[tuple[str, str], str]) -> dict[str, Any]:
     """`teams`: by endpoint and key, where they are known; any other key stands for itself."""
-    since, totals = time.strftime("%Y-%m-%d", time.gmtime(time.time() - NUM_DAYS * 86_400)), defaultdict(Counter)
+    since = time.strftime("%Y-%m-%d", time.gmtime(time.time() - NUM_DAYS * 86_400))
+    totals = defaultdict(Counter)
     for (day, endpoint, key, _), usage in read_usage(store).items():
         if day >= since:
             team = teams.get((endpoint, key), f"key {key}" if key else LOCAL_TEAM)

@@ -25,7 +25,9 @@ from lmray.data.mappings.text import Text
 from lmray.data.readers.files import read_rows
 from lmray.errors import DataError
 
-NUM_ROWS, MAX_COLUMNS, MAX_CELL_CHARS = 8, 200, 400
+NUM_ROWS = 8
+MAX_COLUMNS = 200
+MAX_CELL_CHARS = 400
 MAX_COUNTED_ROWS = 20_000
 MAX_MEMORY_BYTES = 4 * 2**30
 

@@ -22,7 +22,8 @@ from lmray.serve.teams.records import list_teams
 from lmray.storage.store import Store
 
 REPORTS = ("report.html", "comparison.html")
-MAX_COMPARED, MAX_LISTED = 10, 200
+MAX_COMPARED = 10
+MAX_LISTED = 200
 LISTS = {"sweep": "sweeps", "pipeline": "pipelines"}
 """Kind -> the list that has it, if that is not `runs`."""
 T = TypeVar("T")
@@ -52,7 +53,9 @@ class StoreRoutes:
     """`endpoint`: the one whose teams' models get their names."""
 
     def __init__(self, store: Store, endpoint: str):
-        self.store, self._endpoint, self.index = store, endpoint, RunIndex(store)
+        self.store = store
+        self._endpoint = endpoint
+        self.index = RunIndex(store)
 
     async def list_runs(
         self,
@@ -68,7 +71,8 @@ class StoreRoutes:
         authorize_admin(http)
 
         def read_page() -> dict[str, Any]:
-            labels, words = self._list_labels(), search.lower().split()
+            labels = self._list_labels()
+            words = search.lower().split()
             listed = [run for run in self.index.list_runs() if kinds in (None, LISTS.get(run.kind, "runs"))]
             texts = (f"{run.text} {run.state} {_get_label(run, labels) or ''}".lower() for run in listed if words)
             found = [run for run, text in zip(listed, texts, strict=False) if all(word in text for word in words)]
@@ -88,7 +92,8 @@ class StoreRoutes:
             await self.check_run(http, re.sub(r"/trials/[\w-]+\Z", "", path))
 
         def read() -> dict[str, Any]:
-            curves, data = [self.index.read_curves(path) for path in paths], []
+            curves = [self.index.read_curves(path) for path in paths]
+            data = []
             for path, own in zip(paths, curves, strict=True):
                 data.append(
                     {"name": path, "points": own.get(metric, []), "settings": self.index.read_run(path).settings}
@@ -129,7 +134,8 @@ class StoreRoutes:
 
     def _describe_artifacts(self) -> list[dict[str, Any]]:
         """Versions newest first. One that cannot be read is listed with its `error`."""
-        registry, labels = Artifacts(self.store), self._list_labels()
+        registry = Artifacts(self.store)
+        labels = self._list_labels()
         # The first run that registered a version.
         runs = {run.artifact: run.name for run in sort_runs(self.index.list_runs(), "time", is_descending=True)}
         described = []

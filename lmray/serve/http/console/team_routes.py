@@ -47,7 +47,10 @@ _SHOWN_ELSEWHERE = re.compile(r"bad rows skipped: |\d+ rows have an empty comple
 
 class TeamRoutes:
     def __init__(self, teams: Teams, jobs: FineTuningJobs, plan: FineTuningPlan, limits: HttpLimits):
-        self._teams, self._jobs, self._plan, self._limits = teams, jobs, plan, limits
+        self._teams = teams
+        self._jobs = jobs
+        self._plan = plan
+        self._limits = limits
         self._previews = asyncio.Semaphore(MAX_PREVIEWS)
 
     async def get_session(self, http: Request) -> dict[str, Any]:
@@ -114,7 +117,9 @@ class TeamRoutes:
 
     def _read_report(self, team: str, id: str) -> str | None:
         """The run's report with the names that the team knows in place of the server's paths."""
-        store, files, record = self._teams.store, self._teams.files, self._jobs.records.get(team, id)
+        store = self._teams.store
+        files = self._teams.files
+        record = self._jobs.records.get(team, id)
         if (html := read_report(store, record.run_name)) is None:
             return None
         used = [file for file in files.iterate(team) if file.id in record.file_ids]
@@ -124,7 +129,8 @@ class TeamRoutes:
         return redact_report(html, names)
 
     def _format_yaml(self, team: str, id: str, *, has_keys: bool) -> str | None:
-        record, validation = self._jobs.records.get(team, id), self._jobs.read_validation(team, id)
+        record = self._jobs.records.get(team, id)
+        validation = self._jobs.read_validation(team, id)
         if validation is None or not validation.job:
             return None
         names = {file.id: PurePath(file.filename).name for file in self._teams.files.iterate(team)}
@@ -181,7 +187,8 @@ def summarize_validation(validation: Validation) -> dict[str, Any]:
     """Row counts, bad rows, examples with their loss mask, time and memory; or the `error`."""
     if validation.error is not None:
         return {"error": validation.error.message}
-    report, data = validation.report, validation.report["data"]
+    report = validation.report
+    data = validation.report["data"]
     empty = [f"{where}: the answer is empty" for where in data["findings"]["empty_rows"]]
     return {
         "rows": data["row_counts"],
@@ -199,7 +206,8 @@ def summarize_validation(validation: Validation) -> dict[str, Any]:
 def format_job_file(job: Mapping[str, Any], *, name: str, filenames: Sequence[str], base: str | None) -> str:
     """`job` as a file for `lmray run`: a run of its own called `name`, which reads the training file and the validation
     file from `filenames`. With `base`, the model's public name, nothing in it tells about the server."""
-    defaults, data = dump(ModelSpec(source="-")), dict(job["data"])
+    defaults = dump(ModelSpec(source="-"))
+    data = dict(job["data"])
     model = {key: value for key, value in job["model"].items() if value != defaults.get(key)}
     if base is not None and model["source"].startswith("/"):
         model["source"] = base
@@ -215,7 +223,8 @@ def format_job_file(job: Mapping[str, Any], *, name: str, filenames: Sequence[st
 def _format_lines(tree: Mapping[str, Any]) -> Iterator[str]:
     """YAML with each short value on one line, and the longer ones as blocks."""
     for key, value in tree.items():
-        name, inline = to_inline_yaml(key), to_inline_yaml(value)
+        name = to_inline_yaml(key)
+        inline = to_inline_yaml(value)
         if len(inline) > MAX_INLINE_CHARS and isinstance(value, dict):
             yield from (f"{name}:", *(f"  {line}" for line in _format_lines(value)))
         elif len(inline) > MAX_INLINE_CHARS and isinstance(value, list) and len(value) == 1 and type(value[0]) is dict:

@@ -94,7 +94,8 @@ def summarize_load(engines: Sequence[Mapping[str, Any]], *, num_requests: int) -
     def total(name: str) -> int:
         return sum(int(engine.get(name, 0)) for engine in engines)
 
-    running, now_s = total("running"), time.monotonic()
+    running = total("running")
+    now_s = time.monotonic()
     return {
         "replicas": len(engines),
         "running": running,

@@ -29,7 +29,8 @@ def add_team_admin_routes(app: FastAPI) -> None:
 
 class _AdminRoutes:
     def __init__(self, teams: Teams, jobs: FineTuningJobs):
-        self._teams, self._jobs = teams, jobs
+        self._teams = teams
+        self._jobs = jobs
 
     async def list(self, http: Request) -> dict[str, Any]:
         http.app.state.auth.require_admin(http)
@@ -48,10 +49,12 @@ class _AdminRoutes:
         """`cancel`; for a fine-tuning job also `pause` and `resume`. The caller has checked the key."""
         record = next((one for one in await self._teams.call(self._teams.list_active) if one.id == id), None)
         if isinstance(record, FineTuningRecord) and action in ("cancel", "pause", "resume"):
-            kind, (record, has_changed) = "fine_tuning", await self._teams.call(self._jobs.act, record.team, id, action)
+            kind = "fine_tuning"
+            (record, has_changed) = await self._teams.call(self._jobs.act, record.team, id, action)
         elif isinstance(record, BatchRecord) and action == "cancel":
             batches = Records(self._teams.store, self._teams.endpoint, BatchRecord)
-            kind, (record, has_changed) = "batch", await self._teams.call(cancel_batch, batches, record.team, id)
+            kind = "batch"
+            (record, has_changed) = await self._teams.call(cancel_batch, batches, record.team, id)
             self._teams.wake()
         else:
             raise HttpError(404, error_body(f"no unfinished job `{id}` that can {action}", code="not_found"))

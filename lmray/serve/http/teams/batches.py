@@ -54,13 +54,16 @@ def add_batch_routes(app: FastAPI, plans: Sequence[ServePlan]) -> None:
 
 class _BatchRoutes:
     def __init__(self, teams: Teams, plans: Sequence[ServePlan]):
-        self._teams, self._plans, self._limits = teams, {plan.model_name: plan for plan in plans}, plans[0].limits
+        self._teams = teams
+        self._plans = {plan.model_name: plan for plan in plans}
+        self._limits = plans[0].limits
         self._dispatcher = teams.add_dispatcher(BatchRecord)
         self._records = self._dispatcher.records
 
     async def create(self, http: Request) -> dict[str, Any]:
         """The model is resolved here, with the request's key, and never by the job."""
-        (team, quota), call = self._teams.authorize(http), self._teams.call
+        (team, quota) = self._teams.authorize(http)
+        call = self._teams.call
         content = await read_body(http, self._limits)
         request = await call(lambda: BatchRequest.parse(parse_body(content)))
         model = await call(self._read_model, team, request, quota.max_stored_bytes)
@@ -106,7 +109,8 @@ class _BatchRoutes:
 
     def _read_model(self, team: str, request: BatchRequest, max_stored_bytes: int | None) -> str:
         """The model that the input file names. Raises RequestError and HttpError."""
-        files, param = self._teams.files, "input_file_id"
+        files = self._teams.files
+        param = "input_file_id"
         file = files.get(team, request.input_file_id, param)
         if file.purpose != "batch":
             raise RequestError(param, f"`{file.id}` has the purpose `{file.purpose}`", allowed="batch")

@@ -44,8 +44,12 @@ def add_file_routes(app: FastAPI, teams: Teams, *, max_file_bytes: int, limits: 
 
 class _FileRoutes:
     def __init__(self, teams: Teams, max_file_bytes: int, limits: HttpLimits):
-        self._teams, self._files, self._max_file_bytes, self._limits = teams, teams.files, max_file_bytes, limits
-        self._uploads, self._timeout_s = Uploads(teams.store, teams.endpoint, teams.files), limits.body_timeout_s
+        self._teams = teams
+        self._files = teams.files
+        self._max_file_bytes = max_file_bytes
+        self._limits = limits
+        self._uploads = Uploads(teams.store, teams.endpoint, teams.files)
+        self._timeout_s = limits.body_timeout_s
         self._spooled_bytes = Counter[str]()
         """By team, the bytes of the uploads in progress, which count toward its quota."""
 
@@ -80,14 +84,17 @@ class _FileRoutes:
     async def _receive(self, http: Request, form_fields: tuple[str, ...], **facts: Any) -> FileRecord:
         """Stores the file of a form, with `facts` or else those of the form. Refuses it by its `Content-Length` before
         reading any of it, else as soon as it is too large."""
-        (team, quota), call = self._teams.authorize(http), self._teams.call
-        declared, max_stored = http.headers.get("content-length", ""), quota.max_stored_bytes
+        (team, quota) = self._teams.authorize(http)
+        call = self._teams.call
+        declared = http.headers.get("content-length", "")
+        max_stored = quota.max_stored_bytes
         min_bytes = int(declared[:20]) - FORM_BYTES if declared.isascii() and declared.isdecimal() else 0
         self._check_size(min_bytes)
         boundary = parse_boundary(http.headers.get("content-type", ""))
         stored_bytes = 0 if max_stored is None else await call(self._files.count_bytes, team)
         check_stored_bytes(stored_bytes + min_bytes, max_stored)
-        path, num_counted = await call(self._files.make_spool_path, team), 0
+        path = await call(self._files.make_spool_path, team)
+        num_counted = 0
         try:
             with await call(lambda: path.open("wb")) as file:
                 upload = UploadParser(boundary, file, form_fields)
@@ -139,7 +146,10 @@ class _FileRoutes:
 
     async def _read_chunks(self, http: Request) -> AsyncIterator[bytes]:
         """The body, in chunks that are worth a thread."""
-        parts, stream, num_buffered, num_bytes = list[bytes](), http.stream(), 0, 0
+        parts = list[bytes]()
+        stream = http.stream()
+        num_buffered = 0
+        num_bytes = 0
         while True:
             try:
                 async with asyncio.timeout(self._timeout_s):
@@ -150,11 +160,13 @@ class _FileRoutes:
             if part is None:
                 break
             parts.append(part)
-            num_buffered, num_bytes = num_buffered + len(part), num_bytes + len(part)
+            num_buffered = num_buffered + len(part)
+            num_bytes = num_bytes + len(part)
             self._check_size(num_bytes - FORM_BYTES)
             if num_buffered >= CHUNK_BYTES:
                 yield b"".join(parts)
-                parts, num_buffered = [], 0
+                parts = []
+                num_buffered = 0
         yield b"".join(parts)
 
     def _check_size(self, num_bytes: int) -> None:

@@ -40,11 +40,15 @@ def add_fine_tuning_routes(app: FastAPI, teams: Teams, jobs: FineTuningJobs, lim
 
 class _JobRoutes:
     def __init__(self, teams: Teams, jobs: FineTuningJobs, limits: HttpLimits):
-        self._teams, self._jobs, self._limits = teams, jobs, limits
+        self._teams = teams
+        self._jobs = jobs
+        self._limits = limits
 
     async def create(self, http: Request) -> dict[str, Any]:
-        (team, quota), call = self._teams.authorize(http), self._teams.call
-        key, content = http.app.state.auth.authenticate(http), await read_body(http, self._limits)
+        (team, quota) = self._teams.authorize(http)
+        call = self._teams.call
+        key = http.app.state.auth.authenticate(http)
+        content = await read_body(http, self._limits)
         may_use = bool if key is None else key.can_access
         record = await call(lambda: self._jobs.make_record(team, parse_body(content), may_use=may_use))
         options = {"max_active": quota.max_active_jobs, "repeat": Repeat.from_headers(http.headers)}
@@ -55,7 +59,8 @@ class _JobRoutes:
 
     async def list(self, http: Request) -> dict[str, Any]:
         team, _ = self._teams.authorize(http)
-        query, matches = PageQuery.parse(http.query_params, max_limit=MAX_LISTED), _parse_filter(http.query_params)
+        query = PageQuery.parse(http.query_params, max_limit=MAX_LISTED)
+        matches = _parse_filter(http.query_params)
 
         def read_page() -> dict[str, Any]:
             records = filter(matches, self._jobs.records.iterate(team, query))

@@ -113,7 +113,9 @@ def add_to_document(document: dict[str, Any], *, max_file_bytes: int) -> None:
     content["responses"]["200"]["content"] = {"application/octet-stream": {}}
     create = describe("Create a fine-tuning job.", JobObject, 400, 404, 408, 413, 429)
     create["requestBody"] = {"required": True, "content": {"application/json": {"schema": refer(FineTuningRequest)}}}
-    delete, job, limit = describe("Delete a file.", DeletedFile, 404, 409), fine_tuning.PATH, fine_tuning.MAX_LISTED
+    delete = describe("Delete a file.", DeletedFile, 404, 409)
+    job = fine_tuning.PATH
+    limit = fine_tuning.MAX_LISTED
     paths = {
         "/v1/files": {"post": upload, "get": listing},
         "/v1/files/{id}": {"get": describe("One file.", FileObject, 404), "delete": delete},

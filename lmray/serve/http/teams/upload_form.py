@@ -13,10 +13,13 @@ from lmray.serve.protocol.failures import RequestError
 from lmray.serve.teams.files import choose_suffix
 
 PURPOSES = ("fine-tune", "batch")
-ANCHOR, SECONDS = "expires_after[anchor]", "expires_after[seconds]"
+ANCHOR = "expires_after[anchor]"
+SECONDS = "expires_after[seconds]"
 FIELDS = ("file", "purpose", ANCHOR, SECONDS)
-MIN_EXPIRY_S, MAX_EXPIRY_S = 3600, 30 * 24 * 3600
-MAX_FIELD_BYTES, MAX_FILENAME_CHARS = 64, 255
+MIN_EXPIRY_S = 3600
+MAX_EXPIRY_S = 30 * 24 * 3600
+MAX_FIELD_BYTES = 64
+MAX_FILENAME_CHARS = 255
 
 
 def parse_boundary(content_type: str) -> bytes:
@@ -34,9 +37,15 @@ class UploadParser:
     def __init__(self, boundary: bytes, file: BinaryIO, fields: tuple[str, ...] = FIELDS):
         """`fields`: those of the form, the first with the content. The first two are required."""
         self._known = fields
-        self.filename, self.num_bytes = "", 0
-        self._file, self._fields, self._is_complete = file, dict[str, bytes](), False
-        self._part, self._header, self._value, self._disposition = "", b"", b"", b""
+        self.filename = ""
+        self.num_bytes = 0
+        self._file = file
+        self._fields = dict[str, bytes]()
+        self._is_complete = False
+        self._part = ""
+        self._header = b""
+        self._value = b""
+        self._disposition = b""
         callbacks: Any = {
             "on_header_field": self._add_header_name,
             "on_header_value": self._add_header_value,
@@ -80,10 +89,12 @@ class UploadParser:
     def _end_header(self) -> None:
         if self._header.lower() == b"content-disposition":
             self._disposition = self._value
-        self._header, self._value = b"", b""
+        self._header = b""
+        self._value = b""
 
     def _begin_part(self) -> None:
-        options, self._disposition = parse_options_header(self._disposition)[1], b""
+        options = parse_options_header(self._disposition)[1]
+        self._disposition = b""
         self._part = options.get(b"name", b"").decode(errors="replace")
         if self._part not in self._known or self._part in self._fields:
             found = "is given twice" if self._part in self._fields else "is not a field of this form"
@@ -106,7 +117,8 @@ class UploadParser:
             raise RequestError(self._part, f"is longer than {MAX_FIELD_BYTES} bytes")
 
     def _end_part(self) -> None:
-        name, text = self._part, self._get_text(self._part)
+        name = self._part
+        text = self._get_text(self._part)
         if name == "purpose" and text not in PURPOSES:
             raise RequestError(name, f"is `{text}`", allowed=", ".join(PURPOSES))
         if name == ANCHOR and text != "created_at":
