@@ -44,7 +44,7 @@ spec:
               - {name: RAY_TMPDIR, value: /tmp}  # KubeRay shares /tmp/ray with the autoscaler; Ray would follow TMPDIR
               - {name: RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO, value: "1"}  # hides GPUs from processes that asked for none
               # Endpoints of a RayService let go of clients that read nothing for a minute.
-              - {name: RAY_SERVE_HTTP_PROXY_CALLBACK_IMPORT_PATH, value: lmray.on_ray.serve.proxy.middlewares}
+              - {name: RAY_SERVE_HTTP_PROXY_CALLBACK_IMPORT_PATH, value: lmray.on_ray.serve.proxy.build_middlewares}
               - {name: LMRAY_SEND_TIMEOUT_S, value: "60"}
             resources:  # the driver of every job runs here and takes up to 2 GiB
               requests: {cpu: "2", memory: 8Gi, ephemeral-storage: 10Gi}
