@@ -69,7 +69,7 @@ endef
 
 # The slow tests, in groups of tests/groups.py.
 # With a space, pytest would take the groups `jobs` and `cluster` for those folders.
-GROUP := $(BIN)/python -m pytest -m "not gpu" --group=
+GROUP := $(BIN)/python -m pytest -m "not gpu" --slow-group=
 ON_NEWEST_RAY := PYTHONPATH=$(CURDIR)/.venv/ray-$(NEWEST_RAY) $(BIN)/python -m pytest -m "not gpu and not slow"
 TEST_GROUPS := test-unit test-distributed test-train test-resume test-jobs test-pipelines test-tune test-serve \
   test-endpoints test-api test-updates test-load test-e2e test-tutorials test-chaos test-nodes test-federated \

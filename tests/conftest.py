@@ -69,7 +69,7 @@ def _freeze_survivors():
 
 
 def pytest_addoption(parser):
-    parser.addoption("--group", choices=GROUPS, help="run only the slow tests of this group (tests/groups.py)")
+    parser.addoption("--slow-group", choices=GROUPS, help="run only the slow tests of this group (tests/groups.py)")
     parser.addoption("--quick", action="store_true", help="do not even import the files that have no quick test")
 
 
@@ -85,7 +85,7 @@ def pytest_collection_modifyitems(config, items):
         parameters = item.name.partition("[")[2].removesuffix("]").split("-")  # which may name a fixture
         if is_integration(item.nodeid, [*item.fixturenames, *parameters]) and not item.get_closest_marker("quick"):
             item.add_marker("integration")
-    if group := config.getoption("--group"):
+    if group := config.getoption("--slow-group"):
         items[:] = [item for item in items if item.get_closest_marker("slow") and find_group(item.nodeid) == group]
     if hasattr(config, "workerinput"):  # an xdist worker
         items.sort(key=rank_by_length)
