@@ -74,8 +74,15 @@ def pytest_addoption(parser):
 
 
 def pytest_ignore_collect(collection_path, config):
-    if config.getoption("--quick") and collection_path.is_file() and collection_path.is_relative_to(TESTS):
-        return not collection_path.relative_to(TESTS).as_posix().startswith(QUICK_PATHS) or None
+    """Importing every test file takes longer than many a test, so files that cannot be selected are left out."""
+    if not (collection_path.is_file() and collection_path.is_relative_to(TESTS)):
+        return None
+    path = collection_path.relative_to(TESTS).as_posix()
+    if config.getoption("--quick") and not path.startswith(QUICK_PATHS):
+        return True
+    group = config.getoption("--slow-group")
+    if group and find_group(path) != group:
+        return True
     return None
 
 

@@ -16,25 +16,20 @@ GROUPS = {
     "cluster": ("cluster/", "distributed/test_bucket_resume.py", "unit/train/test_large_configs.py"),
     "dry-run": ("dry_run/",),
     "vllm": ("vllm/", "contracts/test_engines.py"),
-    "federated": ("federated/", "on_ray/test_federate.py", "unit/federate/"),
+    "flower": ("federated/",),
     "tutorials": ("e2e/test_tutorials.py",),
-    "chaos": ("e2e/test_chaos.py",),
-    "nodes": ("e2e/test_cluster_chaos.py",),
-    "updates": ("e2e/test_load.py::test_failed_update",),
-    "load": ("e2e/test_load.py", "e2e/test_client_libraries.py"),
-    "endpoints": ("on_ray/serve/test_remote.py", "on_ray/serve/test_scale_out.py"),
     "api": ("e2e/test_fine_tuning_api.py",),
-    "serve": ("on_ray/serve/",),
+    "serve": ("on_ray/serve/", "e2e/test_client_libraries.py"),
     "tune": ("on_ray/tune/", "e2e/test_sweep.py"),
-    "pipelines": tuple(f"on_ray/jobs/test_submission.py::test_{name}" for name in ("pipeline", "failed_gate")),
     "jobs": ("on_ray/jobs/",),
-    "train": ("on_ray/train/test_driver.py::test_two_workers_match_one",),
-    "resume": ("on_ray/train/",),
+    "train": ("on_ray/train/", "on_ray/test_federate.py", "e2e/test_chaos.py", "e2e/test_cluster_chaos.py"),
     "e2e": ("e2e/", "on_ray/"),
     "distributed": ("distributed/",),
     "unit": ("",),
 }
-"""Group -> prefixes of test ids below `tests/`. The first match counts, so every slow test is in exactly one group."""
+"""Group -> prefixes of paths below `tests/`. The first match counts, so every slow test is in exactly one group."""
+NIGHTLY_ONLY = ("vllm", "flower")
+"""These groups build another environment first, which takes too long for CI's shards."""
 
 
 def find_group(node_id: str) -> str:

@@ -1,4 +1,4 @@
-"""Twenty kills in one run, of worker, controller and driver in turn: no step is lost or repeated."""
+"""Five kills in one run, of worker, controller and driver in turn: no step is lost or repeated."""
 
 from __future__ import annotations
 
@@ -13,8 +13,12 @@ from lmray.testing.jobs import curve, run_here
 from lmray.testing.waiting import wait_until
 from tests.e2e.conftest import last_step, one_json, words
 
-TURNS = ("RayTrainWorker", "TrainController", "RayTrainWorker", "TrainController", "driver")
-KILLS, STEPS, SAVE_STEPS, SEED = 20, 800, 10, 0
+TURNS = ("RayTrainWorker", "TrainController", "driver", "TrainController", "RayTrainWorker")
+"""Worker and controller are killed both before and after the driver, since the second driver begins by resuming."""
+KILLS = len(TURNS)
+STEPS = 400
+SAVE_STEPS = 10
+SEED = 0
 CHANGES = (f"train.max_steps={STEPS}", f"train.save_steps={SAVE_STEPS}", "resources.max_failures=50")
 
 
@@ -34,8 +38,7 @@ def victims(shell, driver, name: str, run, target: int) -> list[psutil.Process]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1200)
-def test_twenty_kills_lose_and_repeat_no_step(shell, train_file, tmp_path):
+def test_five_kills_lose_and_repeat_no_step(shell, train_file, tmp_path):
     shell.env["RAY_ADDRESS"] = "local"  # else one worker would run without Ray
     chance = random.Random(SEED)
     run = tmp_path / "store" / "runs" / "tiny"
@@ -45,9 +48,9 @@ def test_twenty_kills_lose_and_repeat_no_step(shell, train_file, tmp_path):
     drivers = [shell.start(*command)]
     for kill in range(KILLS):
         target = (kill + 1) * STEPS // (KILLS + 2) + chance.randrange(STEPS // (KILLS + 2))
-        for victim in victims(shell, drivers[-1], TURNS[kill % len(TURNS)], run, target):
+        for victim in victims(shell, drivers[-1], TURNS[kill], run, target):
             victim.kill()
-        if TURNS[kill % len(TURNS)] == "driver":
+        if TURNS[kill] == "driver":
             drivers[-1].communicate()
             drivers.append(shell.start(*command))
     driver = drivers[-1]

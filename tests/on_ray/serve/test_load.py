@@ -20,7 +20,6 @@ from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_model_folder
 from lmray.testing.waiting import wait_until
 from tests.on_ray.endpoints import Load, ask, kill_replica, replica_actors, resident_by_process, resident_bytes
-from tests.on_ray.local import local_ray
 from tests.unit.serve.stored_jobs import keep_version, make_job
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(580)]
@@ -29,12 +28,6 @@ NAMES = tuple(f"adapter-{number}" for number in range(20))
 MAX_TOKENS, AT_ONCE, ROWS = 32, 8, 4
 GROWTH_BYTES = 48 * 2**20
 """Allowed memory growth of a replica or the gateway between one request per adapter and 200 requests."""
-
-
-@pytest.fixture(scope="module")
-def ray_cluster(tmp_path_factory):
-    with local_ray(tmp_path_factory.mktemp("ray")):
-        yield
 
 
 def test_no_request_is_lost_or_served_by_another_adapter(ray_cluster, tmp_path, monkeypatch):
