@@ -2,6 +2,8 @@ name: CI
 
 on:
   push:
+    branches: [main]
+  pull_request:
   schedule:
     - cron: "17 2 * * *"
   workflow_dispatch:
@@ -15,16 +17,18 @@ concurrency:
 
 jobs:
   tests:
-    if: github.event_name == 'push'
+    if: github.event_name == 'push' || github.event_name == 'pull_request'
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0  # the number of commits chooses the shard of slow tests
       - uses: ./.github/actions/set-up
       - run: .ci/run
 
   docs:
-    if: github.event_name == 'push'
+    if: github.event_name == 'push' || github.event_name == 'pull_request'
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     steps:
@@ -39,15 +43,25 @@ jobs:
           path: build/site
 
   slow:
-    if: github.event_name != 'push'
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
-        group: [unit, distributed, train, resume, jobs, pipelines, tune, serve, endpoints, api, updates, load, e2e,
-                tutorials, chaos, nodes, federated, cluster, dry-run, vllm, newest-ray, oldest]
+        group: [unit, distributed, train, jobs, tune, serve, api, e2e, tutorials, cluster, dry-run, flower, vllm, newest,
+                oldest]
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/set-up
-      - run: make llama-cpp test-${{ matrix.group }}
+      - if: matrix.group == 'cluster'
+        uses: actions/checkout@v5
+        with:
+          repository: ray-project/kuberay
+          ref: v1.7.0
+          sparse-checkout: ray-operator/config/crd/bases
+          path: build/kuberay
+      - if: matrix.group == 'cluster'
+        run: echo "LMRAY_KUBERAY_CRDS=$PWD/build/kuberay/ray-operator/config/crd/bases" >> "$GITHUB_ENV"
+      # As root, or the tests that make network namespaces skip themselves.
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make llama-cpp test-${{ matrix.group }}

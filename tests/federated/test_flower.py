@@ -1,6 +1,6 @@
 """A cross-organization federation on this machine: a Flower server and sites as processes, over TLS, with failures.
 
-Needs `flwr`, which conflicts with the versions of other tests: `make test-federated` gives it its own environment.
+Needs `flwr`, which conflicts with the versions of other tests: `make test-flower` gives it its own environment.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import torch
 import yaml
 from safetensors.torch import load_file
 
-pytest.importorskip("flwr", reason="needs flwr, in a separate environment: `make test-federated` makes one")
+pytest.importorskip("flwr", reason="needs flwr, in a separate environment: `make test-flower` makes one")
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization

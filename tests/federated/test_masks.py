@@ -7,7 +7,7 @@ import copy
 import numpy as np
 import pytest
 
-pytest.importorskip("flwr", reason="needs flwr, in a separate environment: `make test-federated` makes one")
+pytest.importorskip("flwr", reason="needs flwr, in a separate environment: `make test-flower` makes one")
 
 from flwr.app import Context, RecordDict
 from flwr.clientapp import ClientApp

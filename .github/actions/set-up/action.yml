@@ -13,3 +13,9 @@ runs:
     # Without this file, Ray asks the clouds' metadata addresses when it starts.
     - run: echo '{}' > ~/ray_bootstrap_config.yaml
       shell: bash
+    # PyPI's build is for CUDA. The dry run and vLLM's tests need the one for CPUs, and it spares the runner's disk.
+    - run: echo UV_TORCH_BACKEND=cpu >> "$GITHUB_ENV"
+      shell: bash
+    # `make test-cluster` unpacks promtool from a package.
+    - run: sudo apt-get update -qq
+      shell: bash

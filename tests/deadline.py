@@ -1,0 +1,100 @@
+"""The pytest plug-in through which `tests/shards.py` runs tests: only those of a work order, and none past its
+deadline."""
+
+from __future__ import annotations
+
+import json
+import time
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+import pytest
+
+SLOWDOWN = 3
+"""Some machines are half as fast as the one that measured the durations, and a test's time varies besides."""
+SET_UP_S = 120
+"""A shard may begin amid a file, with a test whose duration does not include the fixtures that the file shares."""
+
+
+@dataclass(frozen=True)
+class WorkOrder:
+    durations: dict[str, float]
+    """The tests to run, with their usual seconds."""
+    deadline: float
+    """Unix time."""
+    outcomes_path: str
+    """Gets JSON lines of a test and `passed`, `skipped`, `failed` or `left`. A test's last line counts."""
+
+    def write(self, path: Path) -> None:
+        path.write_text(json.dumps(asdict(self)), encoding="utf-8")
+
+    def read_outcomes(self) -> dict[str, str]:
+        path = Path(self.outcomes_path)
+        if not path.exists():
+            return {}
+        return dict(json.loads(line) for line in path.read_text(encoding="utf-8").splitlines())
+
+
+def allow_seconds(duration_s: float) -> float:
+    """How long a test may need that usually takes `duration_s`."""
+    return SLOWDOWN * duration_s + SET_UP_S
+
+
+def pytest_addoption(parser):
+    parser.addoption("--work-order", type=Path, required=True, help="a file that tests/shards.py wrote")
+
+
+def pytest_configure(config):
+    fields = json.loads(config.getoption("--work-order").read_text(encoding="utf-8"))
+    config.pluginmanager.register(Deadline(WorkOrder(**fields), config.rootpath))
+
+
+class Deadline:
+    def __init__(self, order: WorkOrder, root: Path):
+        self.order = order
+        self.files = {root / node_id.partition("::")[0] for node_id in order.durations}
+        self.outcomes: dict[str, str] = {}
+        self.phases: list[str] = []
+        """The outcomes of the current test's set-up, call and teardown."""
+
+    def pytest_ignore_collect(self, collection_path):
+        if collection_path.is_file() and collection_path not in self.files:
+            return True
+        return None
+
+    def pytest_collection_modifyitems(self, items):
+        items[:] = [item for item in items if item.nodeid in self.order.durations]
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)  # before pytest-timeout reads its marker
+    def pytest_runtest_protocol(self, item):
+        # What has failed is run once more after the others, so that time is taken.
+        failed = [node_id for node_id, outcome in self.outcomes.items() if outcome == "failed"]
+        reserved_s = sum(allow_seconds(self.order.durations[node_id]) for node_id in failed)
+        remaining_s = self.order.deadline - time.time() - reserved_s
+
+        if remaining_s < allow_seconds(self.order.durations[item.nodeid]):
+            self._record(item.nodeid, "left")
+            item.add_marker(pytest.mark.skip(reason="it might not end before the deadline"))
+            return (yield)
+
+        # A test that takes the whole process down reports nothing, and must still count as failed.
+        self._record(item.nodeid, "failed")
+        self.phases = []
+        item.add_marker(pytest.mark.timeout(min(_get_timeout_s(item), remaining_s)), append=False)
+        result = yield
+        worst = next(outcome for outcome in ("failed", "skipped", "passed") if outcome in self.phases)
+        self._record(item.nodeid, worst)
+        return result
+
+    def pytest_runtest_logreport(self, report):
+        self.phases.append(report.outcome)
+
+    def _record(self, node_id: str, outcome: str) -> None:
+        self.outcomes[node_id] = outcome
+        with open(self.order.outcomes_path, "a", encoding="utf-8") as file:
+            file.write(json.dumps([node_id, outcome]) + "\n")
+
+
+def _get_timeout_s(item) -> float:
+    marker = item.get_closest_marker("timeout")
+    return marker.args[0] if marker else float(item.config.getini("timeout"))
