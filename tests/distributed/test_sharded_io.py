@@ -65,10 +65,10 @@ def _resume_counting_bytes(rank: int, job) -> tuple[Counter[str], int]:
     def count_read() -> int:
         return int(Path("/proc/self/io").read_text().split()[1])
 
-    def counted_resume(trainer):
+    def counted_resume(trainer, *args):
         files.sha256_file = lambda path: (hashed.update({path.name: path.stat().st_size}), sha256(path))[1]
         before = count_read()
-        state = resume(trainer)
+        state = resume(trainer, *args)
         read.append(count_read() - before)
         files.sha256_file = sha256
         return state
