@@ -69,7 +69,7 @@ def _freeze_survivors():
 
 
 def pytest_addoption(parser):
-    parser.addoption("--slow-group", choices=GROUPS, help="run only the slow tests of this group (tests/groups.py)")
+    parser.addoption("--slow-group", action="append", choices=GROUPS, help="run only this group (tests/groups.py)")
     parser.addoption("--quick", action="store_true", help="do not even import the files that have no quick test")
 
 
@@ -80,8 +80,8 @@ def pytest_ignore_collect(collection_path, config):
     path = collection_path.relative_to(TESTS).as_posix()
     if config.getoption("--quick") and not path.startswith(QUICK_PATHS):
         return True
-    group = config.getoption("--slow-group")
-    if group and find_group(path) != group:
+    groups = config.getoption("--slow-group")
+    if groups and find_group(path) not in groups:
         return True
     return None
 
@@ -92,8 +92,8 @@ def pytest_collection_modifyitems(config, items):
         parameters = item.name.partition("[")[2].removesuffix("]").split("-")  # which may name a fixture
         if is_integration(item.nodeid, [*item.fixturenames, *parameters]) and not item.get_closest_marker("quick"):
             item.add_marker("integration")
-    if group := config.getoption("--slow-group"):
-        items[:] = [item for item in items if item.get_closest_marker("slow") and find_group(item.nodeid) == group]
+    if groups := config.getoption("--slow-group"):
+        items[:] = [item for item in items if item.get_closest_marker("slow") and find_group(item.nodeid) in groups]
     if hasattr(config, "workerinput"):  # an xdist worker
         items.sort(key=rank_by_length)
 

@@ -72,6 +72,11 @@ class Deadline:
         reserved_s = sum(allow_seconds(self.order.durations[node_id]) for node_id in failed)
         remaining_s = self.order.deadline - time.time() - reserved_s
 
+        # Schemathesis gives all cases of a test one id, and a later case must not hide the failure of an earlier one.
+        if item.nodeid in failed:
+            item.add_marker(pytest.mark.skip(reason="another case of it has failed"))
+            return (yield)
+
         if remaining_s < allow_seconds(self.order.durations[item.nodeid]):
             self._record(item.nodeid, "left")
             item.add_marker(pytest.mark.skip(reason="it might not end before the deadline"))

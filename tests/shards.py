@@ -30,6 +30,12 @@ Launch = Callable[[str, list[str]], None]
 """Runs pytest on a group, with more arguments."""
 
 
+def list_sharded_groups(durations: dict[str, float]) -> list[str]:
+    """A group that was never measured can neither be split evenly nor be held to a deadline."""
+    measured = {find_group(node_id) for node_id in durations}
+    return [group for group in GROUPS if group in measured and group not in NIGHTLY_ONLY]
+
+
 def count_shards(durations: dict[str, float]) -> int:
     sharded_s = sum(seconds for node_id, seconds in durations.items() if find_group(node_id) not in NIGHTLY_ONLY)
     return max(1, round(sharded_s / SHARD_S))
@@ -48,11 +54,11 @@ def count_commits() -> int:
     return int(ask_git("rev-list", "--count", "HEAD"))
 
 
-def collect_shard(shard: int, num_shards: int) -> list[str]:
+def collect_shard(shard: int, num_shards: int, groups: list[str]) -> list[str]:
     """The ids of a shard's tests. They are neighbors, so that they share their fixtures."""
-    command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", "-m", "slow and not gpu"]
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", "-m", "not gpu"]
     command += [f"--splits={num_shards}", f"--group={shard + 1}", f"--durations-path={DURATIONS}"]
-    command += [f"--ignore=tests/{path}" for group in NIGHTLY_ONLY for path in GROUPS[group]]
+    command += [f"--slow-group={group}" for group in groups]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     if done.returncode != 0:
         sys.exit(f"{done.stdout[-4000:]}{done.stderr[-4000:]}shard: the tests cannot be collected")
@@ -131,9 +137,12 @@ def main() -> None:
     elif shard not in range(num_shards):
         parser.error(f"there is no shard {shard}, only 0 to {num_shards - 1}")
 
+    groups = list_sharded_groups(known)
+    print(f"shard: in no shard, and run only at night: {', '.join(group for group in GROUPS if group not in groups)}")
+
     # A new test counts as an average one, as it does for pytest-split.
     average_s = fmean(known.values())
-    durations = {node_id: known.get(node_id, average_s) for node_id in collect_shard(shard, num_shards)}
+    durations = {node_id: known.get(node_id, average_s) for node_id in collect_shard(shard, num_shards, groups)}
     repeat = f"shard: to repeat it: make test-shard SHARD={shard}"
     print(f"shard: {shard} of 0 to {num_shards - 1}: {len(durations)} tests, {sum(durations.values()) / 60:.0f} min")
     print(repeat, flush=True)

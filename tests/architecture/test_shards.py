@@ -71,19 +71,38 @@ def test_durations_are_of_files_that_exist():
 
 def test_shards_take_turns_every_twenty_commits():
     assert [shards.choose_shard(commits, 3) for commits in (0, 19, 20, 40, 59, 60)] == [0, 0, 1, 2, 2, 0]
-    assert shards.count_shards({"tests/unit/test_a.py::test": 5400, "tests/vllm/test_a.py::test": 9000}) == 3
+
+
+def test_shards_hold_the_measured_groups_that_need_no_other_environment():
+    durations = {"tests/unit/test_a.py::test": 5400, "tests/vllm/test_a.py::test": 9000}
+    assert shards.list_sharded_groups(durations) == ["unit"]
+    assert shards.count_shards(durations) == 3
+
+
+def make_launch(folder, *options):
+    """Runs TESTS in `folder`, with no plug-in that they do not need."""
+    (folder / "test_cases.py").write_text(TESTS)
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+
+    def launch(group, arguments):
+        command = [sys.executable, "-m", "pytest", "-p", "timeout", "-p", "xdist", "-o", "timeout=60", *options]
+        subprocess.run([*command, *arguments], cwd=folder, env=environment, capture_output=True, check=False)
+
+    return launch
+
+
+@pytest.mark.integration
+def test_a_later_case_with_the_same_id_hides_no_failure(tmp_path):
+    launch = make_launch(tmp_path, "--keep-duplicates", "test_cases.py", "test_cases.py")
+    outcomes = shards.run_group("unit", {"test_cases.py::test_flaky": 1.0}, math.inf, launch)
+    assert list(outcomes.values()) == ["failed"]
 
 
 @pytest.mark.integration
 def test_a_shard_repeats_failures_alone_and_leaves_what_might_not_end(tmp_path, capsys):
-    (tmp_path / "test_cases.py").write_text(TESTS)
+    launch = make_launch(tmp_path)
     durations = {f"test_cases.py::test_{name}": 1.0 for name in re.findall(r"def test_(\w+)", TESTS)}
     durations["test_cases.py::test_too_long"] = 5000.0
-    environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-
-    def launch(group, arguments):
-        command = [sys.executable, "-m", "pytest", "-p", "timeout", "-p", "xdist", "-o", "timeout=60", *arguments]
-        subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, check=False)
 
     outcomes = shards.run_shard(durations, time.time() + 10_000, launch)
 
