@@ -1,4 +1,9 @@
-"""The base class of jobs, and the sections that several kinds share."""
+"""The base class of jobs, and the sections that several kinds share.
+
+A job is the validated, frozen form of a job file. The docstring of a field is its help text. A run resumes only under
+the same run key, a hash of the job's fields; `OmitDefaultFromRunKey` leaves a field out of that hash while it has its
+default, so that adding a field does not change the keys of existing runs.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +24,7 @@ GgufType = Literal["q8_0", "q4_k_m", "f32", "f16", "bf16"]
 Quantization = Literal["fp8", "w8a8", "w4a16", "merged", GgufType]
 
 
+# The `evaluate:` section of a job.
 class EvaluateArgs(Config):
     tasks: tuple[Annotated[Task, Component(TASKS)], ...] = ()
     """Evaluation tasks; see `lmray show tasks`."""
@@ -38,17 +44,22 @@ class EvaluateArgs(Config):
 
     @field_validator("tasks")
     @classmethod
-    def _check_unique(cls, value: tuple[Task, ...]):
-        names = [task.name for task in value]
-        if duplicates := sorted({name for name in names if names.count(name) > 1}):
+    def _check_unique(cls, tasks: tuple[Task, ...]):
+        names = [task.name for task in tasks]
+        duplicates = sorted({name for name in names if names.count(name) > 1})
+        if duplicates:
             raise ValueError(f"lists `{duplicates[0]}` more than once; its metrics would collide")
-        metrics = [metric for task in value for metric in task.metrics]
-        for task in (task for task in value if get_plugin(type(task))):
-            if shared := [metric for metric in task.metrics if metrics.count(metric) > 1]:
-                raise ValueError(
-                    f"`{task.name}` and another task report `{shared[0]}`; hint: rename the plug-in's score"
-                )
-        return value
+
+        # A plug-in names its own metrics, so they can collide with those of a task of another name.
+        all_metrics = [metric for task in tasks for metric in task.metrics]
+        for task in tasks:
+            if not get_plugin(type(task)):
+                continue
+            shared = [metric for metric in task.metrics if all_metrics.count(metric) > 1]
+            if shared:
+                hint = "rename the plug-in's score"
+                raise ValueError(f"`{task.name}` and another task report `{shared[0]}`; hint: {hint}")
+        return tasks
 
     @model_validator(mode="after")
     def _check_base(self):
@@ -74,6 +85,7 @@ class EvaluateArgs(Config):
         return any(task.needs not in ("own_loss", "model") for task in self.tasks)
 
 
+# The `output:` section of a job.
 class Output(Config):
     artifact: Name
     """The name under which the result is registered in the model registry."""
@@ -91,8 +103,11 @@ class Output(Config):
     """False: a training run leaves its result in the run folder, as the trials of a sweep do."""
 
     def extend_base(self, base: Mapping[str, Any]) -> dict[str, Any]:
-        """The artifact's record of its `base` model."""
-        return dict(base) | ({"merge_base": self.merge_base} if self.merge_base else {})
+        """What the artifact records of its base model: `base`, plus `merge_base` if that is set."""
+        record = dict(base)
+        if self.merge_base:
+            record["merge_base"] = self.merge_base
+        return record
 
 
 class Job(Config):
@@ -107,16 +122,21 @@ class Job(Config):
     def changed(self, values: dict[str, Any]) -> Any:
         """A copy of this job with dotted keys set to other values, validated again. Raises ConfigError. Imports the
         plug-ins that `values` name, unless an outer `allow_plugins` forbids them."""
-        document = Document(f"job `{self.name}`", dump(self))
+        # The copy is dumped and decoded like a job file, because pydantic's `model_copy` would skip validation.
+        source = f"job `{self.name}`"  # stands in error messages where a file's name would
+        document = Document(source, dump(self))
         for key, value in values.items():
-            document = set_value(document, key.split("."), value, f"job `{self.name}`")
+            document = set_value(document, key.split("."), value, source)
+
         with allow_plugins():
             return decode(type(self), document)
 
     def request_resources(self) -> ResourceRequest:
         """What the job takes of a cluster, for its place in the queue."""
         resources = getattr(self, "resources", None)
-        return ResourceRequest() if resources is None else to_request(resources)
+        if resources is None:  # not every kind has this section
+            return ResourceRequest()
+        return to_request(resources)
 
     def list_plugins(self) -> list[Plugin]:
         """The plug-ins that this job uses."""

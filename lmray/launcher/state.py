@@ -1,4 +1,8 @@
-"""A job's record, and the pure function that takes it from state to state. See docs/job-runner.md."""
+"""A job's record, the events that change it, and `transition`, the pure function that applies an event.
+
+The driver is the process that runs the job. The supervisor starts it, restarts it if it dies, and keeps the record.
+docs/job-runner.md has a diagram of the states.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +23,13 @@ class DriverAttempt:
     started_at: float
     ended_at: float | None = None
     cause: str = ""
-    """Why it died; empty while it runs, and if it ended by itself."""
+    """Why the driver died; empty while it runs, and if it ended by itself."""
     max_failures: int = 0
     """How many deaths in a row are followed by a restart."""
     has_saved: bool = False
-    """It finished a part of the work, so earlier deaths no longer count."""
+    """Whether the driver saved a part of the work, so that earlier deaths no longer count."""
     resumed_step: int | None = None
+    """The step of the checkpoint that the driver resumed from, if any."""
 
 
 @dataclass(frozen=True)
@@ -32,26 +37,28 @@ class JobRecord:
     """All that is known of a job. Only the process `pid` writes it. Times are seconds since the epoch."""
 
     id: str
-    """That of its Ray submission, if it has one."""
+    """The job's id, which is that of its Ray submission if it has one."""
     created_at: float
     updated_at: float = 0.0
     host: str = ""
     pid: int = 0
     pid_namespace: int = 0
+    """The Linux PID namespace of `pid`: in another container, the same number is another process."""
     kind: str = ""
     name: str = ""
     owner: str = ""
     resources: Mapping[str, str] = field(default_factory=dict)
-    """`ResourceRequest.to_metadata`."""
+    """The job's resource request, as `ResourceRequest.to_metadata` encodes it."""
     retries: int = 0
-    """Restarts of a driver that has not named its own `max_failures`."""
+    """How often a driver is restarted, unless it reports its own `max_failures` with `Started`."""
     state: State = "running"
     wait_reason: str = ""
     attempts: tuple[DriverAttempt, ...] = ()
     progress: ProgressState | None = None
     loss: float | None = None
+    """The last loss that was reported; a later `progress` may have none."""
     outcome: Mapping[str, Any] | None = None
-    """What `lmray run --json` prints."""
+    """The job's result, as `lmray run --json` prints it."""
 
     @property
     def has_ended(self) -> bool:
@@ -59,22 +66,30 @@ class JobRecord:
 
     @property
     def has_driver(self) -> bool:
+        """Whether a driver is running."""
         return bool(self.attempts) and self.attempts[-1].ended_at is None
 
     @property
     def may_launch(self) -> bool:
-        """Whether a driver is due: the first, or the successor of one that died."""
+        """Whether the supervisor should start a driver now: the first, or the successor of one that died."""
         if self.state not in ("waiting", "running") or self.outcome is not None or self.has_driver:
             return False
         if not self.attempts:
             return True
-        since = max((index for index, attempt in enumerate(self.attempts) if attempt.has_saved), default=0)
-        return bool(self.attempts[-1].cause) and len(self.attempts) - since <= self.attempts[-1].max_failures
+
+        last = self.attempts[-1]
+        if not last.cause:  # it ended by itself
+            return False
+
+        # Deaths count from the last attempt that saved work, so a job that keeps advancing is not given up.
+        saving_attempts = [index for index, attempt in enumerate(self.attempts) if attempt.has_saved]
+        num_deaths = len(self.attempts) - max(saving_attempts, default=0)
+        return num_deaths <= last.max_failures
 
 
 @dataclass(frozen=True)
 class Described:
-    """What the job is. An endpoint says it again after an update."""
+    """The job's kind, name, owner and resources are known. An endpoint reports them again after an update."""
 
     kind: str
     name: str
@@ -86,14 +101,18 @@ class Described:
 
 @dataclass(frozen=True)
 class Waiting:
+    """The job has begun to wait, waits for something else now, or waits no longer."""
+
     reason: str
-    """Like `waits for 2 GPUs; next in line`. Empty when the wait is over."""
+    """A phrase such as `waits for 2 GPUs; next in line`; empty when the wait is over."""
 
 
 @dataclass(frozen=True)
 class Launched:
+    """The supervisor starts a driver."""
+
     attempt: int
-    """0 for the first."""
+    """The driver's index in `JobRecord.attempts`."""
 
 
 @dataclass(frozen=True)
@@ -104,34 +123,40 @@ class Started:
     folder: str
     max_failures: int
     saves_on_stop: bool = True
-    """Stopping takes a while, because a checkpoint is saved first."""
+    """Whether the driver saves a checkpoint before it stops, which takes a while."""
 
 
 @dataclass(frozen=True)
 class Resumed:
+    """Training has resumed from the checkpoint of `step`."""
+
     step: int
 
 
 @dataclass(frozen=True)
 class Saved:
-    """The driver has finished a part of the work for good."""
+    """The driver has saved a part of the work, which a successor need not repeat."""
 
 
 @dataclass(frozen=True)
 class Returned:
+    """The job has its result. No further driver is started."""
+
     outcome: Mapping[str, Any]
 
 
 @dataclass(frozen=True)
 class Exited:
+    """The driver's process has ended."""
+
     attempt: int
     cause: str = ""
-    """See `DriverAttempt.cause`."""
+    """Why the driver died; empty if it ended by itself."""
 
 
 @dataclass(frozen=True)
 class StopRequested:
-    pass
+    """The job was asked to stop. No further driver is started."""
 
 
 @dataclass(frozen=True)
@@ -139,7 +164,7 @@ class Ended:
     """The supervisor is done with the job."""
 
     is_lost: bool = False
-    """It has vanished instead, as a reader concludes."""
+    """True if the supervisor has vanished instead. Whoever reads its record concludes that."""
 
 
 Event = (
@@ -161,6 +186,8 @@ def transition(record: JobRecord, event: Event, now: float) -> JobRecord:
     """The record after `event`. An event that is repeated, or that comes too late, changes nothing."""
     if record.has_ended:
         return record
+
+    # The guards on `Launched` and `Exited` drop an event that is repeated or belongs to another attempt.
     match event:
         case Described():
             return replace(record, kind=event.kind, name=event.name, owner=event.owner, resources=event.resources)
@@ -168,7 +195,8 @@ def transition(record: JobRecord, event: Event, now: float) -> JobRecord:
             return _set_wait_reason(record, event.reason)
         case Launched() if record.may_launch and event.attempt == len(record.attempts):
             attempt = DriverAttempt(now, max_failures=record.retries)
-            return replace(_set_wait_reason(record, ""), attempts=(*record.attempts, attempt))
+            running = _set_wait_reason(record, "")
+            return replace(running, attempts=(*record.attempts, attempt))
         case Started():
             return _change_attempt(record, max_failures=event.max_failures)
         case Resumed():
@@ -176,52 +204,73 @@ def transition(record: JobRecord, event: Event, now: float) -> JobRecord:
         case Saved():
             return _change_attempt(record, has_saved=True)
         case ProgressState():
-            return replace(record, progress=event, loss=record.loss if event.loss is None else event.loss)
+            loss = record.loss if event.loss is None else event.loss
+            return replace(record, progress=event, loss=loss)
         case Returned():
             return replace(record, outcome=event.outcome)
         case Exited() if record.has_driver and event.attempt == len(record.attempts) - 1:
-            return _change_attempt(_set_wait_reason(record, ""), ended_at=now, cause=event.cause)
+            running = _set_wait_reason(record, "")  # what the driver waited for no longer matters
+            return _change_attempt(running, ended_at=now, cause=event.cause)
         case StopRequested():
             return replace(record, state="stopping", wait_reason="")
         case Ended():
-            ended = replace(_change_attempt(record, ended_at=now), wait_reason="", updated_at=now)
-            return replace(ended, state=_choose_final_state(record, is_lost=event.is_lost))
+            state = _choose_final_state(record, is_lost=event.is_lost)
+            ended = _change_attempt(record, ended_at=now)
+            return replace(ended, state=state, wait_reason="", updated_at=now)
     return record
 
 
 def _set_wait_reason(record: JobRecord, reason: str) -> JobRecord:
-    if record.state == "stopping":
+    """The record as `waiting` for `reason`, or as `running` if that is empty."""
+    if record.state == "stopping":  # leaving this state would allow another launch
         return record
     return replace(record, state="waiting" if reason else "running", wait_reason=reason)
 
 
 def _change_attempt(record: JobRecord, **changes: Any) -> JobRecord:
+    """The record with `changes` to the running driver's attempt; unchanged if no driver runs."""
     if not record.has_driver:
         return record
-    return replace(record, attempts=(*record.attempts[:-1], replace(record.attempts[-1], **changes)))
+    *earlier, current = record.attempts
+    return replace(record, attempts=(*earlier, replace(current, **changes)))
 
 
 def _choose_final_state(record: JobRecord, *, is_lost: bool) -> State:
+    # A result comes first: it holds even if a stop was requested, or the supervisor vanished afterwards.
     if record.outcome is not None:
-        return "succeeded" if record.outcome["status"] == "already-done" else record.outcome["status"]
+        status = record.outcome["status"]
+        return "succeeded" if status == "already-done" else status
     if is_lost:
         return "lost"
     if record.state == "stopping":
         return "stopped"
-    return "failed" if record.attempts and record.attempts[-1].cause else "succeeded"
+
+    last_driver_died = bool(record.attempts and record.attempts[-1].cause)
+    return "failed" if last_driver_died else "succeeded"
 
 
 def explain(record: JobRecord) -> str:
-    """The answer to "why is my job not running?", to follow "The job". Empty if it runs undisturbed, or ran so."""
+    """Why the job is not running, and whether it was restarted, as the rest of a sentence that begins with "The job".
+    Empty if it runs undisturbed, or ran so."""
+    parts = []
     if record.state == "failed":
-        parts = [f"failed: {(record.outcome or {}).get('error') or 'see its result'}"]
+        error = (record.outcome or {}).get("error")
+        parts.append(f"failed: {error or 'see its result'}")
     elif record.state == "lost":
-        parts = [f"lost its process {record.pid} on {record.host}; the same command resumes it"]
+        parts.append(f"lost its process {record.pid} on {record.host}; the same command resumes it")
     elif record.state == "stopping":
-        parts = ["is stopping"]
-    else:
-        parts = [record.wait_reason] if record.wait_reason else []
-    if causes := [f"attempt {number} {one.cause}" for number, one in enumerate(record.attempts[:-1], 1)]:
-        step = record.attempts[-1].resumed_step
-        parts.append(f"was restarted{'' if step is None else f' from step {step}'} after {', '.join(causes[-3:])}")
+        parts.append("is stopping")
+    elif record.wait_reason:
+        parts.append(record.wait_reason)
+
+    if len(record.attempts) > 1:
+        parts.append(_describe_restarts(record.attempts))
     return "; it ".join(parts)
+
+
+def _describe_restarts(attempts: tuple[DriverAttempt, ...]) -> str:
+    """A phrase such as `was restarted from step 40 after attempt 1 hung`, with the last three causes."""
+    *earlier, current = attempts
+    causes = [f"attempt {number} {attempt.cause}" for number, attempt in enumerate(earlier, 1)]
+    from_step = "" if current.resumed_step is None else f" from step {current.resumed_step}"
+    return f"was restarted{from_step} after {', '.join(causes[-3:])}"

@@ -1,4 +1,8 @@
-"""The child's side of supervision. Imports nothing heavy, so that it handles signals from the start."""
+"""The child's side of supervision; `lmray.launcher.supervisor` is the parent's.
+
+The child receives a function through a pipe and calls it. Through the same pipe it sends back log records, the job's
+events and, last, the outcome. This module imports nothing heavy, so that the child handles signals from the start.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ class SupervisedProcess:
     """State of a supervised process, which dies with its parent. Create it in the main thread, right after startup."""
 
     current: ClassVar[SupervisedProcess | None] = None
-    """None in an unsupervised process."""
+    """The one instance of this process; None if the process has no supervisor."""
 
     def __init__(self, connection: Connection, *, parent: int, attempt: int, scratch: Path, forwards_logs: bool):
         self.attempt = attempt
@@ -43,12 +47,12 @@ class SupervisedProcess:
         self.stop_requested = False
         self.saves_on_stop = False
         """True once there is progress to save: a signal then sets `stop_requested` instead of interrupting."""
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != parent:  # the parent has already exited
-            os._exit(EXIT_RETRY)
+
+        _die_with_parent(parent)
         self._install_signal_handlers()
-        gc.disable()  # collection takes a quarter of the import time and finds nothing
+        gc.disable()  # until `finish_imports`: collection takes a quarter of the import time and finds nothing
         SupervisedProcess.current = self
+
         if forwards_logs:
             root = logging.getLogger(ROOT)
             root.handlers = [_ForwardingHandler()]
@@ -62,20 +66,23 @@ class SupervisedProcess:
 
     @classmethod
     def is_restarted(cls) -> bool:
+        """Whether this process replaces one that died."""
         return cls.current is not None and cls.current.attempt > 0
 
     def finish_imports(self) -> None:
-        """Re-enables garbage collection after the heavy imports, whose objects it excludes."""
+        """Re-enables garbage collection after the heavy imports. Later collections skip the objects that exist now."""
         gc.freeze()
         gc.enable()
 
     def _install_signal_handlers(self) -> None:
-        for number in (signal.SIGINT, signal.SIGTERM):
-            if number == signal.SIGTERM or signal.getsignal(number) != signal.SIG_IGN:
-                signal.signal(number, self._request_stop)
+        # An ignored SIGINT, as in a shell's background job, stays ignored.
+        if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:
+            signal.signal(signal.SIGINT, self._request_stop)
+        signal.signal(signal.SIGTERM, self._request_stop)
 
     def _request_stop(self, number: int, frame: FrameType | None) -> None:
-        """Only the first signal counts: a terminal sends it to both processes, and the parent forwards it too."""
+        """Handles SIGINT and SIGTERM: sets `stop_requested`, and interrupts the work if it has nothing to save."""
+        # Only the first signal counts: a terminal sends it to both processes, and the parent forwards it too.
         if self.stop_requested:
             return
         self.stop_requested = True
@@ -97,32 +104,50 @@ class SupervisedProcess:
     def restart_on_error(self, started: Started) -> Iterator[None]:
         """Has the supervisor restart this process if it dies in the block, or the block raises a retryable error."""
         self._install_signal_handlers()  # a library may have replaced them
-        self.send(started)
+        self.send(started)  # tells the supervisor how many restarts the job allows
         try:
             yield
         except Exception as error:
-            if not is_retryable(error) or self.stop_requested or self.attempt >= started.max_failures:
+            has_restarts_left = self.attempt < started.max_failures
+            if not is_retryable(error) or self.stop_requested or not has_restarts_left:
                 raise
+
             text = str(error) if isinstance(error, LmrayError) else f"{type(error).__name__}: {error}"
             logger.warning(f"{text}\nrestarting from the last checkpoint")
             self.send(RetryableError(text))
             raise SystemExit(EXIT_RETRY) from None
 
 
+def _die_with_parent(parent_pid: int) -> None:
+    """Has the kernel kill this process when its parent exits, so that no driver goes on without a supervisor."""
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent_pid:  # the parent exited before that call, so no signal will come
+        os._exit(EXIT_RETRY)
+
+
 def main(link: Connection, parent: str, attempt: str, scratch: str, is_driver: str, forwards_logs: str) -> None:
-    """Entry point of the child."""
-    os.set_inheritable(link.fileno(), False)
-    options = {"scratch": Path(scratch), "forwards_logs": forwards_logs == "True"}
-    child = SupervisedProcess(link, parent=int(parent), attempt=int(attempt), **options)
+    """Entry point of the child: receives a call through `link`, makes it, and sends back its outcome. The other
+    arguments are strings because they come from the command line."""
+    os.set_inheritable(link.fileno(), False)  # a program that the job starts must not keep the pipe open
+    child = SupervisedProcess(
+        link,
+        parent=int(parent),
+        attempt=int(attempt),
+        scratch=Path(scratch),
+        forwards_logs=forwards_logs == "True",
+    )
+
     try:
-        function, arguments = link.recv()
+        function, arguments = link.recv()  # unpickling imports their modules
         child.finish_imports()
-        with reporting_to(child.send) if is_driver == "True" else nullcontext():
+        reporting = reporting_to(child.send) if is_driver == "True" else nullcontext()
+        with reporting:
             outcome = ChildOutcome(function(*arguments))
     except KeyboardInterrupt:
         outcome = ChildOutcome(error=KeyboardInterrupt())
     except Exception as error:
         outcome = ChildOutcome(error=_make_picklable(error))
+
     child.finish(outcome)
 
 
@@ -138,7 +163,8 @@ def _make_picklable(error: Exception) -> Exception:
 
 @contextmanager
 def pause_gc() -> Iterator[None]:
-    """For heavy imports: no garbage collection within the block, and none later of the objects that it leaves."""
+    """Turns garbage collection off within the block, for heavy imports. Later collections skip the objects that exist
+    at its end."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:
@@ -150,6 +176,8 @@ def pause_gc() -> Iterator[None]:
 
 
 class _ForwardingHandler(logging.Handler):
+    """Sends each log record to the supervisor, which logs it with its own handlers."""
+
     def emit(self, record: logging.LogRecord) -> None:
         try:
             SupervisedProcess.get().send(LogLine(self.format(record), record.levelno, record.name))

@@ -1,4 +1,9 @@
-"""The supervisor: starts a job's driver, forwards signals to it, and restarts it if it dies. Imports nothing heavy."""
+"""The supervisor: starts a job's driver, forwards signals to it, and restarts it if it dies.
+
+The driver is the child process that runs the job; `lmray.launcher.supervised` is its side of the pipe between the two.
+This module imports neither torch nor Ray, because every job that waits in the queue has a supervisor on the head node.
+See docs/job-runner.md.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +34,7 @@ BOOTSTRAP_CODE = (
     "import sys; from multiprocessing.connection import Connection; link = Connection(int(sys.argv[1])); "
     "sys.path[:] = link.recv(); from lmray.launcher.supervised import main; main(link, *sys.argv[2:])"
 )
+"""The child's program. It takes over the parent's `sys.path` first, so that it imports the same modules."""
 EXIT_RETRY = 75
 """Exit status that asks for a restart: `EX_TEMPFAIL`, which the hang watchdog uses too."""
 POLL_S = 0.2
@@ -43,13 +49,15 @@ class Call:
     function: Callable[..., Any]
     arguments: tuple[Any, ...] = ()
     environment: Mapping[str, str] = field(default_factory=dict)
-    """Extra variables."""
+    """Environment variables, in addition to those of this process."""
     output: int | None = None
-    """The file descriptor for its stdout and stderr; by default they are this process's."""
+    """The file descriptor for the child's stdout and stderr; by default they are this process's."""
     forwards_logs: bool = True
-    """Its log records go to this process's handlers. Otherwise it prints them itself, in order with its progress."""
+    """Whether the child's log records go to this process's handlers. If not, the child prints them itself, in order
+    with its progress display."""
     is_signaled_directly: bool = False
-    """The sender of a signal also signals the child, as Ray does, and a second one would kill it while it saves."""
+    """Whether whoever signals this process also signals the child, as Ray does. The supervisor then repeats the
+    signal only once the child has sent `Started`: until then, a second one could kill the child while it saves."""
 
 
 @dataclass(frozen=True)
@@ -84,41 +92,54 @@ class ExitInfo:
     """A child's exit status and messages."""
 
     code: int = 0
+    """As in `subprocess`: the exit status, or minus the number of the signal that ended the child."""
     started: Started | None = None
+    """The child's message that it has begun resumable work; None if it did not get that far."""
     error_text: str = ""
-    """The error after which it asked for a restart."""
+    """The error after which the child asked for a restart."""
     outcome: ChildOutcome | None = None
     num_signals: int = 0
     """Signals that the supervisor received: the first asks the child to stop, the second kills it."""
 
     @property
     def died(self) -> bool:
-        """It exited without an outcome, or asked for a restart."""
+        """Whether the child exited without an outcome, or asked for a restart."""
         return self.outcome is None or self.code == EXIT_RETRY
 
     @property
     def cause(self) -> str:
-        return signal.Signals(-self.code).name if self.code < 0 else f"status {self.code}"
+        """What ended the child, such as `SIGKILL` or `status 1`."""
+        if self.code < 0:
+            return signal.Signals(-self.code).name
+        return f"status {self.code}"
 
     def describe_death(self) -> str:
-        """For `DriverAttempt.cause`."""
+        """Why the child died, in the words of the job's record (`DriverAttempt.cause`); empty if it did not die."""
         if self.error_text:
             return f"raised {self.error_text.splitlines()[0]}"
-        if self.code == EXIT_RETRY and self.started is not None:
+        if self.code == EXIT_RETRY and self.started is not None:  # with no error sent, this is the hang watchdog's exit
             return "hung"
-        return f"ended by {self.cause}" if self.died else ""
+        if self.died:
+            return f"ended by {self.cause}"
+        return ""
 
     def make_error(self) -> LmrayError:
         """The error to raise for a child that died."""
+        was_killed = self.code == -signal.SIGKILL
         started = self.started
-        hint = f"{OOM_KILL_HINT}; " if self.code == -signal.SIGKILL else ""
         if started is None:
             found = f"ended by {self.cause} before the work began"
-            return RemoteError("the job's process", found, hint=hint[:-2] or None)
-        if self.code > 0 and (hang := make_hang_error(started.name, Path(started.folder))) is not None:
-            return hang
-        hint += "the same command resumes from the last checkpoint; `resources.max_failures` allows more restarts"
+            return RemoteError("the job's process", found, hint=OOM_KILL_HINT if was_killed else None)
+
+        if self.code > 0:  # the hang watchdog exits with a status, and leaves stack dumps in the run folder
+            hang_error = make_hang_error(started.name, Path(started.folder))
+            if hang_error is not None:
+                return hang_error
+
         found = f"its process ended by {self.cause}, {started.max_failures + 1} time(s)"
+        hint = "the same command resumes from the last checkpoint; `resources.max_failures` allows more restarts"
+        if was_killed:
+            hint = f"{OOM_KILL_HINT}; {hint}"
         return RemoteError(f"run {started.name}", found, hint=hint)
 
 
@@ -129,49 +150,62 @@ def supervise(
     log: Callable[[LogLine], None] = LogLine.log,
     on_start: Callable[[subprocess.Popen[bytes]], None] = lambda child: None,
 ) -> ExitInfo:
-    """Makes `call` in a child, and again for as long as the job's record asks for a driver. The first SIGINT or SIGTERM
-    asks the child to stop, the second kills it. With a `tracker`, the child is the driver of that job, and reports to
-    it. Returns the exit of the last child."""
+    """Runs `call` in a child process, and restarts it for as long as the job's record allows (`JobRecord.may_launch`).
+    Returns how the last child exited. The first SIGINT or SIGTERM asks the child to stop, the second kills it.
+
+    With a `tracker`, which keeps a job's record, the child is the driver of that job and reports its events to it.
+    """
     is_driver = tracker is not None
-    tracker = tracker or JobTracker()
+    tracker = tracker or JobTracker()  # any other child needs a record too, which counts its attempts
     exit_info = ExitInfo()
+
     with collect_signals() as signals:
         while True:
-            if signals:
+            if signals:  # also one that came while no child ran: it must prevent the next launch
                 exit_info.num_signals = len(signals)
                 tracker.apply(StopRequested())
             if not tracker.record.may_launch:
                 return exit_info
-            if exit_info.code not in (0, EXIT_RETRY):  # else it has logged the reason
+
+            # The code is 0 before the first attempt. A child that exits with EXIT_RETRY has logged the reason itself.
+            if exit_info.code not in (0, EXIT_RETRY):
                 text = f"the run's process ended by {exit_info.cause}; restarting from the last checkpoint"
                 log(LogLine(text, logging.WARNING))
+
             attempt = len(tracker.record.attempts)
             tracker.apply(Launched(attempt))
             connection, child_end = Pipe()
+            # The scratch folder is the parent's, so that it is removed even if the child is killed.
             with connection, tempfile.TemporaryDirectory(prefix="lmray-", ignore_cleanup_errors=True) as scratch:
-                with child_end:
-                    child = _spawn(call, child_end, os.getpid(), attempt, scratch, is_driver, call.forwards_logs)
+                with child_end:  # closes the parent's copy, or the pipe would stay open after the child's exit
+                    child = _spawn(call, child_end, attempt=attempt, scratch=scratch, is_driver=is_driver)
                 on_start(child)
-                with suppress(OSError):  # it has already exited
-                    connection.send(sys.path)
-                    connection.send((call.function, call.arguments))
-                has_missed_signal = bool(signals)
+                _send_call(connection, call)
+
+                has_missed_signal = bool(signals)  # it may have come before there was a child to receive it
+                forwards_first = has_missed_signal or not call.is_signaled_directly
                 monitor = _Monitor(connection, tracker, log)
-                exit_info = monitor.wait(
-                    child, signals, forwards_first=has_missed_signal or not call.is_signaled_directly
-                )
+                exit_info = monitor.wait(child, signals, forwards_first=forwards_first)
             tracker.apply(Exited(attempt, exit_info.describe_death()))
 
 
-def _spawn(call: Call, link: Connection, *argv: object) -> subprocess.Popen[bytes]:
-    """`argv`: the arguments of `supervised.main`."""
-    command = [sys.executable, "-c", BOOTSTRAP_CODE, *map(str, (link.fileno(), *argv))]
+def _spawn(call: Call, link: Connection, *, attempt: int, scratch: str, is_driver: bool) -> subprocess.Popen[bytes]:
+    """Starts the child, which inherits `link`, its end of the pipe, and waits there for the call."""
+    main_arguments = (link.fileno(), os.getpid(), attempt, scratch, is_driver, call.forwards_logs)  # `supervised.main`
+    command = [sys.executable, "-c", BOOTSTRAP_CODE, *map(str, main_arguments)]
     variables = {**DEFAULT_VARIABLES, **os.environ, **call.environment}
     return subprocess.Popen(command, env=variables, pass_fds=[link.fileno()], stdout=call.output, stderr=call.output)
 
 
+def _send_call(connection: Connection, call: Call) -> None:
+    """Sends a new child the two messages that it waits for: the import path, then the function with its arguments."""
+    with suppress(OSError):  # the child has already exited, which the monitor finds out
+        connection.send(sys.path)
+        connection.send((call.function, call.arguments))
+
+
 class _Monitor:
-    """Follows one child."""
+    """Follows one child until it exits: handles its messages, and forwards signals to it."""
 
     def __init__(self, connection: Connection, tracker: JobTracker, log: Callable[[LogLine], None]):
         self._connection = connection
@@ -180,40 +214,54 @@ class _Monitor:
         self._exit_info = ExitInfo()
 
     def wait(self, child: subprocess.Popen[bytes], signals: list[int], *, forwards_first: bool) -> ExitInfo:
-        """Receives the child's messages and forwards signals until it exits."""
-        exit_info = self._exit_info
-        num_forwarded = 0
-        idle = threading.Event()
-        while (code := child.poll()) is None:
-            if len(signals) > num_forwarded:
-                num_forwarded = len(signals)
-                self._drain()
-                self._tracker.apply(StopRequested())
-                if num_forwarded == 1 and exit_info.started is not None and exit_info.started.saves_on_stop:
-                    self._log(LogLine(STOPPING_MESSAGE))
-                if num_forwarded > 1:
-                    child.send_signal(signal.SIGKILL)
-                elif forwards_first or exit_info.started is not None:  # after `Started`, it ignores a repetition
-                    child.send_signal(signal.SIGTERM)
+        """Returns how the child exited. `signals` grows as this process receives them. `forwards_first` is False if
+        the child gets the first signal directly from its sender."""
+        num_handled = 0
+        idle = threading.Event()  # never set: waiting for it is a sleep
+        while True:
+            code = child.poll()
+            if code is not None:
+                break
+            if len(signals) > num_handled:
+                num_handled = len(signals)
+                self._stop_child(child, num_handled, forwards_first=forwards_first)
             if not self._receive(POLL_S):
-                idle.wait(POLL_S / 10)  # it is about to exit
-        self._drain()
-        exit_info.code = code
-        exit_info.num_signals = len(signals)
-        return exit_info
+                idle.wait(POLL_S / 10)  # the child has closed the pipe and is about to exit
+
+        self._drain()  # its last messages, such as the outcome, may still be in the pipe
+        self._exit_info.code = code
+        self._exit_info.num_signals = len(signals)
+        return self._exit_info
+
+    def _stop_child(self, child: subprocess.Popen[bytes], num_signals: int, *, forwards_first: bool) -> None:
+        """Asks the child to stop after the first signal, and kills it after any further one."""
+        self._drain()  # a `Started` that is still in the pipe changes what happens below
+        self._tracker.apply(StopRequested())
+        if num_signals > 1:
+            child.send_signal(signal.SIGKILL)
+            return
+
+        started = self._exit_info.started
+        if started is not None and started.saves_on_stop:
+            self._log(LogLine(STOPPING_MESSAGE))
+        if forwards_first or started is not None:  # after `Started`, the child ignores a repeated signal
+            child.send_signal(signal.SIGTERM)
 
     def _drain(self) -> None:
+        """Handles all messages that are in the pipe now."""
         while self._receive(0):
             pass
 
     def _receive(self, wait_s: float) -> bool:
-        """Handles the child's next message; False if there are no more."""
+        """Handles the child's next message, waiting up to `wait_s` for it. Returns False if the pipe is closed, or if
+        it is empty and `wait_s` is 0."""
         try:
             if not self._connection.poll(wait_s):
                 return wait_s > 0
             message = self._connection.recv()
         except (EOFError, OSError):
             return False
+
         if isinstance(message, LogLine):
             self._log(message)
         elif isinstance(message, ChildOutcome):
@@ -221,7 +269,7 @@ class _Monitor:
         elif isinstance(message, RetryableError):
             self._exit_info.error_text = message.text
         else:
-            self._tracker.apply(message)
-        if isinstance(message, Started):
-            self._exit_info.started = message
+            self._tracker.apply(message)  # all other messages are events of the job's record
+            if isinstance(message, Started):
+                self._exit_info.started = message
         return True

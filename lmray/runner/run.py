@@ -37,29 +37,55 @@ def run(
 
     `progress`: display it on stderr; messages go to the `lmray` logger. `again`: reloads an endpoint's job on SIGUSR1.
     `restart` (formerly `anew`): archive an earlier run of this name and start from scratch."""
-    resources = getattr(getattr(job, "job", job), "resources", None)  # a sweep has its job's
-    shares_gpus = getattr(getattr(job, "engine", None), "spans_gpus", False)
-    if resources is not None and (note := resources.describe_idle_gpus(shared=shares_gpus)) is not None:
-        logger.warning(note)
+    _warn_of_idle_gpus(job)
+
+    # `report` passes events to whoever keeps the job's record: the supervisor, or else this process.
     with track_unless_supervised() as report, unwrap_errors(), treat_sigterm_as_interrupt():
         report(describe_job(job.kind, job.name, job.request_resources(), job.storage))
+
         if job.kind == "serve":
-            result = load_launcher(job)(job, again=again or (lambda: job))
+            launch = load_launcher(job)
+            reload_job = again or (lambda: job)
+            result = launch(job, again=reload_job)
         else:
             with _prepare_launch(job, restart=restart or anew) as launch:
                 result = launch(job, progress=progress)
+
         report(Returned(result.to_json()))
     return result
 
 
+def _warn_of_idle_gpus(job: Job) -> None:
+    """Logs a warning if the job asks for GPUs that its workers will not use."""
+    worker_job = getattr(job, "job", job)  # a sweep's resources are those of its training job
+    resources = getattr(worker_job, "resources", None)
+    if resources is None:
+        return
+
+    engine = getattr(job, "engine", None)
+    engine_spans_gpus = getattr(engine, "spans_gpus", False)
+    warning = resources.describe_idle_gpus(shared=engine_spans_gpus)
+    if warning is not None:
+        logger.warning(warning)
+
+
 @contextmanager
 def _prepare_launch(job: Job, *, restart: bool) -> Iterator[Launcher]:
+    """Yields the launcher, the function that runs `job` here or on Ray. With `restart`, archives the earlier run."""
     kind = JOB_KINDS[job.kind]
-    with archive_runs(kind.list_outputs(job) if restart else ()) as archived:
+    earlier_outputs = kind.list_outputs(job) if restart else ()
+
+    # The job runs inside this block: if it fails before it has written anything, the earlier run is moved back.
+    with archive_runs(earlier_outputs) as archived:
         for folder, archive in archived.items():
             logger.info(f"archived {folder} as {archive.name}")
-        launch = load_launcher(job)
+
+        launch = load_launcher(job)  # imports the launcher's module, and with it torch or Ray
         if SupervisedProcess.current is not None:
             SupervisedProcess.current.finish_imports()
-        with use_pool(partial(open_data_pool, job)):
-            yield partial(launch, run=run) if kind.runs_jobs else launch
+        if kind.runs_jobs:
+            # A pipeline runs its steps through `run`, which it cannot import: this package is a layer above it.
+            launch = partial(launch, run=run)
+
+        with use_pool(partial(open_data_pool, job)):  # the pool starts only if there is large data to prepare
+            yield launch

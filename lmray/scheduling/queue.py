@@ -13,16 +13,26 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 PREFIX = "lmray."
+"""The start of lmray's keys in the metadata of a Ray submission."""
 SHARED = "shared"
-WAIT_PREFIX, DEQUEUED_MESSAGE, PLACED_MESSAGE = "waits for ", "its turn has come", "its resources are available"
-"""Log lines of a waiting job, of one that leaves the queue, and of one that has its nodes."""
+"""How a submission's metadata, which holds only strings, spells `cpus=None`."""
 _COUNTS = ("workers", "most", "cpus", "gpus", "parts")
+"""The fields of a request that have a metadata key of their own. The others share the key `hardware`."""
+
+WAIT_PREFIX = "waits for "
+"""The start of a waiting job's log line."""
+DEQUEUED_MESSAGE = "its turn has come"
+"""The log line of a job that leaves the queue."""
+PLACED_MESSAGE = "its resources are available"
+"""The log line of a job whose workers Ray has placed."""
+
 MAX_ADDED_NODES = 256
 """Cap on an autoscaler's nodes of one type; KubeRay's own limit may be two billion."""
 Placement = Literal["auto", "shared", "reserved"]
 """Whether a job that an endpoint submits shares the machine with its replicas; see `shares_machine`."""
 SHARED_VARIABLE = "LMRAY_SHARED_MACHINE"
-"""Set in such a job: it waits for other jobs but not for endpoints, and its driver is its worker."""
+"""The environment variable that is set in a job that shares the machine. Such a job waits for other jobs but not for
+endpoints, and its driver is its worker."""
 
 
 @dataclass(frozen=True)
@@ -34,10 +44,10 @@ class ResourceRequest:
     most: int = 0
     """Maximum number of workers."""
     cpus: int | None = 0
-    """None: an equal share of the smallest node's cores."""
+    """Cores per worker. None stands for an equal share of the smallest node's cores; see `count_cores`."""
     gpus: float = 0
     parts: int = 0
-    """For an endpoint: the replicas that share a node's cores if `cpus` is None."""
+    """The number of an endpoint's replicas that share a node's cores if `cpus` is None; 0 for other jobs."""
     memory_bytes: int = 0
     accelerator_type: str | None = None
     label_selector: Mapping[str, str] = field(default_factory=dict, hash=False)
@@ -45,13 +55,20 @@ class ResourceRequest:
     @property
     def size(self) -> tuple[float, float]:
         """Total GPUs and cores, as a sort key."""
-        return self.workers * self.gpus, self.workers * (math.inf if self.cpus is None else self.cpus)
+        cpus = math.inf if self.cpus is None else self.cpus  # a share may be a whole node
+        return self.workers * self.gpus, self.workers * cpus
 
     def to_metadata(self) -> dict[str, str]:
-        counts = {name: getattr(self, name) for name in _COUNTS}
-        metadata = {PREFIX + name: SHARED if value is None else str(value) for name, value in counts.items()}
+        """The request as the metadata of a Ray submission, where the other jobs in the queue read it."""
+        metadata = {}
+        for name in _COUNTS:
+            value = getattr(self, name)
+            metadata[PREFIX + name] = SHARED if value is None else str(value)
+
         hardware = [self.memory_bytes, self.accelerator_type, dict(self.label_selector)]
-        return metadata | ({PREFIX + "hardware": json.dumps(hardware)} if any(hardware) else {})
+        if any(hardware):
+            metadata[PREFIX + "hardware"] = json.dumps(hardware)
+        return metadata
 
     def selects(self, node: Any) -> bool:
         """Whether a node has the accelerator type and the labels that a worker needs."""
@@ -61,37 +78,55 @@ class ResourceRequest:
 
     def count_workers(self, node: NodeSpec) -> int:
         """Number of workers that fit on a node; one core each if `cpus` is None."""
+        if not self.selects(node):
+            return 0
         sizes = ((node.cpus, self.cpus or 1), (node.gpus, self.gpus), (node.memory_bytes, self.memory_bytes))
-        return min(int(available / needed + 1e-6) for available, needed in sizes if needed) if self.selects(node) else 0
+        # The epsilon makes up for rounding with fractional GPUs: 0.3 / 0.1 is 2.9999999999999996.
+        return min(int(available / needed + 1e-6) for available, needed in sizes if needed)
 
     def describe(self, cpus: float | None = 1) -> str:
-        """The minimum workers in words. `cpus`: their resolved share of cores; None if it is unknown."""
+        """The minimum request in words, such as `2 workers with 4 CPUs and 1 GPU each`. `cpus` is a worker's share of
+        cores if the request names none; None if that is unknown."""
         size = _describe_size(self.cpus or cpus, self.gpus, self.accelerator_type)
-        size += f" and {self.memory_bytes / 2**30:g} GiB" if self.memory_bytes else ""
-        labels = ", ".join(f"{key}={condition}" for key, condition in self.label_selector.items())
-        where = f" on nodes with {labels}" if labels else ""
-        return f"{_format_count(self.workers, 'worker')} with {size} each{where}"
+        if self.memory_bytes:
+            size += f" and {self.memory_bytes / 2**30:g} GiB"
+
+        text = f"{_format_count(self.workers, 'worker')} with {size} each"
+        if self.label_selector:
+            labels = ", ".join(f"{key}={condition}" for key, condition in self.label_selector.items())
+            text += f" on nodes with {labels}"
+        return text
 
 
 def _matches_selector(value: str | None, condition: str) -> bool:
-    """Ray's label selector syntax: `a`, `!a`, `in(a,b)`, `!in(a,b)`. A node without the label meets negations."""
+    """Whether a label's `value` meets a condition in Ray's selector syntax: `a`, `!a`, `in(a,b)` or `!in(a,b)`. A node
+    without the label, whose value is None, meets only the negations."""
+    is_negated = condition.startswith("!")
     body = condition.removeprefix("!")
-    values = [item.strip() for item in body[3:-1].split(",")] if body.startswith("in(") else [body]
-    return (value in values) == (body == condition)
+    if body.startswith("in("):
+        listed = [item.strip() for item in body[len("in(") : -1].split(",")]
+    else:
+        listed = [body]
+    return value not in listed if is_negated else value in listed
 
 
 def parse_request(metadata: Mapping[str, str] | None) -> ResourceRequest | None:
-    """Inverse of `to_metadata`; None if the metadata is missing or malformed."""
-    texts = {name: (metadata or {}).get(PREFIX + name, "") for name in _COUNTS}
-    share = texts["gpus"].removeprefix("0.")  # a fractional GPU
-    rest = [text for name, text in texts.items() if name != "gpus" and (name, text) != ("cpus", SHARED)]
-    if not all(text.isdecimal() for text in (share, *rest)):
-        return None
-    counts: Any = {
-        key: None if text == SHARED else float(text) if "." in text else int(text) for key, text in texts.items()
-    }
+    """The request that `to_metadata` wrote into `metadata`; None if it is missing or malformed."""
+    metadata = metadata or {}
+    counts: dict[str, Any] = {}
+    for name in _COUNTS:
+        text = metadata.get(PREFIX + name, "")
+        if text.isdecimal():
+            counts[name] = int(text)
+        elif name == "cpus" and text == SHARED:
+            counts[name] = None
+        elif name == "gpus" and text.removeprefix("0.").isdecimal():  # a fraction of one GPU
+            counts[name] = float(text)
+        else:
+            return None
+
     try:
-        memory, accelerator, selector = json.loads((metadata or {}).get(PREFIX + "hardware", "[0, null, {}]"))
+        memory, accelerator, selector = json.loads(metadata.get(PREFIX + "hardware", "[0, null, {}]"))
         labels = {key: str(condition) for key, condition in dict(selector).items()}
         return ResourceRequest(**counts, memory_bytes=int(memory), accelerator_type=accelerator, label_selector=labels)
     except (TypeError, ValueError):
@@ -99,9 +134,16 @@ def parse_request(metadata: Mapping[str, str] | None) -> ResourceRequest | None:
 
 
 def to_request(resources: Any) -> ResourceRequest:
-    counts = (resources.workers.min + resources.rollout_workers, resources.workers.max + resources.rollout_workers)
-    hardware = {name: getattr(resources, name) for name in ("memory_bytes", "accelerator_type", "label_selector")}
-    return ResourceRequest(*counts, resources.cpus_per_worker, resources.gpus_per_worker, **hardware)
+    """The request for a job's `resources` section. Rollout workers count as workers of the same size."""
+    return ResourceRequest(
+        workers=resources.workers.min + resources.rollout_workers,
+        most=resources.workers.max + resources.rollout_workers,
+        cpus=resources.cpus_per_worker,
+        gpus=resources.gpus_per_worker,
+        memory_bytes=resources.memory_bytes,
+        accelerator_type=resources.accelerator_type,
+        label_selector=resources.label_selector,
+    )
 
 
 @dataclass(frozen=True)
@@ -118,7 +160,8 @@ class NodeSpec:
         """Whether this node may be of the autoscaler's `node_type`, which declares less than a running node reports."""
         same_size = (self.cpus, self.gpus) == (node_type.cpus, node_type.gpus)
         same_accelerator = node_type.accelerator_type in (None, self.accelerator_type)
-        return same_size and same_accelerator and node_type.labels.items() <= self.labels.items()
+        has_its_labels = node_type.labels.items() <= self.labels.items()
+        return same_size and same_accelerator and has_its_labels
 
 
 @dataclass(frozen=True)
@@ -132,13 +175,17 @@ class Cluster:
     """Whether an autoscaler may add nodes, of known types or not."""
 
     def list_possible_nodes(self) -> tuple[NodeSpec, ...]:
+        """The nodes that the cluster would have if the autoscaler added all that it may."""
         nodes = list(self.nodes)
         for node_type, max_count in self.node_types:
-            nodes += [node_type] * (min(max_count, MAX_ADDED_NODES) - sum(n.is_of_type(node_type) for n in self.nodes))
+            num_running = sum(node.is_of_type(node_type) for node in self.nodes)
+            num_addable = min(max_count, MAX_ADDED_NODES) - num_running
+            nodes += [node_type] * num_addable
         return tuple(nodes)
 
     @property
     def has_unknown_node_types(self) -> bool:
+        """Whether an autoscaler may add nodes whose sizes are not known, so that any request might fit."""
         return self.is_autoscaled and not self.node_types
 
 
@@ -157,24 +204,37 @@ class WaitReason:
 def find_wait_reason(
     request: ResourceRequest, ahead: Sequence[ResourceRequest | None], cluster: Cluster
 ) -> WaitReason | None:
-    """None if the job may start. `ahead`: the requests of earlier unfinished jobs, oldest first; None if unpublished.
-    With unknown node types the first job that does not fit starts anyway: only its request makes the autoscaler act."""
+    """Why the job with `request` must wait; None if it may start. `ahead` has the requests of the earlier unfinished
+    jobs, oldest first, with None for a job that has yet to publish its request."""
+    # Replay the queue on an empty cluster: an earlier job that fits counts as running, any other as waiting.
     free = _FreeResources(cluster.list_possible_nodes())
-    waiting = 0
-    for other in ahead:
-        waiting += other is None or not free.take(other)
-    if not waiting and (free.take(request) or cluster.has_unknown_node_types):
-        return None
-    return WaitReason(_describe_shortage(request, free), waiting)
+    num_waiting = 0
+    for earlier in ahead:
+        if earlier is None or not free.take(earlier):
+            num_waiting += 1
+
+    # No job overtakes a waiting one, even if it fits: small jobs would starve a large one.
+    if num_waiting == 0:
+        if free.take(request):
+            return None
+        if cluster.has_unknown_node_types:  # it starts anyway, since only its request makes the autoscaler act
+            return None
+    return WaitReason(_describe_shortage(request, free), num_waiting)
 
 
 def shares_machine(placement: Placement, request: ResourceRequest, cluster: Cluster) -> bool:
-    """Whether a job runs beside the replicas without a reservation. By default it does where they may hold all that it
-    could reserve, for good: on a single machine, unless that has GPUs to share out."""
+    """Whether a job that an endpoint submits runs beside the endpoint's replicas, without reserving resources."""
     nodes = cluster.list_possible_nodes()
-    if placement != "auto" or len(nodes) != 1:
+    if placement != "auto":
         return placement == "shared"
-    return request.most == 1 and request.count_workers(nodes[0]) > 0 and (not request.gpus or nodes[0].gpus <= 1)
+    if len(nodes) != 1:
+        return False
+
+    # On a single machine, the replicas may hold all that the job could reserve, and it would wait for ever. With
+    # several GPUs there, a job that needs one reserves it.
+    (node,) = nodes
+    is_one_fitting_worker = request.most == 1 and request.count_workers(node) > 0
+    return is_one_fitting_worker and (not request.gpus or node.gpus <= 1)
 
 
 def explain_misfit(request: ResourceRequest, cluster: Cluster) -> str | None:
@@ -186,73 +246,111 @@ def explain_misfit(request: ResourceRequest, cluster: Cluster) -> str | None:
 
 
 def describe_capacity(cluster: Cluster) -> str:
+    """The number of possible nodes and their three largest sizes, for an error message."""
     nodes = cluster.list_possible_nodes()
-    if not any(node.cpus for node in nodes):
-        return "no node with a core"
     sizes = [(node.gpus, node.cpus, node.accelerator_type or "") for node in nodes if node.cpus]
-    largest = sorted(set(sizes), reverse=True)[:3]
-    shown = [f"{sizes.count(node)} with {_describe_size(node[1], node[0], node[2])}" for node in largest]
+    if not sizes:
+        return "no node with a core"
+
+    shown = []
+    for size in sorted(set(sizes), reverse=True)[:3]:
+        gpus, cpus, accelerator_type = size
+        shown.append(f"{sizes.count(size)} with {_describe_size(cpus, gpus, accelerator_type)}")
+
     text = f"{len(nodes)} node(s), the largest: {', '.join(shown)}"
-    return f"{text}, including those that the autoscaler may add" if cluster.node_types else text
+    if cluster.node_types:
+        text += ", including those that the autoscaler may add"
+    return text
 
 
 class _FreeResources:
-    """The nodes' remaining resources as jobs are placed."""
+    """The nodes' remaining resources as jobs are placed. This is a simulation: nothing is reserved on Ray."""
 
-    def __init__(self, machines: Sequence[NodeSpec]):
-        self.machines = machines
-        self._left = list(machines)
+    def __init__(self, nodes: Sequence[NodeSpec]):
+        self.nodes = nodes
+        """The nodes with their total resources."""
+        self._free = list(nodes)
 
     def take(self, request: ResourceRequest) -> bool:
-        """Places as many workers as fit, up to the maximum, provided that the minimum fits."""
-        cpus = count_cores(request, self.machines)
-        left = list(self._left)
-        count = 0
-        selected = [index for index, machine in enumerate(left) if request.selects(machine)]
+        """Places as many workers as fit, up to the maximum. Returns False, and takes nothing, if the minimum does not
+        fit."""
+        cpus = count_cores(request, self.nodes)
+        free = list(self._free)
+        selected = [index for index, node in enumerate(free) if request.selects(node)]
 
         def fits(node: NodeSpec) -> bool:
             return node.gpus >= request.gpus and node.cpus >= cpus and node.memory_bytes >= request.memory_bytes
 
-        while count < max(request.workers, request.most) and (able := [i for i in selected if fits(left[i])]):
+        num_placed = 0
+        while num_placed < max(request.workers, request.most):
+            candidates = [index for index in selected if fits(free[index])]
+            if not candidates:
+                break
             # Best fit: keeps GPUs for jobs that need them, and large nodes for large workers.
-            index = min(able, key=lambda index: (left[index].gpus, left[index].cpus))
-            node = left[index]
-            memory_bytes = node.memory_bytes - request.memory_bytes
-            left[index] = replace(node, cpus=node.cpus - cpus, gpus=node.gpus - request.gpus, memory_bytes=memory_bytes)
-            count += 1
-        if count >= request.workers:
-            self._left = left
-        return count >= request.workers
+            best = min(candidates, key=lambda index: (free[index].gpus, free[index].cpus))
+            node = free[best]
+            free[best] = replace(
+                node,
+                cpus=node.cpus - cpus,
+                gpus=node.gpus - request.gpus,
+                memory_bytes=node.memory_bytes - request.memory_bytes,
+            )
+            num_placed += 1
+
+        if num_placed < request.workers:
+            return False
+        self._free = free
+        return True
 
 
 def count_cores(request: ResourceRequest, machines: Sequence[NodeSpec]) -> int:
-    """Cores per worker; by default shared out as `lmray.resources.capacity` does."""
+    """Cores per worker. If the request names none, they are shared out as `lmray.resources.capacity` does."""
     if request.cpus is not None:
         return request.cpus
-    able = [machine for machine in machines if request.count_workers(machine)]
-    if request.parts:  # replicas, plus one during a rolling update: cores in proportion to GPUs
-        shares = [m.cpus // (m.gpus // request.gpus if request.gpus else request.parts) for m in able]
-    else:
-        even = -(-request.most // max(1, len(able)))
-        shares = [m.cpus // (min(request.most, int(m.gpus // request.gpus)) if request.gpus else even) for m in able]
+
+    # All workers have one size, so the node with the smallest share decides.
+    usable = [machine for machine in machines if request.count_workers(machine)]
+    shares = [machine.cpus // _count_sharing_workers(request, machine, len(usable)) for machine in usable]
     return max(1, int(min(shares, default=1)))
 
 
+def _count_sharing_workers(request: ResourceRequest, node: NodeSpec, num_nodes: int) -> float:
+    """The number of workers among which the cores of `node`, one of `num_nodes` usable ones, are divided."""
+    is_endpoint = bool(request.parts)
+    if request.gpus:
+        num_fitting = node.gpus // request.gpus
+        if is_endpoint:  # a rolling update adds a replica, so cores go in proportion to GPUs
+            return num_fitting
+        return min(request.most, int(num_fitting))
+
+    if is_endpoint:
+        return request.parts
+    return math.ceil(request.most / num_nodes)
+
+
 def _describe_shortage(request: ResourceRequest, free: _FreeResources) -> str:
-    cpus = count_cores(request, free.machines)
-    fewest = replace(request, cpus=0, most=request.workers)
-    if request.gpus and not copy(free).take(replace(fewest, memory_bytes=0)):
+    """What the job waits for, such as `2 GPUs`: GPUs if they alone do not fit, else memory, else cores."""
+    cpus = count_cores(request, free.nodes)
+    without_cpus = replace(request, cpus=0, most=request.workers)
+    gpus_only = replace(without_cpus, memory_bytes=0)
+
+    # `take` uses up what fits, so the first test is made on a copy.
+    if request.gpus and not copy(free).take(gpus_only):
         return _format_count(request.workers * request.gpus, f"{request.accelerator_type or ''} GPU".lstrip())
-    if request.memory_bytes and not free.take(fewest):
+    if request.memory_bytes and not free.take(without_cpus):
         return f"{request.workers * request.memory_bytes / 2**30:g} GiB of memory"
     return _format_count(request.workers * cpus, "CPU")
 
 
 def _describe_size(cpus: float | None, gpus: float, accelerator_type: str | None) -> str:
-    gpu = f"{accelerator_type} GPU" if accelerator_type else "GPU"
-    cores = "an even share of the CPUs" if cpus is None else _format_count(cpus, "CPU")
-    return cores + (f" and {_format_count(gpus, gpu)}" if gpus else "")
+    """A worker's or a node's size in words, such as `8 CPUs and 2 A100 GPUs`."""
+    text = "an even share of the CPUs" if cpus is None else _format_count(cpus, "CPU")
+    if gpus:
+        gpu = f"{accelerator_type} GPU" if accelerator_type else "GPU"
+        text += f" and {_format_count(gpus, gpu)}"
+    return text
 
 
 def _format_count(number: float, word: str) -> str:
-    return f"{number:g} {word}" + "s" * (number != 1)
+    plural = "" if number == 1 else "s"
+    return f"{number:g} {word}{plural}"
