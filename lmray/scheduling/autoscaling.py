@@ -2,8 +2,10 @@
 
 The policy compares queued prompt tokens with prefill throughput, requests with batch slots, and time to first token
 (TTFT) with its target. Ray Serve clamps the result to the job's bounds and applies it once it has held for
-`upscale_delay_s` or `downscale_delay_s`. With Ray's own policy, the first extra replica was requested 35 s after
-overload began with the defaults, and 7 s with delay 0 and a 2 s look-back; model loading comes on top.
+`upscale_delay_s` or `downscale_delay_s`.
+
+The presets' short delays come from a measurement of Ray's own policy: it requests the first extra replica 35 s after an
+overload begins with its defaults, and after 7 s with no delay and a 2 s look-back. Loading the model comes on top.
 """
 
 from __future__ import annotations
@@ -26,21 +28,22 @@ class AutoscalingPreset:
     load_fraction: float
     """Batch utilization at which another replica is requested."""
     first_token_s: float
-    """Target TTFT."""
+    """Target time to first token."""
     upscale_delay_s: float
     downscale_delay_s: float
     look_back_period_s: float
+    """The window over which Ray Serve averages the replicas' reports."""
 
 
 PRESETS = {
     "cheap": AutoscalingPreset(
-        1.0, first_token_s=10.0, upscale_delay_s=30.0, downscale_delay_s=120.0, look_back_period_s=30.0
+        load_fraction=1.0, first_token_s=10.0, upscale_delay_s=30.0, downscale_delay_s=120.0, look_back_period_s=30.0
     ),
     "balanced": AutoscalingPreset(
-        0.75, first_token_s=2.0, upscale_delay_s=5.0, downscale_delay_s=300.0, look_back_period_s=5.0
+        load_fraction=0.75, first_token_s=2.0, upscale_delay_s=5.0, downscale_delay_s=300.0, look_back_period_s=5.0
     ),
     "fast": AutoscalingPreset(
-        0.5, first_token_s=0.5, upscale_delay_s=0.0, downscale_delay_s=600.0, look_back_period_s=2.0
+        load_fraction=0.5, first_token_s=0.5, upscale_delay_s=0.0, downscale_delay_s=600.0, look_back_period_s=2.0
     ),
 }
 
@@ -61,16 +64,24 @@ class AggregateLoad:
 
 
 def compute_num_replicas(load: AggregateLoad, preset: AutoscalingPreset, *, max_batch_size: int) -> int:
-    """The replica count that meets `load`: zero if idle, and at most one per request, since a prompt is not split."""
+    """The number of replicas that `load` needs; zero if there is no request."""
     if load.requests <= 0:
         return 0
+
+    # Enough replicas to give every request a batch slot, and to prefill the waiting prompts within the target TTFT.
     by_slots = load.requests / (preset.load_fraction * max_batch_size)
     by_tokens = 0.0
     if load.tokens_per_s > 0:
         by_tokens = load.waiting_tokens / (load.tokens_per_s * preset.first_token_s)
     desired = max(1, math.ceil(by_slots), math.ceil(by_tokens))
-    is_late = load.first_token_s > preset.first_token_s and load.waiting_tokens > 0
-    return min(max(desired, load.replicas + 1) if is_late else desired, math.ceil(load.requests))
+
+    # A measured TTFT above the target overrules these estimates, but only while prompts wait: otherwise another
+    # replica would have nothing to take over.
+    if load.first_token_s > preset.first_token_s and load.waiting_tokens > 0:
+        desired = max(desired, load.replicas + 1)
+
+    # A prompt is not split over replicas, so more replicas than requests would idle.
+    return min(desired, math.ceil(load.requests))
 
 
 class TokenPolicy:
@@ -82,6 +93,8 @@ class TokenPolicy:
         self._max_batch_size = max_batch_size
 
     def __call__(self, context: Any) -> tuple[int, dict[str, Any]]:
+        """Takes Ray Serve's `AutoscalingContext`. Returns the number of replicas, and the state for the next call,
+        which is empty."""
         load = aggregate_load(
             context.aggregated_metrics or {},
             replicas=context.current_num_replicas,
@@ -94,22 +107,32 @@ class TokenPolicy:
 def aggregate_load(
     reported: Mapping[str, Mapping[Any, float]], *, replicas: int, requests: float, unassigned: float
 ) -> AggregateLoad:
-    """`reported`: metric -> replica -> value. Each `unassigned` request counts with the recent mean prompt length.
-    `requests` includes stats calls, so it is used only until a replica reports."""
+    """Combines the replicas' reports, `reported[metric][replica]`, into the load of the deployment. `requests` is Ray
+    Serve's count of all requests, and `unassigned` of those that it has not yet given to a replica."""
 
-    def values(name: str) -> list[float]:
-        return [value for value in reported.get(name, {}).values() if value > 0]
+    def list_positive(metric: str) -> list[float]:
+        # A replica that has not measured a metric reports 0, which would pull a mean down.
+        return [value for value in reported.get(metric, {}).values() if value > 0]
 
-    speeds = values("tokens_per_s")
-    sizes = values("tokens_per_request")
-    size = sum(sizes) / len(sizes) if sizes else 0.0
+    # Ray Serve's count includes calls for statistics, so it serves only until a replica reports its own.
+    if "requests" in reported:
+        requests = unassigned + sum(list_positive("requests"))
+
+    # No replica has seen the prompts of unassigned requests, so each counts with the recent mean length.
+    mean_prompt_tokens = _mean(list_positive("tokens_per_request"))
+    waiting_tokens = sum(list_positive("waiting_tokens")) + unassigned * mean_prompt_tokens
+
     return AggregateLoad(
         replicas=replicas,
-        requests=unassigned + sum(values("requests")) if "requests" in reported else requests,
-        waiting_tokens=sum(values("waiting_tokens")) + unassigned * size,
-        tokens_per_s=sum(speeds) / len(speeds) if speeds else 0.0,
-        first_token_s=max(values("first_token_s"), default=0.0),
+        requests=requests,
+        waiting_tokens=waiting_tokens,
+        tokens_per_s=_mean(list_positive("tokens_per_s")),
+        first_token_s=max(list_positive("first_token_s"), default=0.0),
     )
+
+
+def _mean(values: list[float]) -> float:
+    return sum(values) / len(values) if values else 0.0
 
 
 def build_autoscaling_arguments(preset: str, *, min_replicas: int, max_replicas: int) -> dict[str, Any]:

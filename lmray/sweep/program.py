@@ -1,7 +1,7 @@
 """The sweep program: runs the trials on an engine, ranks them and registers the best one.
 
-The trial folders (`lmray.sweep.record`) are the only state: a kill at any moment loses no finished rung, and a sweep
-can be extended.
+The trial folders (`lmray.sweep.record`) are the only state, so a sweep can be extended, and a kill at any moment loses
+no finished rung (the steps between two of the scheduler's decisions on a trial).
 
 Run folder: `job.yaml`, `trials/`, and at the end `sweep.json`, `trials.csv`, `best.yaml`, `sweep.png`, `report.html`
 and, last, `result.json`. A learning curve has `curve.json` and `curve.png` in place of the first four of these.
@@ -49,19 +49,21 @@ from lmray.sweep.trials import TrialStore
 from lmray.sweep.uncertainty import compare_trials
 
 logger = get_logger(__name__)
-SEARCH_FIELDS, PICK_FIELDS = (
-    ("space", "search", "confirm_seeds", "time_budget_s"),
-    ("constraints", "pick", "objectives"),
-)
-"""Fields that reopen a finished sweep: for more trials, or only to pick the best one again."""
+
+SEARCH_FIELDS = ("space", "search", "confirm_seeds", "time_budget_s")
+"""A change of one of these job fields reopens a finished sweep for more trials."""
+PICK_FIELDS = ("constraints", "pick", "objectives")
+"""A change of one of these job fields only picks the best trial again."""
 MAX_ROWS = 12
-"""Maximum rows of the table: running trials first, then the best."""
+"""Maximum rows of the live table: running trials first, then the best."""
 
 
 class SweepEngine(Protocol):
     """Backend that runs the trials."""
 
-    def make_proposer(self, log: Callable[[str], None]) -> Propose: ...
+    def make_proposer(self, log: Callable[[str], None]) -> Propose:
+        """The function that proposes the values of the next trial."""
+        ...
 
     def fit(self, search: SearchState) -> None:
         """Runs the trials of `search` until it has none left or is stopped."""
@@ -74,15 +76,20 @@ class SweepEngine(Protocol):
 
 def read_finished_result(job: SweepJob, folder: Path) -> Result | None:
     """The result of the sweep in `folder`, if it has finished and `job` changes nothing that would reopen it."""
-    if not _is_done(job, folder, (*SEARCH_FIELDS, *PICK_FIELDS)):
+    if not _has_finished_with_same(job, folder, (*SEARCH_FIELDS, *PICK_FIELDS)):
         return None
-    fields = read_json(folder / RESULT_FILE, hint="remove it; the same command writes it again")
-    return Result(**{"details": {}, **fields, "status": "already-done"}).seen_in(folder)
+
+    stored = read_json(folder / RESULT_FILE, hint="remove it; the same command writes it again")
+    fields = {"details": {}, **stored, "status": "already-done"}  # empty details are not stored
+    return Result(**fields).seen_in(folder)
 
 
-def _is_done(job: SweepJob, folder: Path, same: Sequence[str]) -> bool:
-    stored = read_sweep(folder) if (folder / RESULT_FILE).is_file() else None
-    return stored is not None and all(getattr(stored, name) == getattr(job, name) for name in same)
+def _has_finished_with_same(job: SweepJob, folder: Path, field_names: Sequence[str]) -> bool:
+    """Whether `folder` holds a finished sweep that agrees with `job` in the named fields."""
+    if not (folder / RESULT_FILE).is_file():
+        return False
+    stored = read_sweep(folder)
+    return stored is not None and all(getattr(stored, name) == getattr(job, name) for name in field_names)
 
 
 def run_sweep(
@@ -100,13 +107,19 @@ def run_sweep(
     started = time.monotonic()
     folder = open_run_storage(job).folder
     TrialStore(job).pull()
-    only_picks = _is_done(job, folder, SEARCH_FIELDS) and not job.confirm_seeds  # else there may be new finalists
-    log = logger.info if progress else lambda text: None
+
+    # With `confirm_seeds`, even a new pick may need trials: it may have other finalists to repeat with more seeds.
+    needs_trials = not _has_finished_with_same(job, folder, SEARCH_FIELDS) or bool(job.confirm_seeds)
+
+    # The old result goes first: beside the new job file, it would mark that job as finished after a kill.
     (folder / RESULT_FILE).unlink(missing_ok=True)
     write_atomic(folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
+
+    log = logger.info if progress else lambda text: None
     search = SearchState(job, engine.make_proposer(log), log=log, on_change=on_change)
-    with show_live_progress(folder, job) if progress else nullcontext():
-        if not only_picks:
+    display = show_live_progress(folder, job) if progress else nullcontext()
+    with display:
+        if needs_trials:
             engine.fit(search)
         stop_reason = search.stop_reason
         try:
@@ -114,77 +127,112 @@ def run_sweep(
                 _measure_speed(job, engine, folder)
         except KeyboardInterrupt:
             stop_reason = "interrupt"
+
     if job.is_learning_curve:
         return _finalize_curve(job, folder, stop_reason, started)
     return _finalize(job, folder, stop_reason, started, progress=progress)
 
 
 def _measure_speed(job: SweepJob, engine: SweepEngine, folder: Path) -> None:
-    """Runs the tasks whose result depends on a machine's load: after all trials, one at a time."""
-    trials = TrialStore(job)
+    """Evaluates the metrics that depend on a machine's load, such as throughput. Other trials would distort them, so
+    this runs after all have ended, for one trial at a time."""
+    trial_store = TrialStore(job)
     for trial in read_trials(folder):
-        evaluation = make_timing_job(job, trial)
-        storage = trials.get_storage(trial.id)
-        if evaluation is None or (storage.folder / TIMED_METRICS_FILE).is_file():
+        timing_job = make_timing_job(job, trial)
+        storage = trial_store.get_storage(trial.id)
+        metrics_file = storage.folder / TIMED_METRICS_FILE
+        if timing_job is None or metrics_file.is_file():
             continue
-        metrics = dict(engine.evaluate(evaluation, f"{trials.get_place(trial.id)}/measured").metrics)
-        metrics.pop("run.seconds", None)
+
+        result = engine.evaluate(timing_job, f"{trial_store.get_place(trial.id)}/measured")
+        metrics = dict(result.metrics)
+        metrics.pop("run.seconds", None)  # the evaluation's duration would replace the trial's own
         with storage.syncing_up(Retry()):
-            write_json(storage.folder / TIMED_METRICS_FILE, metrics)
+            write_json(metrics_file, metrics)
 
 
 def _finalize(job: SweepJob, folder: Path, stop_reason: StopReason | None, started: float, *, progress: bool) -> Result:
     """Ranks the trials and writes the outcome; registers the best one unless the sweep was interrupted."""
-    trials = rank_trials(job, compare_trials(job, folder, read_trials(folder)))
-    is_complete = stop_reason != "interrupt"
+    trials = compare_trials(job, folder, read_trials(folder))
+    trials = rank_trials(job, trials)
     best = pick_best(job, trials)
-    status = "stopped" if not is_complete else "succeeded" if best else "failed"
-    artifact = _register(job, best) if is_complete and best else None
+
+    is_complete = stop_reason != "interrupt"
+    artifact = None
+    if not is_complete:
+        status = "stopped"
+    elif best is None:
+        status = "failed"
+    else:
+        status = "succeeded"
+        artifact = _register(job, best)
+
+    # The report is written before an error is raised: it shows what became of each trial.
     write_outcome(folder, job, trials, status=status, artifact=artifact)
     if progress:
         log_table(job, trials)
         for line in (*describe_answer(job, trials), *list_caveats(job, trials)):
             logger.info(line)
+
     if stop_reason == "time budget" and not any(trial.state == "finished" for trial in trials):
         problem = f"no trial finished within `time_budget_s` of {job.time_budget_s:g} s"
         raise LmrayError(f"sweep `{job.name}`", problem, hint="the same command resumes the trials, with a new budget")
     if status == "failed":
         raise make_no_eligible_trial_error(job, trials, folder)
-    wanted = (*job.objectives, *job.constraints)
-    metrics = {name: best.metrics[name] for name in wanted} if best else {}
-    details: dict[str, Any] = {"trials": len(trials)}
-    if best is not None:
-        details |= {"best": best.id, "values": dict(best.values)}
-    if (baseline := find_baseline(job, trials)) is not None:
-        baseline_metrics = {name: baseline.metrics[name] for name in wanted if name in baseline.metrics}
-        details["baseline"] = {"trial": baseline.id, "metrics": baseline_metrics}
+
+    metrics, details = _summarize_result(job, trials, best)
     result = Result(status, str(folder), artifact, metrics, time.monotonic() - started, details)
-    if is_complete:
+    if is_complete:  # this file marks the sweep as finished, so it comes last
         write_json(folder / RESULT_FILE, result.to_json())
     return result
 
 
+def _summarize_result(
+    job: SweepJob, trials: Sequence[Trial], best: Trial | None
+) -> tuple[dict[str, float], dict[str, Any]]:
+    """The `metrics` and `details` of the sweep's result: the best trial's, and the baseline's to compare them with."""
+    names = (*job.objectives, *job.constraints)
+    metrics = {}
+    details: dict[str, Any] = {"trials": len(trials)}
+    if best is not None:
+        metrics = {name: best.metrics[name] for name in names}
+        details["best"] = best.id
+        details["values"] = dict(best.values)
+
+    baseline = find_baseline(job, trials)  # the trial with the job's own values
+    if baseline is not None:
+        baseline_metrics = {name: baseline.metrics[name] for name in names if name in baseline.metrics}
+        details["baseline"] = {"trial": baseline.id, "metrics": baseline_metrics}
+    return metrics, details
+
+
 def _finalize_curve(job: SweepJob, folder: Path, stop_reason: StopReason | None, started: float) -> Result:
+    """Fits and writes a learning curve, whose trials differ in the amount of training data. Registers nothing."""
     trials = read_trials(folder)
     details: dict[str, Any] = {"trials": len(trials)}
     if stop_reason == "interrupt":
         return Result("stopped", str(folder), seconds=time.monotonic() - started, details=details)
+
     curve = read_curve(job, folder, trials)
     details["curve"] = curve.to_json()
-    metrics = {curve.metric: curve.fit.points[-1].value}
+    metrics = {curve.metric: curve.fit.points[-1].value}  # the value with the most data
     write_curve(folder, job.name, details["curve"])
+
     result = Result("succeeded", str(folder), None, metrics, time.monotonic() - started, details)
     write_json(folder / RESULT_FILE, result.to_json())
     return result
 
 
 def _register(job: SweepJob, best: Trial) -> str | None:
-    if job.job.output is None or not job.job.output.registry or best.details is None:
+    """Registers the best trial's adapter or model and returns its reference; None if the job registers nothing."""
+    output = job.job.output  # `job.job` is the training job that the sweep varies
+    if output is None or not output.registry or best.details is None:
         return None
     return register_trial(job, best, Artifacts(open_store(job.storage))).ref
 
 
 def show_live_progress(folder: Path, job: SweepJob) -> AbstractContextManager[object]:
+    """Displays progress on stderr within the block: a live table on a terminal, else plain lines."""
     pace = EtaEstimator()
 
     def poll() -> ProgressState:
@@ -201,13 +249,18 @@ def show_live_progress(folder: Path, job: SweepJob) -> AbstractContextManager[ob
 def summarize_progress(
     job: SweepJob, trials: Sequence[Trial], pace: Callable[[str, int, int], ProgressState]
 ) -> ProgressState:
-    """The number of ended trials, and the metrics of the best one."""
-    ended = sum(trial.state != "unfinished" for trial in trials)
+    """The number of ended trials, and the metrics of the best one. `pace` estimates the time that is left."""
     best = pick_best(job, trials)
-    facts = ", ".join(f"{name} {format_value(best.metrics[name])}" for name in job.objectives) if best else ""
-    state = pace("trials", ended, max(job.num_trials, len(trials)))
-    loss = best.metrics.get("eval.loss") if best else None
-    return ProgressState(state.what, state.done, state.total, f"best {facts}" if facts else "", state.left_s, loss)
+    facts = ""
+    loss = None
+    if best is not None:
+        facts = "best " + ", ".join(f"{name} {format_value(best.metrics[name])}" for name in job.objectives)
+        loss = best.metrics.get("eval.loss")
+
+    num_ended = sum(trial.state != "unfinished" for trial in trials)
+    num_total = max(job.num_trials, len(trials))
+    state = pace("trials", num_ended, num_total)
+    return ProgressState(state.what, state.done, state.total, facts, state.left_s, loss)
 
 
 def render_progress_table(
@@ -215,14 +268,18 @@ def render_progress_table(
 ) -> RenderableType:
     """A progress line above a table of the running trials and the best ended ones."""
     running = [trial for trial in trials if trial.state == "unfinished"]
-    others = [trial for trial in rank_trials(job, trials) if trial.state != "unfinished"]
-    head, body = tabulate_trials(job, [*running, *others][:MAX_ROWS])
+    ended = [trial for trial in rank_trials(job, trials) if trial.state != "unfinished"]
+    header, rows = tabulate_trials(job, [*running, *ended][:MAX_ROWS])
+
+    # The first column, the rank, is left out: running trials come first here. `Text` keeps rich from reading markup.
     table = Table(box=None, pad_edge=False)
-    for name in head[1:]:
+    for name in header[1:]:
         table.add_column(Text(name))
-    for line in body:
-        state = "running" if line[2] == "unfinished" else line[2]
-        table.add_row(*(Text(cell) for cell in (line[1], state, *line[3:])))
-    now = summarize_progress(job, trials, pace)
-    title = "  ".join(filter(None, (f"{now.what} {now.done}/{now.total}", now.facts, now.left)))
+    for _rank, trial_id, state, *values in rows:
+        cells = (trial_id, "running" if state == "unfinished" else state, *values)
+        table.add_row(*(Text(cell) for cell in cells))
+
+    summary = summarize_progress(job, trials, pace)
+    parts = (f"{summary.what} {summary.done}/{summary.total}", summary.facts, summary.left)
+    title = "  ".join(part for part in parts if part)
     return Group(Text(title, style="bold"), table)

@@ -1,5 +1,9 @@
-"""Training on Ray Train: plans in the driver and trains in a fault-tolerant worker group. The run folder alone holds
-the state to resume from. Ctrl-C asks the workers to save and exit; a second one kills them."""
+"""Training on Ray Train: plans in the driver and trains in a fault-tolerant worker group.
+
+Three kinds of process take part. The driver, which calls `train`, starts Ray Train's controller. The controller starts
+the workers, each of which runs `_worker`, and restarts them after a failure. The run folder alone holds the state to
+resume from. Ctrl-C asks the workers to save and exit; a second one kills them.
+"""
 
 from __future__ import annotations
 
@@ -56,12 +60,19 @@ def train(job: TrainJob, *, progress: bool = True, place: str | None = None, unt
     """Trains `job` on the cluster, planned for its workers' nodes. Raises planning errors before anything is written or
     a local Ray is started, CapacityError for missing resources, and a worker's error once `resources.max_failures` is
     exceeded. `place`: the run's key in its store. `until`: an optimizer step to stop after."""
-    preamble = TrainPreamble(job, place)
-    if preamble.result is not None:
+    preamble = TrainPreamble(job, place)  # prepares the data, and reads what an earlier attempt left
+    if preamble.result is not None:  # the run has finished already
         return preamble.result
     storage = preamble.storage
-    plan = None if joins_existing_cluster() else preamble.make_plan(job)
+
+    # A local Ray has only this machine, so a job that does not fit can fail before Ray is started.
+    plan = None
+    if not joins_existing_cluster():
+        plan = preamble.make_plan(job)
+
     with connect_ray(job):
+        # The reservation waits for nodes, which an autoscaler may have to add before they can be probed. It ends
+        # before training, because Ray Train makes its own. The job that it yields has its cores resolved.
         with reserve_workers(job, storage) as job:
             if plan is None:
                 machines = probe_machines(on_gpu=job.resources.gpus_per_worker > 0, resources=job.resources)
@@ -69,11 +80,16 @@ def train(job: TrainJob, *, progress: bool = True, place: str | None = None, unt
             _log_elastic_capacity(job.resources)
         if progress:
             logger.info("\n".join(plan.summary_lines()))
+
         with lock_run(storage, progress=progress, remote=True), relay_worker_logs(storage.location):
-            if place is None:  # else the stop request belongs to the sweep
+            # An earlier attempt's stop request would end this one at once. That of a trial belongs to its sweep.
+            if place is None:
                 storage.clear_stop()
-            with start_rollout_workers(job, plan) as names, report_waiting(_to_train_request(job.resources)):
-                return _fit(job, _work(job, plan, place, until=until, names=names), storage).seen_in(storage.folder)
+
+            with start_rollout_workers(job, plan) as rollout_names, report_waiting(_to_train_request(job.resources)):
+                work = _work(job, plan, place, until=until, names=rollout_names)
+                result = _fit(job, work, storage)
+                return result.seen_in(storage.folder)  # its paths are those of a worker's node
 
 
 def _to_train_request(resources: Resources) -> ResourceRequest:
@@ -82,6 +98,7 @@ def _to_train_request(resources: Resources) -> ResourceRequest:
 
 
 def _log_elastic_capacity(resources: Resources) -> None:
+    """Logs a note if an elastic run starts with fewer workers than its maximum."""
     capacity = count_workers(to_request(resources)) - resources.rollout_workers
     if resources.workers.elastic and capacity < resources.workers.max:
         text = f"note: {resources.workers} workers, capacity for {resources.workers.clamp(capacity)} now"
@@ -89,17 +106,21 @@ def _log_elastic_capacity(resources: Resources) -> None:
 
 
 def _trainer(job: TrainJob, work: WorkerFunction, folder: Path) -> Any:
-    """The controller unpickles all but `work`, so only that holds the job, whose unpickling imports torch."""
+    """Builds the Ray Train trainer whose workers call `work`."""
     resources = job.resources
+    # A preemption is no fault of the job, so restarts after one are not limited (-1).
+    failure_config = ray.train.FailureConfig(max_failures=resources.max_failures, max_preemption_failures=-1)
+
+    # Only `work` may hold the job: the controller unpickles all other arguments, and unpickling a job imports torch.
     return make_trainer(
         work,
         count_workers=partial(count_workers, _to_train_request(resources)),
         backend_config=RendezvousConfig(),
         scaling_config=_scaling(resources),
         run_config=ray.train.RunConfig(
-            name=RAY_FOLDER,  # not the run's: Ray Train puts it into metrics that hold ASCII only
+            name=RAY_FOLDER,  # not the run's name: Ray Train puts this one into metrics that hold ASCII only
             storage_path=str(folder),
-            failure_config=ray.train.FailureConfig(max_failures=resources.max_failures, max_preemption_failures=-1),
+            failure_config=failure_config,
             callbacks=[AbortOnOom()],
         ),
     )
@@ -108,13 +129,16 @@ def _trainer(job: TrainJob, work: WorkerFunction, folder: Path) -> Any:
 def _work(
     job: TrainJob, plan: TrainPlan, place: str | None = None, *, until: int | None = None, names: Sequence[str] = ()
 ) -> WorkerFunction:
-    """`names`: the rollout workers. The function takes no arguments, or Ray Train would pass it a config."""
+    """The function that every worker calls. `names` are those of the rollout workers' actors."""
+    # Both are looked up here, in the driver, and pickled with the function.
     worker = _worker
     cwd = os.getcwd()
+    # The function takes no arguments, or Ray Train would pass it a config.
     return lambda: call_in_workdir(cwd, worker, job, plan, place, until, names)
 
 
 def _scaling(resources: Resources) -> ray.train.ScalingConfig:
+    """The job's `resources` as Ray Train's scaling config."""
     workers = resources.workers
     return ray.train.ScalingConfig(
         num_workers=(workers.min, workers.max) if workers.elastic else workers.max,
@@ -122,22 +146,28 @@ def _scaling(resources: Resources) -> ray.train.ScalingConfig:
         use_gpu=resources.gpus_per_worker > 0,
         resources_per_worker=to_bundle(to_request(resources)),
         label_selector=resources.label_selector or None,
-        placement_strategy="PACK" if resources.gpus_per_worker else "SPREAD",  # as memory and cores are planned
+        # The plan's memory and cores assume these placements.
+        placement_strategy="PACK" if resources.gpus_per_worker else "SPREAD",
     )
 
 
 def _worker(
     job: TrainJob, plan: TrainPlan, place: str | None, until: int | None, names: Sequence[str]
 ) -> Result | LmrayError:
+    """Trains on one rank. Ray Train restarts the group after an error that a worker raises, so an error that would
+    only recur is returned instead, and the driver raises it."""
     try:
-        device = "cpu" if select_device(job.resources.gpus_per_worker) == "cpu" else str(get_device())
+        is_on_cpu = select_device(job.resources.gpus_per_worker) == "cpu"
+        device = "cpu" if is_on_cpu else str(get_device())
     except LmrayError as error:
-        return error  # a retry would fail the same way
-    join_process_group(device, job.resources.step_timeout_s)  # destroyed when the process exits
+        return error
+    join_process_group(device, job.resources.step_timeout_s)  # the group is destroyed when the process exits
+
     storage = open_run_storage(job, place)
-    failure = None
     context = RayContext(storage.folder, device=device, threads=job.resources.cpus_per_worker or 1, storage=storage)
     context.remote_sampler = RolloutClient(names) if names else None
+
+    failure = None
     try:
         context.open()
         return train_program(job, context, plan=plan, until=until)
@@ -146,18 +176,17 @@ def _worker(
         # OOM is raised to end the other workers, which wait for this one in a collective.
         if not isinstance(error, LmrayError) or isinstance(error, OutOfMemoryError) or is_retryable(error):
             raise
-        return error  # Ray Train would retry if it were raised
+        return error
     finally:
         context.close(failure)
 
 
 def _fit(job: TrainJob, work: WorkerFunction, storage: RunStorage) -> Result:
-    """Fits in a thread so that Ctrl-C reaches this one: Ray Train's own handler would abort without saving. Before the
-    first step there is nothing to save, and the workers are abandoned."""
+    """Runs the worker group to its end and returns its result. On Ctrl-C, asks the workers to save and exit."""
+    folder = storage.folder
+    num_earlier_attempts = len(read_attempts(folder))
     future = Future[ray.train.Result]()
     abandoned = threading.Event()
-    folder = storage.folder
-    num_attempts = len(read_attempts(folder))
     fit_once = partial(_fit_with_controller_restarts, job, work, folder, abandoned=abandoned)
 
     def fit() -> None:
@@ -166,18 +195,24 @@ def _fit(job: TrainJob, work: WorkerFunction, storage: RunStorage) -> Result:
         except BaseException as error:
             future.set_exception(error)
 
+    def has_begun_training() -> bool:
+        return len(read_attempts(folder)) > num_earlier_attempts
+
     try:
+        # In the main thread, Ray Train would install its own handler of Ctrl-C, which aborts without saving.
         threading.Thread(target=fit, name="lmray-fit", daemon=True).start()
         _wait(future)
     except KeyboardInterrupt:
         logger.info(STOPPING_MESSAGE)
         try:
             _request_stop(storage)
-            _wait(future, when=lambda: len(read_attempts(folder)) > num_attempts)
+            # Before the first step there is nothing to save, and the workers are abandoned at once.
+            _wait(future, when=has_begun_training)
         finally:
             abandoned.set()
         if not future.done():
             return Result("stopped", str(folder))
+
     return _get_result(future, job, folder)
 
 
@@ -188,12 +223,17 @@ def _wait(future: Future[Any], *, when: Callable[[], bool] = lambda: True) -> No
 
 
 def _get_result(future: Future[ray.train.Result], job: TrainJob, folder: Path) -> Result:
+    """The result that the workers returned. Raises the error that they returned or raised instead."""
     try:
         result = future.result().return_value
-    except ray.train.WorkerGroupError as error:  # a hung worker kills its own process, which is all that Ray sees
-        if find_lmray_error(error) is None and (hung := make_hang_error(job.name, folder)) is not None:
-            raise hung from None
+    except ray.train.WorkerGroupError as error:
+        # A hung worker kills its own process, which is all that Ray sees. Its stack dump is in the run folder.
+        if find_lmray_error(error) is None:
+            hang_error = make_hang_error(job.name, folder)
+            if hang_error is not None:
+                raise hang_error from None
         raise
+
     if isinstance(result, LmrayError):
         raise result
     if result is None:
@@ -202,6 +242,7 @@ def _get_result(future: Future[ray.train.Result], job: TrainJob, folder: Path) -
 
 
 def _request_stop(storage: RunStorage) -> None:
+    """Leaves a stop request in the run's storage, which the workers poll."""
     try:
         storage.request_stop()
     except OSError as error:
@@ -212,15 +253,17 @@ def _request_stop(storage: RunStorage) -> None:
 def _fit_with_controller_restarts(
     job: TrainJob, work: WorkerFunction, folder: Path, *, abandoned: threading.Event | None = None
 ) -> ray.train.Result:
-    """Fits; if the controller dies, and its workers with it, a new one resumes, unless the run is `abandoned`."""
-    existing = set(placement_group_table())
+    """Runs the trainer. If its controller dies, and the workers with it, a new trainer resumes from the last
+    checkpoint: up to `resources.max_failures` times, and not once the run is `abandoned`."""
+    earlier_groups = set(placement_group_table())
     for attempt in range(job.resources.max_failures + 1):
         try:
             return _trainer(job, work, folder).fit()
         except RayActorError as error:
-            if abandoned is not None and abandoned.is_set():  # any call to Ray would start a new one
+            if abandoned is not None and abandoned.is_set():  # Ray may be shut down, and any call would start it again
                 raise
-            remove_leaked_groups(existing)
+            remove_leaked_groups(earlier_groups)  # the dead controller's groups still hold the workers' resources
+
             if attempt == job.resources.max_failures:
                 hint = "the same command resumes from the last checkpoint; `resources.max_failures` allows more"
                 first_line = str(error).strip().partition("\n")[0][:200]

@@ -1,4 +1,7 @@
-"""Runs a sweep on Ray Tune: validates it, connects to Ray, and gives `lmray.sweep.program` its engine."""
+"""Runs a sweep on Ray Tune: validates it, connects to Ray, and gives `lmray.sweep.program` its engine.
+
+Tune only runs the trials. Their state is in the trial folders, from which the sweep resumes and picks the best.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, fields, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 import ray
@@ -47,6 +50,7 @@ class SweepResult(Result):
     """The result of a sweep, with Tune's view of its trials."""
 
     load_grid: Callable[[], tune.ResultGrid] = field(kw_only=True, repr=False, compare=False)
+    """Builds `result_grid` on its first use, since that may have to start Ray."""
 
     @cached_property
     def result_grid(self) -> tune.ResultGrid:
@@ -55,7 +59,7 @@ class SweepResult(Result):
         return self.load_grid()
 
     def __reduce__(self) -> Any:
-        """Pickles as a plain Result."""
+        """Pickles as a plain Result, because `load_grid` is a closure, which cannot be pickled."""
         return Result, _get_fields(self)
 
 
@@ -71,17 +75,19 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
     check_sweep(job, storage.folder)
     if job.is_learning_curve:
         check_curve(job, storage.folder)
-    resolved = job.model_copy(update={"storage": open_store(job.storage).location})  # a worker's default may differ
-    if (done := read_finished_result(job, storage.folder)) is not None:
-        return SweepResult(*_get_fields(done), load_grid=lambda: _replay(resolved))
+
+    # The workers get the store's location spelled out, since their default store may be another.
+    resolved = job.model_copy(update={"storage": open_store(job.storage).location})
+    finished = read_finished_result(job, storage.folder)
+    if finished is not None:
+        return SweepResult(*_get_fields(finished), load_grid=lambda: _replay(resolved))
+
     check_searcher(job)
-    machines = () if joins_existing_cluster() else (get_local_machine(),)
-    if machines:
-        make_plan(get_train_job(job), machines=machines)
-    else:
-        prepare_training(get_train_job(job))  # while no core is reserved; the plan and the trials find it cached
+    machines = _prepare_before_ray(job)
     check_writable(storage.folder)
+
     with connect_ray(job):
+        # The reservation waits for nodes that fit one trial, so that they can be probed. Tune then makes its own.
         resources = job.job.resources
         with reserve(to_request(resources), check=lambda: check_resources(resources), storage=storage):
             if not machines:
@@ -90,14 +96,34 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
             engine = TuneEngine(resolved, machines, train)
             gauges = SweepGauges(job.name)
 
-        def report(trials: Sequence[Trial]) -> None:
-            best = pick_best(job, trials)
-            gauges.report([trial.state for trial in trials], best.metrics[next(iter(job.objectives))] if best else None)
-
         with storage.write_lock(), storage.syncing_up(Retry()), relay_worker_logs(storage.location):
-            result = run_sweep(resolved, engine, progress=progress, on_change=report)
-    grid = engine.grid if engine.grid is not None and len(engine.grid) == result.details["trials"] else None
-    return SweepResult(*_get_fields(result), load_grid=lambda: _replay(resolved) if grid is None else grid)
+            result = run_sweep(resolved, engine, progress=progress, on_change=partial(_update_gauges, gauges, job))
+
+    # Tune's grid may lack trials of an earlier attempt; then it is rebuilt from the trial folders.
+    grid = engine.grid
+    if grid is not None and len(grid) == result.details["trials"]:
+        return SweepResult(*_get_fields(result), load_grid=lambda: grid)
+    return SweepResult(*_get_fields(result), load_grid=lambda: _replay(resolved))
+
+
+def _prepare_before_ray(job: SweepJob) -> tuple[Machine, ...]:
+    """Prepares the training job as far as is possible without Ray, to raise its errors early. Returns the machines that
+    will run the trials, or none on a cluster, whose nodes have yet to be probed."""
+    if joins_existing_cluster():
+        prepare_training(get_train_job(job))  # while no core is reserved; the plan and the trials find it cached
+        return ()
+
+    machines = (get_local_machine(),)
+    make_plan(get_train_job(job), machines=machines)  # only for its errors: each trial makes its own plan
+    return machines
+
+
+def _update_gauges(gauges: SweepGauges, job: SweepJob, trials: Sequence[Trial]) -> None:
+    """Exports the trials' states, and the best trial's value of the first objective, as metrics."""
+    best = pick_best(job, trials)
+    first_objective = next(iter(job.objectives))
+    best_value = best.metrics[first_objective] if best else None
+    gauges.report([trial.state for trial in trials], best_value)
 
 
 class TuneEngine:
@@ -107,11 +133,14 @@ class TuneEngine:
         self._job = job
         self._machines = machines
         self._program = program
+
+        # By default a trial gets so few cores that all concurrent trials fit on the smallest usable node.
         resources = job.job.resources
         nodes = read_cluster().nodes
-        needs = to_request(resources)
-        smallest = min((node.cpus for node in nodes if needs.count_workers(node)), default=1.0)
-        self._cpus = resources.cpus_per_worker or max(1, int(smallest // job.max_concurrent_trials))
+        request = to_request(resources)
+        fewest_cpus = min((node.cpus for node in nodes if request.count_workers(node)), default=1.0)
+        self._cpus = resources.cpus_per_worker or max(1, int(fewest_cpus // job.max_concurrent_trials))
+
         self.grid: tune.ResultGrid | None = None
         """Tune's result, as long as it agrees with the trial folders."""
 
@@ -122,14 +151,26 @@ class TuneEngine:
         return make_proposer(self._job, log)
 
     def fit(self, search: SearchState) -> None:
-        attributes = {"sweep": self._job, "machines": self._machines, "program": self._program}
-        attributes |= {"default_cpus": self._cpus, "cwd": os.getcwd()}
-        resources = self._job.job.resources  # trials of several workers report their own waiting
-        with nullcontext() if needs_ray_train(resources) else report_waiting(self._to_request(resources)):
-            self.grid = tuner.fit(search, type("SweepTrial", (SweepTrial,), attributes))
+        # Tune constructs the trainable itself, so what all trials share goes into the attributes of a new subclass.
+        attributes = {
+            "sweep": self._job,
+            "machines": self._machines,
+            "program": self._program,
+            "default_cpus": self._cpus,
+            "cwd": os.getcwd(),
+        }
+        trainable = type("SweepTrial", (SweepTrial,), attributes)
+
+        resources = self._job.job.resources
+        if needs_ray_train(resources):  # trials of several workers report their own waiting
+            waiting = nullcontext()
+        else:
+            waiting = report_waiting(self._to_request(resources))
+        with waiting:
+            self.grid = tuner.fit(search, trainable)
 
     def evaluate(self, job: EvaluateJob, place: str) -> Result:
-        self.grid = None
+        self.grid = None  # the evaluation adds metrics to a trial, which Tune's result lacks
         resources = job.resources
         options = to_options(self._to_request(resources))
         task: Any = ray.remote(**options, max_retries=resources.max_failures)(call_in_workdir)
@@ -137,15 +178,18 @@ class TuneEngine:
 
 
 def _evaluate_here(job: EvaluateJob, place: str, cpus: int) -> Result:
+    """Runs the evaluation in this process, which is a Ray task."""
     with open_local_context(job, place, cpus=cpus, has_report=False, as_worker=True) as context:
         return run_program(job, context)
 
 
 def _replay(job: SweepJob) -> tune.ResultGrid:
+    """Builds Tune's result from the trial folders, without training."""
     TrialStore(job).pull()
     with connect_ray():
         return tuner.replay(job, read_trials(open_run_storage(job).folder))
 
 
 def _get_fields(result: Result) -> tuple[Any, ...]:
+    """The values of the fields that `Result` declares, in the order of its constructor."""
     return tuple(getattr(result, entry.name) for entry in fields(Result))
