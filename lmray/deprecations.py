@@ -100,9 +100,11 @@ class _OldMember:
 
 def _add_old_members(cls: Any, members: dict[str, str]) -> None:
     def forward_overrides(subclass: type, **options: Any) -> None:
-        """Without this, a subclass that overrides an old name would be ignored silently."""
+        """Makes a subclass's override of an old name count for the new name. Otherwise it would be ignored."""
         super(cls, subclass).__init_subclass__(**options)
-        for old in () if subclass.__module__.startswith("lmray.") else members.keys() & vars(subclass).keys():
+        if subclass.__module__.startswith("lmray."):
+            return
+        for old in members.keys() & vars(subclass).keys():
             _warn(f"{cls.__name__}.{old}", members[old])
             setattr(subclass, members[old], vars(subclass)[old])
 

@@ -64,7 +64,8 @@ def open_local_context(
     and take the worker's lock, waiting for it: a worker of a killed driver may outlive it by seconds."""
     from lmray.resources.cuda import select_device
 
-    storage, resources = open_run_storage(job, place), getattr(job, "resources", None)  # a pipeline has none
+    storage = open_run_storage(job, place)
+    resources = getattr(job, "resources", None)  # a pipeline has none
     with tempfile.TemporaryDirectory(prefix="lmray-", dir=scratch_root, ignore_cleanup_errors=True) as scratch:
         context = cls(
             storage.folder,

@@ -68,7 +68,7 @@ class Entry:
 
     @classmethod
     def decode(cls, content: bytes) -> Entry | None:
-        """None if `content` is not an entry."""
+        """The entry that `content` encodes; None if it is not one."""
         types = {name: type(value) for name, value in asdict(cls("", "", "")).items()}
         try:
             fields = json.loads(content)

@@ -83,7 +83,10 @@ class AuditWriter:
             for entry in (*self._pending, *usage):
                 warn_unrecorded(entry, "the server stops")
             self._pending.clear()
-            self._usage, self._saved, self._id = {}, {}, secrets.token_hex(8)  # later counts start from zero
+            # Later counts start from zero.
+            self._usage = {}
+            self._saved = {}
+            self._id = secrets.token_hex(8)
 
     def _flush_usage(self, final: bool) -> None:
         with self._counting:

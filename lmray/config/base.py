@@ -182,9 +182,11 @@ class Component(ClassSelector):
         return {"oneOf": [*options, *([{"enum": list(classes)}] if classes else [])]}
 
     def select_class(self, value: Any) -> type[ComponentConfig] | None:
-        name = (
-            value if isinstance(value, str) else value.get("name", self.default) if isinstance(value, Mapping) else None
-        )
+        name = None
+        if isinstance(value, str):
+            name = value
+        elif isinstance(value, Mapping):
+            name = value.get("name", self.default)
         return find_component(self.component_type, name)
 
     def decode(self, value: Any, base: type = ComponentConfig) -> ComponentConfig:

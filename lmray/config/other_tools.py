@@ -8,7 +8,11 @@ from pathlib import Path
 
 from lmray.errors import ConfigError
 
-LLAMA_FACTORY, AXOLOTL, TRL, LMFLOW = TOOLS = ("LLaMA-Factory", "axolotl", "TRL", "LMFlow")
+LLAMA_FACTORY = "LLaMA-Factory"
+AXOLOTL = "axolotl"
+TRL = "TRL"
+LMFLOW = "LMFlow"
+TOOLS = (LLAMA_FACTORY, AXOLOTL, TRL, LMFLOW)
 COMMANDS = {
     LLAMA_FACTORY: r"(?:llamafactory[-.]cli|lmf)(?:\.exe)? train|src/train(?:_bash)?\.py|llamafactory/launcher\.py",
     AXOLOTL: r"axolotl train|axolotl\.cli\.train",

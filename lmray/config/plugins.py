@@ -155,7 +155,9 @@ def find_plugins(tree: Any) -> list[Plugin]:
     """The loaded plug-ins that a dumped job names, also among the choices of a sweep."""
     if isinstance(tree, str):
         return [_PLUGINS[cls] for (_, name), cls in [*_CLASSES.items()] if name == tree]
-    parts = tree.values() if isinstance(tree, dict) else tree if isinstance(tree, list) else ()
+    if not isinstance(tree, dict | list):
+        return []
+    parts = tree.values() if isinstance(tree, dict) else tree
     return list(dict.fromkeys(plugin for part in parts for plugin in find_plugins(part)))
 
 
@@ -263,7 +265,8 @@ def _find_imported(reference: str) -> Any:
 
 
 def _get_reference(entry: EntryPoint) -> str:
-    """Without extras and spaces. Unlike `entry.module`, it does not raise for a malformed value."""
+    """What an entry point refers to, without extras and spaces. Unlike `entry.module`, this does not raise for a
+    malformed value."""
     return "".join(entry.value.partition("[")[0].split())
 
 
@@ -293,7 +296,7 @@ def _register(kind: ComponentType, cls: type) -> None:
 
 
 def _find_entry(kind: ComponentType, name: str) -> EntryPoint:
-    """Raises ConfigError unless exactly one installed package has the entry point `name`."""
+    """The entry point `name`. Raises ConfigError unless exactly one installed package has it."""
     if name not in _list_entries(kind).names:  # it may have been installed since
         _scan_entries.cache_clear()
     entries = list(_list_entries(kind).select(name=name))

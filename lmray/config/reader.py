@@ -18,8 +18,10 @@ from lmray.config.tree import Document, Path_, get_value, merge, set_value
 from lmray.errors import ConfigError
 
 CHECK = "check indentation, brackets and quotes"
-MAX_BYTES, MAX_NODES, MAX_DEPTH = 2**20, 100_000, 64
-"""Limits of a job file; nodes and depth are counted with aliases expanded."""
+# Limits of a job file; nodes and depth are counted with aliases expanded.
+MAX_BYTES = 2**20
+MAX_NODES = 100_000
+MAX_DEPTH = 64
 _SEPARATING = re.compile(r"^[ \t]*(?:#.*)?$|\S.*", re.MULTILINE)
 """Blank lines, comments, and what follows a line's indentation."""
 
@@ -178,8 +180,11 @@ def _resolve_extends(document: Document, path: Path, children: tuple[Path, ...])
     A child's value replaces its parent's, and mappings merge. Then applies each step's `changes:`."""
     for prefix in ((), ("job",), ("fine_tuning", "job")):
         _merge_parent(document, prefix, path, children)
+
     steps = document.tree.get("steps")
-    for name, step in steps.items() if isinstance(steps, dict) else ():
+    if not isinstance(steps, dict):
+        return document
+    for name, step in steps.items():
         if isinstance(step, dict):
             if isinstance(step.get("job"), str):
                 step["job"] = {"extends": step["job"]}

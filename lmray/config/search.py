@@ -206,7 +206,11 @@ class Pick(Config):
     @model_validator(mode="before")
     @classmethod
     def _expand_knee(cls, value: Any):
-        return {} if value == "knee" else {"tied": True} if value == "tied" else value
+        if value == "knee":
+            return {}
+        if value == "tied":
+            return {"tied": True}
+        return value
 
     @model_validator(mode="after")
     def _check_exclusive(self):

@@ -66,7 +66,8 @@ def estimate_footprint(
     )
     cache = 0 if pooling else num_seqs * count_cache_bytes(config, num_tokens, DTYPE_BYTES[sized_as])
     stored = count_stored_bytes(folder, whole_config) if engine is not None and not engine.needs_weights else None
-    return Footprint(dtype, reason, num_gpus, -(-(stored or shape.weights_bytes) // num_gpus), -(-cache // num_gpus))
+    weights = stored or shape.weights_bytes
+    return Footprint(dtype, reason, num_gpus, math.ceil(weights / num_gpus), math.ceil(cache / num_gpus))
 
 
 def count_stored_bytes(folder: Path | str, config: Any) -> int | None:
@@ -78,7 +79,7 @@ def count_stored_bytes(folder: Path | str, config: Any) -> int | None:
 
 
 def _count_bits(dtype: str) -> int:
-    """For safetensors' names: `BF16`, `F8_E4M3`, `BOOL`."""
+    """The bits of a dtype that is named as in safetensors: `BF16`, `F8_E4M3`, `BOOL`."""
     return int(match[0]) if (match := re.search(r"\d+", dtype)) else 8
 
 

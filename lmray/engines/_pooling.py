@@ -86,9 +86,9 @@ class PoolingEngine:
         return [waiting[index] for index in chosen]
 
     def _run(self, inputs: list[EncodedInput]) -> np.ndarray:
-        options: Any = {"batch_size": len(inputs), "device": str(self._model.device)}
+        device = str(self._model.device)
         with torch.inference_mode():
-            return self._pooler.pool_inputs(self._model, inputs, **options).cpu().numpy()
+            return self._pooler.pool_inputs(self._model, inputs, batch_size=len(inputs), device=device).cpu().numpy()
 
     def _fail(self, requests: list[_Pending], error: Exception) -> None:
         """Running out of memory fails only these requests. Anything else may have left the device unusable."""

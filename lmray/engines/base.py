@@ -285,7 +285,7 @@ class EngineConfig(ComponentConfig):
 
     @property
     def weight_format(self) -> WeightFormat | None:
-        """None if the engine computes in the model's dtype."""
+        """The format of the engine's weights; None if it computes in the model's dtype."""
         return None
 
     @property
@@ -298,8 +298,8 @@ class EngineConfig(ComponentConfig):
         return self
 
     def fit_to(self, model: Any) -> EngineConfig:
-        """With a default `max_length` that is no longer than the context of `model`. A stored job has the default as a
-        number, so that number counts as unset."""
+        """This config, with a default `max_length` cut down to the context of `model`. A stored job has the default as
+        a number, so that number counts as unset."""
         limit = get_context_length(model)
         if self.max_length != DEFAULT_MAX_LENGTH or limit is None or limit >= self.max_length:
             return self

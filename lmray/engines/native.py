@@ -10,6 +10,7 @@ Imports of model code are local: an endpoint's driver decodes this config, and r
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
 from collections import Counter
@@ -95,9 +96,14 @@ class Native(EngineConfig):
         check_model(base, self.max_length)
         vocab_size = int(base.get_input_embeddings().weight.shape[0])
         grammars = GrammarBackend.create(tokenizer, vocab_size, stop_token_ids)
-        sizes = self.max_batch_size, self.max_adapters, self.max_length, vocab_size
-        features = {"supports_structured_output": grammars is not None, "supports_images": supports_images(base)}
-        capabilities = Capabilities(*sizes, **features)
+        capabilities = Capabilities(
+            self.max_batch_size,
+            self.max_adapters,
+            self.max_length,
+            vocab_size,
+            supports_structured_output=grammars is not None,
+            supports_images=supports_images(base),
+        )
         sampler = BatchSampler(frozenset(stop_token_ids), grammars)
         reason = self._find_unpaged_reason(model)
         if reason is not None:
@@ -105,8 +111,8 @@ class Native(EngineConfig):
             budget = self.max_prefill_tokens
             return SlotCore(model, sampler=sampler, capabilities=capabilities, max_prefill_tokens=budget, reason=reason)
         self._check_compiler(base.device.type)
-        options: dict[str, Any] = {"limits": self._scheduler_config(), "compiled": self.torch_compile}
-        core = PagedCore(model, sampler=sampler, capabilities=capabilities, **options)
+        limits = self._scheduler_config()
+        core = PagedCore(model, sampler=sampler, capabilities=capabilities, limits=limits, compiled=self.torch_compile)
         if self.speculation is not None:
             core.enable_speculation(self.speculation.start(base, self._scheduler_config()), self.speculation.num_tokens)
         return core
@@ -125,7 +131,7 @@ class Native(EngineConfig):
     def _scheduler_config(self) -> SchedulerConfig:
         from lmray.engines._native.scheduler import SchedulerConfig
 
-        per_request = -(-self.max_length // BLOCK_SIZE)
+        per_request = math.ceil(self.max_length / BLOCK_SIZE)
         num_blocks = self.max_batch_size * per_request
         if self.cache_tokens is not None:
             num_blocks = max(self.cache_tokens // BLOCK_SIZE, per_request)
@@ -196,8 +202,16 @@ def generate(
         raise DataError("images", f"has {len(images)} entries for {len(prompts)} prompts", allowed=allowed)
     sampling = SamplingParams(max_tokens=max_new_tokens)
     inputs = [(prompt, sampling, images[index] if images else ()) for index, prompt in enumerate(prompts)]
-    options: dict[str, Any] = {"batch_size": batch_size, "threads": threads, "adapter": adapter, "progress": progress}
-    return [list(output.token_ids) for output in sample(model, inputs, stop_token_ids=stop_token_ids, **options)]
+    outputs = sample(
+        model,
+        inputs,
+        stop_token_ids=stop_token_ids,
+        batch_size=batch_size,
+        threads=threads,
+        adapter=adapter,
+        progress=progress,
+    )
+    return [list(output.token_ids) for output in outputs]
 
 
 def sample(

@@ -90,8 +90,8 @@ class Openai(EngineConfig):
     def start(
         self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None
     ) -> RemoteEngine:
-        """Raises ConfigError if the server lacks the model or the tokenizer does not suit `tokens: text`, and
-        RemoteError if the server does not respond."""
+        """Connects to the server. Raises ConfigError if it lacks the model or the tokenizer does not suit
+        `tokens: text`, and RemoteError if it does not respond."""
         url = self.url.rstrip("/").removesuffix("/v1")
         address = ServerAddress(url, read_api_key(self.api_key_file), self.connect_timeout_s, self.read_timeout_s)
         if self.model not in (served := fetch_models(address)):

@@ -75,8 +75,9 @@ def finalize_federation(
     artifact = None
     if job.job.output is not None and job.job.output.registry:
         artifacts = Artifacts(open_store(get_storage(job)))
-        lineage["base"] = job.job.output.extend_base(setup.base)
-        artifact = artifacts.register(job.job.output.artifact, adapter, metrics=metrics, **lineage).ref
+        base = job.job.output.extend_base(setup.base)
+        name = job.job.output.artifact
+        artifact = artifacts.register(name, adapter, base=base, kind="adapter", run_key=run_key, metrics=metrics).ref
     result = Result("succeeded", str(folder), artifact, metrics, seconds, details)
     write_report(folder, job, rounds, result)
     write_json(folder / RESULT_FILE, result.to_json())

@@ -61,7 +61,7 @@ class SiteCapacity:
     def from_plan(
         cls, site: Site, plan: TrainPlan, *, flops_per_s: float, memory_bytes: int | None, rows: int
     ) -> SiteCapacity:
-        """From the `plan` of the full job on the site's data, and the site's compute speed."""
+        """A site's capacity, from the `plan` of the full job on the site's data and from the site's compute speed."""
         total = plan.memory_bytes["total"]
         micro = plan.fields["train.per_device_train_batch_size"]
         return cls(
@@ -106,7 +106,7 @@ class SitePlan:
 
     def to_overrides(self) -> dict[str, Any]:
         """The plan as job overrides, by dotted key."""
-        accumulation = -(-self.rows // self.micro_batch)
+        accumulation = math.ceil(self.rows / self.micro_batch)
         overrides: dict[str, Any] = {"train.per_device_train_batch_size": self.micro_batch}
         overrides |= {"train.gradient_accumulation_steps": accumulation, "adapter.r": self.rank, **self.weights}
         if not self.ranks:
@@ -233,15 +233,26 @@ def _count_round_bytes(job: FederateJob, capacity: SiteCapacity) -> int:
 def _make_site_plan(
     job: FederateJob, capacity: SiteCapacity, rows: int, micro: int, rank: int, *, steps: int = 0
 ) -> SitePlan:
-    """`steps`: per round; 0 for the job's `local_steps`."""
+    """A site's plan, with its estimated memory, time and traffic. `steps` is per round; 0 stands for the job's
+    `local_steps`."""
     adapter: Any = job.job.adapter
     num_bytes = _count_round_bytes(job, capacity) * rank // adapter.r
     micro = next(count for count in range(max(1, _fit_micro_batch(capacity, micro)), 0, -1) if rows % count == 0)
     steps = steps or job.local_steps
     seconds = steps * rows * capacity.row_s + capacity.site.estimate_transfer_s(num_bytes)
     memory = capacity.fixed_bytes + micro * capacity.row_bytes
-    precision = {"bits": capacity.bits, "weights": capacity.weights}
-    return SitePlan(capacity.site.name, steps, rows, micro, rank, memory, seconds, num_bytes, **precision)
+    return SitePlan(
+        capacity.site.name,
+        steps,
+        rows,
+        micro,
+        rank,
+        memory,
+        seconds,
+        num_bytes,
+        bits=capacity.bits,
+        weights=capacity.weights,
+    )
 
 
 def allocate_ranks(updates: Sequence[LoraDeltas], levels: Sequence[int], rank: int) -> dict[str, int]:

@@ -271,8 +271,8 @@ class Coordinator:
             shapes = self.setup.layers if self.setup.aggregate_securely is None else None
             if shapes is not None:
                 write_atomic(get_upload_file(self.folder, number, name), result.adapter)
-            expected = {"base": self.setup.digest, "shapes": shapes}
-            update = check_update(self.mode, self._make_upload(name, request, result), result, **expected)
+            upload = self._make_upload(name, request, result)
+            update = check_update(self.mode, upload, result, base=self.setup.digest, shapes=shapes)
             checked.append(update)
             metrics = {} if update.rejection else self._compute_site_metrics(name, request, result, update)
             outcomes[name] = SiteOutcome("counted", numbers=metrics)
@@ -352,7 +352,8 @@ class Coordinator:
         may_halve = self.mode.aggregator.averages == "products" and protect.tolerance is not None
         loss = math.nan
         folder = get_round_folder(self.folder, number)
-        for share in (1.0, 0.5) if may_halve else (1.0,):
+        shares = (1.0, 0.5) if may_halve else (1.0,)
+        for share in shares:
             merged = self.mode.aggregate(global_adapter, updates, fraction=share)
             self.mode.write(folder / ADAPTER_FOLDER, merged, self.setup.config)
             losses = self._evaluate(pool, folder / ADAPTER_FOLDER)
@@ -405,8 +406,10 @@ def _get_schedule_overrides(job: FederateJob, plan: SitePlan, number: int) -> di
     peak = args.learning_rate * plan.rate
     if number == 1:
         return {"train.max_steps": job.rounds * plan.steps, "train.learning_rate": peak}
-    schedule = {"steps": job.steps, "peak": peak, "warmup_ratio": args.get_warmup_ratio(job.steps)}
-    rate = compute_learning_rate(args.lr_scheduler_type, done + 1, **schedule)
+    warmup_ratio = args.get_warmup_ratio(job.steps)
+    rate = compute_learning_rate(
+        args.lr_scheduler_type, done + 1, steps=job.steps, peak=peak, warmup_ratio=warmup_ratio
+    )
     overrides = {"train.max_steps": (job.rounds - number + 1) * plan.steps, "train.learning_rate": rate}
     no_warmup = {"train.warmup_ratio": 0.0} if args.warmup_steps is None else {"train.warmup_steps": 0}
     return overrides | no_warmup | {"train.seed": args.seed + number - 1}

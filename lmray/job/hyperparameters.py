@@ -36,7 +36,11 @@ def choose_eval_split(num_examples: int) -> float | None:
     """The validation fraction: 20% of a small dataset, 10% of a medium one, about 500 examples of a large one."""
     if num_examples < 2:
         return None
-    return 0.2 if num_examples < 200 else 0.1 if num_examples <= 5000 else float(f"{500 / num_examples:.1g}")
+    if num_examples < 200:
+        return 0.2
+    if num_examples <= 5000:
+        return 0.1
+    return float(f"{500 / num_examples:.1g}")
 
 
 def choose_hyperparameters(num_sequences: int, num_eval: int, *, batch_size: int = BATCH_SIZE) -> Hyperparameters:

@@ -141,7 +141,7 @@ class PipelineJob(Job):
     """Independent steps run concurrently, up to this many and as far as the machine or cluster has capacity."""
 
     def request_resources(self) -> ResourceRequest:
-        """That of its largest step."""
+        """A pipeline requests the resources of its largest step."""
         requests = [step.job.request_resources() for step in self.steps.values() if step.job is not None]
         return max(requests, key=lambda request: request.size, default=ResourceRequest())
 

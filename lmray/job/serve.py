@@ -154,7 +154,8 @@ class ServeJob(Job):
     def _check_models(self):
         if self.model is None and not self.models:
             raise ValueError("`model` is missing; hint: add `model:`, or `models:` for several")
-        if self.models and (field := "model" if self.model else "adapters" if self.adapters else ""):
+        if self.models and (self.model or self.adapters):
+            field = "model" if self.model else "adapters"
             raise ValueError(f"has both `models` and `{field}`; hint: move `{field}` into an entry of `models`")
         for name, job in self.split().items():
             _check_engine(job, f"model `{name}`: " if name else "")
@@ -191,6 +192,10 @@ def _request_for_models(jobs: Sequence[ServeJob]) -> ResourceRequest:
     requests = [job.request_resources() for job in jobs]
     always = [request for job, request in zip(jobs, requests, strict=True) if job.autoscaling.min_replicas]
     largest = max(always or requests, key=lambda request: request.size)
-    counts = {"workers": largest.workers, "most": largest.most, "parts": largest.parts}
-    count = sum(one.workers for one in always if replace(one, **counts) == largest) or largest.workers
+    count = 0
+    for request in always:
+        resized = replace(request, workers=largest.workers, most=largest.most, parts=largest.parts)
+        if resized == largest:  # its replicas are of the largest size
+            count += request.workers
+    count = count or largest.workers
     return replace(largest, workers=count, most=count, parts=sum(request.parts for request in requests))

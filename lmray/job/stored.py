@@ -38,8 +38,10 @@ def _find_missing_plugins(tree: Any) -> Iterator[str]:
     digest = tree.get(DIGEST_KEY) if isinstance(tree, dict) else None
     if digest is not None and all(plugin.digest != digest for plugin in find_plugins(tree.get("name"))):
         yield str(tree.get("name"))
-    for part in tree.values() if isinstance(tree, dict) else tree if isinstance(tree, list) else ():
-        yield from _find_missing_plugins(part)
+    if isinstance(tree, dict | list):
+        parts = tree.values() if isinstance(tree, dict) else tree
+        for part in parts:
+            yield from _find_missing_plugins(part)
 
 
 def _without_missing_trackers(tree: Any) -> Any:

@@ -101,7 +101,7 @@ class SweepJob(Job):
         return wanted if combinations is None else min(wanted, len(combinations))
 
     def request_resources(self) -> ResourceRequest:
-        """At least one trial, and at most its concurrent ones."""
+        """The sweep needs the workers of one trial to start, and takes at most those of `max_concurrent_trials`."""
         request = self.job.request_resources()
         return replace(request, most=request.most * self.max_concurrent_trials)
 

@@ -26,7 +26,9 @@ QUANTIZATION_FIELDS = {"quantize", "calibration_rows", "merge_base"}
 
 def _name_switch(value: Any) -> Any:
     """YAML reads `on` and `off` as booleans."""
-    return ("on" if value else "off") if isinstance(value, bool) else value
+    if not isinstance(value, bool):
+        return value
+    return "on" if value else "off"
 
 
 class WeightAveraging(Config):

@@ -22,7 +22,8 @@ from lmray.errors import CheckpointError, LmrayError
 
 
 def is_retryable(error: BaseException) -> bool:
-    """Not for wrong input, divergence or OOM, which recur, nor for a store that has exhausted its own retries."""
+    """Whether a restart may help after `error`. It does not after wrong input, divergence or OOM, which recur, nor
+    after a store has exhausted its own retries."""
     return not (isinstance(error, CheckpointError) or (isinstance(error, LmrayError) and error.final))
 
 
@@ -62,5 +63,7 @@ def describe_failure(error: BaseException | None) -> str:
     if error is None:
         return "unknown"
     inner = find_lmray_error(error)
+    if inner is not None:
+        return str(inner)
     lines = [line for line in str(error).splitlines() if line.strip()]
-    return str(inner) if inner is not None else (lines[-1] if lines else type(error).__name__)
+    return lines[-1] if lines else type(error).__name__

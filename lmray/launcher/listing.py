@@ -37,12 +37,23 @@ def _list_unrecorded_runs(store: Store, recorded: set[str]) -> list[JobRecord]:
     archived = {name for name in names if (match := re.fullmatch(r"(.+)\.\d+", name)) and match[1] in names}
     results = {f"{RUNS_FOLDER}/{name}/result.json": name for name in set(names) - recorded - archived}
     unfinished = [results[key] for key in sorted(results.keys() - read_all(store, results).keys())]
+    if not unfinished:
+        return []
+
     records = []
-    for run in list_runs(store, unfinished) if unfinished else ():
+    for run in list_runs(store, unfinished):
         if run.kind and run.state in ("running", "unfinished"):
-            facts: dict[str, Any] = {"state": "running" if run.state == "running" else "stopped", "loss": run.loss}
-            facts["progress"] = None if run.step is None else ProgressState("step", run.step, None)
-            records.append(JobRecord(run.name, run.time, run.time, kind=run.kind, name=run.name, **facts))
+            record = JobRecord(
+                run.name,
+                created_at=run.time,
+                updated_at=run.time,
+                kind=run.kind,
+                name=run.name,
+                state="running" if run.state == "running" else "stopped",
+                progress=None if run.step is None else ProgressState("step", run.step, None),
+                loss=run.loss,
+            )
+            records.append(record)
     return records
 
 
@@ -80,7 +91,7 @@ def merge_jobs(
 
 
 def _make_row(record: JobRecord | None, info: Any | None) -> dict[str, Any]:
-    """None where a value is unknown. Ray knows best whether a submission has ended."""
+    """A job's row in the list, with None where a value is unknown. Ray knows best whether a submission has ended."""
     if info is None:
         assert record is not None
         status = STATUSES.get(record.state, record.state)

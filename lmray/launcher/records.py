@@ -21,15 +21,17 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 FOLDER = "jobs"
-HEARTBEAT_S, LOST_AFTER_S = 30.0, 180.0
-"""An unfinished record is written at least this often, and its job counts as lost after this long without."""
+HEARTBEAT_S = 30.0
+"""An unfinished record is written at least this often."""
+LOST_AFTER_S = 180.0
+"""A job counts as lost when its unfinished record has not been written for this long."""
 logger = get_logger(__name__)
 
 
 def make_record(id: str, *, retries: int = 0) -> JobRecord:
     """The record of a job of this process."""
-    process = {"host": socket.gethostname(), "pid": os.getpid(), "pid_namespace": _get_pid_namespace()}
-    return JobRecord(id, time.time(), retries=retries, **process)
+    host = socket.gethostname()
+    return JobRecord(id, time.time(), retries=retries, host=host, pid=os.getpid(), pid_namespace=_get_pid_namespace())
 
 
 def encode_record(record: JobRecord) -> bytes:

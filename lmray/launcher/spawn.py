@@ -77,7 +77,8 @@ def call_in_logged_subprocess(
     """Like `call_in_subprocess`, from any thread; passes its messages and its output to the callback as plain text."""
 
     def log(line: LogLine) -> None:
-        log_text("warning: " * (line.level == logging.WARNING) + line.text)
+        prefix = "warning: " if line.level == logging.WARNING else ""
+        log_text(prefix + line.text)
 
     return _call_capturing_output(log, Call(function, arguments, environment), None)
 

@@ -156,7 +156,7 @@ def get_tracker() -> JobTracker | None:
 
 
 def describe_job(kind: str, name: str, request: Any, storage: str | None) -> Described:
-    """`request`: the job's `ResourceRequest`."""
+    """The event that tells a record what its job is. `request` is the job's `ResourceRequest`."""
     from lmray.audit.log import get_default_actor
     from lmray.config.places import store_place
 

@@ -6,7 +6,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
-from typing import Any, Protocol, TextIO
+from typing import Protocol, TextIO
 
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
@@ -49,7 +49,8 @@ class LineDisplay:
         self._latest: ProgressState | None = None
 
     def show(self, state: ProgressState) -> None:
-        self._latest, now = state, self._clock()
+        now = self._clock()
+        self._latest = state
         is_first = state.what not in self._printed
         is_last = state.done == state.total
         is_overdue = now >= self._quiet_until and not is_last
@@ -84,10 +85,11 @@ class BarDisplay:
 
     def show(self, state: ProgressState) -> None:
         self._progress.start()
-        texts: dict[str, Any] = {"left": state.left, "facts": state.facts}
         if state.what not in self._tasks:
-            self._tasks[state.what] = self._progress.add_task(state.what, total=state.total, **texts)
-        self._progress.update(self._tasks[state.what], completed=state.done, total=state.total, **texts)
+            task = self._progress.add_task(state.what, total=state.total, left=state.left, facts=state.facts)
+            self._tasks[state.what] = task
+        task = self._tasks[state.what]
+        self._progress.update(task, completed=state.done, total=state.total, left=state.left, facts=state.facts)
 
     def close(self) -> None:
         self._progress.stop()
@@ -132,7 +134,9 @@ def display_polled(
 
         def draw() -> None:
             states = poll()
-            for state in (states,) if isinstance(states, ProgressState) else states or ():
+            if isinstance(states, ProgressState):
+                states = [states]
+            for state in states or ():
                 display.show(state)
 
         with polling(draw, interval_s=POLL_S, name="lmray-progress"):

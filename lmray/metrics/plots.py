@@ -106,7 +106,10 @@ def plot_comparison(curves: Sequence[Curve], name: str, *, by: str, title: str) 
 def plot_learning_curve(curve: Mapping[str, Any], *, title: str) -> bytes:
     """A PNG of a `curve.json`: the metric by the number of examples, its intervals, single seeds and the forecast."""
     figure, axis = _make_figure((6.6, 3.8))
-    points, forecast, blue, red = curve["points"], curve["forecast"], "#1f4e8c", "#c8502d"
+    points = curve["points"]
+    forecast = curve["forecast"]
+    blue = "#1f4e8c"
+    red = "#c8502d"
     sizes, values, lows, highs = ([point[key] for point in points] for key in ("examples", "value", "low", "high"))
     axis.plot(sizes, values, "o-", color=blue, linewidth=2, label="measured")
     axis.fill_between(sizes, lows, highs, color=blue, alpha=0.15, linewidth=0, label="95 % interval")

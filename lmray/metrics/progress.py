@@ -49,7 +49,7 @@ class EventTail:
 
 
 def _parse_event(line: bytes) -> dict[str, Any] | None:
-    """None for a line that a kill truncated."""
+    """The event on a line of the log; None for a line that a kill truncated."""
     try:
         return json.loads(line)
     except ValueError:
@@ -79,7 +79,7 @@ class StepProgress:
             self.pace = [*first, (event["step"], event["time"])]
 
     def state(self) -> ProgressState | None:
-        """None before the first step."""
+        """The run's latest progress; None before the first step."""
         loss = self.latest.get("train.loss", self.latest.get("eval.loss"))
         state = ProgressState("step", self.step, self.total, self._format_metrics(), self._left_s(), loss)
         return state if self.step else None

@@ -5,6 +5,7 @@ R and G are those of arXiv 2412.14426: the log ratio of retained to target size,
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -42,7 +43,7 @@ def plot_retained(masks: Sequence[Mapping[str, Any]], *, title: str) -> bytes:
         by_layer = list(zip(*(entry[kind] for entry in masks), strict=True))
         mesh = axis.pcolormesh(_cell_edges(steps), range(len(by_layer) + 1), by_layer, cmap="viridis", vmin=0)
         axis.set(title=label, xlabel="optimizer step")
-        labeled = range(0, len(by_layer), max(1, -(-len(by_layer) // 10)))  # at most about ten
+        labeled = range(0, len(by_layer), max(1, math.ceil(len(by_layer) / 10)))  # at most about ten
         axis.set_yticks([layer + 0.5 for layer in labeled], [str(layer) for layer in labeled])
         axis.xaxis.set_major_locator(MaxNLocator(integer=True, nbins=6))
         if frozen is not None:
@@ -86,7 +87,7 @@ def plot_pareto(rows: Sequence[Mapping[str, Any]], *, title: str) -> bytes:
     set_fonts()
     shown = [name for name in AXES if any(name in row for row in rows)]
     across = min(MAX_COLUMNS, len(shown))
-    down = -(-len(shown) // MAX_COLUMNS)
+    down = math.ceil(len(shown) / MAX_COLUMNS)
     figure = Figure(figsize=(1.2 + 4.2 * across, 0.6 + 3.6 * down), layout="constrained")
     figure.suptitle(title)
     methods = list(dict.fromkeys(row["method"] for row in rows))

@@ -37,7 +37,8 @@ def read_node_types() -> tuple[tuple[NodeSpec, int], ...]:
 
 
 def parse_node_types(config: Mapping[str, Any]) -> tuple[tuple[NodeSpec, int], ...]:
-    """Empty if a type declares no CPUs, as with Ray's provider for SSH hosts."""
+    """The node types in an autoscaler's `config`, with their maximum counts. Empty if a type declares no CPUs, as with
+    Ray's provider for SSH hosts."""
     types = []
     for node_type in config["available_node_types"].values():
         if max_workers := node_type.get("max_workers", config.get("max_workers", 0)):

@@ -142,10 +142,13 @@ def connect_ray(
         else:
             _join(os.environ["RAY_ADDRESS"], runtime_env, job)
     try:
-        with (
-            _mark_local() if local else export_job_metrics(job) if job is not None else nullcontext(),
-            _announce_job_api() if job_api else nullcontext(),
-        ):
+        if local:
+            scope = _mark_local()
+        elif job is not None:
+            scope = export_job_metrics(job)
+        else:
+            scope = nullcontext()
+        with scope, _announce_job_api() if job_api else nullcontext():
             yield read_cluster_resources()
     finally:
         ray.shutdown()
@@ -164,7 +167,7 @@ def _mark_local() -> Iterator[None]:
 
 
 def get_job_api() -> JobApi | None:
-    """None if the connected cluster has no Jobs API."""
+    """The Jobs API of the connected cluster; None if it has none."""
     address = private.read_dashboard_address(private.connect_gcs(ray.get_runtime_context().gcs_address))
     if address is None:
         return None
@@ -222,7 +225,7 @@ def _make_job_config(job: Any) -> JobConfig:
 
 
 def _start_local(num_cpus: int | None, num_gpus: int | None, job: Any = None, *, job_api: bool = False) -> None:
-    """Raises RemoteError if Ray's startup times out twice."""
+    """Starts Ray on this machine. Raises RemoteError if its startup times out twice."""
     # Ray Serve's actors cannot use the idle workers that Ray starts, which lack its environment variables.
     prestarts = getattr(job, "kind", None) != "serve"
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
@@ -337,8 +340,13 @@ def _join(address: str, runtime_env: dict[str, Any] | None = None, job: Any = No
     logging.getLogger(private.PACKAGING_LOGGER).setLevel(logging.ERROR)
     private.enable_token_auth()
     try:
-        options: dict[str, Any] = {"runtime_env": environment, "job_config": _make_job_config(job)}
-        ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR, **options)
+        ray.init(
+            address=address,
+            log_to_driver=False,
+            logging_level=logging.ERROR,
+            runtime_env=environment,
+            job_config=_make_job_config(job),
+        )
     except AuthenticationError:
         raise RemoteError(where, "the cluster refused the token, or requires one", hint=TOKEN_HINT) from None
     except (ConnectionError, RuntimeError) as error:

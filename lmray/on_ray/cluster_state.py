@@ -20,8 +20,10 @@ TERMINAL_STATUSES = ("SUCCEEDED", "FAILED", "STOPPED")
 LMRAY_ENTRYPOINT = re.compile(r"\blmray\b|\bjobs/run\.py\b")
 PUBLISH_TIMEOUT_MS = 60_000
 """Time for a plain `ray job submit` to publish its resource request."""
-LOG_FILE, RECORD_FILE = "job-driver-{}.log", "job-record-{}.json"
-"""In Ray's log folder on a submission's node, by its id: Ray's file, and the supervisor's copy of the job record."""
+LOG_FILE = "job-driver-{}.log"
+"""Ray's log of a submission, by its id, in Ray's log folder on the submission's node."""
+RECORD_FILE = "job-record-{}.json"
+"""The supervisor's copy of the job record, beside that log."""
 Fetch = Callable[[str], Any]
 """GETs a path of the dashboard."""
 
@@ -47,7 +49,8 @@ def is_autoscaled(report: Mapping[str, Any] | None) -> bool:
 
 
 def fetch_record(submission_id: str, node_id: str | None, fetch: Fetch) -> JobRecord | None:
-    """None for a submission that has not started, is not lmray's or an earlier release's, or whose node is gone."""
+    """The record that a submission has published. None if the submission has not started, is not lmray's or is an
+    earlier release's, or if its node is gone."""
     if node_id is None:
         return None
     query = urlencode({"node_id": node_id, "filename": RECORD_FILE.format(submission_id), "lines": -1})

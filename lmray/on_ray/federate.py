@@ -139,7 +139,8 @@ class SiteActors:
     def close(self) -> None:
         """Kills all actors, and refuses later requests from other threads."""
         with self._lock:
-            self._closed, actors = True, [*self._actors.values()]
+            self._closed = True
+            actors = list(self._actors.values())
         for actor in actors:
             with suppress(RayError):
                 ray.kill(actor)

@@ -106,5 +106,13 @@ class _GenerateActor:
     def _start_worker(self) -> GenerateWorker:
         resources = self._job.resources
         device = select_device(resources.gpus_per_worker)
-        options = {"device": device, "threads": resources.cpus_per_worker or 1, "flush": self._storage.push}
-        return call_in_workdir(self._folder, GenerateWorker, self._job, self._plan, **options)
+        threads = resources.cpus_per_worker or 1
+        return call_in_workdir(
+            self._folder,
+            GenerateWorker,
+            self._job,
+            self._plan,
+            device=device,
+            threads=threads,
+            flush=self._storage.push,
+        )

@@ -18,8 +18,10 @@ from lmray.metrics.names import CLUSTER_METRICS, EXPORTED_TRAIN_METRICS
 from lmray.metrics.progress import StepProgress, read_total_steps
 from lmray.on_ray.jobs.submission import list_jobs
 
-POLL_S, REFRESH_S = 10.0, 5.0
-"""Intervals for polling the waiting jobs and for refreshing the gauges."""
+POLL_S = 10.0
+"""Interval for polling the waiting jobs."""
+REFRESH_S = 5.0
+"""Interval for refreshing the gauges."""
 
 
 def to_ascii_label(name: str) -> str:

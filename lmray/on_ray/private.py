@@ -47,8 +47,9 @@ UNUSED_TRAIN_CALLBACKS = {"DatasetsCallback", "PlacementGroupCleanerCallback", "
 
 @contextmanager
 def disable_api_server() -> Iterator[None]:
-    """Without a dashboard, Ray's API server runs only the usage statistics module, which queries the clouds' metadata
-    addresses even when statistics are off. Ray has no switch for that, and works without the process."""
+    """Keeps Ray from starting its API server within the block. Without a dashboard, that server runs only the usage
+    statistics module, which queries the clouds' metadata addresses even when statistics are off. Ray has no switch for
+    that, and works without the process."""
     from ray._private import services
 
     start = services.start_api_server
@@ -169,12 +170,14 @@ def delete_values(namespace: bytes, prefix: str) -> None:
 
 
 def is_driver_alive(job_id: str) -> bool:
-    """Ray's state API would need the dashboard."""
+    """Whether the driver of a Ray job is alive. Asks the GCS, since Ray's state API would need the dashboard."""
     from ray.experimental.internal_kv import internal_kv_get_gcs_client
 
     gcs: Any = internal_kv_get_gcs_client()
-    skips = {"skip_submission_job_info_field": True, "skip_is_running_tasks_field": True}
-    return any(not job.is_dead for job in gcs.get_all_job_info(job_or_submission_id=job_id, **skips).values())
+    jobs = gcs.get_all_job_info(
+        job_or_submission_id=job_id, skip_submission_job_info_field=True, skip_is_running_tasks_field=True
+    )
+    return any(not job.is_dead for job in jobs.values())
 
 
 # The GCS, the Jobs API and the autoscaler
@@ -255,7 +258,7 @@ def make_elastic_policy(scaling_config: Any, count_workers: Callable[[], int]) -
 
 
 def set_deployment_version(deployment: Any, version: str) -> Any:
-    """Without a version, Ray Serve replaces all replicas at every deployment."""
+    """Gives a deployment a version. Without one, Ray Serve replaces all replicas at every deployment."""
     return deployment.options(version=version, _internal=True)
 
 
@@ -267,7 +270,7 @@ def delete_application(name: str) -> None:
 
 
 def get_serve_controller() -> Any:
-    """Raises ValueError if Ray Serve is not running."""
+    """The handle of Ray Serve's controller. Raises ValueError if Ray Serve is not running."""
     import ray
     from ray.serve._private.constants import SERVE_CONTROLLER_NAME, SERVE_NAMESPACE
 
@@ -288,8 +291,8 @@ def read_serve_details() -> dict[str, Any]:
 
 
 def stop_serve_controller(*, timeout_s: float) -> None:
-    """As in `serve.shutdown`, but without retries: Ray would log a failure for each, as the controller's exit is the
-    answer. Raises ValueError, RayActorError or GetTimeoutError."""
+    """Stops Ray Serve's controller as `serve.shutdown` does, but without retries: Ray would log a failure for each, as
+    the controller's exit is the answer. Raises ValueError, RayActorError or GetTimeoutError."""
     import ray
     from ray.serve.context import _get_global_client
 

@@ -100,7 +100,8 @@ def reserve(
 @contextmanager
 def report_waiting(request: ResourceRequest, *, every_s: float = 5.0) -> Iterator[None]:
     """Logs when the job loses its capacity after the reservation, as when a node fails: Ray waits silently."""
-    num_short, wait = 0, WaitLog(PLACED_MESSAGE)
+    num_short = 0
+    wait = WaitLog(PLACED_MESSAGE)
 
     def poll() -> None:
         nonlocal num_short

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import ray
@@ -35,18 +37,26 @@ def survey_machines(resources: Resources, *, speed_in: str | None = None) -> tup
     """The nodes that a job would run on, for a check. If an autoscaler has yet to add them, one stands in for all."""
     request = to_request(resources)
     cluster = read_cluster()
-    options: dict[str, Any] = {"on_gpu": request.gpus > 0, "speed_in": speed_in, "resources": resources}
+    probe = partial(probe_machines, on_gpu=request.gpus > 0, speed_in=speed_in, resources=resources)
     if has_nodes(request, cluster):
-        return probe_machines(**options)
-    check_fits(request, cluster) if cluster.is_autoscaled else check_resources(resources)
+        return probe()
+
+    if cluster.is_autoscaled:
+        check_fits(request, cluster)
+    else:
+        check_resources(resources)
+
+    # If no node fits even one worker, a reservation makes the autoscaler add one to probe.
     single = replace(request, workers=1, most=1)
     with nullcontext() if has_nodes(single, cluster) else reserve(single, check=lambda: check_resources(resources)):
-        machines = list(probe_machines(**options))
-    size: dict[str, Any] = {"cpus": request.cpus or 1, "gpus": request.gpus, "memory_bytes": request.memory_bytes}
-    largest = max(machines, key=lambda machine: count_fitting_workers([machine], **size))
-    each = max(1, count_fitting_workers([largest], **size))
-    missing = request.workers - count_fitting_workers(machines, **size)
-    return (*machines, *[replace(largest, name="to be added")] * -(-missing // each))
+        machines = list(probe())
+
+    count = partial(count_fitting_workers, cpus=request.cpus or 1, gpus=request.gpus, memory_bytes=request.memory_bytes)
+    largest = max(machines, key=lambda machine: count([machine]))
+    workers_per_node = max(1, count([largest]))
+    num_missing_workers = request.workers - count(machines)
+    stand_ins = [replace(largest, name="to be added")] * math.ceil(num_missing_workers / workers_per_node)
+    return (*machines, *stand_ins)
 
 
 def probe_machines(

@@ -18,8 +18,9 @@ if TYPE_CHECKING:
     from lmray.job import ServeJob
 
 SERVE_PATH = "/api/serve/applications/"
-GATEWAY, ENGINE = "gateway", "engine"
-"""Names of the deployments."""
+# The names of an endpoint's deployments.
+GATEWAY = "gateway"
+ENGINE = "engine"
 MODELS_KEY = "lmray.models"
 """In the gateways' `user_config`: each model's name -> its application (None: the gateways') and deployment."""
 RECORD_KEY = "endpoint/{}/record"
@@ -61,7 +62,8 @@ class EndpointStatus:
 
 
 def list_endpoints(details: Details, jobs: Iterable[Mapping[str, Any]], *, host: str) -> list[EndpointStatus]:
-    """By name. `jobs`: a response to `JOBS_PATH`. `host`: the cluster's, if Ray Serve listens on all interfaces."""
+    """The cluster's endpoints, sorted by name. `jobs`: a response to `JOBS_PATH`. `host`: the cluster's, if Ray Serve
+    listens on all interfaces."""
     drivers = {name: ids[0] for name, ids in list_drivers(jobs).items()}
     found = {name: EndpointStatus(name, "starting", None, id, None, {}) for name, id in drivers.items()}
     applications = details.get("applications", {})
@@ -154,7 +156,7 @@ def _suggest_prefix(name: str, routes: Iterable[str | None]) -> str:
 
 
 def _get_models(application: Mapping[str, Any]) -> Mapping[str, Any] | None:
-    """None if the application is not an endpoint."""
+    """The models of a Ray Serve application; None if it is not an endpoint."""
     user_config = application["deployments"].get(GATEWAY, {}).get("deployment_config", {}).get("user_config")
     return user_config.get(MODELS_KEY) if isinstance(user_config, Mapping) else None
 

@@ -23,8 +23,10 @@ class SiteActor:
 
     def __init__(self, folder: str, place: str, mode: AggregationMode, site: Site):
         machine = get_local_machine()
-        limits = {"name": site.name, "cpus": max(1, int(site.cpus)), "gpus": site.gpus}
-        machine = replace(machine, **limits, memory_bytes=site.memory_bytes or machine.memory_bytes)
+        memory_bytes = site.memory_bytes or machine.memory_bytes
+        machine = replace(
+            machine, name=site.name, cpus=max(1, int(site.cpus)), gpus=site.gpus, memory_bytes=memory_bytes
+        )
         self._folder = folder
         self._worker = SiteWorker(place, mode, machine, memory_bytes=site.memory_bytes)
 

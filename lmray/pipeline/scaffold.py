@@ -257,9 +257,15 @@ def _draft_questions(sources: Sequence[str], teacher: ResolvedModel, shared: Map
     data = RecipeInput(())
     requests = DocumentQa(documents=documents, max_passage_chars=PASSAGE_CHARS).make_requests(data)
     length = _measure_prompts([request.prompt.messages for request in _sample(requests)], teacher)
-    values = {"documents": [{"source": source} for source in sources], "passage_chars": PASSAGE_CHARS}
-    values |= {"num_samples": QUESTIONS_PER_PASSAGE, "max_tokens": MAX_PAIR_TOKENS}
-    job = fill_template(QUESTIONS, **shared, **values, engine_length=_limit_length(length + MAX_PAIR_TOKENS, teacher))
+    job = fill_template(
+        QUESTIONS,
+        **shared,
+        documents=[{"source": source} for source in sources],
+        passage_chars=PASSAGE_CHARS,
+        num_samples=QUESTIONS_PER_PASSAGE,
+        max_tokens=MAX_PAIR_TOKENS,
+        engine_length=_limit_length(length + MAX_PAIR_TOKENS, teacher),
+    )
     notes = [f"read       {line}" for line in data.lines]
     notes += [f"skipped    {line}" for line in describe_skipped(data.skipped)]
     return _Synthesis(job, len(requests) * QUESTIONS_PER_PASSAGE, MAX_PAIR_TOKENS + 2 * MARGIN_TOKENS, notes)
@@ -276,8 +282,9 @@ def _draft_labels(
         raise DataError(f"data source `{sources[0]}`", "holds a single prompt", hint=hint)
     max_tokens = real.values["max_length"] if real else MAX_LABEL_TOKENS
     length = _measure_prompts([row.prompt.messages for row in _sample(rows)], teacher) + max_tokens
-    values = {"unlabeled": list(map(format_source, specs)), "max_tokens": max_tokens}
-    job = fill_template(LABELS, **shared, **values, engine_length=_limit_length(length, teacher))
+    unlabeled = [format_source(spec) for spec in specs]
+    engine_length = _limit_length(length, teacher)
+    job = fill_template(LABELS, **shared, unlabeled=unlabeled, max_tokens=max_tokens, engine_length=engine_length)
     return _Synthesis(job, len(rows), length, [f"read       {line}" for line in rows.formats])
 
 

@@ -61,10 +61,12 @@ def run_step(step: ReadyStep, started: StepRecord, run: JobRunner, call: Callabl
     result = _run_job(config, run)
     if result.status == "stopped":
         return started.finish(STOPPED, gives=extract_outputs(result))
-    changes: dict[str, Any] = {"gives": extract_outputs(result), "metrics": {**result.metrics, **_get_base(result)}}
+    outputs = extract_outputs(result)
+    metrics = {**result.metrics, **_get_base(result)}
     if result.status == "failed":
-        return started.finish(FAILED, error="; ".join(result.details.get("worse", ())) or "failed", **changes)
-    ended = started.finish(SUCCEEDED, **changes)
+        error = "; ".join(result.details.get("worse", ())) or "failed"
+        return started.finish(FAILED, error=error, gives=outputs, metrics=metrics)
+    ended = started.finish(SUCCEEDED, gives=outputs, metrics=metrics)
     if isinstance(config, EvaluateJob) and not config.tolerances and artifact_of(step.tree, step.name) is not None:
         record_evaluation(config, result.metrics, run=result.run)
     return _with_verdicts(step, ended)
@@ -117,14 +119,14 @@ def _run_export(step: ReadyStep, config: Export, started: StepRecord, call: Call
     """Exports are atomic: an interrupted attempt's output is complete. A different export's output is archived."""
     folder = export_folder(step.pipeline, step.name)
     earlier = step.earlier
-    changes = {"gives": {"folder": str(folder)}}
+    outputs = {"folder": str(folder)}
     is_ours = earlier is not None and earlier.gives.get("folder") == str(folder)
     has_output = is_ours and folder.is_dir() and any(folder.iterdir())
     if has_output and earlier is not None and earlier.state == RUNNING and earlier.key == step.key:
-        return started.finish(SUCCEEDED, **changes)
+        return started.finish(SUCCEEDED, gives=outputs)
     with archive_runs([folder] if has_output else ()):
         call(step.name, write_artifact, step.pipeline.storage, config.artifact, folder, config.format)
-    return started.finish(SUCCEEDED, **changes)
+    return started.finish(SUCCEEDED, gives=outputs)
 
 
 def write_artifact(storage: str | None, artifact: str, folder: Path, format: str) -> None:

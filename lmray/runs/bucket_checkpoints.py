@@ -86,8 +86,10 @@ class BucketCheckpoints:
         """Moves the files of `part` into the local mirror, which saves a later download. Files on another file system
         are left, and fetched if needed. `is_complete`: there are no other parts."""
         files = sorted(filter(Path.is_file, part.rglob("*")), key=lambda path: path.name == MANIFEST)
+        if not is_complete:
+            files = files[:-1]  # without the manifest, which sorts last
         with suppress(OSError):
-            for path in files if is_complete else files[:-1]:
+            for path in files:
                 target = self._folder / name / path.relative_to(part)
                 target.parent.mkdir(parents=True, exist_ok=True)
                 os.replace(path, target)

@@ -81,7 +81,8 @@ class RunIndex:
         return IndexedRun(path, job.get("kind", ""), state, *facts, metrics, settings, text)
 
     def read_curves(self, path: str) -> Mapping[str, Curve]:
-        """By metric, at most MAX_POINTS steps and values; each value is the mean of the steps since the one before."""
+        """The curve of each metric, with at most MAX_POINTS steps and values. Each value is the mean of the steps since
+        the one before."""
         key = f"{RUNS_FOLDER}/{path}/events.jsonl"
         return self._read_curves(key, self._store.stamp(key))
 
@@ -103,7 +104,8 @@ def select_finite(metrics: Mapping[str, Any]) -> dict[str, float]:
 def flatten(tree: Any, path: str = "") -> Iterator[tuple[str, Any]]:
     """The leaves of `tree` by dotted keys. All but finite numbers become text."""
     if isinstance(tree, dict) or (isinstance(tree, list) and any(isinstance(item, dict) for item in tree)):
-        for key, value in tree.items() if isinstance(tree, dict) else enumerate(tree):
+        children = tree.items() if isinstance(tree, dict) else enumerate(tree)
+        for key, value in children:
             yield from flatten(value, f"{path}.{key}" if path else str(key))
     elif isinstance(tree, str) or (
         isinstance(tree, int | float) and not isinstance(tree, bool) and math.isfinite(tree)

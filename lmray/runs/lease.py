@@ -32,8 +32,10 @@ TTL_S = 60.0
 POLL_INTERVAL_S = 1.0
 """Interval at which a contender polls the lease."""
 RELEASED = b"{}\n"
-BOOT_ID, PID_NAMESPACE = Path("/proc/sys/kernel/random/boot_id"), Path("/proc/self/ns/pid")
-"""Linux's identifiers of the current boot and of the PID namespace."""
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+"""Linux's identifier of the current boot."""
+PID_NAMESPACE = Path("/proc/self/ns/pid")
+"""Linux's identifier of this process's PID namespace."""
 
 
 class LeaseHeldError(CapacityError):

@@ -98,7 +98,12 @@ def _summarize(store: Store, name: str, sizes: Mapping[str, int], documents: Map
     job, result, diverged = (parse_file(key, documents.get(key, b"")) for key in _keys(name, *SUMMARY_FILES))
     event = parse_last_event(documents.get(f"{RUNS_FOLDER}/{name}/events.jsonl", b""))
     metrics = result.get("metrics") or {key: value for key, value in event.items() if "." in key}
-    state = result.get("status") or ("running" if is_running(store, name) else "failed" if diverged else "unfinished")
+    if result.get("status"):
+        state = result["status"]
+    elif is_running(store, name):
+        state = "running"
+    else:
+        state = "failed" if diverged else "unfinished"
     step = metrics.get("train.steps", event.get("step"))
     stamps = [store.stamp(key) for key in _keys(name, "result.json", "events.jsonl", "job.yaml") if key in sizes]
     return RunSummary(

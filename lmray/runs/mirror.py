@@ -18,8 +18,9 @@ from filelock import FileLock, Timeout
 
 from lmray.storage.files import MANIFEST, make_temporary_path
 
-INDEX, LOCK = ".copy.json", ".copy.lock"
-"""Hidden, like all machine-local files."""
+# Both are hidden, like all machine-local files.
+INDEX = ".copy.json"
+LOCK = ".copy.lock"
 EXCLUDED_PREFIXES = ("checkpoint-", "rejected-", "ray-train", "trials")
 """Name prefixes that are not synced: checkpoints, Ray Train's own files, and sweep trials, which are separate runs."""
 COMPLETION_MARKERS = (MANIFEST, "result.json")

@@ -13,7 +13,8 @@ from dataclasses import dataclass
 
 NUM_SLOTS = 60
 SLACK_DIVISOR = 10
-LEASE_STEP_S, LEASE_STEPS = 5.0, 3
+LEASE_STEP_S = 5.0
+LEASE_STEPS = 3
 """A lease is renewed every step, and lasts 10 to 15 s."""
 
 
@@ -61,7 +62,9 @@ class SlidingWindow:
     def wait_s(self, now_s: float, amount: int = 1) -> float:
         """Seconds until `amount`, which must not exceed the limit, fits; 0 if it fits now."""
         excess = self._slots.total() + amount - self.limit
-        for slot in sorted(self._slots) if excess > 0 else ():
+        if excess <= 0:
+            return 0.0
+        for slot in sorted(self._slots):
             excess -= self._slots[slot]
             if excess <= 0:
                 return max(0.0, (slot + 1) * self._slot_s + self._span_s - now_s)

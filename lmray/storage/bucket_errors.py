@@ -82,5 +82,6 @@ def has_no_response(error: Exception) -> bool:
 def _os_reason(debug_info: str) -> str:
     """The operating system's reason for a failure, in parentheses, or an empty string."""
     match = re.search(r'message: "([^"]+)"', debug_info)
-    reason = match.group(1) if match else "timed out" if "TimedOut" in debug_info else ""
-    return f" ({reason})" if reason else ""
+    if match:
+        return f" ({match.group(1)})"
+    return " (timed out)" if "TimedOut" in debug_info else ""

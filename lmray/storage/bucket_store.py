@@ -6,6 +6,7 @@ Options and credentials are read from the environment variables that the clouds'
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 import re
 import tempfile
@@ -39,8 +40,9 @@ SCHEMES = ("s3", "gs", "az")
 PART_BYTES = 16 * 2**20
 """Larger files are transferred in parts of this size, CONNECTIONS parts at a time."""
 CONNECTIONS = 8
-LOW_MEMORY_PART_BYTES, LOW_MEMORY_CONNECTIONS = 5 * 2**20, 2
-"""The same after `limit_memory`. S3 accepts no smaller parts."""
+LOW_MEMORY_PART_BYTES = 5 * 2**20
+"""The part size after `limit_memory`. S3 accepts no smaller parts."""
+LOW_MEMORY_CONNECTIONS = 2
 SMALL_UPLOAD_BYTES = 256 * 2**10
 """Up to this size an upload is an ordinary request, which READ_TIMEOUT limits; see `bucket_upload` for larger ones."""
 READ_TIMEOUT = "30s"
@@ -83,7 +85,7 @@ class BucketStore:
 
     def put(self, key: str, content: bytes | Path) -> None:
         size = len(content) if isinstance(content, bytes) else content.stat().st_size
-        part = max(self._part_bytes, -(-size // MAX_PARTS))
+        part = max(self._part_bytes, math.ceil(size / MAX_PARTS))
         connections = self._connections
         action = f"writing {self.location}/{key}"
         HEARTBEAT.beat(action)
@@ -126,11 +128,13 @@ class BucketStore:
         def read() -> str | None:
             HEARTBEAT.beat(f"reading {self.location}/{key}")
             response = self._open(key)
+            if not response:
+                return None
             digest = hashlib.sha256()
-            for part in response.stream(PART_BYTES) if response else ():
+            for part in response.stream(PART_BYTES):
                 digest.update(part)
                 HEARTBEAT.beat(f"reading {self.location}/{key}")
-            return digest.hexdigest() if response else None
+            return digest.hexdigest()
 
         return self._request(f"reading {self.location}/{key}", read)
 

@@ -34,7 +34,8 @@ def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
         listed = ", ".join(f"{key}={format_value(value)}" for key, value in outside.items())
         return f"No baseline: the job's own {listed} is outside the search space." if outside else None
     if baseline.id == best.id:
-        return f"No trial {'clearly ' * job.pick.tied}beat the job's own values (trial {baseline.id})."
+        verb = "clearly beat" if job.pick.tied else "beat"
+        return f"No trial {verb} the job's own values (trial {baseline.id})."
     before, after = (get_mean_metrics(job, trial) for trial in (baseline, best))
     changes = [_describe_change(name, before.get(name), after[name]) for name in job.objectives]
     return f"From the job's own values (trial {baseline.id}) to trial {best.id}: {', '.join(changes)}."

@@ -140,7 +140,9 @@ def draw_heat_map(
         right, down = _to_pixels(axes[0], axes[1], *at, height) or (0.0, 0.0)
         shade = 0.25 if score is None else 0.08 + 0.5 * (scores.index(score) + 1) / len(scores)
         box = f'x="{right - width / 2 + 2:.1f}" y="{down - ROW_HEIGHT / 2 + 2:.1f}" width="{width - 4:.1f}"'
-        paint = f'fill="{COLORS[mark.state]}" fill-opacity="{shade:.2f}"' + f' stroke="{BEST_COLOR}"' * mark.is_best
+        paint = f'fill="{COLORS[mark.state]}" fill-opacity="{shade:.2f}"'
+        if mark.is_best:
+            paint += f' stroke="{BEST_COLOR}"'
         text = _draw_text(right, down + 4, mark.state if score is None else format_value(score), "middle")
         parts.append(
             _draw_trial(mark, f'<rect {box} height="{ROW_HEIGHT - 4}" rx="4" stroke-width="3" {paint}/>{text}')
@@ -174,10 +176,18 @@ def draw_parallel_coordinates(axes: Sequence[Axis], lines: Sequence[tuple[TrialM
     parts = []
     for place, axis in enumerate(axes):
         right = LEFT + place * gap
-        anchor = "end" if place == len(axes) - 1 else "middle" if place else "start"
+        # The outer axes' names are aligned with the chart's edges.
+        if place == len(axes) - 1:
+            anchor = "end"
+            name_x = WIDTH - 4
+        elif place == 0:
+            anchor = "start"
+            name_x = 4
+        else:
+            anchor = "middle"
+            name_x = right
         parts.append(f'<line x1="{right:.1f}" x2="{right:.1f}" y1="{top}" y2="{bottom}" stroke="#66707c"/>')
-        end = WIDTH - 4 if anchor == "end" else 4 if anchor == "start" else right
-        parts.append(_draw_text(end, top - 16 - 15 * (place % 2), axis.name, anchor, weight=600))
+        parts.append(_draw_text(name_x, top - 16 - 15 * (place % 2), axis.name, anchor, weight=600))
         parts += [_draw_text(right + 6, bottom - at * (bottom - top) + 4, text, "start") for at, text in axis.ticks()]
     for mark, values in lines:
         path = ""

@@ -15,22 +15,23 @@ def tabulate_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[list[str], 
     keys = list(dict.fromkeys(key for trial in trials for key in trial.values))
     head = ["#", "trial", "state", "step", *job.objectives, *job.constraints, *keys]
     on_front = {trial.id for trial in find_pareto_front(job, trials)} if len(job.objectives) > 1 else set()
-    body = [
-        [
-            str(rank),
-            trial.id + "*" * (trial.id in on_front) + "=" * is_tied_with_winner(trial),
-            trial.state,
-            str(trial.step),
-            *(format_value(get_mean_metrics(job, trial).get(name)) for name in (*job.objectives, *job.constraints)),
-            *(format_value(trial.values.get(key)) for key in keys),
-        ]
-        for rank, trial in enumerate(trials, 1)
-    ]
+
+    body = []
+    for rank, trial in enumerate(trials, 1):
+        label = trial.id
+        if trial.id in on_front:
+            label += "*"
+        if is_tied_with_winner(trial):
+            label += "="
+        means = get_mean_metrics(job, trial)
+        metrics = [format_value(means.get(name)) for name in (*job.objectives, *job.constraints)]
+        values = [format_value(trial.values.get(key)) for key in keys]
+        body.append([str(rank), label, trial.state, str(trial.step), *metrics, *values])
     return head, body
 
 
 def is_tied_with_winner(trial: Trial) -> bool:
-    """False for the winner itself, whose interval is a point."""
+    """Whether `trial` is tied with the winner. False for the winner itself, whose interval is a point."""
     return trial.interval is not None and trial.interval[0] <= 0 <= trial.interval[1] and any(trial.interval)
 
 
@@ -38,4 +39,6 @@ def format_value(value: Any) -> str:
     """A value for display: short numbers, and `-` for None."""
     if isinstance(value, float):
         return f"{value:,.0f}" if value.is_integer() and abs(value) >= 1000 else f"{value:.4g}"
-    return "-" if value is None else f"{value:,}" if isinstance(value, int) else str(value)
+    if isinstance(value, int):
+        return f"{value:,}"
+    return "-" if value is None else str(value)

@@ -31,7 +31,8 @@ from lmray.sweep.record import Trial
 from lmray.sweep.report import write_report
 
 logger = get_logger(__name__)
-BLUE, RED = "#1f4e8c", "#b03a2e"
+BLUE = "#1f4e8c"
+RED = "#b03a2e"
 MAX_COLUMNS = 3
 INTERVAL_COLUMNS = ("minus winner, low", "minus winner, high")
 

@@ -27,7 +27,9 @@ def get_costs(job: SweepJob, trial: Trial) -> tuple[float, ...] | None:
 def get_score(job: SweepJob, trial: Trial) -> float | None:
     """The trial's quality metric, signed so that lower is better; None if it is missing or not finite."""
     value = get_mean_metrics(job, trial).get(job.quality_metric, math.nan)
-    return (value if job.objectives[job.quality_metric] == "min" else -value) if math.isfinite(value) else None
+    if not math.isfinite(value):
+        return None
+    return value if job.objectives[job.quality_metric] == "min" else -value
 
 
 def compute_violation(job: SweepJob, trial: Trial) -> float:

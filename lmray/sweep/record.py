@@ -118,7 +118,17 @@ def read_trial(folder: Path) -> Trial:
     stopped = None if result or error else _read_optional_json(folder / STOPPED_FILE)
     late_metrics = _read_optional_json(folder / TIMED_METRICS_FILE) or {}
     spent = events[-1]["time"] - events[0]["time"] if events else 0.0
-    state = "finished" if result else error.get("state", "failed") if error else "stopped" if stopped else "unfinished"
+
+    state: TrialStatus
+    if result:
+        state = "finished"
+    elif error:
+        state = error.get("state", "failed")
+    elif stopped:
+        state = "stopped"
+    else:
+        state = "unfinished"
+
     return Trial(
         id=folder.name,
         values=stored.get("values", {}),

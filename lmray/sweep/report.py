@@ -104,9 +104,10 @@ def _render_heat_map(job: SweepJob, trials: Sequence[Trial], marks: Sequence[Tri
             score = get_mean_metrics(job, trial).get(job.quality_metric) if trial.state == "finished" else None
             cells.setdefault((float(f"{trial.values[RATE]:.2g}"), trial.values[RANK]), (mark, score))
     if cells:
-        yield page.render_heading(
-            f"{job.quality_metric} by rank and learning rate" + f", at {SIZE} {size}" * bool(size)
-        )
+        heading = f"{job.quality_metric} by rank and learning rate"
+        if size:
+            heading += f", at {SIZE} {size}"
+        yield page.render_heading(heading)
         yield draw_heat_map(cells, x=RATE, y=RANK, is_lower_better=job.objectives[job.quality_metric] == "min")
 
 

@@ -49,6 +49,7 @@ def scaffold_sweep(
             raise ConfigError("--budget", found, hint="raise it, or lower the job's `train.max_steps`")
         findings.append(f"budget     {count} trials of about {human_seconds(per_trial)} here, {workers} at a time")
     objectives = {"eval.loss": "min"} | ({"model.parameters": "min"} if prune else {})
+    stages = "the rate, then the rank, then the sizes" if prune else "the rate, then the rank"
     lines: list[Line] = [
         *_list_header(job, name or f"{job.name[:57]}-{'sizes' if prune else 'sweep'}"),
         ("  extends", path, "its own values are the first trial, the baseline"),
@@ -57,7 +58,7 @@ def scaffold_sweep(
         *_list_space(job, prune=prune),
         ("objectives", objectives, "known at every rung, so that weak trials stop early"),
         ("pick", "knee" if prune else "tied", _describe_pick(prune=prune)),
-        ("search", {"name": "staged", "num_trials": count}, "the rate, then the rank" + ", then the sizes" * prune),
+        ("search", {"name": "staged", "num_trials": count}, stages),
         ("scheduler", {"name": "asha", "grace_steps": max(2, count_steps(job) // 4)}, "at 1/4 and 1/2 of the steps"),
         ("max_concurrent_trials", workers, "what this machine holds; raise it on a cluster"),
         ("confirm_seeds", 0, "2 repeats the finalists with two more seeds: up to six more runs"),

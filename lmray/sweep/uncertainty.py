@@ -39,7 +39,7 @@ class Resampled:
 
 
 def resample_losses(losses_N2: np.ndarray) -> Resampled:
-    """`losses_N2`: each example's summed loss and its number of tokens."""
+    """Bootstrap resamples of the loss. `losses_N2` has each example's summed loss and its number of tokens."""
     count = len(losses_N2)
     generator = np.random.default_rng(0)
     batches = (generator.integers(0, count, (RESAMPLE_BATCH, count)) for _ in range(NUM_RESAMPLES // RESAMPLE_BATCH))
@@ -98,7 +98,8 @@ def _add_intervals(trials: Sequence[Trial], resampled: Mapping[str, Resampled], 
 
 
 def find_runner_up(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
-    """With `pick: tied`, the best-scoring other trial; else the one that would be selected without the winner."""
+    """The trial that comes second. With `pick: tied` it is the best-scoring other trial, else the one that would be
+    selected without the winner."""
     best = pick_best(job, trials)
     others = [trial for trial in filter_eligible(job, trials) if best is not None and trial.id != best.id]
     if job.pick.tied:
@@ -117,13 +118,16 @@ def list_finalists(job: SweepJob, folder: Path, trials: Sequence[Trial]) -> list
 
 
 def _resample(run: Path, metric: str, value: float) -> Resampled | None:
-    """None if the run has no per-example scores behind its `value` of `metric`."""
+    """Bootstrap resamples of `metric`; None if the run has no per-example scores behind its `value`."""
     if metric == "eval.loss" and (run / EXAMPLE_LOSSES).is_file():
         found = resample_losses(np.array(json.loads((run / EXAMPLE_LOSSES).read_bytes())["losses"], dtype=float))
         if math.isclose(found.seeds[0], value, rel_tol=1e-2):
             return found
+
+    if not (run / SCORES_FILE).is_file():
+        return None
     name = metric.removeprefix("eval.")
-    for task, scored in read_scores(run) if (run / SCORES_FILE).is_file() else ():
+    for task, scored in read_scores(run):
         if scored and name in task.aggregate(scored):
             indices = np.random.default_rng(0).integers(0, len(scored), (NUM_RESAMPLES, len(scored))).tolist()
             draws = [task.aggregate([scored[index] for index in row]).get(name, math.nan) for row in indices]

@@ -56,7 +56,11 @@ class Completion:
             async for token_id, logprob in tokens:
                 count += 1
                 is_stop = token_id in self._stops
-                reason: FinishReason | None = "stop" if is_stop else "length" if count == sampling.max_tokens else None
+                reason: FinishReason | None = None
+                if is_stop:
+                    reason = "stop"
+                elif count == sampling.max_tokens:
+                    reason = "length"
                 emit(TokenEvent(request.id, None if is_stop else token_id, reason, logprob, prompt_logprobs))
                 prompt_logprobs = None
                 if reason is not None:

@@ -33,8 +33,9 @@ def check(engine: Any, model: Any, adapters: Mapping[str, Path]) -> None:
     if (window := get_context_length(model.config)) < engine.max_length:
         problem = f"{engine.max_length} tokens exceed the model's sliding window, which its GGUF file does not apply"
         raise ConfigError("engine.max_length", problem, allowed=f"up to {window}", hint=f"lower it, or {_NATIVE_HINT}")
-    for name in (SERVER, QUANTIZE) if engine.gguf_type in K_QUANT_TYPES else (SERVER,):
-        _find_program(engine, name)
+    _find_program(engine, SERVER)
+    if engine.gguf_type in K_QUANT_TYPES:
+        _find_program(engine, QUANTIZE)
     for folder in adapters.values():
         convert_adapter(folder, model)
 
@@ -86,7 +87,7 @@ def _start_server(engine: Any, file: Path, threads: int, adapters: tuple[Path, .
 
 
 def _list_options(engine: Any, threads: int) -> list[str]:
-    """Of repeated options the server takes the last, so `engine.arguments` override these."""
+    """The server's command-line options. Of repeated ones it takes the last, so `engine.arguments` override these."""
     options = ["--threads", str(threads), "--parallel", str(engine.max_batch_size), "--kv-unified"]
     options += ["--ctx-size", str(engine.max_batch_size * engine.max_length)]
     options += ["--cache-ram", "0"]  # its prompt cache outside the slots ignores adapters and cache salts

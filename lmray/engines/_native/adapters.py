@@ -132,9 +132,10 @@ class PeftAdapterBank:
 
     def _attach(self, name: str, adapter: AdapterFolder) -> None:
         config = copy.deepcopy(adapter.config)
-        # A pass moves the targeted parameters to their module's end, and PEFT names their factors by that order.
-        for module, keys in self._parameter_orders if config.target_parameters else ():
-            module._parameters = {key: module._parameters[key] for key in keys} | module._parameters
+        if config.target_parameters:
+            # A pass moves the targeted parameters to their module's end, and PEFT names their factors by that order.
+            for module, keys in self._parameter_orders:
+                module._parameters = {key: module._parameters[key] for key in keys} | module._parameters
         try:
             if self.peft is None:
                 base: Any = self.base

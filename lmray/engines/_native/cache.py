@@ -10,6 +10,7 @@ longest row of a pass, at most S.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -104,7 +105,7 @@ class _SlotLayer(CacheLayerMixin):
         """Zero the first `length` tokens of all rows, once. A masked value still enters attention as 0 x value, which
         is NaN if uninitialized memory holds NaN."""
         if min(length, self.capacity) > self.num_zeroed:
-            end = min(-(-length // ZERO_STRIDE_TOKENS) * ZERO_STRIDE_TOKENS, self.capacity)
+            end = min(math.ceil(length / ZERO_STRIDE_TOKENS) * ZERO_STRIDE_TOKENS, self.capacity)
             for buffer_RHSD in self._buffers:
                 buffer_RHSD[:, :, self.num_zeroed : end] = 0
             self.num_zeroed = end

@@ -43,7 +43,8 @@ class GrammarBackend:
 
     @classmethod
     def create(cls, tokenizer: Any, vocab_size: int, stop_token_ids: Sequence[int]) -> GrammarBackend | None:
-        """None if guided decoding is unavailable: no fast tokenizer, no stop token, or the extra is missing."""
+        """The backend for `tokenizer`; None if guided decoding is unavailable: there is no fast tokenizer or no stop
+        token, or the extra is missing."""
         possible = isinstance(tokenizer, PreTrainedTokenizerFast) and stop_token_ids and find_spec("llguidance")
         return cls(tokenizer, vocab_size, stop_token_ids) if possible else None
 

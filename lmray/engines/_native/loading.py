@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 from transformers import PreTrainedModel
 
@@ -23,8 +22,17 @@ def load_model_for_engine(
     rope_scaling: RopeScaling | None = None,
 ) -> PreTrainedModel:
     """Load the model in `folder` onto `device`, optionally quantized; without weights if the engine needs none."""
-    options: dict[str, Any] = {"trust_remote_code": trust_remote_code, "rope_scaling": rope_scaling}
-    options["pooling"] = engine.choose_pooling(folder, str(folder))
+    pooling = engine.choose_pooling(folder, str(folder))
     if not engine.needs_weights:
-        return load_empty_model(folder, dtype=dtype, **options)
-    return load_model(folder, dtype, quantization=quantization, device=device, **options)
+        return load_empty_model(
+            folder, dtype=dtype, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling, pooling=pooling
+        )
+    return load_model(
+        folder,
+        dtype,
+        quantization=quantization,
+        device=device,
+        trust_remote_code=trust_remote_code,
+        rope_scaling=rope_scaling,
+        pooling=pooling,
+    )

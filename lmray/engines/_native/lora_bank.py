@@ -96,8 +96,9 @@ class LoraBank:
         self._device = decoder.device
         self._num_loaded = 0
         self._cache_salts: dict[str, bytes] = {}
-        for handle in model.peft_config if isinstance(model, PeftModel) else ():
-            self._insert(handle, dict(self._read_attached(handle)))
+        if isinstance(model, PeftModel):
+            for handle in model.peft_config:
+                self._insert(handle, dict(self._read_attached(handle)))
 
     @property
     def handles(self) -> tuple[str, ...]:

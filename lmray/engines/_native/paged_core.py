@@ -47,7 +47,8 @@ class PagedCore:
         self._runner = ModelRunner(decoder, limits)
         self._sampler = sampler
         self._speculator: Speculator | None = None
-        self._image_tokens, self._embedder = ImageTokens(model), ImageEmbedder(self.adapters)
+        self._image_tokens = ImageTokens(model)
+        self._embedder = ImageEmbedder(self.adapters)
         self._failures: dict[str, StepOutput] = {}
         """Errors of requests that never reached a forward pass, until a step returns them."""
 
@@ -139,9 +140,12 @@ class PagedCore:
     def _forward(self, chunks: list[ScheduledChunk], images: dict[str, list[ImageEmbeddings]]) -> torch.Tensor:
         """Logits [n, V], `num_logits` of each chunk."""
         batch = self._make_batch(chunks)
+        if not images:
+            return self._runner.forward(batch)
+
         offset = 0
         placed = []
-        for chunk in chunks if images else ():
+        for chunk in chunks:
             for indices, embeddings_MI in images.get(chunk.sequence.request.id, ()):
                 placed.append(([offset + index for index in indices], embeddings_MI))
             offset += chunk.end_with_draft - chunk.start

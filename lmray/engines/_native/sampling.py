@@ -298,6 +298,6 @@ def _tabulate_logprobs(logits_NV: torch.Tensor, ids_N: torch.Tensor, num_top: in
 
 
 def _read_logprob(token_id: int, values: Sequence[float], num_top: int) -> TokenLogprob:
-    """From a row of `_tabulate_logprobs`, which may have more top tokens."""
+    """A token's log-probabilities from its row of `_tabulate_logprobs`, which may have more top tokens."""
     top = tuple(zip(map(int, values[1::2]), values[2::2], strict=True))
     return TokenLogprob(token_id, values[0], top[:num_top])

@@ -202,8 +202,8 @@ def get_cache_argument(model: PreTrainedModel) -> str:
 
 
 def _find_length_stride(config: Any) -> int | None:
-    """For attention that depends on the length of the cache, not on masks and positions: rows can share a pass only if
-    their lengths, divided by this number, are equal."""
+    """The stride of attention that depends on the length of the cache, not on masks and positions: rows can share a
+    pass only if their lengths, divided by it, are equal. None for any other attention."""
     if "local" in getattr(config, "attention_layers", ()):  # GPT-Neo's window
         return 1
     return config.floor_scale if getattr(config, "attn_temperature_tuning", False) else None  # Llama 4

@@ -68,7 +68,7 @@ class RowMove:
 
 
 class SlotScheduler:
-    """At most `max_num_seqs` running requests of at most `max_length` tokens each, and a waiting queue."""
+    """Keeps up to `max_num_seqs` running requests of at most `max_length` tokens each, and a waiting queue."""
 
     def __init__(self, max_num_seqs: int, max_length: int):
         self.max_num_seqs = max_num_seqs

@@ -15,8 +15,10 @@ INITIAL_ACCEPTANCE_RATE = 0.5
 """Acceptance rate assumed before any observation."""
 PRIOR_WEIGHT = 2.0
 """Weight, in tokens, of the overall acceptance rate in the estimate for one sequence."""
-DECAY, SLOW_DECAY = 0.8, 0.99
-"""Decay per verification: of one sequence's acceptance rate, and of the overall statistics."""
+DECAY = 0.8
+"""Decay of one sequence's acceptance rate, per verification."""
+SLOW_DECAY = 0.99
+"""Decay of the overall statistics, per verification."""
 MIN_BACKOFF_STEPS, MAX_BACKOFF_STEPS = 16, 256
 """Steps without draft tokens before speculation is retried for a sequence; doubles after each failure."""
 TRIAL_TOKENS = 2

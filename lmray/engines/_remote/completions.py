@@ -141,9 +141,9 @@ def tokenize_piece(tokenizer: PreTrainedTokenizerBase, text: str) -> list[int]:
 def supports_piecewise_tokenization(tokenizer: PreTrainedTokenizerBase) -> bool:
     """Whether text survives being tokenized in arbitrary pieces; not with tokenizers that add a prefix space."""
     pieces = ["One", " two", "thr", "ee\n", " ", " four", "日本", "語"]
-    options = {"skip_special_tokens": True, "clean_up_tokenization_spaces": False}
     ids = [token_id for piece in pieces for token_id in tokenize_piece(tokenizer, piece)]
-    return str(tokenizer.decode(ids, **options)) == "".join(pieces)  # type: ignore[arg-type]
+    decoded = tokenizer.decode(ids, skip_special_tokens=True, clean_up_tokenization_spaces=False)
+    return str(decoded) == "".join(pieces)
 
 
 def _make_common_body(request: Request, model: str) -> dict[str, Any]:

@@ -21,8 +21,10 @@ from lmray.errors import RemoteError
 
 WATCHDOG = Path(__file__).with_name("watchdog.py")
 POLL_S = 0.1
-NUM_LINES, NUM_BYTES = 12, 8192
-"""Size of the log tail in messages."""
+NUM_LINES = 12
+"""Lines of the log tail in messages."""
+NUM_BYTES = 8192
+"""Bytes that are read from the log's end to find those lines."""
 LOG_BYTES = 2**20
 """Size of the log head that is searched for the first exception."""
 EXCEPTION = re.compile(rb"(?:^|[\])] )([\w.]+(?:Error|Exception): .+)", re.MULTILINE)

@@ -20,8 +20,10 @@ GRACE_S = 5.0
 """Time between SIGTERM and SIGKILL."""
 POLL_S = 60.0
 """Interval between checks of the log size."""
-LOG_BYTES, TAIL_BYTES = 4_000_000, 100_000
-"""Maximum log size, and the size of the tail that survives truncation."""
+LOG_BYTES = 4_000_000
+"""Maximum log size."""
+TAIL_BYTES = 100_000
+"""Size of the tail that survives truncation."""
 
 
 def watch(folder: str, command: list[str]) -> int:

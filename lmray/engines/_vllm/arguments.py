@@ -66,7 +66,8 @@ def read_sizes(arguments: Sequence[str]) -> dict[str, int]:
 
 
 def choose_parallelism(arguments: Sequence[str], *, gpus_per_node: int, num_nodes: int = 1) -> Parallelism:
-    """By default a pipeline stage per node, and tensor parallelism over the GPUs that the other sizes leave."""
+    """How vLLM splits the model. By default there is a pipeline stage per node, and tensor parallelism over the GPUs
+    that the other sizes leave."""
     sizes = {"pipeline": num_nodes} | read_sizes(arguments)
     remaining = gpus_per_node * num_nodes // math.prod(sizes.values())
     return Parallelism(**({"tensor": max(1, remaining)} | sizes))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import psutil
@@ -43,7 +44,7 @@ def _count_device_bytes(engine: Any, model: Any, parallelism: Parallelism) -> tu
     """One device's part of the weights and of a full KV cache."""
     config = model.config.get_text_config()
     weights = count_stored_bytes(model.name_or_path, model.config) or sum(one.nbytes for one in model.parameters())
-    num_tokens = -(-engine.max_length // BLOCK_TOKENS) * BLOCK_TOKENS
+    num_tokens = math.ceil(engine.max_length / BLOCK_TOKENS) * BLOCK_TOKENS
     num_seqs = engine.max_batch_size + 1  # vLLM keeps a block for itself, and pads recurrent states
     cache = num_seqs * count_cache_bytes(config, num_tokens, model.dtype.itemsize)
     heads = getattr(config, "num_key_value_heads", None) or parallelism.tensor  # further devices replicate them

@@ -82,8 +82,10 @@ class SecureSum:
         state = app.RecordDict({"config": app.ConfigRecord({"current_round": 1}), "parameters": app.ArrayRecord()})
         plain = app.Context(run_id=0, node_id=0, node_config={}, state=state, run_config={})
         context = import_flower("server.compat.legacy_context").LegacyContext(plain, strategy=self, client_manager=self)
-        options = {"max_weight": float(self._max_weight), "clipping_range": CLIPPING_RANGE}
-        protocol.SecAggPlusWorkflow(1.0, RECONSTRUCTION_THRESHOLD, **options)(self, context)
+        workflow = protocol.SecAggPlusWorkflow(
+            1.0, RECONSTRUCTION_THRESHOLD, max_weight=float(self._max_weight), clipping_range=CLIPPING_RANGE
+        )
+        workflow(self, context)
         if self._result is None:
             hint = "they continue in the next round"
             raise RemoteError("secure aggregation", "too many sites dropped out", hint=hint)

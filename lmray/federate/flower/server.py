@@ -37,8 +37,10 @@ from lmray.storage.retry import Retry
 logger = get_logger(__name__)
 JOB = "job"
 """Key of the app's run config that holds the job, as JSON."""
-LOOK_S, GONE_S = 0.5, 15.0
-"""Polling interval for replies; time after which a node that the server no longer lists has disconnected."""
+LOOK_S = 0.5
+"""Polling interval for replies."""
+GONE_S = 15.0
+"""Time after which a node that the server no longer lists has disconnected."""
 WAIT_S = 600.0
 """Maximum wait for sites to connect."""
 app = import_module("flwr.serverapp").ServerApp()

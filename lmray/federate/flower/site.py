@@ -28,7 +28,8 @@ class SiteHandler:
     """Serves one federation with this site's data and hardware."""
 
     def __init__(self, policy: SitePolicy, job: FederateJob):
-        self.site, location = policy.site, open_store(policy.storage).location  # never the store that the job names
+        self.site = policy.site
+        location = open_store(policy.storage).location  # never the store that the job names
         self.job = job.model_copy(update={"sites": (self.site,), "superlink": None, "storage": location})
         place = get_site_place(self.job, self.site.name)
         self.worker = SiteWorker(place, make_aggregation_mode(job), memory_bytes=self.site.memory_bytes)

@@ -46,8 +46,11 @@ clientapp = "lmray.federate.flower.client:app"
 job = {job}
 """
 SUPERLINK_NAME = "lmray"
-MAX_SUBMISSIONS, MAX_OUTAGE_S, PROBE_S = 5, 300.0, 2.0
-"""Maximum number of submissions; maximum wait for an unreachable server; interval between probes."""
+MAX_SUBMISSIONS = 5
+MAX_OUTAGE_S = 300.0
+"""Maximum wait for an unreachable server."""
+PROBE_S = 2.0
+"""Interval between probes of the server."""
 
 
 def submit(job: FederateJob, *, progress: bool = True) -> Result:

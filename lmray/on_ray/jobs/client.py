@@ -27,8 +27,9 @@ from lmray.on_ray.environment import read_user_token, restore_variables
 DEFAULT_URL = "http://127.0.0.1:8265"
 CONNECT_TIMEOUT_S = 4.0
 RESPONSE_TIMEOUT_S = 30.0
-AGENT_TIMEOUT_S, RETRY_INTERVAL_S = 60.0, 1.0
-"""Timeout and retry interval for a starting cluster that has no job agent yet."""
+AGENT_TIMEOUT_S = 60.0
+"""How long to retry on a starting cluster that has no job agent yet."""
+RETRY_INTERVAL_S = 1.0
 VERBOSE_LOGGERS = ("ray.dashboard.modules.dashboard_sdk", "ray.dashboard.modules.job.sdk", private.PACKAGING_LOGGER)
 """Ray's loggers that report every upload and every end of a stream."""
 _TOKEN_HINT = (

@@ -33,7 +33,8 @@ class QueueEntry:
 
 
 def join_queue(metadata: Mapping[str, str], config: str, overrides: tuple[str, ...]) -> QueueEntry:
-    """Raises RemoteError if the cluster has no Jobs API; Ray's own errors pass through."""
+    """Collects what a submission needs to wait in the queue. Raises RemoteError if the cluster has no Jobs API; Ray's
+    own errors pass through."""
     gcs = private.connect_gcs(os.environ["RAY_ADDRESS"])
     if (address := private.read_dashboard_address(gcs)) is None:
         raise RemoteError("the cluster", "has no Jobs API address")

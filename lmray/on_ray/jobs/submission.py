@@ -150,7 +150,7 @@ def submit(
     check_cluster(client, job.request_resources())
     if isinstance(job, ServeJob):
         check_endpoint(client, job)
-    command = ENTRYPOINT + " --restart" * (restart or anew)
+    command = f"{ENTRYPOINT} --restart" if restart or anew else ENTRYPOINT
     metadata = _make_metadata(job, retries)
     with tempfile.TemporaryDirectory() as folder:
         text = yaml.safe_dump(dump(job), allow_unicode=True, sort_keys=False)

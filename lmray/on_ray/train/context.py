@@ -53,7 +53,8 @@ class RayContext(GroupContext):
         notice = get_preemption_info()
         if notice is None or notice == self._last_notice:
             return False
-        self._last_notice, ranks = notice, ", ".join(map(str, notice.preempted_ranks))
+        self._last_notice = notice
+        ranks = ", ".join(map(str, notice.preempted_ranks))
         deadline_ms = notice.deadline_ms
         when = f"in {human_seconds(max(0.0, deadline_ms / 1000 - time.time()))}" if deadline_ms else "soon"
         self.retry.log(f"notice: the node of worker {ranks} will be preempted {when}; saving the last finished step")

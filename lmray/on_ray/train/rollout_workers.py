@@ -54,8 +54,9 @@ class RolloutActor:
     def _get_sampler(self) -> RolloutSampler:
         if self._sampler is None:
             resources = self._job.resources
-            options = {"device": select_device(resources.gpus_per_worker), "threads": resources.cpus_per_worker or 1}
-            self._sampler = RolloutSampler(self._job, dtype=self._dtype, **options)
+            device = select_device(resources.gpus_per_worker)
+            threads = resources.cpus_per_worker or 1
+            self._sampler = RolloutSampler(self._job, dtype=self._dtype, device=device, threads=threads)
         return self._sampler
 
     def _sample(self, files: dict[str, bytes], requests: Sequence[SamplingInput]) -> _Samples:
@@ -96,7 +97,7 @@ class RolloutClient:
         self._workers: list[Any] = [ray.get_actor(name) for name in names]
 
     def __call__(self, adapter: Path, requests: Sequence[SamplingInput], progress: Callable[[int], None]) -> _Samples:
-        """Raises an engine's error, and RemoteError if a worker keeps dying."""
+        """Samples `requests` on the workers. Raises an engine's error, and RemoteError if a worker keeps dying."""
         files = ray.put({path.name: path.read_bytes() for path in adapter.iterdir()})
         parts = split_requests(requests, len(self._workers))
         tasks = [worker.sample.remote(files, part) for worker, part in zip(self._workers, parts, strict=False)]

@@ -45,13 +45,26 @@ class SizeScheduler(FIFOScheduler):
 
     def _make_inner(self) -> TrialScheduler:
         config = self._config
-        shared: dict[str, Any] = {"time_attr": "step", "metric": EARLY_STOPPING_METRIC, "mode": self._mode}
-        shared["grace_period"] = config.grace_steps
         if config.name == "asha":
-            return ASHAScheduler(**shared, max_t=MAX_STEPS, reduction_factor=config.reduction_factor)
+            return ASHAScheduler(
+                time_attr="step",
+                metric=EARLY_STOPPING_METRIC,
+                mode=self._mode,
+                grace_period=config.grace_steps,
+                max_t=MAX_STEPS,
+                reduction_factor=config.reduction_factor,
+            )
+
         # With `hard_stop` it rejects reports after an overruled decision; without `min_time_slice` it pauses trials.
         never: Any = math.inf
-        return MedianStoppingRule(**shared, hard_stop=False, min_time_slice=never)
+        return MedianStoppingRule(
+            time_attr="step",
+            metric=EARLY_STOPPING_METRIC,
+            mode=self._mode,
+            grace_period=config.grace_steps,
+            hard_stop=False,
+            min_time_slice=never,
+        )
 
     def _get_values(self, trial: TuneTrial) -> dict[str, Any]:
         return {key: value for key, value in trial.config.items() if key != TRIAL_KEY}

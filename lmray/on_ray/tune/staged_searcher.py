@@ -53,7 +53,12 @@ class StagedSearcher(Searcher):
     def on_trial_complete(self, trial_id: str, result: dict | None = None, error: bool = False) -> None:
         """Only a trial that reached its end reports its size; a scheduler stopped any other."""
         metrics = {name: value for name, value in (result or {}).items() if isinstance(value, int | float)}
-        state = "failed" if error or not result else "finished" if "model.parameters" in metrics else "stopped"
+        if error or not result:
+            state = "failed"
+        elif "model.parameters" in metrics:
+            state = "finished"
+        else:
+            state = "stopped"
         self._trials[trial_id] = replace(self._trials[trial_id], state=state, metrics=metrics)
 
     def get_state(self) -> dict:

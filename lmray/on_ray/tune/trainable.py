@@ -73,17 +73,17 @@ class _Training(tune.Trainable):
         free_memory()  # trials share this process, and the last one's model has reference cycles
         if needs_ray_train(job.resources):
             return _run_ray_train(job, place, until, driver=driver)
-        options: dict[str, Any] = {"machines": self.get_machines(job), "until": until}
+        machines = self.get_machines(job)
         program = type(self).program
         if program is None:
-            options["prepared"] = self._prepare(job)
+            program = partial(run_program, prepared=self._prepare(job))
         cpus = max(1, int(self.trial_resources.required_resources.get("CPU", 1)))  # type: ignore[union-attr]
         # A worker of a driver that was killed may outlive it by seconds.
         with (
             open_local_context(job, place, cpus=cpus, has_report=self.has_report, as_worker=True) as context,
             sharing(self._shared),
         ):
-            return (program or run_program)(job, context, **options)
+            return program(job, context, machines=machines, until=until)
 
     def _prepare(self, job: TrainJob) -> PreparedTraining:
         key = hash_preparation_inputs(job)
@@ -161,7 +161,7 @@ class JobTrial(_Training):
         return {**metrics, **paths, "run": result.run, "step": self._reported_step, "done": not is_paused}
 
     def save_checkpoint(self, checkpoint_dir: str) -> None:
-        """Only a pointer: the weights are in the run's own checkpoints."""
+        """Saves only a pointer for Tune: the weights are in the run's own checkpoints."""
         write_json(Path(checkpoint_dir) / "run.json", {"name": self._job.name, "step": self._reported_step})
 
     def load_checkpoint(self, checkpoint: Any) -> None:

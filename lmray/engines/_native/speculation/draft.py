@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence as Sequence_
 from pathlib import Path
 from typing import Annotated, Any
@@ -134,7 +135,7 @@ class _DraftModelProposer:
 
     def _mark_computed(self, sequence: Sequence, start: int, end: int) -> None:
         size = self._limits.block_size
-        for index in range(start // size, -(-end // size)):
+        for index in range(start // size, math.ceil(end / size)):
             self._filled[sequence.block_table[index]] = min(size, end - index * size)
 
 
