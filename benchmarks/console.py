@@ -23,8 +23,8 @@ from lmray.config import dump
 from lmray.config.shipped import shipped_jobs
 from lmray.job import load
 from lmray.metrics.names import METRICS
-from lmray.serve.http.console.routes import API, make_store_app
 from lmray.storage.store import open_store
+from lmray.teams.console.routes import API, make_store_app
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from machine import describe

@@ -21,12 +21,12 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.engines.base import Request, TokenEvent
 from lmray.job import ServeJob
 from lmray.models.loading.source import find_model
-from lmray.serve.http.build import build_gateway_app
 from lmray.serve.http.quotas import DAY_S, RateLimiters
 from lmray.serve.keys import ApiKey
 from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.shared import flush_documents
 from lmray.storage.store import open_store
+from lmray.teams.app import build_gateway_app
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 
 NUM_REQUESTS = 100_000

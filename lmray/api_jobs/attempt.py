@@ -1,7 +1,7 @@
 """One attempt at a team's queued record: the process that its submission starts.
 
 It is the job's supervisor: it imports neither torch nor Ray, reserves nothing, waits in the queue and starts the
-driver. A lock lets one attempt at a time work on a record, even if an earlier one has outlived its cluster.
+driver.
 """
 
 from __future__ import annotations
@@ -14,25 +14,21 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Generic
+from typing import Any
 
 from lmray.cli.output import configure_streams, exit_on_error
 from lmray.cli.run import EXIT_CODES, raise_if_died, run_job_file, supervise_command
 from lmray.config.places import DATA_CACHE_VARIABLE
 from lmray.errors import LmrayError
 from lmray.launcher.state import JobRecord
-from lmray.launcher.tracker import JobTracker, describe_job, report_error
+from lmray.launcher.tracker import describe_job, report_error
 from lmray.logs import get_logger
 from lmray.on_ray.jobs.queue import get_current_submission, publish_record, wait_in_queue
-from lmray.runs.storage import make_run_storage
+from lmray.on_ray.preflight import find_cluster_machines
 from lmray.scheduling.queue import SHARED_VARIABLE
-from lmray.serve.teams.dispatcher import Q
-from lmray.serve.teams.files import Files
-from lmray.serve.teams.records import Records, get_team_folder
-from lmray.storage.store import open_store
+from lmray.teams.dispatcher import Q
+from lmray.teams.programs.attempt import BaseAttempt
 
-LOCK_WAIT_S = 600.0
-"""Time for an earlier attempt to save and exit."""
 logger = get_logger(__name__)
 
 
@@ -41,41 +37,16 @@ def uses_cluster() -> bool:
     return bool(os.environ.get("RAY_ADDRESS")) and SHARED_VARIABLE not in os.environ
 
 
-class Attempt(Generic[Q]):
-    """The record that `QueuedRecord.make_arguments` names, and the means to work on it."""
+class Attempt(BaseAttempt[Q]):
+    """An attempt that waits in the cluster's queue, and runs its job in a driver as `lmray run` does."""
 
     def __init__(self, cls: type[Q], arguments: Sequence[str]):
-        location, self.endpoint, self._team, self._id, number = arguments
-        self.store = open_store(location)
-        self._number = int(number)
-        self.files = Files(self.store, self.endpoint)
-        self._records = Records(self.store, self.endpoint, cls)
-        self.record = self._records.get(self._team, self._id)
         self.submission = get_current_submission()
         retries = self.submission.retries if self.submission else 0
-        self.tracker = JobTracker(self.record.replace(attempt=self._number).submission_id, retries=retries)
-
-    @property
-    def should_run(self) -> bool:
-        """Reads the record again; False once it is finished, being stopped, or another attempt's."""
-        record = self.record = self._records.get(self._team, self._id)
-        return self._owns(record) and not (record.stopping or record.paused)
-
-    def update(self, change: Callable[[Q], Q]) -> Q:
-        """Applies `change` to the stored record, unless that is finished or another attempt's."""
-        self.record = self._records.update(self._team, self._id, lambda one: change(one) if self._owns(one) else one)
-        return self.record
-
-    @contextmanager
-    def lock(self) -> Iterator[None]:
-        """Raises CapacityError if another attempt does not end in time."""
-        prefix = f"{get_team_folder(self.endpoint, self._team)}/locks/{self._id}"
-        with make_run_storage(open_store(self.store.location, retry=None), prefix).write_lock(wait_s=LOCK_WAIT_S):
-            yield
+        cluster = find_cluster_machines if uses_cluster() else None
+        super().__init__(cls, arguments, retries=retries, cluster=cluster)
 
     def run_job(self, job: Mapping[str, Any], *, on_change: Callable[[JobRecord], object]) -> Mapping[str, Any]:
-        """Runs the job with the tree `job`, and returns the output of `lmray run --json`, which a failed job has too.
-        `on_change` follows its job record, in a thread. Raises KeyboardInterrupt if it was stopped."""
         current = self.submission
         tracker = self.tracker
         with tempfile.TemporaryDirectory(prefix="lmray-job-") as folder, tracker.follow(on_change):
@@ -94,9 +65,6 @@ class Attempt(Generic[Q]):
         if outcome["status"] == "stopped" or (outcome["status"] == "failed" and tracker.record.state == "stopping"):
             raise KeyboardInterrupt
         return outcome
-
-    def _owns(self, record: Q) -> bool:
-        return record.attempt == self._number and not record.is_finished
 
 
 @contextmanager

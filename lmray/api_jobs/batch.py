@@ -1,36 +1,13 @@
-"""The program of a batch: runs it as batch inference, and turns the shards into the team's output and error files.
-
-Every step can be repeated, so an attempt resumes wherever the one before it was killed.
-"""
+"""`python -m lmray.api_jobs.batch STORE ENDPOINT TEAM ID ATTEMPT`: one attempt at a batch."""
 
 from __future__ import annotations
 
-import json
 import sys
-import threading
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import replace
-from itertools import islice
-from typing import Any
 
-from lmray.api_jobs.attempt import LOCK_WAIT_S, Attempt, open_attempt, uses_cluster
-from lmray.audit.usage import Usage, close_job_usage
-from lmray.config.endpoint import HttpLimits
-from lmray.errors import LmrayError, RemoteError
-from lmray.generate.shards import OutputRow, ShardStore
-from lmray.launcher.state import JobRecord, explain
-from lmray.runs.listing import remove_run
-from lmray.runs.storage import make_run_storage
-from lmray.serve.http.batches.lines import RequestLine, make_output_line, read_lines
-from lmray.serve.http.batches.record import BatchError, BatchRecord, RequestCounts
-from lmray.serve.teams.files import FileRecord
-from lmray.storage.store import open_store, read_all
-
-MAX_REQUESTS = 50_000
-"""As at OpenAI."""
-PROGRESS_INTERVAL_S = 2.0
-BatchAttempt = Attempt[BatchRecord]
+from lmray.api_jobs.attempt import open_attempt
+from lmray.errors import RemoteError
+from lmray.teams.batch_record import BatchRecord
+from lmray.teams.programs.batch import run_batch
 
 
 def main() -> None:
@@ -38,125 +15,6 @@ def main() -> None:
         run_batch(attempt)
         if (error := attempt.record.error) is not None:
             raise RemoteError(attempt.record.label, error.message)
-
-
-def run_batch(attempt: BatchAttempt) -> None:
-    """Raises KeyboardInterrupt if the batch is stopped; after any other error, another attempt may succeed."""
-    record = attempt.record
-    file = attempt.files.get(record.team, record.request.input_file_id, or_expired=True)
-    limits = HttpLimits(**record.job["requests"]["limits"])
-    found = read_lines(attempt.files.localize(file), record.request.endpoint, limits, model=record.model)
-    lines = [replace(line, body=None) for line in islice(found, MAX_REQUESTS + 1)]
-    if len(lines) > MAX_REQUESTS:
-        message = f"the file has more than {MAX_REQUESTS} requests; split it"
-        error = BatchError(code="too_many_requests", message=message, param="input_file_id", line=lines[-1].number)
-        attempt.update(lambda one: one.advance("failed", error=error))
-        return
-    run = make_run_storage(open_store(attempt.store.location, retry=None), f"runs/{record.id}")
-    if run.exists():  # a killed attempt's worker may outlive it
-        with run.write_lock(wait_s=LOCK_WAIT_S):
-            pass
-    if record.may_generate:
-        _generate(attempt, file, num_requests=len(lines))
-    if attempt.should_run:
-        run.pull()
-        size = record.job["output"]["shard_size"]
-        _finish(attempt, ShardStore(run.folder, run.folder / "answers", num_rows=len(lines), size=size), lines)
-    if attempt.record.is_finished and run.exists():  # or responses would outlive the files that their team deletes
-        remove_run(attempt.store, record.id)
-
-
-def _generate(attempt: BatchAttempt, file: FileRecord, *, num_requests: int) -> None:
-    record = attempt.record
-    store = attempt.store
-    counts = RequestCounts(total=num_requests)
-    attempt.update(lambda one: one.advance("in_progress", counts=counts) if one.status == "validating" else one)
-    if not attempt.should_run:
-        return
-    source = f"{store.location}/{attempt.files.get_key(file)}" if uses_cluster() else str(attempt.files.localize(file))
-    job: dict[str, Any] = record.job | {"name": record.id, "storage": store.location}
-
-    def record_why(job: JobRecord) -> None:
-        attempt.update(lambda one: one.replace(why=explain(job)))
-
-    with _report_progress(attempt):
-        result = attempt.run_job(job | {"requests": job["requests"] | {"source": source}}, on_change=record_why)
-    # The job's own message may name the server's paths and hosts.
-    message = f"batch inference failed; an administrator finds the cause with `lmray jobs logs {record.submission_id}`"
-    error = BatchError(code="server_error", message=message) if result["status"] == "failed" else None
-    attempt.update(lambda one: one.advance("finalizing", error=error) if one.may_generate else one)
-
-
-@contextmanager
-def _report_progress(attempt: BatchAttempt) -> Iterator[None]:
-    """Keeps the record's counts in line with the finished shards during the block."""
-    shards = dict[str, Any]()
-    is_done = threading.Event()
-
-    def report() -> None:
-        keys = [key for key in attempt.store.list(f"runs/{attempt.record.id}/shards") if key.endswith(".json")]
-        shards.update((key, json.loads(text)) for key, text in read_all(attempt.store, set(keys) - set(shards)).items())
-        rows, errors = (sum(shard[name] for shard in shards.values()) for name in ("rows", "errors"))
-        counts = RequestCounts(total=attempt.record.counts.total, completed=rows - errors, failed=errors)
-        attempt.update(lambda one: one.replace(counts=counts))
-
-    def follow() -> None:
-        while not is_done.wait(PROGRESS_INTERVAL_S):
-            with suppress(OSError, LmrayError, ValueError):  # the final counts do not depend on it
-                report()
-
-    thread = threading.Thread(target=follow, name="lmray-batch-progress", daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        is_done.set()
-        thread.join()
-
-
-def _finish(attempt: BatchAttempt, shards: ShardStore, lines: Sequence[RequestLine]) -> None:
-    """Writes the files and the usage, then the final status."""
-    record = attempt.record
-    files = attempt.files
-    status = "cancelled" if record.status == "cancelling" else "failed" if record.error else "completed"
-    paths = {role: files.make_spool_path(record.team) for role in ("output", "error")}
-    key = record.key_name
-    usage = Usage(key, record.usage_model)
-    ids = dict[str, str]()
-    num_lines = dict.fromkeys(paths, 0)
-    with ExitStack() as stack:
-        for path in paths.values():
-            stack.callback(path.unlink, missing_ok=True)
-        with open(paths["output"], "wb") as output, open(paths["error"], "wb") as errors:
-            for row in _collect_rows(shards, lines, status):
-                has_failed = row["error"] is not None
-                tokens = row.pop("usage", {})
-                (errors if has_failed else output).write(json.dumps(row).encode() + b"\n")  # ASCII: safe to split
-                num_lines["error" if has_failed else "output"] += 1
-                if row["response"] is not None:
-                    usage += Usage(key, record.usage_model, 1, int(has_failed), **tokens)
-        expiry = record.request.output_expires_after
-        for role in (role for role in paths if num_lines[role]):
-            names: Any = {"id": FileRecord.derive_id(record.id, role), "filename": f"{record.id}_{role}.jsonl"}
-            names |= {"purpose": "batch_output", "expires_after_s": expiry and expiry.seconds}
-            ids[f"{role}_file_id"] = files.add(record.team, paths[role], **names).id
-    if usage.requests:
-        close_job_usage(attempt.store, attempt.endpoint, record.id, record.created_at, usage)
-    counts = RequestCounts(total=len(lines), completed=num_lines["output"], failed=num_lines["error"])
-    totals = {"counts": counts, "input_tokens": usage.prompt_tokens, "output_tokens": usage.completion_tokens}
-    attempt.update(lambda one: one.advance(status, **totals, **ids))
-
-
-def _collect_rows(shards: ShardStore, lines: Sequence[RequestLine], status: str) -> Iterator[OutputRow]:
-    """One row for each of `lines`, in their order. Raises CheckpointError if a completed batch lacks a shard."""
-    finished = shards.find_finished()
-    for index in range(len(shards)):
-        if index in finished or status == "completed":
-            yield from shards.read_shard(index)
-            continue
-        for line in (lines[row] for row in shards.rows(index)):
-            reason = f"batch_{status}", f"the batch ended as `{status}` before this request was completed"
-            yield make_output_line(line if line.error else line.refuse(*reason))
 
 
 if __name__ == "__main__":

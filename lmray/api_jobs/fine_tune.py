@@ -1,41 +1,13 @@
-"""The program of a fine-tuning job: validates it, trains it, and writes the outcome into its record.
-
-Every step can be repeated, so an attempt resumes wherever the one before it was killed.
-"""
+"""`python -m lmray.api_jobs.fine_tune STORE ENDPOINT TEAM ID ATTEMPT`: one attempt at a fine-tuning job."""
 
 from __future__ import annotations
 
-import csv
 import sys
-import tempfile
-from collections.abc import Callable, Mapping
-from functools import partial
-from pathlib import Path
-from typing import Any
 
-from filelock import FileLock
-
-from lmray.api_jobs.attempt import LOCK_WAIT_S, Attempt, open_attempt, uses_cluster
-from lmray.api_jobs.inputs import JobInputs
-from lmray.api_jobs.validate import validate
-from lmray.artifacts.artifact import Artifacts
-from lmray.audit.usage import Usage, close_job_usage
-from lmray.config.places import cache_root
+from lmray.api_jobs.attempt import open_attempt
 from lmray.errors import RemoteError
-from lmray.launcher.spawn import call_in_subprocess
-from lmray.launcher.state import JobRecord, explain
-from lmray.logs import get_logger
-from lmray.runs.storage import make_run_storage
-from lmray.serve.fine_tuning.objects import METRIC_NAMES, read_steps, select_metrics
-from lmray.serve.fine_tuning.record import FineTuningRecord, JobError, Validation
-from lmray.serve.teams.files import FileRecord
-from lmray.storage.files import sha256_json
-from lmray.storage.store import open_store
-from lmray.units import human_bytes
-
-logger = get_logger(__name__)
-VALIDATION_TIMEOUT_S = 1800.0
-JobAttempt = Attempt[FineTuningRecord]
+from lmray.teams.fine_tuning.record import FineTuningRecord
+from lmray.teams.programs.fine_tune import fine_tune
 
 
 def main() -> None:
@@ -43,120 +15,6 @@ def main() -> None:
         fine_tune(attempt)
         if (error := attempt.record.error) is not None:
             raise RemoteError(attempt.record.label, error.message)
-
-
-def _validate_in_child(record: FineTuningRecord, location: str, endpoint: str, cluster: bool) -> Validation:
-    """One at a time on a machine: it comes before the queue, and each loads torch. A team has one waiting at most."""
-    cache_root().mkdir(parents=True, exist_ok=True)
-    team_lock = FileLock(cache_root() / f"validation-{sha256_json([endpoint, record.team])[:16]}.lock")
-    with team_lock, FileLock(cache_root() / "validation.lock"):
-        return call_in_subprocess(validate, record, location, endpoint, cluster, VALIDATION_TIMEOUT_S)
-
-
-def fine_tune(attempt: JobAttempt, *, validate: Callable[..., Validation] = _validate_in_child) -> None:
-    """Raises KeyboardInterrupt if the job is stopped; after any other error, another attempt may succeed."""
-    record = attempt.record
-    store = attempt.store
-    key = record.get_validation_key(attempt.endpoint)
-    if (stored := store.get(key)) is None:
-        logger.info(f"validating {', '.join(record.file_ids)} by `lmray check`")
-        stored = validate(record, store.location, attempt.endpoint, uses_cluster()).model_dump_json().encode()
-        if not attempt.should_run and attempt.record.is_finished:  # its files may be deleted by now
-            return
-        store.put(key, stored)
-    validation = Validation.model_validate_json(stored)
-    attempt.update(partial(_record_validation, validation=validation))
-    if not attempt.should_run:
-        return
-    inputs = JobInputs(record, store, attempt.endpoint, cluster=uses_cluster())
-    run = make_run_storage(open_store(store.location, retry=None), f"runs/{record.run_name}")
-    if run.exists():  # a killed attempt's trainer may outlive it
-        with run.write_lock(wait_s=LOCK_WAIT_S):
-            pass
-    result = attempt.run_job(validation.job, on_change=partial(_record_progress, attempt, inputs.redact))
-    if result["status"] == "failed":
-        error = JobError(code="training_failed", message=inputs.redact(result["error"]))
-        attempt.update(lambda one: one.finish("failed", error.message, error=error))
-    else:
-        _record_result(attempt, result, loads_best=validation.job["train"].get("load_best_model_at_end", False))
-
-
-def _record_validation(record: FineTuningRecord, validation: Validation) -> FineTuningRecord:
-    if record.status != "validating_files":
-        return record
-    if validation.error is not None:
-        return record.finish("failed", validation.error.message, error=validation.error)
-    for line in validation.lines:
-        record = record.log(line)
-    for warning in validation.warnings:
-        record = record.log(warning, "warn")
-    report = validation.report
-    record = record.replace(total_steps=report["steps"], estimated_s=report["preflight"]["total_seconds"][1])
-    record = record.replace(status="queued", hyperparameters=validation.hyperparameters)
-    return record.log("Files validated, moving job to queued state")
-
-
-def _record_progress(attempt: JobAttempt, redact: Callable[[str], str], job: JobRecord) -> None:
-    """Follows the job's record: its events say what `lmray jobs status` says."""
-    why = redact(explain(job))
-
-    def change(one: FineTuningRecord) -> FineTuningRecord:
-        if one.paused or job.state == "stopping":
-            return one
-        if job.state == "running" and job.attempts and one.status != "running":
-            one = one.replace(status="running").log("Fine-tuning job started")
-        if why and why != one.why:
-            one = one.log(f"The job {why}")
-        return one.replace(why=why, status="queued" if job.state == "waiting" else one.status)
-
-    attempt.update(change)
-
-
-def _record_result(attempt: JobAttempt, result: Mapping[str, Any], *, loads_best: bool) -> None:
-    """The model answers from the moment its version is registered, which the job has done."""
-    record = attempt.record
-    artifact = Artifacts(attempt.store).find(result["artifact"])
-    if artifact.num_bytes > record.max_adapter_bytes:
-        sizes = (
-            f"has {human_bytes(artifact.num_bytes)}, and the endpoint serves {human_bytes(record.max_adapter_bytes)}"
-        )
-        attempt.update(lambda one: one.fail(f"the adapter {sizes}; an administrator must raise `adapter_cache`"))
-        return
-    record.model_ref.save(attempt.store)
-    steps = [*read_steps(attempt.store, record)][::-1]
-    metrics = result["metrics"]
-    last_step = int(metrics["train.steps"])
-    outcome = {
-        "version": artifact.id,
-        "result_step": int(metrics.get("train.best_step", last_step)) if loads_best else last_step,
-        "trained_tokens": int(sum(step.get("train.tokens", 0) for step in steps)),
-        "result_files": (_save_metrics(attempt, steps).id,),
-    }
-    usage = Usage(record.key_name, record.request.model, training_tokens=outcome["trained_tokens"])
-    close_job_usage(attempt.store, attempt.endpoint, record.id, record.created_at, usage)
-
-    def succeed(one: FineTuningRecord) -> FineTuningRecord:
-        if last_step < (one.total_steps or 0):
-            one = one.log(f"Stopped early at step {last_step}: the validation set showed no more improvement")
-        one = one.log(f"Checkpoint created at step {outcome['result_step']}")
-        one = one.log(f"New fine-tuned model created: {one.model_ref.format_name(artifact.id)}")
-        return one.finish("succeeded", "The job has successfully completed", **outcome)
-
-    attempt.update(succeed)
-
-
-def _save_metrics(attempt: JobAttempt, steps: list[Any]) -> FileRecord:
-    """The job's results file: a row for each step."""
-    record = attempt.record
-    rows = [{"step": step["step"], **select_metrics(step)} for step in steps]
-    columns = ["step", *(name for name in METRIC_NAMES.values() if any(name in row for row in rows))]
-    with tempfile.NamedTemporaryFile("w", encoding="utf-8", newline="") as file:
-        writer = csv.DictWriter(file, columns, extrasaction="ignore")
-        writer.writeheader()
-        writer.writerows(rows)
-        file.flush()
-        names: Any = {"id": FileRecord.derive_id(record.id, "results"), "filename": "step_metrics.csv"}
-        return attempt.files.add(record.team, Path(file.name), purpose="fine-tune-results", **names)
 
 
 if __name__ == "__main__":

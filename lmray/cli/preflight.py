@@ -1,16 +1,17 @@
-"""The checks of `lmray check`, one for each job kind."""
+"""The checks of `lmray check`, one for each job kind. What the team service needs too is in `lmray.preflight`."""
 
 from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from lmray.cli.output import print_stderr
 from lmray.errors import LmrayError
+from lmray.on_ray.preflight import find_cluster_machines
+from lmray.preflight import CheckReport, check_training, find_local_machines
 from lmray.runs.storage import pull_run_folder
 from lmray.storage.store import check_run_writable
 from lmray.units import human_bytes, human_seconds
@@ -28,19 +29,9 @@ if TYPE_CHECKING:
         TrainJob,
     )
     from lmray.resources.hardware import Machine
-    from lmray.train.planning.data_facts import PreviewSpan
 
 BENCHMARK_TOKENS = 1024
 """Assumed prompt length when the job has no data, because benchmarks bring their own."""
-
-
-@dataclass
-class CheckReport:
-    """Result of a successful check: the `--json` value, the text lines and examples to display."""
-
-    value: dict[str, Any]
-    lines: list[str]
-    examples: list[list[PreviewSpan]] = field(default_factory=list)
 
 
 def wants_cluster(requested: bool) -> bool:
@@ -77,65 +68,14 @@ def find_machines(
     *, on_gpu: bool, cluster: bool, speed_in: str | None = None, resources: Resources | None = None
 ) -> tuple[Machine, ...]:
     """This machine or the cluster's nodes, with their measured speed if a dtype is given."""
-    if cluster:
-        from lmray.on_ray.cluster import connect_ray
-        from lmray.on_ray.resources import probe_machines, survey_machines
-
-        with connect_ray():
-            if resources is not None:
-                return survey_machines(resources, speed_in=speed_in)
-            return probe_machines(on_gpu=on_gpu, speed_in=speed_in)
-    from lmray.models.precision import with_measured_flops
-    from lmray.resources.cuda import check_cuda
-    from lmray.resources.hardware import get_local_machine
-
-    if on_gpu:
-        check_cuda()
-    if resources is not None and resources.selects_nodes:
-        print_stderr("note: planned for this machine; `--cluster` plans for the nodes that `resources` selects")
-    return (with_measured_flops(get_local_machine(), speed_in, on_gpu=on_gpu) if speed_in else get_local_machine(),)
+    find = find_cluster_machines if cluster else find_local_machines
+    return find(on_gpu=on_gpu, speed_in=speed_in, resources=resources)
 
 
 def check_train(job: TrainJob, *, cluster: bool, examples: int, trial: bool = False) -> CheckReport:
-    """The plan, the preflight report and examples with their loss mask. A sweep's `trial` has no run folder yet."""
-    from lmray.resources.capacity import find_eligible_nodes
-    from lmray.resources.cuda import check_cuda
-    from lmray.resources.hardware import get_local_machine
-    from lmray.train.planning.data_facts import preview
-    from lmray.train.planning.identity import load_stored_plan
-    from lmray.train.planning.plan import make_plan
-    from lmray.train.planning.preflight import check_resources, check_sections, preflight
-    from lmray.train.planning.prepare import prepare_training
-
-    if job.resources.gpus_per_worker and not cluster:
-        check_cuda()
-    local = None if cluster else (get_local_machine(),)
-    on_gpu = job.resources.gpus_per_worker > 0
-    try:
-        if local is not None:
-            check_resources(job.resources, local)
-        prepared = prepare_training(job)
-        for reward in job.method.rollout_config.rewards if job.method.rollout_config else ():
-            reward.dry_run(prepared.examples.train[0])
-        stored = None if trial else load_stored_plan(job, prepared, pull_run_folder(job))
-        dtype = stored["dtype"] if stored else job.model.dtype
-        machines = find_machines(on_gpu=on_gpu, cluster=cluster, speed_in=dtype, resources=job.resources)
-        plan = make_plan(job, prepared, machines=machines, previous=stored)
-    except LmrayError:
-        check_sections(job, local)
-        raise
-    if not trial:
-        check_run_writable(job)
-    eligible = find_eligible_nodes(machines, job.resources)
-    report = preflight(job, plan, machines, flops_per_s=_get_min_flops(plan.dtype, eligible))
-    previews = preview(prepared, examples)
-    value = report.to_json() | {"examples": [[asdict(span) for span in spans] for spans in previews]}
-    return CheckReport(value, plan.lines() + report.lines(), previews)
-
-
-def _get_min_flops(dtype: str, machines: Sequence[Machine]) -> float:
-    """The lowest speed measured in `dtype`; machines that were measured in another dtype are skipped."""
-    return min(machine.flops_per_s[dtype] for machine in machines if dtype in machine.flops_per_s)
+    """`check_training` for this machine, or for the Ray cluster."""
+    find = find_cluster_machines if cluster else None
+    return check_training(job, cluster=find, examples=examples, trial=trial)
 
 
 def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:

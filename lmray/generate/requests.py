@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from lmray.errors import DataError
+from lmray.generate.batch_lines import RawLine, RequestLine, find_model_name, parse_line, read_lines
 from lmray.job.generate import BatchRequests
-from lmray.serve.http.batches.lines import RawLine, RequestLine, find_model_name, parse_line, read_lines
 from lmray.storage.files import make_temporary_path, sha256_file
 from lmray.storage.store import Store
 

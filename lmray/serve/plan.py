@@ -20,7 +20,7 @@ from lmray.models.chat import DEFAULT_CHAT, ChatSettings
 from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.pooling.spec import PoolingSpec
 from lmray.models.rope import RopeScaling
-from lmray.serve.fine_tuning.plan import FineTuningPlan
+from lmray.serve.fine_tuning_plan import FineTuningPlan
 from lmray.serve.keys import ApiKey
 from lmray.serve.models.compatibility import AdapterRequirements
 

@@ -20,7 +20,7 @@ from lmray.job import ScheduledEvaluation, ServeJob
 from lmray.job.serve import SingleModelJob
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
 from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, find_pooling_task, read_pooling_spec
-from lmray.serve.fine_tuning.plan import ServedBase, plan_fine_tuning
+from lmray.serve.fine_tuning_plan import ServedBase, plan_fine_tuning
 from lmray.serve.keys import ADMIN_FIELD, ApiKey, check_exposure, read_keys
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ServePlan

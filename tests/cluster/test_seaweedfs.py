@@ -13,9 +13,9 @@ import psutil
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.serve.teams.files import Files
 from lmray.storage.bucket_store import BucketStore
 from lmray.storage.store import Store, open_store
+from lmray.teams.files import Files
 from lmray.testing.ranks import RankDiedError, collect_outcomes
 from tests.buckets import NO_CLOUD
 from tests.cluster.seaweedfs import SeaweedFS, run_seaweedfs

@@ -25,9 +25,9 @@ from lmray.testing.listening import listening
 from lmray.testing.tiny import CHATML, tiny_model_folder
 from tests.homes import make_home
 from tests.pooling_models import TEXTS, load_theirs
-from tests.unit.serve.fine_tuning.endpoints import serve_here
-from tests.unit.serve.fine_tuning.queues import InlineQueue
 from tests.unit.serve.servers import EngineBackend
+from tests.unit.teams.endpoints import serve_here
+from tests.unit.teams.queues import InlineQueue
 
 pytestmark = pytest.mark.slow
 CLIENTS = ("openai", "langchain-openai", "litellm", "openai-agents")

@@ -28,7 +28,7 @@ from lmray.testing.waiting import wait_until
 from tests.e2e.conftest import Shell, words
 from tests.homes import make_home
 from tests.on_ray.local import BESIDE_OTHER_TESTS
-from tests.unit.serve.fine_tuning.endpoints import chat_rows, to_jsonl, write_keys
+from tests.unit.teams.endpoints import chat_rows, to_jsonl, write_keys
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 CLIENTS = Path(__file__).with_name("fine_tuning_clients.py")

@@ -7,11 +7,11 @@ import sys
 
 import pytest
 
-from lmray.api_jobs.validate import validate
+from lmray.teams.programs.validate import validate
 from lmray.testing.jobs import run_here
 from tests.plugins.fixtures import forget_plugins
-from tests.unit.serve.fine_tuning.endpoints import JOBS, chat_rows, make_job, serve_here, to_jsonl
-from tests.unit.serve.fine_tuning.queues import FakeQueue
+from tests.unit.teams.endpoints import JOBS, chat_rows, make_job, serve_here, to_jsonl
+from tests.unit.teams.queues import FakeQueue
 
 GRADER = {"type": "string_check", "input": "{{sample.output_text}}", "reference": "yes", "operation": "eq"}
 

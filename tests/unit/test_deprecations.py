@@ -76,3 +76,20 @@ def test_unknown_names_still_fail():
         import_module("lmray.nothing")
     with pytest.raises(AttributeError, match="nothing"):
         _ = import_module("lmray.units").nothing
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "from lmray.serve.teams.service import Teams",
+        "from lmray.serve.fine_tuning.plan import FineTuningPlan",
+        "from lmray.serve.http.batches import lines, record",
+        "from lmray.serve.http.console.guard import LoopbackGuard, find_foreign_header",
+        "from lmray.serve.http.build import ModelReplicas, build_endpoint_app",
+        "from lmray.api_jobs.limits import limit_resources",
+    ],
+)
+def test_the_team_service_is_found_at_its_old_paths(statement):
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)
+        exec(statement, {})

@@ -15,6 +15,7 @@ from lmray.logs import get_logger
 from lmray.on_ray.jobs.submission import STOP_WAIT_S
 
 PROGRAMS = "lmray.api_jobs."
+"""How the modules begin that the team service's jobs run with `python -m`."""
 logger = get_logger(__name__)
 
 

@@ -21,7 +21,7 @@ from lmray.on_ray.jobs.client import RESPONSE_TIMEOUT_S, connect, convert_api_er
 from lmray.on_ray.jobs.submission import JOB_VARIABLES
 from lmray.on_ray.placement import list_live_nodes
 from lmray.scheduling.queue import SHARED_VARIABLE, shares_machine
-from lmray.serve.teams.queue import Submission, SubmissionState
+from lmray.teams.queue import Submission, SubmissionState
 
 STATES: dict[str, SubmissionState] = {"STOPPED": "stopped", "SUCCEEDED": "ended", "FAILED": "ended"}
 

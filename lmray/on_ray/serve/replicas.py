@@ -142,19 +142,24 @@ class Gateway(AppBuilder):
             _check_keys_files(self._models[0].plan)
         _route_request_logs()
         with pause_gc():
-            from lmray.serve.http.build import ModelReplicas, build_endpoint_app
+            from lmray.serve.http.build import ModelReplicas
+            from lmray.teams.app import build_endpoint_app
 
         models = []
         for model in self._models:
             merged = {name: _connect_engines(engines) for name, engines in model.engines.items()}
             base = merged.pop(model.plan.model_name)
             models.append(ModelReplicas(model.plan, base, merged, model.max_length, model.max_concurrent))
-        queue: Any = _make_job_queue() if models[0].plan.fine_tuning else None
-        app = build_endpoint_app(models, queue=queue)
-        if hasattr(app.state, "has_console"):
-            from lmray.on_ray.console import add_cluster_routes
+        if models[0].plan.fine_tuning is None:
+            app = build_endpoint_app(models)
+        else:
+            # These import Ray's job client, which other endpoints have no use for.
+            from lmray.on_ray.console import RayCluster
+            from lmray.on_ray.jobs.ray_queue import RayQueue
 
-            add_cluster_routes(app, queue.get_address)
+            queue = RayQueue()
+            app = build_endpoint_app(models, queue=queue, cluster=RayCluster(queue.get_address))
+
         self._metrics = app.state.metrics
         if self._settings.max_replicas > 1:
             self._metrics.read_gateways = self._read_gateways
@@ -172,12 +177,6 @@ class Gateway(AppBuilder):
         """The request metrics of all gateways, by replica."""
         gateways = RoutedReplicas(ray_serve.get_deployment_handle(GATEWAY), timeout_s=SCRAPE_TIMEOUT_S)
         return dict([*await gateways.call_all("collect_metrics"), await self.collect_metrics()])
-
-
-def _make_job_queue() -> Any:
-    from lmray.on_ray.jobs.ray_queue import RayQueue  # imports Ray's job client
-
-    return RayQueue()
 
 
 def _connect_engines(engines: DeploymentHandle | str) -> RoutedReplicas:

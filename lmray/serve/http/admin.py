@@ -47,10 +47,12 @@ def add_admin(app: FastAPI, fleet: Fleet, plan: ServePlan, drift: DriftDetector 
     add_admin_routes(app, [(fleet, plan)], drift)
 
 
-def add_admin_routes(app: FastAPI, models: Sequence[tuple[Fleet, ServePlan]], drift: DriftDetector | None) -> None:
+def add_admin_routes(
+    app: FastAPI, models: Sequence[tuple[Fleet, ServePlan]], drift: DriftDetector | None
+) -> EndpointAdmin:
     """Adds the `/admin` routes to an app from `make_routed_app`, if there are admin keys. The fleets of `models` share
     their canaries."""
-    admin = app.state.admin = _Admin(models, app.state.router, drift)
+    admin = EndpointAdmin(models, app.state.router, drift)
     if keys := models[0][1].admin_keys:
         auth: Authenticator = app.state.auth
         auth.admin_keyring = app.state.admin_keyring = Keyring(keys)
@@ -67,9 +69,12 @@ def add_admin_routes(app: FastAPI, models: Sequence[tuple[Fleet, ServePlan]], dr
             ("POST", "/admin/adapters/{reference}/{action}", admin.act),
         ):
             app.add_api_route(path, route, methods=[method], dependencies=[Depends(authenticate)])
+    return admin
 
 
-class _Admin:
+class EndpointAdmin:
+    """The handlers of the `/admin` routes. They check no key themselves."""
+
     def __init__(self, models: Sequence[tuple[Fleet, ServePlan]], router: ModelRouter, drift: DriftDetector | None):
         self._models = {plan.model_name: _ModelAdmin(fleet, plan) for fleet, plan in models}
         self._router = router

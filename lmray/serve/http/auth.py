@@ -61,6 +61,11 @@ class Authenticator:
         return key
 
 
+def get_auth(http: Request) -> Authenticator:
+    """The authenticator of the app that received `http`."""
+    return http.app.state.auth
+
+
 def _open_stats(http: Request) -> RequestStats:
     stats: RequestStats = http.state.stats
     stats.path = http.scope["route"].path

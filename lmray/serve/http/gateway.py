@@ -31,9 +31,9 @@ from lmray.models.vision.processor import get_image_processor
 from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.http.auth import Authenticator
 from lmray.serve.http.body import check_text_length, parse_body, read_body
-from lmray.serve.http.console.guard import find_foreign_header, make_foreign_error
 from lmray.serve.http.disconnect import await_unless_disconnected, merge_streams
 from lmray.serve.http.middleware import add_error_handling
+from lmray.serve.http.origin import find_foreign_header, make_foreign_error
 from lmray.serve.http.page import add_page
 from lmray.serve.http.quotas import RateLimiters
 from lmray.serve.http.rendering import ChoicesRenderer, Renderer, render_body, stream_events
@@ -42,7 +42,7 @@ from lmray.serve.http.routed_model import ModelTokenizers, RoutedModel
 from lmray.serve.http.routing import ModelRouter, Route
 from lmray.serve.http.settings import GatewaySettings
 from lmray.serve.keys import ApiKey
-from lmray.serve.models.fine_tuned import PREFIX
+from lmray.serve.models.team_models import PREFIX
 from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.openapi import openapi_document
 from lmray.serve.protocol.completion import Backend, CompletionBuilder, Delta, TokenizedPrompt
@@ -84,9 +84,12 @@ def make_app(backend: Backend, tokenizer: PreTrainedTokenizerBase, settings: Gat
     return make_routed_app(ModelRouter([model]))
 
 
-def make_routed_app(router: ModelRouter, rate_limiters: RateLimiters | None = None) -> FastAPI:
+def make_routed_app(
+    router: ModelRouter, rate_limiters: RateLimiters | None = None, *, has_console: bool = False
+) -> FastAPI:
     """Builds the app with the `/v1` routes, `/health`, `/ready`, `/metrics` and `/openapi.json`. Other routes find
-    `auth`, `router`, `metrics` and the `openapi` document in `app.state`. Default rate limiters: this app's own."""
+    `auth`, `router`, `metrics` and the `openapi` document in `app.state`. Default rate limiters: this app's own.
+    `has_console`: the chat page links to `/console/`, which the caller adds."""
     app = FastAPI(docs_url=None, redoc_url=None, openapi_url=None)
     settings = router.models[0].settings
     gateway = _Gateway(router, settings, rate_limiters or RateLimiters(settings.keys))
@@ -108,7 +111,7 @@ def make_routed_app(router: ModelRouter, rate_limiters: RateLimiters | None = No
     app.add_api_route(ROUTES["rerank"], gateway.rerank, methods=["POST"])
     app.router.on_shutdown.append(flush_documents)
     if settings.page:
-        add_page(app, router, gateway.metrics, gateway.auth.require_metrics)
+        add_page(app, router, gateway.metrics, gateway.auth.require_metrics, has_console=has_console)
     add_error_handling(app, metrics=gateway.metrics, sends_request_id=settings.sends_request_id)
     return app
 

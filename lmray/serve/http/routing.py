@@ -12,12 +12,10 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from lmray.artifacts.artifact import Artifact
 from lmray.errors import LmrayError, did_you_mean
 from lmray.serve.http.routed_model import RoutedModel
 from lmray.serve.keys import ApiKey, get_team
-from lmray.serve.models.fine_tuned import PREFIX, FineTunedModel
-from lmray.serve.models.fine_tuned_catalog import FineTunedCatalog
+from lmray.serve.models.team_models import PREFIX, TeamModel, TeamModels
 from lmray.serve.protocol.failures import HttpError, error_body
 
 MAX_LISTED_MODELS = 20
@@ -54,13 +52,13 @@ class Route:
 class ModelRouter:
     """The base models of an endpoint, in the job's order."""
 
-    def __init__(self, models: Sequence[RoutedModel], fine_tuned: FineTunedCatalog | None = None):
+    def __init__(self, models: Sequence[RoutedModel], fine_tuned: TeamModels | None = None):
         self.models = tuple(models)
         self._fine_tuned = fine_tuned
         self._by_name = {model.name: model for model in models}
 
     async def resolve(self, name: str, key: ApiKey | None) -> Route:
-        """Raises HttpError (403, 404) for a name that `key` may not use, and as `FineTunedCatalog.find`."""
+        """Raises HttpError (403, 404) for a name that `key` may not use, and as `TeamModels.find_model`."""
         route = await self._find(name, get_team(key))
         if route is not None and route.is_allowed(key):
             return route
@@ -87,8 +85,9 @@ class ModelRouter:
                     routes[adapter] = route
                 routes[f"{model.name}:{adapter}"] = route
         if with_fine_tuned and self._fine_tuned is not None:
-            for tuned, at, artifact in await self._fine_tuned.list_versions(get_team(key)):
-                routes[tuned.format_name(at)] = self._route_fine_tuned(tuned, artifact)
+            owned = await self._fine_tuned.list_models(get_team(key))
+            for name, tuned in owned.items():
+                routes[name] = self._route_fine_tuned(tuned)
         return {name: route for name, route in routes.items() if route.is_allowed(key)}
 
     async def find_adapter(self, name: str) -> Route | None:
@@ -135,16 +134,16 @@ class ModelRouter:
         plain, _, version = name.rpartition("@")
         if plain in self._by_name and version in self._by_name[plain].settings.versions:
             return Route(self._by_name[plain])
-        if self._fine_tuned is not None and (parsed := FineTunedModel.parse(name)) is not None:
-            tuned, at = parsed
-            artifact = await self._fine_tuned.find(tuned, at) if tuned.team == team else None
-            return artifact and self._route_fine_tuned(tuned, artifact)
+        if self._fine_tuned is not None and self._fine_tuned.is_model_name(name):
+            tuned = await self._fine_tuned.find_model(name, team)
+            return None if tuned is None else self._route_fine_tuned(tuned)
         base, _, adapter = name.rpartition(":")
         if base in self._by_name:
             return _choose_route(adapter, await _read_adapters([self._by_name[base]]))
         return await self.find_adapter(name)
 
-    def _route_fine_tuned(self, tuned: FineTunedModel, artifact: Artifact) -> Route:
+    def _route_fine_tuned(self, tuned: TeamModel) -> Route:
+        artifact = tuned.artifact
         return Route(self._by_name[tuned.base], artifact.ref, team=tuned.team, created=int(artifact.created))
 
 

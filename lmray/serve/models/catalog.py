@@ -18,7 +18,7 @@ from lmray.config import is_name
 from lmray.errors import ArtifactError
 from lmray.logs import get_logger
 from lmray.serve.models.compatibility import AdapterRequirements
-from lmray.serve.models.fine_tuned import is_team_artifact
+from lmray.serve.models.team_models import is_team_artifact
 from lmray.storage.store import KeyListing, Store
 
 POLL_INTERVAL_S = 1.0

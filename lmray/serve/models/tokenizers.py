@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.models.vision.processor import get_image_processor, set_image_processor
 from lmray.serve.models.catalog import AdapterCatalog
-from lmray.serve.models.fine_tuned_catalog import FineTunedCatalog
+from lmray.serve.models.team_models import TeamModels
 from lmray.storage.store import Store
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class AdapterTokenizers(Mapping[str, "PreTrainedTokenizerBase"]):
         catalog: AdapterCatalog,
         store: Store,
         *,
-        fine_tuned: FineTunedCatalog | None = None,
+        fine_tuned: TeamModels | None = None,
     ):
         """A model of `fine_tuned` goes by `NAME@VERSION`, and is left out of iteration."""
         self._fine_tuned = fine_tuned
@@ -49,7 +49,11 @@ class AdapterTokenizers(Mapping[str, "PreTrainedTokenizerBase"]):
         if name in self._merged:
             return self._merged[name]
         entry = self._catalog.get_entry(name)
-        artifact = entry.current if entry is not None else self._fine_tuned and self._fine_tuned.get_version(name)
+        artifact = None
+        if entry is not None:
+            artifact = entry.current
+        elif self._fine_tuned is not None:
+            artifact = self._fine_tuned.get_version(name)
         if artifact is None or TEMPLATE not in artifact.files:
             raise KeyError(name)
         digest = artifact.files[TEMPLATE]["sha256"]

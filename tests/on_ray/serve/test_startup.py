@@ -33,7 +33,7 @@ assert "transformers" not in sys.modules, "the driver"
 
 from fastapi.testclient import TestClient
 from lmray.engines.base import TokenEvent
-from lmray.serve.http.build import build_gateway_app
+from lmray.teams.app import build_gateway_app
 
 class Replicas:
     async def stream(self, request):

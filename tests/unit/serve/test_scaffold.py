@@ -7,9 +7,9 @@ import yaml
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.models.loading.source import find_model
-from lmray.serve.models.fine_tuned import FineTunedModel
 from lmray.serve.scaffold import scaffold_serve_job
 from lmray.storage.store import open_store
+from lmray.teams.fine_tuned import FineTunedModel
 from lmray.testing.tiny import tiny_adapter_folder
 
 

@@ -21,7 +21,8 @@ from lmray.serve.http.routing import ModelRouter
 from lmray.serve.monitoring.metrics import GatewayMetrics
 
 FILE = Path(__file__).with_name("index.html")
-HELPERS = [FILE.parents[1] / "console" / "static" / name for name in ("api.js", "dom.js")]
+HELPERS = [FILE.with_name("api.js"), FILE.with_name("dom.js")]
+"""JavaScript modules, which the console shares with this page."""
 STRICT_POLICY = {
     "default-src": "'none'",
     "img-src": "data:",
@@ -36,22 +37,30 @@ STRICT_POLICY = {
 
 
 def read_page() -> str:
-    """The page with its style sheet and the console's helpers inlined."""
+    """The page with its style sheet and `HELPERS` inlined."""
     style = FILE.with_name("style.css").read_text(encoding="utf-8")
     helpers = re.sub(r"(?m)^export ", "", "".join(path.read_text(encoding="utf-8") for path in HELPERS))
     html = FILE.read_text(encoding="utf-8").replace("<style></style>", f"<style>\n{style}</style>")
     return html.replace("// api.js and dom.js\n", helpers)
 
 
-def add_page(app: FastAPI, backend: ModelRouter, metrics: GatewayMetrics, check: Callable[[Request], object]) -> None:
+def add_page(
+    app: FastAPI,
+    backend: ModelRouter,
+    metrics: GatewayMetrics,
+    check: Callable[[Request], object],
+    *,
+    has_console: bool = False,
+) -> None:
     """Adds `/` and `/load` to `app`. `check` raises for a request that may not see the load. The page itself reveals
     nothing about the endpoint and needs no key."""
     html = read_page()
+    if has_console:
+        html = html.replace('"console/" hidden', '"console/"')
     headers = build_security_headers(html)
 
     async def page() -> Response:
-        has_console = getattr(app.state, "has_console", False)
-        return HTMLResponse(html.replace('"console/" hidden', '"console/"') if has_console else html, headers=headers)
+        return HTMLResponse(html, headers=headers)
 
     async def load_now(http: Request) -> Response:
         check(http)

@@ -17,8 +17,8 @@ from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.keys import read_keys
 from lmray.storage.store import open_store
 from tests.unit.serve.fakes import LETTER_A, FakeBackend
-from tests.unit.serve.fine_tuning.endpoints import make_job, serve_here
-from tests.unit.serve.fine_tuning.queues import FakeQueue
+from tests.unit.teams.endpoints import make_job, serve_here
+from tests.unit.teams.queues import FakeQueue
 
 PROMPT = "a confidential prompt"
 

@@ -15,6 +15,7 @@ import pytest
 from lmray.errors import RemoteError
 from lmray.serve.http import build
 from lmray.serve.http.quotas import RateLimiters
+from lmray.teams.app import build_gateway_app
 from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.http.test_middleware import api_key, metrics
@@ -38,7 +39,7 @@ def run_gateway(tmp_path, tokenizer, monkeypatch):
 
     @asynccontextmanager
     async def run():
-        app = build.build_gateway_app(plan, Replicas([67] * 10), {}, max_length=MAX_LENGTH, max_concurrent=4)
+        app = build_gateway_app(plan, Replicas([67] * 10), {}, max_length=MAX_LENGTH, max_concurrent=4)
         client = httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://gateway")
         async with app.router.lifespan_context(app), client:
             yield client, app

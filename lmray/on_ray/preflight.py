@@ -1,0 +1,20 @@
+"""The nodes of a Ray cluster, for `lmray.preflight`. Imports are local, so that naming the function loads no Ray."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from lmray.job import Resources
+    from lmray.resources.hardware import Machine
+
+
+def find_cluster_machines(*, on_gpu: bool, speed_in: str | None, resources: Resources | None) -> tuple[Machine, ...]:
+    """`FindMachines` for the cluster at RAY_ADDRESS."""
+    from lmray.on_ray.cluster import connect_ray
+    from lmray.on_ray.resources import probe_machines, survey_machines
+
+    with connect_ray():
+        if resources is not None:
+            return survey_machines(resources, speed_in=speed_in)
+        return probe_machines(on_gpu=on_gpu, speed_in=speed_in)

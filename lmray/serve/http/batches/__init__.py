@@ -1,1 +1,0 @@
-"""OpenAI's Batch API: the lines of its files, the record of a batch, and its job."""

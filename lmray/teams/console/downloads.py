@@ -1,0 +1,128 @@
+"""What a team takes out of the console: a table with a model's answers, and a model for other tools."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from fastapi import Request
+from fastapi.responses import Response, StreamingResponse
+
+from lmray.config.endpoint import HttpLimits
+from lmray.config.places import cache_root
+from lmray.logs import get_logger
+from lmray.serve.http.audit import audit
+from lmray.serve.http.auth import get_auth
+from lmray.serve.http.body import parse_body, read_body
+from lmray.serve.protocol.failures import HttpError, RequestError, error_body
+from lmray.teams.console.team_routes import TeamRoutes, make_child_environment, parse_reader_options
+from lmray.teams.console.versions import JobRecords, find_version
+
+SHEET_PROGRAM = "lmray.teams.console.sheet"
+ROLES = ("prompt", "context", "system")
+MAX_ANSWER_BYTES = 32 * 2**20
+CHUNK_BYTES = 2**20
+ADAPTER_FORMATS = ("peft", "gguf-lora")
+EXPORT_TIMEOUT_S = 1800.0
+logger = get_logger(__name__)
+
+
+class DownloadRoutes:
+    def __init__(self, team: TeamRoutes, jobs: JobRecords, limits: HttpLimits):
+        self._team = team
+        self._jobs = jobs
+        self._limits = limits.model_copy(update={"max_body_bytes": MAX_ANSWER_BYTES})
+        self._exporting = asyncio.Lock()
+
+    async def list_prompts(self, http: Request, id: str) -> dict[str, Any]:
+        """The query names the columns, and how the file is read."""
+        get_auth(http).require_training(http)
+        roles = {role: column for role in ROLES if (column := http.query_params.get(role))}
+        if "prompt" not in roles:
+            raise RequestError("prompt", "is missing", allowed="the name of the column with the input")
+        return await self._process(http, id, roles=roles)
+
+    async def add_columns(self, http: Request, id: str, format: str = "xlsx") -> Response:
+        """The file with the body's columns, `{NAME: [TEXT, ...]}`, beside its own. Nothing is stored."""
+        get_auth(http).require_training(http)
+        if format not in ("xlsx", "csv"):
+            raise RequestError("format", f"is `{format[:40]}`", allowed="xlsx, csv")
+        added = parse_body(await read_body(http, self._limits))
+        if not isinstance(added, dict) or not all(map(_is_text_list, added.values())):
+            raise RequestError(None, "the body is not columns of text", allowed='{"Answer": ["...", ...]}')
+        with _make_scratch() as scratch:
+            target = Path(scratch, f"answers.{format}")
+            await self._process(http, id, added=added, target=str(target))
+            return _send_file(target)
+
+    async def export(self, http: Request, model: str = "", format: str = "peft") -> Response:
+        """A version as a ZIP file. With keys, only its adapter: the base model's weights are the operator's."""
+        auth = get_auth(http)
+        key = auth.require_training(http)
+        owner, ref = await asyncio.to_thread(find_version, self._jobs, model, key)
+        formats = ADAPTER_FORMATS if auth.has_keys else (*ADAPTER_FORMATS, "gguf")
+        if format not in formats:
+            raise RequestError("format", f"is `{format[:40]}`", allowed=", ".join(formats))
+        async with self._exporting:
+            with _make_scratch() as scratch:
+                options = {"base": owner.base, "has_keys": auth.has_keys}
+                path = await asyncio.to_thread(self._export_in_child, ref, format, Path(scratch, "model"), **options)
+                audit(http, "model.export", model, team=owner.team, format=format)
+                return _send_file(path)
+
+    async def _process(self, http: Request, id: str, **task: Any) -> dict[str, Any]:
+        options = {"reading": parse_reader_options(http.query_params), **task}
+        result = await self._team.read_in_child(http, id, SHEET_PROGRAM, options)
+        if "error" in result:
+            raise HttpError(400, error_body(result["error"], code="invalid_file"))
+        return result
+
+    def _export_in_child(self, ref: str, format: str, folder: Path, *, base: str, has_keys: bool) -> Path:
+        command = [sys.executable, "-m", "lmray", "artifacts", "export", ref, str(folder), f"--format={format}"]
+        command.append(f"--store={self._jobs.store.location}")
+        try:
+            settings: dict[str, Any] = {"env": make_child_environment(), "capture_output": True, "text": True}
+            subprocess.run(command, timeout=EXPORT_TIMEOUT_S, check=True, **settings)
+        except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
+            cause = error.stderr.strip()[-1000:] if isinstance(error.stderr, str) else "it took too long"
+            logger.warning("%s was not exported as %s: %s", ref, format, cause)
+            cause = "an administrator finds the cause in the endpoint's log" if has_keys else cause  # it may name paths
+            raise HttpError(409, error_body(f"the export failed: {cause}", code="export_failed")) from None
+        if has_keys and format == "peft":
+            _hide_server_paths(folder, base)
+        return Path(shutil.make_archive(str(folder), "zip", folder))
+
+
+def _is_text_list(cells: Any) -> bool:
+    return isinstance(cells, list) and all(isinstance(cell, str) for cell in cells)
+
+
+def _hide_server_paths(folder: Path, base: str) -> None:
+    (folder / "README.md").unlink(missing_ok=True)
+    config = json.loads((path := folder / "adapter_config.json").read_text(encoding="utf-8"))
+    if str(config.get("base_model_name_or_path")).startswith("/"):
+        path.write_text(json.dumps(config | {"base_model_name_or_path": base}, indent=2), encoding="utf-8")
+
+
+def _make_scratch() -> tempfile.TemporaryDirectory[str]:
+    cache_root().mkdir(parents=True, exist_ok=True)
+    return tempfile.TemporaryDirectory(prefix=".download-", dir=cache_root())
+
+
+def _send_file(path: Path) -> Response:
+    """Opens `path` at once, so that it may be removed before it is sent, and no copy outlives the request."""
+    file = open(path, "rb")  # noqa: SIM115
+
+    def read_chunks() -> Iterator[bytes]:
+        with file:
+            yield from iter(lambda: file.read(CHUNK_BYTES), b"")
+
+    headers = {"Content-Length": str(path.stat().st_size), "X-Content-Type-Options": "nosniff"}
+    return StreamingResponse(read_chunks(), headers=headers, media_type="application/octet-stream")

@@ -1,0 +1,255 @@
+"""The console's routes for a team's files, jobs and models. Another team's are 404, as if they did not exist."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from html import escape
+from pathlib import Path, PurePath
+from typing import Any
+
+from fastapi import Request
+from pydantic import ValidationError
+
+from lmray.config import dump, is_name
+from lmray.config.endpoint import HttpLimits
+from lmray.config.tree import to_yaml_names
+from lmray.config.writer import to_inline_yaml
+from lmray.data.spec import READER_FIELDS
+from lmray.job import ModelSpec
+from lmray.metrics.page import render_heading
+from lmray.serve.fine_tuning_plan import FineTuningPlan
+from lmray.serve.http.audit import get_actor
+from lmray.serve.http.auth import get_auth
+from lmray.serve.http.body import parse_body, read_body
+from lmray.serve.http.disconnect import await_unless_disconnected
+from lmray.serve.http.routing import ModelRouter
+from lmray.serve.keys import ApiKey, get_team
+from lmray.serve.protocol.failures import RequestError
+from lmray.teams.console.store_routes import describe_views, read_report
+from lmray.teams.console.versions import change_production, describe_models
+from lmray.teams.fine_tuning.jobs import FineTuningJobs
+from lmray.teams.fine_tuning.record import Validation
+from lmray.teams.fine_tuning.request import DataOptions
+from lmray.teams.service import Teams
+
+PREVIEW_PROGRAM = "lmray.teams.console.preview"
+PREVIEW_TIMEOUT_S = 60.0
+MAX_PREVIEWS = 2
+"""Child processes that read files at the same time."""
+MAX_INLINE_CHARS = 90
+_SHOWN_ELSEWHERE = re.compile(r"bad rows skipped: |\d+ rows have an empty completion|unused: ")
+"""Warnings that the summary has as `bad_rows` and `unused_columns`."""
+
+
+class TeamRoutes:
+    def __init__(
+        self,
+        teams: Teams,
+        jobs: FineTuningJobs,
+        plan: FineTuningPlan,
+        limits: HttpLimits,
+        router: ModelRouter,
+        *,
+        can_operate: bool,
+    ):
+        self._teams = teams
+        self._jobs = jobs
+        self._plan = plan
+        self._limits = limits
+        self._router = router
+        self._views = describe_views(can_operate=can_operate)
+        self._previews = asyncio.Semaphore(MAX_PREVIEWS)
+
+    async def get_session(self, http: Request) -> dict[str, Any]:
+        """What the request's key may do."""
+        auth = get_auth(http)
+        if auth.has_keys and (admin := auth.find_admin(http)) is not None:
+            return {"key": admin.name, "team": None, "can_train": False, "can_browse": True, **self._views}
+        key: ApiKey | None = auth.authenticate(http)
+        return {
+            "key": key and key.name,
+            "team": get_team(key),
+            "can_train": key is None or key.training is not None,
+            "can_browse": key is None,
+            **(self._views if key is None else {}),
+            "base_models": [name for name in self._plan.bases if key is None or key.can_access(name)],
+            "max_file_bytes": self._plan.max_file_bytes,
+        }
+
+    async def preview_file(self, http: Request, id: str) -> dict[str, Any]:
+        self._teams.authorize(http)
+        return await self.read_in_child(http, id, PREVIEW_PROGRAM, parse_reader_options(http.query_params))
+
+    async def read_in_child(self, http: Request, id: str, program: str, options: Mapping[str, Any]) -> dict[str, Any]:
+        """What the module `program` prints for the team's file `id`."""
+        team, _ = self._teams.authorize(http)
+        file = await self._teams.call(self._teams.files.get, team, id)
+        path = await self._teams.call(self._teams.files.localize, file)
+        async with self._previews:
+            return await asyncio.to_thread(_run_child, program, path, file.filename, options)
+
+    async def run_preflight(self, http: Request) -> dict[str, Any]:
+        """Checks the body of a request to create a job. A client that leaves ends the check."""
+        key = get_auth(http).require_training(http)
+        body = parse_body(await read_body(http, self._limits))
+        check = self._jobs.check(get_team(key), body, may_use=key.can_access if key else bool)
+        return summarize_validation(await await_unless_disconnected(http, check))
+
+    async def get_held_out(self, http: Request, id: str) -> dict[str, Any]:
+        """The first validation rows; none before the job is validated."""
+        validation = await self._teams.call(self._jobs.read_validation, self._teams.authorize(http)[0], id)
+        if validation is None or not validation.held_out:
+            return {"rows": [], "num_rows": 0}
+        return {"rows": validation.held_out, "num_rows": validation.report["data"]["eval_examples"]}
+
+    async def get_yaml(self, http: Request, id: str) -> dict[str, Any]:
+        """Null before the job is validated."""
+        team, _ = self._teams.authorize(http)
+        return {"yaml": await self._teams.call(self._format_yaml, team, id, has_keys=get_auth(http).has_keys)}
+
+    async def get_report(self, http: Request, id: str) -> dict[str, Any]:
+        """As a JSON string, so that no browser renders it with the console's origin."""
+        return {"html": await self._teams.call(self._read_report, self._teams.authorize(http)[0], id)}
+
+    async def list_models(self, http: Request) -> dict[str, Any]:
+        return {"data": await self._teams.call(describe_models, self._jobs.records, self._teams.authorize(http)[0])}
+
+    async def promote(self, http: Request) -> dict[str, Any]:
+        """`{"model": NAME}`, the name of a version, which its model's production name answers with from now on."""
+        return await self._change(http, is_rollback=False)
+
+    async def roll_back(self, http: Request) -> dict[str, Any]:
+        """`{"model": NAME}`, a production name, which gets its previous version."""
+        return await self._change(http, is_rollback=True)
+
+    def _read_report(self, team: str, id: str) -> str | None:
+        """The run's report with the names that the team knows in place of the server's paths."""
+        store = self._teams.store
+        files = self._teams.files
+        record = self._jobs.records.get(team, id)
+        if (html := read_report(store, record.run_name)) is None:
+            return None
+        used = [file for file in files.iterate(team) if file.id in record.file_ids]
+        roots = (store.location, str(store.root))
+        names = {f"{root}/{files.get_key(file)}": file.filename for root in roots for file in used}
+        names |= {record.template["model"]["source"]: record.request.model, **dict.fromkeys(roots, "STORE")}
+        return redact_report(html, names)
+
+    def _format_yaml(self, team: str, id: str, *, has_keys: bool) -> str | None:
+        record = self._jobs.records.get(team, id)
+        validation = self._jobs.read_validation(team, id)
+        if validation is None or not validation.job:
+            return None
+        names = {file.id: PurePath(file.filename).name for file in self._teams.files.iterate(team)}
+        return format_job_file(
+            validation.job,
+            name=record.request.suffix if is_name(record.request.suffix) else "fine-tuned",
+            filenames=[names.get(file, "DELETED-FILE") for file in record.file_ids],
+            base=record.request.model if has_keys else None,
+        )
+
+    async def _change(self, http: Request, *, is_rollback: bool) -> dict[str, Any]:
+        key = get_auth(http).require_training(http)
+        body = parse_body(await read_body(http, self._limits))
+        if not isinstance(body, dict) or body.keys() != {"model"} or not isinstance(body["model"], str):
+            raise RequestError("model", "is missing, or is not the only field", allowed='{"model": "ft:..."}')
+        options = {"key": key, "actor": get_actor(http), "is_rollback": is_rollback}
+        model = await self._teams.call(change_production, self._jobs.records, body["model"], **options)
+        self._router.expire_fine_tuned()
+        return model
+
+
+def parse_reader_options(query: Mapping[str, str]) -> dict[str, Any]:
+    try:
+        options = DataOptions.model_validate(
+            {name: query[name] for name in READER_FIELDS if name in query}, strict=False
+        )
+    except ValidationError as error:
+        problem = error.errors()[0]
+        raise RequestError(str(problem["loc"][0]), problem["msg"].removeprefix("Value error, ")) from None
+    return options.model_dump(include=READER_FIELDS)
+
+
+def make_child_environment() -> dict[str, str]:
+    """With one thread: a pool for every core would count toward the child's memory limit, and slow the gateway."""
+    return os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "OMP_NUM_THREADS": "1"}
+
+
+def _run_child(program: str, path: Path, name: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """The result of `program`, or an `error` if it exceeds its time or its memory."""
+    arguments = json.dumps([str(path), name, options]).encode()
+    settings: dict[str, Any] = {"env": make_child_environment(), "capture_output": True}
+    try:
+        command = [sys.executable, "-m", program]
+        child = subprocess.run(command, input=arguments, timeout=PREVIEW_TIMEOUT_S, check=False, **settings)
+        return json.loads(child.stdout)
+    except subprocess.TimeoutExpired:
+        problem = f"its rows were not read within {PREVIEW_TIMEOUT_S:g} s"
+    except ValueError:
+        problem = "its reader failed, or needs too much memory"
+    return {"error": f"{name}: {problem}\n  hint: save it as CSV UTF-8 or JSONL", "sheets": []}
+
+
+def summarize_validation(validation: Validation) -> dict[str, Any]:
+    """Row counts, bad rows, examples with their loss mask, time and memory; or the `error`."""
+    if validation.error is not None:
+        return {"error": validation.error.message}
+    report = validation.report
+    data = validation.report["data"]
+    empty = [f"{where}: the answer is empty" for where in data["findings"]["empty_rows"]]
+    return {
+        "rows": data["row_counts"],
+        "bad_rows": [*data.get("bad_rows", {}).get("named", ()), *empty],
+        "unused_columns": [name for names in data["findings"]["unused_columns"].values() for name in names],
+        "warnings": [warning for warning in validation.warnings if not _SHOWN_ELSEWHERE.match(warning)],
+        "examples": report["examples"],
+        "steps": report["steps"],
+        "seconds": report["preflight"]["total_seconds"],
+        "memory": {"needed": report["memory_bytes"]["total"], "available": report["preflight"]["worker_memory_bytes"]},
+        "lines": [*validation.lines, *validation.warnings],
+    }
+
+
+def format_job_file(job: Mapping[str, Any], *, name: str, filenames: Sequence[str], base: str | None) -> str:
+    """`job` as a file for `lmray run`: a run of its own called `name`, which reads the training file and the validation
+    file from `filenames`. With `base`, the model's public name, nothing in it tells about the server."""
+    defaults = dump(ModelSpec(source="-"))
+    data = dict(job["data"])
+    model = {key: value for key, value in job["model"].items() if value != defaults.get(key)}
+    if base is not None and model["source"].startswith("/"):
+        model["source"] = base
+    data["train"] = [data["train"][0] | {"source": filenames[0]}]
+    if len(filenames) > 1:
+        data["eval"] = {"sources": [data["eval"]["sources"][0] | {"source": filenames[1]}]}
+    tree = {"kind": "train", "name": name, "model": model, "data": data}
+    hidden = ("storage", *(("report_to",) if base is not None else ()))
+    tree |= {key: value for key, value in job.items() if key not in (*tree, *hidden)} | {"output": {"artifact": name}}
+    return "\n".join(["# Keep the data in the same folder as this file.", *_format_lines(to_yaml_names(tree)), ""])
+
+
+def _format_lines(tree: Mapping[str, Any]) -> Iterator[str]:
+    """YAML with each short value on one line, and the longer ones as blocks."""
+    for key, value in tree.items():
+        name = to_inline_yaml(key)
+        inline = to_inline_yaml(value)
+        if len(inline) > MAX_INLINE_CHARS and isinstance(value, dict):
+            yield from (f"{name}:", *(f"  {line}" for line in _format_lines(value)))
+        elif len(inline) > MAX_INLINE_CHARS and isinstance(value, list) and len(value) == 1 and type(value[0]) is dict:
+            first, *rest = _format_lines(value[0])
+            yield from (f"{name}:", f"  - {first}", *(f"    {line}" for line in rest))
+        else:
+            yield f"{name}: {inline}"
+
+
+def redact_report(html: str, names: Mapping[str, str]) -> str:
+    """A training report with each key of `names` replaced by its value, and without its last section: the job as the
+    server ran it, with the operator's settings."""
+    escaped = {escape(text): escape(name) for text, name in names.items()}
+    pattern = "|".join(map(re.escape, sorted(escaped, key=len, reverse=True)))
+    return re.sub(pattern, lambda match: escaped[match[0]], html.partition(render_heading("Job"))[0])

@@ -1,0 +1,246 @@
+"""Keeps the cluster's queue in line with the records of unfinished work. Schedules nothing itself.
+
+A record says what should run, and its job writes the outcome into it. Each attempt has its own submission id, so any
+number of gateways may act at once, and any may be killed between two steps. All I/O blocks.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import chain, takewhile
+from typing import Any, Generic, Self, TypeVar
+
+from lmray.artifacts.stages import decode_document
+from lmray.errors import CheckpointError, LmrayError
+from lmray.logs import get_logger
+from lmray.serve.protocol.failures import RequestError
+from lmray.storage.files import sha256_json
+from lmray.storage.store import Store, open_store
+from lmray.teams.files import make_quota_error
+from lmray.teams.queue import JobQueue, Submission
+from lmray.teams.records import Record, Records, get_team_folder
+
+logger = get_logger(__name__)
+MAX_LOST_ATTEMPTS = 3
+"""Attempts that may end without an outcome, as when their node dies, before the work fails."""
+KEY_LIFETIME_S, RETRY_WINDOW_S = 24 * 3600, 3600
+"""For how long an `Idempotency-Key`, and a client's retry without one, find finished work."""
+
+
+class QueuedRecord(Record):
+    """Base of the records of work that runs in the queue."""
+
+    attempt: int = 1
+    paused: bool = False
+    stopping: bool = False
+    """The current attempt is to be stopped. The next starts once it has, unless the work is paused or finished."""
+    num_lost: int = 0
+    why: str = ""
+    """Why it waits or was restarted, as its job record last explained it."""
+    actor: str = ""
+    fingerprint: str = ""
+    """Digest of the request that created it."""
+    idempotency_key: str | None = None
+    """Digest of that request's `Idempotency-Key`."""
+
+    @property
+    def submission_id(self) -> str:
+        return self.id if self.attempt == 1 else f"{self.id}-{self.attempt}"
+
+    @property
+    def key_name(self) -> str:
+        """Under which its usage is counted; empty on an endpoint without keys."""
+        return self.actor.removeprefix("key:") if self.actor.startswith("key:") else ""
+
+    @property
+    def is_finished(self) -> bool:
+        raise NotImplementedError
+
+    @property
+    def file_ids(self) -> Sequence[str]:
+        """The files that must stay until it is finished."""
+        raise NotImplementedError
+
+    @property
+    def will_run(self) -> bool:
+        """Whether it goes on to its result without another request."""
+        return not (self.is_finished or self.paused)
+
+    def get_cache_folder(self, store_location: str, endpoint: str) -> str:
+        """Where its rows are cached: in the store, which all nodes see, or beside a bucket's local mirror."""
+        return str(open_store(store_location).root / get_team_folder(endpoint, self.team) / "cache" / self.id)
+
+    def forget_rows(self, store: Store, endpoint: str) -> Self:
+        """Removes what it has kept of its files' rows, and returns this record without them. It must be finished."""
+        shutil.rmtree(self.get_cache_folder(store.location, endpoint), ignore_errors=True)
+        store.remove(*(key for key in store.list("jobs") if self.id in key))  # job records, whose errors quote rows
+        return self
+
+    def fail(self, message: str) -> Self:
+        """This record, failed or about to, for a reason that is not the request's fault."""
+        raise NotImplementedError
+
+    def record_external_stop(self) -> Self:
+        """This record after `lmray jobs stop`."""
+        return self.fail("an administrator stopped it")
+
+    def to_submission(self, store_location: str, endpoint: str) -> Submission:
+        """The submission of the current attempt; see `make_arguments`."""
+        raise NotImplementedError
+
+    def make_arguments(self, module: str, store_location: str, endpoint: str) -> tuple[str, ...]:
+        """The arguments of `python` that run the current attempt in `module`, which calls `open_attempt`."""
+        return ("-m", module, store_location, endpoint, self.team, self.id, str(self.attempt))
+
+
+@dataclass(frozen=True)
+class Repeat:
+    """What a request's headers say about whether it was sent before."""
+
+    key: str | None = None
+    is_retry: bool = False
+
+    @classmethod
+    def from_headers(cls, headers: Mapping[str, str]) -> Repeat:
+        """OpenAI's clients send no idempotency key, but count their retries."""
+        key = headers.get("idempotency-key")
+        retries = headers.get("x-stainless-retry-count", "0")
+        return cls(sha256_json(key) if key else None, retries != "0")
+
+
+Q = TypeVar("Q", bound=QueuedRecord)
+Entries = list[dict[str, Any]]
+
+
+class Dispatcher(Generic[Q]):
+    """Admits, submits and stops the work of one class of records.
+
+    One document lists the unfinished records of all teams. A record is added there first, with its content: that one
+    compare-and-swap decides about quotas and repeated requests."""
+
+    def __init__(self, records: Records[Q], queue: JobQueue):
+        self.records = records
+        self._queue = queue
+        self._store = records.store
+        self._key = f"endpoints/{records.endpoint}/active-{records.cls.folder}.json"
+
+    def admit(self, record: Q, *, max_active: int | None = None, repeat: Repeat | None = None) -> Q:
+        """Stores `record`, or returns the one that an earlier copy of its request made. Raises HttpError (429) if the
+        team has `max_active` unfinished ones, and RequestError if the idempotency key was used for another request."""
+        repeat = repeat or Repeat()
+        record = record.replace(idempotency_key=repeat.key)
+        while True:
+            stored, entries = self._read()
+            active = [one for one in self._load(entries, record.team) if not one.is_finished]
+            if (earlier := self._find_earlier(record, repeat, active)) is not None:
+                return earlier
+            if max_active is not None and len(active) >= max_active:
+                found = f"the team has {len(active)} unfinished {record.label}(s), and its quota is {max_active}"
+                raise make_quota_error(f"{found}; wait for one to finish, or cancel it")
+            if self._write(stored, [*entries, record.model_dump(mode="json")]):
+                self.records.add(record)
+                return record
+
+    def list_active(self, team: str | None = None) -> list[Q]:
+        """The records, of one team or all, that are unfinished or still being stopped."""
+        return [record for record in self._load(self._read()[1], team) if not record.is_finished or record.stopping]
+
+    def forget_file(self, team: str, file_id: str) -> None:
+        """See `QueuedRecord.forget_rows`."""
+        for record in self.records.iterate(team):
+            if file_id in record.file_ids:
+                self.records.update(team, record.id, lambda one: one.forget_rows(self._store, self.records.endpoint))
+
+    def reconcile_all(self) -> None:
+        """Reconciles the records in the order of their creation. Raises the first error after trying all."""
+        errors = []
+        for record in self._load(self._read()[1]):
+            try:
+                self.reconcile(record.team, record.id)
+            except (LmrayError, OSError) as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
+
+    def reconcile(self, team: str, id: str) -> None:
+        """Submits or stops the record's current attempt, as the record demands."""
+        record = self.records.get(team, id)
+        while record.stopping or not (record.is_finished or record.paused):
+            state = self._queue.get_state(record.submission_id)
+            if state == "active":
+                if record.stopping:
+                    self._queue.stop(record.submission_id)
+                return
+            if state == "unknown" and not record.stopping:
+                self._queue.submit(record.to_submission(self._store.location, self.records.endpoint))
+                return
+            record = self.records.update(team, id, _make_next_attempt(record.attempt, was_stopped=state == "stopped"))
+        if record.is_finished:
+            self._remove(id)
+
+    def _find_earlier(self, record: Q, repeat: Repeat, active: Sequence[Q]) -> Q | None:
+        since = time.time() - (KEY_LIFETIME_S if repeat.key else RETRY_WINDOW_S)
+        recent = self.records.iterate(record.team) if repeat.key or repeat.is_retry else ()
+        proceeding = (one for one in active if one.will_run)  # only a retry finds what was paused or cancelled
+        for other in chain(
+            active if repeat.key else proceeding, takewhile(lambda one: one.created_at >= since, recent)
+        ):
+            if other.idempotency_key != repeat.key:
+                continue
+            if other.fingerprint == record.fingerprint:
+                return other
+            if repeat.key is not None:
+                raise RequestError(None, f"its `Idempotency-Key` was used for another request, which made `{other.id}`")
+        return None
+
+    def _load(self, entries: Entries, team: str | None = None) -> Iterator[Q]:
+        """The current records of `entries`. Writes one whose gateway was killed before it could."""
+        for entry in entries:
+            with suppress(CheckpointError):  # reported when the record is read, and must not hold up the others
+                if team in (None, entry["team"]):
+                    if (record := self.records.find(entry["team"], entry["id"])) is None:
+                        self.records.add(record := self.records.cls.model_validate(entry))
+                    yield record
+
+    def _read(self) -> tuple[bytes | None, Entries]:
+        stored = self._store.get(self._key)
+        return stored, decode_document(self._store, self._key, stored, "not valid JSON")["records"] if stored else []
+
+    def _write(self, expected: bytes | None, entries: Entries) -> bool:
+        document = {"written": time.time_ns(), "records": entries}  # never equal to an earlier version
+        return self._store.compare_and_swap(self._key, expected, json.dumps(document).encode())
+
+    def _remove(self, id: str) -> None:
+        while True:
+            stored, entries = self._read()
+            others = [entry for entry in entries if entry["id"] != id]
+            if len(others) == len(entries) or self._write(stored, others):
+                return
+
+
+def _make_next_attempt(ended: int, *, was_stopped: bool) -> Callable[[Q], Q]:
+    """The change to a record whose attempt `ended` is not running."""
+
+    def change(record: Q) -> Q:
+        if record.attempt != ended or (record.is_finished and not record.stopping):
+            return record
+        following = record.replace(attempt=ended + 1, stopping=False)
+        if record.stopping:
+            return following
+        if was_stopped:
+            return following.record_external_stop()
+        following = following.replace(num_lost=record.num_lost + 1)
+        if following.num_lost < MAX_LOST_ATTEMPTS:
+            return following
+        logger.error("%s failed; `lmray jobs logs %s` shows why", record.id, record.submission_id)
+        found = f"its process ended without a result, {MAX_LOST_ATTEMPTS} times"
+        return following.fail(
+            f"{found}; an administrator finds the cause with `lmray jobs logs {record.submission_id}`"
+        )
+
+    return change

@@ -1,0 +1,98 @@
+"""Names and ownership of the models that teams fine-tune through the API.
+
+The jobs of one endpoint, base model, team and suffix register versions of one artifact. Its name is their digest, so a
+request's model name leads to it without a lookup, and logs and metrics show no suffix. An ownership record under
+`fine-tuned/` leads back, for listings.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import asdict, dataclass, replace
+from functools import cached_property
+
+from lmray.artifacts.stages import STAGES, encode_document, make_corrupt_error, read_store_json
+from lmray.errors import ArtifactError, DataError
+from lmray.logs import get_logger
+from lmray.serve.models.team_models import PREFIX
+from lmray.storage.files import sha256_json
+from lmray.storage.store import Store
+
+VERSION_DIGITS = 12
+_SUFFIX = r"[\w.-]{0,64}"
+_NAME = re.compile(rf"{PREFIX}(.+):([\w.-]+):({_SUFFIX}):([0-9a-f]{{{VERSION_DIGITS}}}|{'|'.join(STAGES)})")
+logger = get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class FineTunedModel:
+    """A team's fine-tuned model, in all its versions. Raises DataError for an invalid suffix."""
+
+    base: str
+    """The base model's name in requests."""
+    team: str
+    suffix: str = ""
+    endpoint: str = ""
+    """Empty in a name that was parsed, and for a model of an earlier release, which all endpoints of a store share."""
+
+    def __post_init__(self) -> None:
+        if not re.fullmatch(_SUFFIX, self.suffix):
+            raise DataError("suffix", f"is {self.suffix[:80]!r}", allowed="up to 64 letters, digits, `.`, `_` and `-`")
+
+    @classmethod
+    def parse(cls, name: str) -> tuple[FineTunedModel, str] | None:
+        """The model and the version or stage that `name` holds; None if it is not a fine-tuned model's name."""
+        match = _NAME.fullmatch(name)
+        return None if match is None else (cls(match[1], match[2], match[3]), match[4])
+
+    @cached_property
+    def artifact(self) -> str:
+        """Its name in the model registry, by whose form `is_team_artifact` knows it."""
+        parts = [self.base, self.team, self.suffix, *([self.endpoint] if self.endpoint else [])]
+        return f"ft-{sha256_json(parts)[:24]}"
+
+    def locate(self, store: Store, endpoint: str) -> FineTunedModel:
+        """The model that has this name at `endpoint`: the endpoint's own, else the shared one."""
+        own = replace(self, endpoint=endpoint)
+        return own if store.stamp(_get_record_key(own)) is not None else replace(self, endpoint="")
+
+    def format_name(self, at: str) -> str:
+        """Its name in requests, `ft:BASE:TEAM:SUFFIX:AT`; `at` is a version's id or a stage."""
+        return f"{PREFIX}{self.base}:{self.team}:{self.suffix}:{at if at in STAGES else at[:VERSION_DIGITS]}"
+
+    def save(self, store: Store) -> None:
+        """Writes the ownership record, unless it exists."""
+        store.compare_and_swap(_get_record_key(self), None, encode_document(asdict(self)))
+
+
+def list_fine_tuned(store: Store, team: str, endpoint: str = "") -> list[FineTunedModel]:
+    """The models of `team` at `endpoint`, by base and suffix, with or without versions. Corrupt records are logged and
+    skipped."""
+    models = []
+    for key in store.list(_get_team_folder(team)):
+        try:
+            models.append(_read_record(store, key))
+        except ArtifactError as error:
+            logger.warning("%s", error)
+    visible = (one for one in models if one.endpoint == endpoint or replace(one, endpoint=endpoint) not in models)
+    return sorted(
+        (one for one in visible if one.endpoint in (endpoint, "")), key=lambda model: (model.base, model.suffix)
+    )
+
+
+def _read_record(store: Store, key: str) -> FineTunedModel:
+    try:
+        model = FineTunedModel(**read_store_json(store, key))
+    except (TypeError, DataError):
+        model = None
+    if model is None or _get_record_key(model) != key:
+        raise make_corrupt_error(store, key, "not the ownership record that it is named after")
+    return model
+
+
+def _get_team_folder(team: str) -> str:
+    return f"fine-tuned/{sha256_json(team)[:24]}"  # a team's name may be `..`
+
+
+def _get_record_key(model: FineTunedModel) -> str:
+    return f"{_get_team_folder(model.team)}/{model.artifact}.json"

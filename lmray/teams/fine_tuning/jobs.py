@@ -1,0 +1,176 @@
+"""What a client can do with fine-tuning jobs, apart from HTTP."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+import tempfile
+from asyncio.subprocess import PIPE
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from typing import Any
+
+from lmray.artifacts.artifact import Artifacts
+from lmray.config.places import DATA_CACHE_VARIABLE
+from lmray.errors import ArtifactError, RemoteError, did_you_mean
+from lmray.serve.fine_tuning_plan import FineTuningPlan
+from lmray.serve.protocol.failures import HttpError, RequestError, error_body
+from lmray.storage.files import sha256_json
+from lmray.teams.dispatcher import Repeat
+from lmray.teams.fine_tuned import FineTunedModel
+from lmray.teams.fine_tuning.record import FineTuningRecord, Validation
+from lmray.teams.fine_tuning.request import parse_fine_tuning_request
+from lmray.teams.service import Teams
+
+CHECK_PROGRAM = "lmray.api_jobs.validate"
+CHECK_TIMEOUT_S = 600.0
+
+
+class FineTuningJobs:
+    """The fine-tuning jobs of an endpoint. All methods but `check` block, and raise RequestError and HttpError."""
+
+    def __init__(self, teams: Teams, plan: FineTuningPlan):
+        self._teams = teams
+        self._plan = plan
+        self._dispatcher = teams.add_dispatcher(FineTuningRecord)
+        self.records = self._dispatcher.records
+        self._check_lock = asyncio.Lock()
+        self._team_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
+
+    @property
+    def base_models(self) -> list[str]:
+        return list(self._plan.bases)
+
+    def make_record(self, team: str, body: Any, *, may_use: Callable[[str], bool] = bool) -> FineTuningRecord:
+        """The record of a new job, not stored yet. `may_use`: whether the key has access to a base model."""
+        request = parse_fine_tuning_request(body)
+        allowed = list(filter(may_use, self._plan.bases))
+        parent = self._find_parent(team, request.model)
+        base_name = request.model if parent is None else parent.model_ref.base
+        if base_name not in allowed:
+            found = f"`{request.model}` cannot be fine-tuned here"
+            hint = did_you_mean(request.model, allowed)
+            raise RequestError("model", found, allowed=", ".join(allowed) or "no model, with this key", hint=hint)
+        for param in ("training_file", "validation_file"):
+            id = getattr(request, param)
+            if id is not None and (purpose := self._teams.files.get(team, id, param).purpose) != "fine-tune":
+                raise RequestError(param, f"`{id}` has the purpose `{purpose}`", allowed="fine-tune")
+        if request.validation_file == request.training_file:
+            raise RequestError("validation_file", "is the training file", hint="omit it, and some rows are held out")
+        base = self._plan.bases[base_name]
+        template = dict(base.templates[request.method.type])
+        if parent is not None:
+            version = Artifacts(self._teams.store).find(f"{parent.model_ref.artifact}@{parent.version}")
+            template["adapter"] = parent.template["adapter"] | {"init_from": version.ref}
+        return FineTuningRecord(
+            id=FineTuningRecord.make_id(),
+            team=team,
+            fingerprint=sha256_json(request.model_dump(mode="json")),
+            request=request,
+            template=template,
+            placement=self._plan.placement,
+            max_adapter_bytes=base.max_adapter_bytes,
+            base=parent and base_name,
+            model_endpoint=self._choose_model_endpoint(FineTunedModel(base_name, team, request.suffix)),
+            served_length=base.max_length,
+        )
+
+    def _find_parent(self, team: str, name: str) -> FineTuningRecord | None:
+        """The job that made the team's fine-tuned model `name`; None for any other name."""
+        model, at = FineTunedModel.parse(name) or (None, "")
+        if model is None or model.team != team:
+            return None
+        store = self._teams.store
+        try:
+            version = Artifacts(store).find(f"{model.locate(store, self._teams.endpoint).artifact}@{at}")
+        except ArtifactError:
+            return None
+        jobs = self.records.iterate(team)
+        return next((job for job in jobs if (job.model_ref.artifact, job.version) == (version.name, version.id)), None)
+
+    def _choose_model_endpoint(self, model: FineTunedModel) -> str:
+        """This endpoint, unless its jobs under an earlier release began the model, whose versions then continue."""
+        store = self._teams.store
+        endpoint = self._teams.endpoint
+        is_shared = model.locate(store, endpoint) == model and store.list(f"artifacts/{model.artifact}/versions")
+        is_ours = is_shared and any(job.model_ref == model for job in self.records.iterate(model.team))
+        return "" if is_ours else endpoint
+
+    def create(self, record: FineTuningRecord, *, max_active: int | None, repeat: Repeat) -> FineTuningRecord:
+        """Stores and submits the job of `make_record`, or returns the one that the same request made before."""
+        record = record.log(f"Created fine-tuning job: {record.id}")
+        record = record.log(f"Validating training file: {record.request.training_file}")
+        admitted = self._dispatcher.admit(record, max_active=max_active, repeat=repeat)
+        self._teams.wake()
+        return admitted
+
+    def act(self, team: str, id: str, action: str) -> tuple[FineTuningRecord, bool]:
+        """`cancel`, `pause` or `resume`. Also returns whether that changed the job."""
+        has_changed = False
+
+        def change(record: FineTuningRecord) -> FineTuningRecord:
+            nonlocal has_changed
+            changed = _ACTIONS[action](record)
+            has_changed = changed != record
+            return changed
+
+        record = self.records.update(team, id, change)
+        self._teams.wake()
+        return record, has_changed
+
+    def read_validation(self, team: str, id: str) -> Validation | None:
+        """None until the job has been validated."""
+        stored = self._teams.store.get(self.records.get(team, id).get_validation_key(self._teams.endpoint))
+        return None if stored is None else Validation.model_validate_json(stored)
+
+    async def check(self, team: str, body: Any, *, may_use: Callable[[str], bool] = bool) -> Validation:
+        """Validates a request as its job would, without making one: in a child process, for this machine, and
+        one at a time, with the teams taking turns. Raises like `make_record`,
+        and RemoteError if the child fails."""
+        record = await self._teams.call(self.make_record, team, body, may_use=may_use)
+        command = (sys.executable, "-m", CHECK_PROGRAM, self._teams.store.location, self._teams.endpoint)
+        variables = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+        async with self._team_locks[team], self._check_lock, AsyncExitStack() as stack:
+            cache = tempfile.TemporaryDirectory(prefix="lmray-check-", ignore_cleanup_errors=True)
+            variables[DATA_CACHE_VARIABLE] = stack.enter_context(cache)
+            child = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, env=variables)
+            try:
+                output, _ = await asyncio.wait_for(
+                    child.communicate(record.model_dump_json().encode()), CHECK_TIMEOUT_S
+                )
+            except TimeoutError:
+                raise RemoteError("check", f"the check took longer than {CHECK_TIMEOUT_S:g} s") from None
+            finally:
+                with suppress(ProcessLookupError):
+                    child.send_signal(signal.SIGKILL)
+        if child.returncode:
+            raise RemoteError("check", f"the check ended with status {child.returncode}; it may lack memory")
+        return Validation.model_validate_json(output.splitlines()[-1])
+
+
+def _cancel(record: FineTuningRecord) -> FineTuningRecord:
+    if record.status == "cancelled":
+        return record
+    return _require_unfinished(record).finish("cancelled", "The job was cancelled", stopping=True)
+
+
+def _pause(record: FineTuningRecord) -> FineTuningRecord:
+    """The job saves a checkpoint and leaves the queue."""
+    return record if _require_unfinished(record).paused else record.pause("The job was paused").replace(stopping=True)
+
+
+def _resume(record: FineTuningRecord) -> FineTuningRecord:
+    """The job joins the end of the queue, and resumes from its last checkpoint."""
+    return record.replace(paused=False).log("The job was resumed") if _require_unfinished(record).paused else record
+
+
+_ACTIONS = {"cancel": _cancel, "pause": _pause, "resume": _resume}
+
+
+def _require_unfinished(record: FineTuningRecord) -> FineTuningRecord:
+    if record.is_finished:
+        raise HttpError(400, error_body(f"`{record.id}` has already ended: {record.status}", code="job_finished"))
+    return record

@@ -1,0 +1,188 @@
+"""Makes the training job of a request. A value comes from the request, else from the template, else it is chosen from
+the data as by `lmray new train`."""
+
+from __future__ import annotations
+
+import json
+import math
+import tempfile
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from lmray.config import dump
+from lmray.config.tree import get_value, merge
+from lmray.data.batching.preference_pairs import ChosenRejected
+from lmray.data.prompt_completion import apply_plain_template
+from lmray.errors import CapacityError
+from lmray.job import TrainJob, load
+from lmray.job.hyperparameters import BATCH_SIZE, Hyperparameters, choose_hyperparameters
+from lmray.models.loading.load import load_config
+from lmray.models.loading.source import find_job_model
+from lmray.models.rope import get_max_positions
+from lmray.preflight import FindMachines, check_training
+from lmray.teams.fine_tuning.record import FineTuningRecord
+from lmray.teams.programs.sources import make_source
+from lmray.train.planning.prepare import read_job_examples
+from lmray.train.scaffold import choose_data_settings, choose_schedule
+
+Tree = dict[str, Any]
+MAX_EVAL_PROMPTS = 64
+"""Default number of validation prompts of `reinforcement`, each of which costs sampled completions."""
+EVALUATION_FIELDS = ("eval_steps", "early_stopping_patience", "load_best_model_at_end")
+
+
+@dataclass(frozen=True)
+class JobDraft:
+    """A training job for a request."""
+
+    tree: Tree
+    job: TrainJob
+    hyperparameters: Tree
+    """The request's, with a number for each `auto`."""
+    notes: list[str]
+    """What was chosen and why."""
+    warnings: list[str]
+
+
+def draft_job(
+    record: FineTuningRecord, sources: Mapping[str, str], *, storage: str, cluster: FindMachines | None
+) -> JobDraft:
+    """`sources`: the locations of the request's files. Raises what `lmray check` raises."""
+    requested = {name: value for name, value in record.request.requested.items() if value not in ("auto", "default")}
+    warnings: list[str] = []
+    tree, scoring = _add_data_settings(_make_first_tree(record, sources, storage, warnings.append), requested)
+
+    def check(tree: Tree) -> tuple[Tree, TrainJob, Tree]:
+        job = _load(merge({"train": {"per_device_train_batch_size": 1}}, tree))
+        return tree, job, check_training(job, cluster=cluster, examples=0, trial=True).value
+
+    try:
+        tree, first, report = check(merge(tree, {"evaluate": scoring}))
+    except CapacityError:
+        if not scoring:
+            raise
+        tree, first, report = check(tree)
+        warnings.append("only the validation loss is evaluated: generating completions does not fit in memory")
+    tree, batch_size = _add_batch(tree, first, requested.get("batch_size"), report["preflight"]["max_micro_batch"])
+    chosen = choose_hyperparameters(report["data"]["rows"], report["data"]["eval_examples"], batch_size=batch_size)
+    tree, notes = _add_schedule(tree, chosen, requested)
+    job = _load(tree)
+    epochs = (job.train.max_steps or 0) * batch_size / report["data"]["rows"] or job.train.num_train_epochs
+    resolved: Tree = {"n_epochs": math.ceil(epochs), "batch_size": batch_size}
+    resolved["learning_rate_multiplier"] = requested.get("learning_rate_multiplier", 1)
+    if record.request.method.type == "dpo":
+        resolved["beta"] = dump(job.method)["beta"]
+    if record.request.method.type == "reinforcement":
+        resolved["compute_multiplier"] = requested.get("compute_multiplier", 1)
+        resolved["eval_interval"] = job.train.eval_steps or "auto"
+        resolved["eval_samples"] = min(job.evaluate.max_examples or math.inf, report["data"]["eval_examples"]) or "auto"
+    if batch_size != requested.get("batch_size", batch_size):
+        warnings.append(f"batch_size is {batch_size}, so that the workers get equal shares")
+    if job.method.name == "pretrain":
+        warnings.append("the rows are plain text, not prompts with completions: the model learns to continue it")
+    return JobDraft(tree, job, resolved, notes, list(dict.fromkeys(warnings)))
+
+
+def _load(tree: Tree) -> TrainJob:
+    """As `lmray run` will. All component names in `tree` are the template's or this module's."""
+    with tempfile.TemporaryDirectory() as folder:
+        (path := Path(folder) / "job.yaml").write_text(json.dumps(tree, ensure_ascii=False), encoding="utf-8")
+        return load(path)
+
+
+def _make_first_tree(
+    record: FineTuningRecord, sources: Mapping[str, str], storage: str, warn: Callable[[str], None]
+) -> Tree:
+    """The template with the names, the files and the method's settings."""
+    request = record.request
+    requested = record.request.requested
+    data: Tree = {"train": [make_source(sources["training_file"], request, warn)], "eval": {"split": 0.5}}
+    if "validation_file" in sources:
+        data["eval"] = {"sources": [make_source(sources["validation_file"], request, warn)]}
+    data |= {"bad_rows": request.lmray.bad_rows} if request.lmray.bad_rows else {}
+    method: Tree = {"beta": requested["beta"]} if requested.get("beta", "auto") != "auto" else {}
+    if (settings := request.method.reinforcement) is not None:
+        grader = {"name": settings.grader.type, **settings.grader.model_dump(exclude={"name", "type"})}
+        method["rewards"] = [grader, *record.template["method"].get("rewards", ())]
+    names = {"kind": "train", "name": record.run_name, "storage": storage}
+    changes = {"data": data, "method": method, "train": {"seed": record.seed}}
+    return names | merge(record.template, changes) | {"output": {"artifact": record.model_ref.artifact}}
+
+
+def _add_data_settings(tree: Tree, requested: Tree) -> tuple[Tree, Tree]:
+    """Adds the validation split, the sequence length, packing, and the validation loss. Also returns the fields of
+    `evaluate` that would score completions, other than those that the template sets."""
+    job = _load(tree)
+    model = find_job_model(job)
+    rollouts = job.method.rollout_config
+    has_split = "split" in tree["data"]["eval"]
+    whole = job.model_copy(update={"data": job.data.model_copy(update={"eval": None})}) if has_split else job
+    examples = read_job_examples(whole, takes_images=model.find_image_processor())
+    sides = ChosenRejected(examples.train) if job.method.data_kind == "pairs" else None
+    settings = choose_data_settings(examples, apply_plain_template(model, examples), measured=sides)
+    data = dict(tree["data"])
+    defaults: Tree = {"data": {"max_length": settings["max_length"]}}
+    if has_split:
+        data["eval"] = settings["split"] and {"split": settings["split"], "by_prompt": settings["by_prompt"]}
+    if "batch_size" in requested:  # it counts examples
+        data["packing"] = False
+    if job.method.name == "sft":
+        defaults["data"]["packing"] = settings["packing"]
+        tree = tree if examples.has_chats else tree | {"method": {"name": "pretrain"}}
+    if rollouts is None:
+        own = tree.get("evaluate", {})
+        is_scored = job.method.name == "sft" and examples.has_chats and data["eval"] and "tasks" not in own
+        scoring = {name: value for name, value in settings["evaluate"].items() if is_scored and name not in own}
+        defaults["evaluate"] = {"tasks": ["loss"] if data["eval"] else []}
+        return merge(defaults, tree | {"data": data}), scoring
+    length = settings["max_length"] + rollouts.max_tokens
+    defaults["data"]["max_length"] = min(length, get_max_positions(load_config(model.folder)) or length)
+    count = max(2, round(rollouts.num_generations * requested.get("compute_multiplier", 1)))
+    changes: Tree = {"method": {"num_generations": count}}
+    changes |= {"evaluate": {"max_examples": requested["eval_samples"]}} if "eval_samples" in requested else {}
+    defaults["evaluate"] = {"max_examples": MAX_EVAL_PROMPTS}
+    return merge(merge(defaults, tree | {"data": data}), changes), {}
+
+
+def _add_batch(tree: Tree, job: TrainJob, batch_size: int | None, max_micro_batch: int | None) -> tuple[Tree, int]:
+    """Adds the micro-batch size and the gradient accumulation; also returns the examples per step. A step of
+    `reinforcement` trains on all completions of its prompts."""
+    workers = job.resources.workers.max
+    rollouts = job.method.rollout_config
+    own = tree["train"]
+    limit = own.get("per_device_train_batch_size")
+    if batch_size is not None:
+        size = batch_size
+    elif rollouts is not None:
+        size = rollouts.num_prompts if "num_prompts" in job.method.model_fields_set else BATCH_SIZE
+    else:
+        is_set = limit is not None or "gradient_accumulation_steps" in own
+        size = workers * (limit or 1) * job.train.gradient_accumulation_steps if is_set else BATCH_SIZE
+    share = math.ceil(size / workers)
+    sequences = share * (rollouts.num_trained if rollouts else 1)
+    limit = limit or choose_schedule(1, max_micro_batch, on_gpu=job.resources.gpus_per_worker > 0)["rows"]
+    micro_batch = max(count for count in range(1, limit + 1) if sequences % count == 0)
+    train = {"per_device_train_batch_size": micro_batch, "gradient_accumulation_steps": sequences // micro_batch}
+    method = {"num_prompts": share * workers} if rollouts else {}
+    return merge(tree, {"train": train, "method": method}), share * workers
+
+
+def _add_schedule(tree: Tree, chosen: Hyperparameters, requested: Tree) -> tuple[Tree, list[str]]:
+    """Adds the learning rate, the epochs and early stopping; also returns the reasons for what was chosen."""
+    own = dict(tree["train"])
+    if "n_epochs" in requested:
+        own |= {"num_train_epochs": requested["n_epochs"], "max_steps": None}
+    if "eval_interval" in requested:
+        own["eval_steps"] = requested["eval_interval"]
+    if own.get("max_steps") or "num_train_epochs" in own:  # a given length is trained in full
+        chosen = replace(chosen, early_stopping_patience=None, load_best_model_at_end=False)
+    names = ("learning_rate", "num_train_epochs", *(EVALUATION_FIELDS if get_value(tree, ("data", "eval")) else ()))
+    auto = {name: value for name in names if name not in own and (value := getattr(chosen, name))}
+    if own.get("max_steps"):
+        auto.pop("num_train_epochs", None)
+    train = auto | own
+    train["learning_rate"] *= requested.get("learning_rate_multiplier", 1)
+    notes = [f"auto: {name} {value}: {chosen.reasons[name]}" for name, value in auto.items() if name in names[:-1]]
+    return tree | {"train": train}, notes

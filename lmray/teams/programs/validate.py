@@ -1,0 +1,84 @@
+"""Validation of a fine-tuning job: `lmray check` on the training job that its request describes."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from contextlib import nullcontext
+from importlib import import_module
+from itertools import islice
+from typing import Any
+
+from lmray.errors import LmrayError, RemoteError
+from lmray.preflight import FindMachines, check_training
+from lmray.storage.store import open_store
+from lmray.teams.fine_tuning.record import FineTuningRecord, JobError, Validation
+from lmray.teams.programs.inputs import JobInputs
+from lmray.teams.programs.limits import limit_resources
+
+NUM_EXAMPLES = 3
+NUM_HELD_OUT = 50
+MAX_HELD_OUT_CHARS = 20_000
+MAX_MESSAGE_CHARS = 8000
+WARNING_LABELS = ("warning", "unused")
+"""Labels of the check's lines that a client must not overlook."""
+HIDDEN_LABELS = ("machines", "disk")
+
+
+def validate(
+    record: FineTuningRecord, location: str, endpoint: str, cluster: FindMachines | None, timeout_s: float | None = None
+) -> Validation:
+    """Loads torch. `cluster`: finds the nodes to plan for; None: this machine. `timeout_s`: in a process of its own,
+    limits its time, and its memory too. Raises only if the cluster or the store fails."""
+    inputs = JobInputs(record, open_store(location), endpoint, cluster=cluster is not None)
+    try:
+        with nullcontext() if timeout_s is None else limit_resources(timeout_s):
+            draft_job = import_module("lmray.teams.programs.draft").draft_job
+            draft = draft_job(record, inputs.sources, storage=location, cluster=cluster)
+            report = check_training(draft.job, cluster=cluster, examples=NUM_EXAMPLES)
+    except RemoteError:
+        raise
+    except LmrayError as error:
+        param = inputs.find_param(str(error))
+        message = inputs.redact(str(error))[:MAX_MESSAGE_CHARS]
+        return Validation(error=JobError(code=f"invalid_{param or 'job'}", message=message, param=param))
+    lines = list(draft.notes)
+    warnings = list(draft.warnings)
+    if (longest := report.value["data"]["tokens_max"]) > (record.served_length or longest):
+        found = f"the longest row has {longest} tokens, and this endpoint serves {record.served_length}"
+        warnings.append(f"{found} for prompt and answer together: shorten the rows, or ask its operator for more")
+    for label, text in _split_lines(report.lines):
+        if label not in HIDDEN_LABELS:
+            line = inputs.redact(text if label == "warning" else f"{label}: {text}")[:MAX_MESSAGE_CHARS]
+            (warnings if label in WARNING_LABELS else lines).append(line)
+    return Validation(
+        job=draft.tree,
+        report=_redact_tree(json.loads(json.dumps(report.value, default=str)), inputs),
+        lines=lines,
+        warnings=warnings,
+        hyperparameters=draft.hyperparameters,
+        held_out=list(islice(_read_held_out(draft.job, inputs), NUM_HELD_OUT)),
+    )
+
+
+def _split_lines(lines: list[str]) -> Iterator[tuple[str, str]]:
+    """The label and the text of each of the check's lines, with its indented continuation."""
+    for line in re.sub(r"\n +", "; ", "\n".join(lines)).splitlines():
+        yield line[:11].strip(), line[11:]
+
+
+def _redact_tree(value: Any, inputs: JobInputs) -> Any:
+    if isinstance(value, dict):
+        return {inputs.redact(key): _redact_tree(item, inputs) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_redact_tree(item, inputs) for item in value]
+    return inputs.redact(value) if isinstance(value, str) else value
+
+
+def _read_held_out(job: Any, inputs: JobInputs) -> Iterator[dict[str, Any]]:
+    """The validation rows that can be sent as a chat request."""
+    for example in import_module("lmray.train.planning.prepare").prepare_training(job).examples.eval:
+        if example.messages and not example.images and example.num_chars <= MAX_HELD_OUT_CHARS:
+            prompt = {"messages": list(example.prompt), "tools": example.tools}
+            yield {"where": inputs.redact(example.where), **prompt, "expected": example.completion}

@@ -1,0 +1,131 @@
+"""What the routes for files, fine-tuning jobs and batches share, and the thread that follows the queue."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any, TypeVar
+
+from fastapi import Request
+
+from lmray.errors import LmrayError, RemoteError
+from lmray.logs import get_logger
+from lmray.serve.http.auth import get_auth
+from lmray.serve.keys import TrainingQuota, get_team
+from lmray.storage.store import Store
+from lmray.teams.dispatcher import Dispatcher, Q, QueuedRecord
+from lmray.teams.files import FileRecord, Files
+from lmray.teams.queue import JobQueue
+from lmray.teams.records import Records, list_teams
+
+T = TypeVar("T")
+logger = get_logger(__name__)
+POLL_S = 3.0
+"""Interval at which unfinished work is compared with the queue."""
+CLEAN_UP_S = 900.0
+NUM_THREADS = 8
+"""Threads for the store, apart from those that completions need."""
+
+
+class Teams:
+    """The files and the queued work of an endpoint's teams. Runs in every gateway, and keeps no state of its own."""
+
+    def __init__(self, store: Store, endpoint: str, queue: JobQueue):
+        self.store = store
+        self.endpoint = endpoint
+        self.queue = queue
+        self._dispatchers: list[Dispatcher[Any]] = []
+        self.files = Files(store, endpoint, partial(_forget_file, self._dispatchers))
+        self._executor = ThreadPoolExecutor(NUM_THREADS, thread_name_prefix="lmray-teams")
+        self._wake = threading.Event()
+        self._closed = threading.Event()
+        self._clean_up_due = 0.0
+        self._errors = set[str]()
+
+    def add_dispatcher(self, cls: type[Q]) -> Dispatcher[Q]:
+        """The dispatcher of a class of records, which the thread follows from now on."""
+        self._dispatchers.append(dispatcher := Dispatcher(Records(self.store, self.endpoint, cls), self.queue))
+        return dispatcher
+
+    def authorize(self, http: Request) -> tuple[str, TrainingQuota]:
+        """The request's team and its quota. Raises HttpError: 401, or 403 for a key that may not train."""
+        key = get_auth(http).require_training(http)
+        if key is None:  # an endpoint without keys
+            return get_team(key), TrainingQuota()
+        assert key.training is not None
+        return get_team(key), key.training
+
+    async def call(self, work: Callable[..., T], *arguments: Any, **options: Any) -> T:
+        """Runs `work`, which uses the store, on a thread. Raises RemoteError (503) if the store fails."""
+        try:
+            return await asyncio.get_running_loop().run_in_executor(
+                self._executor, partial(work, *arguments, **options)
+            )
+        except OSError as error:
+            logger.error("the store failed: %s", error)
+            raise RemoteError("store", f"the store is unavailable: {error.strerror or 'no response'}") from None
+
+    def list_active(self, team: str | None = None) -> list[QueuedRecord]:
+        """The unfinished records of one team, or of all."""
+        active = (record for dispatcher in self._dispatchers for record in dispatcher.list_active(team))
+        return [record for record in active if not record.is_finished]
+
+    def list_files_in_use(self, team: str) -> dict[str, str]:
+        """File id -> the id of an unfinished record that needs it."""
+        return {id: record.id for record in self.list_active(team) for id in record.file_ids}
+
+    def start(self) -> None:
+        """Starts the thread, which ends with `close` or with this object."""
+        arguments = (weakref.ref(self), self._wake, self._closed)
+        threading.Thread(target=_follow, args=arguments, name="lmray-dispatch", daemon=True).start()
+
+    def wake(self) -> None:
+        """Has the thread act on a changed record now."""
+        self._wake.set()
+
+    def close(self) -> None:
+        self._closed.set()
+        self._wake.set()
+
+    def poll(self) -> None:
+        """Reconciles all unfinished work, and removes stale files if that is due. Logs an error once while it lasts."""
+        steps: list[Callable[[], None]] = [dispatcher.reconcile_all for dispatcher in self._dispatchers]
+        if time.monotonic() >= self._clean_up_due:
+            self._clean_up_due = time.monotonic() + CLEAN_UP_S
+            steps.append(self._remove_stale_files)
+        errors = set[str]()
+        for step in steps:
+            try:
+                step()
+            except (LmrayError, OSError) as error:
+                errors.add(str(error))
+        for error in errors - self._errors:
+            logger.warning("jobs of the API are delayed, and will be tried again: %s", error)
+        self._errors = errors
+
+    def _remove_stale_files(self) -> None:
+        for team in list_teams(self.store, self.endpoint):
+            self.files.remove_stale(team, in_use=self.list_files_in_use(team))
+
+
+def _forget_file(dispatchers: list[Dispatcher[Any]], file: FileRecord) -> None:
+    for dispatcher in dispatchers:
+        dispatcher.forget_file(file.team, file.id)
+
+
+def _follow(reference: weakref.ref[Teams], wake: threading.Event, closed: threading.Event) -> None:
+    while True:
+        wake.wait(POLL_S)  # first, so that all dispatchers are added before a file counts as unused
+        wake.clear()
+        if closed.is_set() or (teams := reference()) is None:
+            return
+        try:
+            teams.poll()
+        except Exception:  # otherwise no job would start anymore
+            logger.exception("jobs of the API were not compared with the queue")
+        del teams

@@ -1,0 +1,81 @@
+"""A file's columns, first rows and guessed roles."""
+
+from __future__ import annotations
+
+import json
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from lmray.teams.console import preview, team_routes
+from lmray.teams.console.preview import preview_file
+from tests.unit.teams.console.endpoints import HOSTILE, make_tickets, make_workbook
+
+TURNS = [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "ho"}]
+
+
+def test_a_workbook_has_its_sheets_rows_and_a_guess(tmp_path):
+    (path := tmp_path / "file-1.xlsx").write_bytes(make_workbook(notes=[], tickets=make_tickets()))
+    first, second = preview_file(path, "mine.xlsx"), preview_file(path, "mine.xlsx", "tickets")
+    assert first["error"].startswith("mine.xlsx: has no rows")
+    assert first["sheets"] == second["sheets"] == ["notes", "tickets"]
+    assert second["columns"] == ["id", "Ticket", "Team"] and second["rows"][0] == ["1", HOSTILE, "<b>billing</b>"]
+    assert (len(second["rows"]), second["num_rows"], second["is_counted"]) == (preview.NUM_ROWS, 24, True)
+    assert (second["format"], second["guess"]) == (None, {"prompt": "Ticket", "completion": "Team"})
+    assert "tickets" in preview_file(path, "mine.xlsx", "ticket")["error"]
+
+
+@pytest.mark.parametrize(
+    ("row", "format", "guess"),
+    [
+        ({"messages": TURNS}, "messages", {}),
+        ({"prompt": "a", "chosen": "b", "rejected": "c"}, "preference", {}),
+        ({"instruction": "a", "output": "b"}, "alpaca", {"prompt": "instruction", "completion": "output"}),
+        ({"text": "a", "label": "b"}, None, {"prompt": "text", "completion": "label"}),
+        (
+            {"q": "a", "context": "b", "answer": "c"},
+            None,
+            {"prompt": "q", "completion": "answer", "context": "context"},
+        ),
+        ({"text": "a"}, None, {}),
+    ],
+)
+def test_formats_and_roles(tmp_path, row, format, guess):
+    (path := tmp_path / "a.jsonl").write_text(f"{json.dumps(row)}\nnot JSON\n{json.dumps(row)}\n")
+    found = preview_file(path, "a.jsonl")
+    assert (found["format"], found["guess"], found["num_rows"]) == (format, guess, 2)
+    assert all(isinstance(cell, str) for cell in found["rows"][0]), "the page shows cells as text"
+
+
+def test_long_cells_and_long_files_are_cut(tmp_path, monkeypatch):
+    monkeypatch.setattr(preview, "MAX_COUNTED_ROWS", 30)
+    (path := tmp_path / "a.csv").write_text("question,answer\n" + f"{'x' * 1000},y\n" * 31)
+    found = preview_file(path, "a.csv")
+    assert (found["num_rows"], found["is_counted"]) == (30, False)
+    assert len(found["rows"][0][0]) == preview.MAX_CELL_CHARS + 1
+
+
+@pytest.mark.parametrize(("suffix", "problem"), [(".xlsx", "not a readable .xlsx"), (".jsonl", "mine:1")])
+def test_an_unreadable_file_is_named_without_its_path(tmp_path, suffix, problem):
+    (path := tmp_path / f"a{suffix}").write_bytes(b"{broken\n")
+    error = preview_file(path, "mine")["error"]
+    assert problem in error and str(tmp_path) not in error
+
+
+def test_the_child_reads_parquet_within_its_limits(tmp_path):
+    pq.write_table(pa.table({"question": ["a"], "answer": ["b"], "blob": [b"1"]}), path := tmp_path / "a.parquet")
+    assert team_routes._run_child(team_routes.PREVIEW_PROGRAM, path, "mine", {})["rows"] == [["a", "b", '"…"']]
+
+
+def test_a_reader_that_hangs_or_dies_gives_an_error(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "dies.py").write_text("raise MemoryError")
+    (tmp_path / "hangs.py").write_text("import signal; signal.pause()")
+    monkeypatch.setattr(team_routes, "PREVIEW_PROGRAM", "dies")
+    assert (
+        "mine: its reader failed" in team_routes._run_child(team_routes.PREVIEW_PROGRAM, tmp_path, "mine", {})["error"]
+    )
+    monkeypatch.setattr(team_routes, "PREVIEW_PROGRAM", "hangs")
+    monkeypatch.setattr(team_routes, "PREVIEW_TIMEOUT_S", 0.01)
+    assert "within 0.01 s" in team_routes._run_child(team_routes.PREVIEW_PROGRAM, tmp_path, "mine", {})["error"]

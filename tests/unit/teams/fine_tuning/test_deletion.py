@@ -1,0 +1,121 @@
+"""What a team deletes is gone, and what it has stays with its endpoint."""
+
+from __future__ import annotations
+
+import hashlib
+
+import openai
+import pytest
+
+from lmray.audit.log import AuditLog
+from lmray.config.places import DATA_CACHE_VARIABLE, cache_root
+from lmray.metrics.events import read_events
+from tests.unit.teams.endpoints import chat_rows, make_job, serve_here, to_jsonl, write_keys
+from tests.unit.teams.queues import InlineQueue
+
+MARKER = "Customer 4711"
+TEMPLATE = {"adapter": {"r": 4}, "train": {"learning_rate": 0.02, "max_steps": 4, "warmup_ratio": 0}}
+
+
+def train(endpoint, file, model="tiny", **fields):
+    id = endpoint.client().fine_tuning.jobs.create(model=model, training_file=file, **fields).id
+    endpoint.poll()
+    queue = endpoint.app.state.teams.queue
+    with pytest.MonkeyPatch.context() as patch:  # as the job's processes have it, and a killed one leaves it
+        patch.setenv(DATA_CACHE_VARIABLE, queue.submissions[id].data_cache)
+        queue.run_pending()
+    endpoint.poll()
+    job = endpoint.client().fine_tuning.jobs.retrieve(id)
+    assert job.status == "succeeded", job.error
+    return job
+
+
+def find_marker(*folders):
+    files = (path for folder in folders for path in folder.rglob("*") if path.is_file())
+    return [path for path in files if MARKER.encode() in path.read_bytes()]
+
+
+def test_model_is_trained_on_stays_at_its_endpoint_and_is_deleted_with_its_rows(tiny_model, tmp_path):
+    job, store = make_job(tiny_model, tmp_path, job=TEMPLATE), tmp_path / "store"
+    rows = chat_rows()
+    for row in rows:
+        row["messages"][0]["content"] += f" {MARKER}"
+    with serve_here(job, InlineQueue()) as endpoint:
+        client, file = endpoint.client(), endpoint.upload(to_jsonl(rows))
+        first = train(endpoint, file)
+        second = train(endpoint, file, first.fine_tuned_model)
+        losses = [read_events(store / "runs" / one.id / "events.jsonl")[0]["train.loss"] for one in (first, second)]
+        assert losses[1] < losses[0] - 0.05, "it starts where the first ended"
+        with serve_here(job.changed({"name": "other"}), InlineQueue()) as other:
+            assert [model.id for model in other.client().models.list()] == ["tiny"]
+            with pytest.raises(openai.NotFoundError):
+                other.client().models.delete(second.fine_tuned_model)
+
+        assert len(find_marker(store)) > 2 and not find_marker(cache_root())
+        client.files.delete(file)
+        assert find_marker(store, cache_root()) == [] and not [*store.rglob("tokenised")]
+        assert endpoint.call("GET", f"/console/api/jobs/{first.id}/held-out").json()["rows"] == []
+        client.chat.completions.create(model=first.fine_tuned_model, messages=rows[0]["messages"][:1], max_tokens=1)
+
+        with pytest.raises(openai.ConflictError, match="was trained on from it"):
+            client.models.delete(first.fine_tuned_model)
+        with pytest.raises(openai.NotFoundError):
+            endpoint.client("eve").models.delete(second.fine_tuned_model)
+        assert client.models.delete(second.fine_tuned_model).deleted
+        assert [path.name for path in (store / "runs").iterdir()] == [first.id]
+        assert second.fine_tuned_model not in [model.id for model in client.models.list()]
+        endpoint.call("POST", "/console/api/models/promote", json={"model": first.fine_tuned_model}).raise_for_status()
+        with pytest.raises(openai.ConflictError, match="is in production"):
+            client.models.delete(first.fine_tuned_model)
+        with pytest.raises(openai.BadRequestError, match="not a fine-tuned model"):
+            client.models.delete("tiny")
+        (promotion,) = [one for one in AuditLog(endpoint.app.state.teams.store).read() if "promote" in one.action]
+        assert promotion.details.items() >= {"team": "support", "model": "ft:tiny:support::production"}.items()
+
+
+@pytest.fixture(scope="module")
+def endpoint(tiny_model, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("teams")
+    job = make_job(tiny_model, folder).changed(
+        {"http.admin_keys_file": write_keys(folder / "admins.json", {"root": {}})}
+    )
+    with serve_here(job, InlineQueue()) as one:
+        yield one
+
+
+def test_file_arrives_in_parts(endpoint):
+    client, content = endpoint.client(), to_jsonl(chat_rows())
+    fields = {"bytes": len(content), "filename": "a.jsonl", "mime_type": "text/jsonl", "purpose": "fine-tune"}
+    upload, before = client.uploads.create(**fields), client.files.list().data
+    last, first = (client.uploads.parts.create(upload.id, data=part).id for part in (content[100:], content[:100]))
+    assert client.files.list().data == before, "parts are hidden"
+    for part_ids, more, text in (([first], {}, "have 100 bytes"), ([first, last], {"md5": "0"}, "md5")):
+        with pytest.raises(openai.BadRequestError, match=text):
+            client.uploads.complete(upload.id, part_ids=part_ids, **more)
+    with pytest.raises(openai.NotFoundError):
+        endpoint.client("eve").uploads.complete(upload.id, part_ids=[first, last])
+    done = client.uploads.complete(upload.id, part_ids=[first, last], md5=hashlib.md5(content).hexdigest())
+    assert done.status == "completed" and client.files.content(done.file.id).content == content
+    assert client.uploads.complete(upload.id, part_ids=[first, last]) == done
+    client.files.delete(done.file.id)
+    cancelled = client.uploads.create(**fields)
+    client.uploads.parts.create(cancelled.id, data=content)
+    assert client.uploads.cancel(cancelled.id).status == "cancelled"
+    assert endpoint.app.state.teams.files.count_bytes("support") == sum(file.bytes for file in before)
+
+
+def test_admin_lists_and_cancels_jobs_and_a_paused_one_is_not_returned_again(endpoint):
+    file = endpoint.upload()
+    id = endpoint.create(training_file=file).json()["id"]
+    assert endpoint.call("GET", "/admin/jobs").status_code == 401
+    assert [(job["id"], job["team"]) for job in endpoint.call("GET", "/admin/jobs", "root").json()["data"]] == [
+        (id, "support")
+    ]
+    assert endpoint.call("POST", f"/admin/jobs/{id}/pause", "root").json()["paused"]
+    assert endpoint.create(training_file=file).json()["id"] != id
+    assert endpoint.call("POST", f"/admin/jobs/{id}/cancel", "root").json()["status"] == "cancelled"
+    endpoint.client().fine_tuning.jobs.cancel(id)
+    endpoint.app.state.audit.close()
+    entries = [one for one in AuditLog(endpoint.app.state.teams.store).read() if one.target == id]
+    assert [one.action.partition(".")[2] for one in entries] == ["create", "pause", "cancel"]
+    assert entries[-1].actor == "key:root"
