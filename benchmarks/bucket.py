@@ -121,7 +121,8 @@ def main() -> None:
         tiny_model_folder(root / "model", **SIZE)
         write_jsonl(root / "data.jsonl", tiny_rows(2000))
         for pair in range(arguments.pairs):
-            for place in PLACES if pair % 2 == 0 else PLACES[::-1]:
+            places = PLACES if pair % 2 == 0 else PLACES[::-1]  # so that none always runs first
+            for place in places:
                 if (pair, place) in made:
                     continue
                 made[pair, place] = seconds = measure(root, place, url, arguments)

@@ -71,7 +71,8 @@ def cpu_seconds(root: psutil.Process) -> tuple[float, float]:
     other = 0.0
     for process in (root, *root.children(recursive=True)):
         try:
-            times, line = process.cpu_times(), process.cmdline()
+            times = process.cpu_times()
+            line = process.cmdline()
         except psutil.NoSuchProcess:
             continue
         spent = times.user + times.system
@@ -174,7 +175,8 @@ def main() -> None:
         made = {(one["workers"], one["pair"], one["system"]): one["measured"] for one in lines}
     for pair in range(arguments.pairs):
         for count in workers:
-            for system in SYSTEMS if pair % 2 == 0 else SYSTEMS[::-1]:
+            systems = SYSTEMS if pair % 2 == 0 else SYSTEMS[::-1]  # so that none always runs first
+            for system in systems:
                 if (count, pair, system) not in made:
                     made[count, pair, system] = one = measure(system, data, count, arguments.steps)
                     print(f"pair {pair + 1}  {count} workers  {system}: {one}", file=sys.stderr, flush=True)

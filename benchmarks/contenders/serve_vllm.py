@@ -82,8 +82,9 @@ def measure(settings: Settings) -> str:
                     load = measure_load(servers[name].url, clients, settings.num_out, stop_id, ADAPTERS)
                     speed, cores = _measure_cores(servers[name], lambda: asyncio.run(load))  # noqa: B023
                     speeds[name, clients].append(speed)
-                    for role in ROLES if name == OURS else ():
-                        costs[role, clients].append((cores[role] - idle[role]) / speed)
+                    if name == OURS:
+                        for role in ROLES:
+                            costs[role, clients].append((cores[role] - idle[role]) / speed)
                     print(f"round {turn + 1}  {name}, {clients} clients: {speed:.1f} tokens/s", file=sys.stderr)
     return _render(speeds, costs, settings)
 

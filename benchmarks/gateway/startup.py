@@ -45,7 +45,8 @@ class Startup:
 @contextmanager
 def run_endpoint(job_file: Path, checkout: Path) -> Iterator[Startup]:
     """Serves `job_file` on a local Ray within the block, with the package in the folder `checkout`."""
-    url, log = f"http://127.0.0.1:{load(job_file).http.port}", job_file.with_suffix(".log")  # type: ignore[union-attr]
+    url = f"http://127.0.0.1:{load(job_file).http.port}"  # type: ignore[union-attr]
+    log = job_file.with_suffix(".log")
     variables = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
     command = [sys.executable, "-m", "lmray", "run", str(job_file)]
     began = time.monotonic()
@@ -75,5 +76,6 @@ def _inspect(driver: psutil.Process) -> Iterator[ProcessUsage]:
             script = next((word for word in words[:4] if word.endswith(".py")), words[0])
             name = "driver" if process == driver else "/".join(Path(script).parts[-2:]).removeprefix("ray::")
             has_torch = any("libtorch" in region.path for region in process.memory_maps())
-            started_s, cpu_s = process.create_time() - driver.create_time(), sum(process.cpu_times()[:4])
+            started_s = process.create_time() - driver.create_time()
+            cpu_s = sum(process.cpu_times()[:4])
             yield ProcessUsage(name, started_s, cpu_s, process.memory_info().rss, has_torch)

@@ -217,16 +217,20 @@ def export(
             return
         format = "gguf"
         gguf_type = str(quantize)
-    options: dict[str, Any] = {"dtype": dtype, "gguf_type": gguf_type, "compare": compare}
     if push is not None:
-        url = _publish(registry, version, push, format, private=private, **options)
+        url = _publish(
+            registry, version, push, format, private=private, dtype=dtype, gguf_type=gguf_type, compare=compare
+        )
         emit({"artifact": version.ref, "repository": push, "url": url}, url, as_json=as_json)
         return
     assert target is not None
-    emit(_write_folder(registry, version, target, format or "hf", **options), str(target), as_json=as_json)
+    value = _write_folder(registry, version, target, format or "hf", dtype=dtype, gguf_type=gguf_type, compare=compare)
+    emit(value, str(target), as_json=as_json)
 
 
-def _write_folder(registry: Artifacts, version: Artifact, target: Path, format: str, **options: Any) -> dict[str, Any]:
+def _write_folder(
+    registry: Artifacts, version: Artifact, target: Path, format: str, *, dtype: str, gguf_type: str, compare: bool
+) -> dict[str, Any]:
     """Writes `version` to `target`, and returns what the command prints as JSON."""
     from lmray.audit.log import record
     from lmray.metrics.display import display_progress
@@ -234,16 +238,28 @@ def _write_folder(registry: Artifacts, version: Artifact, target: Path, format: 
 
     print_stderr(f"writing {version.ref} as {format} to {target}")
     with display_progress() as progress:
-        fidelity = write(registry, version, target, format, **options, progress=progress)
+        fidelity = write(
+            registry, version, target, format, dtype=dtype, gguf_type=gguf_type, compare=compare, progress=progress
+        )
     record(registry.store, "artifact.export", version.ref, folder=str(target.absolute()), format=format)
     value: dict[str, Any] = {"artifact": version.ref, "folder": str(target), "format": format}
     if fidelity is not None:
-        print_stderr(f"{options['gguf_type']} against the original: {fidelity}")
+        print_stderr(f"{gguf_type} against the original: {fidelity}")
         value["quantization"] = asdict(fidelity)
     return value
 
 
-def _publish(registry: Artifacts, version: Artifact, repository: str, format: str | None, **options: Any) -> str:
+def _publish(
+    registry: Artifacts,
+    version: Artifact,
+    repository: str,
+    format: str | None,
+    *,
+    private: bool,
+    dtype: str,
+    gguf_type: str,
+    compare: bool,
+) -> str:
     """Pushes `version` to the Hub, and returns its URL."""
     from lmray.audit.log import record
     from lmray.metrics.display import display_progress
@@ -251,8 +267,18 @@ def _publish(registry: Artifacts, version: Artifact, repository: str, format: st
 
     print_stderr(f"publishing {version.ref} as {repository}")
     with clean_stdout(True), display_progress() as progress:
-        url = publish(registry, version, repository, format, **options, progress=progress)
-    record(registry.store, "artifact.export", version.ref, repository=repository, private=options["private"])
+        url = publish(
+            registry,
+            version,
+            repository,
+            format,
+            private=private,
+            dtype=dtype,
+            gguf_type=gguf_type,
+            compare=compare,
+            progress=progress,
+        )
+    record(registry.store, "artifact.export", version.ref, repository=repository, private=private)
     return url
 
 

@@ -162,7 +162,9 @@ def _print_rows(name: str, head: Sequence[str], rows: list[dict[str, Any]], *, a
 
 
 def _to_cell(value: Any) -> Any:
-    return (json.dumps(value, ensure_ascii=False) if value else "") if isinstance(value, dict) else value
+    if not isinstance(value, dict):
+        return value
+    return json.dumps(value, ensure_ascii=False) if value else ""
 
 
 def _escape(text: str) -> str:

@@ -20,8 +20,10 @@ if TYPE_CHECKING:
     from lmray.on_ray.jobs.submission import Run
 
 COLUMNS = ("id", "status", "kind", "name", "started", "seconds", "loss", "left", "doing")
-MAX_RECORDS, MAX_FINISHED = 200, 20
-"""How many of the store's latest records, and of the cluster's finished jobs' records, a list reads."""
+MAX_RECORDS = 200
+"""How many of the store's latest records a list reads."""
+MAX_FINISHED = 20
+"""How many records of the cluster's finished jobs it reads."""
 app = typer.Typer(help="List jobs; follow or stop submitted ones.", no_args_is_help=True)
 Id = Annotated[str, typer.Argument(metavar="ID", help="ID of a job, or a unique prefix of it.")]
 

@@ -59,8 +59,11 @@ def _find_engines(value: Any) -> Iterator[Any]:
 
     if isinstance(value, EngineConfig):
         yield value
-    elif isinstance(value, Config | Mapping | tuple | list):
-        for inner in value if isinstance(value, tuple | list) else dict(value).values():
+    elif isinstance(value, tuple | list):
+        for inner in value:
+            yield from _find_engines(inner)
+    elif isinstance(value, Config | Mapping):
+        for inner in dict(value).values():
             yield from _find_engines(inner)
 
 
@@ -330,10 +333,11 @@ def _estimate_generation(
         each = f"on each of a worker's {footprint.num_gpus} GPUs"
         overall = ""
     text = ", ".join(f"{part} {human_bytes(size)}" for part, size in parts.items())
+    if footprint.cache_bytes:
+        text += f"; the KV cache holds {rows} sequences of {tokens} tokens"
     lines = [
         f"precision  {dtype}: {reason}",
-        f"memory     at most {human_bytes(total)} {each}{overall}: {text}"
-        + f"; the KV cache holds {rows} sequences of {tokens} tokens" * bool(footprint.cache_bytes),
+        f"memory     at most {human_bytes(total)} {each}{overall}: {text}",
         f"machines   {', '.join(map(str, machines))}",
     ]
     if job.kind != "evaluate" and job.resources.gpu_fraction == 1 and job.engine.limits_gpu_memory:

@@ -126,8 +126,10 @@ def supervise_command(
     from lmray.logs import is_routed
 
     has_handlers = is_routed() or bool(logging.getLogger().handlers)
-    options: dict[str, Any] = {"forwards_logs": has_handlers, "is_signaled_directly": is_submitted}
-    return supervise(Call(_run_in_driver, (work, arguments, as_json), **options), tracker)
+    call = Call(
+        _run_in_driver, (work, arguments, as_json), forwards_logs=has_handlers, is_signaled_directly=is_submitted
+    )
+    return supervise(call, tracker)
 
 
 def _run_in_driver(work: Callable[..., None], arguments: tuple[Any, ...], as_json: bool) -> int:

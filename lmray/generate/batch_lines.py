@@ -19,8 +19,9 @@ from lmray.serve.protocol.json_text import MAX_DEPTH, parse_strict_json
 from lmray.serve.protocol.openai import MAX_NAME
 
 FIELDS = ("custom_id", "method", "url", "body")
-HEAD_LINES, HEAD_BYTES = 1000, 4 * 2**20
-"""The start of a file, which tells its model."""
+# Only the start of a file is read to tell its model.
+HEAD_LINES = 1000
+HEAD_BYTES = 4 * 2**20
 MAX_QUOTED = 200
 
 

@@ -156,7 +156,11 @@ def _asks_for_json(job: SynthesizeJob, model: ResolvedModel, plan: GeneratePlan 
         return False
     if recipe.structured_output is not None:
         return recipe.structured_output
-    begun = plan.to_json() if plan else read_json(stored, hint=RESTART_HINT) if stored.is_file() else None
+    begun = None
+    if plan:
+        begun = plan.to_json()
+    elif stored.is_file():
+        begun = read_json(stored, hint=RESTART_HINT)
     if _is_plan(begun):
         return "structured_output" in begun["data"].get("synthesis", {})
     is_default = recipe.prompt == type(recipe).model_fields["prompt"].default

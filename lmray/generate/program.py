@@ -62,9 +62,9 @@ def generate_in_process(
 ) -> Iterator[ShardRecord]:
     """Generate shards one by one with an in-process worker; `device` and `threads` default to the job's resources."""
     resources = job.resources
-    options: dict[str, Any] = {"device": device or select_device(resources.gpus_per_worker)}
-    options["threads"] = threads or resources.cpus_per_worker or 1
-    with closing(GenerateWorker(job, plan, **options)) as worker:
+    device = device or select_device(resources.gpus_per_worker)
+    threads = threads or resources.cpus_per_worker or 1
+    with closing(GenerateWorker(job, plan, device=device, threads=threads)) as worker:
         for index in shards:
             yield worker.generate_shard(index)
 
@@ -100,9 +100,10 @@ def generate(
     done = shards.find_finished()
     reporter = _ProgressReporter(folder, plan, done, display)
     remaining = [index for index in range(plan.num_shards) if index not in done]
-    for record in workers(job, plan, remaining) if remaining else ():
-        done[record.index] = record
-        reporter.report(done)
+    if remaining:
+        for record in workers(job, plan, remaining):
+            done[record.index] = record
+            reporter.report(done)
     if missing := [index for index in remaining if index not in done]:
         raise LmrayError(f"run `{job.name}`", f"ended without {len(missing)} of {plan.num_shards} shards")
     return _write_result(job, plan, [done[index] for index in sorted(done)], time.time() - started)

@@ -19,8 +19,10 @@ class RequestFile:
     """The requests of a job, with the attributes that planning reads from a `PromptDataset`. Only the lines' places
     and errors stay in memory. Raises DataError for a file that is missing or starts with no valid request."""
 
-    first_image, has_images, features = None, False, frozenset[str]()
-    """An image that the model cannot take fails its own request."""
+    # Planning sees no images: one that the model cannot take fails its own request.
+    first_image = None
+    has_images = False
+    features = frozenset[str]()
 
     def __init__(self, spec: BatchRequests, store: Store):
         self._spec = spec

@@ -86,7 +86,11 @@ def _read_samples(output: OutputRow, count: int) -> list[TeacherSample]:
     samples = []
     for choice in output["choices"]:
         text = split_reasoning(choice["text"])[1].strip()
-        failure = "truncated" if choice["finish_reason"] == "length" else None if text else "empty"
+        failure = None
+        if choice["finish_reason"] == "length":
+            failure = "truncated"
+        elif not text:
+            failure = "empty"
         samples.append(TeacherSample(choice["text"] if failure else text, failure, choice.get("logprob")))
     return samples
 

@@ -126,8 +126,9 @@ def _read_real_data(job: SynthesizeJob) -> tuple[Sequence[Example], Sequence[Exa
     splits = read_examples(DataSpec(train=sources, eval=data.eval, bad_rows=data.bad_rows), takes_images=True)
     lines = list(splits.formats if data.train else splits.formats[len(sources) :])
     lines += [str(splits.skipped_rows)] if splits.skipped_rows else []
-    for source, columns in splits.findings["unused_columns"].items() if data.train else ():
-        lines.append(f"{source}: the teacher does not see the column(s) {', '.join(columns)}")
+    if data.train:
+        for source, columns in splits.findings["unused_columns"].items():
+            lines.append(f"{source}: the teacher does not see the column(s) {', '.join(columns)}")
     return deduplicate(splits.train)[0] if data.train else (), splits.eval, lines
 
 

@@ -63,7 +63,9 @@ class ApiKey(Config):
     @field_validator("training", mode="before")
     @classmethod
     def _expand_flag(cls, value: Any) -> Any:
-        return ({} if value else None) if isinstance(value, bool) else value
+        if not isinstance(value, bool):
+            return value
+        return {} if value else None
 
     def can_access(self, name: str) -> bool:
         """Whether the key may use the model or adapter `name`, in any version (`NAME@VERSION`)."""
@@ -123,11 +125,12 @@ def read_keys(path: str | None, *, field: str = API_FIELD) -> tuple[ApiKey, ...]
 def parse_keys(file: Path, *, field: str) -> tuple[ApiKey, ...]:
     """The keys in `file`, possibly none. Raises ConfigError if it is unreadable or invalid."""
     keys = _parse_yaml(file) if has_names(file) else _parse_lines(file, field)
-    for key in keys if field == ADMIN_FIELD else ():
-        if limits := sorted(key.model_fields_set - {"name", "sha256", "metrics"}):
-            hint = "remove it: admin keys have no limits"
-            problem = f"key `{key.name}` has {', '.join(limits)}, which `/admin` does not support"
-            raise ConfigError(field, problem, hint=hint)
+    if field == ADMIN_FIELD:
+        for key in keys:
+            if limits := sorted(key.model_fields_set - {"name", "sha256", "metrics"}):
+                hint = "remove it: admin keys have no limits"
+                problem = f"key `{key.name}` has {', '.join(limits)}, which `/admin` does not support"
+                raise ConfigError(field, problem, hint=hint)
     return keys
 
 

@@ -66,7 +66,8 @@ class SharedDocument(ABC, Generic[State]):
         """Syncs in the background: after `SYNC_INTERVAL_S`, or `now`."""
         self._is_due = True
         if self._task is None or self._task.done():
-            self._hurry, self._progress = asyncio.Event(), asyncio.Event()
+            self._hurry = asyncio.Event()
+            self._progress = asyncio.Event()
             self._task = asyncio.get_running_loop().create_task(self._run())
             _SYNCING[self._task] = self
             self._task.add_done_callback(_SYNCING.pop)

@@ -28,8 +28,10 @@ from lmray.teams.records import Record, Records, get_team_folder
 logger = get_logger(__name__)
 MAX_LOST_ATTEMPTS = 3
 """Attempts that may end without an outcome, as when their node dies, before the work fails."""
-KEY_LIFETIME_S, RETRY_WINDOW_S = 24 * 3600, 3600
-"""For how long an `Idempotency-Key`, and a client's retry without one, find finished work."""
+KEY_LIFETIME_S = 24 * 3600
+"""For how long an `Idempotency-Key` finds finished work."""
+RETRY_WINDOW_S = 3600
+"""For how long a client's retry without that key finds finished work."""
 
 
 class QueuedRecord(Record):

@@ -47,6 +47,7 @@ class PageQuery:
 def make_page(objects: Iterable[Mapping[str, Any]], query: PageQuery) -> dict[str, Any]:
     """A `list` object with the first of `objects`, which follow the cursor. Reads one more than the limit."""
     data = list(islice(objects, query.limit + 1))
-    data, has_more = data[: query.limit], len(data) > query.limit
+    has_more = len(data) > query.limit
+    data = data[: query.limit]
     ends = {"first_id": data[0]["id"] if data else None, "last_id": data[-1]["id"] if data else None}
     return {"object": "list", "data": data, "has_more": has_more, **ends}

@@ -21,8 +21,10 @@ from lmray.storage.store import Store
 from lmray.teams.paging import PageQuery
 
 logger = get_logger(__name__)
-TIME_DIGITS, RANDOM_DIGITS = 14, 14
-"""Hexadecimal digits of an id: microseconds since the epoch, then random ones."""
+TIME_DIGITS = 14
+"""Hexadecimal digits with which an id begins: microseconds since the epoch."""
+RANDOM_DIGITS = 14
+"""Random hexadecimal digits that follow them."""
 _TEAM_PREFIX = "team-"
 """A team's name may be `..`."""
 

@@ -117,9 +117,17 @@ class Uploads:
                             whole.write(chunk)
             if request.md5 is not None and request.md5.lower() != digest.hexdigest():
                 raise RequestError("md5", f"is `{request.md5}`", allowed=digest.hexdigest(), hint="upload it again")
-            options: dict[str, Any] = {"expires_after_s": declared.expires_after and declared.expires_after.seconds}
+            expires_after_s = declared.expires_after.seconds if declared.expires_after else None
             if max_stored_bytes is not None:  # the parts are about to go
-                options["max_stored_bytes"] = max_stored_bytes + sum(part.bytes for part in parts.values())
-            self._files.add(upload.team, path, id=id, filename=declared.filename, purpose=declared.purpose, **options)
+                max_stored_bytes += sum(part.bytes for part in parts.values())
+            self._files.add(
+                upload.team,
+                path,
+                id=id,
+                filename=declared.filename,
+                purpose=declared.purpose,
+                expires_after_s=expires_after_s,
+                max_stored_bytes=max_stored_bytes,
+            )
         finally:
             path.unlink(missing_ok=True)

@@ -52,15 +52,17 @@ class ServeApplications:
         is_running = running is not None and running.status != ApplicationStatus.DELETING
         if is_running and record.applications.get(name) == digest:
             return False
-        record.applications[name], record.store = "", next(iter(serving.plans.values())).store
+        record.applications[name] = ""
+        record.store = next(iter(serving.plans.values())).store
         record.drain_s = max(record.drain_s, compute_shutdown_timeout_s(serving.job.http.limits.answer_timeout_s))
         record.write()
         try:
             if group is None:
                 application = build_gateway_application(serving, runtime_env=self._runtime_env)
             else:
-                options: dict[str, Any] = {"num_lost": serving.num_lost[group.name], "is_running": is_running}
-                application = build_engine_application(group, runtime_env=self._runtime_env, **options)
+                application = build_engine_application(
+                    group, runtime_env=self._runtime_env, num_lost=serving.num_lost[group.name], is_running=is_running
+                )
             prefix = serving.job.http.route_prefix if group is None else None
             target = ray_serve.RunTarget(application, name=name, route_prefix=prefix, logging_config=QUIET)
             ray_serve.run_many(

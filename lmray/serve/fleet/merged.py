@@ -16,8 +16,9 @@ from lmray.serve.models.catalog import POLL_INTERVAL_S
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import find_merged_source, plan_merged_model
 
-RETRY_S, MAX_RETRY_S = 60.0, 3600.0
-"""Initial and maximum delay of the exponential backoff for a version that could not be served."""
+RETRY_S = 60.0
+"""Initial delay of the exponential backoff for a version that could not be served."""
+MAX_RETRY_S = 3600.0
 logger = get_logger(__name__)
 
 

@@ -92,7 +92,8 @@ class Attempts:
 
     async def _fail_over(self, error: LmrayError) -> bool:
         if isinstance(error, RemoteError) and self._attempt < MAX_ATTEMPTS:
-            self._attempt, self._lost_s = self._attempt + 1, self._clock()
+            self._attempt += 1
+            self._lost_s = self._clock()
             return True
         if not _is_backpressure(error) or self._lost_s is None or self._clock() - self._lost_s > FAILOVER_TIMEOUT_S:
             return False
@@ -124,7 +125,9 @@ class Attempts:
         self._use_next_version()
 
     def _use_next_version(self) -> None:
-        self._version, self._attempt, self._sent_s = self._versions.pop(0), 1, self._clock()
+        self._version = self._versions.pop(0)
+        self._attempt = 1
+        self._sent_s = self._clock()
         self._lost_s: float | None = None
 
     def _choose_versions(self) -> tuple[list[str | None], CanaryComparison | None]:

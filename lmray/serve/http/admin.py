@@ -93,7 +93,8 @@ class EndpointAdmin:
 
         async def add(name: str, admin: _ModelAdmin) -> None:
             try:
-                adapters, replicas = await admin.list_adapters(), await admin.manage_all("list", "")
+                adapters = await admin.list_adapters()
+                replicas = await admin.manage_all("list", "")
             except LmrayError as error:
                 listing["errors"][name] = str(error)
                 if len(listing["errors"]) == len(models):

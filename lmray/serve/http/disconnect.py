@@ -81,7 +81,10 @@ class MergedStreams(Generic[T]):
         if self._timer is not None:
             self._timer.cancel()
         closing = asyncio.ensure_future(_close(self._tasks, self._streams))
-        self._tasks, self._streams, self._error = [], (), None  # reference cycles would keep the request in memory
+        # Reference cycles would keep the request in memory.
+        self._tasks = []
+        self._streams = ()
+        self._error = None
         self._buffer.clear()
         _CLOSING.add(closing)
         closing.add_done_callback(_CLOSING.discard)

@@ -14,8 +14,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
-WINDOW_BYTES, ACK_BYTES = 2**19, 2**18
+WINDOW_BYTES = 2**19
 """Small, because the parts cross Ray's object store, which frees them a hundred at a time."""
+ACK_BYTES = 2**18
 ACK = "lmray.ack"
 """Type of an acknowledgment, and the key of the scope by which the proxy announces that it takes part."""
 _PATHS = {"POST": re.compile(r".*/v1/(files|uploads/[^/]+/parts)"), "GET": re.compile(r".*/v1/files/[^/]+/content")}

@@ -343,7 +343,8 @@ class _Gateway:
     ) -> EngineRequests:
         """Builds the engine requests, in time proportional to the prompts. Raises RequestError and HttpError."""
         check_grammar(api.request.grammar, where=api.request.grammar_field)
-        max_length, salt = route.model.settings.max_length, stats.key  # or timing would leak other keys' prompts
+        max_length = route.model.settings.max_length
+        salt = stats.key  # with a shared prefix cache, timing would leak other keys' prompts
         requests = make_engine_requests(api, route.adapter, max_length, cache_salt=salt)
         filters = PromptFilters(self._settings.filters, tokenizer)
         if filters.redact(api, stats):  # after the first pass, which rejects a prompt too long to search
@@ -400,9 +401,13 @@ class PromptFilters:
         completions, which would reveal the removed text."""
         if api.request.num_logprobs is not None and self._filters_completions:
             raise RequestError("logprobs", "are not available when completions are filtered")
-        for prompt in prompts if self._rejecting else ():
-            options = {"skip_special_tokens": False, "clean_up_tokenization_spaces": False}
-            self._reject(str(self._tokenizer.decode(list(prompt.ids), **options)), stats, api.param)
+        if not self._rejecting:
+            return
+        for prompt in prompts:
+            text = self._tokenizer.decode(
+                list(prompt.ids), skip_special_tokens=False, clean_up_tokenization_spaces=False
+            )
+            self._reject(str(text), stats, api.param)
 
     def filter_text(self, text: str, stats: RequestStats, param: str) -> str:
         """`text`, redacted. Raises HttpError (400) if a filter rejects it."""

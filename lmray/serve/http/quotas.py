@@ -31,8 +31,9 @@ MINUTE_S = 60.0
 DAY_S = 86_400.0
 REQUEST_SPANS_S = {"requests_per_minute": MINUTE_S}
 TOKEN_SPANS_S = {"tokens_per_minute": MINUTE_S, "tokens_per_day": DAY_S}
-LEASE_WAIT_S, LEASE_POLL_S = 2.0, 0.1
+LEASE_WAIT_S = 2.0
 """Time that a request waits for another gateway to return concurrency; a holder syncs every second."""
+LEASE_POLL_S = 0.1
 LEASE_IDLE_S = 10.0
 """Time for which a gateway keeps a lease that it does not need."""
 

@@ -114,7 +114,8 @@ async def stream_events(
         return
     except Exception as error:
         failure = to_http_error(error)
-        stats.status, last = failure.status, renderer.fail(failure)
+        stats.status = failure.status
+        last = renderer.fail(failure)
     yield "".join([*ready, *map(_encode_event, last)])
 
 

@@ -14,8 +14,10 @@ from lmray.engines.base import TokenEvent
 from lmray.logs import get_logger
 from lmray.serve.monitoring.metrics import GatewayMetrics
 
-ACCESS_LOG, FILTERS_LOG = "lmray.serve.access", "lmray.serve.filters"
-"""Loggers of requests and of filter matches."""
+ACCESS_LOG = "lmray.serve.access"
+"""The logger of requests."""
+FILTERS_LOG = "lmray.serve.filters"
+"""The logger of filter matches."""
 
 
 def _get_opt_in_logger(name: str) -> logging.Logger:

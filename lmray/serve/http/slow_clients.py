@@ -45,7 +45,8 @@ class SendTimeoutMiddleware:
         while before and waited < NUM_BUFFER_CHECKS:
             await asyncio.sleep(self._send_timeout_s / NUM_BUFFER_CHECKS)
             left = transport.get_write_buffer_size()
-            before, waited = left, 0 if left < before else waited + 1
+            waited = 0 if left < before else waited + 1  # a client that reads at all gets its time anew
+            before = left
         if before:
             _abort(transport)
 

@@ -86,7 +86,8 @@ class CanaryComparison(SharedDocument[ComparisonRecord]):
 
     def count(self, version: str, change: Callable[[VersionStats], VersionStats]) -> None:
         arm = self._get_arm(version)
-        self.stats[arm], self._unsynced[arm] = change(self.stats[arm]), change(self._unsynced[arm])
+        self.stats[arm] = change(self.stats[arm])
+        self._unsynced[arm] = change(self._unsynced[arm])
         self.schedule_sync(now=self._check_rule())
 
     def count_crash(self, version: str, stats: VersionStats, *, now_s: float) -> None:
@@ -116,8 +117,9 @@ class CanaryComparison(SharedDocument[ComparisonRecord]):
         if self.rollback_reason is not None:
             return False
         stats = dict(self.stats)
-        for crash in self._crashes if self.is_offline else ():
-            stats[crash.arm] += crash.stats
+        if self.is_offline:
+            for crash in self._crashes:
+                stats[crash.arm] += crash.stats
         if (reason := find_rollback_reason(self.rule, stats["current"], stats["canary"])) is not None:
             self._rollbacks.reasons[self.canary] = reason
             logger.warning("canary `%s` was rolled back: %s", self.canary, reason)

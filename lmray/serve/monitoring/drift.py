@@ -77,7 +77,8 @@ class Baseline(ScoreWindow):
     def add_completion(self, version: str, scores: Mapping[str, float], settings: Monitor) -> Event | None:
         """Adds one completion's scores, and compares a full window. Returns the event if an alert begins or ends."""
         state = self.versions.setdefault(version, VersionDrift())
-        state.num_completions, state.sampled_s = state.num_completions + 1, round(time.time(), 3)
+        state.num_completions += 1
+        state.sampled_s = round(time.time(), 3)
         (self if self.count < settings.window else state.window).add(scores)
         if state.window.count < settings.window:
             return None

@@ -29,8 +29,10 @@ from lmray.serve.protocol.tool_formats import parse_tool_calls
 from lmray.serve.protocol.tools_tagged import CLOSE, OPEN
 from lmray.storage.store import Store
 
-MAX_CONTEXT_TOKENS, MAX_COMPLETION_TOKENS = 256, 256
-"""Tokens from the end of the prompt and from the start of the completion that the perplexity uses."""
+MAX_CONTEXT_TOKENS = 256
+"""Tokens from the end of the prompt that the perplexity uses."""
+MAX_COMPLETION_TOKENS = 256
+"""Tokens from the start of the completion that it uses."""
 REFUSAL_PREFIX_CHARS = 200
 """Characters searched at the start of a completion; later, the same words apologize for other things."""
 REFUSAL_PHRASES = (

@@ -9,8 +9,10 @@ from typing import Any
 from lmray.errors import ArtifactError, CapacityError, DataError, LmrayError, RemoteError
 from lmray.logs import get_logger
 
-MAX_MESSAGE, MAX_PARAM = 2000, 200
-"""In characters."""
+MAX_MESSAGE = 2000
+"""Characters of an error's `message`."""
+MAX_PARAM = 200
+"""Characters of an error's `param`."""
 MAX_FRAMES = 50
 """Traceback frames to log; a recursion error has a thousand."""
 logger = get_logger(__name__)

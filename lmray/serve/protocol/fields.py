@@ -14,8 +14,10 @@ from typing import Any
 from lmray.serve.protocol.failures import RequestError
 
 IGNORED_HEADER = "x-lmray-ignored"
-MAX_LISTED_FIELDS, MAX_NAME = 20, 60
-"""Maximum number of fields in that header, and of characters per field."""
+MAX_LISTED_FIELDS = 20
+"""Maximum number of fields in that header."""
+MAX_NAME = 60
+"""Maximum number of characters of each."""
 NO_EFFECT = frozenset(("metadata", "prompt_cache_key", "safety_identifier", "service_tier", "store", "user"))
 """Request labels and provider-specific service options."""
 FIELD_ALIASES: Mapping[str, str] = {

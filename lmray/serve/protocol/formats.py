@@ -184,7 +184,12 @@ class ChatFormat:
         if self._may_reason:
             return ()
         opened = find_prompt_block(self._tokenizer, ids)
-        text = FINAL_HEADER if self._has_channels else opened.finish("") if opened else ""
+        if self._has_channels:
+            text = FINAL_HEADER
+        elif opened:
+            text = opened.finish("")
+        else:
+            text = ""
         return tuple(self._tokenizer.encode(text, add_special_tokens=False))
 
     def make_builder(self, prompt: TokenizedPrompt, filters: Sequence[TextFilter]) -> CompletionBuilder:

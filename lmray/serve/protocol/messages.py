@@ -41,7 +41,8 @@ class RequestModel(BaseModel):
         yield from (f"{prefix}{name}" for name in self.no_effect_fields if getattr(self, name))
         for name in type(self).model_fields:
             value = getattr(self, name)
-            for item in value if isinstance(value, list) else (value,):
+            items = value if isinstance(value, list) else [value]
+            for item in items:
                 if isinstance(item, RequestModel):
                     yield from item.ignored_fields(f"{prefix}{name}.")
 

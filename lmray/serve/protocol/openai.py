@@ -328,7 +328,9 @@ def _check_num_parts(messages: Any, limits: HttpLimits, name: str) -> None:
         raise RequestError(name, f"has {len(messages)} items", allowed=f"up to {limits.max_messages}")
     num_parts = 0
     for index, message in enumerate(messages):
-        for field in _PART_FIELDS if isinstance(message, dict) else ():
+        if not isinstance(message, dict):
+            continue
+        for field in _PART_FIELDS:
             num_parts += len(message[field]) if isinstance(message.get(field), list) else 0
             if num_parts > limits.max_parts:
                 where = f"{name}.{index}.{field}"

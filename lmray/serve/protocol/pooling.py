@@ -65,7 +65,9 @@ class PoolingRequest(RequestModel):
         inputs = self.encode(encoder, limit, rewrite)
         for index, one in enumerate(inputs):
             if one.full_length > limit and cut is None and limits.over_long == "error":
-                found = f"has {one.full_length} tokens" + " with the query" * (self.task == "rerank")
+                found = f"has {one.full_length} tokens"
+                if self.task == "rerank":
+                    found += " with the query"
                 hint = 'split it, or send `"truncate_prompt_tokens": -1`'
                 raise RequestError(f"{self.field}.{index}", found, allowed=f"up to {limit}", hint=hint)
         id = f"{self.task}-{uuid.uuid4().hex}"

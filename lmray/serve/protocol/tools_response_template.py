@@ -53,9 +53,13 @@ class ResponseTemplateParser(ToolCallParser):
                 if event["field"] == _FIELD:
                     calls += self._read_call_event(event)
                 elif event["type"] == "region_chunk" and not self.done:
-                    text, self._pending = text + event["text"], self._pending.partition(event["text"])[2]
+                    text += event["text"]
+                    self._pending = self._pending.partition(event["text"])[2]
         except _PARSE_ERRORS:
-            unparsed, self._pending, self._is_in_call, self._parser = self._pending, "", False, self._start()
+            unparsed = self._pending
+            self._pending = ""
+            self._is_in_call = False
+            self._parser = self._start()
             return text + unparsed, calls
         for marker in self.markers:
             text = text.replace(marker, "")

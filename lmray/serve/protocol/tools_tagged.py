@@ -13,8 +13,9 @@ from lmray.serve.protocol.tools import DECODER, ToolCallFormat, ToolCallParser, 
 
 OPEN = "<tool_call>"
 CLOSE = "</tool_call>"
-XML_MARKER, GLM_MARKER = "<function=", "<arg_key>"
-"""Mark templates that write something other than JSON between the same tags."""
+# These mark templates that write something other than JSON between the same tags.
+XML_MARKER = "<function="
+GLM_MARKER = "<arg_key>"
 
 
 class HermesParser(ToolCallParser):

@@ -58,8 +58,10 @@ class ResponseRenderer:
         self._head = {"id": api.id, "object": "response", "created_at": int(time.time()), "store": False, **echoed}
         self._output: list[Json] = []
         self._open: _OpenItem | None = None
-        self._blank, self._logprobs = "", list[Json]()
-        """Whitespace and its log-probabilities, held back until text follows: between calls it is no message."""
+        self._blank = ""
+        """Whitespace, held back until text follows: between calls it is no message."""
+        self._logprobs = list[Json]()
+        """The log-probabilities of that whitespace."""
         self._num_tokens = self._num_reasoning_tokens = 0
         self._incomplete: str | None = None
 

@@ -88,8 +88,10 @@ class DownloadRoutes:
         command = [sys.executable, "-m", "lmray", "artifacts", "export", ref, str(folder), f"--format={format}"]
         command.append(f"--store={self._jobs.store.location}")
         try:
-            settings: dict[str, Any] = {"env": make_child_environment(), "capture_output": True, "text": True}
-            subprocess.run(command, timeout=EXPORT_TIMEOUT_S, check=True, **settings)
+            environment = make_child_environment()
+            subprocess.run(
+                command, env=environment, capture_output=True, text=True, timeout=EXPORT_TIMEOUT_S, check=True
+            )
         except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
             cause = error.stderr.strip()[-1000:] if isinstance(error.stderr, str) else "it took too long"
             logger.warning("%s was not exported as %s: %s", ref, format, cause)

@@ -143,7 +143,8 @@ class StoreRoutes:
         for name in registry.names():
             entry: dict[str, Any] = {"name": name, "label": labels.get(name), "versions": [], "error": None}
             try:
-                stages, versions = registry.stages(name), reversed(registry.versions(name))
+                stages = registry.stages(name)
+                versions = reversed(registry.versions(name))
                 entry["versions"] = [_describe_version(one, stages) | {"run": runs.get(one.ref)} for one in versions]
             except ArtifactError as error:
                 entry["error"] = str(error)

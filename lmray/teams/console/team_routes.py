@@ -184,10 +184,12 @@ def make_child_environment() -> dict[str, str]:
 def _run_child(program: str, path: Path, name: str, options: Mapping[str, Any]) -> dict[str, Any]:
     """The result of `program`, or an `error` if it exceeds its time or its memory."""
     arguments = json.dumps([str(path), name, options]).encode()
-    settings: dict[str, Any] = {"env": make_child_environment(), "capture_output": True}
+    environment = make_child_environment()
     try:
         command = [sys.executable, "-m", program]
-        child = subprocess.run(command, input=arguments, timeout=PREVIEW_TIMEOUT_S, check=False, **settings)
+        child = subprocess.run(
+            command, input=arguments, env=environment, capture_output=True, timeout=PREVIEW_TIMEOUT_S, check=False
+        )
         return json.loads(child.stdout)
     except subprocess.TimeoutExpired:
         problem = f"its rows were not read within {PREVIEW_TIMEOUT_S:g} s"

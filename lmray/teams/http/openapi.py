@@ -165,7 +165,11 @@ def add_paths(document: dict[str, Any], paths: dict[str, dict[str, Any]]) -> Non
     security = {"security": [{"key": []}]} if "securitySchemes" in document["components"] else {}
     for path, operations in paths.items():
         for operation in operations.values():
-            operation |= security | {"parameters": [id] * ("{id}" in path) + operation.get("parameters", [])}
+            parameters = list(operation.get("parameters", []))
+            if "{id}" in path:
+                parameters.insert(0, id)
+            operation |= security
+            operation["parameters"] = parameters
     document["paths"] |= paths
 
 

@@ -73,7 +73,8 @@ class UploadParser:
         if not self._is_complete:
             raise RequestError(None, "the body ends before its last boundary", hint="upload the file again")
         has_expiry = ANCHOR in self._fields or SECONDS in self._fields
-        for name in self._known if has_expiry else self._known[:2]:
+        required = self._known if has_expiry else self._known[:2]
+        for name in required:
             if name not in self._fields:
                 raise RequestError(name, "is missing")
         if not self.num_bytes:

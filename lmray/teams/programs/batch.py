@@ -113,7 +113,12 @@ def _finish(attempt: BatchAttempt, shards: ShardStore, lines: Sequence[RequestLi
     """Writes the files and the usage, then the final status."""
     record = attempt.record
     files = attempt.files
-    status = "cancelled" if record.status == "cancelling" else "failed" if record.error else "completed"
+    if record.status == "cancelling":
+        status = "cancelled"
+    elif record.error:
+        status = "failed"
+    else:
+        status = "completed"
     paths = {role: files.make_spool_path(record.team) for role in ("output", "error")}
     key = record.key_name
     usage = Usage(key, record.usage_model)

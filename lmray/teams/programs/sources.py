@@ -71,9 +71,12 @@ def _guess(head: Sequence[DataRow], warn: Callable[[str], None], *, has_completi
 
 
 def _has_named_completion(mapping: Mapping | None) -> bool:
-    column = (
-        mapping.completion if isinstance(mapping, Columns) else mapping.output if isinstance(mapping, Alpaca) else ""
-    )
+    if isinstance(mapping, Columns):
+        column = mapping.completion
+    elif isinstance(mapping, Alpaca):
+        column = mapping.output
+    else:
+        return False
     return column.casefold() in COMPLETION_WORDS.split()
 
 
