@@ -28,7 +28,7 @@ StopSignal = Literal["continue", "save", "stop"]
 be preempted. `stop`: checkpoint it and exit."""
 
 WRITER_WAIT_S = 120.0
-
+"""How long a worker waits for one of an earlier attempt to release the run folder's write lock."""
 
 RemoteSampler = Callable[[Path, Sequence[Any], Callable[[int], None]], list[Any]]
 """Samples on separate rollout workers. Takes an adapter folder, the requests of `lmray.engines.native.sample`, and a
@@ -143,15 +143,24 @@ class Result:
     """Extras of the job kind, such as a sweep's trials or an endpoint's address. JSON types only."""
 
     def to_json(self) -> dict[str, Any]:
-        head = {"status": self.status, "run": self.run, "artifact": self.artifact, "metrics": dict(self.metrics)}
-        return head | {"seconds": round(self.seconds, 3)} | ({"details": dict(self.details)} if self.details else {})
+        fields = {
+            "status": self.status,
+            "run": self.run,
+            "artifact": self.artifact,
+            "metrics": dict(self.metrics),
+            "seconds": round(self.seconds, 3),
+        }
+        if self.details:
+            fields["details"] = dict(self.details)
+        return fields
 
     def seen_in(self, folder: Path) -> Result:
         """This result with its paths moved to the run folder `folder`: another machine may have written it."""
 
         def relocate(value: Any) -> Any:
-            inside = isinstance(value, str) and value.startswith(f"{self.run}/")
-            return str(folder) + value[len(self.run) :] if inside else value
+            if isinstance(value, str) and value.startswith(f"{self.run}/"):
+                return str(folder) + value.removeprefix(self.run)
+            return value
 
         details = {name: relocate(value) for name, value in self.details.items()}
         return replace(self, run=str(folder), details=details)
@@ -177,27 +186,34 @@ class LocalContext:
         run_storage: RunStorage | None = None,
         has_report: bool = True,
     ):
-        """`run_storage`: the run's durable storage; by default `folder` itself."""
-        self.has_report = has_report
-        self.run_storage = run_storage or FolderRunStorage(folder)
+        """`stop` and `preemption_notice` are polled for a stop request and for a node's notice of preemption.
+        `run_storage` is the run's durable storage, by default `folder` itself."""
         self.folder = folder
         self.scratch = scratch
         self.device = device
         self.threads = threads
+        self.has_report = has_report
         self._stop = stop
         self._preemption_notice = preemption_notice
-        self.retry = retry or Retry()
+
+        self.run_storage = run_storage or FolderRunStorage(folder)
         self.uploads_checkpoints = not self.run_storage.is_shared
+        self.retry = retry or Retry()
+        self._is_storage_down = False
+        self._last: Path | None = None
+        """The last committed checkpoint, which the hint of a storage error names."""
+
         folder.mkdir(parents=True, exist_ok=True)
         scratch.mkdir(parents=True, exist_ok=True)
         self._events = EventLog(folder / "events.jsonl")
         self._progress = ProgressFile(folder)
-        self._last: Path | None = None
-        self._is_storage_down = False
 
     def report(self, step: int, metrics: Mapping[str, float]) -> None:
-        """Training does not depend on the storage: lines that cannot be written are buffered. Losing them to a kill is
-        harmless, because their steps are in no checkpoint and will be repeated."""
+        """Appends the metrics of `step` to the event log.
+
+        Training does not depend on the storage: lines that cannot be written are buffered. Losing them to a kill is
+        harmless, because their steps are in no checkpoint and will be repeated.
+        """
         self._events.add(step, metrics)
         try:
             self._events.flush()
@@ -205,7 +221,7 @@ class LocalContext:
             reason = transient_reason(error)
             if reason is None:
                 raise
-            if not self._is_storage_down:
+            if not self._is_storage_down:  # one message for an outage, not one for each step
                 problem = f"writing {self._events.path} failed: {reason}"
                 self.retry.log(f"{problem}; training continues, and its metrics are buffered")
             self._is_storage_down = True
@@ -232,11 +248,13 @@ class LocalContext:
         self._commit(step, checkpoint, before)
 
     def _seal(self, step: int, checkpoint: Path, facts: Mapping[str, str | int]) -> None:
+        """Writes the manifest of the folder `checkpoint`, with the digests by which a resume verifies its files."""
         hint = f"{self.scratch} needs space for a checkpoint; {self.resume_hint()}"
         self.retry(f"writing {checkpoint}", lambda: write_manifest(checkpoint, step=step, **facts), hint=hint)
 
     def _commit(self, step: int, checkpoint: Path, before: Callable[[], object]) -> None:
-        name = self.folder / checkpoint_name(step)
+        """Makes the sealed `checkpoint` the run's latest, retrying while the storage is down, and removes old ones."""
+        target = self.folder / checkpoint_name(step)
 
         def write() -> None:
             # Events first: a resume drops events without a checkpoint, but cannot fill a gap in the events.
@@ -245,12 +263,14 @@ class LocalContext:
             self._make_checkpoint(checkpoint, step)
             self._is_storage_down = False  # `Retry` has logged the recovery
 
-        self._retry_storage(f"writing {name}", write)
-        self._last = name
+        self._retry_storage(f"writing {target}", write)
+        self._last = target
+
         with suppress(OSError):  # harmless: the next checkpoint or the next start removes them
             self.run_storage.remove_old_checkpoints()
 
     def _make_checkpoint(self, checkpoint: Path, step: int) -> None:
+        """Commits `checkpoint` in the run's storage. `GroupContext` overrides it to commit the parts of all ranks."""
         self.run_storage.commit(checkpoint, step)
 
     def resume_hint(self) -> str:
@@ -267,7 +287,9 @@ class LocalContext:
     def local_stop_signal(self) -> StopSignal:
         if self.is_stop_requested():
             return "stop"
-        return "save" if self._preemption_notice() else "continue"
+        if self._preemption_notice():
+            return "save"
+        return "continue"
 
     def is_stop_requested(self) -> bool:
         try:

@@ -32,7 +32,7 @@ from lmray.train.callbacks.base import TrainerCallback, TrainerState
 
 ADAPTER = "adapter.safetensors"
 STEP_BITS = 20
-"""Seeds of ranks differ in the bits below this one, seeds of steps in the bits from it on."""
+"""The shift of the step in a new seed. Ranks' seeds differ in the bits below, so no two ranks or steps share one."""
 
 
 def save_checkpoint(
@@ -58,12 +58,12 @@ def save_checkpoint(
         folder.mkdir(parents=True)
 
     def save_model() -> None:
-        clear()
+        clear()  # a retry starts from an empty folder
         parallel.save(folder)
 
-    def save_rest() -> None:
+    def save_other_state() -> None:
         save_tensors(get_rng_state(), folder / _rng_file(ctx.rank))
-        if ctx.rank == 0:
+        if ctx.rank == 0:  # the rest is stored once, and all ranks load this copy
             save_tensors(adapter.resume_state(parallel.model), folder / ADAPTER)
             for name, state_dict in callback_states.items():
                 _save_callback_state(state_dict, folder, name)
@@ -71,20 +71,22 @@ def save_checkpoint(
 
     if is_async:
         write(clear)
-        write(save_rest)
+        write(save_other_state)
         return parallel.save_async(folder, write)
+
     if parallel.saves_independently or ctx.world_size == 1:
         write(save_model)
     else:  # a collective cannot be retried: a failure on one rank ends the attempt
         save_model()
-    write(save_rest)
-    return lambda: None
+    write(save_other_state)
+    return lambda: None  # the folder is complete already
 
 
 def save_weights(
     folder: Path, parallel: ParallelModel, adapter: Adapter, ctx: RunContext, *, write: RetryingWrite
 ) -> None:
     """Saves the adapter, or a replicated full model, into `folder` on rank 0. Collective."""
+    # Gathering the shards takes all ranks, although only rank 0 writes.
     state = None if parallel.is_replicated else parallel.full_state_dict()
     if ctx.rank == 0:
         write(lambda: adapter.save(parallel.model, folder, state=state))
@@ -94,31 +96,37 @@ def save_sharded_model(target: Path, parallel: ParallelModel, ctx: RunContext) -
     """Saves a sharded full model as `target` in the run folder, atomically, one module at a time. The ranks write
     different files in parallel; with a bucket, rank 0 writes all. Collective. Raises CheckpointError on all ranks."""
     model = parallel.model
-    errors = list[LmrayError]()
+    # A temporary name is unique to the call that makes it, so all ranks take rank 0's.
     staging = ctx.folder / ctx.broadcast_from_rank0(lambda: make_temporary_path(target).name)
     hint = f"once {ctx.folder} can be written, the same command resumes"
+    errors = list[LmrayError]()
 
     def write(action: Callable[[], object]) -> None:
+        # After an error this rank stops writing but goes on gathering, because the others still need its shards.
+        if errors:
+            return
         try:
-            if not errors:
-                ctx.retry(f"writing {target}", action, hint=hint)
-        except LmrayError as error:  # the other ranks still need this one's shards
+            ctx.retry(f"writing {target}", action, hint=hint)
+        except LmrayError as error:
             errors.append(error)
 
     parallel.reshard()
     state = model.state_dict(keep_vars=True)
     dtype = get_compute_dtype(model)
-    ranks: dict[str, Any] = {"rank": ctx.rank, "num_writers": 1 if ctx.uploads_checkpoints else ctx.world_size}
 
     def read(name: str, rank: int) -> torch.Tensor | None:
         return parallel.gather_weight(state[name], dtype, rank)
 
+    # With a bucket, the ranks do not share the run folder.
+    num_writers = 1 if ctx.uploads_checkpoints else ctx.world_size
     ctx.broadcast_from_rank0(lambda: write(partial(staging.mkdir, exist_ok=True)))
     with ctx.sync_errors():
-        ModelWriter(model, dtype).write(staging, read, write=write, **ranks)
+        ModelWriter(model, dtype).write(staging, read, write=write, rank=ctx.rank, num_writers=num_writers)
         if errors:
             raise errors[0]
-    ctx.broadcast_from_rank0(lambda: ctx.retry(f"writing {target}", partial(move_folder, staging, target), hint=hint))
+
+    move_into_place = partial(move_folder, staging, target)
+    ctx.broadcast_from_rank0(lambda: ctx.retry(f"writing {target}", move_into_place, hint=hint))
 
 
 def load_checkpoint(
@@ -132,55 +140,77 @@ def load_checkpoint(
     num_dense_steps: int = 0,
 ) -> TrainerState:
     """Restores model, optimizer, callbacks and RNG state from the `folder` that `resume_from` has verified. Collective.
+
     Falls back to the previous checkpoint if a file in a bucket turns out to be corrupt. Raises CheckpointError if the
-    checkpoint is from another run or another sharding strategy. That of one of the first `num_dense_steps` restores
-    neither weights nor optimizer: they belong to the model before it was pruned."""
+    checkpoint is from another run or another sharding strategy. A checkpoint of one of the first `num_dense_steps`
+    steps restores neither weights nor optimizer: they belong to the model before it was pruned.
+    """
     folder = _fetch_required(folder, run_key, parallel, ctx)
     state = TrainerState.from_json(json.loads((folder / "progress.json").read_text(encoding="utf-8")))
-    if not 0 < state.step <= num_dense_steps:
+
+    is_of_dense_model = 0 < state.step <= num_dense_steps
+    if not is_of_dense_model:
         parallel.load(folder)
         adapter.resume(parallel.model, load_file(folder / ADAPTER), step=state.step)
+
     for name, callback in _by_state_name(callbacks):
-        if state_dict := _load_callback_state(folder, name):
+        state_dict = _load_callback_state(folder, name)
+        if state_dict:
             callback.load_state_dict(state_dict)
+
     _load_rng_state(folder / _rng_file(ctx.rank), step=state.step)
     return state
 
 
 def _by_state_name(callbacks: Sequence[TrainerCallback]) -> Iterator[tuple[str, TrainerCallback]]:
-    """Each callback with its `state_name`; repeated names are numbered."""
+    """Yields each callback with the name of its files: its `state_name`, numbered if it is repeated."""
     counts = Counter[str]()
     for callback in callbacks:
         name = callback.state_name
         counts[name] += 1
-        yield name if counts[name] == 1 else f"{name}.{counts[name]}", callback
+        if counts[name] > 1:
+            name = f"{name}.{counts[name]}"
+        yield name, callback
 
 
 def _save_callback_state(state_dict: Mapping[str, Any], folder: Path, name: str) -> None:
-    if tensors := {key: value for key, value in state_dict.items() if isinstance(value, torch.Tensor)}:
+    """Writes the tensors of `state_dict` as safetensors and the rest as JSON, so that nothing is pickled."""
+    tensors = {key: value for key, value in state_dict.items() if isinstance(value, torch.Tensor)}
+    if tensors:
         save_tensors(tensors, folder / f"{name}.safetensors")
-    if others := {key: value for key, value in state_dict.items() if key not in tensors}:
+
+    others = {key: value for key, value in state_dict.items() if key not in tensors}
+    if others:
         write_json(folder / f"{name}.json", others)
 
 
 def _load_callback_state(folder: Path, name: str) -> dict[str, Any]:
-    tensor_file = folder / f"{name}.safetensors"
+    state_dict: dict[str, Any] = {}
     json_file = folder / f"{name}.json"
-    others = json.loads(json_file.read_text(encoding="utf-8")) if json_file.is_file() else {}
-    return others | (load_file(tensor_file) if tensor_file.is_file() else {})
+    if json_file.is_file():
+        state_dict |= json.loads(json_file.read_text(encoding="utf-8"))
+
+    tensor_file = folder / f"{name}.safetensors"
+    if tensor_file.is_file():
+        state_dict |= load_file(tensor_file)
+    return state_dict
 
 
 def _fetch_required(folder: Path, run_key: str, parallel: ParallelModel, ctx: RunContext) -> Path:
     """Returns the checkpoint to load, after fetching every file that this rank reads. With another world size or
     strategy those are more than `resume_from` has fetched."""
     ctx.broadcast_from_rank0(lambda: _check_run_key(folder, run_key))
-    if not ctx.uploads_checkpoints:
+    if not ctx.uploads_checkpoints:  # every rank sees the whole folder
         return folder
+
     try:
         with ctx.sync_errors():
-            for file in sorted({*parallel.list_shards(folder), _rng_file(ctx.rank)} & {*list_files(folder)}):
+            wanted = {*parallel.list_shards(folder), _rng_file(ctx.rank)}
+            stored = set(list_files(folder))  # a rank that has joined since has no RNG file
+            for file in sorted(wanted & stored):
                 ctx.localize(folder / file)
-    except ArtifactError:  # the rank that verified this file had a good copy in its cache
+    except ArtifactError:
+        # A file is corrupt in the bucket. It passed `resume_from`, whose rank had a good copy in its cache.
         older = ctx.resume_from()
         if older is None or older == folder:
             raise
@@ -189,8 +219,8 @@ def _fetch_required(folder: Path, run_key: str, parallel: ParallelModel, ctx: Ru
 
 
 def _check_run_key(folder: Path, run_key: str) -> None:
-    hint = "remove this checkpoint; the run then resumes from the previous one"
-    if read_json(folder / MANIFEST, hint=hint)["run_key"] != run_key:
+    manifest = read_json(folder / MANIFEST, hint="remove this checkpoint; the run then resumes from the previous one")
+    if manifest["run_key"] != run_key:
         hint = "give the job another name"
         raise CheckpointError(str(folder), "belongs to another run", allowed=run_key[:12], hint=hint)
 
@@ -201,8 +231,10 @@ def _rng_file(rank: int) -> str:
 
 def get_rng_state() -> dict[str, torch.Tensor]:
     """The state of every random number generator that a step uses."""
-    cuda = {"cuda": torch.cuda.get_rng_state()} if torch.cuda.is_initialized() else {}
-    return {"cpu": torch.get_rng_state(), **cuda}
+    state = {"cpu": torch.get_rng_state()}
+    if torch.cuda.is_initialized():  # otherwise asking for its state would initialize CUDA
+        state["cuda"] = torch.cuda.get_rng_state()
+    return state
 
 
 def _load_rng_state(path: Path, *, step: int) -> None:
@@ -221,7 +253,7 @@ def set_rng_state(state: Mapping[str, torch.Tensor], *, step: int) -> None:
         return
     if "cuda" in state:
         torch.cuda.set_rng_state(state["cuda"])
-    else:
+    else:  # the state was saved by a run on CPUs
         torch.cuda.manual_seed(_seed_for_step(step))
 
 

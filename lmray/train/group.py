@@ -34,7 +34,7 @@ from lmray.storage.files import make_temporary_path, verify_manifest
 T = TypeVar("T")
 
 COLLECTIVE_TIMEOUT_S = 1860.0
-"""Minimum timeout of the model's collectives."""
+"""Minimum timeout of the model's collectives: a minute more than the watchdog's default."""
 CONTROL_TIMEOUT = timedelta(hours=2)
 """Timeout of control messages: longer than any storage retry. A dead rank is still noticed at once."""
 
@@ -47,7 +47,7 @@ class GroupContext(LocalContext):
         self.rank = rank
         self.world_size = world_size
         self._steps = ControlGroup(rank, world_size)
-        self._commits = ControlGroup(rank, world_size)
+        self._commits = ControlGroup(rank, world_size)  # for the thread that commits checkpoints
 
     def report(self, step: int, metrics: Mapping[str, float]) -> None:
         if self.rank == 0:
@@ -63,12 +63,18 @@ class GroupContext(LocalContext):
         **facts: str | int,
     ) -> None:
         retry = partial(self._retry_storage, f"writing {self.folder / checkpoint_name(step)}")
+
+        # No rank adds its part before all have completed theirs.
         with self._commits.sync_errors():
             finish()
+
+        # Rank 0 names the unfinished checkpoint, and every rank adds its part under that name.
         name = self._commits.broadcast_from_rank0(lambda: retry(lambda: self.run_storage.begin_checkpoint(step)))
         with self._commits.sync_errors():
             self._seal(step, checkpoint, facts)
             retry(lambda: self.run_storage.add_part(checkpoint, name, self.rank))
+
+        # All parts are there now, so rank 0 makes them a checkpoint that `resume_from` finds.
         self._commits.broadcast_from_rank0(lambda: self._commit(step, Path(name), before))
         self.run_storage.cache_part(checkpoint, name)
         self._last = self.folder / checkpoint_name(step)
@@ -77,27 +83,34 @@ class GroupContext(LocalContext):
         self.run_storage.commit_parts(checkpoint.name, step, num_parts=self.world_size)
 
     def resume_from(self) -> Path | None:
-        """The ranks work in parallel and together verify every file; corruption on one rank makes all fall back. From
-        a bucket, each rank has only the files that `assign_files` gives it; `localize` fetches any other."""
+        """The folder of the last checkpoint that is valid on all ranks, or None for a new run. Collective.
+
+        The ranks work in parallel and together verify every file; corruption on one rank makes all fall back. From a
+        bucket, each rank has only the files that `assign_files` gives it; `localize` fetches any other.
+        """
         if isinstance(self.run_storage, BucketRunStorage):
             bucket = self.run_storage.checkpoints
-            own_files = self._assign_files(with_shared=True)
+            own_files = self._assign_files(with_shared=True)  # each rank needs its own copy of the shared files
             name = self._find_latest_valid(bucket.clean_up, lambda name: bucket.fetch(name, own_files), bucket.reject)
             self.broadcast_from_rank0(lambda: self._retry_reading(bucket.remove_old))
         else:
             name = self._find_latest_valid(self._clean_up, self._verify, partial(checkpoints.reject, self.folder))
-        self._events = EventLog(self._events.path)  # as in `LocalContext.resume_from`
+
+        self._events = EventLog(self._events.path)  # drops lines that an earlier attempt could not write
         self._last = self.folder / name if name else None
         return self._last
 
     def _assign_files(self, *, with_shared: bool) -> Callable[[Iterable[str]], list[str]]:
+        """A function that selects, from a checkpoint's files, those that this rank is responsible for."""
         return partial(assign_files, rank=self.rank, world_size=self.world_size, with_shared=with_shared)
 
     def _clean_up(self) -> list[str]:
+        """Removes what earlier attempts left unfinished in the run folder, and returns the checkpoints' names."""
         checkpoints.clean_up(self.folder)
         return checkpoints.list_names(self.folder)
 
     def _verify(self, name: str) -> None:
+        # All ranks see the same folder, so it is enough that rank 0 verifies the shared files.
         verify_manifest(self.folder / name, self._assign_files(with_shared=self.rank == 0))
 
     def _retry_reading(self, fn: Callable[[], T]) -> T:
@@ -106,7 +119,8 @@ class GroupContext(LocalContext):
     def _find_latest_valid(
         self, clean_up: Callable[[], list[str]], verify: Callable[[str], object], reject: Callable[[str], None]
     ) -> str | None:
-        """`verify` runs on every rank, the others on rank 0. `clean_up` returns the checkpoints' names."""
+        """The name of the newest checkpoint that passes `verify` on every rank, if there is one. On rank 0 only,
+        `clean_up` returns the checkpoints' names, and `reject` is called for each that fails. Collective."""
 
         def verify_on_all(name: str) -> None:
             with self.sync_errors():
@@ -132,6 +146,7 @@ class GroupContext(LocalContext):
         shards would end up on a local disk. Does not apply to a bucket."""
         if not self.run_storage.is_shared:
             return
+
         name = self.broadcast_from_rank0(lambda: self._retry_storage(f"writing {self.folder}", self._probe))
         try:
             with self.sync_errors():
@@ -142,6 +157,7 @@ class GroupContext(LocalContext):
             self.broadcast_from_rank0(lambda: self._remove_probe(name))
 
     def _probe(self) -> str:
+        """Creates an empty file in the run folder for the other ranks to look for, and returns its name."""
         probe = make_temporary_path(self.folder / "shared")
         probe.touch()
         return probe.name
@@ -169,22 +185,27 @@ class ControlGroup:
         self._group: Any = dist.new_group(backend="gloo", timeout=CONTROL_TIMEOUT) if world_size > 1 else None
 
     def broadcast_from_rank0(self, fn: Callable[[], T]) -> T:
-        """See `RunContext.broadcast_from_rank0`."""
-        outcome: list[Any] = [None]
-        try:
-            outcome[0] = (fn() if self.rank == 0 else None, None)
-        except LmrayError as caught:
-            outcome[0] = (None, caught)
+        """Calls `fn` on rank 0 only, and returns its result or raises its LmrayError on every rank."""
+        # One pair of value and error, in a list because `broadcast_object_list` fills it in place.
+        outcome: list[Any] = [(None, None)]
+        if self.rank == 0:
+            try:
+                outcome[0] = (fn(), None)
+            except LmrayError as caught:
+                outcome[0] = (None, caught)
+
         if self._group is not None:
+            # Rank 0 may be waiting out a storage outage, which the watchdog must not take for a hang.
             with HEARTBEAT.suspend("waiting for rank 0"):
                 dist.broadcast_object_list(outcome, src=0, group=self._group)
+
         value, error = outcome[0]
         if error is not None:
             raise error
         return cast(T, value)
 
     def broadcast_async(self, fn: Callable[[], int]) -> Callable[[], int]:
-        """See `RunContext.broadcast_async`."""
+        """Calls `fn` on rank 0, and starts to broadcast its integer. The returned function waits for the value."""
         number = torch.tensor(fn() if self.rank == 0 else 0)
         if self._group is None:
             return lambda: int(number)
@@ -194,23 +215,25 @@ class ControlGroup:
             activity = HEARTBEAT.activity
             with HEARTBEAT.suspend("waiting for rank 0"):
                 work.wait()
-            HEARTBEAT.beat(activity)
+            HEARTBEAT.beat(activity)  # or a later hang would be reported as this wait
             return int(number)
 
         return wait
 
     @contextmanager
     def sync_errors(self) -> Iterator[None]:
-        """See `RunContext.sync_errors`."""
+        """Waits for all ranks at the end of the block, and raises on each the LmrayError of the lowest that had one."""
         local_error: LmrayError | None = None
         try:
             yield
         except LmrayError as error:
             local_error = error
+
         errors: list[LmrayError | None] = [local_error] * self.world_size
         if self._group is not None:
             with HEARTBEAT.suspend("waiting for all ranks"):
                 dist.all_gather_object(errors, local_error, group=self._group)
+
         for error in errors:
             if error is not None:
                 raise error
@@ -224,6 +247,7 @@ def torchrun_context(
     GPUs, else gloo; the process group ends with the block. `step_timeout_s`: the job's, if above the default."""
     device = f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu"
     join_process_group(device, step_timeout_s)
+
     try:
         with tempfile.TemporaryDirectory(prefix="lmray-") as scratch:
             settings |= {"scratch": Path(scratch), "device": device, "threads": threads}
@@ -232,7 +256,8 @@ def torchrun_context(
                 context.start_syncing(stack)
                 yield context
     except BaseException:
-        if device == "cpu":  # NCCL would wait for messages that never come; its groups end with the process
+        # After an error, destroying NCCL's groups would wait for messages that never come. They end with the process.
+        if device == "cpu":
             dist.destroy_process_group()
         raise
     dist.destroy_process_group()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Protocol
@@ -23,7 +24,8 @@ class BatchSource(Protocol):
     """Whether batches are independent of the model's weights, so that a background thread may load them ahead."""
 
     def get_batch(self, start: int) -> tuple[Rows, list[int]]:
-        """A collection of rows, and the indices into it, of the step that follows the first `start` samples."""
+        """The global batch of the step that follows the first `start` samples: a collection of rows, and the indices of
+        the step's rows in it."""
         ...
 
     def evaluate(self) -> dict[str, float] | None:
@@ -42,7 +44,8 @@ class SamplerBatchSource:
         self._sampler = ShuffleSampler(len(rows), seed)
 
     def get_batch(self, start: int) -> tuple[Rows, list[int]]:
-        return self._rows, self._sampler.get_indices(start, min(start + self._plan.rows_per_step, self._plan.samples))
+        end = min(start + self._plan.rows_per_step, self._plan.samples)  # the last step may be short
+        return self._rows, self._sampler.get_indices(start, end)
 
     def evaluate(self) -> dict[str, float] | None:
         return None
@@ -61,16 +64,22 @@ class MicroBatchCollator:
     @property
     def shard(self) -> tuple[int, int]:
         """The data-parallel rank and world size. The ranks of a context-parallel group have the same rows."""
-        size = self.policy.parallel.context_parallel
-        return self.ctx.rank // size, self.ctx.world_size // size
+        group_size = self.policy.parallel.context_parallel
+        return self.ctx.rank // group_size, self.ctx.world_size // group_size
 
     def split(self, rows: Rows, indices: Sequence[int], size: int) -> MicroBatches:
-        """This rank's part of `indices` in micro-batches of `size`; dummies (the first row) even out the ranks."""
+        """This rank's part of the step's `indices`, as micro-batches of at most `size` rows."""
         local = self.select_local(indices)
         chunks = [local[first : first + size] for first in range(0, len(local), size)]
-        max_local = -(-len(indices) // self.shard[1])  # rank 0 has the most rows
-        num_dummy = -(-max_local // size) - len(chunks)
-        return MicroBatches([self.collate(rows, chunk) for chunk in [*chunks, *[indices[:1]] * num_dummy]], num_dummy)
+
+        # Passes may be collective, so every rank runs as many as rank 0, which has the most rows. A rank that is short
+        # of micro-batches adds dummies, each made of the step's first row.
+        _, world_size = self.shard
+        max_local_rows = math.ceil(len(indices) / world_size)
+        num_dummy = math.ceil(max_local_rows / size) - len(chunks)
+        chunks += [indices[:1]] * num_dummy
+
+        return MicroBatches([self.collate(rows, chunk) for chunk in chunks], num_dummy)
 
     def select_local(self, indices: Sequence[int]) -> Sequence[int]:
         """This rank's part of `indices`: every n-th, or a run of neighboring rows if those share their prompt."""
@@ -78,10 +87,14 @@ class MicroBatchCollator:
         sharing = self.policy.prefix_sharing
         if sharing is None or not sharing.keeps_groups:
             return indices[rank::world_size]
-        counts = [len(indices[other::world_size]) for other in range(rank + 1)]
-        return sorted(indices)[sum(counts[:-1]) : sum(counts)]
+
+        # Each rank gets as many rows as it would above, which `split` relies on.
+        counts = [len(indices[other::world_size]) for other in range(world_size)]
+        start = sum(counts[:rank])
+        return sorted(indices)[start : start + counts[rank]]
 
     def collate(self, rows: Rows, indices: Sequence[int]) -> Batch:
+        """The `rows` at `indices` as one micro-batch on the host, laid out as the policy's kernels need it."""
         policy = self.policy
         batch = collate(
             policy.join_rows([rows[index] for index in indices]),
@@ -93,4 +106,7 @@ class MicroBatchCollator:
         batch = replace(batch, row_indices=tuple(indices))
         if policy.prefix_sharing is not None:
             batch = policy.prefix_sharing.attach_tree(batch, policy.padded_length)
-        return batch.pin_memory() if self.ctx.device.startswith("cuda") else batch
+
+        if self.ctx.device.startswith("cuda"):
+            return batch.pin_memory()  # so that the copy to the GPU need not block
+        return batch

@@ -36,7 +36,7 @@ from lmray.models.merge_in_memory import merge_and_round
 from lmray.models.precision import cast_weights, disable_input_casts, get_stored_dtype
 from lmray.models.quiet import quiet
 from lmray.resources.hardware import release_heap, set_mmap_threshold
-from lmray.sharding.base import ParallelModel
+from lmray.sharding.base import Fill, ParallelModel
 from lmray.storage.files import replace_folder
 from lmray.train import shared
 from lmray.train.initial_adapter import load_initial_adapter
@@ -56,49 +56,34 @@ SIZE_FACTS = ("disk_bytes", "host_bytes")
 def make_policy(
     job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext, *, base_deltas: LoraDeltas = NO_DELTAS
 ) -> Policy:
-    """The parallelized model with its adapter and optimizer. Depends only on the job, the plan, and `base_deltas`,
-    which are added to the base weights."""
+    """Builds the parallelized model with its adapter and optimizer. It depends only on the job, the plan, and
+    `base_deltas`, which are added to the base weights. Collective."""
     sharding: Any = Component(SHARDINGS).decode(plan.sharding)
-    if sharding.sharded_state and plan.device == "cpu":  # a job that shards is short of memory
+    if sharding.sharded_state and plan.device == "cpu":  # a job that shards has no memory to lose to fragmentation
         set_mmap_threshold()
-    fill: dict[str, Any] = {}
-    with ctx.sync_errors():
+
+    fill = None
+    with ctx.sync_errors():  # so that no rank goes on to a collective if another cannot load the model
         if plan.loading == "by part":
-            deferred = DeferredModel(prepared.model.folder, plan.dtype, **_load_options(job, plan))
-            fill = {"fill": deferred.materialize}
-            _configure(job, plan, deferred.model)
-            with deferred.use_placeholders() if job.adapter.artifact_kind == "adapter" else nullcontext():
-                adapted = attach_adapter(job, plan, deferred.model)
-            if job.model.quantization:
-                deferred.quantize_to_nf4(ctx.device)
+            adapted, fill = _build_deferred_model(job, plan, prepared, ctx.device)
         else:
-            device = _load_device(job, sharding, ctx.device)
-            is_unchanged = job.adapter.is_pure_lora and sharding.name == "single" and not base_deltas
-            base = load_base_model(job, plan, prepared, device, may_share=is_unchanged)
-            apply_deltas(base, base_deltas)
-            adapted = attach_adapter(job, plan, base)
-            del base
+            adapted = _load_full_model(job, plan, prepared, sharding, ctx.device, base_deltas)
         load_initial_adapter(job, adapted)
         teacher = Teacher.load(prepared.teacher, dtype=plan.dtype, device=ctx.device) if prepared.teacher else None
-    torch.manual_seed(job.train.seed + ctx.rank)  # different dropout masks on each rank
 
-    def make_optimizer(model: torch.nn.Module) -> torch.optim.Optimizer:
-        groups = job.adapter.parameter_groups(model)
-        args = job.train
-        return args.optim.make_optimizer(groups, learning_rate=args.learning_rate, weight_decay=args.weight_decay)
+    # The adapter was initialized from one seed on all ranks. From here on, each needs its own dropout masks.
+    torch.manual_seed(job.train.seed + ctx.rank)
+    parallel = _parallelize(job, plan, ctx, sharding, adapted, fill)
 
-    parallel = sharding.parallelize(adapted, make_optimizer, ctx.device, dtype=plan.dtype, **fill)
-    if plan.data.get("images") and (inputs := get_image_inputs(parallel.model)) and ctx.world_size > 1:
-        inputs.is_trained = bool(job.model.vision.trained_parts)
-        inputs.max_over_ranks = _make_tower_sync(job, sharding, parallel, ctx)
     objective = job.method.objective()
     method_callback = job.method.make_callback(parallel, steps=plan.steps, seed=job.train.seed)
     fused = make_fused_kernels(parallel.model, method_callback) if plan.kernels == "fused" else None
     liger = LigerKernels(parallel.model) if plan.kernels == "liger" else None
     folded = FoldedLora(parallel.model) if folds_lora(job, plan.kernels) else None
     loss_contexts = make_loss_contexts(job.train, parallel.model, fused, liger, folded)
-    coefficient = plan.model.get("router_aux_loss_coef")
-    release_heap()
+
+    release_heap()  # what loading has freed is in fragments too small for a step's tensors
+    aux_loss_coef = plan.model.get("router_aux_loss_coef")
     return Policy(
         parallel,
         objective,
@@ -107,7 +92,7 @@ def make_policy(
         fused=fused,
         loss_contexts=loss_contexts,
         method_callback=method_callback,
-        load_balancing=LoadBalancing(parallel.model, coefficient) if coefficient else None,
+        load_balancing=LoadBalancing(parallel.model, aux_loss_coef) if aux_loss_coef else None,
         teacher=teacher,
         prefix_sharing=plan.prefix_sharing,
         pooler=prepared.pooler,
@@ -115,18 +100,73 @@ def make_policy(
     )
 
 
+def _build_deferred_model(
+    job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, device: str
+) -> tuple[torch.nn.Module, Fill]:
+    """The model with its adapter, its base weights still on the meta device, and the function that loads them. The
+    sharding strategy calls that, so that no rank holds much more than its shard."""
+    deferred = DeferredModel(prepared.model.folder, plan.dtype, **_load_options(job, plan))
+    _configure(job, plan, deferred.model)
+
+    # An adapter is created on the device of the weights that it adapts, and on the meta device would get no values.
+    placeholders = deferred.use_placeholders() if job.adapter.artifact_kind == "adapter" else nullcontext()
+    with placeholders:
+        adapted = attach_adapter(job, plan, deferred.model)
+
+    if job.model.quantization:
+        deferred.quantize_to_nf4(device)
+    return adapted, deferred.materialize
+
+
+def _load_full_model(
+    job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, sharding: Any, device: str, base_deltas: LoraDeltas
+) -> torch.nn.Module:
+    """Loads all weights of the base model, adds `base_deltas` to them, and attaches the adapter."""
+    if "weights" in sharding.sharded_state:  # only this rank's shard will go to its GPU
+        device = "cpu"
+    is_base_unchanged = job.adapter.is_pure_lora and sharding.name == "single" and not base_deltas
+    base = load_base_model(job, plan, prepared, device, may_share=is_base_unchanged)
+    apply_deltas(base, base_deltas)
+    return attach_adapter(job, plan, base)
+
+
+def _parallelize(
+    job: TrainJob, plan: TrainPlan, ctx: RunContext, sharding: Any, adapted: torch.nn.Module, fill: Fill | None
+) -> ParallelModel:
+    """Hands `adapted` to the sharding strategy, which moves it to the device and creates its optimizer. Collective."""
+
+    def make_optimizer(model: torch.nn.Module) -> torch.optim.Optimizer:
+        groups = job.adapter.parameter_groups(model)
+        args = job.train
+        return args.optim.make_optimizer(groups, learning_rate=args.learning_rate, weight_decay=args.weight_decay)
+
+    if fill is None:  # only the strategies that shard weights have this parameter
+        parallel = sharding.parallelize(adapted, make_optimizer, ctx.device, dtype=plan.dtype)
+    else:
+        parallel = sharding.parallelize(adapted, make_optimizer, ctx.device, dtype=plan.dtype, fill=fill)
+
+    # Ranks get different numbers of images, or none, but must all take part in the vision tower's collectives.
+    image_inputs = get_image_inputs(parallel.model) if plan.data.get("images") else None
+    if image_inputs and ctx.world_size > 1:
+        image_inputs.is_trained = bool(job.model.vision.trained_parts)
+        image_inputs.max_over_ranks = _make_tower_sync(job, sharding, parallel, ctx)
+    return parallel
+
+
 def _make_tower_sync(
     job: TrainJob, sharding: Any, parallel: ParallelModel, ctx: RunContext
 ) -> Callable[[int], int] | None:
-    """The maximum over all ranks, if a pass through the tower is collective: because it gathers sharded weights, or
-    because its backward pass reduces sharded gradients. Otherwise ranks without images need not wait for it."""
-    gathers = "weights" in sharding.sharded_state
-    if not gathers and not (sharding.sharded_state and job.model.vision.trained_parts):
+    """A function that returns the maximum of a count over all ranks, so that all run the vision tower equally often.
+    None if a pass through the tower is not collective: ranks without images then need not wait for it."""
+    gathers_weights = "weights" in sharding.sharded_state
+    reduces_gradients = sharding.sharded_state and job.model.vision.trained_parts
+    if not gathers_weights and not reduces_gradients:
         return None
 
     def max_over_ranks(count: int) -> int:
-        if not gathers and not torch.is_grad_enabled():
+        if not gathers_weights and not torch.is_grad_enabled():  # only the backward pass is collective
             return count
+        # `parallel` can only sum, so each rank puts its count into a slot of its own.
         counts = torch.zeros(ctx.world_size, dtype=torch.int64)
         counts[ctx.rank] = count
         return int(parallel.all_reduce_tensor(counts).max())
@@ -148,39 +188,44 @@ def make_loss_contexts(
     if args.torch_compile:
         compiled = CompiledLayers(model)
         loss_contexts.append(lambda _: compiled.activate())
-    if (alpha := args.neftune_noise_alpha) is not None:
+    alpha = args.neftune_noise_alpha
+    if alpha is not None:
         loss_contexts.append(lambda batch: add_embedding_noise(model, alpha, batch.example_lengths))
+
     if args.gradient_checkpointing:
-        recompute = fused.reactivate if fused else nullcontext
+        # Layers are recomputed in the backward pass, after the contexts above have ended, and need the same kernels.
         patches = [disable_input_casts(model), *(kernel.patches for kernel in kernels)]
-        enable_gradient_checkpointing(model, None if args.torch_compile else recompute, patches)
+        recompute = fused.reactivate if fused else nullcontext
+        if args.torch_compile:  # the recomputation is part of the compiled graph
+            recompute = None
+        enable_gradient_checkpointing(model, recompute, patches)
     if args.activation_offloading:
         enable_activation_offloading(model)
     return loss_contexts
 
 
-def _load_device(job: TrainJob, sharding: Any, device: str) -> str:
-    """The device to load the full model to. With sharded weights, only a worker's shard goes to its GPU."""
-    return "cpu" if "weights" in sharding.sharded_state else device
-
-
 def load_base_model(
     job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, device: str, *, may_share: bool = False
 ) -> torch.nn.Module:
-    """`may_share`: its weights stay as they are, so that the trials of a sweep need not load them again."""
+    """Loads the job's base model onto `device`. `may_share` promises that its weights will stay as they are, so that
+    the trials of a sweep can share one copy."""
     folder = prepared.model.folder
     options = _load_options(job, plan) | {"quantization": job.model.quantization, "device": device}
-    may_share = may_share and prepared.model.find_image_processor() is None  # image inputs are bound to their model
-    key = repr([folder, prepared.model.digest, plan.dtype, plan.kernels, options]) if may_share else None
-    model = shared.get_or_load_model(key, lambda: load_model(folder, plan.dtype, **options))
+
+    cache_key = None
+    if may_share and prepared.model.find_image_processor() is None:  # image inputs are bound to their model
+        cache_key = repr([folder, prepared.model.digest, plan.dtype, plan.kernels, options])
+
+    model = shared.get_or_load_model(cache_key, lambda: load_model(folder, plan.dtype, **options))
     _configure(job, plan, model)
     return model
 
 
 def _configure(job: TrainJob, plan: TrainPlan, model: torch.nn.Module) -> None:
-    """Sets the attention for packed sequences, and enables the cache of image features: the frozen parts of `model`
-    have the base model's weights."""
+    """Sets the attention of a freshly loaded `model` for packed sequences, and enables its cache of image features."""
     set_packed_attention(model, plan.packed_attention)
+
+    # The base model identifies the cached features even after training, because only frozen parts are cached.
     identity = plan.model["digest"], plan.dtype, job.model.quantization
     enable_feature_cache(model, *identity, trained_parts=job.model.vision.trained_parts)
 
@@ -189,10 +234,15 @@ def attach_adapter(job: TrainJob, plan: TrainPlan, model: torch.nn.Module) -> to
     """Attaches the job's freshly initialized adapter to `model`."""
     adapter = resolve_adapter(job, plan.steps).with_tokens(plan.model.get("token_ids", ()))
     adapter = adapter.with_target_rule(plan.model.get("target_rule", "peft"))
-    return adapter.attach(job.method.with_head(model.requires_grad_(False)), seed=job.train.seed)
+
+    model.requires_grad_(False)  # the adapter then marks what is trained
+    return adapter.attach(job.method.with_head(model), seed=job.train.seed)
 
 
 def _load_options(job: TrainJob, plan: TrainPlan) -> dict[str, Any]:
+    """The arguments that `load_model` and `DeferredModel` share."""
+    # `transformers` chooses the attention, unless it is FlashAttention or the job has named it. Packed attention is set
+    # after loading, in `_configure`.
     is_explicit = job.model.attn_implementation == plan.attention and not plan.packed_attention
     return {
         "attn_implementation": plan.attention if is_explicit or plan.attention == FLASH else None,
@@ -204,20 +254,22 @@ def _load_options(job: TrainJob, plan: TrainPlan) -> dict[str, Any]:
 
 @dataclass
 class TrainedModel:
-    """The outcome of training. `weights`: the model or, if it was sharded or freed, the folder that the adapter saved
-    it to. `finalizer`: the method's conversion of the model, if it has one."""
+    """The outcome of training, which rank 0 saves and evaluates."""
 
     job: TrainJob
     plan: TrainPlan
     prepared: PreparedTraining
     device: str
     weights: torch.nn.Module | Path
+    """The model or, if it was sharded or freed, the folder that the adapter saved it to."""
     finalizer: ModelFinalizer | None = None
+    """The method's conversion of the trained model into the saved one, if it has one."""
     is_finalized: bool = False
     """Whether `finalizer` has been applied to `weights`."""
     load_quantized: Callable[[], torch.nn.Module] | None = None
     """Loads the result, once that is a quantized model."""
     _num_finalized: int | None = None
+    """The number of parameters after the conversion."""
 
     def load(self) -> torch.nn.Module:
         """The model to evaluate, in the form in which it is saved."""
@@ -228,9 +280,10 @@ class TrainedModel:
         return self._finalize().to(self.device)
 
     def _finalize(self) -> Any:
+        """The converted model. The finalizer consumes the trained one, so it is applied only once."""
         assert self.finalizer is not None
         if not self.is_finalized:
-            shared.release_model()
+            shared.release_model()  # the conversion may change base weights that a sweep's next trial would reuse
             model = self.finalizer.finalize(self._load_trained(), self._save_dtype)
             set_packed_attention(model, self.plan.packed_attention)
             self.weights = model
@@ -242,7 +295,7 @@ class TrainedModel:
     def release(self, saved: Path) -> None:
         """Frees the model, which has been `saved` and is not loaded again."""
         self.weights = saved
-        if self.job.evaluate.engine is not None or self.job.quantize:  # which need the memory
+        if self.job.evaluate.engine is not None or self.job.quantize:  # both need the shared model's memory
             shared.release_model()
         free_memory()
 
@@ -251,14 +304,19 @@ class TrainedModel:
         return choose_save_dtype(self.job, self.plan, self.prepared)
 
     def _load_trained(self) -> torch.nn.Module:
+        """The model as it was trained: the one in memory, or else loaded from its folder."""
         if isinstance(self.weights, torch.nn.Module):
             return self.weights
-        if self.job.adapter.artifact_kind == "model" or self.is_finalized:  # its config already has the RoPE scaling
+
+        if self.job.adapter.artifact_kind == "model" or self.is_finalized:
+            # The folder holds a full model, whose config already has the RoPE scaling.
             options = _load_options(self.job, self.plan) | {"rope_scaling": None, "device": self.device}
             model = load_model(self.weights, self.plan.dtype, **options)
             _configure(self.job, self.plan, model)
             return model
-        model = attach_adapter(self.job, self.plan, load_base_model(self.job, self.plan, self.prepared, self.device))
+
+        model = load_base_model(self.job, self.plan, self.prepared, self.device)
+        model = attach_adapter(self.job, self.plan, model)
         self.job.adapter.load(model, self.weights)
         return model.to(self.device)
 
@@ -268,6 +326,7 @@ class TrainedModel:
         return self._num_finalized or self.plan.model["parameters"]
 
     def save(self, folder: Path) -> None:
+        """Writes the adapter or the full model into `folder`, converted if the method has a finalizer."""
         if merges_on_disk(self.job, self.plan.loading):
             self._merge_on_disk(folder)
         elif self.finalizer is not None:
@@ -275,15 +334,16 @@ class TrainedModel:
             compute_dtype = model.dtype
             with quiet():
                 cast_weights(model, self._save_dtype).save_pretrained(folder)
-            cast_weights(model, compute_dtype)
+            cast_weights(model, compute_dtype)  # back, because this model is evaluated next
             parent = {name: value for name, value in self.plan.model.items() if name not in SIZE_FACTS}
             self.finalizer.write_metadata(folder, model, parent)
         elif isinstance(self.weights, torch.nn.Module):
             self.job.adapter.save(self.weights, folder)
-        else:
+        else:  # the weights are in a folder already
             replace_folder(self.weights, folder, link=True)
 
     def _merge_on_disk(self, folder: Path) -> None:
+        """Merges the saved adapter into the pruned model's files a weight at a time, without loading the model."""
         assert isinstance(self.weights, Path)
         write_merged(self.prepared.model.folder, self.weights, folder)
         self.weights = folder
@@ -297,15 +357,19 @@ class RecoveryFinalizer:
 
     def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
         compute_dtype = adapted.dtype
-        merged = merge_and_round(adapted, dtype) if isinstance(adapted, PeftModel) else cast_weights(adapted, dtype)
+        if isinstance(adapted, PeftModel):
+            merged = merge_and_round(adapted, dtype)
+        else:
+            merged = cast_weights(adapted, dtype)
         return cast_weights(merged.cpu(), compute_dtype)
 
     def write_metadata(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
-        """None of its own: the record of the pruning is that of the base model."""
+        """Writes nothing: the pruning is recorded with the pruned model, which is this one's base model."""
 
 
 def choose_save_dtype(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining) -> torch.dtype:
-    """The training dtype, or that of the base model's files if narrower: else a pruned model is no smaller."""
+    """The dtype in which a converted model is saved: the training dtype, or that of the base model's files if it is
+    narrower. In a wider dtype than its base, a pruned model might be no smaller."""
     config = prepared.load_config(job)
     trained = getattr(torch, plan.dtype)
     stored = get_stored_dtype(config)
@@ -315,10 +379,10 @@ def choose_save_dtype(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining
 def must_reload_base(job: TrainJob) -> bool:
     """Whether the base model must be reloaded for evaluation, because disabling the adapter does not restore it. It
     then replaces the trained model in memory."""
-    is_replaced = (
+    is_base_lost = (
         job.method.prunes or job.method.pooling is not None or job.adapter.changes_base or job.quantize is not None
     )
-    return is_replaced and job.evaluate.base and bool(job.evaluate.tasks)
+    return is_base_lost and job.evaluate.base and bool(job.evaluate.tasks)
 
 
 def free_memory() -> None:

@@ -5,6 +5,8 @@ gradient does not depend on how a step's rows are split into micro-batches.
 
 A step waits for the device once, to read its loss and gradient norm before the update. In float16 the loss is scaled
 (Micikevicius et al., "Mixed Precision Training", arXiv 1710.03740, section 3.2).
+
+Shapes: a micro-batch has B rows of T positions, which hold E examples with N supervised tokens; D is a pooled output.
 """
 
 from __future__ import annotations
@@ -14,7 +16,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import accumulate
 from typing import Any
 
 import torch
@@ -51,13 +52,13 @@ LossContext = Callable[[Batch], AbstractContextManager[object]]
 FUSED_MULTIPLE = 64
 """Padding multiple, in tokens, for fused kernels. Their single row is long, so length buckets would pad too much."""
 MIN_LOSS_SCALE = 1.0
-"""Gradients that overflow even unscaled have diverged."""
+"""The loss scale at which a step is no longer repeated: gradients that overflow even unscaled have diverged."""
 
 
 @dataclass(frozen=True)
 class MicroBatches:
-    """This rank's micro-batches of a step. The last `num_dummy` are left out of the loss: every rank runs the same
-    number of forward and backward passes, whether or not it has rows for them."""
+    """This rank's micro-batches of a step. The last `num_dummy` are left out of the loss. They exist because passes may
+    be collective, so every rank runs the same number of them, whether or not it has rows for them."""
 
     batches: Sequence[Batch] = ()
     num_dummy: int = 0
@@ -75,9 +76,9 @@ class StepReport:
     """Loss, gradient norm and token counts of one optimizer step."""
 
     loss: float
-    """Mean over the step's supervised tokens, in nats."""
+    """The mean loss over the step's supervised tokens, in nats."""
     grad_norm: float
-    """Before clipping."""
+    """The global gradient norm, before clipping."""
     num_supervised: int
     num_tokens: int
     metrics: Mapping[str, float] = field(default_factory=dict)
@@ -87,9 +88,12 @@ class StepReport:
 
 
 class Policy:
-    """A parallelized model and its objective. `adapter` is notified of every step. `fused`: fused kernels, which take
-    micro-batches of a single row (see `join_rows`). `loss_contexts` are entered around each micro-batch's loss.
-    `method_callback` may replace the objective; the trainer's callbacks drive it."""
+    """A parallelized model and its objective.
+
+    `adapter` is notified of every step. The `fused` kernels take micro-batches of a single row (see `join_rows`).
+    `loss_contexts` are entered around each micro-batch's loss. `method_callback` may replace the objective; the
+    trainer's callbacks drive it.
+    """
 
     def __init__(
         self,
@@ -107,34 +111,44 @@ class Policy:
         pooler: Pooler | None = None,
         device: str = "cpu",
     ):
-        self.load_balancing = load_balancing
-        self.teacher = teacher
-        self.pooler = pooler
-        objective = load_balancing.wrap_objective(objective) if load_balancing else objective
         self.parallel = parallel
         self.max_grad_norm = max_grad_norm
-        self.method_callback = method_callback
-        self.objective = method_callback.wrap_objective(objective) if method_callback else objective
         self.adapter = adapter
         self.fused = fused
         self.loss_contexts = loss_contexts
-        self.needs_cu_seqlens = is_padding_free(parallel.model)
-        self.prefix_sharing = prefix_sharing
-        if prefix_sharing is not None and self.needs_cu_seqlens:  # the plan has the cost of a mask, for a fallback
-            self.prefix_sharing = replace(prefix_sharing, attention_cost=None, is_eager=False)
-        self.reference_cache: Callable[[Batch, Callable[[], torch.Tensor]], torch.Tensor] | None = None
-        """See `lmray.train.reference_cache.ReferenceCache.get`."""
+        self.method_callback = method_callback
+        self.load_balancing = load_balancing
+        self.teacher = teacher
+        self.pooler = pooler
+        self._device = device
+
+        if load_balancing:
+            objective = load_balancing.wrap_objective(objective)
+        if method_callback:
+            objective = method_callback.wrap_objective(objective)
+        self.objective = objective
         self.baseline: float | torch.Tensor = 0.0
+
+        self.needs_cu_seqlens = is_padding_free(parallel.model)
+        self.isolate_padding = uses_dynamic_rope(parallel.model.config)
+        self._bucket_length = make_length_bucketer(parallel.model, device)
+        self.prefix_sharing = prefix_sharing
+        if prefix_sharing is not None and self.needs_cu_seqlens:
+            # The plan allows for a dense attention mask, in case the kernel falls back. This kernel needs none.
+            self.prefix_sharing = replace(prefix_sharing, attention_cost=None, is_eager=False)
+
+        self.reference_cache: Callable[[Batch, Callable[[], torch.Tensor]], torch.Tensor] | None = None
+        """Returns a batch's cached reference log-probabilities, or computes them; see `ReferenceCache.get`."""
         self.abort_check: Callable[[], None] | None = None
         """Called wherever a step may be aborted, which it does by raising StepAbortedError."""
         self._layers = find_decoder_layers(parallel.model)
-        self._bucket_length = make_length_bucketer(parallel.model, device)
-        self.isolate_padding = uses_dynamic_rope(parallel.model.config)
-        self._device = device
-        weights_device = next(parallel.model.parameters()).device  # with offloading, not the one that computes
+
+        # GradScaler keeps its scale on the device of the first tensor that it scales. That must be the device of the
+        # gradients, which with offloading is not the one that computes.
+        weights_device = next(parallel.model.parameters()).device
         self.scaler = GradScaler(weights_device.type, enabled=get_compute_dtype(parallel.model) == torch.float16)
         self._one = torch.ones((), device=weights_device)
-        self.scaler.scale(self._one)  # puts the scale where the gradients are
+        self.scaler.scale(self._one)
 
     @property
     def model(self) -> torch.nn.Module:
@@ -143,7 +157,7 @@ class Policy:
     def padded_length(self, longest: int) -> int:
         """The padded length of a micro-batch whose longest row has `longest` tokens. There are few distinct lengths."""
         if self.fused:
-            return -(-longest // FUSED_MULTIPLE) * FUSED_MULTIPLE
+            return math.ceil(longest / FUSED_MULTIPLE) * FUSED_MULTIPLE
         return self._bucket_length(longest)
 
     def join_rows(self, rows: Sequence[PackedSequence]) -> Sequence[PackedSequence]:
@@ -151,18 +165,29 @@ class Policy:
         return flatten_sequences(rows) if self.fused or self.needs_cu_seqlens else rows
 
     def _loss(self, batch: Batch, loss: Callable[[Any, Batch], torch.Tensor] | None = None) -> torch.Tensor:
-        tree = batch.prefix_tree
-        with ExitStack() as stack, share_prefixes(self.model, tree):
-            fused = self.fused.activate(batch.position_ids_BT, tree) if self.fused else mixed_precision(self.model)
-            for context in (fused, *(make(batch) for make in self.loss_contexts), self.abort_points()):
+        """Runs `loss`, by default the objective's, on `batch` with the kernels and the precision of a training step."""
+        compute_loss = loss or self.objective.loss
+        with ExitStack() as stack, share_prefixes(self.model, batch.prefix_tree):
+            if self.fused:
+                kernels = self.fused.activate(batch.position_ids_BT, batch.prefix_tree)
+            else:
+                kernels = mixed_precision(self.model)
+            loss_contexts = [make_context(batch) for make_context in self.loss_contexts]
+
+            for context in (kernels, *loss_contexts, self.abort_points()):
                 stack.enter_context(context)
             stack.enter_context(self._declare_packing(batch))
-            return (loss or self.objective.loss)(self, batch)
+            return compute_loss(self, batch)
 
     def _declare_packing(self, batch: Batch) -> AbstractContextManager[None]:
-        if batch.position_ids_BT.is_cpu or self.isolate_padding or not batch.lengths:
+        """Tells `transformers` whether `batch` is packed, which it would otherwise wait for the device to find out."""
+        if batch.position_ids_BT.is_cpu:  # there is no device to wait for
             return nullcontext()
-        return declare_packing(batch.position_ids_BT, is_packed=any(len(row) > 1 for row in batch.lengths))
+        # `lengths` cannot tell if padding is an example of its own, or if it was cleared, as for a search's dummy.
+        if self.isolate_padding or not batch.lengths:
+            return nullcontext()
+        is_packed = any(len(row) > 1 for row in batch.lengths)
+        return declare_packing(batch.position_ids_BT, is_packed=is_packed)
 
     def logprobs(self, batch: Batch, *, reference: bool = False) -> torch.Tensor:
         """(E,) log-probability of each example's supervised tokens; see `token_logprobs`."""
@@ -170,7 +195,9 @@ class Policy:
         def compute() -> torch.Tensor:
             return batch.sum_by_example(self.token_logprobs(batch, reference=reference))
 
-        return self.reference_cache(batch, compute) if reference and self.reference_cache else compute()
+        if reference and self.reference_cache:
+            return self.reference_cache(batch, compute)
+        return compute()
 
     def token_logprobs(self, batch: Batch, *, reference: bool = False) -> torch.Tensor:
         """(N,) log-probability of each supervised token, with gradient. `reference`: under the reference model instead,
@@ -193,25 +220,34 @@ class Policy:
     def pool(self, batch: Batch) -> torch.Tensor:
         """(E, D) an embedder's vector or a reranker's logit for each example."""
         assert self.pooler is not None
+
+        # An example's span: its start in the flattened batch, its length, and how many of its tokens have type 0.
         width = batch.input_ids_BT.shape[1]
-        firsts = iter(batch.first_lengths)
+        first_lengths = iter(batch.first_lengths)
         spans = []
         for row, lengths in enumerate(batch.lengths):
-            starts = accumulate(lengths, initial=row * width)
-            spans += [(start, length, next(firsts)) for start, length in zip(starts, lengths, strict=False)]
+            start = row * width
+            for length in lengths:
+                spans.append((start, length, next(first_lengths)))
+                start += length
+
         return self.pooler.pool(self.model, batch.input_ids_BT.flatten(), spans, splits=self.parallel.is_replicated)
 
     @contextmanager
     def _as_reference(self) -> Iterator[None]:
-        training = self.model.training
-        runs_fused = self.fused is not None and self.fused.is_active
-        fused_disabled = self.fused.disable_adapter() if self.fused and runs_fused else nullcontext()
+        """Within the block, the model is the reference model: without adapter, dropout and gradient."""
+        was_training = self.model.training
+        fused_disabled: AbstractContextManager[object] = nullcontext()
+        if self.fused and self.fused.is_active:
+            fused_disabled = self.fused.disable_adapter()
+
         self.model.eval()
         try:
-            with torch.no_grad(), fused_disabled, disable_adapter(self.model):  # an added token is not fused
+            # PEFT's layers are disabled even with fused kernels, which do not cover the embeddings of added tokens.
+            with torch.no_grad(), fused_disabled, disable_adapter(self.model):
                 yield
         finally:
-            self.model.train(training)
+            self.model.train(was_training)
 
     def logprobs_no_grad(self, batch: Batch) -> torch.Tensor:
         """`token_logprobs` with a training step's kernels, without gradient. Collective if weights are sharded."""
@@ -219,61 +255,73 @@ class Policy:
 
     @torch.no_grad()
     def loss_no_grad(self, batch: Batch, loss: Callable[[Any, Batch], torch.Tensor] | None = None) -> torch.Tensor:
-        """The same for `loss`, by default the objective's."""
-        training = self.model.training
+        """Runs `loss`, by default the objective's, with a training step's kernels, but in evaluation mode and without
+        gradient or abort points. Collective if weights are sharded."""
+        was_training = self.model.training
         abort_check = self.abort_check
         self.model.eval()
         self.abort_check = None
+
         value = self._loss(batch, loss)
+
         self.abort_check = abort_check
-        self.model.train(training)
+        self.model.train(was_training)
         return value
 
     def sample(self, requests: Sequence[SamplingInput], **options: Any) -> list[SampledCompletion]:
         """Samples completions for this rank's prompts from the current weights, with the native serving engine.
         `options`: see `lmray.engines.native.sample`."""
         model: Any = self.model
-        training = model.training
+        adapter_name = "default" if isinstance(model, PeftModel) else None  # PEFT's name for an unnamed adapter
+        was_training = model.training
         model.eval()
         try:
             with mixed_precision(model):
-                return sample(model, requests, adapter="default" if isinstance(model, PeftModel) else None, **options)
+                return sample(model, requests, adapter=adapter_name, **options)
         finally:
-            model.train(training)
+            model.train(was_training)
 
     @torch.no_grad()
     def evaluate_batch(self, batch: Batch) -> Mapping[str, float]:
         """Sums of the objective's evaluation metrics over a held-out `batch`, with their denominator as `count`."""
         assert self.objective.eval_metrics is not None
-        training = self.model.training
+        was_training = self.model.training
         self.model.eval()
         with mixed_precision(self.model), self.abort_points():
             sums = {name: float(values.sum()) for name, values in self.objective.eval_metrics(self, batch).items()}
-        self.model.train(training)
+        self.model.train(was_training)
         return sums | {"count": float(self.objective.count(batch))}
 
     def abort_points(self) -> AbstractContextManager[None]:
-        """Within the block, the model's decoder layers are abort points."""
+        """Within the block, each decoder layer calls `abort_check`, so that a long pass can be stopped early."""
         return layer_abort_points(self._layers, self.abort_check)
 
     def compute_gradients(
         self, micro_batches: MicroBatches, leaves: Sequence[torch.Tensor]
     ) -> tuple[float, list[torch.Tensor]]:
-        """See `GradientFn`. With `autograd.grad` no weight gets a gradient, so the sharding strategy reduces none."""
-        count = self.parallel.all_reduce_sum(sum(self.objective.count(batch) for batch in micro_batches.real_batches))
+        """The mean loss of `micro_batches` in evaluation mode, and its gradient with respect to each of `leaves`. Both
+        are reduced over all ranks. This is the `GradientFn` of a method's callback."""
+        count = self._count_over_ranks(micro_batches)
+
+        # A layer recomputes its activations only if its own `training` flag is set. Its children stay in eval mode.
         self.model.eval()
-        for layer in self._layers:  # gradient checkpointing depends only on the layer's own flag
+        for layer in self._layers:
             layer.training = layer.gradient_checkpointing
+
         losses = []
-        sums = [torch.zeros_like(leaf) for leaf in leaves]
+        gradient_sums = [torch.zeros_like(leaf) for leaf in leaves]
         for number, batch in enumerate(micro_batches.batches, 1):
             HEARTBEAT.beat(f"search batch {number} of {len(micro_batches.batches)}")
             is_real = number <= len(micro_batches.real_batches)
-            loss = self._loss(batch if is_real else replace(batch, lengths=())) * is_real / count  # dummy: no tokens
-            for summed, gradient in zip(sums, torch.autograd.grad(loss, leaves), strict=True):
-                summed += gradient
+            if not is_real:
+                batch = replace(batch, lengths=())  # a dummy has no examples for a teacher to predict
+            loss = self._loss(batch) * is_real / count
+            # With `autograd.grad` no weight gets a gradient, so the sharding strategy reduces none.
+            for gradient_sum, gradient in zip(gradient_sums, torch.autograd.grad(loss, leaves), strict=True):
+                gradient_sum += gradient
             losses.append(loss.detach())
-        gradients = [self.parallel.all_reduce_tensor(gradient) for gradient in sums]
+
+        gradients = [self.parallel.all_reduce_tensor(gradient_sum) for gradient_sum in gradient_sums]
         return float(self._sum_over_ranks(losses)), gradients
 
     def step(
@@ -290,90 +338,130 @@ class Policy:
         called right after it. If scaled gradients overflowed, all ranks repeat the step at half the scale, so no rows
         are lost. If StepAbortedError is raised, call `abort_step`."""
         micro_batches = MicroBatches(batches, num_dummy)
-        last_scale = math.inf
+        previous_scale = math.inf
         while True:
             mean_loss = self.forward_backward(micro_batches)
             loss, grad_norm, scale = self._update_weights(learning_rate, mean_loss, step, on_update)
-            if math.isfinite(grad_norm) or not math.isfinite(loss) or not MIN_LOSS_SCALE < scale < last_scale:
+
+            has_overflowed = math.isfinite(loss) and not math.isfinite(grad_norm)
+            # The scaler keeps its scale if the gradients are finite and only their norm is not. Repeating the step
+            # would then never end. Outside float16 the scale is 1, so no step is repeated.
+            can_lower_scale = MIN_LOSS_SCALE < scale < previous_scale
+            if not (has_overflowed and can_lower_scale):
                 break
-            last_scale = scale  # it stays if the gradients are finite and only their norm is not
-        supervised, tokens, computed = (
-            int(self.parallel.all_reduce_sum(sum(getattr(batch, name) for batch in micro_batches.real_batches)))
-            for name in ("num_supervised", "num_tokens", "num_computed_tokens")
-        )
-        balancing = self.load_balancing
-        metrics = balancing.pop_metrics(len(batches), num_dummy, self.parallel.all_reduce_sum) if balancing else {}
-        metrics |= {"train.loss_scale": scale} if self.scaler.is_enabled() else {}
-        return StepReport(loss, grad_norm, supervised, tokens, metrics, computed)
+            previous_scale = scale
+
+        all_reduce_sum = self.parallel.all_reduce_sum
+        real_batches = micro_batches.real_batches
+        num_supervised = int(all_reduce_sum(sum(batch.num_supervised for batch in real_batches)))
+        num_tokens = int(all_reduce_sum(sum(batch.num_tokens for batch in real_batches)))
+        num_computed_tokens = int(all_reduce_sum(sum(batch.num_computed_tokens for batch in real_batches)))
+
+        metrics: dict[str, float] = {}
+        if self.load_balancing:
+            metrics |= self.load_balancing.pop_metrics(len(batches), num_dummy, all_reduce_sum)
+        if self.scaler.is_enabled():
+            metrics["train.loss_scale"] = scale
+        return StepReport(loss, grad_norm, num_supervised, num_tokens, metrics, num_computed_tokens)
 
     def abort_step(self) -> None:
         """Discards the gradients of a step that was aborted before its update."""
         self.parallel.zero_grad()
-        use_averaged_weights(self.parallel.optimizer, True)
+        use_averaged_weights(self.parallel.optimizer, average=True)  # as between steps; see `_update_weights`
 
     def forward_backward(self, micro_batches: MicroBatches) -> torch.Tensor:
         """Accumulates the gradient of the objective's mean over all ranks' micro-batches, times the loss scale, and
         returns the mean: a scalar on the device."""
-        count = self.parallel.all_reduce_sum(sum(self.objective.count(batch) for batch in micro_batches.real_batches))
-        if not count:  # every advantage of this step was zero
+        count = self._count_over_ranks(micro_batches)
+        if not count:  # every advantage of this step was zero, so its loss is zero
             return self._sum_over_ranks([])
+
         self.model.train()
-        use_averaged_weights(self.parallel.optimizer, False)
+        use_averaged_weights(self.parallel.optimizer, average=False)
+
         if self.objective.baseline is not None:
+            # Dummies run too, since a forward pass may be collective, but stay out of the sum.
             with torch.no_grad():
                 sums = [self._loss(batch, self.objective.baseline) for batch in micro_batches.batches]
             self.baseline = self._sum_over_ranks(sums[: len(micro_batches.real_batches)]) / count
+
         losses = []
+        num_batches = len(micro_batches.batches)
         loss_sums = self._iterate_losses(micro_batches)
-        for number in range(1, len(micro_batches.batches) + 1):
-            HEARTBEAT.beat(f"micro-batch {number} of {len(micro_batches.batches)}")
+        for number in range(1, num_batches + 1):
+            HEARTBEAT.beat(f"micro-batch {number} of {num_batches}")
             if self.abort_check is not None:
                 self.abort_check()
-            loss_sum = next(loss_sums)
-            with use_packed_attention(self.model):  # for compiled layers, if they are recomputed outside their graph
-                self.parallel.backward(self.scaler.scale(loss_sum / count), last=number == len(micro_batches.batches))
-            losses.append(loss_sum.detach())
+
+            loss_sum = next(loss_sums)  # the forward pass
+            # Gradient checkpointing may recompute compiled layers outside their graph, and they need this attention.
+            with use_packed_attention(self.model):
+                self.parallel.backward(self.scaler.scale(loss_sum / count), last=number == num_batches)
+            losses.append(loss_sum.detach())  # left on the device: reading it here would stall the GPU
+
         return self._sum_over_ranks(losses) / count
 
+    def _count_over_ranks(self, micro_batches: MicroBatches) -> float:
+        """The denominator of a step's loss: the objective's count over the real micro-batches of all ranks."""
+        local_count = sum(self.objective.count(batch) for batch in micro_batches.real_batches)
+        return self.parallel.all_reduce_sum(local_count)
+
     def _iterate_losses(self, micro_batches: MicroBatches) -> Iterator[torch.Tensor]:
-        """A summed loss for each micro-batch, computed when it is asked for."""
+        """Yields a summed loss for each micro-batch. Each is computed only when it is asked for, so that one
+        micro-batch's activations are freed by its backward pass before the next one's are made."""
         batches = micro_batches.batches
         num_real = len(micro_batches.real_batches)
-        if (step_losses := self.objective.step_losses) is None:
-            return (self._loss(batch) * (index < num_real) for index, batch in enumerate(batches))
-        pool = partial(self._loss, loss=Policy.pool)
-        return iterate_surrogate_losses(batches, num_real, pool, step_losses, self.parallel)
+
+        step_losses = self.objective.step_losses
+        if step_losses is not None:  # a row's loss depends on the other rows of the step
+            pool = partial(self._loss, loss=Policy.pool)
+            return iterate_surrogate_losses(batches, num_real, pool, step_losses, self.parallel)
+
+        # A dummy's loss is multiplied by zero, not skipped: its backward pass may be collective.
+        return (self._loss(batch) * (index < num_real) for index, batch in enumerate(batches))
 
     def _sum_over_ranks(self, scalars: Sequence[torch.Tensor]) -> torch.Tensor:
-        return self.parallel.all_reduce_tensor(sum(scalars, torch.zeros((), dtype=torch.float64, device=self._device)))
+        """The sum of all ranks' `scalars`, in float64 and on the device."""
+        zero = torch.zeros((), dtype=torch.float64, device=self._device)
+        return self.parallel.all_reduce_tensor(sum(scalars, zero))
 
     def optim_step(self, learning_rate: float, *, step: int = 0) -> float:
         """Clips the gradient and, if its norm is finite, updates the weights. Returns the norm before clipping."""
-        return self._update_weights(learning_rate, torch.zeros(()), step, None)[1]
+        _, grad_norm, _ = self._update_weights(learning_rate, loss=torch.zeros(()), step=step, on_update=None)
+        return grad_norm
 
     def _update_weights(
         self, learning_rate: float, loss: torch.Tensor, step: int, on_update: Callable[[], None] | None
     ) -> tuple[float, float, float]:
-        """Returns the value of `loss`, the gradient norm before clipping, and the loss scale that the step had. All
-        ranks skip the update unless loss and norm are finite."""
+        """Clips the gradients and updates the weights; all ranks skip the update unless `loss` and the gradient norm
+        are finite. Returns the value of `loss`, the norm before clipping, and the loss scale that the step had."""
         HEARTBEAT.beat("optimizer step")
         optimizer = self.parallel.optimizer
         for group in optimizer.param_groups:
             group["lr"] = learning_rate * group.get("lr_scale", 1.0)
+
+        # The adapter's penalty depends on the weights alone, so it is added once a step, not per micro-batch.
         penalty = self.adapter.regularization_loss(self.model) if self.adapter else None
         if penalty is not None:
             self.scaler.scale(penalty).backward()
+
+        # The scale is taken before `update` changes it, and as a tensor, because `get_scale` waits for the device.
         scale = self.scaler.scale(self._one)
+        # A step whose count was zero may have no gradient at all, and `update` fails if it has checked none.
         if self.scaler.is_enabled() and any(weight.grad is not None for weight in self.model.parameters()):
             self.scaler.unscale_(optimizer)
             self.scaler.update()
-        scalars = (loss, self.parallel.clip_grad_norm(self.max_grad_norm), scale)
-        loss_value, grad_norm, scale_value = _read_together(scalars, self._device)
+
+        norm = self.parallel.clip_grad_norm(self.max_grad_norm)
+        loss_value, grad_norm, scale_value = _read_together((loss, norm, scale), self._device)
+        # Both are reduced over all ranks, so all ranks take the same branch.
         if math.isfinite(loss_value) and math.isfinite(grad_norm):
             self.parallel.optimizer_step(on_update=lambda: self._after_update(step, on_update))
         else:
             optimizer.zero_grad(set_to_none=True)
-        use_averaged_weights(optimizer, True)  # a schedule-free optimizer's, for evaluation and saving
+
+        # Between steps the model holds a schedule-free optimizer's averaged weights, which are evaluated and saved.
+        use_averaged_weights(optimizer, average=True)
         return loss_value, grad_norm, scale_value
 
     def _after_update(self, step: int, on_update: Callable[[], None] | None) -> None:
@@ -383,14 +471,18 @@ class Policy:
         if self.adapter is None:
             return
         self.adapter.after_step(self.model, step)
+
         state = self.parallel.optimizer.state
-        for parameter in [parameter for parameter in state if not parameter.requires_grad]:
+        frozen = [parameter for parameter in state if not parameter.requires_grad]
+        for parameter in frozen:
             del state[parameter]
 
 
 def _read_together(scalars: Sequence[torch.Tensor], device: str) -> list[float]:
     """The values of `scalars`, which are on `device` or on the CPU, with one host synchronization."""
-    return torch.stack([scalar.double().to(device, non_blocking=scalar.is_cpu) for scalar in scalars]).tolist()
+    # Only a copy from the host may be non-blocking: one to the host could be read before it has arrived.
+    on_device = [scalar.double().to(device, non_blocking=scalar.is_cpu) for scalar in scalars]
+    return torch.stack(on_device).tolist()
 
 
 @contextmanager

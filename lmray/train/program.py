@@ -9,8 +9,9 @@ Quantization adds `quantized/`. Images add `thumbnails/`, pruning `masks.jsonl` 
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from statistics import median_high
@@ -57,7 +58,7 @@ from lmray.train.final_evaluation import (
 from lmray.train.initial_adapter import find_initial_adapter
 from lmray.train.kernel_check import check_kernels
 from lmray.train.local_round import LocalRound
-from lmray.train.micro_batches import MicroBatchCollator, SamplerBatchSource
+from lmray.train.micro_batches import BatchSource, MicroBatchCollator, SamplerBatchSource
 from lmray.train.model import RecoveryFinalizer, TrainedModel, make_policy
 from lmray.train.out_of_memory import EVALUATING, StepOutOfMemoryError, catch_oom, choose_micro_batch_size, handle_oom
 from lmray.train.planning.disk import check_worker_disk
@@ -82,6 +83,18 @@ BASE_MODEL_FIELDS = ("source", "revision", "digest", "rope_scaling", "prompts", 
 """The plan's facts about the base model that an artifact records."""
 
 
+@dataclass(frozen=True)
+class _TrainerOptions:
+    """The settings of an attempt's trainer that come neither from the job nor from the plan."""
+
+    micro_batch: int
+    """Rows per forward pass: the job's, or fewer after running out of memory."""
+    until: int | None
+    """The optimizer step after which to stop, if any."""
+    callbacks: Sequence[TrainerCallback]
+    """The caller's callbacks, which run after all others."""
+
+
 def read_finished_result(folder: Path, job: TrainJob | None = None) -> Result | None:
     """The result of the run in `folder`, with status `already-done`; None if it is not finished, or is not quantized as
     `job` asks."""
@@ -91,7 +104,9 @@ def read_finished_result(folder: Path, job: TrainJob | None = None) -> Result | 
     fields = read_json(path, hint="remove it, and the same command evaluates and saves the run's result again")
     if job is not None and fields.get("details", {}).get("quantize") != job.quantization_settings:
         return None
-    return Result(**{"details": {}, **fields, "status": "already-done"}).seen_in(folder)
+
+    fields["status"] = "already-done"
+    return Result(**fields).seen_in(folder)
 
 
 def train(
@@ -120,24 +135,34 @@ def train(
     with ctx.sync_errors():
         _check_workers(job, ctx)
         prepared = prepared or prepare_training(job)
+
+    # Only rank 0 plans: a plan depends on the machine, and all ranks must run the same one.
     planned = ctx.broadcast_from_rank0(lambda: _plan_run(job, prepared, ctx, plan, machines))
-    if isinstance(planned, Result):
+    if isinstance(planned, Result):  # the run had finished already
         return planned
+
     with ctx.sync_errors():
         _check_same_data(planned, prepared, ctx)
         if part is None:  # a federated round saves no final result
             check_worker_disk(job, planned, ctx)
-    job = add_quantized_loss(resume_recovery(job, planned.model))
+    job = resume_recovery(job, planned.model)
+    job = add_quantized_loss(job)
     planned = _check_kernels(job, planned, prepared, ctx)
-    options = {"until": part.end_step if part else until, "part": part, "callbacks": callbacks}
+    if part is not None:
+        until = part.end_step
+
+    # After running out of memory, `handle_oom` either raises or lets the next attempt halve the micro-batch.
     while True:
         micro_batch = ctx.broadcast_from_rank0(lambda: choose_micro_batch_size(job, ctx))
+        options = _TrainerOptions(micro_batch, until, callbacks)
+        matmul_precision = allow_tf32() if job.train.tf32 else nullcontext()
         try:
-            with allow_tf32() if job.train.tf32 else nullcontext():
-                return _attempt(job, planned, prepared, ctx, started=started, micro_batch=micro_batch, **options)
+            with matmul_precision:
+                return _attempt(job, planned, prepared, ctx, options, started=started, part=part)
         except StepOutOfMemoryError as error:
             oom = error.to_json(micro_batch=micro_batch, rank=ctx.rank)
-        handle_oom(job, planned, prepared, ctx, oom)  # outside `except`, whose traceback holds the model
+        # Handled outside `except`, where the traceback would keep the model in memory.
+        handle_oom(job, planned, prepared, ctx, oom)
 
 
 def _attempt(
@@ -145,73 +170,101 @@ def _attempt(
     plan: TrainPlan,
     prepared: PreparedTraining,
     ctx: RunContext,
+    options: _TrainerOptions,
     *,
     started: float,
     part: LocalRound | None,
-    **options: Any,
 ) -> Result:
-    """One attempt: resumes from the last checkpoint, trains, then saves and evaluates the model."""
+    """Makes one attempt at the run: resumes from the last checkpoint, trains, then saves and evaluates the model."""
+    # A method that slices prunes the model first. Training the smaller model is then called its recovery.
     recovery = None
     if job.method.slices:
-        search = partial(_train_jointly, prepared=prepared, ctx=ctx, **options)
-        recovery = prepare_recovery(job, plan, prepared, ctx, micro_batch=options["micro_batch"], train_jointly=search)
+        search = partial(_train_jointly, prepared=prepared, ctx=ctx, options=options)
+        recovery = prepare_recovery(job, plan, prepared, ctx, micro_batch=options.micro_batch, train_jointly=search)
         if recovery is None:
-            return Result("stopped", str(ctx.folder), seconds=time.time() - started)
+            return _make_stopped_result(ctx, started)
+
     with catch_oom(step=None):
-        trainer = _make_trainer(job, plan, prepared, ctx, part=part, recovery=recovery, **options)
+        trainer = _make_trainer(job, plan, prepared, ctx, options, part=part, recovery=recovery)
     if part is not None:
         part.begin(trainer)
     ctx.begin_attempt(trainer.last_logged_step)
-    prepare_s = time.time() - started
-    result = None
+
+    result = None  # what the callbacks get after an error
     try:
-        with watch_for_hangs(ctx, job.resources.step_timeout_s):
-            is_done = _run_trainer(trainer)
-            if part is not None:
-                part.end(trainer)
-            if not is_done:
-                return (result := Result("stopped", str(ctx.folder), seconds=time.time() - started))
-            peaks = trainer.gather_peak_memory()
-            eval_started = time.time()
-            with catch_oom(None, activity="gathering the trained weights"):
-                trained = _make_trained_model(trainer, recovery)
-            is_saved = _finish_together(trainer, trained)
-        if ctx.rank != 0:  # rank 0 continues alone, so no rank waits for it in a collective
-            return (result := Result("succeeded", str(ctx.folder)))
-        if not is_saved:
-            check_stop(ctx)
-            save_final_model(trained, ctx)
-        times = {"started": started, "eval_started": eval_started, "prepare_s": prepare_s}
-        return (result := _evaluate_and_register(trainer, trained, peaks=peaks, **times))
+        result = _train_and_finish(trainer, started=started, part=part, recovery=recovery)
+        return result
     except EvaluationStoppedError:
-        return (result := Result("stopped", str(ctx.folder), seconds=time.time() - started))
+        result = _make_stopped_result(ctx, started)
+        return result
     finally:
         for callback in trainer.callbacks:
             callback.on_run_end(result)
 
 
-def _run_trainer(trainer: Trainer) -> bool:
+def _train_and_finish(
+    trainer: Trainer, *, started: float, part: LocalRound | None, recovery: Recovery | None
+) -> Result:
+    """Trains on all ranks; rank 0 then saves, evaluates and registers the model. Raises EvaluationStoppedError if the
+    run is asked to stop after its last step."""
+    ctx = trainer.ctx
+    prepare_s = time.time() - started
+
+    with watch_for_hangs(ctx, trainer.job.resources.step_timeout_s):
+        with _reporting_divergence(ctx):
+            is_done = trainer.train()
+        if part is not None:
+            part.end(trainer)
+        if not is_done:
+            return _make_stopped_result(ctx, started)
+
+        peaks = trainer.gather_peak_memory()
+        eval_started = time.time()
+        with catch_oom(None, activity="gathering the trained weights"):
+            trained = _make_trained_model(trainer, recovery)
+        is_saved = _finish_together(trainer, trained)
+
+    # Rank 0 continues alone. The others leave, so that none waits in a collective for as long as it evaluates.
+    if ctx.rank != 0:
+        return Result("succeeded", str(ctx.folder))
+
+    if not is_saved:
+        check_stop(ctx)
+        save_final_model(trained, ctx)
+    return _evaluate_and_register(
+        trainer, trained, peaks=peaks, started=started, eval_started=eval_started, prepare_s=prepare_s
+    )
+
+
+def _make_stopped_result(ctx: RunContext, started: float) -> Result:
+    return Result("stopped", str(ctx.folder), seconds=time.time() - started)
+
+
+@contextmanager
+def _reporting_divergence(ctx: RunContext) -> Iterator[None]:
+    """If training diverges within the block, rank 0 writes the run's report before the error goes on."""
     try:
-        return trainer.train()
+        yield
     except DivergenceError:
-        if trainer.ctx.rank == 0:
-            write_report(trainer.ctx.folder)
+        if ctx.rank == 0:
+            write_report(ctx.folder)
         raise
 
 
 def _train_jointly(
-    job: TrainJob, plan: TrainPlan, end: int, *, prepared: PreparedTraining, ctx: RunContext, **options: Any
+    job: TrainJob, plan: TrainPlan, end: int, *, prepared: PreparedTraining, ctx: RunContext, options: _TrainerOptions
 ) -> Trainer:
-    """The steps up to `end`, which train the dense model while its masks are searched: an attempt of their own."""
-    options["until"] = min(end, options["until"] or end)
+    """Trains the dense model up to step `end` while its pruning masks are searched, as an attempt of its own."""
+    options = replace(options, until=min(end, options.until or end))
     with catch_oom(step=None):
-        trainer = _make_trainer(job, plan, prepared, ctx, part=None, **options)
+        trainer = _make_trainer(job, plan, prepared, ctx, options, part=None)
     ctx.begin_attempt(trainer.last_logged_step)
-    result = None
+
+    result = None  # what the callbacks get after an error
     try:
-        with watch_for_hangs(ctx, job.resources.step_timeout_s):
-            _run_trainer(trainer)
-        result = Result("stopped", str(ctx.folder))
+        with watch_for_hangs(ctx, job.resources.step_timeout_s), _reporting_divergence(ctx):
+            trainer.train()
+        result = Result("stopped", str(ctx.folder))  # the run goes on, with the pruned model and another trainer
         return trainer
     finally:
         for callback in trainer.callbacks:
@@ -223,11 +276,9 @@ def _make_trainer(
     plan: TrainPlan,
     prepared: PreparedTraining,
     ctx: RunContext,
+    options: _TrainerOptions,
     *,
-    micro_batch: int,
-    until: int | None,
     part: LocalRound | None,
-    callbacks: Sequence[TrainerCallback],
     recovery: Recovery | None = None,
 ) -> Trainer:
     """Loads the model, and assembles the batch source and the callbacks that `job` needs."""
@@ -236,54 +287,99 @@ def _make_trainer(
         policy = make_policy(recovery.job, plan, recovery.prepared, ctx)
     else:
         policy = make_policy(job, plan, prepared, ctx, base_deltas=part.base_deltas if part else {})
+
     pad_token_id = get_pad_token_id(prepared.tokenizer)
-    collator = MicroBatchCollator(policy, ctx, pad_token_id=pad_token_id, micro_batch=micro_batch)
-    rollouts = RolloutBuffer(job, plan, prepared, collator) if job.method.rollout_config else None
-    source = rollouts or SamplerBatchSource(prepared.sequences, plan, seed=job.train.seed)
-    if isinstance(job.method, PoolingMethod):
-        source = PoolingBatchSource(job.method, prepared, plan, collator, job.train.seed)
-    built_in: list[TrainerCallback] = list(filter(None, (rollouts, rollouts.dispatcher))) if rollouts else []
-    if job.method.needs_reference and get_data_kind(job.method) in ("pairs", "unpaired"):
-        built_in.append(ReferenceCache(collator, source, num_rows=plan.data["rows"], rows_per_step=plan.rows_per_step))
-    if policy.method_callback is not None:
-        built_in.append(PruningCallback(policy.method_callback, job, plan, prepared, collator=collator))
-    if recovery is not None:
-        built_in.append(recovery)
-    if policy.scaler.is_enabled():
-        built_in.append(LossScaleCallback(policy.scaler))
-    if job.train.profile:
-        built_in.append(ProfilerCallback(ctx, steps=plan.steps))
-    if job.train.weight_averaging is not None:
-        built_in.append(WeightAveragingCallback(job.train.weight_averaging, policy.parallel, steps=plan.steps))
-    if job.train.early_stopping_patience is not None:
-        built_in.append(EarlyStoppingCallback(job.train.early_stopping_patience))
-    if ctx.rank == 0:
-        run = TrackedRun(job.name, ctx.folder, open_store(job.storage).root, plan.fields, _to_yaml(job))
-        built_in.append(TrackingCallback(job.report_to, run))
+    collator = MicroBatchCollator(policy, ctx, pad_token_id=pad_token_id, micro_batch=options.micro_batch)
+    source = _make_batch_source(job, plan, prepared, collator)
+
+    built_in = _make_built_in_callbacks(job, plan, prepared, collator, source, recovery)
+    # A job's callbacks keep their state in attributes, so every attempt starts from fresh copies.
     plugins = [cast(Callback, callback.model_copy(deep=True)) for callback in job.callbacks]
     for plugin in plugins:
         plugin.setup(policy.model, ctx)
-    options: dict[str, Any] = {"until": until, "num_dense_steps": recovery.num_dense_steps if recovery else 0}
-    callbacks = [*built_in, *plugins, *callbacks]
-    return Trainer(job, plan, prepared, collator=collator, source=source, callbacks=callbacks, **options)
+
+    return Trainer(
+        job,
+        plan,
+        prepared,
+        collator=collator,
+        source=source,
+        callbacks=[*built_in, *plugins, *options.callbacks],
+        until=options.until,
+        num_dense_steps=recovery.num_dense_steps if recovery else 0,
+    )
+
+
+def _make_batch_source(
+    job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, collator: MicroBatchCollator
+) -> BatchSource:
+    if isinstance(job.method, PoolingMethod):
+        return PoolingBatchSource(job.method, prepared, plan, collator, job.train.seed)
+    if job.method.rollout_config:
+        return RolloutBuffer(job, plan, prepared, collator)
+    return SamplerBatchSource(prepared.sequences, plan, seed=job.train.seed)
+
+
+def _make_built_in_callbacks(
+    job: TrainJob,
+    plan: TrainPlan,
+    prepared: PreparedTraining,
+    collator: MicroBatchCollator,
+    source: BatchSource,
+    recovery: Recovery | None,
+) -> list[TrainerCallback]:
+    """The callbacks that the job's method and settings call for, in the order in which they run."""
+    policy = collator.policy
+    ctx = collator.ctx
+    callbacks: list[TrainerCallback] = []
+
+    if isinstance(source, RolloutBuffer):
+        callbacks.append(source)
+        if source.dispatcher is not None:
+            callbacks.append(source.dispatcher)
+    if job.method.needs_reference and get_data_kind(job.method) in ("pairs", "unpaired"):
+        callbacks.append(ReferenceCache(collator, source, num_rows=plan.data["rows"], rows_per_step=plan.rows_per_step))
+    if policy.method_callback is not None:
+        callbacks.append(PruningCallback(policy.method_callback, job, plan, prepared, collator=collator))
+    if recovery is not None:
+        callbacks.append(recovery)
+
+    if policy.scaler.is_enabled():
+        callbacks.append(LossScaleCallback(policy.scaler))
+    if job.train.profile:
+        callbacks.append(ProfilerCallback(ctx, steps=plan.steps))
+    if job.train.weight_averaging is not None:
+        callbacks.append(WeightAveragingCallback(job.train.weight_averaging, policy.parallel, steps=plan.steps))
+    if job.train.early_stopping_patience is not None:
+        callbacks.append(EarlyStoppingCallback(job.train.early_stopping_patience))
+
+    if ctx.rank == 0:  # trackers are fed from the event log, which only rank 0 writes
+        run = TrackedRun(job.name, ctx.folder, open_store(job.storage).root, plan.fields, _to_yaml(job))
+        callbacks.append(TrackingCallback(job.report_to, run))
+    return callbacks
 
 
 def _plan_run(
     job: TrainJob, prepared: PreparedTraining, ctx: RunContext, plan: TrainPlan | None, machines: Sequence[Machine]
 ) -> TrainPlan | Result:
     """Writes the plan for all ranks into the run folder and returns it, or returns the result of a finished run."""
-    before = load_stored_plan(job, prepared, ctx.folder)
-    if (done := read_finished_result(ctx.folder, job)) is not None:
-        return done
+    # This comes first because it refuses a folder that holds another run, whose result must not pass for this one's.
+    stored_plan = load_stored_plan(job, prepared, ctx.folder)
+    finished = read_finished_result(ctx.folder, job)
+    if finished is not None:
+        return finished
+
     check_quantizer(job)
-    final_plan = plan or make_plan(job, prepared, machines=machines, previous=before)
+    final_plan = plan or make_plan(job, prepared, machines=machines, previous=stored_plan)
+
     write = partial(_init_run_folder, job, final_plan, prepared, ctx.folder)
     ctx.retry(f"writing {ctx.folder}/plan.json", write, hint=_resume_hint(ctx))
     return final_plan
 
 
 def _check_kernels(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext) -> TrainPlan:
-    """The plan that will run. If a kernel fell back, rank 0 warns and rewrites `plan.json`. Collective."""
+    """Tries the plan's GPU kernels, and returns the plan that will run. If a kernel fell back, rank 0 warns and
+    rewrites `plan.json`. Collective."""
     checked = check_kernels(job, plan, prepared, ctx)
 
     def record() -> None:
@@ -305,6 +401,8 @@ def _check_workers(job: TrainJob, ctx: RunContext) -> None:
 
 
 def _check_same_data(plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext) -> None:
+    """Raises DataError unless this rank has read the model, dataset and teacher that the plan was made for. Each rank
+    reads them itself, and one path may hold different files on two machines."""
     digests = {
         "model": (prepared.model.digest, plan.model["digest"]),
         "dataset": (prepared.digest, plan.data["digest"]),
@@ -322,34 +420,40 @@ def _resume_hint(ctx: RunContext) -> str:
 
 
 def _make_trained_model(trainer: Trainer, recovery: Recovery | None) -> TrainedModel:
-    """Collective."""
+    """Gathers the trained weights, with the method's conversion that is still to be applied to them. Collective."""
     job = trainer.job
     policy = trainer.policy
     device = trainer.ctx.device
     weights = trainer.gather_weights() or policy.model
+
     if recovery is not None:
-        is_saved = weights == trainer.ctx.folder / job.kept
+        is_saved = weights == trainer.ctx.folder / job.kept  # a sharded full model is gathered into its final place
         finalizer = None if is_saved else RecoveryFinalizer()
         return TrainedModel(recovery.job, recovery.plan, recovery.prepared, device, weights, finalizer)
+
     finalizer = policy.method_callback.finalizer() if policy.method_callback else job.method.finalizer()
     return TrainedModel(job, trainer.plan, trainer.prepared, device, weights, finalizer)
 
 
 def _finish_together(trainer: Trainer, trained: TrainedModel) -> bool:
-    """Evaluates a sharded model as far as its shards can, after saving it, and frees the optimizer and the shards.
-    Returns whether the model is saved. Collective."""
+    """Does the work after the last step that needs all ranks: saves a sharded model and evaluates it as far as its
+    shards can, then frees the optimizer and the shards. Returns whether the model is saved. Collective."""
     job = trainer.job
     ctx = trainer.ctx
     ctx.broadcast_from_rank0(partial(cache_final_losses, trainer))
+
     on_shards = evaluates_on_shards(job, trainer.plan.loading)
     if on_shards:
         if ctx.broadcast_from_rank0(ctx.is_stop_requested):
             raise EvaluationStoppedError
+        # Saved first, so that no failure of the evaluation can lose the model.
         ctx.broadcast_from_rank0(partial(save_final_model, trained, ctx))
         with naming_saved_model(job, ctx), catch_oom(None, activity=EVALUATING):
             evaluate_on_shards(trainer)
+
     trainer.release_model()
-    if job.evaluate.engine is not None:  # which may take the GPUs of the other ranks
+    if job.evaluate.engine is not None:
+        # The engine may take the other ranks' GPUs, so rank 0 waits here until they have freed them.
         with ctx.sync_errors():
             if ctx.rank != 0:
                 trained.release(ctx.folder / job.kept)
@@ -365,14 +469,20 @@ def _evaluate_and_register(
     eval_started: float,
     prepare_s: float,
 ) -> Result:
-    """Rank 0's work after the model is saved."""
+    """Quantizes the saved model if the job asks for that, evaluates it, and saves the run's result. Rank 0 only."""
     ctx = trainer.ctx
-    times = {"run.prepare_seconds": prepare_s, "run.train_seconds": trainer.state.seconds}
     if trainer.job.quantize:
         quantize_final_model(trainer, trained)
     evaluations = evaluate_final_model(trainer, trained)
-    held_out_s = sum(event.get("eval.seconds", 0.0) for event in EventLog(ctx.folder / "events.jsonl").read())
-    times["run.evaluate_seconds"] = held_out_s + time.time() - eval_started
+
+    events = EventLog(ctx.folder / "events.jsonl").read()
+    held_out_s = sum(event.get("eval.seconds", 0.0) for event in events)
+    times = {
+        "run.prepare_seconds": prepare_s,
+        "run.train_seconds": trainer.state.seconds,
+        "run.evaluate_seconds": held_out_s + time.time() - eval_started,
+    }
+
     save = partial(_save_result, trainer, trained, evaluations=evaluations, peaks=peaks, times=times, started=started)
     return ctx.retry(f"saving the result of {ctx.folder}", save, hint=_resume_hint(ctx))
 
@@ -383,35 +493,59 @@ def _to_yaml(job: TrainJob) -> str:
 
 def _init_run_folder(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, folder: Path) -> None:
     (folder / DIVERGED).unlink(missing_ok=True)  # left by an earlier attempt
-    (folder / RESULT).unlink(missing_ok=True)  # of another quantization
+    (folder / RESULT).unlink(missing_ok=True)  # left by a finished run that was quantized differently
     archive_stack_dumps(folder)
+
     write_json(folder / PLAN, plan.to_json())
     write_json(folder / DATA, compute_statistics(prepared))
     write_atomic(folder / JOB, _to_yaml(job))
 
 
+def _summarize_events(events: Sequence[Mapping[str, Any]]) -> dict[str, float]:
+    """The last step's losses, the base model's metrics, and the speed and GPU memory over all `events`."""
+    if not events:
+        return {}
+
+    def list_values(name: str) -> list[float]:
+        return [event[name] for event in events if name in event]
+
+    metrics: dict[str, float] = {}
+    for name, value in events[-1].items():
+        if name == "train.loss" or (name.startswith("eval.") and name != "eval.seconds"):
+            metrics[name] = value
+    for name, value in events[0].items():
+        if name.startswith("base."):
+            metrics[name] = value
+
+    reductions = {
+        "train.compile_seconds": sum,  # every attempt compiles again
+        "train.tokens_per_s": median_high,
+        "train.mfu": median_high,
+        "train.peak_gpu_memory_bytes": max,
+    }
+    for name, reduce in reductions.items():
+        values = list_values(name)
+        if values:
+            metrics[name] = reduce(values)
+    return metrics
+
+
 def _train_metrics(trainer: Trainer) -> dict[str, float]:
-    """Summary metrics from the event log, which includes earlier attempts."""
+    """Summary metrics of the training. They come from the event log, which includes earlier attempts."""
     events = EventLog(trainer.ctx.folder / "events.jsonl").read()
-    last = events[-1] if events else {}
-    metrics: dict[str, float] = {"train.steps": trainer.state.step}
-    names = [name for name in last if name == "train.loss" or name.startswith("eval.")]
-    metrics |= {name: last[name] for name in names if name != "eval.seconds"}
-    metrics |= {name: value for event in events[:1] for name, value in event.items() if name.startswith("base.")}
-    compiling = [event["train.compile_seconds"] for event in events if "train.compile_seconds" in event]
-    metrics |= {"train.compile_seconds": sum(compiling)} if compiling else {}
-    for name in ("train.tokens_per_s", "train.mfu"):
-        if values := [event[name] for event in events if name in event]:
-            metrics[name] = median_high(values)
-    gpu = [event["train.peak_gpu_memory_bytes"] for event in events if "train.peak_gpu_memory_bytes" in event]
-    metrics |= {"train.peak_gpu_memory_bytes": max(gpu)} if gpu else {}
-    result_step = trainer.monitor.best_step if trainer.best_folder else trainer.state.step
-    averaged = {event["step"]: event["train.averaged_steps"] for event in events if "train.averaged_steps" in event}
-    metrics |= {"train.averaged_steps": averaged[result_step]} if result_step in averaged else {}
-    if trainer.monitor.best_step is not None and trainer.monitor.best_loss is not None:
-        metrics["train.best_step"] = trainer.monitor.best_step
+    metrics: dict[str, float] = {"train.steps": trainer.state.step, **_summarize_events(events)}
+
+    monitor = trainer.monitor
+    result_step = monitor.best_step if trainer.best_folder else trainer.state.step
+    for event in events:
+        if "train.averaged_steps" in event and event["step"] == result_step:
+            metrics["train.averaged_steps"] = event["train.averaged_steps"]
+
+    if monitor.best_step is not None and monitor.best_loss is not None:
+        metrics["train.best_step"] = monitor.best_step
         if trainer.job.train.load_best_model_at_end:
-            metrics[trainer.metric_for_best] = trainer.metric_sign * trainer.monitor.best_loss
+            # The monitor holds the metric times its sign, so that lower is better.
+            metrics[trainer.metric_for_best] = trainer.metric_sign * monitor.best_loss
     return metrics
 
 
@@ -426,57 +560,106 @@ def _save_result(
 ) -> Result:
     """Registers the saved model, and writes the report and, last, `result.json`. Idempotent."""
     job = trainer.job
-    plan = trainer.plan
     folder = trainer.ctx.folder
     folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
-    for label, entry in evaluations.items():
-        if entry.completions:
-            save_completions(entry.completions, completions_path(folder, label))
-    kind = "model" if job.quantize else job.kept
-    result_folder = folder / job.result_folder
-    metrics: dict[str, float] = {"model.parameters": trained.num_parameters}
-    metrics |= {"model.trainable_parameters": plan.model["trainable_parameters"], **_train_metrics(trainer)}
-    if job.quantize:
-        loss = {"train.unquantized_loss": metrics["eval.loss"]} if "eval.loss" in metrics else {}
-        metrics = {name: value for name, value in metrics.items() if not name.startswith("eval.")} | loss
-    metrics |= {name: value for entry in evaluations.values() for name, value in entry.metrics.items()}
+    for label, evaluation in evaluations.items():
+        if evaluation.completions:
+            save_completions(evaluation.completions, completions_path(folder, label))
+
+    metrics = _collect_model_metrics(trainer, trained, evaluations)
     metrics["train.peak_memory_bytes"] = max(peaks)
     metrics |= {name: round(seconds, 3) for name, seconds in times.items()}
     metrics["run.seconds"] = round(time.time() - started, 3)
     if job.resources.price_per_worker_hour is not None:
         cost = compute_cost(job.resources, metrics["run.seconds"], workers=trainer.ctx.world_size)
         metrics["run.cost"] = round(cost, 6)
-    base = {name: value for name, value in plan.model.items() if name in BASE_MODEL_FIELDS}
-    parents = (*trainer.prepared.model.parents, *(one.ref for one in [find_initial_adapter(job)] if one))
-    origin = {"kind": kind, "base": base, "parents": parents, "run_key": plan.run_key}
-    mappings = [dump(source.mapping) for source in job.data.train if source.mapping is not None]
-    data = {"datasets": trainer.prepared.examples.findings.get("commits"), "mappings": mappings}
-    details: dict[str, Any] = {kind: str(result_folder), **origin, "micro_batch": trainer.micro_batch}
-    details |= {"quantize": job.quantization_settings} if job.quantize else {}
-    details["origin"] = {name: value for name, value in data.items() if value}
-    details["peak_memory_bytes_by_worker"] = list(peaks)
-    details["deltas"] = deltas_json({label: entry.task_scores for label, entry in evaluations.items()})
-    files = (path for path in result_folder.rglob("*") if path.is_file() and path.name != MANIFEST)
+
+    details = _collect_details(trainer, evaluations, peaks)
+    metrics["model.bytes"] = _count_model_bytes(folder / job.result_folder)
+
     ref = None
-    metrics["model.bytes"] = sum(path.stat().st_size for path in files)
     if job.output is not None and job.output.registry:
-        origin |= {"base": job.output.extend_base(base), "origin": details["origin"]}
-        artifact = _register(job, job.output.artifact, folder, metrics, origin)
+        artifact = _register(job, folder, metrics, details)
         ref = artifact.ref
         metrics["model.bytes"] = artifact.num_bytes
+
     result = Result("succeeded", str(folder), ref, metrics, time.time() - started, details)
     if trainer.ctx.has_report:
         write_report(folder, result)
-    write_json(folder / RESULT, result.to_json())
-    clear_result_cache(folder)
+    write_json(folder / RESULT, result.to_json())  # marks the run as finished
+    clear_result_cache(folder)  # only now: an attempt that resumes before this point reuses the cached evaluations
     return result
 
 
-def _register(job: TrainJob, name: str, folder: Path, metrics: Mapping[str, float], origin: dict[str, Any]) -> Artifact:
-    """Registers the result in the run folder `folder`; if it is quantized, after the model that it was made from."""
-    artifacts = Artifacts(open_store(job.storage))
+def _collect_model_metrics(
+    trainer: Trainer, trained: TrainedModel, evaluations: Mapping[str, TargetResult]
+) -> dict[str, float]:
+    """The model's parameter counts, and the metrics of its training and of its final evaluation."""
+    metrics: dict[str, float] = {
+        "model.parameters": trained.num_parameters,
+        "model.trainable_parameters": trainer.plan.model["trainable_parameters"],
+        **_train_metrics(trainer),
+    }
+
+    if trainer.job.quantize:
+        # The evaluations during training measured the unquantized model, which is not the result.
+        unquantized_loss = metrics.get("eval.loss")
+        metrics = {name: value for name, value in metrics.items() if not name.startswith("eval.")}
+        if unquantized_loss is not None:
+            metrics["train.unquantized_loss"] = unquantized_loss
+
+    for evaluation in evaluations.values():
+        metrics.update(evaluation.metrics)
+    return metrics
+
+
+def _collect_details(
+    trainer: Trainer, evaluations: Mapping[str, TargetResult], peaks: Sequence[float]
+) -> dict[str, Any]:
+    """The `details` of the run's result: where the model is, what it was made from, and how the run went."""
+    job = trainer.job
+    kind = "model" if job.quantize else job.kept
+    parents = tuple(trainer.prepared.model.parents)
+    initial_adapter = find_initial_adapter(job)
+    if initial_adapter is not None:
+        parents += (initial_adapter.ref,)
+
+    details: dict[str, Any] = {
+        kind: str(trainer.ctx.folder / job.result_folder),
+        "kind": kind,
+        "base": {name: value for name, value in trainer.plan.model.items() if name in BASE_MODEL_FIELDS},
+        "parents": parents,
+        "run_key": trainer.plan.run_key,
+        "micro_batch": trainer.micro_batch,
+    }
     if job.quantize:
-        trained: dict[str, Any] = origin | {"kind": job.kept}
-        parent = artifacts.register(name_unquantized(name), folder / job.kept, link=True, **trained)
-        origin = origin | {"parents": (parent.ref,)}
-    return artifacts.register(name, folder / job.result_folder, metrics=metrics, link=True, **origin)
+        details["quantize"] = job.quantization_settings
+
+    origin = {
+        "datasets": trainer.prepared.examples.findings.get("commits"),
+        "mappings": [dump(source.mapping) for source in job.data.train if source.mapping is not None],
+    }
+    details["origin"] = {name: value for name, value in origin.items() if value}
+    details["peak_memory_bytes_by_worker"] = list(peaks)
+    details["deltas"] = deltas_json({label: evaluation.task_scores for label, evaluation in evaluations.items()})
+    return details
+
+
+def _count_model_bytes(folder: Path) -> int:
+    files = (path for path in folder.rglob("*") if path.is_file() and path.name != MANIFEST)
+    return sum(path.stat().st_size for path in files)
+
+
+def _register(job: TrainJob, folder: Path, metrics: Mapping[str, float], details: Mapping[str, Any]) -> Artifact:
+    """Registers the model in the run folder `folder` as the job's artifact, with the lineage in its `details`."""
+    assert job.output is not None
+    name = job.output.artifact
+    base = job.output.extend_base(details["base"])
+    artifacts = Artifacts(open_store(job.storage))
+    register = partial(artifacts.register, base=base, run_key=details["run_key"], origin=details["origin"], link=True)
+
+    parents = details["parents"]
+    if job.quantize:  # what was trained becomes an artifact too, and the parent of the quantized model
+        unquantized = register(name_unquantized(name), folder / job.kept, kind=job.kept, parents=parents)
+        parents = (unquantized.ref,)
+    return register(name, folder / job.result_folder, kind=details["kind"], parents=parents, metrics=metrics)

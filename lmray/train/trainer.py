@@ -2,11 +2,15 @@
 
 Batches come from a `BatchSource`, and everything specific to a method or a feature from `TrainerCallback`s. Each step
 is checked for divergence before it is logged or saved, so no checkpoint holds a diverged step.
+
+A step has two halves: `_train_step` updates the weights, and `_evaluate_log_save` completes the step. Between them its
+metrics wait in `state.pending_metrics`, so a run that is stopped during an evaluation resumes with that evaluation.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import shutil
 import time
 from collections import Counter
@@ -15,7 +19,6 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
 
 from lmray.errors import ConfigError
 from lmray.evaluate.loss import held_out_batches, held_out_loss
@@ -50,9 +53,11 @@ from lmray.train.record import EXAMPLE_LOSSES
 
 
 class Trainer:
-    """Trains the policy of `collator`, resuming from the run's last checkpoint if there is one. `until`: a step after
-    which training stops as if it had been asked to. `num_dense_steps`: the first steps, which trained a larger model
-    that this one was made from."""
+    """Trains the policy of `collator`, resuming from the run's last checkpoint if there is one.
+
+    After step `until`, training stops as if it had been asked to. If the model is a pruned one, the run's first
+    `num_dense_steps` steps trained the dense model that it was made from.
+    """
 
     def __init__(
         self,
@@ -66,49 +71,49 @@ class Trainer:
         until: int | None = None,
         num_dense_steps: int = 0,
     ):
-        policy = collator.policy
-        ctx = collator.ctx
         self.job = job
         self.plan = plan
         self.prepared = prepared
-        self.policy = policy
-        self.ctx = ctx
+        self.until = until
         self.callbacks = list(callbacks)
         self.control = TrainerControl()
-        self.until = until
+        self.policy = collator.policy
+        self.ctx = collator.ctx
         self.micro_batch = collator.micro_batch
         self.shard = collator.shard
-        self.metric_for_best = policy.objective.metric_for_best
-        if not get_metric(self.metric_for_best).better:
-            hint = f'call `lmray.plugins.register_metric("{self.metric_for_best}", better="min")` in its module'
-            raise ConfigError("method", f"selects by `{self.metric_for_best}`, whose direction is unknown", hint=hint)
-        self.metric_sign = -1.0 if get_metric(self.metric_for_best).better == "max" else 1.0
-        """Factor on `metric_for_best` that makes lower values better."""
-        self.state = self._saved_state = self._resume(num_dense_steps)
-        self.monitor = LossMonitor(**self.state.monitor)
-        self._interrupts = InterruptCheck(
-            ctx,
-            has_unsaved_step=lambda: self._has_unsaved_step,
-            can_retry_step=policy.parallel.can_retry_step,
-            save_interval_s=job.train.save_interval_s,
-        )
-        policy.abort_check = self._interrupts.check if policy.parallel.can_abort_step else None
-        self._collator = collator
-        self._source = source
-        starts = range(self.state.samples, plan.samples, plan.rows_per_step) if source.can_prefetch else ()
-        self._prefetcher = Prefetcher(self._load_micro_batches, starts, device=ctx.device)
-        self._loaded: MicroBatches | None = None
-        """The current step's micro-batches; an aborted step is repeated with them."""
-        is_async = job.resources.async_checkpoints or ctx.uploads_checkpoints or plan.stages_checkpoints
-        self._writer = CheckpointWriter(ctx, is_async=is_async)
-        self._is_save_postponed = False
-        self._will_compile = job.train.torch_compile
-        self._samples_per_epoch = count_epoch_samples(job, len(prepared.sequences), plan.rows_per_step)
+
+        self.metric_for_best = self.policy.objective.metric_for_best
+        self.metric_sign = _get_metric_sign(self.metric_for_best)
         self.final_loss: float | None = None
         """Held-out loss of the final model, if it was computed."""
         self.final_losses: list[tuple[float, int]] | None = None
-        """The same per example."""
+        """The final model's summed loss and token count for each held-out example, if they are known."""
         self._example_losses: list[tuple[float, int]] = []
+
+        self.state = self._resume(num_dense_steps)
+        self._saved_state = self.state
+        self.monitor = LossMonitor(**self.state.monitor)
+
+        self._interrupts = InterruptCheck(
+            self.ctx,
+            has_unsaved_step=lambda: self._has_unsaved_step,
+            can_retry_step=self.policy.parallel.can_retry_step,
+            save_interval_s=job.train.save_interval_s,
+        )
+        self.policy.abort_check = self._interrupts.check if self.policy.parallel.can_abort_step else None
+
+        self._collator = collator
+        self._source = source
+        step_starts = range(self.state.samples, plan.samples, plan.rows_per_step) if source.can_prefetch else ()
+        self._prefetcher = Prefetcher(self._load_micro_batches, step_starts, device=self.ctx.device)
+        self._loaded: MicroBatches | None = None
+        """The current step's micro-batches; an aborted step is repeated with them."""
+
+        is_async = job.resources.async_checkpoints or self.ctx.uploads_checkpoints or plan.stages_checkpoints
+        self._writer = CheckpointWriter(self.ctx, is_async=is_async)
+        self._is_save_postponed = False
+        self._will_compile = job.train.torch_compile
+        self._samples_per_epoch = count_epoch_samples(job, len(prepared.sequences), plan.rows_per_step)
 
     @property
     def is_done(self) -> bool:
@@ -118,66 +123,79 @@ class Trainer:
 
     @property
     def last_logged_step(self) -> int:
-        return self.state.step - (self.state.pending_metrics is not None)
+        if self.state.pending_metrics is not None:
+            return self.state.step - 1
+        return self.state.step
 
     @property
     def _has_unsaved_step(self) -> bool:
         return self._saved_state != self.state
 
     def train(self) -> bool:
-        """Returns True at the end, or False when asked to stop; either way the last completed step is in a checkpoint.
-        Raises DivergenceError on all ranks, and StepOutOfMemoryError only on the rank that ran out of memory."""
+        """Runs the remaining steps. Returns True at the end, or False when asked to stop; either way the last completed
+        step is in a checkpoint. Raises DivergenceError on all ranks, and StepOutOfMemoryError only on the rank that ran
+        out of memory."""
         for callback in self.callbacks:
             callback.on_train_begin(self.state, self.control)
+
         with self._prefetcher, self._writer:
             while not self.is_done:
                 if self.until is not None and self.last_logged_step >= self.until:
                     break
+
                 try:
+                    # All ranks act on rank 0's signal: one that left alone would leave the others in a collective.
                     signal = self._interrupts.sync_stop_signal()
                     with catch_oom(self.last_logged_step + 1):
                         if self.state.pending_metrics is None:
                             self._train_step()
-                        else:  # only the step's evaluation was interrupted
+                        else:  # the weights are updated already; only the step's evaluation was interrupted
                             HEARTBEAT.beat("evaluating", step=self.state.step)
                         self._evaluate_log_save(force_save=signal != "continue")
                 except StepAbortedError as aborted:
                     signal = aborted.signal
+
                 if signal == "stop":
                     break
-                if signal == "save" and self._has_unsaved_step:  # outside `except`, which holds the step's tensors
+                # Saved outside `except`, where the traceback would keep the aborted step's tensors in memory.
+                if signal == "save" and self._has_unsaved_step:
                     self._save()
+
             if self._has_unsaved_step:
                 self._save()
+
         for callback in self.callbacks:
             callback.on_train_end(self.state)
-        if self.is_done and self.best_folder is not None:
-            if self.policy.parallel.is_replicated:
-                self.job.adapter.load(self.policy.model, self.ctx.localize(self.best_folder))
-            self.final_loss = self.monitor.best_loss
-            self.final_losses = None
+        if self.is_done:
+            self._restore_best_step()
         return self.is_done
+
+    def _restore_best_step(self) -> None:
+        """Makes the best step the result, if the job asks for that and it is not the last step."""
+        if self.best_folder is None:
+            return
+        # A sharded model stays as it is: `gather_weights` hands on the folder instead.
+        if self.policy.parallel.is_replicated:
+            self.job.adapter.load(self.policy.model, self.ctx.localize(self.best_folder))
+        self.final_loss = self.monitor.best_loss
+        self.final_losses = None  # those in memory are the last step's
 
     def _train_step(self) -> None:
         """Takes one optimizer step, and leaves its metrics in `state.pending_metrics`."""
         step = self.state.step + 1
         started = time.perf_counter()
-        args = self.job.train
-        warmup_ratio = args.get_warmup_ratio(self.plan.steps)
-        lr = compute_learning_rate(
-            args.lr_scheduler_type, step, steps=self.plan.steps, peak=args.learning_rate, warmup_ratio=warmup_ratio
-        )
+        lr = self._compute_learning_rate(step)
+
         HEARTBEAT.beat("loading batches", step=step)
-        if self._loaded is None:
-            can_prefetch = self._source.can_prefetch
-            self._loaded = next(self._prefetcher) if can_prefetch else self._load_micro_batches(self.state.samples)
-        local = self._loaded.to(self.ctx.device)
+        local = self._fetch_micro_batches().to(self.ctx.device)
 
         def on_update() -> None:
             for callback in self.callbacks:
                 callback.on_optimizer_step(step, lr)
 
-        with HEARTBEAT.suspend("compiling") if self._will_compile else nullcontext(), self._rolling_back_on_abort(step):
+        # The first step compiles the model, which may take longer than the watchdog allows a step.
+        compiling = HEARTBEAT.suspend("compiling") if self._will_compile else nullcontext()
+        with compiling, self._rolling_back_on_abort(step):
             for callback in self.callbacks:
                 callback.on_step_begin(step)
             report = self.policy.step(
@@ -189,20 +207,41 @@ class Trainer:
         seconds = time.perf_counter() - started
         samples = min(self.state.samples + self.plan.rows_per_step, self.plan.samples)
         self.state = replace(self.state, step=step, samples=samples, seconds=self.state.seconds + seconds)
+
         metrics = self._step_metrics(report, lr, seconds)
         if self._will_compile:
             metrics["train.compile_seconds"] = seconds
             self._will_compile = False
         for callback in self.callbacks:
             callback.on_step_end(self.state, metrics, self.control)
-        self._check_divergence(self.monitor.record_step(metrics, args), metrics)
-        if not self.control.is_loss_comparable:
+
+        problem = self.monitor.record_step(metrics, self.job.train)
+        self._check_divergence(problem, metrics)
+        if not self.control.is_loss_comparable:  # later losses must not count as spikes against this one
             self.monitor.losses.clear()
         self.state = replace(self.state, monitor=self.monitor.to_json(), pending_metrics=metrics)
 
+    def _compute_learning_rate(self, step: int) -> float:
+        args = self.job.train
+        warmup_ratio = args.get_warmup_ratio(self.plan.steps)
+        return compute_learning_rate(
+            args.lr_scheduler_type, step, steps=self.plan.steps, peak=args.learning_rate, warmup_ratio=warmup_ratio
+        )
+
+    def _fetch_micro_batches(self) -> MicroBatches:
+        """This rank's micro-batches of the next step, on the host."""
+        # They are kept until the step succeeds, because the prefetcher yields each step's only once.
+        if self._loaded is None:
+            if self._source.can_prefetch:
+                self._loaded = next(self._prefetcher)
+            else:
+                self._loaded = self._load_micro_batches(self.state.samples)
+        return self._loaded
+
     def _load_micro_batches(self, start: int) -> MicroBatches:
         """This rank's micro-batches of the step that follows `start` samples. May run in the prefetch thread."""
-        return self._collator.split(*self._source.get_batch(start), self.micro_batch)
+        rows, indices = self._source.get_batch(start)
+        return self._collator.split(rows, indices, self.micro_batch)
 
     @contextmanager
     def _rolling_back_on_abort(self, step: int) -> Iterator[None]:
@@ -214,6 +253,7 @@ class Trainer:
             self.policy.abort_step()
             for callback in self.callbacks:
                 callback.on_step_abort(step)
+            # The repeated step must draw the same dropout masks as in a run that was never interrupted.
             set_rng_state(rng_state, step=step - 1)
             raise
 
@@ -237,28 +277,34 @@ class Trainer:
 
     @cached_property
     def _peak_flops(self) -> float:
-        """Of all ranks' devices together. First read after a step, so that a measurement does not delay the start."""
+        """The peak FLOP/s of all ranks' devices together. It is first read after a step, so that measuring it does not
+        delay the start. That first read is collective."""
         return self._sum_over_all_ranks(get_peak_flops(self.ctx.device, self.plan.dtype))
 
     def _sum_over_all_ranks(self, value: float) -> float:
+        # `all_reduce_sum` counts a context-parallel group as one rank, but each of them has its own device and memory.
         return self.policy.parallel.all_reduce_sum(value) * self.policy.parallel.context_parallel
 
     def _check_divergence(self, problem: str | None, metrics: dict[str, float]) -> None:
         """Raises DivergenceError, naming the step's rows, if the monitor found a `problem`."""
-        if problem is not None:
-            step = self.state.step
-            if self.plan.dtype == "float16":
-                problem += " (in float16, whose range some models exceed: try `model.dtype=float32`)"
-            rows, indices = self._source.get_batch((step - 1) * self.plan.rows_per_step)
-            batch = [rows[index] for index in indices]
-            raise_divergence(problem, self.ctx, run_name=self.job.name, step=step, rows=batch, metrics=metrics)
+        if problem is None:
+            return
+        if self.plan.dtype == "float16":
+            problem += " (in float16, whose range some models exceed: try `model.dtype=float32`)"
+
+        step = self.state.step
+        rows, indices = self._source.get_batch((step - 1) * self.plan.rows_per_step)
+        batch = [rows[index] for index in indices]
+        raise_divergence(problem, self.ctx, run_name=self.job.name, step=step, rows=batch, metrics=metrics)
 
     def _evaluate_log_save(self, *, force_save: bool) -> None:
         """Completes the last step: evaluates if that is due, logs the metrics, and saves if that is due."""
         assert self.state.pending_metrics is not None
         step = self.state.step
         metrics = dict(self.state.pending_metrics)
-        if evaluates := self._should_evaluate(step):
+
+        should_evaluate = self._should_evaluate(step)
+        if should_evaluate:
             metrics |= self._evaluate()
             value = self.metric_sign * metrics[self.metric_for_best]
             problem = self.monitor.record_evaluation(
@@ -266,45 +312,59 @@ class Trainer:
             )
             self._check_divergence(problem, metrics)
             self._save_example_losses()
+
+        # Cleared only now: an evaluation that is aborted leaves the metrics pending, and is repeated.
         self.state = replace(self.state, monitor=self.monitor.to_json(), pending_metrics=None)
-        for callback in self.callbacks if evaluates else ():
-            callback.on_evaluate(self.state, metrics, self.control)
+        if should_evaluate:
+            for callback in self.callbacks:
+                callback.on_evaluate(self.state, metrics, self.control)
+
+        # After `on_evaluate`, in which early stopping may have made this step the last.
         self.final_loss = metrics.get("eval.loss") if self.is_done else None
         self.final_losses = self._example_losses if self.final_loss is not None else None
+
         for callback in self.callbacks:
             callback.on_log(self.state, metrics)
         self.ctx.report(step, metrics)
+
         if force_save or self.is_done or self.control.should_save or self._is_save_due(step):
             self._save()
         else:
-            self._writer.poll()
+            self._writer.poll()  # raises if a commit has failed in the background
 
     def _save_example_losses(self) -> None:
+        """Writes the last evaluation's loss per example on rank 0, if this step is the run's result so far."""
         step = self.state.step
         path = self.ctx.folder / EXAMPLE_LOSSES
-        is_result = self.monitor.best_step == step if self.job.train.load_best_model_at_end else True
+        is_result = not self.job.train.load_best_model_at_end or self.monitor.best_step == step
         if self.ctx.rank == 0 and self._example_losses and is_result:
             text = json.dumps({"step": step, "losses": self._example_losses})
             hint = f"once {path} can be written, the same command resumes"
             self.ctx.retry(f"writing {path}", partial(write_atomic, path, text), hint=hint)
 
     def _should_evaluate(self, step: int) -> bool:
-        every = self.job.train.eval_steps
+        if not self.prepared.eval_sequences:
+            return False
+        eval_steps = self.job.train.eval_steps
         is_last = step in (self.plan.steps, self.until) or self.control.should_stop
-        return bool(self.prepared.eval_sequences) and (is_last or bool(every and step % every == 0))
+        return is_last or bool(eval_steps and step % eval_steps == 0)
 
     def _evaluate(self) -> dict[str, float]:
+        """The evaluation metrics: the batch source's own, or else the objective's, or else the held-out loss."""
         started = time.perf_counter()
         with self._using_result_weights():
             metrics = self._source.evaluate()
             self._example_losses = getattr(self._source, "example_losses", [])
             if metrics is None:
-                has_metrics = self.policy.objective.eval_metrics is not None
-                metrics = self._evaluate_objective() if has_metrics else {"eval.loss": self._evaluate_loss()}
+                if self.policy.objective.eval_metrics is not None:
+                    metrics = self._evaluate_objective()
+                else:
+                    metrics = {"eval.loss": self._evaluate_loss()}
         return metrics | {"eval.seconds": time.perf_counter() - started}
 
     @contextmanager
     def _using_result_weights(self) -> Iterator[None]:
+        """Within the block, the model has the weights that the run would end with now, such as their average."""
         with ExitStack() as stack:
             for callback in self.callbacks:
                 stack.enter_context(callback.use_result_weights(self.state))
@@ -312,6 +372,10 @@ class Trainer:
 
     def _evaluate_loss(self) -> float:
         """Mean loss per held-out token. The rows are split over the ranks."""
+
+        def keep_example_losses(losses: list[tuple[float, int]]) -> None:
+            self._example_losses = losses
+
         with self.policy.abort_points():
             return held_out_loss(
                 self.policy.model,
@@ -322,65 +386,94 @@ class Trainer:
                 shard=self.shard,
                 all_reduce=self.policy.parallel.all_reduce_tensor,
                 progress=partial(self.ctx.report_progress, "held-out loss"),
-                on_losses=partial(setattr, self, "_example_losses"),
+                on_losses=keep_example_losses,
             )
 
     def _evaluate_objective(self) -> dict[str, float]:
-        """Means of the objective's own metrics over the held-out rows. The rows are split over the ranks, and dummy
-        rows give every rank the same number of forward passes."""
-        rows = self.prepared.eval_sequences
+        """Means of the objective's own metrics over the held-out rows. The rows are split over the ranks."""
         ctx = self.ctx
-        model = self.policy.model
+        rows = self.prepared.eval_sequences
         rank, num_shards = self.shard
-        local = rows[rank::num_shards]
-        dummies = rows[: -(-len(rows) // num_shards) - len(local)]
-        total = len(local) + len(dummies)
+        local_rows = rows[rank::num_shards]
+        # With sharded weights a forward pass is collective, so dummy rows fill every rank up to the same number.
+        rows_per_rank = math.ceil(len(rows) / num_shards)
+        dummy_rows = rows[: rows_per_rank - len(local_rows)]
+
         sums = Counter[str]()
-        pad = self._collator.pad_token_id
-        ctx.report_progress("held-out rows", 0, total)
-        for part, is_real in ((local, True), (dummies, False)):
-            for done, batch in held_out_batches(model, part, self.micro_batch, pad_token_id=pad, device=ctx.device):
+        pad_token_id = self._collator.pad_token_id
+        ctx.report_progress("held-out rows", 0, rows_per_rank)
+        for part, is_real in ((local_rows, True), (dummy_rows, False)):
+            num_before = 0 if is_real else len(local_rows)
+            batches = held_out_batches(
+                self.policy.model, part, self.micro_batch, pad_token_id=pad_token_id, device=ctx.device
+            )
+            for num_done, batch in batches:
                 batch_sums = self.policy.evaluate_batch(batch)
-                sums.update(batch_sums if is_real else dict.fromkeys(batch_sums, 0.0))
-                ctx.report_progress("held-out rows", done + (0 if is_real else len(local)), total)
+                if not is_real:  # the names stay: a rank without real rows must still reduce each of them
+                    batch_sums = dict.fromkeys(batch_sums, 0.0)
+                sums.update(batch_sums)
+                ctx.report_progress("held-out rows", num_before + num_done, rows_per_rank)
+
+        # Sorted, so that all ranks reduce the same metric in the same call.
         global_sums = {name: self.policy.parallel.all_reduce_sum(sums[name]) for name in sorted(sums)}
         count = global_sums.pop("count")
         return {name: value / count for name, value in global_sums.items()}
 
     def _is_save_due(self, step: int) -> bool:
-        """A new best step is saved at once. A regular save waits out a loss spike, which may yet be a divergence."""
-        is_overdue = self._interrupts.is_save_overdue and not self._writer.is_busy  # a slow upload must not stall steps
+        """Whether to save `step`, because a regular save is due or it is the best so far. Notes a postponed save."""
+        # A save by the clock skips its turn while a commit is in flight: a slow upload must not stall the steps.
+        is_overdue = self._interrupts.is_save_overdue and not self._writer.is_busy
         is_due = step % self.job.train.save_steps == 0 or is_overdue or self._is_save_postponed
-        self._is_save_postponed = is_due and self.monitor.streak > 0
+
+        # A regular save waits out a loss spike, which may yet turn out to be a divergence.
+        is_spiking = self.monitor.streak > 0
+        self._is_save_postponed = is_due and is_spiking
+
         is_best = self.job.train.load_best_model_at_end and self.monitor.best_step == step
-        return is_best or (is_due and not self._is_save_postponed)
+        return is_best or (is_due and not is_spiking)
 
     def _save(self) -> None:
         """Takes a snapshot, in host memory or in local scratch space, and starts to commit it to the run's storage."""
         HEARTBEAT.beat("saving a checkpoint")
         is_best = self.job.train.load_best_model_at_end and self.monitor.best_step == self.state.step
-        is_async = self.plan.stages_checkpoints
-        if is_async or (is_best and self._is_sharded_model):  # it has the host memory, and removes other best weights
+
+        # The commit in flight still holds the host memory that a staged snapshot needs. It also ends by removing all
+        # best weights but its own from the run folder, which is where those of a sharded model are about to go.
+        if self.plan.stages_checkpoints or (is_best and self._is_sharded_model):
             self._writer.wait()
+
         snapshot = CheckpointSnapshot(self._writer.next_folder(), self.state)
         shutil.rmtree(snapshot.folder, ignore_errors=True)
         write = self._retrying_write(snapshot.folder)
-        parallel = self.policy.parallel
-        adapter = self.job.adapter
         with self.ctx.sync_errors():  # so that no rank waits for one whose disk is full
-            with self._using_result_weights() if is_best else nullcontext():
-                if is_best and self._is_sharded_model:
-                    save_sharded_model(get_best_folder(self.ctx.folder, self.state.step), parallel, self.ctx)
-                elif is_best:
-                    save_weights(snapshot.best, parallel, adapter, self.ctx, write=write)
-            options: dict[str, Any] = {"write": write, "callbacks": self.callbacks, "is_async": is_async}
-            finish = save_checkpoint(snapshot.checkpoint, self.state, parallel, adapter, self.ctx, **options)
+            if is_best:
+                self._save_best_weights(snapshot, write)
+            finish = save_checkpoint(
+                snapshot.checkpoint,
+                self.state,
+                self.policy.parallel,
+                self.job.adapter,
+                self.ctx,
+                write=write,
+                callbacks=self.callbacks,
+                is_async=self.plan.stages_checkpoints,
+            )
         self._writer.submit(replace(snapshot, finish=finish))
+
         self._saved_state = self.state
         self.control.should_save = False
         self._interrupts.record_save()
         for callback in self.callbacks:
             callback.on_save(self.state)
+
+    def _save_best_weights(self, snapshot: CheckpointSnapshot, write: RetryingWrite) -> None:
+        """Saves the weights of a new best step: a sharded model into the run folder, others into `snapshot`."""
+        parallel = self.policy.parallel
+        with self._using_result_weights():
+            if self._is_sharded_model:
+                save_sharded_model(get_best_folder(self.ctx.folder, self.state.step), parallel, self.ctx)
+            else:
+                save_weights(snapshot.best, parallel, self.job.adapter, self.ctx, write=write)
 
     @property
     def _is_sharded_model(self) -> bool:
@@ -392,14 +485,19 @@ class Trainer:
         return lambda write: self.ctx.retry(f"writing {folder}", write, hint=hint)
 
     def _resume(self, num_dense_steps: int) -> TrainerState:
+        """Loads the last checkpoint and returns its state, or returns the state before the first step. Collective."""
         folder = self.ctx.resume_from()
-        run_key = self.plan.run_key
         if folder is None:
-            return TrainerState(run_key, 0, 0, 0.0)
-        parallel = self.policy.parallel
-        adapter = self.job.adapter
-        options: dict[str, Any] = {"callbacks": self.callbacks, "num_dense_steps": num_dense_steps}
-        return load_checkpoint(folder, run_key, parallel, adapter, self.ctx, **options)
+            return TrainerState(self.plan.run_key, step=0, samples=0, seconds=0.0)
+        return load_checkpoint(
+            folder,
+            self.plan.run_key,
+            self.policy.parallel,
+            self.job.adapter,
+            self.ctx,
+            callbacks=self.callbacks,
+            num_dense_steps=num_dense_steps,
+        )
 
     @property
     def best_folder(self) -> Path | None:
@@ -420,6 +518,7 @@ class Trainer:
         if self._is_sharded_model:
             save_sharded_model(self.ctx.folder / "model", parallel, self.ctx)
             return self.ctx.folder / "model"
+
         folder = self.ctx.scratch / "result"
         save_weights(folder, parallel, self.job.adapter, self.ctx, write=self._retrying_write(folder))
         return folder
@@ -428,8 +527,18 @@ class Trainer:
         """Peak resident memory of each rank's process, in bytes. Collective."""
         peak = peak_memory_bytes(self.ctx.device)["train.peak_memory_bytes"]
         ranks = range(self.ctx.world_size)
+        # An all-gather made of sums: in each of them, only one rank adds its value.
         return [self._sum_over_all_ranks(peak if rank == self.ctx.rank else 0.0) for rank in ranks]
 
     def release_model(self) -> None:
         """Drops the trainer's references to model and optimizer, so that their memory can be freed."""
         del self.policy, self._collator, self._source
+
+
+def _get_metric_sign(name: str) -> float:
+    """The factor on metric `name` that makes lower values better. Raises ConfigError if its direction is unknown."""
+    better = get_metric(name).better
+    if not better:
+        hint = f'call `lmray.plugins.register_metric("{name}", better="min")` in its module'
+        raise ConfigError("method", f"selects by `{name}`, whose direction is unknown", hint=hint)
+    return -1.0 if better == "max" else 1.0
