@@ -3,10 +3,13 @@
 The count (tokens, pairs, completions) is summed over all ranks and micro-batches before the first backward pass, so
 that 1x8, 4x2 and 8x1 rows give the same loss curve. State that a method carries from step to step lives in its
 `MethodCallback`.
+
+Shapes: a micro-batch has E examples with N supervised tokens; D is a pooled output; P prompts have K completions each.
 """
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -28,13 +31,17 @@ if TYPE_CHECKING:
 
 DataKind = Literal["answers", "pairs", "unpaired", "prompts"]
 _OLD_DATA_KINDS: dict[str, DataKind] = {"marked": "unpaired", "questions": "prompts"}
+"""Former names of data kinds, which plug-ins may still use."""
+
 GradientFn = Callable[[Sequence["torch.Tensor"]], tuple[float, "list[torch.Tensor]"]]
 """Given tensors that the model's layers read, returns the mean loss (nats/token) on this step's search rows in
 evaluation mode, and its gradient with respect to each. Both are reduced over all ranks. No weight gets a gradient."""
+
 StepLosses = Callable[["torch.Tensor", Sequence[int], Mapping[str, "torch.Tensor"]], "torch.Tensor"]
 """Given the pooled outputs of all rows of a step, the texts of each row and their `extras`, returns each row's loss."""
 
 
+# Methods lie below `lmray.train` and cannot import it. `lmray.train.policy.Policy` implements this protocol.
 class Policy(Protocol):
     """The model being trained, as a method sees it."""
 
@@ -98,7 +105,7 @@ class RolloutConfig:
     temperature: float
     engine: EngineConfig
     rewards: tuple[Reward, ...]
-    """Empty if the objective judges the completions itself. It is then also the held-out metric."""
+    """The reward functions. Empty if the objective judges the completions itself; it is then the held-out metric."""
     num_trained: int
     """Maximum completions per prompt that are trained on."""
     num_iterations: int
@@ -106,11 +113,13 @@ class RolloutConfig:
     mask_truncated: bool
     """Whether completions that hit the token limit are excluded from the loss."""
     max_staleness: int = 0
-    """1: the next round is sampled while this one is trained on. The objective must then correct for the older policy,
-    from `batch.extras["sampler_logprobs"]`."""
+    """Rounds by which the sampling policy may lag. At 1, the next round is sampled while this one is trained on. The
+    objective must then correct for the older policy, from `batch.extras["sampler_logprobs"]`."""
 
     def steps_per_round(self, rows_per_step: int) -> int:
-        return -(-self.num_prompts * self.num_trained * self.num_iterations // rows_per_step)
+        """The number of optimizer steps that train on the rollouts of one round."""
+        rows_per_round = self.num_prompts * self.num_trained * self.num_iterations
+        return math.ceil(rows_per_round / rows_per_step)
 
 
 @dataclass(frozen=True)
@@ -121,7 +130,7 @@ class TeacherConfig:
     top_k: int | None
     """The number of its likeliest tokens to keep; None: all."""
     temperature: float
-    """Of the top-k probabilities."""
+    """The softmax temperature at which the top-k probabilities are computed."""
     is_cached: bool
     """Whether each example's top k are stored on disk."""
 
@@ -160,7 +169,7 @@ class MethodCallback(ABC):
     LOG_FILE: ClassVar[str]
     """The JSONL file in the run folder that `log_entry` is appended to."""
     search_steps: int
-    """Number of initial steps that may request gradients."""
+    """The number of initial steps in which `before_step` may call its `gradients`."""
     masks_frozen: bool
     """Whether the model has its final structure, so that its losses are comparable between steps."""
 
@@ -171,7 +180,7 @@ class MethodCallback(ABC):
 
     @abstractmethod
     def before_step(self, step: int, gradients: GradientFn) -> None:
-        """Called before optimizer step `step` (1, 2, ...)."""
+        """Called before optimizer step `step` (1, 2, ...). `gradients` is collective: all ranks call it, or none."""
         raise NotImplementedError
 
     @abstractmethod
@@ -181,6 +190,7 @@ class MethodCallback(ABC):
 
     @abstractmethod
     def metrics(self) -> dict[str, float]:
+        """Metrics of the current state by name, which are logged with the step's."""
         raise NotImplementedError
 
     @abstractmethod
@@ -190,10 +200,12 @@ class MethodCallback(ABC):
 
     @abstractmethod
     def state_dict(self) -> dict[str, torch.Tensor]:
+        """The state to store in a checkpoint."""
         raise NotImplementedError
 
     @abstractmethod
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
+        """Restores what `state_dict` returned, when the run resumes."""
         raise NotImplementedError
 
     @abstractmethod
@@ -298,5 +310,5 @@ class Method(ComponentConfig):
 
 
 def get_data_kind(method: Method) -> DataKind:
-    """`method.data_kind`, for which a plug-in may still give an old value."""
+    """The kind of data that `method` trains on, under its current name even if a plug-in gives a former one."""
     return _OLD_DATA_KINDS.get(method.data_kind, method.data_kind)

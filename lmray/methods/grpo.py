@@ -32,9 +32,9 @@ from lmray.methods._online import OnlineMethod
 from lmray.methods.base import Objective, Policy, RolloutConfig
 
 STD_EPSILON = 1e-4
-"""Added to the standard deviation of the rewards."""
+"""Added to the standard deviation of the rewards, which is zero if they are all equal."""
 MAX_IS_WEIGHT = 2.0
-"""Upper bound of a token's importance sampling weight."""
+"""Upper bound of a token's importance sampling weight, so that no single token dominates the gradient."""
 TINY_ADVANTAGE = 1e-6
 """Replaces an advantage of zero if there is a KL penalty, so that the completion stays in the batch."""
 
@@ -70,12 +70,19 @@ class Grpo(OnlineMethod):
 
     def advantages(self, rewards_PK: torch.Tensor) -> torch.Tensor:
         advantages_PK = rewards_PK - rewards_PK.mean(dim=1, keepdim=True)
-        if self.scale_rewards != "none":
-            std = rewards_PK.std(dim=1, keepdim=True) if self.scale_rewards == "group" else rewards_PK.std()
-            advantages_PK = advantages_PK / (std + STD_EPSILON)
+        if self.scale_rewards == "group":
+            advantages_PK = advantages_PK / (rewards_PK.std(dim=1, keepdim=True) + STD_EPSILON)
+        elif self.scale_rewards == "batch":
+            advantages_PK = advantages_PK / (rewards_PK.std() + STD_EPSILON)
+
+        # The mean of equal rewards may differ from them by a rounding error. Their advantage must be exactly zero,
+        # because that is what leaves a completion out of training.
         all_equal_P1 = rewards_PK.amax(dim=1, keepdim=True) == rewards_PK.amin(dim=1, keepdim=True)
-        advantages_PK = advantages_PK.masked_fill(all_equal_P1, 0.0)  # removes the mean's rounding error
-        return torch.where(advantages_PK == 0, TINY_ADVANTAGE, advantages_PK) if self.beta else advantages_PK
+        advantages_PK = advantages_PK.masked_fill(all_equal_P1, 0.0)
+
+        if self.beta:  # the KL penalty applies to those completions too
+            return torch.where(advantages_PK == 0, TINY_ADVANTAGE, advantages_PK)
+        return advantages_PK
 
     def objective(self) -> Objective:
         return Objective(self.name, self._loss, self._count, metric_for_best="eval.reward")
@@ -85,28 +92,39 @@ class Grpo(OnlineMethod):
         return batch.num_supervised if self.loss == "dapo" else len(batch.completion_lengths)
 
     def _loss(self, policy: Policy, batch: Batch) -> torch.Tensor:
+        """The summed loss of a micro-batch, which the policy divides by the step's `_count`."""
         logprobs_N = policy.token_logprobs(batch)
         ref_logprobs_N = policy.token_logprobs(batch, reference=True) if self.beta else None
         losses_N = self.losses(logprobs_N, batch, ref_logprobs_N=ref_logprobs_N)
+
         if self.loss == "dapo":
             return losses_N.sum()
         lengths_E = batch.to_device(batch.completion_lengths)
-        normalizer = lengths_E.clamp(min=1) if self.loss == "grpo" else self.max_completion_length
+        if self.loss == "grpo":
+            normalizer = lengths_E.clamp(min=1)  # a completion without supervised tokens must give 0, not 0 / 0
+        else:
+            normalizer = self.max_completion_length
         return (batch.sum_by_example(losses_N) / normalizer).sum()
 
     def losses(
         self, logprobs_N: torch.Tensor, batch: Batch, *, ref_logprobs_N: torch.Tensor | None = None
     ) -> torch.Tensor:
-        """(N,) the loss of each token. A round of a single step has no `old_logprobs`: pi_old is the current policy."""
+        """(N,) the loss of each token, by the formula at the top of this file."""
+        # A round of a single step has no `old_logprobs`, because pi_old is the current policy. The ratio is then 1, but
+        # still has a gradient.
         old_logprobs_N = batch.extras.get("old_logprobs", logprobs_N.detach())
         advantages_N = batch.expand_to_tokens(batch.extras["advantage"])
+
         ratio_N = torch.exp(logprobs_N - old_logprobs_N)
         epsilon_high = self.epsilon if self.epsilon_high is None else self.epsilon_high
         clipped_ratio_N = ratio_N.clamp(1 - self.epsilon, 1 + epsilon_high)
-        is_weight_N = torch.exp(old_logprobs_N - batch.extras["sampler_logprobs"]).clamp(max=MAX_IS_WEIGHT)
-        losses_N = -torch.minimum(ratio_N * advantages_N, clipped_ratio_N * advantages_N) * is_weight_N
+
+        # The completions were sampled from pi_sampler, not from pi_old.
+        importance_weight_N = torch.exp(old_logprobs_N - batch.extras["sampler_logprobs"]).clamp(max=MAX_IS_WEIGHT)
+        losses_N = -torch.minimum(ratio_N * advantages_N, clipped_ratio_N * advantages_N) * importance_weight_N
         if ref_logprobs_N is None:
             return losses_N
+
         log_ratio_N = ref_logprobs_N - logprobs_N
         kl_N = torch.exp(log_ratio_N) - log_ratio_N - 1
         return losses_N + self.beta * kl_N

@@ -35,16 +35,19 @@ class Sft(Method):
         return self.kl_to_base > 0
 
     def estimate_step_cost(self, steps: int) -> float:
-        """The base model's forward pass costs half an adapter step."""
+        # The KL penalty adds the base model's forward pass, which costs half an adapter step.
         return steps * (1.5 if self.kl_to_base else 1.0)
 
     def objective(self) -> Objective:
-        return Objective("sft", self._loss_with_kl if self.kl_to_base else sft_loss, lambda batch: batch.num_supervised)
+        loss = self._loss_with_kl if self.kl_to_base else sft_loss
+        return Objective("sft", loss, count=lambda batch: batch.num_supervised)
 
     def _loss_with_kl(self, policy: Policy, batch: Batch) -> torch.Tensor:
-        base = policy.reference_targets(batch)
+        """Cross-entropy plus `kl_to_base` times KL(base || policy), summed over the batch's supervised tokens."""
+        # The penalty is distillation with the base model as the teacher.
+        base_targets = policy.reference_targets(batch)
         loss = DistillationLoss(weight=self.kl_to_base)
-        return supervised_distillation_loss(policy.model, batch.inputs, batch.targets, base, loss)
+        return supervised_distillation_loss(policy.model, batch.inputs, batch.targets, base_targets, loss)
 
 
 def sft_loss(policy: Policy, batch: Batch) -> torch.Tensor:

@@ -1,4 +1,8 @@
-"""Base of the sharding strategies. Each owns the order of wrapping, optimizer creation, reduction and clipping."""
+"""Base of the sharding strategies. Each owns the order of wrapping, optimizer creation, reduction and clipping.
+
+A `Sharding` is a job's frozen settings. Its `parallelize` returns a `ParallelModel`, through which the policy and the
+trainer do everything that depends on how the model is spread over the ranks.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +18,15 @@ if TYPE_CHECKING:
     import torch
 
 MakeOptimizer = Callable[["torch.nn.Module"], "torch.optim.Optimizer"]
+"""Creates the optimizer of a model. The strategy decides when, because sharding may replace the parameters."""
+
 Fill = Callable[["torch.nn.Module", str], None]
 """Materializes, on a device, the weights of a module that are still on the meta device."""
+
 RetryingWrite = Callable[[Callable[[], object]], object]
 """Retries a write while the disk is full or unavailable. Only for local writes: a rank that repeated a collective would
 wait for the others forever."""
+
 ShardedState = Literal["weights", "gradients", "optimizer"]
 
 
@@ -31,7 +39,7 @@ class ModelNeeds:
     fits: bool
     """Whether the full model fits into one worker's memory."""
     node_size: int | None = None
-    """The workers of one node, if there are several such nodes and the model fits when it is sharded within each."""
+    """The number of workers per node, if there are several such nodes and the model fits when sharded within each."""
 
 
 class ParallelModel(Protocol):
@@ -41,8 +49,8 @@ class ParallelModel(Protocol):
     model: torch.nn.Module
     optimizer: torch.optim.Optimizer
     extra_weights: dict[str, torch.Tensor]
-    """Further tensors, each sharded like a weight, that `save` and `load` treat as trained weights. Not for strategies
-    with master weights."""
+    """Further tensors, each sharded like a weight, that `save` and `load` treat as trained weights, such as a weight
+    average. Strategies with master weights do not support them."""
     is_replicated: bool
     """Whether every rank holds all weights."""
     saves_independently: bool
@@ -52,7 +60,7 @@ class ParallelModel(Protocol):
     can_retry_step: bool
     """Whether training can continue after an aborted step."""
     context_parallel: int
-    """Neighboring ranks that compute the same rows together. They count as one rank in the sums below."""
+    """The number of neighboring ranks that compute the same rows together. They count as one rank in the sums below."""
 
     def all_reduce_sum(self, value: float) -> float:
         """`value` summed over all ranks, without waiting for a GPU."""
@@ -89,15 +97,18 @@ class ParallelModel(Protocol):
         ...
 
     def full_state_dict(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
-        """The unsharded `state_dict`, on rank 0's CPU and None on other ranks: the optimizer's parameters, or all."""
+        """The unsharded `state_dict` on rank 0's CPU, and None on other ranks. With `trained_only`, it holds only the
+        optimizer's parameters."""
         ...
 
     def gather_weight(self, weight: torch.Tensor, dtype: torch.dtype, rank: int) -> torch.Tensor | None:
-        """One whole `weight` or buffer of the model, on `rank`; None on the others. It may be cast to `dtype`."""
+        """Gathers one `weight` or buffer of the model. Returns it whole on `rank`, possibly cast to `dtype`, and None
+        on the other ranks."""
         ...
 
     def set_weight(self, weight: torch.Tensor, read: Callable[[slice], torch.Tensor]) -> None:
-        """Overwrites `weight`, for evaluation: the optimizer may keep the old values. `read` returns rows of it."""
+        """Overwrites `weight` with the rows that `read` returns for a slice. This is for evaluation only: the optimizer
+        may keep the old values."""
         ...
 
     def save(self, folder: Path) -> None:

@@ -35,53 +35,67 @@ class Ddp(Sharding):
     ) -> ParallelModel:
         ensure_process_group()
         model.to(device)
-        broadcast_weights(model)
+        broadcast_weights(model)  # only gradients are exchanged later, so the replicas must start out identical
         return _DdpModel(model, make_optimizer(model))
 
 
 @dataclass
 class _DdpModel(DistributedCollectives, BaseParallelModel):
+    """The `ParallelModel` of DDP. All ranks have the same weights and optimizer state, so only rank 0 saves them."""
+
     def backward(self, loss: torch.Tensor, *, last: bool) -> None:
         loss.backward()
         if last and dist.get_world_size() > 1:
             self._sum_gradients()
 
     def full_state_dict(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
-        return super().full_state_dict(trained_only=trained_only) if dist.get_rank() == 0 else None
+        if dist.get_rank() != 0:
+            return None
+        return super().full_state_dict(trained_only=trained_only)
 
     def save(self, folder: Path) -> None:
         if dist.get_rank() == 0:
             super().save(folder)
 
     def save_async(self, folder: Path, write: RetryingWrite) -> Callable[[], object]:
-        return super().save_async(folder, write) if dist.get_rank() == 0 else lambda: None
+        if dist.get_rank() != 0:
+            return lambda: None
+        return super().save_async(folder, write)
 
     def _sum_gradients(self) -> None:
         """All-reduces the gradient of each parameter that has one on any rank. The optimizer skips the others."""
+        # Ranks may differ in which parameters their rows have reached, but must all reduce the same tensors. The flags
+        # are on the host, so that reading them does not wait for the GPU.
         trained = self.trainable_parameters
-        has_grad = torch.tensor([weight.grad is not None for weight in trained], dtype=torch.int32)  # on the host
+        has_grad = torch.tensor([parameter.grad is not None for parameter in trained], dtype=torch.int32)
         dist.all_reduce(has_grad, dist.ReduceOp.MAX)
-        with_grad = list(compress(trained, has_grad.tolist()))
-        for parameter in with_grad:
+
+        gradients = []
+        for parameter in compress(trained, has_grad.tolist()):
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
-        for bucket in _buckets([parameter.grad for parameter in with_grad if parameter.grad is not None]):
+            gradients.append(parameter.grad)
+
+        for bucket in _buckets(gradients):
             flat = torch.cat([gradient.flatten() for gradient in bucket])
             dist.all_reduce(flat)
-            for gradient, summed in zip(bucket, flat.split([member.numel() for member in bucket]), strict=True):
+            sizes = [gradient.numel() for gradient in bucket]
+            for gradient, summed in zip(bucket, flat.split(sizes), strict=True):
                 gradient.copy_(summed.view_as(gradient))
 
 
 def _buckets(gradients: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """`gradients` in order, split wherever the dtype changes or a bucket is full."""
+    """Yields `gradients` in order, in buckets that each take one all-reduce. A bucket ends where it is full or the
+    dtype changes."""
     bucket: list[torch.Tensor] = []
-    size = 0
+    num_bytes = 0
     for gradient in gradients:
-        if bucket and (bucket[0].dtype != gradient.dtype or size + gradient.nbytes > BUCKET_BYTES):
+        is_full = num_bytes + gradient.nbytes > BUCKET_BYTES
+        if bucket and (is_full or bucket[0].dtype != gradient.dtype):
             yield bucket
             bucket = []
-            size = 0
+            num_bytes = 0
         bucket.append(gradient)
-        size += gradient.nbytes
+        num_bytes += gradient.nbytes
     if bucket:
         yield bucket

@@ -57,14 +57,16 @@ class Fsdp2(Sharding):
 
     @property
     def offloaded_state(self) -> Mapping[str, str]:
-        return dict.fromkeys((*self.sharded_state, "averaged"), "cpu") if self.cpu_offload else {}
+        if not self.cpu_offload:
+            return {}
+        return dict.fromkeys((*self.sharded_state, "averaged"), "cpu")  # a weight average lies where the weights do
 
     def count_shards(self, workers: int) -> int:
         return self.dp_shard_size or workers
 
     def resolve(self, *, workers: int, need: ModelNeeds | None = None) -> tuple[Sharding, str]:
         for name, size in (("dp_shard_size", self.dp_shard_size), ("context_parallel", self.context_parallel)):
-            if size and workers % size:
+            if size and workers % size != 0:
                 allowed = ", ".join(str(count) for count in range(2, workers + 1) if workers % count == 0)
                 found = f"{size} does not divide the job's {workers} worker(s)"
                 raise CapacityError(f"sharding.{name}", found, allowed=allowed, hint=f"set `resources.workers={size}`")
@@ -80,56 +82,77 @@ class Fsdp2(Sharding):
         fill: Fill | None = None,
     ) -> ParallelModel:
         ensure_process_group()
-        kind = torch.device(device).type
-        settings = {
-            "mesh": _make_mesh(kind, self.count_shards(dist.get_world_size())),
-            "reshard_after_forward": self.reshard_after_forward,
-            "mp_policy": _precision(dtype),
-            "offload_policy": CPUOffloadPolicy(pin_memory=kind == "cuda") if self.cpu_offload else OffloadPolicy(),
-        }
+        device_type = torch.device(device).type
+        mesh = _make_mesh(device_type, self.count_shards(dist.get_world_size()))
+        mp_policy = _precision(dtype)
+        offload_policy = CPUOffloadPolicy(pin_memory=device_type == "cuda") if self.cpu_offload else OffloadPolicy()
+
         if fill is None:  # each rank shards its own copy, so the copies must be identical
             broadcast_weights(model)
+        # The root comes last: each call takes the parameters that no earlier one has, and gathers them as a unit.
         for module in (*_blocks(model), model):
-            fully_shard(module, **settings)
-        if fill is not None:
+            fully_shard(
+                module,
+                mesh=mesh,
+                reshard_after_forward=self.reshard_after_forward,
+                mp_policy=mp_policy,
+                offload_policy=offload_policy,
+            )
+        if fill is not None:  # after sharding, so that each rank reads only its own rows
             fill(model, "cpu" if self.cpu_offload else device)
+
+        # Gradients are summed, not averaged: the policy has already divided by the global token count.
         for module in model.modules():
-            if isinstance(module, FSDPModule):  # gradients are summed, not averaged
+            if isinstance(module, FSDPModule):
                 module.set_gradient_divide_factor(1.0)
                 module.set_force_sum_reduction_for_comms(True)
+
+        # The optimizer is made only now, because `fully_shard` has replaced the parameters with DTensors.
         parallel = _FsdpModel(model, make_optimizer(model), torch.device(device))
         if self.context_parallel > 1:
             parallel.context_parallel = self.context_parallel
-            enable_context_parallel(model, _make_mesh(kind, self.context_parallel).get_group("group"))
+            enable_context_parallel(model, _make_mesh(device_type, self.context_parallel).get_group("group"))
         return parallel
 
 
-def _make_mesh(kind: str, size: int) -> DeviceMesh:
-    """Groups of `size` neighboring ranks, as the last dimension, `group`."""
-    if size == dist.get_world_size():
-        return init_device_mesh(kind, (size,), mesh_dim_names=("group",))
-    return init_device_mesh(kind, (dist.get_world_size() // size, size), mesh_dim_names=("replicas", "group"))
+def _make_mesh(device_type: str, group_size: int) -> DeviceMesh:
+    """A mesh of all ranks whose last dimension, `group`, holds `group_size` neighboring ranks. Given two dimensions,
+    `fully_shard` replicates over the first and shards over the second."""
+    world_size = dist.get_world_size()
+    if group_size == world_size:
+        return init_device_mesh(device_type, (group_size,), mesh_dim_names=("group",))
+    return init_device_mesh(device_type, (world_size // group_size, group_size), mesh_dim_names=("replicas", "group"))
 
 
 @dataclass
 class _FsdpModel(DistributedCollectives, BaseParallelModel):
+    """The `ParallelModel` of FSDP2. Its parameters are DTensors, of which this rank holds some rows."""
+
     is_replicated: bool = field(default=False, init=False)
     saves_independently: bool = field(default=False, init=False)
     can_retry_step: bool = field(default=False, init=False)
-    """FSDP2 keeps internal state from the aborted pass."""
+    """An aborted step cannot be repeated, because FSDP2 keeps internal state from the aborted pass."""
     device: torch.device
 
     def all_reduce_sum(self, value: float) -> float:
+        # The ranks of a context-parallel group all add the same value, which must count once.
         return super().all_reduce_sum(value) / self.context_parallel
 
     def all_reduce_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
         total = super().all_reduce_tensor(tensor)
-        return total if self.context_parallel == 1 else (total / self.context_parallel).to(total.dtype)
+        if self.context_parallel == 1:
+            return total
+        return (total / self.context_parallel).to(total.dtype)  # the division turns integers into floats
 
     def backward(self, loss: torch.Tensor, *, last: bool) -> None:
-        for layer in self._layers:  # other blocks, such as a vision tower's, may not run in the last micro-batch
+        # With hybrid sharding, gradients cross between the groups only after the last micro-batch. Only the decoder
+        # layers wait for it: other blocks, such as a vision tower's, may not run in that micro-batch.
+        for layer in self._layers:
             layer.set_requires_all_reduce(last, recurse=False)
-        (loss if self.context_parallel == 1 else loss / self.context_parallel).backward()
+
+        if self.context_parallel > 1:  # each rank of the group has the whole loss, and their gradients are summed
+            loss = loss / self.context_parallel
+        loss.backward()
 
     @cached_property
     def _layers(self) -> list[Any]:
@@ -141,7 +164,7 @@ class _FsdpModel(DistributedCollectives, BaseParallelModel):
 
     def zero_grad(self) -> None:
         self.optimizer.zero_grad(set_to_none=True)
-        self.reshard()
+        self.reshard()  # an aborted pass may have left weights gathered
 
     def reshard(self) -> None:
         for module in self.model.modules():
@@ -154,18 +177,21 @@ class _FsdpModel(DistributedCollectives, BaseParallelModel):
         state: dict[str, Any] = get_model_state_dict(self.model, options=options)
         if dist.get_rank() != 0:
             return None
+
         trained = trained_weights(self.model, self.optimizer)
         return {name: tensor for name, tensor in state.items() if name in trained or not trained_only}
 
     def gather_weight(self, weight: torch.Tensor, dtype: torch.dtype, rank: int) -> torch.Tensor | None:
         if isinstance(weight, DTensor):
+            # The shard is cast before it is gathered, and moved to the device in case it is offloaded.
             shard: Any = weight.detach().to(self.device, dtype)
             weight = shard.full_tensor()
         return weight if dist.get_rank() == rank else None
 
     def set_weight(self, weight: torch.Tensor, read: Callable[[slice], torch.Tensor]) -> None:
         assert isinstance(weight, DTensor)
-        if len(local := weight.detach().to_local()):  # type: ignore[attr-defined]
+        local = weight.detach().to_local()  # type: ignore[attr-defined]
+        if len(local) > 0:  # a weight with few rows may leave this rank none
             local.copy_(read(get_local_rows(weight)))
 
     def save(self, folder: Path) -> None:
@@ -178,19 +204,21 @@ class _FsdpModel(DistributedCollectives, BaseParallelModel):
 
     @cached_property
     def _writers(self) -> Any:
-        """The process group of the threads that write checkpoints."""
+        """The process group of the threads that write checkpoints. They cannot share one with the training steps."""
         return dist.new_group(backend="gloo", timeout=WRITE_TIMEOUT)
 
 
 def _blocks(model: torch.nn.Module) -> list[torch.nn.Module]:
-    if not (blocks := find_blocks(model)):
+    """The transformer blocks of `model`, which are gathered one at a time. Raises ConfigError if it declares none."""
+    blocks = find_blocks(model)
+    if not blocks:
         problem = f"{type(unwrap_peft(model)).__name__} does not declare its transformer blocks (`_no_split_modules`)"
         raise ConfigError("sharding", problem, allowed="ddp, single")
     return blocks
 
 
 def _precision(dtype: str) -> MixedPrecisionPolicy:
-    """Gradients are reduced in float32, whatever the compute dtype."""
+    """The policy that computes in `dtype`, and reduces gradients in float32 whatever that is."""
     if dtype == "float32":
         return MixedPrecisionPolicy()
     return MixedPrecisionPolicy(param_dtype=getattr(torch, dtype), reduce_dtype=torch.float32)
