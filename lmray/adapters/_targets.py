@@ -119,7 +119,8 @@ class TargetResolver:
             return set(filter(self.is_allowed, self._list_linears(config)))
         modules = dict(self.model.named_modules())
         selected = set[str]()
-        for target in [targets] if isinstance(targets, str) else sorted(targets):
+        listed = [targets] if isinstance(targets, str) else sorted(targets)
+        for target in listed:
             matches = self._make_matcher(config, target if isinstance(targets, str) else {target})
             for name in self.select(filter(None, modules), matches, "adapter.target_modules", target):
                 selected.add(f"{name}.linear" if f"{name}.linear" in modules else name)  # Gemma 4's clipped layers

@@ -49,7 +49,10 @@ def describe_unmatched(adapter: Any, adapted: Any) -> Iterator[str]:
             hint = did_you_mean(names[0], linear - set(fields[field])) if len(names) == 1 else None
             hint = hint or f"the linear layers are {', '.join(sorted(linear))}"
             listed = ", ".join(f"`{name}`" for name in names)
-            yield f"`adapter.{field}`: no {what} matches {listed}" + f"; {hint}" * (field != "layers_to_transform")
+            message = f"`adapter.{field}`: no {what} matches {listed}"
+            if field != "layers_to_transform":
+                message += f"; {hint}"
+            yield message
 
 
 def _list_spellings(name: str) -> list[str]:

@@ -130,7 +130,7 @@ class Adalora(PeftAdapter):
         return super().saved_config(model) | {"rank_pattern": _get_rank_pattern(model) or None}
 
     def to_saved_state(self, model: Any, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-        """Only the unpruned ranks, as `peft` saves them."""
+        """The `state` with only the unpruned ranks, as `peft` saves them."""
         return _drop_pruned_ranks(state, _get_rank_pattern(model))
 
     def load(self, model: Any, folder: Path) -> None:

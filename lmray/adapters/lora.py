@@ -116,7 +116,11 @@ class Lora(PeftAdapter):
         """The setting with which `peft` can adapt only linear layers, and no bare matrices."""
         if self.init_lora_weights not in (True, "gaussian"):
             return f"`init_lora_weights: {self.init_lora_weights}`"
-        return "`lora_dropout`" if self.lora_dropout else "`use_dora`" if self.use_dora else None
+        if self.lora_dropout:
+            return "`lora_dropout`"
+        if self.use_dora:
+            return "`use_dora`"
+        return None
 
     @property
     def _implies_experts(self) -> bool:
@@ -276,9 +280,10 @@ class Lora(PeftAdapter):
         halves = {name: tensor.chunk(2, dim=_get_rank_dim(name)) for name, tensor in state.items()}
         initial = {name: _pair_with_initial(name, *pair)[1] for name, pair in halves.items()}
         if any(not torch.equal(initial[name], tensor) for name, tensor in model.initial_factors.items()):
-            for sign, factors in ((1, model.initial_factors), (-1, initial)) if self.init_modifies_base else ():
-                self._set_state(model, factors)
-                _add_updates(model, sign)
+            if self.init_modifies_base:
+                for sign, factors in ((1, model.initial_factors), (-1, initial)):
+                    self._set_state(model, factors)
+                    _add_updates(model, sign)
             model.initial_factors = {name: tensor.clone() for name, tensor in initial.items()}
         return {name: pair[0].contiguous() for name, pair in halves.items()}
 

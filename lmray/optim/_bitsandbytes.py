@@ -26,7 +26,7 @@ class BitsandbytesOptimizer(OptimizerConfig):
 
     packages = ("bitsandbytes",)
     library_class: ClassVar[str]
-    """Its class name in `bitsandbytes.optim`."""
+    """The name of the optimizer's class in `bitsandbytes.optim`."""
 
     def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
         make = getattr(import_bitsandbytes().optim, self.library_class)

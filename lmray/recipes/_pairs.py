@@ -136,7 +136,8 @@ def _find_pairs(value: Any) -> Iterator[Pair]:
     if "question" in fields or "answer" in fields:
         yield _read_text(fields.get("question")), _read_text(fields.get("answer"))
     else:
-        for item in value if isinstance(value, list) else fields.values():
+        children = value if isinstance(value, list) else fields.values()
+        for item in children:
             yield from _find_pairs(item)
 
 

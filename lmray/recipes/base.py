@@ -36,9 +36,9 @@ class TeacherSample:
     """One completion of the teacher."""
 
     text: str
-    """Without reasoning content. If the request failed: the error."""
+    """The completion without its reasoning content, or the error if the request failed."""
     failure: str | None = None
-    """Why it is of no use."""
+    """The reason why the completion is of no use, if there is one."""
     logprob: float | None = None
     """Mean log-probability of its tokens, if the recipe asks for it."""
 
@@ -152,8 +152,10 @@ class Recipe(ComponentConfig):
     def make_prompt(self, where: str, **values: str) -> Prompt:
         """The teacher's conversation: the system message, any demonstrations, and `prompt` filled with `values`."""
         turns = [] if self.system is None else [("system", self.system)]
-        for text, reply in self.demonstrations if self.prompt == type(self).model_fields["prompt"].default else ():
-            turns += [("user", self.fill(**{self.placeholders[0]: text})), ("assistant", reply)]
+        has_default_prompt = self.prompt == type(self).model_fields["prompt"].default
+        if has_default_prompt:
+            for text, reply in self.demonstrations:
+                turns += [("user", self.fill(**{self.placeholders[0]: text})), ("assistant", reply)]
         turns.append(("user", self.fill(**values)))
         return Prompt(tuple({"role": role, "content": content} for role, content in turns), where)
 

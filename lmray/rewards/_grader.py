@@ -90,7 +90,9 @@ class Grader(Reward):
     def check_examples(self, examples: Iterable[Example]) -> None:
         """Raises DataError for a row that lacks a value that the templates read."""
         paths = self._list_item_paths()
-        for example in examples if paths else ():
+        if not paths:
+            return
+        for example in examples:
             for path in paths:
                 try:
                     _look_up(path, dict(example.columns))

@@ -64,7 +64,9 @@ class Reward(ComponentConfig):
         """Raises DataError for a row without the expected answer that this reward compares with, or with an image that
         it would miss."""
         needs_expected = self.needs_expected()
-        for example in examples if needs_expected or self.reads_prompt_as_text else ():
+        if not needs_expected and not self.reads_prompt_as_text:
+            return
+        for example in examples:
             if self.reads_prompt_as_text and list_images(example.prompt):
                 hint = "use a reward that compares with the expected answer, such as `exact_match`, or `python`"
                 raise DataError(example.where, f"has an image, but the reward `{self.name}` takes only text", hint=hint)

@@ -42,5 +42,8 @@ class JsonSchema(Reward):
 
 def _objects(value: Any) -> list[dict[str, Any]]:
     """All objects in a JSON value, recursively."""
-    children = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
-    return ([value] if isinstance(value, dict) else []) + [node for child in children for node in _objects(child)]
+    if isinstance(value, dict):
+        return [value] + [node for child in value.values() for node in _objects(child)]
+    if isinstance(value, list):
+        return [node for child in value for node in _objects(child)]
+    return []

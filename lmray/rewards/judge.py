@@ -25,8 +25,10 @@ from lmray.tasks._judge.plan import check_judge
 from lmray.tasks._judge.prompts import JudgeItem
 from lmray.tasks._judge.session import REPLIES, JudgeSession, Judgment, check_failures, describe_failures
 
-MIN_WINDOW, MAX_WINDOW = 20, 200
-"""`max_unparsed` applies to this many of a worker's latest completions, so that one small batch does not end a run."""
+MIN_WINDOW = 20
+"""`max_unparsed` applies once a worker has judged this many completions, so that one small batch does not end a run."""
+MAX_WINDOW = 200
+"""`max_unparsed` applies to at most this many of a worker's latest completions."""
 logger = get_logger(__name__)
 
 

@@ -28,7 +28,8 @@ WEIGHT = "weight"
 
 
 class DeepspeedModel(DistributedCollectives):
-    """See `ParallelModel`. `model` is the module inside the engine: its own class, with the engine's hooks."""
+    """The `ParallelModel` of a DeepSpeed engine. `model` is the module inside the engine: it keeps its own class, and
+    has the engine's hooks."""
 
     def __init__(self, deepspeed: ModuleType, engine: Any, *, on_disk: bool = False):
         self._deepspeed: Any = deepspeed

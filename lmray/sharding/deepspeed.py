@@ -140,18 +140,25 @@ class Deepspeed(Sharding):
             raise ConfigError("sharding", problem, allowed=allowed)
         deepspeed = _import_deepspeed(device)
         trained = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
-        sizes: dict[str, Any] = {"num_trained": trained, "num_live": _num_live(model)}
+        num_live = _num_live(model)
         folder = prepare_offload(self.nvme_path) if self.nvme_path else None
+        num_largest = None
         if folder is not None:
-            sizes["num_largest"] = max(parameter.numel() for parameter in model.parameters())
-        config = build_engine_config(read_config(self.config) if self.config else {}, self._zero(folder), **sizes)
+            num_largest = max(parameter.numel() for parameter in model.parameters())
+        user_config = read_config(self.config) if self.config else {}
+        config = build_engine_config(
+            user_config, self._zero(folder), num_trained=trained, num_live=num_live, num_largest=num_largest
+        )
+
         if self.stage == 3:  # shards each weight as it is moved, so that no device ever holds all of them
             swapper = None  # shared, because a new swapper deletes the previous one's files
-            for module in (*find_blocks(model), model) if fill else (model,):
+            modules = (*find_blocks(model), model) if fill else (model,)
+            for module in modules:
                 if fill:
                     fill(module, "cpu")
                 init = deepspeed.zero.Init(module=module, config_dict_or_path=config, param_swapper=swapper)
                 swapper = init.param_swapper
+
         engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config, dist_init_required=False)
         parallel = DeepspeedModel(deepspeed, engine, on_disk=folder is not None)
         if folder is not None:

@@ -43,7 +43,7 @@ class _TensorboardSession:
             self._writer.add_text("job", f"```yaml\n{run.job}\n```", 0)
 
     def log_hyperparameters(self, fields: Mapping[str, Any]) -> None:
-        """For the HParams tab. Only the session's start is written: TensorBoard then finds the metrics itself."""
+        """Fills the HParams tab. Only the session's start is written: TensorBoard then finds the metrics itself."""
         plain = {key: value if isinstance(value, int | float | str) else str(value) for key, value in fields.items()}
         _, session_start, _ = hparams(plain, {})
         assert self._writer.file_writer is not None

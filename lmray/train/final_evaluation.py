@@ -142,15 +142,16 @@ def _evaluate_targets(trainer: Trainer, trained: TrainedModel) -> dict[str, Targ
     trained.release(ctx.folder / job.kept)
     empty = load_empty_model(prepared.model.folder, dtype=plan.dtype, **_get_model_options(job))
     results = {}
-    for label in ("base", "tuned") if job.evaluate.base else ("tuned",):
+    labels = ("base", "tuned") if job.evaluate.base else ("tuned",)
+    for label in labels:
         result = _evaluate(trainer, label, empty, [task for task in tasks if task.needs != "model"])
         results[label] = replace(result, metrics=loaded.get(label, result).metrics | result.metrics)
     return results
 
 
 def _evaluate_loaded(trainer: Trainer, trained: TrainedModel, tasks: Sequence[Task]) -> dict[str, TargetResult]:
-    """For the base model the adapter is disabled; if that does not restore it, it is reloaded once the trained model is
-    freed."""
+    """Evaluates `tasks` with the trained model, and if asked the base model, in this rank's memory. For the base model
+    the adapter is disabled; if that does not restore it, it is reloaded once the trained model is freed."""
     job = trainer.job
     ctx = trainer.ctx
     if must_reload_base(job):
@@ -223,9 +224,17 @@ def _judge(trainer: Trainer, results: Mapping[str, TargetResult]) -> dict[str, T
         check_stop(ctx)
 
     examples = trainer.prepared.examples.eval
-    place: dict[str, Any] = {"folder": ctx.folder, "storage": job.storage, "device": ctx.device, "progress": progress}
     with HEARTBEAT.suspend("waiting for the judge"):
-        return judge_targets(results, examples, job.evaluate, **place, prefixes={"base": "base"})
+        return judge_targets(
+            results,
+            examples,
+            job.evaluate,
+            folder=ctx.folder,
+            storage=job.storage,
+            device=ctx.device,
+            progress=progress,
+            prefixes={"base": "base"},
+        )
 
 
 def check_stop(ctx: RunContext) -> None:

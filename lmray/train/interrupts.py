@@ -23,9 +23,9 @@ FIRST_POLL_S = 2.0
 """Time from the start of a step to the first poll. Shorter steps are not worth aborting."""
 POLL_INTERVAL_S = 0.5
 NEVER_S = 1e9
-"""As the time to the first poll: no step is ever aborted."""
+"""A time to the first poll that is so long that no step is ever aborted."""
 STOP_SIGNALS: Sequence[StopSignal] = ("continue", "save", "stop")
-"""In order of increasing priority."""
+"""The signals, in order of increasing priority."""
 
 
 class StepAbortedError(Exception):
@@ -54,8 +54,9 @@ class InterruptCheck:
         self._clock = clock
         self._has_unsaved_step = has_unsaved_step
         self._can_retry_step = can_retry_step
-        self._num_points, self._step_s = 0, 0.0
-        """Abort points and duration of the last step. Like the signals, they matter on rank 0 only."""
+        # The abort points and the duration of the last step. Like the signals, they matter on rank 0 only.
+        self._num_points = 0
+        self._step_s = 0.0
         self._signal: StopSignal = "continue"
         self._polled: StopSignal = "continue"
         """The highest-priority signal polled since the last `sync_stop_signal`."""
@@ -69,8 +70,8 @@ class InterruptCheck:
         """Whether the interval since the last save had passed when this step began, by rank 0's clock."""
 
     def sync_stop_signal(self) -> StopSignal:
-        """See `RunContext.sync_stop_signal`. Restarts the count of abort points. Raises StepAbortedError if the signal
-        calls for a stop or a save, and the next step would be long."""
+        """Returns rank 0's stop signal on all ranks, and restarts the count of abort points. Raises StepAbortedError if
+        the signal calls for a stop or a save, and the next step would be long. Collective."""
 
         def poll() -> tuple[StopSignal, int, bool, bool]:
             signal = _max_signal(self._polled, self._ctx.local_stop_signal())
@@ -79,14 +80,18 @@ class InterruptCheck:
             return signal, max(1, first), self._step_s > FIRST_POLL_S, is_overdue
 
         self._signal, self._next_poll, is_long, self.is_save_overdue = self._ctx.broadcast_from_rank0(poll)
-        self._polled, self._num_passed, self._pending, self._started = "continue", 0, None, self._clock()
+        self._polled = "continue"
+        self._num_passed = 0
+        self._pending = None
+        self._started = self._clock()
         if is_long and self._should_abort(self._signal):
             raise StepAbortedError(self._signal)
         return self._signal
 
     def record_step(self) -> None:
         """Records the abort points and the time since the last `sync_stop_signal` as those of one step."""
-        self._num_points, self._step_s = self._num_passed, self._clock() - self._started
+        self._num_points = self._num_passed
+        self._step_s = self._clock() - self._started
 
     def record_save(self) -> None:
         self._saved_at = self._clock()
@@ -97,7 +102,8 @@ class InterruptCheck:
         self._num_passed += 1
         if self._num_passed != self._next_poll:
             return
-        num_points, signal = max(1, self._next_poll // 4), 0  # the first poll comes after four poll intervals
+        num_points = max(1, self._next_poll // 4)  # the first poll comes after four poll intervals
+        signal = 0
         if self._pending is not None:
             num_points, signal = divmod(self._pending(), len(STOP_SIGNALS))
         if self._should_abort(STOP_SIGNALS[signal]) and (self._can_retry_step or STOP_SIGNALS[signal] == "stop"):
@@ -156,7 +162,7 @@ def _with_check(call: Callable[..., Any], check: Callable[[], None]) -> Callable
 
 
 def throttle(poll: Callable[[], None], *, clock: Callable[[], float] = time.monotonic) -> Callable[[], None]:
-    """For abort points that one rank passes alone: a function that calls `poll` at most every few seconds."""
+    """A function that calls `poll` at most every few seconds, for abort points that one rank passes alone."""
     last = clock()
 
     def check() -> None:

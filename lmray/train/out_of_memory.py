@@ -55,7 +55,7 @@ class StepOutOfMemoryError(Exception):
         self.activity = activity
 
     def to_json(self, *, micro_batch: int, rank: int) -> dict[str, Any]:
-        """Its entry for the `history` in `memory.json`."""
+        """This error as an entry for the `history` in `memory.json`."""
         position = {"micro_batch": micro_batch, "step": self.step, "doing": self.activity}
         return position | {"rank": rank, "found": self.message}
 

@@ -76,11 +76,19 @@ class QuantizedResult:
         if job.kept == "model":
             return saved
         base = self.prepared.model
-        options: dict[str, Any] = {"trust_remote_code": job.model.trust_remote_code}
+        trust_remote_code = job.model.trust_remote_code
         if job.output is not None and job.output.merge_base is not None:
-            base = find_model(job.output.merge_base, storage=job.storage, **options).with_chat(base.chat, **options)
+            merge_base = find_model(job.output.merge_base, storage=job.storage, trust_remote_code=trust_remote_code)
+            base = merge_base.with_chat(base.chat, trust_remote_code=trust_remote_code)
         merged = self.ctx.scratch / "merged"
-        write_merged(base.folder, saved, merged, rope_scaling=job.model.rope_scaling, progress=self.progress, **options)
+        write_merged(
+            base.folder,
+            saved,
+            merged,
+            rope_scaling=job.model.rope_scaling,
+            progress=self.progress,
+            trust_remote_code=trust_remote_code,
+        )
         return merged
 
     def write(self, step: int) -> None:
@@ -109,10 +117,10 @@ class QuantizedResult:
     def load(self) -> torch.nn.Module:
         """The model with the weights as saved, dequantized. It rounds activations as the scheme does, but for GGUF."""
         job = self.job
-        options: dict[str, Any] = {"trust_remote_code": job.model.trust_remote_code}
+        trust_remote_code = job.model.trust_remote_code
         if not (self.folder / GGUF_FILE).is_file():
-            return load_model(self.folder, self.dtype, device=self.ctx.device, **options)
-        model: Any = load_model(self._unquantized, self.dtype, **options)
+            return load_model(self.folder, self.dtype, device=self.ctx.device, trust_remote_code=trust_remote_code)
+        model: Any = load_model(self._unquantized, self.dtype, trust_remote_code=trust_remote_code)
         load_dequantized(model, self.folder / GGUF_FILE)
         return model.to(self.ctx.device)
 

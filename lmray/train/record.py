@@ -33,11 +33,11 @@ class RunRecord:
     folder: Path
     plan: TrainPlan
     job: str
-    """Its `job.yaml`."""
+    """The text of the run's `job.yaml`."""
     events: Sequence[Mapping[str, Any]]
     attempts: Sequence[Attempt]
     result: Result | None
-    """None if the run is in progress, was stopped or failed."""
+    """The result of a finished run; None if the run is in progress, was stopped or failed."""
     completions: Mapping[str, Sequence[CompletionRecord]]
     """Evaluation completions by target, like `base` and `tuned`."""
     data: Mapping[str, Any]

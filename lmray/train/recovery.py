@@ -147,7 +147,8 @@ def _search_on_frozen_weights(
     """Chooses the masks on the label loss, from where an earlier attempt stopped. None if asked to stop."""
     masked, plan = _with_masks(job, plan)
     changes = {"adapter": Lora(r=4), "method": masked.method.model_copy(update={"teacher": None})}
-    masked, prepared = masked.model_copy(update=changes), replace(prepared, teacher=None)  # masks need a LoRA layer
+    masked = masked.model_copy(update=changes)  # masks need a LoRA layer
+    prepared = replace(prepared, teacher=None)
     with catch_oom(step=None):
         policy = make_policy(masked, plan, prepared, ctx)
     masking = cast(Masking, policy.method_callback)
@@ -193,12 +194,8 @@ def _prune(
     adapter: Path | None,
 ) -> bool:
     """Writes `pruned/` on rank 0, with `adapter` merged in. False if the run was asked to stop first."""
-    method = cast(PruningMethod, job.method)
     folder = prepared.model.folder
-    is_refitted = method.reconstruct and method.remaining < 1
-    rows = select_calibration_rows(prepared.sequences, job, method.calibration_rows if is_refitted else 0)
-    examples = (example for index in rows for example in prepared.sequences[index])
-    sequences = [torch.tensor(example.input_ids, dtype=torch.long) for example in examples]
+    sequences = _load_calibration_sequences(job, prepared)
 
     def progress(activity: str, done: int, total: int) -> None:
         ctx.report_progress(activity, done, total)
@@ -210,12 +207,19 @@ def _prune(
         staging.mkdir()
         try:
             dense = load_lazy_model(source, plan.dtype, rope_scaling=job.model.rope_scaling)
-            options = {"dtype": choose_save_dtype(job, plan, prepared), "device": ctx.device, "progress": progress}
-            parts = masks.structure, masks.units, masks.budget
-            pruned = write_pruned_model(dense, *parts, staging, sequences=sequences, **options)
-            replace(masks, num_parameters_before=dense.model.num_parameters()).write_metadata(
-                staging, pruned, plan.model
+            pruned = write_pruned_model(
+                dense,
+                masks.structure,
+                masks.units,
+                masks.budget,
+                staging,
+                dtype=choose_save_dtype(job, plan, prepared),
+                sequences=sequences,
+                device=ctx.device,
+                progress=progress,
             )
+            finalizer = replace(masks, num_parameters_before=dense.model.num_parameters())
+            finalizer.write_metadata(staging, pruned, plan.model)
             save_tokenizer(prepared.tokenizer, staging)
             write_manifest(staging)
             move_folder(staging, ctx.folder / PRUNED)
@@ -236,6 +240,15 @@ def _prune(
     shutil.rmtree(ctx.folder / SEARCH, ignore_errors=True)
     ctx.flush()
     return True
+
+
+def _load_calibration_sequences(job: TrainJob, prepared: PreparedTraining) -> list[torch.Tensor]:
+    """The token ids of the examples on which the pruned layers are refitted; none if they are not."""
+    method = cast(PruningMethod, job.method)
+    is_refitted = method.reconstruct and method.remaining < 1
+    rows = select_calibration_rows(prepared.sequences, job, method.calibration_rows if is_refitted else 0)
+    examples = (example for index in rows for example in prepared.sequences[index])
+    return [torch.tensor(example.input_ids, dtype=torch.long) for example in examples]
 
 
 def _plan_recovery(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining) -> TrainPlan:

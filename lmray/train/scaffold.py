@@ -88,8 +88,10 @@ SAMPLE_SIZE = 1000
 """Number of examples tokenized to choose `max_length`."""
 MIN_PACKED_EXAMPLES = 1000
 """Minimum examples for packing; a smaller dataset would give too few steps."""
-MAX_SCORED, SHORT_TOKENS = 100, 32
-"""Validation examples whose completions are generated; five times as many if they are at most this long."""
+MAX_SCORED = 100
+"""The number of validation examples whose completions are generated; five times as many if those are short."""
+SHORT_TOKENS = 32
+"""The length up to which a completion counts as short."""
 FILE_SUFFIXES = (*SUFFIXES, ".gz")
 TEMPLATE = "chatml"
 """The chat template for a model that has none."""

@@ -52,11 +52,25 @@ def render_embed_job(sources: Sequence[Any], held_out: Any, *, model: str, name:
     task = require_pooling_task(found.folder, model)
     is_large = read_shape(found.folder, dtype="float32", pooling=task).weights_bytes > MAX_FULL_BYTES
     lora = {"name": "lora", "r": 16, "lora_alpha": 32, "target_modules": "all-linear"}
-    rows = 8 if is_large else BATCH_SIZE if on_gpu else 32
-    values = {"model": {"source": model}, "name": name, "gpus": int(on_gpu), "eval": held_out, "method": task}
-    values |= {"adapter": lora if is_large else "full", "rate": 2e-4 if is_large else 5e-5}
-    values |= {"rows": rows, "accumulation": BATCH_SIZE // rows}
-    values["epochs"] = min(MAX_EPOCHS, math.ceil(MIN_STEPS * BATCH_SIZE / num_rows))
+    if is_large:
+        rows = 8
+    elif on_gpu:
+        rows = BATCH_SIZE
+    else:
+        rows = 32
+
+    values = {
+        "model": {"source": model},
+        "name": name,
+        "gpus": int(on_gpu),
+        "eval": held_out,
+        "method": task,
+        "adapter": lora if is_large else "full",
+        "rate": 2e-4 if is_large else 5e-5,
+        "rows": rows,
+        "accumulation": BATCH_SIZE // rows,
+        "epochs": min(MAX_EPOCHS, math.ceil(MIN_STEPS * BATCH_SIZE / num_rows)),
+    }
     listed = "".join(f"    - {to_inline_yaml(source)}\n" for source in sources)
     rest = VALIDATION + TRAIN + EVALUATE if held_out else TRAIN
     return fill_template(MODEL, **values) + listed + fill_template(rest + TAIL, **values)

@@ -49,7 +49,8 @@ class ProfilerCallback(TrainerCallback):
         self._profiler = None
 
     def on_run_end(self, result: Result | None) -> None:
-        """After an error the profiler is still running. Saving its trace could fail too, and hide that error."""
+        """Stops a profiler that an error has left running, without saving its trace: that could fail too, and hide the
+        error."""
         profiler = self._profiler
         self._profiler = None
         if profiler is not None:

@@ -89,7 +89,8 @@ class PruningCallback(TrainerCallback):
             masking.before_step(step, lambda leaves: self._compute_gradients(self._load_micro_batches(step), leaves))
 
     def _calibrate(self, masking: Masking) -> None:
-        """One row per forward pass, so that per-sequence statistics do not depend on batch size or world size."""
+        """Runs the calibration rows through the model one per forward pass, so that per-sequence statistics do not
+        depend on batch size or world size."""
         rows = self._train_rows
         indices = select_calibration_rows(rows, self._job, masking.decider.calibration_rows)
         micro_batches = self._collator.split(rows, indices, 1).to(self._ctx.device)

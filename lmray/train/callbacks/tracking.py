@@ -104,7 +104,8 @@ class _Forwarder:
         if cursor.ended:
             return
         session = self.tracker.open(self.run, session_id=cursor.session_id, after=cursor.step)
-        cursor.session_id, cursor.step = session.id, max(cursor.step, session.last_step)
+        cursor.session_id = session.id
+        cursor.step = max(cursor.step, session.last_step)
         cursor.save()
         tail = EventTail(self.run.folder / "events.jsonl")
         is_finished = False

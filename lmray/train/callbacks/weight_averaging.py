@@ -43,7 +43,9 @@ class WeightAveragingCallback(TrainerCallback):
     @torch.no_grad()
     def on_optimizer_step(self, step: int, learning_rate: float) -> None:
         count = self._count_averaged(step)
-        for weight, average in self._iterate_shards() if count else ():
+        if count == 0:
+            return
+        for weight, average in self._iterate_shards():
             if count == 1:
                 average.copy_(weight)
             else:

@@ -128,7 +128,9 @@ def _curves_section(comparison: RunComparison) -> Iterator[str]:
     curves = [Curve(label, run.events) for label, run in zip(comparison.labels, comparison.runs, strict=True)]
     for name, caption in (("train.loss", "training loss, smoothed"), ("eval.loss", "validation loss")):
         present = [curve for curve in curves if extract_series(curve.events, name)[0]]
-        for by, unit in (("step", "step"), ("tokens", "token")) if present else ():
+        if not present:
+            continue
+        for by, unit in (("step", "step"), ("tokens", "token")):
             png = plot_comparison(present, name, by=by, title=f"{caption}, by {unit}")
             yield render_image(png, f"{caption} by {unit}")
 

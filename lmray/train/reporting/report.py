@@ -123,9 +123,11 @@ def _divergence_section(diverged: Mapping[str, Any] | None) -> Iterator[str]:
 
 def _oom_section(run: RunRecord) -> Iterator[str]:
     """Out-of-memory errors, and the micro-batch size that the run finished with."""
-    for entry in run.memory["history"] if run.memory else ():
+    if not run.memory:
+        return
+    for entry in run.memory["history"]:
         yield render_paragraph(f"Out of memory {describe_oom(entry)}: {entry['found']}", "bad")
-    if run.memory and run.result:
+    if run.result:
         size = run.result.details["micro_batch"]
         batch_size = run.plan.rows_per_step
         yield render_paragraph(f"Finished with micro-batch size {size}; the batch size stayed {batch_size}.")

@@ -87,7 +87,7 @@ class RolloutBuffer(TrainerCallback):
         self._base_metrics: Mapping[str, float] = {}
 
     def get_batch(self, start: int) -> tuple[Sequence[PackedSequence], list[int]]:
-        """See `BatchSource`. Samples new rollouts when a round begins."""
+        """The rows and indices of the step that follows `start` samples. Samples new rollouts when a round begins."""
         steps = self._steps_per_round
         number, offset = divmod(start // self.plan.rows_per_step, steps)
         if number == offset == 0 and self.job.evaluate.base and self.prepared.eval_sequences:
@@ -103,7 +103,8 @@ class RolloutBuffer(TrainerCallback):
         """The mean reward of completions for held-out prompts, sampled as in training; without reward functions,
         the objective's mean on them."""
         prompts = sample_evenly(self.prepared.examples.eval, self.job.evaluate.max_examples)
-        label, temperature = "held-out questions", self._config.temperature  # the label seeds the sampling: keep it
+        label = "held-out questions"  # the label seeds the sampling: keep it
+        temperature = self._config.temperature
         count = NUM_EVAL_GENERATIONS if self._config.rewards else self._config.num_generations
         rollouts = self._collector.collect(prompts, num_generations=count, temperature=temperature, label=label)
         if self._config.rewards:

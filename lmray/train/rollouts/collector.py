@@ -167,12 +167,16 @@ class RolloutCollector:
             self.ctx.report_progress(f"completions for {label}", done, len(requests))
             throttled_check()
 
-        rows = self.config.engine.max_batch_size
-        options = {"stop_token_ids": self._stop_token_ids, "batch_size": rows, "threads": self.ctx.threads}
         samples: list[SampledCompletion] | None = None
         with self.ctx.sync_errors(), suppress(_StopRequestedError):
             requests = make_requests()
-            samples = self.policy.sample(requests, progress=progress, **options)
+            samples = self.policy.sample(
+                requests,
+                progress=progress,
+                stop_token_ids=self._stop_token_ids,
+                batch_size=self.config.engine.max_batch_size,
+                threads=self.ctx.threads,
+            )
         if self.policy.parallel.all_reduce_sum(float(samples is None)) or samples is None:
             raise StepAbortedError("stop")
         return samples

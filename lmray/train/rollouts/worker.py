@@ -28,9 +28,14 @@ class RolloutSampler:
         limit_onednn_cache()
         engine = config.engine.model_copy(update={"max_length": job.data.max_length})
         source = find_job_model(job)
-        options = {"quantization": spec.quantization, "rope_scaling": spec.rope_scaling}
         model = load_model_for_engine(
-            engine, source.folder, dtype=dtype, device=device, trust_remote_code=job.model.trust_remote_code, **options
+            engine,
+            source.folder,
+            dtype=dtype,
+            device=device,
+            trust_remote_code=job.model.trust_remote_code,
+            quantization=spec.quantization,
+            rope_scaling=spec.rope_scaling,
         )
         if engine.needs_weights:
             enable_feature_cache(model, source.digest, dtype, spec.quantization)
