@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import Any
 
@@ -12,6 +13,7 @@ from lmray.models.kernels.length_buckets import round_up_to_bucket
 from lmray.models.shape import ModelShape
 from lmray.train.planning.evaluation import list_unsharded_tasks
 from lmray.train.planning.memory import (
+    FLOAT32_BYTES,
     PlannedBatch,
     estimate_forward_bytes,
     estimate_generation_bytes,
@@ -26,13 +28,15 @@ from lmray.train.planning.prepare import PreparedTraining
 def find_largest_batch(
     job: TrainJob, prepared: PreparedTraining, shape: ModelShape, dtype: str, *, padding_free: bool = False
 ) -> PlannedBatch:
-    pads = bool(job.resources.gpus_per_worker) and not padding_free
+    """The micro-batch of `job` that needs the most memory, with the job's settings that affect how much."""
+    pads_to_bucket = bool(job.resources.gpus_per_worker) and not padding_free
 
     def find_worst(sequences: batch.PackedDataset | ChunkedDataset, count: int) -> PlannedBatch:
         largest = find_worst_batch(sequences, count)
+        tokens = round_up_to_bucket(largest.tokens) if pads_to_bucket else largest.tokens
         return replace(
             largest,
-            tokens=(round_up_to_bucket(largest.tokens) if pads else largest.tokens) + job.adapter.virtual_tokens,
+            tokens=tokens + job.adapter.virtual_tokens,
             packed=largest.packed and not padding_free,
             padding_free=padding_free,
             eager=shape.attention == "eager" and not padding_free,
@@ -45,32 +49,43 @@ def find_largest_batch(
         )
 
     largest = find_worst(prepared.sequences, job.train.per_device_train_batch_size)
-    if rollouts := job.method.rollout_config:
+
+    # An online method trains on completions that do not exist yet, so assume the longest that it may sample.
+    rollouts = job.method.rollout_config
+    if rollouts:
         longest_prompt = int((prepared.sequences.lengths - prepared.sequences.supervised).max())
         tokens = min(job.data.max_length, longest_prompt + rollouts.max_tokens)
         return replace(largest, tokens=tokens, supervised=rollouts.max_tokens)
+
     if not job.method.is_generative:
-        return replace(largest, supervised=2)  # one score at the end of each completion
-    if not prepared.search_sequences:
-        return largest
-    return replace(largest, search=replace(find_worst(prepared.search_sequences, 1), searched=True))
+        return replace(largest, supervised=2)  # one score at the end of each completion of a pair
+
+    if prepared.search_sequences:
+        search = replace(find_worst(prepared.search_sequences, count=1), searched=True)
+        return replace(largest, search=search)
+    return largest
 
 
 def estimate_job_memory(
     job: TrainJob, shape: ModelShape, micro_batch: PlannedBatch, dtype: str, **settings: Any
 ) -> dict[str, int]:
-    """`estimate_memory`, plus the KV cache's excess over a step if the worker samples rollouts itself."""
+    """The result of `estimate_memory` for `settings`. If the worker samples rollouts itself, the part `answers` is what
+    that needs beyond a training step."""
     parts = estimate_memory(shape, micro_batch, dtype, **settings)
     rollouts = job.method.rollout_config
     if rollouts is None or job.resources.rollout_workers:
         return parts
+
     num_concurrent = min(rollouts.engine.max_batch_size, rollouts.num_prompts * rollouts.num_generations)
     if settings["device"] == "cpu":
         needed = shape.kv_cache_bytes(dtype, rows=num_concurrent, tokens=micro_batch.tokens)
-    else:  # each prompt also stays in the prefix cache
-        num_prompts = -(-rollouts.num_prompts // settings["workers"])
+    else:
         needed = estimate_generation_bytes(shape, dtype, rows=num_concurrent, tokens=micro_batch.tokens)
+        # Each of the worker's prompts also stays in the prefix cache.
+        num_prompts = math.ceil(rollouts.num_prompts / settings["workers"])
         needed += shape.kv_cache_bytes(dtype, rows=num_prompts, tokens=micro_batch.tokens - rollouts.max_tokens)
+
+    # Sampling runs between steps, when the memory of their activations and logits is free.
     extra = max(0, needed - parts["activations"] - parts["logits"])
     return {**parts, "answers": extra, "total": parts["total"] + extra}
 
@@ -85,36 +100,63 @@ def add_evaluation_memory(
     *,
     loading: str = "whole",
 ) -> dict[str, int]:
-    """`parts`, on a GPU with the excess of evaluation over training if it has one. Validation rows are packed even if
-    the training rows are not; some tasks run on the unsharded model, once the optimizer is freed."""
-    rows = prepared.eval_sequences
-    if not job.resources.gpus_per_worker or not len(rows):
+    """`parts` with one more, `evaluation`, if evaluating needs more of a GPU's memory than training does."""
+    sequences = prepared.eval_sequences
+    if not job.resources.gpus_per_worker or not len(sequences):
         return parts
-    largest = find_worst_batch(rows, min(len(rows), job.train.per_device_train_batch_size))
-    largest = largest if job.method.is_generative else replace(largest, supervised=training.supervised)
-    has_mask = largest.packed and not training.padding_free
-    batch = replace(largest, packed=has_mask, eager=training.eager, image_tokens=training.image_tokens)
-    needed = 0 if job.method.rollout_config else estimate_forward_bytes(shape, batch, dtype)
+
+    # Validation runs between steps, when the memory of their activations and logits is free.
+    eval_batch = _find_largest_eval_batch(job, sequences, training)
+    needed = 0 if job.method.rollout_config else estimate_forward_bytes(shape, eval_batch, dtype)
     extra = needed // training.context_parallel - parts["activations"] - parts["logits"]
+
+    # After training, some tasks run on the unsharded model. The optimizer is freed by then, so their peak is compared
+    # with the total of training.
     tasks = list_unsharded_tasks(job, loading)
     if any(task.needs == "answers" for task in tasks):
-        args = job.evaluate
-        lengths = rows.table.lengths
-        count = min(args.batch_size, args.max_examples or len(lengths), len(lengths))
-        tokens = int(lengths.max()) + args.max_new_tokens
-        needed = max(needed, estimate_generation_bytes(shape, dtype, rows=count, tokens=tokens))
+        needed = max(needed, _estimate_completion_bytes(job, sequences, shape, dtype))
     if tasks:
-        weights = shape.loaded_bytes if "gathered" in parts and job.kept == "model" else shape.weights_bytes
+        was_sharded = "gathered" in parts
+        weights = shape.loaded_bytes if was_sharded and job.kept == "model" else shape.weights_bytes
         extra = max(extra, weights + parts["process"] + needed - parts["total"])
+
+    if extra <= 0:
+        return parts
     without_total = {name: size for name, size in parts.items() if name != "total"}
-    return {**without_total, "evaluation": extra, "total": parts["total"] + extra} if extra > 0 else parts
+    return {**without_total, "evaluation": extra, "total": parts["total"] + extra}
+
+
+def _find_largest_eval_batch(job: TrainJob, sequences: batch.PackedDataset, training: PlannedBatch) -> PlannedBatch:
+    """The validation batch that needs the most memory. It may exceed the largest `training` batch, because validation
+    sequences are packed even if the training sequences are not."""
+    largest = find_worst_batch(sequences, min(len(sequences), job.train.per_device_train_batch_size))
+    if not job.method.is_generative:
+        largest = replace(largest, supervised=training.supervised)
+    has_mask = largest.packed and not training.padding_free
+    return replace(largest, packed=has_mask, eager=training.eager, image_tokens=training.image_tokens)
+
+
+def _estimate_completion_bytes(job: TrainJob, sequences: batch.PackedDataset, shape: ModelShape, dtype: str) -> int:
+    """A GPU's peak while it generates one batch of completions for the validation examples in `sequences`."""
+    args = job.evaluate
+    lengths = sequences.table.lengths
+    batch_size = min(args.batch_size, args.max_examples or len(lengths), len(lengths))
+    tokens = int(lengths.max()) + args.max_new_tokens
+    return estimate_generation_bytes(shape, dtype, rows=batch_size, tokens=tokens)
 
 
 def make_memory_settings(job: TrainJob, shape: ModelShape, dtype: str, device: str) -> dict[str, Any]:
-    """Arguments of the memory estimate. Optimizers report their state size for float32 weights."""
-    optimizer_bytes = job.train.optim.state_bytes(shape.trained_shapes) * shape.trained_bytes
-    optimizer_bytes //= 4 * max(1, shape.trained)
-    sizes = {"process_bytes": get_process_bytes(), "optimizer_bytes": optimizer_bytes}
-    fewest = job.resources.workers.min  # the largest shards
-    averages = job.train.weight_averaging is not None
-    return {"dtype": dtype, "device": device, "workers": fewest, "averages_weights": averages, **sizes}
+    """The keyword arguments of `estimate_memory` that are the same for every sharding strategy."""
+    # An optimizer reports its state's size for float32 weights, so scale that to the dtype of the trained ones.
+    float32_state_bytes = job.train.optim.state_bytes(shape.trained_shapes)
+    float32_weight_bytes = FLOAT32_BYTES * max(1, shape.trained)
+    optimizer_bytes = float32_state_bytes * shape.trained_bytes // float32_weight_bytes
+
+    return {
+        "dtype": dtype,
+        "device": device,
+        "workers": job.resources.workers.min,  # the fewest workers have the largest shards
+        "averages_weights": job.train.weight_averaging is not None,
+        "process_bytes": get_process_bytes(),
+        "optimizer_bytes": optimizer_bytes,
+    }

@@ -1,5 +1,7 @@
 """Estimates the memory of one training worker by part, from the tensors saved for the backward pass.
 
+Start at `estimate_memory`. Throughout, `element_bytes` is the size of one element in the compute dtype.
+
 Per layer and token, autograd saves (T: sequence length): the inputs of the adapters' A matrices (a shared input once)
 and their r outputs; queries, keys, values and the attention output, plus one float32 per head; the float32 inputs of
 two norms; and the gate, activated gate and up projection of the gated MLP. A packed sequence also needs a mask of T
@@ -11,6 +13,7 @@ fused kernels see `_count_fused_bytes`, for experts `_count_expert_bytes`, and f
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -25,6 +28,7 @@ from lmray.ops.distillation import NUM_CHUNK_COPIES, get_distillation_chunk_rows
 from lmray.ops.linear_cross_entropy import get_chunk_rows
 from lmray.sharding.base import Sharding
 
+FLOAT32_BYTES = DTYPE_BYTES["float32"]
 HEAP_OVERHEAD = 0.5
 """Heap fragmentation on a CPU, as a fraction of the saved tensors: freed temporaries leave holes that are not reused.
 `lmray bench memory` measured 0.3 to 0.9, and 0.5 on average."""
@@ -37,9 +41,11 @@ CUDA_OVERHEAD = 0.1
 CUDA_PROCESS_BYTES = 512 * 2**20
 """CUDA context and kernels of one process."""
 SAMPLING_BYTES = 48
-"""Temporaries of sampling per logit, most of them float64."""
+"""Bytes per logit of the temporary tensors of sampling, most of which are float64."""
 NUM_WHOLE_HIDDEN_STATES = 2
 """Under context parallelism, hidden states of the whole sequence that exist at a time, or their gradients."""
+NUM_INPUTS_ON_GPU = 2
+"""With activation offloading, how many of the layers' saved inputs the estimate puts on the GPU at a time."""
 USABLE_FRACTION = 0.9
 """Fraction of a machine's memory that a micro-batch may fill."""
 
@@ -66,13 +72,13 @@ class PlannedBatch:
     distilled: bool = False
     """The loss has a divergence from a teacher's logits."""
     search: PlannedBatch | None = None
-    """The largest single sequence of the mask search, which runs `get_search_batch_size` at a time."""
+    """The largest single sequence of a pruning method's mask search, which runs `get_search_batch_size` at a time."""
     image_tokens: int = 0
     """The most image tokens in one sequence."""
     teacher: ModelShape | None = None
     """The teacher, if it is a second model."""
     padding_free: bool = False
-    """Its attention needs neither a mask nor padding."""
+    """The attention implementation needs neither a mask nor padding."""
     offloaded: bool = False
     """The inputs that checkpointed layers save are in host memory."""
     context_parallel: int = 1
@@ -83,10 +89,14 @@ def find_worst_batch(
     sequences: batch.PackedDataset | ChunkedDataset, count: int, *, fused: bool = False
 ) -> PlannedBatch:
     """The micro-batch of `count` sequences that needs the most memory."""
-    supervised = np.sort(sequences.supervised)[-count:]
-    tokens = int(sequences.lengths.max())
-    packed = bool((sequences.sizes > 1).any())
-    return PlannedBatch(count, tokens, -(-int(supervised.sum()) // len(supervised)), packed, fused)
+    largest_supervised = np.sort(sequences.supervised)[-count:]
+    return PlannedBatch(
+        count,
+        tokens=int(sequences.lengths.max()),  # a micro-batch is padded to its longest sequence
+        supervised=math.ceil(int(largest_supervised.sum()) / len(largest_supervised)),
+        packed=bool((sequences.sizes > 1).any()),
+        fused=fused,
+    )
 
 
 def get_search_batch_size(micro_batch: int) -> int:
@@ -97,43 +107,71 @@ def get_search_batch_size(micro_batch: int) -> int:
 
 def count_saved_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, *, device: str = "cpu") -> int:
     """Bytes that autograd saves in all layers for one micro-batch; the module docstring lists the tensors."""
-    if micro_batch.checkpointed:
-        inputs = micro_batch.count * micro_batch.tokens * shape.hidden * DTYPE_BYTES[dtype]
-        all_layers = count_saved_bytes(shape, replace(micro_batch, checkpointed=False), dtype, device=device)
-        return (2 if micro_batch.offloaded and device == "cuda" else shape.layers) * inputs + all_layers // shape.layers
-    if micro_batch.fused:
-        return micro_batch.count * micro_batch.tokens * shape.layers * _count_fused_bytes(shape, DTYPE_BYTES[dtype])
-    width = DTYPE_BYTES[dtype]
-    repeated = micro_batch.packed and device == "cpu"
-    keys = shape.query_width if repeated else shape.key_value_width
-    layer = width * (2 * shape.query_width + 2 * keys + 3 * shape.intermediate) + 4 * shape.heads
-    layer += 2 * (4 * shape.hidden + 4)
-    if micro_batch.packed:
-        layer += width * micro_batch.tokens
-    if micro_batch.searched:
-        layer += width * (shape.key_value_width + 2 * shape.intermediate)
-    if micro_batch.eager:
-        layer += shape.heads * micro_batch.tokens * (4 + (width if width < 4 else 0))
-    per_token = shape.layers * layer + 4 * shape.trained_norms + _count_adapter_bytes(shape, width)
+    element_bytes = DTYPE_BYTES[dtype]
     tokens = micro_batch.count * micro_batch.tokens
-    return tokens * per_token + _count_expert_bytes(shape, tokens, width)
+
+    if micro_batch.checkpointed:
+        # Each layer saves only its input, and the backward pass recomputes one layer at a time.
+        input_bytes = tokens * shape.hidden * element_bytes
+        is_offloaded = micro_batch.offloaded and device == "cuda"
+        num_inputs = NUM_INPUTS_ON_GPU if is_offloaded else shape.layers
+        all_layers = count_saved_bytes(shape, replace(micro_batch, checkpointed=False), dtype, device=device)
+        return num_inputs * input_bytes + all_layers // shape.layers
+
+    if micro_batch.fused:
+        return tokens * shape.layers * _count_fused_bytes(shape, element_bytes)
+
+    per_token = shape.layers * _count_layer_bytes(shape, micro_batch, element_bytes, device)
+    per_token += FLOAT32_BYTES * shape.trained_norms
+    per_token += _count_adapter_bytes(shape, element_bytes)
+    return tokens * per_token + _count_expert_bytes(shape, tokens, element_bytes)
 
 
-def _count_expert_bytes(shape: ModelShape, tokens: int, width: int) -> int:
+def _count_layer_bytes(shape: ModelShape, micro_batch: PlannedBatch, element_bytes: int, device: str) -> int:
+    """Bytes saved per token in one decoder layer of `transformers`, apart from its adapters and routed experts."""
+    repeats_keys = micro_batch.packed and device == "cpu"
+    key_width = shape.query_width if repeats_keys else shape.key_value_width
+
+    saved = element_bytes * 2 * shape.query_width  # queries and the attention output
+    saved += element_bytes * 2 * key_width  # keys and values
+    saved += FLOAT32_BYTES * shape.heads  # the log-sum-exp of each head's attention scores
+    saved += element_bytes * 3 * shape.intermediate  # gate, activated gate and up projection
+    saved += 2 * FLOAT32_BYTES * (shape.hidden + 1)  # the input and the scale of two norms
+
+    if micro_batch.packed:  # this token's row of the attention mask
+        saved += element_bytes * micro_batch.tokens
+    if micro_batch.searched:  # values, gate and up before masking
+        saved += element_bytes * (shape.key_value_width + 2 * shape.intermediate)
+    if micro_batch.eager:  # the attention weights, whose softmax is computed in float32 and then cast
+        saved += shape.heads * micro_batch.tokens * (FLOAT32_BYTES + _count_cast_bytes(element_bytes))
+    return saved
+
+
+def _count_cast_bytes(element_bytes: int) -> int:
+    """Bytes per element of a float32 tensor's copy in the compute dtype: 0 in float32, which needs no copy."""
+    return element_bytes if element_bytes < FLOAT32_BYTES else 0
+
+
+def _count_expert_bytes(shape: ModelShape, tokens: int, element_bytes: int) -> int:
     """Bytes saved in the routed experts: for each token and chosen expert its input, its output before and after
     reordering, and gate, up, activated gate and their product. With LoRA also a copy of the adapted weights, to which
     PEFT adds the update."""
-    if (experts := shape.experts) is None:
+    experts = shape.experts
+    if experts is None:
         return 0
-    per_token = experts.top_k * width * (3 * shape.hidden + 4 * experts.width) + 4 * experts.count
-    return tokens * experts.layers * per_token + width * experts.adapted
+
+    per_token = experts.top_k * element_bytes * (3 * shape.hidden + 4 * experts.width)
+    per_token += FLOAT32_BYTES * experts.count  # the router's score of every expert
+    return tokens * experts.layers * per_token + element_bytes * experts.adapted
 
 
 def _count_tower_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str) -> int:
     """Bytes of the vision tower's activations: per layer and patch, eight hidden and two intermediate ones. A trained
     tower saves them for all images; a frozen one holds one layer's, for one image at a time."""
-    if (vision := shape.vision) is None:
+    vision = shape.vision
+    if vision is None:
         return 0
+
     patch_bytes = micro_batch.image_tokens * vision.patches_per_token * DTYPE_BYTES[dtype]
     layer = patch_bytes * (8 * vision.hidden + 2 * vision.intermediate)
     if "tower" not in vision.trained_parts:
@@ -145,32 +183,53 @@ def _count_tower_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str)
 
 def _count_teacher_bytes(teacher: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
     """Bytes of a teacher's forward pass, which holds one layer's activations at a time."""
-    unpacked = PlannedBatch(micro_batch.count, micro_batch.tokens, 0, packed=False, eager=teacher.attention == "eager")
+    is_eager = teacher.attention == "eager"
+    unpacked = PlannedBatch(micro_batch.count, micro_batch.tokens, supervised=0, packed=False, eager=is_eager)
     return count_saved_bytes(teacher, unpacked, dtype, device=device) // teacher.layers
 
 
-def _count_fused_bytes(shape: ModelShape, width: int) -> int:
-    """Bytes saved per token and fused layer: the norms' inputs and outputs plus one float32 each; queries, keys, values
-    and the attention output, which is saved again as the next input; gate, up and their product; the adapters' r
-    outputs, twice for gate and up because they share those buffers."""
-    saved = 4 * shape.hidden + 3 * shape.query_width + 2 * shape.key_value_width + 3 * shape.intermediate
-    saved += sum(layer.r * (1 + (layer.out_features == shape.intermediate)) for layer in shape.adapted) // shape.layers
-    return width * saved + 4 * (shape.heads + 2)
+def _count_fused_bytes(shape: ModelShape, element_bytes: int) -> int:
+    """Bytes saved per token in one layer of `lmray.models.kernels.fused`, with its adapters."""
+    elements = 4 * shape.hidden  # the inputs and outputs of two norms
+    elements += 3 * shape.query_width  # queries and the attention output, which is saved again as the next input
+    elements += 2 * shape.key_value_width  # keys and values
+    elements += 3 * shape.intermediate  # gate, up and their product
+
+    # The adapters' r outputs count twice for gate and up, because the two share those buffers.
+    low_rank = 0
+    for linear in shape.adapted:
+        is_gate_or_up = linear.out_features == shape.intermediate
+        low_rank += 2 * linear.r if is_gate_or_up else linear.r
+    elements += low_rank // shape.layers
+
+    num_float32 = shape.heads + 2  # one for each head and each norm
+    return element_bytes * elements + FLOAT32_BYTES * num_float32
 
 
-def _count_adapter_bytes(shape: ModelShape, width: int) -> int:
-    """Bytes per token of the inputs and low-rank outputs of all adapted layers. With dropout, each layer has its own
-    input and mask. The output projection's input is already counted as the attention output."""
-    inner = sum(linear.r for linear in shape.adapted) * width
+def _count_adapter_bytes(shape: ModelShape, element_bytes: int) -> int:
+    """Bytes per token of the inputs and low-rank outputs of all adapted layers."""
+    low_rank_bytes = element_bytes * sum(linear.r for linear in shape.adapted)
+    all_inputs = sum(linear.in_features for linear in shape.adapted)
+
+    # With dropout, each adapted layer saves an input of its own and a mask.
     if any(linear.dropout for linear in shape.adapted):
-        return inner + 2 * width * sum(linear.in_features for linear in shape.adapted)
-    if shape.trained_norms and width < 4:  # norms then output float32, and each layer casts its own copy
-        return inner + width * (sum(linear.in_features for linear in shape.adapted) - shape.layers * shape.query_width)
-    shared = {(linear.parent, linear.in_features) for linear in shape.adapted if not _follows_attention(linear, shape)}
-    return inner + width * sum(in_features for _, in_features in shared)
+        return low_rank_bytes + 2 * element_bytes * all_inputs
+
+    # The cases below leave out the output projection's input, which is already counted as the attention output.
+    if shape.trained_norms and element_bytes < FLOAT32_BYTES:
+        # Trained norms output float32, and each adapted layer casts its own copy.
+        return low_rank_bytes + element_bytes * (all_inputs - shape.layers * shape.query_width)
+
+    # Layers with the same parent and input size read one tensor, as the query, key and value projections do.
+    distinct_inputs = {
+        (linear.parent, linear.in_features) for linear in shape.adapted if not _follows_attention(linear, shape)
+    }
+    return low_rank_bytes + element_bytes * sum(in_features for _, in_features in distinct_inputs)
 
 
 def _follows_attention(linear: AdaptedLinear, shape: ModelShape) -> bool:
+    """Whether the shape of `linear` shows it to be the attention's output projection. A square one cannot be told from
+    the query projection, and counts as sharing its input."""
     is_output = linear.in_features == shape.query_width and linear.out_features == shape.hidden
     return is_output and shape.query_width != shape.hidden
 
@@ -188,7 +247,7 @@ def estimate_memory(
     sharding: Sharding | None = None,
     loads_unsharded: bool = False,
 ) -> dict[str, int]:
-    """Bytes by part and in `total`.
+    """The peak memory of one worker during a training step, in bytes by part and in `total`.
 
     `sharding` divides weights, gradients and optimizer state among the `workers`, and may add `masters` (fp32 master
     weights), `buffers` and `gathered` (all-gathered weights). A GPU does not hold offloaded state. With
@@ -196,32 +255,45 @@ def estimate_memory(
     holds bf16 copies of the fp32 trainable weights. `teacher` is the weights of a second model, which are never
     sharded. `averaged` is the weight average, in float32.
     """
-    sharded = sharding.sharded_state if sharding else frozenset()
-    copies = shape.trained * DTYPE_BYTES[dtype] if shape.trained_bytes > shape.trained * DTYPE_BYTES[dtype] else 0
-    state = count_state_bytes(
+    parts = count_state_bytes(
         shape, optimizer_bytes=optimizer_bytes, averages_weights=averages_weights, workers=workers, sharding=sharding
     )
-    offloaded = sharding.offloaded_state if sharding and device == "cuda" else {}
-    parts = {part: 0 if part in offloaded else size for part, size in state.items()}
-    shards_weights = workers > 1 and "weights" in sharded
+    if sharding and device == "cuda":
+        parts |= {part: 0 for part in parts if part in sharding.offloaded_state}
+
+    copy_bytes = _count_weight_copy_bytes(shape, dtype)
+    shards_weights = sharding is not None and workers > 1 and "weights" in sharding.sharded_state
     if sharding and shards_weights:
-        casts = bool(copies) and sharding.gathers_master_weights
-        parts["gathered"] = _count_gathered_bytes(shape, "float32" if casts else dtype)
-        copies = copies if casts else 0  # each matmul saves its own copy for the backward pass
-    parts |= {
-        **({"teacher": micro_batch.teacher.weights_bytes} if micro_batch.teacher else {}),
-        "activations": _activation_bytes(shape, micro_batch, dtype, device) + copies,
-        "logits": _logit_bytes(shape, micro_batch, dtype, device),
-        **({"search": _count_search_bytes(shape, micro_batch, dtype, device)} if micro_batch.search else {}),
-        "process": CUDA_PROCESS_BYTES if device == "cuda" else process_bytes,
-    }
+        if copy_bytes and sharding.gathers_master_weights:
+            parts["gathered"] = _count_gathered_bytes(shape, "float32")
+        else:  # the weights arrive in the compute dtype, so no matmul casts a copy
+            parts["gathered"] = _count_gathered_bytes(shape, dtype)
+            copy_bytes = 0
+
+    if micro_batch.teacher:
+        parts["teacher"] = micro_batch.teacher.weights_bytes
+    parts["activations"] = _count_activation_bytes(shape, micro_batch, dtype, device) + copy_bytes
+    parts["logits"] = _count_logit_bytes(shape, micro_batch, dtype, device)
+    if micro_batch.search:
+        parts["search"] = _count_search_bytes(shape, micro_batch, dtype, device)
+    parts["process"] = CUDA_PROCESS_BYTES if device == "cuda" else process_bytes
+
+    # These two peaks come before there are activations, so only their excess over the peak of a step counts.
     if shards_weights and device == "cuda":  # at the start of a pass, embedding and head are also in a buffer
-        parts["gathered"] += max(0, shape.embedding * DTYPE_BYTES[dtype] - parts["activations"] - parts["logits"])
+        buffer_bytes = shape.embedding * DTYPE_BYTES[dtype]
+        parts["gathered"] += max(0, buffer_bytes - parts["activations"] - parts["logits"])
     if shards_weights and loads_unsharded and device == "cpu":
-        parts["loading"] = max(
-            0, shape.weights_bytes + parts["process"] + parts.get("teacher", 0) - sum(parts.values())
-        )
+        loading_peak = shape.weights_bytes + parts["process"] + parts.get("teacher", 0)
+        parts["loading"] = max(0, loading_peak - sum(parts.values()))
+
     return parts | {"total": sum(parts.values())}
+
+
+def _count_weight_copy_bytes(shape: ModelShape, dtype: str) -> int:
+    """Bytes of the trainable weights' copies in the compute dtype, which each matmul saves for the backward pass under
+    mixed precision. 0 if the weights are held in that dtype already."""
+    in_compute_dtype = shape.trained * DTYPE_BYTES[dtype]
+    return in_compute_dtype if shape.trained_bytes > in_compute_dtype else 0
 
 
 def count_state_bytes(
@@ -229,112 +301,166 @@ def count_state_bytes(
 ) -> dict[str, int]:
     """The parts of `estimate_memory` that a worker holds between steps too, wherever it holds them."""
     sharded = sharding.sharded_state if sharding else frozenset()
-    shards = sharding.count_shards(workers) if sharding else workers
-    sizes = {"weights": shape.weights_bytes, "gradients": shape.trained_bytes, "optimizer": optimizer_bytes}
-    parts = {part: -(-size // (shards if part in sharded else 1)) for part, size in sizes.items()}
-    if shape.is_quantized and "weights" in sharded:  # a byte for each block's scale, on every worker
-        parts["weights"] += (shape.language - shape.embedding) // NF4_BLOCK_SIZE * (shards - 1) // shards
+    num_shards = sharding.count_shards(workers) if sharding else workers
+
+    parts = {"weights": shape.weights_bytes, "gradients": shape.trained_bytes, "optimizer": optimizer_bytes}
+    for part in parts:
+        if part in sharded:
+            parts[part] = math.ceil(parts[part] / num_shards)
+
+    # Every worker keeps the scales of all quantization blocks, a byte each: add those of the other shards.
+    if shape.is_quantized and "weights" in sharded:
+        scale_bytes = (shape.language - shape.embedding) // NF4_BLOCK_SIZE
+        parts["weights"] += scale_bytes * (num_shards - 1) // num_shards
+
+    float32_bytes = FLOAT32_BYTES * shape.trained
     if averages_weights:
-        parts["averaged"] = -(-4 * shape.trained // (shards if "weights" in sharded else 1))
+        parts["averaged"] = math.ceil(float32_bytes / num_shards) if "weights" in sharded else float32_bytes
     if sharding and sharding.has_master_weights:
-        parts["masters"] = -(-4 * shape.trained // shards)
+        parts["masters"] = math.ceil(float32_bytes / num_shards)
         parts["buffers"] = sharding.buffer_bytes(shape.trained)
     return parts
 
 
 def _count_gathered_bytes(shape: ModelShape, dtype: str) -> int:
-    """All-gathered weights in the compute dtype: embedding, head, the current block and the prefetched one."""
-    blocks = (shape.language - shape.embedding) // shape.layers * 2
-    if shape.is_quantized and shape.experts is None:  # and one matrix is dequantized
-        blocks = blocks // 2 // DTYPE_BYTES[dtype] + shape.hidden * shape.intermediate
-    return (shape.embedding + blocks) * DTYPE_BYTES[dtype]
+    """Bytes of the all-gathered weights in `dtype`: embedding, head, the current layer and the prefetched one."""
+    element_bytes = DTYPE_BYTES[dtype]
+    layer_parameters = (shape.language - shape.embedding) // shape.layers
+    elements = 2 * layer_parameters
+    if shape.is_quantized and shape.experts is None:
+        # NF4 packs two weights into a byte, and one matrix at a time is dequantized.
+        packed_bytes = elements // 2
+        elements = packed_bytes // element_bytes + shape.hidden * shape.intermediate
+    return (shape.embedding + elements) * element_bytes
 
 
 def estimate_sequence_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, *, device: str) -> int:
-    """An upper bound on the bytes that each further sequence adds; a mask search runs half as many."""
-    training = _sequence_bytes(shape, micro_batch, dtype, device)
-    search = micro_batch.search
-    return training if search is None else max(training, -(-_sequence_bytes(shape, search, dtype, device) // 2))
+    """An upper bound on the bytes that each further sequence in the micro-batch adds."""
+    training_bytes = _count_sequence_bytes(shape, micro_batch, dtype, device)
+    if micro_batch.search is None:
+        return training_bytes
+
+    # A mask search runs half as many sequences at a time; see `get_search_batch_size`.
+    search_bytes = _count_sequence_bytes(shape, micro_batch.search, dtype, device)
+    return max(training_bytes, math.ceil(search_bytes / 2))
 
 
 def _count_search_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
-    """Extra memory of a mask search over a training step. With m sequences a step takes m s bytes and a search max(1, m
-    // 2) t. Both are at most m r + max(0, t - r) with r = max(s, t / 2), which is planned for any m."""
+    """Bytes that a pruning method's mask search may need beyond a training step."""
     assert micro_batch.search is not None
-    training, searched = (_sequence_bytes(shape, part, dtype, device) for part in (micro_batch, micro_batch.search))
-    each = estimate_sequence_bytes(shape, micro_batch, dtype, device=device)
-    return micro_batch.count * (each - training) + max(0, searched - each)
+    training_bytes = _count_sequence_bytes(shape, micro_batch, dtype, device)
+    search_bytes = _count_sequence_bytes(shape, micro_batch.search, dtype, device)
+    row_bytes = estimate_sequence_bytes(shape, micro_batch, dtype, device=device)
+
+    # With m sequences, a step takes m * training_bytes, and a search max(1, m // 2) * search_bytes. The plan takes
+    # m * row_bytes + max(0, search_bytes - row_bytes), which bounds both for any m and is linear in m, as
+    # `find_max_micro_batch` assumes. The step's own share is counted in the other parts.
+    return micro_batch.count * (row_bytes - training_bytes) + max(0, search_bytes - row_bytes)
 
 
-def _sequence_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
-    larger = replace(micro_batch, count=micro_batch.count + 1)
-    activations = _activation_bytes(shape, larger, dtype, device) - _activation_bytes(shape, micro_batch, dtype, device)
-    return activations + _logit_bytes(shape, larger, dtype, device) - _logit_bytes(shape, micro_batch, dtype, device)
+def _count_sequence_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
+    """Bytes of activations and logits that one more sequence adds to `micro_batch`."""
+
+    def count(planned: PlannedBatch) -> int:
+        return _count_activation_bytes(shape, planned, dtype, device) + _count_logit_bytes(
+            shape, planned, dtype, device
+        )
+
+    return count(replace(micro_batch, count=micro_batch.count + 1)) - count(micro_batch)
 
 
-def _activation_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
+def _count_activation_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
+    """Bytes of the activations at the peak of a step, with the allocator's fragmentation."""
+    element_bytes = DTYPE_BYTES[dtype]
     saved = count_saved_bytes(shape, micro_batch, dtype, device=device)
-    if micro_batch.context_parallel > 1:  # masks, embeddings and last hidden states stay whole
-        split = count_saved_bytes(shape, replace(micro_batch, packed=False), dtype, device=device)
-        hidden = micro_batch.count * micro_batch.tokens * shape.hidden * DTYPE_BYTES[dtype]
-        saved += split // micro_batch.context_parallel - split + NUM_WHOLE_HIDDEN_STATES * hidden
+
+    # Context parallelism divides what the layers save, but masks, embeddings and last hidden states stay whole.
+    if micro_batch.context_parallel > 1:
+        divisible = count_saved_bytes(shape, replace(micro_batch, packed=False), dtype, device=device)
+        masks = saved - divisible
+        hidden_state = micro_batch.count * micro_batch.tokens * shape.hidden * element_bytes
+        saved = divisible // micro_batch.context_parallel + masks + NUM_WHOLE_HIDDEN_STATES * hidden_state
+
     saved += _count_tower_bytes(shape, micro_batch, dtype)
-    if teacher := micro_batch.teacher:  # its pass is over before the student's begins
-        saved = max(saved, _count_teacher_bytes(teacher, micro_batch, dtype, device))
-    if experts := shape.experts:  # one layer's gradient of the adapted weights, from which LoRA's is computed
-        saved += DTYPE_BYTES[dtype] * experts.adapted // experts.layers
+    if micro_batch.teacher:  # its pass is over before the student's begins
+        saved = max(saved, _count_teacher_bytes(micro_batch.teacher, micro_batch, dtype, device))
+    if shape.experts:  # one layer's gradient of the adapted weights, from which LoRA's is computed
+        saved += element_bytes * shape.experts.adapted // shape.experts.layers
+
     if micro_batch.fused:
-        return int(saved * (1 + FUSED_OVERHEAD[DTYPE_BYTES[dtype]])) + FUSED_BYTES
-    return int(saved * (1 + (CUDA_OVERHEAD if device == "cuda" else HEAP_OVERHEAD)))
+        return int(saved * (1 + FUSED_OVERHEAD[element_bytes])) + FUSED_BYTES
+    overhead = CUDA_OVERHEAD if device == "cuda" else HEAP_OVERHEAD
+    return int(saved * (1 + overhead))
 
 
-def _logit_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
-    """Logits of the supervised tokens. With chunked cross-entropy: one chunk in the compute dtype and in float32, every
-    token's hidden state and gradient, and for a trainable head its float32 gradient and one chunk's update. Otherwise:
-    all logits in the compute dtype, and in float32 with their gradient."""
-    width = DTYPE_BYTES[dtype]
+def _count_logit_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
+    """Bytes that the loss needs for the logits, which are computed for the supervised tokens only."""
+    element_bytes = DTYPE_BYTES[dtype]
     tokens = micro_batch.count * micro_batch.supervised
-    low = width if width < 4 else 0
     if micro_batch.distilled:
-        return _count_distillation_bytes(shape, micro_batch.teacher or shape, tokens, width, device)
+        teacher = micro_batch.teacher or shape  # without a second model, the base model is the teacher
+        return _count_distillation_bytes(shape, teacher, tokens, element_bytes, device)
+
+    # Without chunking, all logits exist at once: in the compute dtype, and in float32 with their gradient.
+    cast_bytes = _count_cast_bytes(element_bytes)
     if not shape.has_linear_head:
-        return tokens * shape.vocabulary * (2 * 4 + low)
+        return tokens * shape.vocabulary * (2 * FLOAT32_BYTES + cast_bytes)
+
+    # Chunked cross-entropy holds the logits of one chunk, and every token's hidden state with its gradient.
     chunk_tokens = min(tokens, get_chunk_rows(shape.vocabulary, device))
-    chunk = chunk_tokens * shape.vocabulary * (4 + low)
-    return chunk + tokens * shape.hidden * 2 * width + shape.trained_head * (4 + width)
+    chunk_bytes = chunk_tokens * shape.vocabulary * (FLOAT32_BYTES + cast_bytes)
+    hidden_bytes = 2 * tokens * shape.hidden * element_bytes
+    return chunk_bytes + hidden_bytes + _count_head_gradient_bytes(shape, element_bytes)
 
 
-def _count_distillation_bytes(shape: ModelShape, teacher: ModelShape, tokens: int, width: int, device: str) -> int:
-    """One chunk's temporaries, and per token the input of each model's head, or without a linear head its logits:
-    twice for the teacher, whose examples are concatenated, and with their gradient for the student."""
-    chunk = min(tokens, get_distillation_chunk_rows(shape.vocabulary, device)) * shape.vocabulary * 4 * NUM_CHUNK_COPIES
-    student = 2 * shape.hidden if shape.has_linear_head else 4 * shape.vocabulary  # also before a soft cap
-    taught = 2 * (teacher.hidden if teacher.has_linear_head else teacher.vocabulary)
-    return chunk + tokens * width * (student + taught) + shape.trained_head * (4 + width)
+def _count_head_gradient_bytes(shape: ModelShape, element_bytes: int) -> int:
+    """Bytes that a chunked loss needs for a trainable head: its float32 gradient, and one chunk's update to that."""
+    return shape.trained_head * (FLOAT32_BYTES + element_bytes)
+
+
+def _count_distillation_bytes(
+    shape: ModelShape, teacher: ModelShape, tokens: int, element_bytes: int, device: str
+) -> int:
+    """Bytes that the chunked distillation loss needs for `tokens` supervised tokens."""
+    chunk_tokens = min(tokens, get_distillation_chunk_rows(shape.vocabulary, device))
+    chunk_bytes = NUM_CHUNK_COPIES * chunk_tokens * shape.vocabulary * FLOAT32_BYTES
+
+    # Per token, each model keeps the input of its head or, without a linear head, its logits. The student's come with
+    # their gradient, and its logits also as they were before a soft cap. The teacher's exist twice, since its
+    # examples are concatenated.
+    student_width = 2 * shape.hidden if shape.has_linear_head else 4 * shape.vocabulary
+    teacher_width = 2 * teacher.hidden if teacher.has_linear_head else 2 * teacher.vocabulary
+    token_bytes = tokens * element_bytes * (student_width + teacher_width)
+
+    return chunk_bytes + token_bytes + _count_head_gradient_bytes(shape, element_bytes)
 
 
 def estimate_forward_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str) -> int:
     """A GPU's peak in a forward pass without gradient: one layer's activations, and the logits."""
-    layers = count_saved_bytes(shape, replace(micro_batch, checkpointed=False), dtype, device="cuda")
-    activations = layers // shape.layers + _count_tower_bytes(shape, micro_batch, dtype)
-    return int(activations * (1 + CUDA_OVERHEAD)) + _logit_bytes(shape, micro_batch, dtype, "cuda")
+    all_layers = count_saved_bytes(shape, replace(micro_batch, checkpointed=False), dtype, device="cuda")
+    activations = all_layers // shape.layers + _count_tower_bytes(shape, micro_batch, dtype)
+    return int(activations * (1 + CUDA_OVERHEAD)) + _count_logit_bytes(shape, micro_batch, dtype, "cuda")
 
 
 def estimate_generation_bytes(shape: ModelShape, dtype: str, *, rows: int, tokens: int) -> int:
     """A GPU's peak while it generates `rows` sequences of `tokens`: their KV cache, one layer of it gathered for
     attention, and the larger of a prefill and of sampling."""
     cache = shape.kv_cache_bytes(dtype, rows=rows, tokens=tokens)
-    num_prefilled = min(rows, -(-MAX_OFFLINE_PREFILL_TOKENS // tokens))
+
+    num_prefilled = min(rows, math.ceil(MAX_OFFLINE_PREFILL_TOKENS / tokens))
     prefill = PlannedBatch(num_prefilled, tokens, supervised=1, packed=False, eager=shape.attention == "eager")
-    sampling = SAMPLING_BYTES * rows * shape.vocabulary
-    return cache + cache // shape.layers + max(estimate_forward_bytes(shape, prefill, dtype), sampling)
+    prefill_bytes = estimate_forward_bytes(shape, prefill, dtype)
+    sampling_bytes = SAMPLING_BYTES * rows * shape.vocabulary
+
+    return cache + cache // shape.layers + max(prefill_bytes, sampling_bytes)
 
 
 def find_max_micro_batch(total_bytes: int, *, rows: int, row_bytes: int, memory_bytes: int) -> int:
     """The largest micro-batch that fits in `memory_bytes`, or 0, given that `rows` sequences of `row_bytes` each bring
     the worker to `total_bytes`."""
-    fixed = total_bytes - rows * row_bytes
-    return max(0, int((USABLE_FRACTION * memory_bytes - fixed) // row_bytes))
+    fixed_bytes = total_bytes - rows * row_bytes
+    free_bytes = USABLE_FRACTION * memory_bytes - fixed_bytes
+    return max(0, int(free_bytes // row_bytes))
 
 
 def get_process_bytes() -> int:

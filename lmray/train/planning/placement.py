@@ -4,6 +4,7 @@ cheapest change for a job that does not fit."""
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -32,7 +33,7 @@ Change = dict[str, Any]
 
 @dataclass(frozen=True)
 class Placement:
-    """Sizes are per worker, by part."""
+    """How a job runs on its workers, and whether it fits there. Sizes are bytes per worker, by part."""
 
     sharding: Sharding
     kernels: str
@@ -47,7 +48,7 @@ class Placement:
 
 @dataclass(frozen=True)
 class Planner:
-    """What no placement changes."""
+    """Places a job, or variants of it. Its fields are the facts that no placement changes."""
 
     prepared: PreparedTraining
     shape: ModelShape
@@ -56,27 +57,39 @@ class Planner:
     attention: str | None
 
     def place(self, job: TrainJob) -> Placement:
-        """Raises ConfigError or CapacityError if the job cannot run with its strategy."""
+        """Chooses the sharding strategy, loading mode and kernels of `job`, and estimates its memory with them. Raises
+        ConfigError or CapacityError if the job cannot run with its strategy."""
         shape = self.shape
         device = "cuda" if job.resources.gpus_per_worker else "cpu"
         batch = find_largest_batch(job, self.prepared, shape, self.dtype, padding_free=self.attention in PADDING_FREE)
         settings = make_memory_settings(job, shape, self.dtype, device)
-        sharding, why_sharding = choose_sharding(job, shape, batch, settings, self.machines)
+
+        sharding, sharding_reason = choose_sharding(job, shape, batch, settings, self.machines)
         loading, reasons = steps.choose_loading(job, shape, sharding)
         self._check(job, sharding, loading, is_eager=batch.eager)
-        kernels, why_kernels = choose_kernels(job, shape, self.machines, device=device, sharding=sharding)
+
+        # The kernels depend on the strategy, and decide which tensors a step saves: so the estimate comes last.
+        kernels, kernels_reason = choose_kernels(job, shape, self.machines, device=device, sharding=sharding)
         batch = replace(batch, fused=kernels == "fused")
         memory = estimate_job_memory(
             job, shape, batch, **settings, sharding=sharding, loads_unsharded=loading == "whole"
         )
+
         host = self._estimate_host_memory(job, sharding, batch, settings, loading)
-        free = self._get_free_host_memory(job) - (memory["total"] if device == "cpu" else 0)
-        staged, why_staged = self._plan_checkpoints(job, sharding, settings, free - sum(host.values()))
-        fits = _fits(job, self.machines, memory["total"]) and sum(host.values()) <= max(0, free)
-        reasons |= {"sharding": why_sharding, "kernels": why_kernels, **why_staged}
+        host_bytes = sum(host.values())
+        free_bytes = self._get_free_host_memory(job)
+        if device == "cpu":  # the training itself takes host memory too
+            free_bytes -= memory["total"]
+
+        # A checkpoint's copy gets only what is left, so it never keeps a job from fitting.
+        staged, checkpoint_reasons = self._plan_checkpoints(job, sharding, settings, free_bytes - host_bytes)
+        fits = _fits(job, self.machines, memory["total"]) and host_bytes <= max(0, free_bytes)
+
+        reasons |= {"sharding": sharding_reason, "kernels": kernels_reason, **checkpoint_reasons}
         return Placement(sharding, kernels, loading, reasons, batch, memory, host | staged, fits)
 
     def _check(self, job: TrainJob, sharding: Sharding, loading: str, *, is_eager: bool) -> None:
+        """Runs the checks that depend on the sharding strategy."""
         steps.check_sharding(job, sharding)
         steps.check_loftq(job, self.shape)
         steps.check_context_parallel(job, self.shape, sharding, has_images=self.prepared.has_images, is_eager=is_eager)
@@ -87,37 +100,50 @@ class Planner:
         check_evaluation_fits(job, self.shape, sharding, self.machines, loading=loading)
 
     def _get_free_host_memory(self, job: TrainJob) -> int:
-        """A worker's share of the tightest node."""
-        return int(USABLE_FRACTION * get_host_memory(job, self.machines)[0])
+        """The host memory that one worker may fill, on the node that has the least per worker."""
+        bytes_per_worker, _ = get_host_memory(job, self.machines)
+        return int(USABLE_FRACTION * bytes_per_worker)
 
     def _estimate_host_memory(
         self, job: TrainJob, sharding: Sharding, batch: PlannedBatch, settings: dict[str, Any], loading: str
     ) -> dict[str, int]:
-        """Of a GPU worker; on a CPU all of this is in its `memory`."""
+        """The host memory of a GPU worker, by part. Empty for a CPU worker, whose `memory` includes all of it."""
         if settings["device"] == "cpu":
             return {}
+
         shape = self.shape
-        state = _count_state(self.shape, sharding, settings)
         parts = {"process": settings["process_bytes"]}
-        parts |= {part: size for part, size in state.items() if sharding.offloaded_state.get(part) == "cpu"}
-        if batch.offloaded:
-            tokens = batch.count * -(-batch.tokens // sharding.context_parallel_size)
+        for part, size in _count_state(shape, sharding, settings).items():
+            if sharding.offloaded_state.get(part) == "cpu":  # state on `nvme` is on a disk
+                parts[part] = size
+
+        if batch.offloaded:  # the input of every checkpointed layer
+            tokens = batch.count * math.ceil(batch.tokens / sharding.context_parallel_size)
             parts["activations"] = shape.layers * tokens * shape.hidden * DTYPE_BYTES[self.dtype]
+
+        # The whole model is on the host only until it is sharded, so only its excess over the other parts counts.
         if "weights" in sharding.sharded_state and loading == "whole":
-            parts["loading"] = max(0, shape.weights_bytes + parts["process"] - sum(parts.values()))
+            loading_peak = shape.weights_bytes + parts["process"]
+            parts["loading"] = max(0, loading_peak - sum(parts.values()))
         return parts
 
     def _plan_checkpoints(
-        self, job: TrainJob, sharding: Sharding, settings: dict[str, Any], free: int
+        self, job: TrainJob, sharding: Sharding, settings: dict[str, Any], free_bytes: int
     ) -> tuple[dict[str, int], dict[str, str]]:
-        """The host memory for a copy of the worker's part of a checkpoint, if it gets one, and the reason."""
+        """Decides whether a worker copies its part of a checkpoint to host memory, so that training continues while it
+        is written. Returns the host memory of that copy, by part, and the plan's reason."""
         if settings["device"] == "cpu" and not job.resources.async_checkpoints:
             return {}, {}
+
+        # A checkpoint holds the trained weights (their master copy, if there is one), and no frozen ones.
         state = _count_state(self.shape, sharding, settings)
-        shards = sharding.count_shards(settings["workers"]) if "weights" in sharding.sharded_state else 1
-        size = state.get("masters", self.shape.trained_bytes // shards) + state["optimizer"] + state.get("averaged", 0)
-        if size > free:
-            return {}, {"checkpoints": f"steps wait while one is written: host memory lacks {human_bytes(size - free)}"}
+        num_shards = sharding.count_shards(settings["workers"]) if "weights" in sharding.sharded_state else 1
+        weight_bytes = state.get("masters", self.shape.trained_bytes // num_shards)
+        size = weight_bytes + state["optimizer"] + state.get("averaged", 0)
+
+        if size > free_bytes:
+            reason = f"steps wait while one is written: host memory lacks {human_bytes(size - free_bytes)}"
+            return {}, {"checkpoints": reason}
         return {"checkpoint": size}, {"checkpoints": "steps wait only for a copy to host memory"}
 
     def find_cheapest_change(self, job: TrainJob) -> str | None:
@@ -126,18 +152,16 @@ class Planner:
         def place(changes: Sequence[Change]) -> Placement | None:
             try:
                 return self.place(_apply(job, changes))
-            except LmrayError:
+            except LmrayError:  # the changes conflict with the job, or with each other
                 return None
 
-        if (changes := _search(list(_list_remedies(job)), place)) is None:
+        changes = _search(list(_list_remedies(job)), place)
+        if changes is None:
             return None
-        settings = {key: value for change in changes for key, value in change.items()}
-        text = " ".join(
-            f"{key}={item if isinstance(item, str) else json.dumps(item)}" for key, item in settings.items()
-        )
-        placed = place(changes)
-        assert placed is not None
-        return f"`{text}` ({human_bytes(placed.memory['total'])} planned)"
+
+        placement = place(changes)
+        assert placement is not None
+        return f"`{_format_overrides(changes)}` ({human_bytes(placement.memory['total'])} planned)"
 
 
 def choose_sharding(
@@ -154,27 +178,35 @@ def choose_sharding(
     def fits(sharding: Sharding | None) -> bool:
         return _fits(job, machines, estimate_memory(shape, micro_batch, **settings, sharding=sharding)["total"])
 
-    per_node = _count_workers_per_node(job, machines)
-    fits_node = per_node is not None and fits(Fsdp2(dp_shard_size=per_node))
-    need = ModelNeeds(job.adapter.artifact_kind == "adapter", fits(None), per_node if fits_node else None)
-    chosen, reason = job.sharding.resolve(workers=workers, need=need)
+    # Hybrid sharding shards within each node and replicates across nodes. It is an option if the model then fits.
+    node_size = _count_workers_per_node(job, machines)
+    if node_size is not None and not fits(Fsdp2(dp_shard_size=node_size)):
+        node_size = None
+    needs = ModelNeeds(adapter_only=job.adapter.artifact_kind == "adapter", fits=fits(None), node_size=node_size)
+    chosen, reason = job.sharding.resolve(workers=workers, need=needs)
+
+    # `auto` must not choose a strategy that `check_quantization` would then refuse.
     may_replicate = job.sharding.name == "auto" and chosen.sharded_state and chosen.context_parallel_size == 1
-    if may_replicate and job.model.quantization and (why_not := steps.find_quantized_sharding_obstacle(job, shape)):
-        return Ddp(), why_not
+    if may_replicate and job.model.quantization:
+        obstacle = steps.find_quantized_sharding_obstacle(job, shape)
+        if obstacle:
+            return Ddp(), obstacle
     return chosen, reason
 
 
-def _fits(job: TrainJob, machines: Sequence[Machine], total: int) -> bool:
+def _fits(job: TrainJob, machines: Sequence[Machine], total_bytes: int) -> bool:
+    """Whether a worker's device has room for `total_bytes`. A GPU of unknown size is assumed to."""
     resources = job.resources
     capacity = get_worker_memory(machines, workers=resources.workers.max, on_gpu=resources.gpus_per_worker > 0)
-    return capacity is None or total <= USABLE_FRACTION * capacity
+    return capacity is None or total_bytes <= USABLE_FRACTION * capacity
 
 
 def _count_workers_per_node(job: TrainJob, machines: Sequence[Machine]) -> int | None:
-    """The GPU workers of each node, if the job fills several nodes of one size."""
+    """The number of GPU workers on each node, if the job fills several nodes of one size; else None."""
     resources = job.resources
     if resources.workers.elastic or not resources.gpus_per_worker:
         return None
+
     counts = {count for _, count in distribute_workers(machines, workers=resources.workers.max, gpus=1)}
     count = min(counts)
     is_even = len(counts) == 1 and resources.workers.max % count == 0
@@ -182,15 +214,20 @@ def _count_workers_per_node(job: TrainJob, machines: Sequence[Machine]) -> int |
 
 
 def get_host_memory(job: TrainJob, machines: Sequence[Machine]) -> tuple[int, int]:
-    """Host memory per worker on the tightest node, and that node's number of workers."""
+    """Host memory per worker on the node that has the least, and that node's number of workers."""
     resources = job.resources
     placements = distribute_workers(machines, workers=resources.workers.max, gpus=resources.gpus_per_worker)
     return min((machine.memory_bytes // count, count) for machine, count in placements)
 
 
 def _count_state(shape: ModelShape, sharding: Sharding, settings: dict[str, Any]) -> dict[str, int]:
-    names = ("optimizer_bytes", "averages_weights", "workers")
-    return count_state_bytes(shape, sharding=sharding, **{name: settings[name] for name in names})
+    return count_state_bytes(
+        shape,
+        optimizer_bytes=settings["optimizer_bytes"],
+        averages_weights=settings["averages_weights"],
+        workers=settings["workers"],
+        sharding=sharding,
+    )
 
 
 def _apply(job: TrainJob, changes: Sequence[Change]) -> TrainJob:
@@ -199,37 +236,68 @@ def _apply(job: TrainJob, changes: Sequence[Change]) -> TrainJob:
     return job
 
 
+def _format_overrides(changes: Sequence[Change]) -> str:
+    """`changes` as overrides for the command line: `key=value key=value`."""
+    settings: Change = {}
+    for change in changes:
+        settings |= change
+
+    overrides = []
+    for key, value in settings.items():
+        text = value if isinstance(value, str) else json.dumps(value)
+        overrides.append(f"{key}={text}")
+    return " ".join(overrides)
+
+
 def _list_remedies(job: TrainJob) -> Iterator[list[Change]]:
-    """Ways to save memory, cheapest first, each in increasing strength."""
+    """Yields the ways to save memory, cheapest first. Each is a list of alternatives in increasing strength."""
+    # Only divisors of the worker's rows per step, so that accumulation keeps the global batch size.
     size = job.train.per_device_train_batch_size
-    workers = job.resources.workers.max
     rows = size * job.train.gradient_accumulation_steps
     smaller = [count for count in range(size - 1, 0, -1) if rows % count == 0]
     yield [{"train.per_device_train_batch_size": n, "train.gradient_accumulation_steps": rows // n} for n in smaller]
-    fsdp2 = {} if job.sharding.name == "fsdp2" else {"sharding.name": "fsdp2"}
-    yield [fsdp2 or {"sharding.dp_shard_size": None}]
+
+    if job.sharding.name == "fsdp2":
+        use_fsdp2 = {}
+        yield [{"sharding.dp_shard_size": None}]  # shard over all workers, not within groups
+    else:
+        use_fsdp2 = {"sharding.name": "fsdp2"}
+        yield [use_fsdp2]
+
     yield [{"train.gradient_checkpointing": True}]
+    # Offloading moves what gradient checkpointing saves, so it needs that too.
     yield [{"train.gradient_checkpointing": True, "train.activation_offloading": True}]
-    yield [fsdp2 | {"sharding.context_parallel": count} for count in (2, 4, 8)]
-    yield [fsdp2 | {"sharding.cpu_offload": True}]
-    yield [{"resources.workers": workers * factor} for factor in (2, 4, 8)] if job.resources.gpus_per_worker else []
+    yield [use_fsdp2 | {"sharding.context_parallel": count} for count in (2, 4, 8)]
+    yield [use_fsdp2 | {"sharding.cpu_offload": True}]
+
+    if job.resources.gpus_per_worker:
+        yield [{"resources.workers": job.resources.workers.max * factor} for factor in (2, 4, 8)]
 
 
 def _search(
     remedies: Sequence[Sequence[Change]], place: Callable[[Sequence[Change]], Placement | None]
 ) -> list[Change] | None:
-    """Adds remedies until the job fits, then drops those that it fits without."""
+    """Adds remedies until the job fits, then drops those that it fits without. None if all together are not enough.
+    `place` returns None for changes that the job cannot take."""
 
     def fits(changes: Sequence[Change]) -> bool:
-        return (placed := place(changes)) is not None and placed.fits
+        placement = place(changes)
+        return placement is not None and placement.fits
+
+    def drop_needless(earlier: list[Change], last: Change) -> list[Change]:
+        needed = earlier
+        for change in reversed(earlier):  # the most expensive first
+            others = [other for other in needed if other is not change]
+            if fits([*others, last]):
+                needed = others
+        return [*needed, last]
 
     chosen: list[Change] = []
-    for strengths in remedies:
-        valid = [change for change in strengths if place([*chosen, change]) is not None]
-        if enough := next((change for change in valid if fits([*chosen, change])), None):
-            for change in reversed(chosen):
-                others = [other for other in chosen if other is not change]
-                chosen = others if fits([*others, enough]) else chosen
-            return [*chosen, enough]
-        chosen += valid[-1:]
+    for alternatives in remedies:
+        valid = [change for change in alternatives if place([*chosen, change]) is not None]
+        for change in valid:
+            if fits([*chosen, change]):
+                return drop_needless(chosen, change)
+        if valid:  # none is enough: keep the strongest, and go on to the next remedy
+            chosen.append(valid[-1])
     return None

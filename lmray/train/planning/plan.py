@@ -1,4 +1,7 @@
-"""The training plan: a job with every `auto` resolved, plus digests and size estimates. Saved as `plan.json`."""
+"""The training plan: a job with every `auto` resolved, plus digests and size estimates. Saved as `plan.json`.
+
+Start at `make_plan`. It loads no weights, so a job that cannot run is refused before a worker starts.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import math
 import platform
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from typing import Any, NotRequired, TypedDict, cast
+from typing import Any, NamedTuple, NotRequired, TypedDict, cast
 
 from lmray.adapters.base import TargetRule
 from lmray.config import dump
@@ -33,14 +36,10 @@ from lmray.train.planning.disk import describe_disk, estimate_disk
 from lmray.train.planning.duration import count_step_flops, estimate_flops
 from lmray.train.planning.evaluation import check_evaluation_engine
 from lmray.train.planning.identity import compute_identity, resume_recovery
-from lmray.train.planning.job_memory import (
-    add_evaluation_memory,
-)
+from lmray.train.planning.job_memory import add_evaluation_memory
 from lmray.train.planning.judges import plan_judges
 from lmray.train.planning.kernels import choose_attention
-from lmray.train.planning.memory import (
-    estimate_sequence_bytes,
-)
+from lmray.train.planning.memory import estimate_sequence_bytes
 from lmray.train.planning.parts import add_tower_flops, describe_parts, find_part_warnings, resume_targets
 from lmray.train.planning.placement import Placement, Planner
 from lmray.train.planning.pooling import describe_pooling, find_pooling_warnings
@@ -71,7 +70,7 @@ class ModelFacts(TypedDict):
     parameters: int
     trainable_parameters: int
     disk_bytes: NotRequired[dict[str, int]]
-    """See `lmray.train.planning.disk.estimate_disk`."""
+    """The disk space that the run needs, by part; see `lmray.train.planning.disk.estimate_disk`."""
     host_bytes: NotRequired[dict[str, int]]
     """What a worker holds in host memory beyond `memory_bytes`, by part."""
     rope_scaling: NotRequired[dict[str, Any]]
@@ -90,7 +89,7 @@ class ModelFacts(TypedDict):
     router_aux_loss_coef: NotRequired[float]
     prompts: NotRequired[dict[str, str]]
     recovery: NotRequired[str]
-    """`sliced`, if the pruned model is trained."""
+    """`sliced` if a pruning run trains the smaller model; absent if it trains the full one under masks."""
 
 
 @dataclass(frozen=True)
@@ -133,12 +132,12 @@ class TrainPlan:
 
     @property
     def disk_bytes(self) -> Mapping[str, int]:
-        """Empty in plans from earlier versions."""
+        """The disk space that the run needs, by part. Empty in plans from earlier versions."""
         return self.model.get("disk_bytes", {})
 
     @property
     def host_bytes(self) -> Mapping[str, int]:
-        """Empty in plans from earlier versions."""
+        """A worker's host memory beyond `memory_bytes`, by part. Empty in plans from earlier versions."""
         return self.model.get("host_bytes", {})
 
     @property
@@ -148,12 +147,13 @@ class TrainPlan:
 
     @property
     def packed_attention(self) -> str | None:
-        """`attention`, if only packed sequences use it, and the model is loaded with its default."""
+        """The attention implementation if it is one for packed sequences only, else None. With such an implementation
+        the model itself is loaded with its default attention."""
         return self.attention if self.attention in PACKED_ATTENTION else None
 
     @property
     def prefix_sharing(self) -> PrefixSharing | None:
-        """None if it is off."""
+        """The settings for computing a prefix that examples share only once; None if prefix sharing is off."""
         settings = self.data.get("prefix_sharing")
         return PrefixSharing(**settings) if settings else None
 
@@ -162,70 +162,125 @@ class TrainPlan:
 
     def lines(self) -> list[str]:
         """The plan as text, one fact per line."""
-        model = self.model
-        data = self.data
-        memory = self.memory_bytes
-        share = model["trainable_parameters"] / model["parameters"]
-        parts = ", ".join(f"{part} {human_bytes(size)}" for part, size in memory.items() if part != "total")
-        empty = f"{data['empty']} without a completion token dropped: {', '.join(data['empty_rows'])}"
         return [
-            *describe_sample(data),
+            *describe_sample(self.data),
             *self._describe_run(),
+            *self._describe_choices(),
+            *self._describe_positions(),
+            *self._describe_chat(),
+            *self._describe_parameters(),
+            *self._describe_examples(),
+            *self._describe_mixture(),
+            *self._describe_chunking(),
+            *self._describe_tokens(),
+            *self._describe_special_tokens(),
+            *self._describe_memory(),
+            *describe_disk(self.disk_bytes),
+            *self._describe_warnings(),
+        ]
+
+    def summary_lines(self) -> list[str]:
+        """The summary printed at the start of a run."""
+        return [
+            *self._describe_run(),
+            f"machines   {', '.join(self.machines)}",
+            f"memory     about {human_bytes(self.memory_bytes['total'])} per worker",
+            *self._describe_warnings(),
+        ]
+
+    def _describe_run(self) -> list[str]:
+        model = self.model
+        lines = [
+            f"run        {self.name}, key {self.run_key[:12]}",
+            f"model      {model['source']}, {human_count(model['parameters'])} parameters, "
+            f"{human_count(model['trainable_parameters'])} trained, {self.dtype} on {self.device}",
+        ]
+        teacher = model.get("teacher")
+        if teacher:
+            lines.append(f"teacher    {teacher['summary']}")
+        lines += [f"judge      {summary}" for summary in model.get("judges", ())]
+        lines.append(f"steps      {self.steps} of {self.rows_per_step} rows, {self.data['rows']} rows an epoch")
+        return lines
+
+    def _describe_choices(self) -> list[str]:
+        """What each `auto` was resolved to, and why."""
+        return [
             f"precision  {self.dtype}: {self.reasons['dtype']}",
-            *([f"weights    {quantization}"] if (quantization := self.reasons.get("quantization")) else []),
+            *self._describe_reason("weights    ", "quantization"),
             f"attention  {self.attention}: {self.reasons['attention']}",
             f"loss       {self.reasons['loss']}",
             f"kernels    {self.kernels}: {self.reasons['kernels']}",
-            *([f"prefixes   {reason}"] if (reason := self.reasons.get("prefix_sharing")) else []),
+            *self._describe_reason("prefixes   ", "prefix_sharing"),
             f"sharding   {self.sharding['name']}: {self.reasons['sharding']}",
-            *([f"pruning    {reason}"] if (reason := self.reasons.get("pruning")) else []),
-            *([f"result     {reason}"] if (reason := self.reasons.get("result")) else []),
-            *([f"loading    {self.loading}: {reason}"] if (reason := self.reasons.get("loading")) else []),
-            *self._describe_positions(),
-            *self._describe_chat(),
+            *self._describe_reason("pruning    ", "pruning"),
+            *self._describe_reason("result     ", "result"),
+            *self._describe_reason(f"loading    {self.loading}: ", "loading"),
+        ]
+
+    def _describe_reason(self, prefix: str, key: str) -> list[str]:
+        """A line with `prefix` and the reason `key`; no line if the plan has no such reason."""
+        reason = self.reasons.get(key)
+        return [f"{prefix}{reason}"] if reason else []
+
+    def _describe_parameters(self) -> list[str]:
+        model = self.model
+        share = model["trainable_parameters"] / model["parameters"]
+        return [
             f"trained    {human_count(model['trainable_parameters'])} of {human_count(model['parameters'])} parameters "
             f"({share:.2%}), digest of the base {model['digest'][:12]}",
             *model.get("parts", ()),
-            *(f"data       {line}" for line in data["formats"]),
-            f"data       {data['train_examples']} to train on, {self._search_note()}{data['eval_examples']} held out, "
-            f"{data['dropped']} over {data['max_length']} tokens dropped, {data['truncated']} truncated",
-            *([f"data       {empty}"] if data["empty"] else []),
-            f"read       {describe_rows(data['row_counts'])}",
-            *describe_unread(data["findings"]),
-            *self._describe_mixture(),
-            *self._describe_chunking(),
+        ]
+
+    def _describe_examples(self) -> list[str]:
+        data = self.data
+        lines = [f"data       {line}" for line in data["formats"]]
+
+        num_search = data.get("search_examples", 0)
+        search = f"{num_search} for the mask search, " if num_search else ""
+        lines.append(
+            f"data       {data['train_examples']} to train on, {search}{data['eval_examples']} held out, "
+            f"{data['dropped']} over {data['max_length']} tokens dropped, {data['truncated']} truncated"
+        )
+        if data["empty"]:
+            rows = ", ".join(data["empty_rows"])
+            lines.append(f"data       {data['empty']} without a completion token dropped: {rows}")
+
+        lines.append(f"read       {describe_rows(data['row_counts'])}")
+        lines += describe_unread(data["findings"])
+        return lines
+
+    def _describe_tokens(self) -> list[str]:
+        data = self.data
+        return [
             f"tokens     {human_count(data['train_tokens'])} per epoch, {data['supervised_share']:.0%} supervised",
             *describe_images(data),
             f"lengths    {data['tokens_median']} (median), {data['tokens_p90']} (p90), {data['tokens_p95']} (p95), "
             f"{data['tokens_p99']} (p99), {data['tokens_max']} (longest) tokens per example",
-            *self._describe_special_tokens(),
-            f"memory     {human_bytes(memory['total'])} per worker: {parts}",
-            *self._describe_host_memory(),
-            *describe_disk(self.disk_bytes),
-            *(f"warning    {line}" for line in self.warnings),
         ]
 
-    def _describe_host_memory(self) -> list[str]:
-        parts = ", ".join(f"{part} {human_bytes(size)}" for part, size in self.host_bytes.items())
-        return [
-            *([f"host       {human_bytes(sum(self.host_bytes.values()))} per worker: {parts}"] if parts else []),
-            *([f"checkpoint {reason}"] if (reason := self.reasons.get("checkpoints")) else []),
-        ]
+    def _describe_memory(self) -> list[str]:
+        memory = self.memory_bytes
+        parts = ", ".join(f"{part} {human_bytes(size)}" for part, size in memory.items() if part != "total")
+        lines = [f"memory     {human_bytes(memory['total'])} per worker: {parts}"]
 
-    def _search_note(self) -> str:
-        count = self.data.get("search_examples", 0)
-        return f"{count} for the mask search, " if count else ""
+        if self.host_bytes:
+            parts = ", ".join(f"{part} {human_bytes(size)}" for part, size in self.host_bytes.items())
+            lines.append(f"host       {human_bytes(sum(self.host_bytes.values()))} per worker: {parts}")
+        return lines + self._describe_reason("checkpoint ", "checkpoints")
+
+    def _describe_warnings(self) -> list[str]:
+        return [f"warning    {line}" for line in self.warnings]
 
     def _describe_positions(self) -> list[str]:
         scaling = RopeScaling.from_record(self.model)
         return [f"positions  {scaling}"] if scaling else []
 
     def _describe_chat(self) -> list[str]:
+        lines = self._describe_reason("template   ", "chat_template")
         tokens = ", ".join(self.model.get("add_tokens", ()))
-        return [
-            *([f"template   {reason}"] if (reason := self.reasons.get("chat_template")) else []),
-            *([f"new tokens {tokens}: their embedding and head rows are trained"] if tokens else []),
-        ]
+        if tokens:
+            lines.append(f"new tokens {tokens}: their embedding and head rows are trained")
+        return lines
 
     def _describe_mixture(self) -> list[str]:
         tokens = self.data["mixture"]
@@ -234,29 +289,12 @@ class TrainPlan:
         return [f"mixture    {shares} of the tokens"] if tokens else []
 
     def _describe_chunking(self) -> list[str]:
-        attention = {"through": "with cross-document attention", "apart": "without cross-document attention"}
-        if not self.data["joined"]:
+        concat_mode = self.data["joined"]
+        if not concat_mode:
             return []
+        attention = {"through": "with cross-document attention", "apart": "without cross-document attention"}
         sizes = f"{self.data['rows']} of {self.data['max_length']} tokens, the last may be shorter"
-        return [f"sequences  {sizes}: concatenated examples, {attention[self.data['joined']]}"]
-
-    def summary_lines(self) -> list[str]:
-        """The summary printed at the start of a run."""
-        memory = f"memory     about {human_bytes(self.memory_bytes['total'])} per worker"
-        machines = f"machines   {', '.join(self.machines)}"
-        return [*self._describe_run(), machines, memory, *(f"warning    {line}" for line in self.warnings)]
-
-    def _describe_run(self) -> list[str]:
-        model = self.model
-        data = self.data
-        return [
-            f"run        {self.name}, key {self.run_key[:12]}",
-            f"model      {model['source']}, {human_count(model['parameters'])} parameters, "
-            f"{human_count(model['trainable_parameters'])} trained, {self.dtype} on {self.device}",
-            *([f"teacher    {teacher['summary']}"] if (teacher := model.get("teacher")) else []),
-            *(f"judge      {summary}" for summary in model.get("judges", ())),
-            f"steps      {self.steps} of {self.rows_per_step} rows, {data['rows']} rows an epoch",
-        ]
+        return [f"sequences  {sizes}: concatenated examples, {attention[concat_mode]}"]
 
     def _describe_special_tokens(self) -> list[str]:
         if "pooling" in self.data:
@@ -268,6 +306,14 @@ class TrainPlan:
             f"EOS        {eos['token']} (id {eos['id']}): the last supervised token of {eos['share']:.0%} of examples",
             f"BOS        {bos_name}: starts {bos['examples']} examples, doubled in {bos['doubled']}",
         ]
+
+
+class _Schedule(NamedTuple):
+    """The length of a run; `TrainPlan` explains the fields."""
+
+    rows_per_step: int
+    samples: int
+    steps: int
 
 
 def make_plan(
@@ -283,81 +329,147 @@ def make_plan(
     for tracker in job.report_to:
         tracker.check()
     prepared = prepared or prepare_training(job)
-    workers = find_eligible_nodes(machines or (get_local_machine(),), job.resources)
-    with assume_installed(set.intersection(*(set(machine.libraries) for machine in workers))):
-        plan = _build_plan(job, prepared, workers, previous)
-        judges, memory = plan_judges(job, plan.memory_bytes, workers)
-    if [machine.name for machine in workers] == [platform.node()]:
+    nodes = find_eligible_nodes(machines or (get_local_machine(),), job.resources)
+
+    # A worker may start on any of these nodes, so the plan can rely only on the libraries that all of them have.
+    common_libraries = set.intersection(*(set(node.libraries) for node in nodes))
+    with assume_installed(common_libraries):
+        plan = _build_plan(job, prepared, nodes, previous)
+        judges, memory = plan_judges(job, plan.memory_bytes, nodes)
+
+    # The quantizer is a separate program, which can be looked for only on this machine.
+    runs_here = [node.name for node in nodes] == [platform.node()]
+    if runs_here:
         check_quantizer(job)
-    return replace(plan, model={**plan.model, "judges": judges}, memory_bytes=memory) if judges else plan
+
+    if judges:
+        plan = replace(plan, model={**plan.model, "judges": judges}, memory_bytes=memory)
+    return plan
 
 
 def _build_plan(
     job: TrainJob, prepared: PreparedTraining, machines: Sequence[Machine], previous: Mapping[str, Any] | None
 ) -> TrainPlan:
+    """Makes the plan's decisions, each from those before it: dtype, attention, schedule, model shape, placement."""
+    # The run key is that of the job as written, from which `load_stored_plan` computes it too.
     identity = compute_identity(job, prepared)
-    job = add_quantized_loss(resume_recovery(job, previous["model"]) if previous else job)
-    adapter = resume_targets(job.adapter.with_tokens(prepared.model.token_ids), previous)
-    job = job.model_copy(update={"adapter": adapter})
+    job = _amend_job(job, prepared, previous)
+
     device = "cuda" if job.resources.gpus_per_worker else "cpu"
     dtype, dtype_reason = choose_dtype(job, prepared, machines, previous)
     attention, attention_reason = choose_attention(
         job, prepared.packing_support, machines, dtype=dtype, device=device, has_images=prepared.has_images
     )
-    for check in (check_virtual_tokens, check_reference, check_pruning):
-        check(job)
-    rows_per_step, samples, steps = _compute_schedule(job, count_sequences(prepared), previous)
-    shape = compute_shape(job, prepared, steps, dtype=dtype, attention=attention)
+    check_virtual_tokens(job)
+    check_reference(job)
+    check_pruning(job)
+
+    schedule = _compute_schedule(job, count_sequences(prepared), previous)
+    shape = compute_shape(job, prepared, schedule.steps, dtype=dtype, attention=attention)
     check_layers(job.train, shape)
     job.train.optim.check(shape.trained_shapes, device=device)
     check_evaluation_engine(job, prepared)
-    check_rollouts(job, prepared.model.folder, shape, machines, rows_per_step=rows_per_step, steps=steps)
-    placed = _place(job, Planner(prepared, shape, machines, dtype, attention))
-    sharding = placed.sharding
-    micro_batch = placed.micro_batch
-    data = summarize_data(prepared, max_length=job.data.max_length)
-    data["joined"] = job.method.concat_mode
-    data["findings"]["unused_columns"] = find_unused_columns(job, data["findings"])
-    disk = estimate_disk(job, shape, sharding, dtype=dtype, steps=steps, folder=prepared.model.folder)
+    check_rollouts(
+        job, prepared.model.folder, shape, machines, rows_per_step=schedule.rows_per_step, steps=schedule.steps
+    )
+
+    planner = Planner(prepared, shape, machines, dtype, attention)
+    placement = _place(job, planner)
+
+    plan = _assemble_plan(
+        job,
+        planner,
+        placement,
+        schedule,
+        device=device,
+        reasons={"dtype": dtype_reason, "attention": attention_reason, **placement.reasons},
+        identity=previous or identity,  # a resumed run keeps its key: the data may have moved since
+        previous=previous,
+    )
+    if job.method.pooling:
+        return _add_pooling(plan, job, prepared)
+    return _add_prefix_sharing(plan, job, prepared, shape)
+
+
+def _amend_job(job: TrainJob, prepared: PreparedTraining, previous: Mapping[str, Any] | None) -> TrainJob:
+    """`job` as it will run: with what it inherits from its first plan, the loss task of a quantized result, and an
+    adapter that also trains the embeddings of added tokens."""
+    if previous:
+        job = resume_recovery(job, previous["model"])
+    job = add_quantized_loss(job)
+    adapter = job.adapter.with_tokens(prepared.model.token_ids)
+    return job.model_copy(update={"adapter": resume_targets(adapter, previous)})
+
+
+def _assemble_plan(
+    job: TrainJob,
+    planner: Planner,
+    placement: Placement,
+    schedule: _Schedule,
+    *,
+    device: str,
+    reasons: dict[str, str],
+    identity: Mapping[str, Any],
+    previous: Mapping[str, Any] | None,
+) -> TrainPlan:
+    """The plan of the given decisions, with the estimates and warnings that follow from them."""
+    prepared = planner.prepared
+    shape = planner.shape
+    dtype = planner.dtype
+    micro_batch = placement.micro_batch
+    rows_per_step, samples, steps = schedule
+
+    data = _describe_data(job, prepared)
+    disk = estimate_disk(job, shape, placement.sharding, dtype=dtype, steps=steps, folder=prepared.model.folder)
     flops = estimate_flops(job, shape, data, rows_per_step=rows_per_step, steps=steps, teacher=micro_batch.teacher)
-    warnings = (*_job_warnings(job, sharding), *find_part_warnings(job, prepared, shape), *find_data_warnings(data))
+    warnings = _find_warnings(job, planner, placement.sharding, data, dtype_reason=reasons["dtype"])
+
     model = _describe_model(job, prepared, shape, dtype=dtype, data=data)
-    model |= {"disk_bytes": disk, "host_bytes": placed.host_memory}
-    plan = TrainPlan(
+    model |= {"disk_bytes": disk, "host_bytes": placement.host_memory}
+    model |= describe_parts(job, prepared, shape, previous)
+
+    reasons = reasons | describe_chat_template(job, prepared.model.chat)
+    reasons |= describe_steps(job, shape, steps)
+    reasons |= describe_quantization(job, prepared)
+    memory = add_evaluation_memory(
+        placement.memory, job, prepared, shape, micro_batch, dtype, loading=placement.loading
+    )
+
+    return TrainPlan(
         name=job.name,
-        run_key=previous["run_key"] if previous else identity["run_key"],  # the data may have moved since
-        fields=previous["fields"] if previous else identity["fields"],
-        model=cast(ModelFacts, model | describe_parts(job, prepared, shape, previous)),
+        run_key=identity["run_key"],
+        fields=identity["fields"],
+        model=cast(ModelFacts, model),
         data=data,
-        machines=describe_machines(machines),
+        machines=describe_machines(planner.machines),
         device=device,
         dtype=dtype,
-        attention=attention or shape.attention,
-        kernels=placed.kernels,
-        sharding=dump(sharding),
-        loading=placed.loading,
-        reasons={"dtype": dtype_reason, "attention": attention_reason, **placed.reasons}
-        | describe_chat_template(job, prepared.model.chat)
-        | describe_steps(job, shape, steps)
-        | describe_quantization(job, prepared),
+        attention=planner.attention or shape.attention,
+        kernels=placement.kernels,
+        sharding=dump(placement.sharding),
+        loading=placement.loading,
+        reasons=reasons,
         rows_per_step=rows_per_step,
         samples=samples,
         steps=steps,
-        memory_bytes=add_evaluation_memory(
-            placed.memory, job, prepared, shape, micro_batch, dtype, loading=placed.loading
-        ),
+        memory_bytes=memory,
         row_bytes=estimate_sequence_bytes(shape, micro_batch, dtype, device=device),
         flops=add_tower_flops(flops, prepared, shape, rows_per_step=rows_per_step, steps=steps),
-        warnings=(*find_precision_warnings(job, machines, dtype=dtype, reason=dtype_reason), *warnings),
+        warnings=warnings,
     )
-    return _add_pooling(plan, job, prepared) if job.method.pooling else _add_prefix_sharing(plan, job, prepared, shape)
 
 
 def _place(job: TrainJob, planner: Planner) -> Placement:
-    """The job's placement; if it does not fit, with the change that would as the reason `memory`."""
-    placed = planner.place(job)
-    change = None if placed.fits else planner.find_cheapest_change(job)
-    return replace(placed, reasons=placed.reasons | {"memory": change}) if change else placed
+    """The job's placement. If the job does not fit, its reason `memory` names the cheapest change that would fit."""
+    placement = planner.place(job)
+    if placement.fits:
+        return placement
+
+    # This is no error here: `lmray.train.planning.preflight` judges the plan, and gives the change as its advice.
+    change = planner.find_cheapest_change(job)
+    if not change:
+        return placement
+    return replace(placement, reasons=placement.reasons | {"memory": change})
 
 
 def _add_pooling(plan: TrainPlan, job: TrainJob, prepared: PreparedTraining) -> TrainPlan:
@@ -370,39 +482,61 @@ def _add_pooling(plan: TrainPlan, job: TrainJob, prepared: PreparedTraining) -> 
 
 def _add_prefix_sharing(plan: TrainPlan, job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> TrainPlan:
     """`plan` with the decision on prefix sharing, and without the FLOPs of the linear layers that it saves."""
-    settings = {"attention": plan.attention, "kernels": plan.kernels, "rows_per_step": plan.rows_per_step}
-    balances_load = bool(plan.model.get("router_aux_loss_coef"))
-    choice = choose_prefix_sharing(job, prepared, shape, **settings, balances_load=balances_load)
-    tokens = choice.saved_fraction * plan.rows_per_step * plan.data["train_tokens"] / plan.data["rows"]
-    saved = count_step_flops(shape, tokens=tokens, supervised=0, seq_length=0)
-    total = plan.flops["total"] - job.method.estimate_step_cost(plan.steps) * saved
+    choice = choose_prefix_sharing(
+        job,
+        prepared,
+        shape,
+        attention=plan.attention,
+        kernels=plan.kernels,
+        rows_per_step=plan.rows_per_step,
+        balances_load=bool(plan.model.get("router_aux_loss_coef")),
+    )
+    data = plan.data.copy()
+    if choice.sharing:
+        data["prefix_sharing"] = asdict(choice.sharing)
+    reason = f"sharing {'on' if choice.sharing else 'off'}: {choice.reason}"
+
+    # With no supervised token and no length, the count leaves out the output head and the attention scores.
+    saved_tokens = choice.saved_fraction * plan.rows_per_step * plan.data["train_tokens"] / plan.data["rows"]
+    saved_flops = count_step_flops(shape, tokens=saved_tokens, supervised=0, seq_length=0)
+    step_flops = plan.flops["step"] - saved_flops
+    total_flops = plan.flops["total"] - job.method.estimate_step_cost(plan.steps) * saved_flops
+
     return replace(
         plan,
-        data={**plan.data, **({"prefix_sharing": asdict(choice.sharing)} if choice.sharing else {})},
-        reasons={**plan.reasons, "prefix_sharing": f"sharing {'on' if choice.sharing else 'off'}: {choice.reason}"},
-        flops={**plan.flops, "step": plan.flops["step"] - saved, "total": total},
+        data=data,
+        reasons={**plan.reasons, "prefix_sharing": reason},
+        flops={**plan.flops, "step": step_flops, "total": total_flops},
     )
 
 
 def count_steps(job: TrainJob) -> int:
     """The optimizer steps of `job`, on any machine. Reads its data unless `train.max_steps` is set."""
-    return job.train.max_steps or _compute_schedule(job, count_sequences(prepare_training(job)), None)[2]
+    if job.train.max_steps:
+        return job.train.max_steps
+    num_rows = count_sequences(prepare_training(job))
+    return _compute_schedule(job, num_rows, previous=None).steps
 
 
-def _compute_schedule(job: TrainJob, num_rows: int, previous: Mapping[str, Any] | None) -> tuple[int, int, int]:
-    """Global batch size, total sequences and steps. A resumed run keeps them at any world size."""
+def _compute_schedule(job: TrainJob, num_rows: int, previous: Mapping[str, Any] | None) -> _Schedule:
+    """The global batch size, total sequences and steps of a run on `num_rows` sequences per epoch."""
+    # A resumed run keeps its schedule, so that its loss curve is the same at any world size.
     if previous is not None:
-        return previous["rows_per_step"], previous["samples"], previous["steps"]
+        return _Schedule(previous["rows_per_step"], previous["samples"], previous["steps"])
+
+    # The workers of a context-parallel group share their sequences, so the group counts as one.
     args = job.train
-    num_groups = max(1, job.resources.workers.max // job.sharding.context_parallel_size)
-    rows_per_step = args.per_device_train_batch_size * args.gradient_accumulation_steps * num_groups
+    data_parallel_size = max(1, job.resources.workers.max // job.sharding.context_parallel_size)
+    rows_per_step = args.per_device_train_batch_size * args.gradient_accumulation_steps * data_parallel_size
     if args.max_steps:
-        return rows_per_step, args.max_steps * rows_per_step, args.max_steps
+        return _Schedule(rows_per_step, args.max_steps * rows_per_step, args.max_steps)
+
     samples = max(1, round(args.num_train_epochs * count_epoch_samples(job, num_rows, rows_per_step)))
-    if job.method.rollout_config:  # only whole rollout rounds
-        per_round = job.method.rollout_config.steps_per_round(rows_per_step) * rows_per_step
-        samples = max(1, round(samples / per_round)) * per_round
-    return rows_per_step, samples, math.ceil(samples / rows_per_step)
+    if job.method.rollout_config:  # an online method runs only whole rollout rounds
+        samples_per_round = job.method.rollout_config.steps_per_round(rows_per_step) * rows_per_step
+        num_rounds = max(1, round(samples / samples_per_round))
+        samples = num_rounds * samples_per_round
+    return _Schedule(rows_per_step, samples, math.ceil(samples / rows_per_step))
 
 
 def count_epoch_samples(job: TrainJob, num_rows: int, rows_per_step: int) -> float:
@@ -413,14 +547,25 @@ def count_epoch_samples(job: TrainJob, num_rows: int, rows_per_step: int) -> flo
     return num_rows / rollouts.num_prompts * rollouts.steps_per_round(rows_per_step) * rows_per_step
 
 
+def _describe_data(job: TrainJob, prepared: PreparedTraining) -> DataFacts:
+    """The plan's `data`."""
+    data = summarize_data(prepared, max_length=job.data.max_length)
+    data["joined"] = job.method.concat_mode
+    data["findings"]["unused_columns"] = find_unused_columns(job, data["findings"])
+    return data
+
+
 def _describe_model(
     job: TrainJob, prepared: PreparedTraining, shape: ModelShape, *, dtype: str, data: Mapping[str, Any]
 ) -> dict[str, Any]:
+    """The part of the plan's `model` that does not depend on the placement; see `ModelFacts`."""
     resolved = prepared.model
     model: dict[str, Any] = {"source": resolved.source, "revision": resolved.revision, "digest": resolved.digest}
     if job.model.rope_scaling is not None:
         model["rope_scaling"] = dump(job.model.rope_scaling)
-    model |= resolved.chat.to_record() | ({"token_ids": list(resolved.token_ids)} if resolved.token_ids else {})
+    model |= resolved.chat.to_record()
+    if resolved.token_ids:
+        model["token_ids"] = list(resolved.token_ids)
     if job.model.prompts:
         model["prompts"] = dict(job.model.prompts)
     if job.method.slices:
@@ -430,14 +575,27 @@ def _describe_model(
     return model | {"parameters": shape.total, "trainable_parameters": shape.trained}
 
 
-def _job_warnings(job: TrainJob, sharding: Sharding) -> Iterator[str]:
+def _find_warnings(
+    job: TrainJob, planner: Planner, sharding: Sharding, data: DataFacts, *, dtype_reason: str
+) -> tuple[str, ...]:
+    return (
+        *find_precision_warnings(job, planner.machines, dtype=planner.dtype, reason=dtype_reason),
+        *_find_job_warnings(job, sharding),
+        *find_part_warnings(job, planner.prepared, planner.shape),
+        *find_data_warnings(data),
+    )
+
+
+def _find_job_warnings(job: TrainJob, sharding: Sharding) -> Iterator[str]:
     if job.model.trust_remote_code:
         yield f"Python code shipped with `{job.model.source}` runs on every worker: `model.trust_remote_code` is true"
     yield from job.method.warnings()
+
     optimizer = job.train.optim
     schedule = job.train.lr_scheduler_type.name
     if optimizer.is_schedule_free and schedule != "constant":
         found = f"`{optimizer.name}` averages weights in place of a schedule, and `{schedule}` lowers its learning rate"
         yield f"{found}: set `train.lr_scheduler_type: constant`"
+
     if not sharding.can_resume:
         yield "sharding: with `nvme` a failure ends the run; with `cpu` it resumes from its checkpoint"

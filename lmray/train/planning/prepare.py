@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 UNKNOWN = "unknown"
-"""In place of the digest and the run key, if the data is a sample."""
+"""Stands for the data's digest and for the run key when only a sample of the data was read."""
 
 
 @dataclass(frozen=True)
@@ -77,7 +77,7 @@ class PreparedTraining:
     """Training sequences in file order; the sampler shuffles them."""
     eval_sequences: PackedDataset
     search: TokenizedData
-    """Training data reserved for the mask search and never used for weights; empty for most methods."""
+    """Training data reserved for a pruning method's mask search and never used for weights; empty for most methods."""
     search_sequences: PackedDataset | ChunkedDataset | None
     num_duplicates: int = 0
     """Rows excluded from training and search because they are also in the validation set."""
@@ -86,16 +86,18 @@ class PreparedTraining:
     packing_support: PackingSupport = field(default_factory=PackingSupport)
     """The model's means of isolating packed examples."""
     row_counts: Mapping[str, Any] = field(default_factory=dict)
-    """See `lmray.train.planning.row_counts.count_rows`."""
+    """How many rows were read, used and dropped; see `lmray.train.planning.row_counts.count_rows`."""
     teacher: PreparedTeacher | None = None
     replay: ReplaySample | None = None
-    """The last examples of `train`. They are not among `examples` and `row_counts`."""
+    """The sample of `data.replay`, whose examples are the last of `train`. `examples` and `row_counts` omit them."""
     encoder: TextEncoder | None = None
-    """Of an embedder or a reranker."""
+    """Turns the texts of an embedder or a reranker into tokens; None for other models."""
 
     @cached_property
     def pooler(self) -> Pooler | None:
-        return self.encoder and Pooler(self.model.folder, self.encoder)
+        if self.encoder is None:
+            return None
+        return Pooler(self.model.folder, self.encoder)
 
     def load_config(self, job: TrainJob) -> Any:
         return load_config(self.model.folder, trust_remote_code=job.model.trust_remote_code, pooling=job.method.pooling)
@@ -106,10 +108,17 @@ class PreparedTraining:
         the processor. Part of the run key."""
         if self.examples.samples:
             return UNKNOWN
+
+        # Stored run keys depend on this order, and on a part that a job lacks adding nothing.
         processor = get_image_processor(self.tokenizer) if self.has_images else None
-        digests = [self.examples.digest, hash_tokenizer(self.tokenizer), *([processor.digest] if processor else [])]
-        digests += [repr(self.encoder.spec)] if self.encoder else []
-        return sha256_json([*digests, *([self.replay.facts["digest"]] if self.replay else [])])
+        digests = [self.examples.digest, hash_tokenizer(self.tokenizer)]
+        if processor:
+            digests.append(processor.digest)
+        if self.encoder:
+            digests.append(repr(self.encoder.spec))
+        if self.replay:
+            digests.append(self.replay.facts["digest"])
+        return sha256_json(digests)
 
     @property
     def has_images(self) -> bool:
@@ -130,71 +139,141 @@ def hash_preparation_inputs(job: TrainJob) -> str:
 def prepare_training(job: TrainJob) -> PreparedTraining:
     """Resolves the model and reads the data. Raises ArtifactError or DataError for missing or malformed input, and
     ConfigError if `max_length` exceeds the model's context length."""
-    with share_pool():
+    with share_pool():  # reading and tokenizing use one pool of processes, which starts at most once
         return call_or_sample(partial(_prepare, job))
 
 
 def _prepare(job: TrainJob) -> PreparedTraining:
+    trust_remote_code = job.model.trust_remote_code
     _check_replay(job)
-    spec = job.model
     model = find_job_model(job)
     if job.method.pooling:
         return PreparedTraining(**prepare_pooling(job, model))
-    check_no_prompts(spec)
-    config = load_config(model.folder, trust_remote_code=job.model.trust_remote_code, rope_scaling=spec.rope_scaling)
-    check_not_prequantized(config, model.folder, quantization=spec.quantization)
-    _check_merge_base(job, model)
-    check_initial_adapter(job, model.digest)
-    check_positions(config, job.data.max_length, spec.rope_scaling)
-    if job.adapter.virtual_tokens and uses_dynamic_rope(config):
-        found = f"`dynamic` scaling would follow the padded length, as `{job.adapter.name}` makes its own position ids"
-        raise ConfigError("model.rope_scaling", found, hint="use `yarn`, or an adapter without virtual tokens")
+
+    check_no_prompts(job.model)
+    config = load_config(model.folder, trust_remote_code=trust_remote_code, rope_scaling=job.model.rope_scaling)
+    _check_model(job, model, config)
+
     data_kind = get_data_kind(job.method)
-    examples = read_job_examples(
-        job, takes_images=model.find_image_processor(trust_remote_code=job.model.trust_remote_code)
-    )
+    examples = read_job_examples(job, takes_images=model.find_image_processor(trust_remote_code=trust_remote_code))
     check_tasks(job.evaluate.tasks, examples.eval)
-    for reward in job.method.rollout_config.rewards if job.method.rollout_config else ():
-        reward.check(storage=job.storage)
-        reward.check_examples(chain(deduplicate(examples.train)[0], examples.eval))
-    model = apply_plain_template(model, examples, trust_remote_code=job.model.trust_remote_code)
+    _check_rewards(job, examples)
+
+    # The tokenizer is loaded after the data, because its chat template depends on what the rows contain.
+    model = apply_plain_template(model, examples, trust_remote_code=trust_remote_code)
     replay_rows = read_replay_rows(job.data, examples)
-    datasets = [examples, *filter(None, [replay_rows])]
+    datasets = [examples] if replay_rows is None else [examples, replay_rows]
     tokenizer = _load_tokenizer(job, model, datasets)
     for dataset in datasets:
         check_retention(job.evaluate.tasks, tokenizer, dataset.train)
-    options = TokenizeOptions.from_spec(job.data, model.folder, trust_remote_code=job.model.trust_remote_code)
-    support = probe_packing_support(config, trust_remote_code=job.model.trust_remote_code)
+
+    options = TokenizeOptions.from_spec(job.data, model.folder, trust_remote_code=trust_remote_code)
+    support = probe_packing_support(config, trust_remote_code=trust_remote_code)
     check_packing_support(job, support)
     teacher = prepare_teacher(job, tokenizer, config, has_images=examples.has_images)
-    train_options = replace(options, max_length=None) if job.method.concat_mode else options
+
     if data_kind in ("pairs", "unpaired"):
-        splits = examples.train, examples.eval
-        train, validation = (_encode_pairs(tokenizer, part, options, data_kind) for part in splits)
-        sequences = pack_pairs(train.examples)
-        eval_sequences = pack_pairs(validation.examples)
-        counts = count_rows(examples, {"trained": train.examples, "held_out": validation.examples}, paired=True)
-        no_search = (TokenizedData(TokenTable([])), None)
-        chosen = select_chosen(validation.examples)
-        parts = model, tokenizer, examples, train, validation, sequences, eval_sequences, *no_search
-        return PreparedTraining(*parts, chosen_sequences=chosen, packing_support=support, row_counts=counts)
+        return _prepare_preferences(model, tokenizer, examples, options, data_kind=data_kind, support=support)
+    return _prepare_examples(
+        job, model, tokenizer, examples, options, support=support, teacher=teacher, replay_rows=replay_rows
+    )
+
+
+def _prepare_preferences(
+    model: ResolvedModel,
+    tokenizer: PreTrainedTokenizerBase,
+    examples: DatasetSplits,
+    options: TokenizeOptions,
+    *,
+    data_kind: DataKind,
+    support: PackingSupport,
+) -> PreparedTraining:
+    """Tokenizes preference data, and packs the two sides of each pair into one sequence."""
+    train = _encode_pairs(tokenizer, examples.train, options, data_kind)
+    validation = _encode_pairs(tokenizer, examples.eval, options, data_kind)
+
+    return PreparedTraining(
+        model=model,
+        tokenizer=tokenizer,
+        examples=examples,
+        train=train,
+        eval=validation,
+        sequences=pack_pairs(train.examples),
+        eval_sequences=pack_pairs(validation.examples),
+        search=TokenizedData(TokenTable([])),
+        search_sequences=None,
+        row_counts=count_rows(examples, {"trained": train.examples, "held_out": validation.examples}, paired=True),
+        chosen_sequences=select_chosen(validation.examples),
+        packing_support=support,
+    )
+
+
+def _prepare_examples(
+    job: TrainJob,
+    model: ResolvedModel,
+    tokenizer: PreTrainedTokenizerBase,
+    examples: DatasetSplits,
+    options: TokenizeOptions,
+    *,
+    support: PackingSupport,
+    teacher: PreparedTeacher | None,
+    replay_rows: DatasetSplits | None,
+) -> PreparedTraining:
+    """Tokenizes conversations, prompts or plain text, and arranges them in sequences."""
+    # Examples that are concatenated are cut into chunks later, so they may have any length.
+    train_options = replace(options, max_length=None) if job.method.concat_mode else options
     train = tokenize_cached(tokenizer, examples.train, train_options)
     validation = tokenize_cached(tokenizer, examples.eval, options)
+
     train, search, duplicates = _reserve_search_data(job, train, examples)
     search_sequences = _make_sequences(job, search) if len(search.examples) else None
-    eval_sequences = pack(validation.examples, max_length=job.data.max_length)
-    if job.adapter.virtual_tokens or not support.is_isolated_with(job.model.attn_implementation):
-        eval_sequences = make_unpacked(validation.examples)
+    eval_sequences = _make_eval_sequences(job, validation, support)
+
+    # The counts are of the job's own rows, so they are taken before the replayed ones are added.
     tables = {"trained": train.examples, "searched": search.examples, "held_out": validation.examples}
-    counts = count_rows(examples, tables, paired=False, duplicates=duplicates)
+    row_counts = count_rows(examples, tables, paired=False, duplicates=duplicates)
     replay = None
     if replay_rows is not None:
         replay = sample_replay(job.data, replay_rows, tokenizer, train_options, train=train.examples, examples=examples)
         train = replace(train, examples=append_replay(train.examples, replay))
-    sequences = _make_sequences(job, train)
-    parts = model, tokenizer, examples, train, validation, sequences, eval_sequences, search, search_sequences
-    extras = {"packing_support": support, "row_counts": counts, "teacher": teacher, "replay": replay}
-    return PreparedTraining(*parts, num_duplicates=len(duplicates), **extras)
+
+    return PreparedTraining(
+        model=model,
+        tokenizer=tokenizer,
+        examples=examples,
+        train=train,
+        eval=validation,
+        sequences=_make_sequences(job, train),
+        eval_sequences=eval_sequences,
+        search=search,
+        search_sequences=search_sequences,
+        num_duplicates=len(duplicates),
+        packing_support=support,
+        row_counts=row_counts,
+        teacher=teacher,
+        replay=replay,
+    )
+
+
+def _check_model(job: TrainJob, model: ResolvedModel, config: Any) -> None:
+    """Runs the checks that need the model's config and no data, so that they fail before a large dataset is read."""
+    check_not_prequantized(config, model.folder, quantization=job.model.quantization)
+    _check_merge_base(job, model)
+    check_initial_adapter(job, model.digest)
+    check_positions(config, job.data.max_length, job.model.rope_scaling)
+    if job.adapter.virtual_tokens and uses_dynamic_rope(config):
+        found = f"`dynamic` scaling would follow the padded length, as `{job.adapter.name}` makes its own position ids"
+        raise ConfigError("model.rope_scaling", found, hint="use `yarn`, or an adapter without virtual tokens")
+
+
+def _check_rewards(job: TrainJob, examples: DatasetSplits) -> None:
+    """Lets each reward of an online method check its settings and the examples that it will score."""
+    if not job.method.rollout_config:
+        return
+    for reward in job.method.rollout_config.rewards:
+        reward.check(storage=job.storage)
+        distinct, _ = deduplicate(examples.train)
+        reward.check_examples(chain(distinct, examples.eval))
 
 
 def _check_replay(job: TrainJob) -> None:
@@ -207,26 +286,34 @@ def _load_tokenizer(job: TrainJob, model: ResolvedModel, datasets: Sequence[Data
     """The tokenizer, with a chat template that renders all of `datasets`."""
     has_chats = any(dataset.has_chats for dataset in datasets)
     tokenizer = load_tokenizer(model.folder, chat=has_chats, trust_remote_code=job.model.trust_remote_code)
-    add_template_shims(tokenizer, frozenset[str]().union(*(dataset.features for dataset in datasets)))
+    features = frozenset(chain.from_iterable(dataset.features for dataset in datasets))
+    add_template_shims(tokenizer, features)
     return tokenizer
 
 
 def _check_merge_base(job: TrainJob, model: ResolvedModel) -> None:
     """Raises ConfigError unless the result is an adapter that can be merged into `output.merge_base`."""
-    if job.output is None or (source := job.output.merge_base) is None:
+    if job.output is None or job.output.merge_base is None:
         return
     where = "output.merge_base"
-    options: dict[str, Any] = {"trust_remote_code": job.model.trust_remote_code}
     if job.kept != "adapter":
         raise ConfigError(where, "is set, but the result is a full model", hint="remove it")
-    other = find_model(source, storage=job.storage, weights=False, **options).with_chat(model.chat, **options)
-    check_not_prequantized(load_config(other.folder, **options), other.folder, where=where)
-    trained, merged = (
-        {name: weight.shape for name, weight in load_empty_model(item.folder, **options).named_parameters()}
-        for item in (model, other)
-    )
-    if differing := sorted(trained.items() ^ merged.items()):
-        found = f"`{source}` differs from `{job.model.source}` in `{differing[0][0]}`"
+
+    # The job's chat settings may add tokens, and with them rows to the embedding: so the merge base gets them too.
+    source = job.output.merge_base
+    trust_remote_code = job.model.trust_remote_code
+    base = find_model(source, storage=job.storage, weights=False, trust_remote_code=trust_remote_code)
+    base = base.with_chat(model.chat, trust_remote_code=trust_remote_code)
+    check_not_prequantized(load_config(base.folder, trust_remote_code=trust_remote_code), base.folder, where=where)
+
+    def read_shapes(resolved: ResolvedModel) -> set[tuple[str, tuple[int, ...]]]:
+        empty = load_empty_model(resolved.folder, trust_remote_code=trust_remote_code)
+        return {(name, weight.shape) for name, weight in empty.named_parameters()}
+
+    differing = read_shapes(model) ^ read_shapes(base)
+    if differing:
+        name, _ = min(differing)
+        found = f"`{source}` differs from `{job.model.source}` in `{name}`"
         raise ConfigError(where, found, allowed="the model from which `model.source` was quantized")
 
 
@@ -234,14 +321,23 @@ def read_job_examples(job: TrainJob, *, takes_images: TakesImages = False) -> Da
     """Reads the job's data in the form that its method needs."""
     if job.method.pooling:
         return call_or_sample(partial(read_retrieval_examples, job.data))
+
     kind = get_data_kind(job.method)
-    options = {"preferences": kind in ("pairs", "unpaired"), "require_completion": kind != "prompts"}
-    return call_or_sample(partial(read_examples, job.data, **options, takes_images=takes_images))
+    read = partial(
+        read_examples,
+        job.data,
+        preferences=kind in ("pairs", "unpaired"),
+        require_completion=kind != "prompts",
+        takes_images=takes_images,
+    )
+    return call_or_sample(read)
 
 
 def _encode_pairs(
     tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], options: TokenizeOptions, data_kind: DataKind
 ) -> TokenizedData:
+    """Tokenizes both sides of each preference pair, and drops the pairs that lose a side. For unpaired (KTO) data,
+    the second side is the prompt with the next example's completion."""
     if not examples:
         return TokenizedData(TokenTable([]))
     if data_kind == "pairs":
@@ -257,23 +353,43 @@ def _reserve_search_data(
     are in the validation set."""
     if not job.method.reserved_fraction:
         return train, TokenizedData(TokenTable([])), NO_INDICES
-    rows: Sequence[Example] = deduplicate(examples.train)[0]
+
+    rows, _ = deduplicate(examples.train)
     is_duplicate = find_duplicates(examples.eval, rows)
     if is_duplicate.all():
         raise DataError("data.eval", "every training row is also a validation row", hint="use separate validation data")
     train = replace(train, examples=train.examples.filter(~is_duplicate[train.examples.sources]))
-    by = job.data.eval.by if job.data.eval is not None and job.data.eval.split is not None else None
-    groups = np.fromiter((hash_prompt(row, by) for row in rows), np.uint64, len(rows))
+
+    # Whole groups of rows are reserved, so that none is on both sides. A group is the rows with one prompt or, if the
+    # validation split goes by a column, with one value of it.
+    group_column = None
+    if job.data.eval is not None and job.data.eval.split is not None:
+        group_column = job.data.eval.by
+    groups = np.fromiter((hash_prompt(row, group_column) for row in rows), np.uint64, len(rows))
     is_reserved = select_search_examples(train.examples.sources, groups, job.method.reserved_fraction, job.train.seed)
-    searched = TokenizedData(train.examples.filter(is_reserved))
-    return replace(train, examples=train.examples.filter(~is_reserved)), searched, np.flatnonzero(is_duplicate)
+
+    search = TokenizedData(train.examples.filter(is_reserved))
+    train = replace(train, examples=train.examples.filter(~is_reserved))
+    return train, search, np.flatnonzero(is_duplicate)
 
 
 def _make_sequences(job: TrainJob, train: TokenizedData) -> PackedDataset | ChunkedDataset:
-    length = job.data.max_length
-    concat_mode = job.method.concat_mode
-    if get_data_kind(job.method) == "prompts":
+    """Arranges the examples of `train` in sequences: concatenated and chunked, packed, or one each."""
+    if get_data_kind(job.method) == "prompts":  # an online method samples completions for each prompt by itself
         return make_unpacked(train.examples)
+
+    max_length = job.data.max_length
+    concat_mode = job.method.concat_mode
     if concat_mode is not None:
-        return ChunkedDataset(train.examples, max_length=length, isolate_examples=concat_mode == "apart")
-    return pack(train.examples, max_length=length) if job.data.packing else make_unpacked(train.examples)
+        return ChunkedDataset(train.examples, max_length=max_length, isolate_examples=concat_mode == "apart")
+    if job.data.packing:
+        return pack(train.examples, max_length=max_length)
+    return make_unpacked(train.examples)
+
+
+def _make_eval_sequences(job: TrainJob, validation: TokenizedData, support: PackingSupport) -> PackedDataset:
+    """Packs the validation examples, whatever `data.packing` says, unless that would change their loss."""
+    # Virtual tokens would precede only the first example of a sequence; without isolation, examples see each other.
+    if job.adapter.virtual_tokens or not support.is_isolated_with(job.model.attn_implementation):
+        return make_unpacked(validation.examples)
+    return pack(validation.examples, max_length=job.data.max_length)

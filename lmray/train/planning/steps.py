@@ -17,7 +17,7 @@ QUANTIZATION_LABELS = {
 
 
 def describe_chat_template(job: TrainJob, chat: ChatSettings) -> dict[str, str]:
-    """The chat template and the reason for it, if it is not the model's own."""
+    """The plan's reason `chat_template`: which template is used, and why. Empty if it is the model's own."""
     if chat.template is None:
         return {}
     if job.model.chat_template is None:
@@ -37,25 +37,34 @@ def check_layers(args: TrainArgs, shape: ModelShape) -> None:
 
 def describe_steps(job: TrainJob, shape: ModelShape, steps: int) -> dict[str, str]:
     """Plan descriptions of the loss computation, the quantization, and the pruning schedule for `steps` steps."""
-    loss = "chunked cross-entropy: nothing follows the output head"
+    descriptions = {"loss": _describe_loss(job, shape)}
+    if job.model.quantization:
+        descriptions["quantization"] = QUANTIZATION_LABELS[job.model.quantization]
+    pruning = job.method.describe_pruning(steps)
+    if pruning:
+        descriptions["pruning"] = pruning
+    return descriptions
+
+
+def _describe_loss(job: TrainJob, shape: ModelShape) -> str:
+    # A chunked loss multiplies by the head's weight itself, so it would skip a soft cap or an adapter on the head.
     if not shape.has_linear_head:
-        loss = "from all logits at once: something follows or adapts the head"
-    elif not job.method.is_generative:
-        loss = "from a score at the end of each completion"
-    elif job.method.distills:
-        loss = "chunked, with the divergence from a teacher's logits"
-        loss += ": those of the base model" if job.method.needs_reference else ""
-    return {
-        "loss": loss,
-        **({"quantization": QUANTIZATION_LABELS[job.model.quantization]} if job.model.quantization else {}),
-        **({"pruning": description} if (description := job.method.describe_pruning(steps)) else {}),
-    }
+        return "from all logits at once: something follows or adapts the head"
+    if not job.method.is_generative:
+        return "from a score at the end of each completion"
+    if job.method.distills:
+        description = "chunked, with the divergence from a teacher's logits"
+        if job.method.needs_reference:
+            description += ": those of the base model"
+        return description
+    return "chunked cross-entropy: nothing follows the output head"
 
 
 def choose_loading(job: TrainJob, shape: ModelShape, sharding: Sharding) -> tuple[str, dict[str, str]]:
     """The loading mode, `whole` or `by part`, and the reason if the weights are sharded."""
     if "weights" not in sharding.sharded_state:
         return "whole", {}
+
     why_whole = shape.full_load_reason
     if job.adapter.init_reads_base:
         why_whole = f"`{job.adapter.name}` with these settings is initialized from the model's weights"
@@ -65,23 +74,32 @@ def choose_loading(job: TrainJob, shape: ModelShape, sharding: Sharding) -> tupl
 
 
 def check_virtual_tokens(job: TrainJob) -> None:
-    """Raises ConfigError for settings that conflict with an adapter's virtual tokens."""
+    """Raises ConfigError for settings that conflict with the virtual tokens of prompt tuning or prefix tuning."""
     if not job.adapter.virtual_tokens:
         return
-    isolates = job.method.concat_mode == "apart"
-    if isolates or job.data.packing:
-        field, allowed = ("method.cross_document_attention", "true") if isolates else ("data.packing", "false")
-        found = f"the virtual tokens of `{job.adapter.name}` would precede only the first example of a packed sequence"
-        raise ConfigError(field, found, allowed=allowed)
-    if tasks := [task.name for task in job.evaluate.tasks if task.needs == "answers"]:
-        found = f"`{tasks[0]}` needs completions, which the native engine cannot generate with `{job.adapter.name}`"
-        raise ConfigError("evaluate.tasks", found, hint="`loss` and multiple-choice tasks need none")
+
+    found = f"the virtual tokens of `{job.adapter.name}` would precede only the first example of a packed sequence"
+    if job.method.concat_mode == "apart":
+        raise ConfigError("method.cross_document_attention", found, allowed="true")
+    if job.data.packing:
+        raise ConfigError("data.packing", found, allowed="false")
+
+    for task in job.evaluate.tasks:
+        if task.needs == "answers":
+            found = (
+                f"`{task.name}` needs completions, which the native engine cannot generate with `{job.adapter.name}`"
+            )
+            raise ConfigError("evaluate.tasks", found, hint="`loss` and multiple-choice tasks need none")
 
 
 def check_reference(job: TrainJob) -> None:
     """Raises ConfigError if the method needs a reference model and disabling the adapter does not restore it."""
-    if not job.method.needs_reference or not (job.adapter.changes_base or job.adapter.virtual_tokens):
+    if not job.method.needs_reference:
         return
+    # The reference model is not a second copy: it is the model in training, with its adapter disabled.
+    if not job.adapter.changes_base and not job.adapter.virtual_tokens:
+        return
+
     found = f"`{job.method.name}` needs a reference model, which disabling `{job.adapter.name}` does not restore"
     hint = "`adapter: {name: lora}`, or a reference-free method: `simpo`, `orpo`"
     if job.method.distills:
@@ -101,6 +119,7 @@ def _check_rollouts(job: TrainJob, sharding: Sharding) -> None:
     """Raises ConfigError if an online method cannot sample rollouts from the model in training."""
     if job.method.rollout_config is None:
         return
+
     name = job.method.name
     if "weights" in sharding.sharded_state and not job.resources.rollout_workers:
         found = f"`{sharding.name}` shards the weights, but `{name}` samples from each worker's full model"
@@ -112,28 +131,33 @@ def _check_rollouts(job: TrainJob, sharding: Sharding) -> None:
 
 
 def _check_head(job: TrainJob, sharding: Sharding) -> None:
-    """Raises ConfigError if a full model with a new head would have to be reloaded; no `transformers` class can."""
+    """Raises ConfigError if a fully fine-tuned model with a new head, such as a reward model's, would have to be loaded
+    again: no `transformers` class can load it. Sharded weights and `load_best_model_at_end` both need that."""
     if job.method.is_generative or job.method.pooling or job.adapter.artifact_kind == "adapter":
         return
-    is_sharded = "weights" in sharding.sharded_state
-    for field, applies in (("sharding.name", is_sharded), ("train", job.train.load_best_model_at_end)):
-        if applies:
-            what = f"`{sharding.name}`" if field == "sharding.name" else "`load_best_model_at_end`"
-            found = f"{what} does not support full fine-tuning with the new head of `{job.method.name}`"
-            raise ConfigError(field, found, hint="`adapter: lora` supports both")
+
+    unsupported = f"does not support full fine-tuning with the new head of `{job.method.name}`"
+    hint = "`adapter: lora` supports both"
+    if "weights" in sharding.sharded_state:
+        raise ConfigError("sharding.name", f"`{sharding.name}` {unsupported}", hint=hint)
+    if job.train.load_best_model_at_end:
+        raise ConfigError("train", f"`load_best_model_at_end` {unsupported}", hint=hint)
 
 
 def _check_sharded_optimizer(job: TrainJob, sharding: Sharding) -> None:
     """Raises ConfigError if the optimizer step is sharded but the adapter or optimizer needs full weights."""
     if "optimizer" not in sharding.sharded_state:
         return
-    for field, component, is_shardable in (
-        ("sharding.name", job.adapter, not job.adapter.needs_unsharded_weights),
-        ("train.optim", job.train.optim, job.train.optim.elementwise),
-    ):
-        if not is_shardable:
-            found = f"`{sharding.name}` shards the weights, which `{component.name}` needs unsharded on every worker"
-            raise ConfigError(field, found, hint="with `sharding: ddp` every worker holds the full weights")
+
+    def make_error(field: str, component: str) -> ConfigError:
+        found = f"`{sharding.name}` shards the weights, which `{component}` needs unsharded on every worker"
+        return ConfigError(field, found, hint="with `sharding: ddp` every worker holds the full weights")
+
+    if job.adapter.needs_unsharded_weights:
+        raise make_error("sharding.name", job.adapter.name)
+    # Only an optimizer that updates each element by itself gives the same result on a shard as on the whole matrix.
+    if not job.train.optim.elementwise:
+        raise make_error("train.optim", job.train.optim.name)
 
 
 def check_quantization(job: TrainJob, sharding: Sharding, shape: ModelShape) -> None:
@@ -143,54 +167,77 @@ def check_quantization(job: TrainJob, sharding: Sharding, shape: ModelShape) -> 
         found = f"`{job.adapter.name}` with these settings changes the base weights, which are quantized and frozen"
         hint = "train an adapter like `lora`, or the unquantized model: `model.quantization: null`"
         raise ConfigError("model.quantization", found, hint=hint)
-    if "weights" in sharding.sharded_state and (found := find_quantized_sharding_obstacle(job, shape)):
-        raise ConfigError("model.quantization", found, allowed="sharding: single, ddp, or `deepspeed` at stage 1 or 2")
+
+    if "weights" in sharding.sharded_state:
+        obstacle = find_quantized_sharding_obstacle(job, shape)
+        if obstacle:
+            allowed = "sharding: single, ddp, or `deepspeed` at stage 1 or 2"
+            raise ConfigError("model.quantization", obstacle, allowed=allowed)
 
 
 def find_quantized_sharding_obstacle(job: TrainJob, shape: ModelShape) -> str | None:
-    """Why the job's quantized weights cannot be sharded; or None."""
+    """The reason why the job's quantized weights cannot be sharded, or None if they can."""
     if not job.can_shard_quantized:
         supported = (
             "`fsdp2` shards `nf4` under a `lora` that is kept as an adapter and not initialized from the weights"
         )
         return f"quantized weights cannot be sharded in this job: {supported}"
-    return shape.full_load_reason and f"quantized weights cannot be sharded, since {shape.full_load_reason}"
+    if shape.full_load_reason:
+        return f"quantized weights cannot be sharded, since {shape.full_load_reason}"
+    return None
 
 
 def check_context_parallel(
     job: TrainJob, shape: ModelShape, sharding: Sharding, *, has_images: bool, is_eager: bool
 ) -> None:
-    """Raises ConfigError if workers cannot share a sequence, or form groups, in this job."""
+    """Raises ConfigError if the job rules out the context parallelism or the hybrid sharding that it asks for."""
     size = sharding.context_parallel_size
-    where = "sharding.context_parallel"
-    if job.resources.workers.elastic and (size > 1 or getattr(sharding, "dp_shard_size", None)):
+    forms_groups = size > 1 or getattr(sharding, "dp_shard_size", None)
+    if job.resources.workers.elastic and forms_groups:
         found = "`context_parallel` and `dp_shard_size` need a fixed number of workers"
         raise ConfigError("sharding", found, hint=f"set `resources.workers={job.resources.workers.max}`")
     if size == 1:
         return
+
+    where = "sharding.context_parallel"
     if not get_architecture(shape.model_type).context_parallel or job.model.trust_remote_code or has_images:
         allowed = ", ".join(list_model_types("context_parallel"))
         raise ConfigError(where, f"is not verified for the code of `{shape.model_type}`", allowed=allowed)
-    if shape.key_value_heads % size:
-        allowed = ", ".join(str(n) for n in range(1, shape.key_value_heads + 1) if shape.key_value_heads % n == 0)
-        raise ConfigError(where, f"{size} does not divide {shape.key_value_heads} key-value heads", allowed=allowed)
+
+    # In attention, each worker of a group takes an equal share of the heads.
+    num_heads = shape.key_value_heads
+    if num_heads % size:
+        divisors = [str(n) for n in range(1, num_heads + 1) if num_heads % n == 0]
+        raise ConfigError(where, f"{size} does not divide {num_heads} key-value heads", allowed=", ".join(divisors))
+
+    def make_error(feature: str, change: str) -> ConfigError:
+        return ConfigError(where, f"does not work with {feature}", hint=f"set `{change}`")
+
+    if is_eager:
+        raise make_error("eager attention", "model.attn_implementation=sdpa")
+    if job.train.torch_compile:
+        raise make_error("compiled layers", "train.torch_compile=false")
+    if _has_load_balancing_loss(job, shape):
+        raise make_error("a load-balancing loss", "train.router_aux_loss_coef=0")
+    if job.method.prunes or job.method.rollout_config:
+        raise make_error(f"`{job.method.name}`", "sharding.context_parallel=1")
+    if job.adapter.virtual_tokens:
+        raise make_error(f"`{job.adapter.name}`", "adapter=lora")
+
+
+def _has_load_balancing_loss(job: TrainJob, shape: ModelShape) -> bool:
+    """Whether the router's auxiliary loss has a coefficient: the job's or, if the router is trained, the model's."""
     coefficient = job.train.router_aux_loss_coef
     if coefficient is None and shape.experts and shape.experts.is_router_trained:
         coefficient = shape.experts.router_aux_loss_coef
-    for applies, what, change in (
-        (is_eager, "eager attention", "model.attn_implementation=sdpa"),
-        (job.train.torch_compile, "compiled layers", "train.torch_compile=false"),
-        (coefficient, "a load-balancing loss", "train.router_aux_loss_coef=0"),
-        (job.method.prunes or job.method.rollout_config, f"`{job.method.name}`", "sharding.context_parallel=1"),
-        (job.adapter.virtual_tokens, f"`{job.adapter.name}`", "adapter=lora"),
-    ):
-        if applies:
-            raise ConfigError(where, f"does not work with {what}", hint=f"set `{change}`")
+    return bool(coefficient)
 
 
 def check_pruning(job: TrainJob, sharding: Sharding | None = None) -> None:
+    """Raises ConfigError for settings that conflict with a pruning method. `sharding` is None until it is chosen."""
     if not job.method.prunes:
         return
+
     if job.model.quantization:
         found = f"`{job.method.name}` prunes weights, and quantized weights cannot be pruned"
         hint = "prune the unquantized model (`model.quantization: null`), then quantize the result"
@@ -216,6 +263,7 @@ def check_resumable(job: TrainJob, sharding: Sharding) -> None:
     """Raises ConfigError if the job would resume from checkpoints automatically and `sharding` cannot."""
     if sharding.can_resume:
         return
+
     hint = "offload to the `cpu` instead of `nvme`"
     if job.resources.workers.elastic:
         found = "elastic training resumes from a checkpoint, which NVMe offload does not support"
@@ -229,6 +277,7 @@ def check_loftq(job: TrainJob, shape: ModelShape) -> None:
     """Raises ConfigError if LoftQ is requested without NF4, or if the original weights cannot be read one by one."""
     if not job.adapter.init_reads_quantization_error:
         return
+
     if job.model.quantization != "nf4":
         description = f"quantized to {job.model.quantization}" if job.model.quantization else "not quantized"
         found = f"`loftq` is initialized from the NF4 quantization error, but the weights are {description}"
