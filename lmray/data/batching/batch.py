@@ -107,8 +107,11 @@ class Batch:
             inputs["images"] = self.images
         if self.cu_seqlens_E is None:
             return inputs
-        padding = self.input_ids_BT.shape[1] - sum(map(sum, self.lengths))
-        return inputs | make_varlen_kwargs(self.cu_seqlens_E, max(chain(*self.lengths, [padding])))
+
+        # The longest example comes from `lengths`: reading it from `cu_seqlens_E` would wait for the device.
+        example_lengths = list(chain.from_iterable(self.lengths))
+        padding = self.input_ids_BT.shape[1] - sum(example_lengths)  # it counts as one more example
+        return inputs | make_varlen_kwargs(self.cu_seqlens_E, max([*example_lengths, padding]))
 
     def pin_memory(self) -> Batch:
         return self._map_tensors(torch.Tensor.pin_memory)
@@ -118,11 +121,16 @@ class Batch:
         return self._map_tensors(lambda tensor: tensor.to(device, non_blocking=tensor.device.type == "cpu"))
 
     def _map_tensors(self, transform: Callable[[torch.Tensor], torch.Tensor]) -> Batch:
-        names = ("input_ids_BT", "position_ids_BT", "labels_BT", "cu_seqlens_E")
-        tensors = {name: transform(tensor) for name in names if (tensor := getattr(self, name)) is not None}
-        extras = {name: transform(tensor) for name, tensor in self.extras.items()}
-        tree = self.prefix_tree and self.prefix_tree.map_tensors(transform)
-        return replace(self, **tensors, extras=extras, prefix_tree=tree)
+        """A copy of the batch with `transform` applied to each of its tensors."""
+        return replace(
+            self,
+            input_ids_BT=transform(self.input_ids_BT),
+            position_ids_BT=transform(self.position_ids_BT),
+            labels_BT=transform(self.labels_BT),
+            cu_seqlens_E=None if self.cu_seqlens_E is None else transform(self.cu_seqlens_E),
+            extras={name: transform(tensor) for name, tensor in self.extras.items()},
+            prefix_tree=None if self.prefix_tree is None else self.prefix_tree.map_tensors(transform),
+        )
 
     def sum_by_example(self, values_N: torch.Tensor) -> torch.Tensor:
         """(E,) per-example sums of `values_N`."""
@@ -136,6 +144,7 @@ class Batch:
     def _example_indices(self) -> torch.Tensor:
         """(N,) example index of each supervised token."""
         counts_E = self.to_device(self.completion_lengths)
+        # Without `output_size`, PyTorch would wait for the device to learn the sum of the counts.
         return torch.repeat_interleave(counts_E, output_size=self.num_supervised)
 
 
@@ -182,36 +191,54 @@ class PackedDataset(LazySequence[PackedSequence]):
 
 
 def make_unpacked(examples: Sequence[TokenizedExample]) -> PackedDataset:
-    return PackedDataset(TokenTable.from_examples(examples), np.arange(len(examples)), np.arange(len(examples) + 1))
+    """A dataset in which every example is a sequence of its own."""
+    table = TokenTable.from_examples(examples)
+    return PackedDataset(table, example_indices=np.arange(len(examples)), offsets_R=np.arange(len(examples) + 1))
 
 
 def pack(examples: Sequence[TokenizedExample], *, max_length: int) -> PackedDataset:
     """Packs every example once into sequences of at most `max_length` tokens: best-fit decreasing, deterministic."""
+    # Every rank packs by itself and must get the same sequences, so both sorts are stable.
     table = TokenTable.from_examples(examples)
     longest_first = np.argsort(-table.lengths, kind="stable")
-    sequence_of = np.empty(len(table), dtype=np.int64)  # aligned with `longest_first`
+    sequence_ids, num_sequences = _assign_best_fit(table.lengths[longest_first], max_length)
+
+    example_indices = longest_first[np.argsort(sequence_ids, kind="stable")]
+    sizes_R = np.bincount(sequence_ids, minlength=num_sequences)
+    offsets_R = np.concatenate([[0], np.cumsum(sizes_R)])
+    return PackedDataset(table, example_indices, offsets_R)
+
+
+def _assign_best_fit(lengths: np.ndarray, max_length: int) -> tuple[np.ndarray, int]:
+    """Puts each of `lengths` in turn into the fullest sequence that has room for it, or into a new one. Returns the
+    sequence of each, and the number of sequences."""
+    sequence_ids = np.empty(len(lengths), dtype=np.int64)
     num_sequences = 0
+
+    # Sequences are grouped by their free capacity, so that finding the best fit is a bisection of about `max_length`
+    # values at most, however many sequences there are.
     capacities: list[int] = []  # distinct free capacities, sorted
     by_capacity: dict[int, list[int]] = {}  # capacity -> heap of sequences
-    for rank, length in enumerate(map(int, table.lengths[longest_first])):
+
+    for index, length in enumerate(map(int, lengths)):
         slot = bisect_left(capacities, length)
-        if slot == len(capacities):
+        if slot == len(capacities):  # no sequence has room
             sequence = num_sequences
-            free = max_length - length
+            capacity = max_length
             num_sequences += 1
         else:
             capacity = capacities[slot]
             sequence = heappop(by_capacity[capacity])
-            free = capacity - length
             if not by_capacity[capacity]:
                 capacities.pop(slot)
-        sequence_of[rank] = sequence
-        if not by_capacity.get(free):
-            insort(capacities, free)
-        heappush(by_capacity.setdefault(free, []), sequence)
-    members = longest_first[np.argsort(sequence_of, kind="stable")]
-    offsets = np.concatenate([[0], np.cumsum(np.bincount(sequence_of, minlength=num_sequences))])
-    return PackedDataset(table, members, offsets)
+        sequence_ids[index] = sequence
+
+        remaining = capacity - length
+        if not by_capacity.get(remaining):
+            insort(capacities, remaining)
+        heappush(by_capacity.setdefault(remaining, []), sequence)
+
+    return sequence_ids, num_sequences
 
 
 def flatten_sequences(sequences: Sequence[PackedSequence]) -> Sequence[PackedSequence]:
@@ -234,26 +261,16 @@ def collate(
     attends to. `return_cu_seqlens` adds the example boundaries of a single flattened sequence.
     """
     lengths = [sum(map(len, sequence)) for sequence in sequences]
-    shape = (len(sequences), pad_length(max(lengths)))
-    has_isolated_padding = (isolate_padding or return_cu_seqlens) and min(lengths) < shape[1]
+    padded_length = pad_length(max(lengths))
+    has_isolated_padding = (isolate_padding or return_cu_seqlens) and min(lengths) < padded_length
     packed = has_isolated_padding or any(len(sequence) > 1 for sequence in sequences)
-    ids_BT = np.full(shape, pad_token_id, dtype=np.int64)
-    labels_BT = np.full(shape, IGNORED, dtype=np.int64)
-    positions_BT = np.zeros(shape, dtype=np.int64) if packed else np.tile(np.arange(shape[1]), (shape[0], 1))
-    for index, sequence in enumerate(sequences):
-        start = 0
-        for example in sequence:
-            stop = start + len(example)
-            ids_BT[index, start:stop] = example.input_ids
-            labels_BT[index, start + 1 : stop] = example.labels[1:]
-            positions_BT[index, start:stop] = np.arange(len(example))
-            start = stop
-        if packed:
-            positions_BT[index, start:] = np.arange(shape[1] - start)
+    ids_BT, positions_BT, labels_BT = _stack(sequences, padded_length, pad_token_id=pad_token_id, packed=packed)
+
     examples = tuple(chain.from_iterable(sequences))
     completion_lengths = tuple(example.num_supervised for example in examples)
     extras = {name: np.concatenate([example.extras[name] for example in examples]) for name in examples[0].extras}
     first_lengths = tuple(extras.pop("first_length", np.zeros(0)).tolist())  # stays on the host
+
     return Batch(
         torch.from_numpy(ids_BT),
         torch.from_numpy(positions_BT),
@@ -263,14 +280,41 @@ def collate(
         lengths=tuple(tuple(map(len, sequence)) for sequence in sequences),
         completion_lengths=completion_lengths,
         is_desirable=tuple(example.is_desirable for example in examples),
-        cu_seqlens_E=_make_cu_seqlens(sequences, shape[1]) if return_cu_seqlens else None,
+        cu_seqlens_E=_make_cu_seqlens(sequences, padded_length) if return_cu_seqlens else None,
         extras={name: torch.from_numpy(values) for name, values in extras.items()},
         images=tuple(image for example in examples for image in example.images),
         first_lengths=first_lengths,
     )
 
 
-def _make_cu_seqlens(sequences: Sequence[PackedSequence], num_tokens: int) -> torch.Tensor:
+def _stack(
+    sequences: Sequence[PackedSequence], padded_length: int, *, pad_token_id: int, packed: bool
+) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """The (B, T) token ids, positions and labels of `sequences`. If `packed`, positions restart in the padding too."""
+    shape = (len(sequences), padded_length)
+    ids_BT = np.full(shape, pad_token_id, dtype=np.int64)
+    labels_BT = np.full(shape, IGNORED, dtype=np.int64)
+    positions_BT = np.tile(np.arange(padded_length, dtype=np.int64), (len(sequences), 1))
+
+    for row, sequence in enumerate(sequences):
+        start = 0
+        for example in sequence:
+            stop = start + len(example)
+            ids_BT[row, start:stop] = example.input_ids
+            # The first token gets no label: it would be predicted from the end of the previous example.
+            labels_BT[row, start + 1 : stop] = example.labels[1:]
+            positions_BT[row, start:stop] = np.arange(len(example))
+            start = stop
+        if packed:
+            positions_BT[row, start:] = np.arange(padded_length - start)
+
+    return ids_BT, positions_BT, labels_BT
+
+
+def _make_cu_seqlens(sequences: Sequence[PackedSequence], padded_length: int) -> torch.Tensor:
+    """The boundaries of the examples in a batch of one flattened sequence, from 0 to `padded_length`."""
     (sequence,) = sequences
-    ends = list(accumulate(map(len, sequence), initial=0))
-    return torch.tensor(ends if ends[-1] == num_tokens else [*ends, num_tokens], dtype=torch.int32)
+    boundaries = list(accumulate(map(len, sequence), initial=0))
+    if boundaries[-1] != padded_length:  # padding is one more example
+        boundaries.append(padded_length)
+    return torch.tensor(boundaries, dtype=torch.int32)

@@ -29,7 +29,7 @@ class EncodedDocuments:
     """Concatenated token ids of documents."""
 
     ids_N: np.ndarray
-    """int32."""
+    """int32: the token ids."""
     labels_N: np.ndarray
     """int32: the token id if supervised, else IGNORED."""
     offsets_D: np.ndarray
@@ -43,35 +43,60 @@ class EncodedDocuments:
 def encode_documents(tokenizer: PreTrainedTokenizerBase, documents: Sequence[Document]) -> EncodedDocuments:
     """Encodes each span separately, after its context. Raises TypeError for invalid text."""
     spans = list(chain.from_iterable(documents))
-    contexts = {context: encode(tokenizer, context) for context in {span.context for span in spans}}
+    distinct_contexts = {span.context for span in spans}
+    context_ids = {context: encode(tokenizer, context) for context in distinct_contexts}
+
     texts = [span.context + span.text for span in spans]
     ids = encode_all(tokenizer, texts)
+
+    # The batched call knows nothing of escaped control tokens, so the spans that have one are encoded again.
     is_escaped_P = np.fromiter(map(is_escaped, texts), bool, len(texts))
     for index in np.flatnonzero(is_escaped_P):
         ids[index] = encode(tokenizer, texts[index])
+
+    # Remove the contexts. If one has other tokens than by itself, it has merged with the start of its span.
     straddles_P = np.zeros(len(spans), dtype=bool)
     for index, span in enumerate(spans):
-        if context := contexts[span.context]:
+        context = context_ids[span.context]
+        if context:
             straddles_P[index] = ids[index][: len(context)] != context
             ids[index] = ids[index][len(context) :]
-    lengths = np.fromiter(map(len, ids), np.int64, len(ids))
-    joined = np.fromiter(chain.from_iterable(ids), np.int32, int(lengths.sum()))
-    supervised = np.repeat(np.fromiter((span.supervised for span in spans), bool, len(spans)), lengths)
-    ends = np.cumsum([0, *map(len, documents)])
-    per_span = (lengths, straddles_P, is_escaped_P)
-    offsets, straddling, escaped = (np.concatenate([np.zeros(1, np.int64), np.cumsum(row)])[ends] for row in per_span)
-    labels = np.where(supervised, joined, np.int32(IGNORED))
-    return EncodedDocuments(joined, labels, offsets, np.diff(straddling) > 0, np.diff(escaped) > 0)
+
+    lengths_P = np.fromiter(map(len, ids), np.int64, len(ids))
+    ids_N = np.fromiter(chain.from_iterable(ids), np.int32, int(lengths_P.sum()))
+    is_supervised_P = np.fromiter((span.supervised for span in spans), bool, len(spans))
+    labels_N = np.where(np.repeat(is_supervised_P, lengths_P), ids_N, np.int32(IGNORED))
+
+    span_offsets_D = np.cumsum([0, *map(len, documents)])
+    return EncodedDocuments(
+        ids_N,
+        labels_N,
+        offsets_D=_sum_before(lengths_P, span_offsets_D),
+        straddles_D=_any_per_document(straddles_P, span_offsets_D),
+        is_escaped_D=_any_per_document(is_escaped_P, span_offsets_D),
+    )
+
+
+def _sum_before(values_P: np.ndarray, offsets: np.ndarray) -> np.ndarray:
+    """`values_P[:offset].sum()` for each of `offsets`."""
+    return np.concatenate([np.zeros(1, np.int64), np.cumsum(values_P)])[offsets]
+
+
+def _any_per_document(flags_P: np.ndarray, span_offsets_D: np.ndarray) -> np.ndarray:
+    """Whether each document has a flagged span. `span_offsets_D` is each document's first span, and the end."""
+    return np.diff(_sum_before(flags_P, span_offsets_D)) > 0
 
 
 def encode_all(tokenizer: PreTrainedTokenizerBase, texts: list[str]) -> list[list[int]]:
-    """Batched `encode`; a single call lets the tokenizer use all cores."""
+    """Encodes `texts` without adding special tokens, in a single call, which lets the tokenizer use all cores."""
     if not texts:
         return []
     if not _is_stock_fast(tokenizer):
-        options = {"add_special_tokens": False, "return_attention_mask": False, "return_token_type_ids": False}
-        return tokenizer(texts, **options)["input_ids"]  # type: ignore[return-value]
-    encode(tokenizer, "")  # resets the backend's truncation and padding
+        encoded = tokenizer(texts, add_special_tokens=False, return_attention_mask=False, return_token_type_ids=False)
+        return encoded["input_ids"]  # type: ignore[return-value]
+
+    # The backend keeps the truncation and padding of the tokenizer's last call; this call resets them.
+    encode(tokenizer, "")
     backend: Any = tokenizer.backend_tokenizer  # type: ignore[attr-defined]
     return [encoding.ids for encoding in backend.encode_batch_fast(texts, add_special_tokens=False)]
 
@@ -81,4 +106,5 @@ def _is_stock_fast(tokenizer: PreTrainedTokenizerBase) -> bool:
     classes = type(tokenizer).__mro__
     if PreTrainedTokenizerFast not in classes:
         return False
-    return not any(_ENCODE_METHODS & vars(cls).keys() for cls in classes[: classes.index(PreTrainedTokenizerFast)])
+    subclasses = classes[: classes.index(PreTrainedTokenizerFast)]
+    return not any(_ENCODE_METHODS & vars(cls).keys() for cls in subclasses)

@@ -40,12 +40,12 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class TextSpan:
-    """Text that is encoded separately."""
+    """A piece of text that is encoded by itself, and whose tokens are either all supervised or all masked."""
 
     text: str
     supervised: bool
     context: str = ""
-    """Prepended for encoding and then removed, because a tokenizer may treat the start of a text differently."""
+    """Text that is prepended for encoding and then removed: a tokenizer may treat the start of a text differently."""
 
 
 Document = tuple[TextSpan, ...]
@@ -64,24 +64,37 @@ class TokenConventions:
     """Context for a span in the middle of a text, which keeps a prefix-space tokenizer from inserting a space there.
     Empty for other tokenizers."""
     mask_after_eos: bool = True
-    """False: the whitespace after an end-of-turn token belongs to the completion."""
+    """Whether the whitespace after an end-of-turn token is masked. If not, it belongs to the completion."""
 
     @classmethod
     def probe(cls, tokenizer: PreTrainedTokenizerBase, stop_token_ids: Sequence[int] = ()) -> TokenConventions:
-        """Probes `tokenizer`. `stop_token_ids` end a completion in addition to its EOS."""
-        ids = dict.fromkeys((tokenizer.eos_token_id, *stop_token_ids))
-        ids_of = {tokenizer.convert_ids_to_tokens(id): id for id in ids if isinstance(id, int)}
-        stops = {text: id for text, id in ids_of.items() if isinstance(text, str) and encode(tokenizer, text) == [id]}
-        starts = tokenizer("")["input_ids"][:1] == [tokenizer.bos_token_id]  # type: ignore[index]
-        bare = encode(tokenizer, "x")
-        after = encode(tokenizer, "\nx")
-        has_no_prefix_space = after[len(encode(tokenizer, "\n")) :] == bare
-        return cls(stops, str(tokenizer.bos_token) if starts else None, "" if has_no_prefix_space else "\n")
+        """Finds the conventions of `tokenizer` by encoding short texts. `stop_token_ids` end a completion in addition
+        to its EOS."""
+        # The EOS comes first, because `_split_text` ends plain text with the first stop token.
+        stop_ids = dict.fromkeys((tokenizer.eos_token_id, *stop_token_ids))
+        candidates = {tokenizer.convert_ids_to_tokens(id): id for id in stop_ids if isinstance(id, int)}
+
+        # Stop tokens are looked for in rendered text, so only those count whose text encodes back to their id.
+        stops: dict[str, int] = {}
+        for text, token_id in candidates.items():
+            if isinstance(text, str) and encode(tokenizer, text) == [token_id]:
+                stops[text] = token_id
+
+        adds_bos = tokenizer("")["input_ids"][:1] == [tokenizer.bos_token_id]  # type: ignore[index]
+        bos = str(tokenizer.bos_token) if adds_bos else None
+
+        # A tokenizer that adds a prefix space encodes a word differently at the start of a text and after a newline.
+        at_start = encode(tokenizer, "x")
+        with_newline = encode(tokenizer, "\nx")
+        after_newline = with_newline[len(encode(tokenizer, "\n")) :]
+        anchor = "" if after_newline == at_start else "\n"
+
+        return cls(stops, bos, anchor)
 
 
 def encode(tokenizer: PreTrainedTokenizerBase, text: str) -> list[int]:
     """Encodes rendered `text` without adding special tokens."""
-    if is_escaped(text):
+    if is_escaped(text):  # a message spells out a control token, which must stay text
         return encode_escaped(tokenizer, text)
     return tokenizer(text, add_special_tokens=False)["input_ids"]  # type: ignore[return-value]
 
@@ -91,40 +104,55 @@ def make_documents(example: Example, turns: Sequence[RenderedTurn], conventions:
     dropped. Raises DataError if a turn cannot be located exactly."""
     if example.text is not None:
         return [_split_text(example, conventions)]
-    candidates = list(_split_conversation(example, turns, conventions))
-    return [document for document in candidates if any(span.supervised for span in document)] or candidates[:1]
+
+    documents = list(_split_conversation(example, turns, conventions))
+    supervised = [document for document in documents if any(span.supervised for span in document)]
+    # An example with nothing supervised keeps one document, so that `apply_max_length` counts it as empty.
+    return supervised or documents[:1]
 
 
 def _split_conversation(
     example: Example, turns: Sequence[RenderedTurn], conventions: TokenConventions
 ) -> Iterator[Document]:
-    spans: list[TextSpan] = []
-    consumed = ""
-    last = ""
-    first = 0
+    """Yields the documents of a conversation. Each assistant turn adds two spans: the part of its prompt that the
+    document does not have yet, and its completion."""
     supervise_all = not example.assistant_only_loss
+    spans: list[TextSpan] = []
+    consumed = ""  # the text of `spans`
+    previous_eos = ""
+    next_message = 0  # the first message that is not in `spans`
+
     for turn in turns:
         if not turn.completed.startswith(turn.prompt):
             hint = "the rendered turn does not start with the generation prompt; set `model.chat_template=chatml`"
             raise DataError(turn.where, "cannot be located exactly in the chat template's output", hint=hint)
+
+        # The template has rewritten an earlier turn, so this prompt does not continue the document.
         if not turn.prompt.startswith(consumed):
             yield tuple(spans)
             spans = []
             consumed = ""
-            last = ""
-            first = 0
+            previous_eos = ""
+            next_message = 0
+
+        # Generation stops at the EOS, so what the template puts after it falls to the next prompt.
         completion, eos = _cut_after_eos(conventions.stops, turn)
         if not conventions.mask_after_eos:
-            completion += "".join(takewhile(str.isspace, turn.completed[len(turn.prompt + completion) :]))
-        before = example.messages[first : turn.index]
-        message = example.messages[turn.index]
-        is_prompt_supervised = supervise_all and not any(map(is_masked, before))
-        spans.append(TextSpan(turn.prompt[len(consumed) :], is_prompt_supervised, context=last))
-        supervised = (supervise_all or turn.supervised) and not is_masked(message)
-        spans.append(TextSpan(completion, supervised, context=conventions.anchor))
+            after_eos = turn.completed[len(turn.prompt + completion) :]
+            completion += "".join(takewhile(str.isspace, after_eos))
+
+        # The prompt is one span, so one masked message in it masks all of it.
+        prompt_messages = example.messages[next_message : turn.index]
+        is_prompt_supervised = supervise_all and not any(map(is_masked, prompt_messages))
+        spans.append(TextSpan(turn.prompt[len(consumed) :], is_prompt_supervised, context=previous_eos))
+
+        is_supervised = (supervise_all or turn.supervised) and not is_masked(example.messages[turn.index])
+        spans.append(TextSpan(completion, is_supervised, context=conventions.anchor))
+
         consumed = turn.prompt + completion
-        last = eos
-        first = turn.index + 1
+        previous_eos = eos
+        next_message = turn.index + 1
+
     yield tuple(spans)
 
 
@@ -137,7 +165,7 @@ class RenderedTurn:
     completed: str
     """The conversation through the turn."""
     index: int
-    """Index in the conversation."""
+    """The turn's index among the messages of the conversation."""
     where: str
     supervised: bool
 
@@ -147,36 +175,50 @@ def render_turns(
 ) -> list[list[RenderedTurn]]:
     """Renders the assistant turns of every example. One that opens a conversation has no prompt and is masked. With
     `mask_history`, only the last one is supervised."""
-    positions = [
-        (number, index)
-        for number, example in enumerate(examples)
-        for index, message in enumerate(example.messages)
-        if message["role"] == "assistant" and index > 0
-    ]
-    before_turns = [(examples[number], index) for number, index in positions]
+    positions = _find_assistant_turns(examples)
+    before_turns = [(examples[example_index], index) for example_index, index in positions]
+    through_turns = [(example, index + 1) for example, index in before_turns]
     prompts = _render_all(tokenizer, before_turns, as_prompt=True)
-    completed = _render_all(tokenizer, [(example, index + 1) for example, index in before_turns], as_prompt=False)
-    turns: list[list[RenderedTurn]] = [[] for _ in examples]
-    final = dict(positions)
+    completed_texts = _render_all(tokenizer, through_turns, as_prompt=False)
+
     template = str(tokenizer.chat_template)
-    control = get_control_tokens(tokenizer)
+    control_tokens = get_control_tokens(tokenizer)
     has_reasoning = any(token in template for token in MARKER_TOKENS)
-    for (number, index), before, through in zip(positions, prompts, completed, strict=True):
-        where = f"{examples[number].where}, turn {index + 1}"
+    last_turns = dict(positions)  # an example's later turns overwrite its earlier ones
+
+    turns: list[list[RenderedTurn]] = [[] for _ in examples]
+    for (example_index, index), prompt, completed in zip(positions, prompts, completed_texts, strict=True):
+        example = examples[example_index]
+        where = f"{example.where}, turn {index + 1}"
+        # A reasoning model's template may render a finished turn otherwise than the model would generate it.
         if has_reasoning:
-            (message,) = control.escape_messages(examples[number].messages[index : index + 1])
-            through = restore_reasoning(template, before, through, message, where)
-        turns[number].append(RenderedTurn(before, through, index, where, not mask_history or index == final[number]))
+            (message,) = control_tokens.escape_messages(example.messages[index : index + 1])
+            completed = restore_reasoning(template, prompt, completed, message, where)
+        is_supervised = not mask_history or index == last_turns[example_index]
+        turns[example_index].append(RenderedTurn(prompt, completed, index, where, is_supervised))
+
+    # A template may ignore part of a conversation, such as its system message or tools, without an error.
     for example, example_turns in zip(examples, turns, strict=True):
         if example_turns:
             check_nothing_dropped(tokenizer, example, [(turn.index, turn.completed) for turn in example_turns])
     return turns
 
 
+def _find_assistant_turns(examples: Sequence[Example]) -> list[tuple[int, int]]:
+    """The index of the example and of the message, for every assistant turn that does not open its conversation."""
+    positions = []
+    for example_index, example in enumerate(examples):
+        for index, message in enumerate(example.messages):
+            if message["role"] == "assistant" and index > 0:
+                positions.append((example_index, index))
+    return positions
+
+
 def _render_all(
     tokenizer: PreTrainedTokenizerBase, parts: Sequence[tuple[Example, int]], *, as_prompt: bool
 ) -> list[str]:
-    """Renders a prefix of each example's messages. Those without tools or images are rendered in one batch."""
+    """Renders `example.messages[:end]` for each `(example, end)` of `parts`."""
+    # Conversations without tools or images take the same template options, so one call renders them all.
     escape = get_control_tokens(tokenizer).escape_messages
     is_plain = [example.tools is None and not example.images for example, _ in parts]
     plain = [escape(strip_weights(example.messages[:end])) for example, end in compress(parts, is_plain)]
@@ -185,19 +227,23 @@ def _render_all(
         options |= make_format_options(tokenizer, options.get("chat_template"))
         batched: Any = tokenizer.apply_chat_template(plain, tokenize=False, **options) if plain else ()
     except Exception:
-        batched = (None for _ in plain)  # retry one by one, to report the example
-    rendered = iter(batched)
-    texts = (next(rendered) if is_batched else None for is_batched in is_plain)
-    return [
-        _render_one(tokenizer, *part, as_prompt=as_prompt) if text is None else text
-        for part, text in zip(parts, texts, strict=True)
-    ]
+        batched = [None] * len(plain)  # retry one by one, to report the example
+
+    batched_texts = iter(batched)
+    texts = []
+    for (example, end), is_batched in zip(parts, is_plain, strict=True):
+        text = next(batched_texts) if is_batched else None
+        if text is None:
+            text = _render_one(tokenizer, example, end, as_prompt=as_prompt)
+        texts.append(text)
+    return texts
 
 
 def _render_one(tokenizer: PreTrainedTokenizerBase, example: Example, end: int, *, as_prompt: bool) -> str:
+    """Renders `example.messages[:end]`. Raises DataError with the example's location if the template rejects it."""
     try:
         return render(tokenizer, example.messages[:end], as_prompt=as_prompt, tools=example.tools, fixed_date=True)
-    except ArtifactError:
+    except ArtifactError:  # the model's fault, not the example's
         raise
     except DataError as error:  # about an image
         raise DataError(example.where, f"{error.where} {error.found}", allowed=error.allowed, hint=error.hint) from None
@@ -210,24 +256,31 @@ def _render_one(tokenizer: PreTrainedTokenizerBase, example: Example, end: int, 
 def _cut_after_eos(stops: Mapping[str, int], turn: RenderedTurn) -> tuple[str, str]:
     """The completion through its EOS or end-of-turn token, and that token."""
     text = turn.completed[len(turn.prompt) :]
-    end, stop = max(((text.rfind(stop), stop) for stop in stops), default=(-1, ""))
     if not text.strip():
         hint = "the model would learn nothing; set `model.chat_template=chatml`, which renders assistant turns"
         raise DataError(turn.where, "the chat template drops the assistant's turn", hint=hint)
-    if end < 0:
+
+    # Cut at the stop token that occurs last, so that one within the turn does not end it early.
+    occurrences = [(text.rfind(stop), stop) for stop in stops]
+    position, stop = max(occurrences, default=(-1, ""))
+    if position < 0:
         names = ", ".join(map(repr, stops)) or "(the tokenizer defines none)"
         hint = "the model would never stop; fix the tokenizer's `eos_token`, or set `model.chat_template=chatml`"
         raise DataError(turn.where, f"the template ends the assistant's turn without the EOS token {names}", hint=hint)
-    return text[: end + len(stop)], stop
+    return text[: position + len(stop)], stop
 
 
 def _split_text(example: Example, conventions: TokenConventions) -> Document:
-    """Plain text, with BOS if the tokenizer adds it, and exactly one EOS."""
-    text = example.text or ""
-    start = conventions.bos
-    stop = next(iter(conventions.stops), None)
-    if stop is None:
+    """The document of a plain-text example, all supervised: BOS if the tokenizer adds it, the text, and one EOS."""
+    eos = next(iter(conventions.stops), None)
+    if eos is None:
         hint = "set `eos_token` in tokenizer_config.json"
         raise DataError(example.where, "the tokenizer has no EOS token to end a document", hint=hint)
-    spans = (TextSpan(text.removesuffix(stop), True), TextSpan(stop, True))
-    return (TextSpan(start, True), *spans) if start and not text.startswith(start) else spans
+
+    # The data may already have either token, and must not get it twice.
+    text = example.text or ""
+    spans = (TextSpan(text.removesuffix(eos), supervised=True), TextSpan(eos, supervised=True))
+    bos = conventions.bos
+    if bos and not text.startswith(bos):
+        return (TextSpan(bos, supervised=True), *spans)
+    return spans

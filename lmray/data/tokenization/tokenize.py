@@ -2,6 +2,9 @@
 
 Prompt and completion are encoded separately, as at inference, so that no token straddles their boundary. Special tokens
 come only from the chat template.
+
+Examples go through three stages, a chunk at a time (`tokenize_chunks`): `spans` renders them into supervised and masked
+text, `encode` turns that into token ids, and `truncate` applies `max_length`.
 """
 
 from __future__ import annotations
@@ -49,7 +52,9 @@ CHUNK_CHARS = 4_000_000
 IMAGE_CHARS = 10_000
 """About the length of the text of one image's tokens."""
 MIN_CUT_CHARS = 1_000_000
+"""A span of up to this many characters is always encoded whole; see `_shorten`."""
 MAX_TOKEN_CHARS = 256
+"""The most characters that `_shorten` assumes one token to have."""
 MAX_LISTED = 3
 """Number of rows listed in a message."""
 _Item = TypeVar("_Item")
@@ -62,12 +67,12 @@ class TokenizedData:
 
     examples: TokenTable
     num_dropped: int = 0
-    """Longer than `max_length`."""
+    """Examples dropped for being longer than `max_length`."""
     num_truncated: int = 0
     num_empty: int = 0
-    """Dropped for having no supervised token: an empty completion, or truncated before it."""
+    """Examples dropped for having no supervised token: an empty completion, or truncated before it."""
     empty_rows: tuple[str, ...] = ()
-    """Locations of the first few of those."""
+    """Locations of the first few examples without a supervised token."""
 
     @classmethod
     def from_shards(
@@ -81,22 +86,37 @@ class TokenizedData:
     ) -> TokenizedData:
         """Wraps `shards`, tokenized from the `examples` at `locations`; they supply the images. `order` selects and
         repeats them. Raises DataError if no supervised token is left."""
-        num = len(locations)
-        repeats = np.ones(num, np.int64) if order is None else np.bincount(order, minlength=num)
-        images = _ExampleImages(examples) if any(len(shard.image_ids_I) for shard in shards) else ()
+        has_images = any(len(shard.image_ids_I) for shard in shards)
+        images = _ExampleImages(examples) if has_images else ()
         table = TokenTable(shards, locations, images=images)
-        if order is not None:
-            table = TokenTable(shards, locations, _expand_order(table.sources, order, num), images=images)
-        dropped, truncated, empty = map(table.collect, ("dropped_S", "truncated_S", "empty_S"))
+
+        # A source is one of `examples`. It is tokenized once, but counts as often as `order` names it.
+        num_sources = len(locations)
+        if order is None:
+            repeats = np.ones(num_sources, np.int64)
+        else:
+            repeats = np.bincount(order, minlength=num_sources)
+            table = TokenTable(shards, locations, _expand_order(table.sources, order, num_sources), images=images)
+
+        dropped = table.collect("dropped_S")
+        truncated = table.collect("truncated_S")
+        empty = table.collect("empty_S")
         empty_rows = tuple(locations[int(index)] for index in empty[:MAX_LISTED])
+
         if not table.supervised.sum():
             rows = ", ".join(empty_rows or locations[:MAX_LISTED])
             found = f"no supervised token in {repeats.sum()} example(s), {repeats[dropped].sum()} too long"
             limit = "" if max_length is None else f"`max_length` is {max_length}; "
             hint = f"{limit}check whether the completions are empty, or all masked out of the loss"
             raise DataError(f"{rows} and after", found, allowed="at least one completion token", hint=hint)
-        counts = [int(repeats[indices].sum()) for indices in (dropped, truncated, empty)]
-        return cls(table, counts[0], counts[1], counts[2], empty_rows)
+
+        return cls(
+            table,
+            num_dropped=int(repeats[dropped].sum()),
+            num_truncated=int(repeats[truncated].sum()),
+            num_empty=int(repeats[empty].sum()),
+            empty_rows=empty_rows,
+        )
 
 
 class _ExampleImages(LazySequence[tuple[Image, ...]]):
@@ -112,12 +132,19 @@ class _ExampleImages(LazySequence[tuple[Image, ...]]):
         return self.examples[index].images
 
 
-def _expand_order(sources: np.ndarray, order: np.ndarray, num: int) -> np.ndarray:
-    """For each source in `order`, the indices of all its examples; `sources` is ascending and below `num`."""
-    starts = np.searchsorted(sources, np.arange(num + 1))
-    counts = np.diff(starts)[order]
-    skipped = np.repeat(starts[order] - np.cumsum(counts) + counts, counts)
-    return skipped + np.arange(len(skipped))
+def _expand_order(sources: np.ndarray, order: np.ndarray, num_sources: int) -> np.ndarray:
+    """Turns an `order` of sources into one of tokenized examples, of which a source may have none or several.
+    `sources` is the source of each tokenized example, ascending.
+
+    With sources [0, 0, 1], the order [1, 0] becomes [2, 0, 1].
+    """
+    source_starts = np.searchsorted(sources, np.arange(num_sources + 1))
+    counts = np.diff(source_starts)[order]
+
+    # A source's examples are consecutive both in `sources` and in the result, so one shift maps them all.
+    result_starts = np.cumsum(counts) - counts
+    shifts = np.repeat(source_starts[order] - result_starts, counts)
+    return shifts + np.arange(len(shifts))
 
 
 def encode_prompt(
@@ -131,6 +158,7 @@ def tokenize_example(tokenizer: PreTrainedTokenizerBase, example: Example) -> To
     """Tokenizes one example. Raises DataError if it does not become exactly one sequence."""
     rendered = _render_chunk(tokenizer, 0, [example], TokenConventions.probe(tokenizer), mask_history=False)
     chunk = _encode_chunk(tokenizer, rendered)
+
     if chunk.encoded.straddles_D.any():
         raise make_boundary_error(example)
     if len(chunk.example_D) != 1:
@@ -155,8 +183,8 @@ def tokenize_shards(
     options: TokenizeOptions,
     breaks: Container[int] = (),
 ) -> Iterator[TokenShard]:
-    """Yields one shard per chunk; one starts at each index in `breaks`. Raises DataError for an example that cannot be
-    tokenized exactly or that violates the options."""
+    """Tokenizes `examples` and yields one shard per chunk; a new chunk starts at each index in `breaks`. Raises
+    DataError for an example that cannot be tokenized exactly or that violates the options."""
     with ProgressCounter("tokenize", len(examples), unit="examples") as counter:
         for stop, shard in tokenize_chunks(tokenizer, examples, options, PlaceholderCheck(tokenizer), breaks=breaks):
             yield shard
@@ -172,14 +200,19 @@ def tokenize_chunks(
     first: int = 0,
     breaks: Container[int] = (),
 ) -> Iterator[tuple[int, TokenShard]]:
-    """Yields each chunk's end and shard, encoding a chunk while the next is rendered. Indices start at `first`."""
+    """Tokenizes `examples` a chunk at a time, and yields the index after each chunk's last example with its shard.
+    `first` is the index of the first example in the whole dataset."""
     conventions = TokenConventions.probe(tokenizer, options.stop_token_ids)
     conventions = replace(conventions, mask_after_eos=options.mask_after_eos)
     render_chunk = partial(_render_chunk, mask_history=options.mask_history, max_length=options.max_length)
+    encode_chunk = partial(_encode_chunk, tokenizer, max_length=options.max_length)
+
+    # Rendering is Python, and a fast tokenizer releases the GIL: so a chunk is encoded while the next is rendered.
     chunks = _iter_chunks(examples, check, first, breaks)
-    texts = (render_chunk(tokenizer, start, chunk, conventions) for start, chunk in chunks)
-    for chunk in map_in_background(texts, partial(_encode_chunk, tokenizer, max_length=options.max_length)):
-        yield chunk.first + len(chunk.examples), apply_max_length(chunk, options, bos=tokenizer.bos_token_id)
+    rendered = (render_chunk(tokenizer, start, chunk, conventions) for start, chunk in chunks)
+    for chunk in map_in_background(rendered, encode_chunk):
+        stop = chunk.first + len(chunk.examples)
+        yield stop, apply_max_length(chunk, options, bos=tokenizer.bos_token_id)
 
 
 def map_in_background(items: Iterable[_Item], work: Callable[[_Item], _Result]) -> Iterator[_Result]:
@@ -194,6 +227,7 @@ def map_in_background(items: Iterable[_Item], work: Callable[[_Item], _Result]) 
             except StopIteration:
                 break
             except Exception:
+                # An earlier item may have an error too, and the first bad one is the one to report.
                 yield from (future.result() for future in pending)
                 raise
             if len(pending) > 1:
@@ -206,14 +240,19 @@ def _iter_chunks(
 ) -> Iterator[tuple[int, list[Example]]]:
     """Yields chunks of `examples`, each with the index of its first example."""
     chunk: list[Example] = []
-    size = 0
+    num_chars = 0
     for example in examples:
         check.add(example)
         chunk.append(example)
-        size += example.num_chars + IMAGE_CHARS * len(example.images)
-        if len(chunk) >= CHUNK_EXAMPLES or size >= CHUNK_CHARS or first + len(chunk) in breaks:
+        num_chars += example.num_chars + IMAGE_CHARS * len(example.images)
+
+        is_full = len(chunk) >= CHUNK_EXAMPLES or num_chars >= CHUNK_CHARS
+        if is_full or first + len(chunk) in breaks:
             yield first, chunk
-            chunk, first, size = [], first + len(chunk), 0
+            first += len(chunk)
+            chunk = []
+            num_chars = 0
+
     if chunk:
         yield first, chunk
 
@@ -236,38 +275,46 @@ def _render_chunk(
     mask_history: bool,
     max_length: int | None = None,
 ) -> _RenderedChunk:
+    """Renders `examples` with the chat template, and splits them into documents of supervised and masked spans."""
     turns = render_turns(tokenizer, examples, mask_history=mask_history)
-    indexed = [
-        (index, document if examples[index].text is not None else _shorten(document, max_length))
-        for index, example_turns in enumerate(turns)
-        for document in make_documents(examples[index], example_turns, conventions)
-    ]
-    return _RenderedChunk(first, examples, indexed)
+
+    documents: list[tuple[int, Document]] = []
+    for index, example in enumerate(examples):
+        for document in make_documents(example, turns[index], conventions):
+            if example.text is None:  # long plain text is cut into several examples later, so all of it is needed
+                document = _shorten(document, max_length)
+            documents.append((index, document))
+    return _RenderedChunk(first, examples, documents)
 
 
 def _shorten(document: Document, max_length: int | None) -> Document:
     """Cuts spans that are far longer than `max_length` tokens could be; encoding them would take gigabytes."""
-    limit = max(MIN_CUT_CHARS, MAX_TOKEN_CHARS * (max_length or 0))
-    if max_length is None or all(len(span.text) <= limit for span in document):
+    if max_length is None:
         return document
-    return tuple(replace(span, text=span.text[:limit]) for span in document)
+    max_chars = max(MIN_CUT_CHARS, MAX_TOKEN_CHARS * max_length)
+    if all(len(span.text) <= max_chars for span in document):
+        return document
+    return tuple(replace(span, text=span.text[:max_chars]) for span in document)
 
 
 def _encode_chunk(
     tokenizer: PreTrainedTokenizerBase, rendered: _RenderedChunk, *, max_length: int | None = None
 ) -> EncodedChunk:
+    """Encodes the documents of `rendered`, and takes their image tokens out of the loss."""
     try:
         encoded = encode_documents(tokenizer, [document for _, document in rendered.documents])
     except TypeError:
+        # The tokenizer does not say which text it rejects, so look for the row.
         for index, document in rendered.documents:
             if not all(_is_valid_text(span.text) for span in document):
                 hint = "`\\ud800` to `\\udfff` are valid only in pairs; write the data again as UTF-8"
                 where = rendered.examples[index].where
                 raise DataError(where, "holds half of a surrogate pair, which is not valid text", hint=hint) from None
         raise
-    indices = np.fromiter((index for index, _ in rendered.documents), np.int64, len(rendered.documents))
-    images = mask_images(tokenizer, [rendered.examples[index] for index in indices], encoded, max_length=max_length)
-    return EncodedChunk(rendered.examples, rendered.first, indices, encoded, images)
+
+    example_D = np.fromiter((index for index, _ in rendered.documents), np.int64, len(rendered.documents))
+    images = mask_images(tokenizer, [rendered.examples[index] for index in example_D], encoded, max_length=max_length)
+    return EncodedChunk(rendered.examples, rendered.first, example_D, encoded, images)
 
 
 def _is_valid_text(text: str) -> bool:

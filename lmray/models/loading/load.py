@@ -61,50 +61,65 @@ def load_model(
     RoPE scaling, pre-quantized weights, or an unavailable attention implementation.
     """
     config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling, pooling=pooling)
-    if is_decompressed := is_compressed(config) and not quantization:
+    decompresses = is_compressed(config) and not quantization
+    if decompresses:
         check_compressed_tensors("model.source")
     else:
         check_not_prequantized(config, folder, quantization=quantization)
     request_dequantization(config)
+
+    # The download comes after the checks, so that a model that is refused costs none.
     fetch_weights(Path(folder))
-    is_bnb = get_bnb_type(config) is not None
-    kwargs: dict[str, Any] = {"device_map": {"": device}} if quantization or is_bnb or device != "cpu" else {}
-    if is_bnb:
+
+    # Weights that bitsandbytes stored in 4 bits load as they are, and are dequantized below unless asked for.
+    is_stored_bnb = get_bnb_type(config) is not None
+    kwargs: dict[str, Any] = {}
+    if quantization or is_stored_bnb or device != "cpu":
+        kwargs["device_map"] = {"": device}  # the empty name is the whole model
+    if is_stored_bnb:
         keep_stored_quantization(config, dtype)
     elif quantization:
         kwargs["quantization_config"] = make_quantization_config(quantization, dtype, config)
-    with quiet():
-        try:
-            model = (
-                get_model_kind(config)
-                .auto_class.from_pretrained(
-                    folder,
-                    config=config,
-                    dtype=getattr(torch, dtype),
-                    attn_implementation=attn_implementation,
-                    use_safetensors=True,
-                    local_files_only=True,
-                    trust_remote_code=trust_remote_code,
-                    use_kernels=False,  # otherwise, on GPUs, it runs kernels from the Hub in place of its own code
-                    **kwargs,
-                )
-                .eval()
-            )
-        except (SafetensorError, OSError, ValueError, KeyError, RuntimeError, ImportError) as error:
-            if is_out_of_memory(error):
-                raise
-            if attn_implementation == FLASH and "flash" in str(error).lower():  # its kernels are resolved on load
-                raise _make_attention_error(attn_implementation, error) from None
-            raise make_load_error(folder, error) from None
+    model = _load_pretrained(
+        folder, config, dtype, attn_implementation=attn_implementation, trust_remote_code=trust_remote_code, **kwargs
+    )
+
     disable_cpu_repacking(model)
-    if is_decompressed:  # its own hook does so only in the outermost forward pass
+    if decompresses:  # the hook of compressed-tensors does so only in the outermost forward pass
         model.hf_quantizer.compressor.decompress_model(model)
-    if is_bnb and not quantization:
+    if is_stored_bnb and not quantization:
         model = model.dequantize().eval()
     return _prepare(model, trust_remote_code=trust_remote_code)
 
 
+def _load_pretrained(
+    folder: Path, config: Any, dtype: str, *, attn_implementation: str | None, trust_remote_code: bool, **kwargs: Any
+) -> Any:
+    """Calls `from_pretrained` with `kwargs`, and turns its errors into ArtifactError or ConfigError."""
+    with quiet():
+        try:
+            model = get_model_kind(config).auto_class.from_pretrained(
+                folder,
+                config=config,
+                dtype=getattr(torch, dtype),
+                attn_implementation=attn_implementation,
+                use_safetensors=True,  # loading a pickle could run code
+                local_files_only=True,
+                trust_remote_code=trust_remote_code,
+                use_kernels=False,  # otherwise, on GPUs, it runs kernels from the Hub in place of its own code
+                **kwargs,
+            )
+            return model.eval()
+        except (SafetensorError, OSError, ValueError, KeyError, RuntimeError, ImportError) as error:
+            if is_out_of_memory(error):  # a RuntimeError too, but no fault of the files
+                raise
+            if attn_implementation == FLASH and "flash" in str(error).lower():  # its kernels are resolved on load
+                raise _make_attention_error(attn_implementation, error) from None
+            raise make_load_error(folder, error) from None
+
+
 def _prepare(model: Any, *, trust_remote_code: bool) -> Any:
+    """Makes `dynamic` RoPE per-example, and lets the model's kind adapt it; both change `model` in place."""
     enable_per_example_rope(model)
     get_model_kind(model.config).prepare(model, trust_remote_code=trust_remote_code)
     return model
@@ -119,18 +134,20 @@ def load_config(
 ) -> Any:
     """The model's config, with optional RoPE scaling. Raises ArtifactError if it is unreadable, needs untrusted code
     or, without `pooling`, describes a model that does not generate; and ConfigError for unsupported RoPE scaling."""
-    kwargs: Any = {"local_files_only": True}
     with quiet():
         try:
-            if is_hetero(folder):
-                config: Any = HeteroConfig.from_pretrained(folder, **kwargs)
+            if is_hetero(folder):  # a pruned model whose layers differ in width
+                config: Any = HeteroConfig.from_pretrained(folder, local_files_only=True)
             else:
-                config = AutoConfig.from_pretrained(folder, trust_remote_code=trust_remote_code, **kwargs)
+                config = AutoConfig.from_pretrained(folder, trust_remote_code=trust_remote_code, local_files_only=True)
         except Exception as error:  # a corrupt file can raise anything
             raise make_load_error(folder, error) from None
+
+        # An embedder or a reranker need not generate, so the checks below do not apply to it.
         if pooling is not None:
             setattr(config, CONFIG_KEY, pooling)
             return config
+
         if is_classifier(config):
             found = "contains a sequence classifier, which cannot generate text"
             hint = (
@@ -138,15 +155,20 @@ def load_config(
             )
             raise ArtifactError(f"model folder {folder}", found, allowed="a causal language model", hint=hint)
         _check_causal(config, folder)
+
         if rope_scaling is not None:
             rope_scaling.apply(config)
     return config
 
 
 def _check_causal(config: Any, folder: Path) -> None:
-    is_own_code = not type(config).__module__.startswith("transformers.")
-    if is_own_code or "AutoModelForCausalLM" in (getattr(config, "auto_map", None) or {}):
+    """Raises ArtifactError, which says what the model is instead, unless `config` is a causal language model's."""
+    # The tables of `transformers` say nothing about a model that brings its own code.
+    has_own_code = not type(config).__module__.startswith("transformers.")
+    auto_map = getattr(config, "auto_map", None) or {}
+    if has_own_code or "AutoModelForCausalLM" in auto_map:
         return
+
     if get_pooling_task(config):
         kind = "an embedder"
     elif getattr(config, "is_encoder_decoder", False):
@@ -157,19 +179,22 @@ def _check_causal(config: Any, folder: Path) -> None:
         kind = "not a causal language model"
     else:
         return
-    found = (
-        f"is {kind} (`{config.model_type}`), and lmray works with decoder-only language models, with or without images"
-    )
-    where = f"model `{repo}`" if (repo := parse_cached_repo_id(folder)) else f"model folder {folder}"
+
+    repo = parse_cached_repo_id(folder)
+    where = f"model `{repo}`" if repo else f"model folder {folder}"
     if find_pooling_task(folder):
         hint = "it takes `method: embed`, `engine: pooling` or `vllm`, and the task `retrieval`"
         raise ArtifactError(where, "is an embedder, which generates no text", hint=hint)
+    found = (
+        f"is {kind} (`{config.model_type}`), and lmray works with decoder-only language models, with or without images"
+    )
     raise ArtifactError(where, found, hint="use a model such as Llama, Qwen, Mistral or SmolLM2")
 
 
 def is_classifier(config: Any) -> bool:
     """Whether a model of `config` was saved as a sequence classifier."""
-    return any(name.endswith("ForSequenceClassification") for name in getattr(config, "architectures", None) or ())
+    architectures = getattr(config, "architectures", None) or ()
+    return any(name.endswith("ForSequenceClassification") for name in architectures)
 
 
 def load_empty_model(
@@ -190,10 +215,15 @@ def load_empty_model(
             )
             model = get_model_kind(config).auto_class.from_config(config, trust_remote_code=trust_remote_code, **kwargs)
     except (OSError, ValueError, KeyError) as error:
-        first = (str(error).strip().splitlines() or [type(error).__name__])[0]
-        raise ArtifactError(f"model folder {folder}", f"is not a causal language model: {first[:200]}") from None
-    if pooling is None and (stop_ids := read_stop_token_ids(folder)):
-        model.generation_config.eos_token_id = list(stop_ids)
+        found = f"is not a causal language model: {_summarize_error(error)}"
+        raise ArtifactError(f"model folder {folder}", found) from None
+
+    # Unlike `from_pretrained`, `from_config` does not read generation_config.json.
+    if pooling is None:
+        stop_ids = read_stop_token_ids(folder)
+        if stop_ids:
+            model.generation_config.eos_token_id = list(stop_ids)
+
     get_model_kind(config).prepare(model, trust_remote_code=trust_remote_code)
     return model
 
@@ -203,8 +233,12 @@ def make_model(
 ) -> Any:
     """Builds a model without loading weights. Raises ConfigError for unsupported attention or RoPE scaling."""
     try:
-        kwargs: Any = {"attn_implementation": attn_implementation, "trust_remote_code": trust_remote_code}
-        model = get_model_kind(config).auto_class.from_config(config, dtype=getattr(torch, dtype), **kwargs)
+        model = get_model_kind(config).auto_class.from_config(
+            config,
+            dtype=getattr(torch, dtype),
+            attn_implementation=attn_implementation,
+            trust_remote_code=trust_remote_code,
+        )
     except (ValueError, ImportError) as error:
         if attn_implementation is None:
             raise
@@ -213,15 +247,23 @@ def make_model(
 
 
 def _make_attention_error(name: str, error: Exception) -> ConfigError:
-    found = f"`{name}` cannot be used: {(str(error).strip().splitlines() or [type(error).__name__])[0][:200]}"
-    hint = "`auto` selects a supported one" + (f"; or run `{INSTALL_FLASH}` on the workers" * (name == FLASH))
-    return ConfigError("model.attn_implementation", found, hint=hint)
+    hint = "`auto` selects a supported one"
+    if name == FLASH:
+        hint += f"; or run `{INSTALL_FLASH}` on the workers"
+    return ConfigError("model.attn_implementation", f"`{name}` cannot be used: {_summarize_error(error)}", hint=hint)
+
+
+def _summarize_error(error: Exception) -> str:
+    """The start of the first line of a library's error message, or the error's type if it has no message."""
+    lines = str(error).strip().splitlines() or [type(error).__name__]
+    return lines[0][:200]
 
 
 def save_tokenizer(tokenizer: PreTrainedTokenizerBase, folder: Path) -> None:
     """Saves `tokenizer` into `folder`, with its chat template and its model's processor, if there is one."""
     tokenizer.save_pretrained(folder)
-    if (processor := get_image_processor(tokenizer)) is not None:
+    processor = get_image_processor(tokenizer)
+    if processor is not None:
         processor.save(folder)
 
 
@@ -242,8 +284,11 @@ def read_stop_token_ids(folder: Path) -> tuple[int, ...]:
         config = GenerationConfig.from_pretrained(folder, local_files_only=True)
     except (OSError, ValueError, TypeError, AttributeError) as error:
         raise make_load_error(folder, error) from None
+
     ids = config.eos_token_id
-    return tuple(ids) if isinstance(ids, list) else () if ids is None else (ids,)
+    if ids is None:
+        return ()
+    return tuple(ids) if isinstance(ids, list) else (ids,)
 
 
 def get_stop_token_ids(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> tuple[int, ...]:
@@ -251,7 +296,10 @@ def get_stop_token_ids(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBas
     stop_ids: set[int] = set()
     for source in (getattr(model, "generation_config", None), tokenizer):
         ids = getattr(source, "eos_token_id", None)
-        stop_ids.update(ids if isinstance(ids, (list, tuple)) else [ids] if ids is not None else [])
+        if isinstance(ids, (list, tuple)):
+            stop_ids.update(ids)
+        elif ids is not None:
+            stop_ids.add(ids)
     return tuple(sorted(stop_ids))
 
 
