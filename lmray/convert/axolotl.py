@@ -104,7 +104,10 @@ def translate(c: Conversion) -> None:
         c.put("model.dtype", "auto", "bf16", "fp16", "float16")
         args.translate_pure_bfloat16(c, "bf16")
     else:
-        weights = "bfloat16" if c.is_on("bf16") or c.is_on("bfloat16") else "float16" if is_half else "float32"
+        if c.is_on("bf16") or c.is_on("bfloat16"):
+            weights = "bfloat16"
+        else:
+            weights = "float16" if is_half else "float32"
         args.translate_precision(c, weights, "bfloat16", "float16", "float32")
     _translate_training(c)
     if any(
@@ -210,7 +213,7 @@ def _translate_adapter(c: Conversion) -> None:
         _translate_unfrozen(c)
     elif c.has("processor_type") and not (c.is_on("freeze_mm_modules") or "language_model" in str(targets)):
         args.translate_unfrozen_tower(c, not is_lora or c.is_on("lora_target_linear"), "processor_type")
-    bits = 4 if c.is_on("load_in_4bit") else 8 if c.is_on("load_in_8bit") else 0
+    bits = args.read_quantization_bits(c)
     c.open("bnb_config_kwargs")
     double = "bnb_config_kwargs.bnb_4bit_use_double_quant"
     kind = "bnb_config_kwargs.bnb_4bit_quant_type"

@@ -89,7 +89,9 @@ class Conversion:
             number = math.nan
         if not math.isfinite(number):
             raise ConfigError(f"{self.where(key)}: {self._resolve(key)}", f"found {value!r}", allowed="a number")
-        return value if isinstance(value, int | float) else int(number) if number.is_integer() else number
+        if isinstance(value, int | float):
+            return value
+        return int(number) if number.is_integer() else number
 
     def get_names(self, key: str) -> list[str]:
         """A list, or a text with commas."""

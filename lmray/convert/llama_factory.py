@@ -234,18 +234,22 @@ def _translate_data(c: Conversion, method: str) -> list[DatasetInfoEntry]:
     entries = list[DatasetInfoEntry]()
     if registry is None:
         c.refuse("dataset_dir", f"a local `{named}`, which was not found, or files and `hf:` sources in `data.train`")
-    options: dict[str, Any] = {"max_rows": c.get("max_samples")} if c.has("max_samples") else {}
-    options |= {"assistant_only_loss": False} if c.is_on("train_on_prompt") and method == "sft" else {}
-    options |= (
-        {"image_folder": c.config.find_path(str(c.get("media_dir"))) or c.get("media_dir")}
-        if c.has("media_dir")
-        else {}
-    )
+
+    options: dict[str, Any] = {}
+    if c.has("max_samples"):
+        options["max_rows"] = c.get("max_samples")
+    if c.is_on("train_on_prompt") and method == "sft":
+        options["assistant_only_loss"] = False
+    if c.has("media_dir"):
+        options["image_folder"] = c.config.find_path(str(c.get("media_dir"))) or c.get("media_dir")
+
     for key, field in (("dataset", "data.train"), ("eval_dataset", "data.eval.sources")):
         if sources := [f"{registry or named}:{name}" for name in c.get_names(key)]:
             used = (key, "dataset_dir", "max_samples", "train_on_prompt", "media_dir")
             c.put(field, [{"source": source, **options} for source in sources], *used)
-        for source in sources if registry else ():
+        if not registry:
+            continue
+        for source in sources:
             try:
                 entries.append(read_entry(source, None))
             except DataError as error:

@@ -88,7 +88,10 @@ def translate(c: Conversion) -> None:
     c.put("model.split_special_tokens", True, comment="the v1 trainer escapes special tokens in the data")
     is_reward = c.choose("model_class", {"llm": False, "cls": True})
     has_pairs = _translate_data(c)
-    c.defaults["stage"] = "rm" if is_reward else "dpo" if has_pairs else "sft"
+    if is_reward:
+        c.defaults["stage"] = "rm"
+    else:
+        c.defaults["stage"] = "dpo" if has_pairs else "sft"
     method = llama_factory.translate_method(c)
     c.put("method.name", c.fields["method.name"], comment="by `model_class` and the datasets' `converter`")
     _translate_batches(c, method)

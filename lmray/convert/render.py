@@ -109,5 +109,11 @@ def to_one_line(text: str) -> str:
 
 
 def _wrap(text: str, first: str = "# ", rest: str = "# ") -> list[str]:
-    options: Any = {"break_long_words": False, "break_on_hyphens": False}
-    return textwrap.wrap(to_one_line(text), WIDTH, initial_indent=first, subsequent_indent=rest, **options)
+    return textwrap.wrap(
+        to_one_line(text),
+        WIDTH,
+        initial_indent=first,
+        subsequent_indent=rest,
+        break_long_words=False,
+        break_on_hyphens=False,
+    )

@@ -119,7 +119,12 @@ class _Shell:
             block = self.blocks[-1]
             test = first == "else" or self._test(words[1:])
             block.has_run = _any_of(block.has_run, block.runs)
-            block.runs = False if block.has_run or test is False else None if None in (block.has_run, test) else True
+            if block.has_run or test is False:
+                block.runs = False
+            elif None in (block.has_run, test):
+                block.runs = None
+            else:
+                block.runs = True
             if first == "else":
                 self.read(words[1:], is_conditional=False)
         elif first in ("fi", "done", "esac", "}"):
@@ -169,7 +174,8 @@ class _Shell:
             names = (re.split(r"\W", word.text)[0] for word in words[1:])
             self.variables |= {name: f"\0${name}\0" for name in names}
         elif words[0].text in ("source", ".", "eval") and not _is_activation(fields):
-            self.variables, self.has_included = {name: self.variables[name] for name in "#@*"}, True
+            self.variables = {name: self.variables[name] for name in "#@*"}
+            self.has_included = True
 
     def _split(self, text: str) -> list[str]:
         fields = [field for field in self._expand(text, split=True).split(_SPLIT) if field]
@@ -209,7 +215,10 @@ class _Shell:
 
 
 def _any_of(first: bool | None, second: bool | None) -> bool | None:
-    return True if first or second else None if None in (first, second) else False
+    """`first or second`, where None stands for unknown."""
+    if first or second:
+        return True
+    return None if None in (first, second) else False
 
 
 def _is_activation(words: tuple[Word, ...]) -> bool:

@@ -65,7 +65,7 @@ def _select_files(source: str, part: str, role: Split) -> list[str]:
 
 
 def count_rows(source: str) -> int | None:
-    """None if `source` cannot be read here."""
+    """The number of rows of `source`; None if it cannot be read here."""
     try:
         return sum(1 for _ in open_source(source, None, split="train").rows)
     except DataError:

@@ -29,9 +29,9 @@ class ToolConfig:
 
     tool: str
     path: Path | None
-    """None for a command line or stdin."""
+    """The file that was read; None for a command line or stdin."""
     values: dict[str, Any] = field(default_factory=dict)
-    """By key. Options of the launcher (accelerate, torchrun, deepspeed) start with `launcher.`."""
+    """The settings by key. Those of the launcher (accelerate, torchrun, deepspeed) start with `launcher.`."""
     lines: dict[str, str] = field(default_factory=dict)
     """`file:line` by dotted key."""
     command: str | None = None
@@ -108,7 +108,8 @@ def _read_script(config: ToolConfig, text: str) -> ToolConfig:
         key = name.removeprefix("no_") if is_negated else name
         values = [_parse(word.text) for word in words] or [not is_negated]
         is_known = not any(UNRESOLVED.search(word.text) for word in words)
-        config.values[key] = (values[0] if len(values) == 1 else values) if is_known else None
+        value = values[0] if len(values) == 1 else values
+        config.values[key] = value if is_known else None
         config.lines[key] = f"{config.source}:{option.line}"
     for word in files:
         path = config.find_path(word.text) or word.text
@@ -146,7 +147,9 @@ def _check_resolved(options: dict[str, list[Word]], source: str) -> None:
     problems = dict[str, Problem]()
     for key, words in options.items():
         is_optional = _MAY_BE_UNRESOLVED.fullmatch(key) and (len(words) == 2 or key.startswith("launcher."))
-        for word in () if is_optional else words:
+        if is_optional:
+            continue
+        for word in words:
             for reference in UNRESOLVED.findall(word.text):
                 found = f"`{reference}` cannot be resolved without running the script"
                 hint = "replace it by its value"

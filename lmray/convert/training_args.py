@@ -172,8 +172,12 @@ def translate_model(c: Conversion) -> None:
 
 def translate_precision(c: Conversion, weights: object, *keys: str) -> None:
     """`weights`: the dtype in which the tool holds trained weights, by `keys`. The adapter must be translated first."""
-    mixed = "bfloat16" if c.is_on("bf16") else "float16" if c.is_on("fp16") else None
-    mixed = mixed or {"bf16": "bfloat16", "fp16": "float16"}.get(str(c.get("launcher.mixed_precision")))
+    if c.is_on("bf16"):
+        mixed = "bfloat16"
+    elif c.is_on("fp16"):
+        mixed = "float16"
+    else:
+        mixed = {"bf16": "bfloat16", "fp16": "float16"}.get(str(c.get("launcher.mixed_precision")))
     dtype = mixed or (weights if weights in ("bfloat16", "float16", "float32") else "auto")
     c.put("model.dtype", dtype, "bf16", "fp16", "launcher.mixed_precision", *keys)
     if weights == dtype == "bfloat16":
@@ -185,6 +189,13 @@ def translate_pure_bfloat16(c: Conversion, *keys: str) -> None:
     sharding = ("deepspeed", "fsdp", "fsdp_config", "launcher.deepspeed_config", "launcher.fsdp_config")
     if c.fields["adapter.name"] != "lora" and not any(map(c.is_on, sharding)):
         c.put("adapter.master_weights", "never", *keys, comment="pure bfloat16; `auto` is more exact")
+
+
+def read_quantization_bits(c: Conversion) -> int:
+    """The bits that `load_in_4bit` or `load_in_8bit` asks for; 0 if neither is on."""
+    if c.is_on("load_in_4bit"):
+        return 4
+    return 8 if c.is_on("load_in_8bit") else 0
 
 
 def translate_quantization(c: Conversion, bits: int, *keys: str, kind: str = "", is_double: bool = True) -> None:

@@ -91,7 +91,7 @@ def translate(c: Conversion) -> None:
     else:
         args.translate_full(c, "use_peft")
     args.translate_precision(c, c.get("torch_dtype") or c.get("dtype"), "dtype", "torch_dtype")
-    bits = 4 if c.is_on("load_in_4bit") else 8 if c.is_on("load_in_8bit") else 0
+    bits = args.read_quantization_bits(c)
     keys = ("load_in_4bit", "load_in_8bit", "use_bnb_nested_quant")
     is_double = c.is_on("use_bnb_nested_quant")
     args.translate_quantization(c, bits, *keys, kind="bnb_4bit_quant_type", is_double=is_double)

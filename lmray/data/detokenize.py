@@ -8,8 +8,10 @@ REPLACEMENT = "\ufffd"
 """The decoder's output for invalid or incomplete UTF-8."""
 _MAX_HELD = 3
 """Maximum bytes of an incomplete character; a UTF-8 character has at most four."""
-_MAX_WINDOW, _CONTEXT_TOKENS = 64, 16
-"""Maximum tokens decoded at once, and tokens retained as context when the window slides."""
+_MAX_WINDOW = 64
+"""Maximum tokens decoded at once."""
+_CONTEXT_TOKENS = 16
+"""Tokens retained as context when the window slides."""
 
 
 class Detokenizer:

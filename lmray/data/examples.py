@@ -391,7 +391,7 @@ class _DatasetReader:
 
 
 def _count_distinct(indices: np.ndarray) -> int:
-    """Without `np.unique`, whose hash table takes 60 bytes an element."""
+    """The number of distinct `indices`. It avoids `np.unique`, whose hash table takes 60 bytes an element."""
     return int(np.count_nonzero(np.bincount(indices)))
 
 

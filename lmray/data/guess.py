@@ -35,7 +35,7 @@ COMPLETION_WORDS = """
 """
 """Words in column names, most indicative first."""
 BATCH_COLUMNS = ("body", "params", "request", "modelInput", "response", "result")
-"""Of the batch APIs of OpenAI, Anthropic, Gemini and Bedrock."""
+"""Columns in the files of the batch APIs of OpenAI, Anthropic, Gemini and Bedrock."""
 IMAGE_SEARCH_ROWS = 1000
 """Number of rows in which an image is looked for."""
 
@@ -72,9 +72,11 @@ def has_images(source: str, **options: Any) -> bool:
     if _find_image_column(head) or getattr(opened.mapping, "image", None):
         return True
     mapping = opened.mapping or _try_detect(head) or guess_mapping(head)
-    for row in chain(head, islice(opened.rows, IMAGE_SEARCH_ROWS)) if mapping else ():
+    if not mapping:
+        return False
+    for row in chain(head, islice(opened.rows, IMAGE_SEARCH_ROWS)):
         with suppress(DataError):  # reported when the data is read
-            if _find_named_column([row]) or (mapping and mapping.to_example(row).images):
+            if _find_named_column([row]) or mapping.to_example(row).images:
                 return True
     return False
 
@@ -113,10 +115,11 @@ def guess_prompt_source(source: str, known: Iterable[Mapping | None] = ()) -> Pr
     """A source of unlabeled prompts: read by the first of the `known` mappings that fits, else by its detected format,
     else from its likeliest column. Raises DataError if it has no text."""
     opened, head = read_head(source)
-    for mapping in () if opened.mapping else filter(None, known):
-        with suppress(DataError):
-            if mapping.to_prompt(head[0]).text is None:
-                return PromptSource(source=source, mapping=mapping)
+    if not opened.mapping:
+        for mapping in filter(None, known):
+            with suppress(DataError):
+                if mapping.to_prompt(head[0]).text is None:
+                    return PromptSource(source=source, mapping=mapping)
     with suppress(DataError):
         if opened.mapping or not isinstance(detect(head, require_completion=False).mapping, Text):
             return PromptSource(source=source)

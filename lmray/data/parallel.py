@@ -26,10 +26,11 @@ from lmray.logs import get_logger
 
 logger = get_logger(__name__)
 
-SHARD_ROWS, SHARD_BYTES = 5000, 2 * 2**20
-"""A shard ends at either limit; about a second of work."""
+SHARD_ROWS = 5000
+SHARD_BYTES = 2 * 2**20
+"""A shard ends at `SHARD_ROWS` rows or at this many bytes; either is about a second of work."""
 IMAGE_SHARD_ROWS = 500
-"""For a model that takes images, each of which is decoded."""
+"""The rows of a shard for a model that takes images: fewer, because each image is decoded."""
 MAX_SMALL_SHARDS = 16
 """Data of more shards is large: it repays the start of the workers."""
 CHECKSUM_BYTES = 32
@@ -115,7 +116,7 @@ def _compute_shard(function: Callable[[_Shard], Arrays], shard: _Shard) -> bytes
 
 
 def _load_result(path: Path) -> bytes | None:
-    """None if the file is missing, or was cut short by a kill."""
+    """The result stored at `path`; None if the file is missing, or was cut short by a kill."""
     with suppress(OSError):
         content = path.read_bytes()
         checksum = content[:CHECKSUM_BYTES]

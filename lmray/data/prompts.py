@@ -154,7 +154,10 @@ class _PromptReader:
         read = (*images.used_columns, *dict(images.mapping).values(), self.spec.id, self.spec.adapter)
         if not (unread := ", ".join(f"`{column}`" for column in columns if column not in read)):
             return ""
-        return f"; the model does not see the column {unread}" + ": it takes only text" * (self.image_files is None)
+        note = f"; the model does not see the column {unread}"
+        if self.image_files is None:
+            note += ": it takes only text"
+        return note
 
     def _is_full(self) -> bool:
         return self.spec.max_rows is not None and len(self.starts) + self.bad_rows.count > self.spec.max_rows

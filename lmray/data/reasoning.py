@@ -166,7 +166,12 @@ class ChannelStream:
             recipient = _RECIPIENT.search(header)
             self._held = rest
             self._function = recipient[1] if recipient else ""
-            self._state = "call" if recipient else "reasoning" if f"{CHANNEL}analysis" in header else "answer"
+            if recipient:
+                self._state = "call"
+            elif f"{CHANNEL}analysis" in header:
+                self._state = "reasoning"
+            else:
+                self._state = "answer"
         return bool(is_complete)
 
     def _read_body(self, last: bool) -> bool:

@@ -98,7 +98,7 @@ class RowMapper:
         self.writer.add(row, example)
 
     def _to_example(self, row: DataRow, state: SourceState) -> Example | None:
-        """None for a row that is labeled as undesirable."""
+        """The example of `row`; None for a row that is labeled as undesirable."""
         mapping = state.stats.detected.mapping
         require_completion = self.options.require_completion
         if state.is_detected and state.stats.num_rows <= HEAD_ROWS:
@@ -241,7 +241,7 @@ class SourceStats:
 
     @property
     def format(self) -> str:
-        """For example `messages with tools, could also be read as text`."""
+        """The source's format in words, for example `messages with tools, could also be read as text`."""
         tools = " with tools" if self.has_tools else ""
         also = f", could also be read as {', '.join(self.detected.alternatives)}" if self.detected.alternatives else ""
         return f"{self.detected.mapping.name}{tools}{self.images.describe()}{also}"

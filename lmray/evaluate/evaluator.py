@@ -87,8 +87,14 @@ class ModelEvaluator:
     """Generates in place of the native engine on `model`."""
 
     def compute_losses(self, rows: Sequence[PackedSequence], key: str = LOSSES) -> list[tuple[float, int]]:
-        options = {"batch_size": self.loss_batch_size, "pad_token_id": get_pad_token_id(self.tokenizer)}
-        compute = partial(self.losses_fn, self.model, rows, **options, device=self.device)
+        compute = partial(
+            self.losses_fn,
+            self.model,
+            rows,
+            batch_size=self.loss_batch_size,
+            pad_token_id=get_pad_token_id(self.tokenizer),
+            device=self.device,
+        )
         with _with_adapter(self.model, self.adapter):
             return [(loss, count) for loss, count in self._run_cached(key, compute, phase="loss", total=len(rows))]
 
@@ -99,9 +105,17 @@ class ModelEvaluator:
 
     def generate(self, examples: Sequence[Example], args: EvaluateArgs) -> list[str]:
         """Greedy completions for `examples`."""
-        inputs = self.model, self.tokenizer, examples, args
-        options: dict[str, Any] = {"shots": self.shots, "threads": self.threads, "engine": self.engine}
-        compute = partial(generate_completions, *inputs, adapter=self.adapter, **options)
+        compute = partial(
+            generate_completions,
+            self.model,
+            self.tokenizer,
+            examples,
+            args,
+            adapter=self.adapter,
+            shots=self.shots,
+            threads=self.threads,
+            engine=self.engine,
+        )
         return self._run_cached("answers", compute, phase="completions", total=len(examples))
 
     def score_choices(self, task: Task, examples: Sequence[Example], *, batch_size: int) -> list[dict[str, float]]:
@@ -109,9 +123,16 @@ class ModelEvaluator:
         items = [(example, task.choices(example)) for example in examples]
         options = [choices for _, choices in items]
         key = f"choices {task.name} {sha256_json(options)[:16]}"
-        inputs = (self.model, self.tokenizer, items)
-        settings: dict[str, Any] = {"batch_size": batch_size, "device": self.device, "losses_fn": self.losses_fn}
-        compute = partial(choice_log_likelihoods, *inputs, shots=self.shots, **settings)
+        compute = partial(
+            choice_log_likelihoods,
+            self.model,
+            self.tokenizer,
+            items,
+            shots=self.shots,
+            batch_size=batch_size,
+            device=self.device,
+            losses_fn=self.losses_fn,
+        )
         with _with_adapter(self.model, self.adapter):
             likelihoods = self._run_cached(key, compute, phase="choices", total=sum(map(len, options)))
         return [dict(zip(choices, values, strict=True)) for choices, values in zip(options, likelihoods, strict=True)]
@@ -143,8 +164,9 @@ def check_tasks(tasks: Sequence[Task], examples: Sequence[Example]) -> None:
             hint = "plain text only supports loss and perplexity: `tasks: [loss]`"
             raise DataError(text, f"has no reference answer for the task `{task.name}`", hint=hint)
         task.for_examples(examples)
-        for example in examples if task.needs == "choices" else ():
-            task.choices(example)
+        if task.needs == "choices":
+            for example in examples:
+                task.choices(example)
 
 
 def evaluate_model(
@@ -185,6 +207,24 @@ def evaluate_model(
         engine,
     )
     tasks = [task.for_examples(held_out.examples) for task in args.tasks]
+
+    scores = _score_losses(evaluator, tasks, held_out, loss)
+    records, scored = _score_examples(evaluator, tasks, sample_evenly(held_out.examples, args.max_examples), args)
+    scores += scored
+    scores += _score_retrieval_tasks(evaluator, tasks, held_out, args)
+
+    metrics = {f"{prefix}.{name}": value for task, items in scores for name, value in task.aggregate(items).items()}
+    for task in tasks:
+        if task.needs == "model":
+            results = evaluator.run_benchmarks(task, batch_size=args.batch_size)
+            metrics |= {f"{prefix}.{name}": value for name, value in results.items()}
+    return TargetResult(metrics, records, tuple(scores))
+
+
+def _score_losses(
+    evaluator: ModelEvaluator, tasks: Sequence[Task], held_out: EvalData, loss: float | None
+) -> list[tuple[Task, tuple[ScoredExample, ...]]]:
+    """Each task that is a loss, with its sums and token counts. `loss` is the held-out loss if already known."""
     scores: list[tuple[Task, tuple[ScoredExample, ...]]] = []
     for task in tasks:
         if task.needs == "loss" and held_out.rows:
@@ -194,19 +234,28 @@ def evaluate_model(
         else:
             continue
         scores.append((task, tuple(ScoredExample("", "", {}, statistics=statistics) for statistics in sums)))
-    records, scored = _score_examples(evaluator, tasks, sample_evenly(held_out.examples, args.max_examples), args)
-    scores += scored
+    return scores
+
+
+def _score_retrieval_tasks(
+    evaluator: ModelEvaluator, tasks: Sequence[Task], held_out: EvalData, args: EvaluateArgs
+) -> list[tuple[Task, tuple[ScoredExample, ...]]]:
+    """Each retrieval task with the scores of its queries; empty unless the model is an embedder or a reranker."""
+    scores: list[tuple[Task, tuple[ScoredExample, ...]]] = []
     for task in tasks:
         if isinstance(task, Retrieval) and held_out.pooler is not None:
-            rows = sample_evenly(held_out.examples, args.max_examples), held_out.train
-            options: dict[str, Any] = {"batch_size": args.batch_size, "device": device, "progress": progress}
-            scores.append((task, score_retrieval(task, model, held_out.pooler, *rows, **options)))
-    metrics = {f"{prefix}.{name}": value for task, items in scores for name, value in task.aggregate(items).items()}
-    for task in tasks:
-        if task.needs == "model":
-            results = evaluator.run_benchmarks(task, batch_size=args.batch_size)
-            metrics |= {f"{prefix}.{name}": value for name, value in results.items()}
-    return TargetResult(metrics, records, tuple(scores))
+            scored = score_retrieval(
+                task,
+                evaluator.model,
+                held_out.pooler,
+                sample_evenly(held_out.examples, args.max_examples),
+                held_out.train,
+                batch_size=args.batch_size,
+                device=evaluator.device,
+                progress=evaluator.progress,
+            )
+            scores.append((task, scored))
+    return scores
 
 
 def _score_examples(

@@ -92,7 +92,7 @@ def _add_judgments(task: Judge, result: TargetResult, judgments: Sequence[Judgme
 
 
 def _summarize(judgments: Sequence[Judgment]) -> dict[str, Any]:
-    """At least one of the `judgments` has a score."""
+    """The summary of `judgments`, of which at least one must have a score."""
     scores = [item.score for item in judgments if item.score is not None]
     low, high = wilson_interval(mean := sum(scores) / len(scores), len(scores))
     return {

@@ -17,7 +17,7 @@ from lmray.tasks.accuracy import Accuracy
 INTERVALS = "95 % confidence interval from a paired bootstrap over the examples"
 MAX_CONFUSIONS = 5
 MAX_SHOWN_IMAGES = 8
-"""Per prompt; it bounds the size of a report."""
+"""The most images shown per prompt; it bounds the size of a report."""
 
 
 def format_delta(delta: Mapping[str, float]) -> str:
@@ -60,7 +60,11 @@ def render_completions(
     for label, completion in completions:
         scores = ", ".join(f"{format_name(name)} {value:.3g}" for name, value in completion.scores.items())
         distinct = {*completion.scores.values()}
-        style = "good" if distinct == {1.0} else "bad" if distinct == {0.0} else ""
+        style = ""
+        if distinct == {1.0}:
+            style = "good"
+        elif distinct == {0.0}:
+            style = "bad"
         lines.append((f"{label}: {scores}" if scores else label, style, completion.answer))
         lines += _list_judge_replies(label, completion)
     body = "".join(

@@ -308,8 +308,15 @@ def _evaluate_targets(job: EvaluateJob, prepared: PreparedEvaluation, ctx: RunCo
     if find_judges(job.evaluate.tasks):
         gc.collect()  # PEFT models have reference cycles
         torch.cuda.empty_cache()  # a judge on vLLM is another process
-    place: dict[str, Any] = {"folder": ctx.folder, "storage": job.storage, "device": ctx.device}
-    return judge_targets(results, prepared.held_out.examples, job.evaluate, **place, progress=ctx.report_progress)
+    return judge_targets(
+        results,
+        prepared.held_out.examples,
+        job.evaluate,
+        folder=ctx.folder,
+        storage=job.storage,
+        device=ctx.device,
+        progress=ctx.report_progress,
+    )
 
 
 def _evaluate_on_model(
@@ -417,7 +424,7 @@ def _check_processor(other: ResolvedModel, model: ResolvedModel) -> None:
 
 
 def _check_tokenizer(other: ResolvedModel, tokenizer: Any, model: ResolvedModel, *, trust_remote_code: bool) -> None:
-    """Per-token losses are only comparable with the same tokenizer."""
+    """Checks that `other` has the tokenizer of `model`: per-token losses are comparable only then."""
     if other.folder == model.folder:
         return
     other_tokenizer = load_tokenizer(other.folder, chat=False, trust_remote_code=trust_remote_code)

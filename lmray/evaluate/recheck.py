@@ -122,7 +122,11 @@ def _pin_target(target: Target, version: str | None) -> Target:
 def _settings_digest(job: EvaluateJob, target: Target) -> str:
     """Digest of the evaluation settings; independent of other targets and of tolerances."""
     fields = dump_for_run_key(job)
-    extra = [target.num_fewshot] * bool(target.num_fewshot) + ["model"] * (target.model is not None)
+    extra: list[int | str] = []
+    if target.num_fewshot:
+        extra.append(target.num_fewshot)
+    if target.model is not None:
+        extra.append("model")
     for judge in (task for task in job.evaluate.tasks if isinstance(task, JudgeConfig)):
         from lmray.tasks._judge.plan import hash_judge  # imports torch, unlike an endpoint's driver and gateway
 
@@ -142,7 +146,9 @@ def _find_baseline(evaluations: list[Evaluation], version: str, settings: str) -
     """The evaluation that `version` is compared with."""
     comparable = [evaluation for evaluation in evaluations if evaluation.asked == settings]
     same_version = [evaluation for evaluation in comparable if evaluation.version == version]
-    return same_version[0] if same_version else comparable[-1] if comparable else None
+    if same_version:
+        return same_version[0]
+    return comparable[-1] if comparable else None
 
 
 def _find_regressions(

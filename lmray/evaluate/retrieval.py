@@ -40,8 +40,9 @@ def score_retrieval(
     def pool(name: str, inputs: Sequence[EncodedInput]) -> torch.Tensor:
         if num_cut := sum(one.full_length > len(one.ids) for one in inputs):
             logger.warning(f"retrieval: {num_cut} of {len(inputs)} {name} are truncated to the model's length")
-        options: Any = {"batch_size": batch_size, "device": device}
-        return pooler.pool_inputs(model, inputs, **options, progress=lambda done: progress(name, done, len(inputs)))
+        return pooler.pool_inputs(
+            model, inputs, batch_size=batch_size, device=device, progress=lambda done: progress(name, done, len(inputs))
+        )
 
     if pooler.task == "rerank":
         rankings = _rerank(pooler, pool, queries)
@@ -53,7 +54,7 @@ def score_retrieval(
 def _search(
     pooler: Pooler, pool: Pool, queries: Sequence[Query], corpus: Sequence[str], *, depth: int, is_symmetric: bool
 ) -> list[list[str]]:
-    """By cosine similarity. Among texts with classes, a query does not find itself."""
+    """Ranks `corpus` for each query by cosine similarity. Among texts with classes, a query does not find itself."""
     encode = partial(pooler.encoder.encode_texts, max_length=pooler.encoder.spec.max_length)
     documents_CD = normalize(pool("documents", encode(corpus, "query" if is_symmetric else "document")), dim=1)
     queries_QD = normalize(pool("queries", encode([query.text for query in queries], "query")), dim=1)

@@ -253,4 +253,6 @@ def _compare(own: CompletionRecord, other: CompletionRecord) -> str | None:
     first, second = (item.scores.get("judge_score", item.scores.get("judge_win_rate")) for item in (own, other))
     if first is None or second is None:
         return None
-    return "tie" if first == second else "win" if first > second else "loss"
+    if first == second:
+        return "tie"
+    return "win" if first > second else "loss"

@@ -15,7 +15,7 @@ from lmray.tasks._words import split_words
 SAMPLE_SIZE = 1000
 MAX_SHORT_WORDS = 8
 MIN_SHARE = 0.9
-"""Of the answers that must be JSON, or short."""
+"""The share of the answers that must be JSON, or short, for the data to count as such."""
 
 
 def choose_tasks(examples: Sequence[Example]) -> list[Any]:

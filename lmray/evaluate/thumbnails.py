@@ -16,7 +16,7 @@ from lmray.storage.files import write_atomic
 THUMBNAILS = "thumbnails"
 """Subfolder of a run, with a file `DIGEST.png` or `DIGEST.jpeg` per image."""
 MAX_SIDE = 256
-"""In pixels."""
+"""The longest side of a thumbnail, in pixels."""
 _FORMATS = ("png", "jpeg")
 
 

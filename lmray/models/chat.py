@@ -47,7 +47,9 @@ class ChatSettings:
 
     def __str__(self) -> str:
         """The settings in job file syntax."""
-        shown = None if self.template is None else self.template if is_template_name(self.template) else "FILE.jinja"
+        shown = self.template
+        if shown is not None and not is_template_name(shown):
+            shown = "FILE.jinja"
         fields = {"chat_template": shown, "add_tokens": f"[{', '.join(map(repr, self.tokens))}]" if self.tokens else ""}
         others = {name: value for name, value in self.to_record().items() if name not in fields}
         fields |= {name: json.dumps(value, ensure_ascii=False) for name, value in others.items()}

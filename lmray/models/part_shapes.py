@@ -61,7 +61,7 @@ class VisionShape:
 
 
 def read_expert_shape(model: Any) -> ExpertShape | None:
-    """Of `model` with its adapter; None if it has no stacked experts."""
+    """The shape of the experts of `model` with its adapter; None if it has no stacked experts."""
     base = unwrap_peft(model)
     layers = [layer for layer in find_expert_layers(model) if layer.weights]
     if not layers:
@@ -96,7 +96,8 @@ def count_by_part(model: Any) -> dict[str, int]:
 
 
 def read_vision_shape(model: Any, base_counts: dict[str, int]) -> VisionShape | None:
-    """Of `model` with its adapter; None for a text model. `base_counts`: `count_by_part` without the adapter."""
+    """The shape of the vision tower of `model` with its adapter; None for a text model. `base_counts` is the result of
+    `count_by_part` without the adapter."""
     parts = find_parts(model)
     if not parts.non_language:
         return None

@@ -23,8 +23,10 @@ from lmray.config import Config
 from lmray.errors import ArtifactError, ConfigError
 from lmray.storage.files import write_json
 
-DYNAMIC, LONGROPE = "dynamic", "longrope"
-"""Types whose frequencies depend on the length of a sequence."""
+# The RoPE types whose frequencies depend on the length of a sequence.
+DYNAMIC = "dynamic"
+LONGROPE = "longrope"
+
 ROPE_SCALING_FILE = "rope_scaling.json"
 """File in an adapter's folder; absent without RoPE scaling."""
 FIELDS_BY_TYPE: dict[str, dict[str, Any]] = {

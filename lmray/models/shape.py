@@ -62,12 +62,12 @@ class ModelShape:
     layers: int
     hidden: int
     intermediate: int
-    """Without routed experts."""
+    """The width of the dense MLP; routed experts are not included."""
     heads: int
     query_width: int
     key_value_width: int
     vocabulary: int
-    """Of the output head; 0 for a pooling model."""
+    """The number of logits of the output head; 0 for a pooling model."""
     attention: str
     """The attention implementation, as `transformers` names it."""
     num_checkpointable_layers: int
@@ -153,30 +153,58 @@ def read_shape(
             _check_weights(folder, model)
             full_load_reason = find_full_load_reason(model, folder)
             model = with_head(model)
-            counts = count_by_part(model)
-            dense_width = _get_dense_width(model)
-            embeddings = {id(embedding.weight): embedding.weight.numel() for embedding in _list_embeddings(model)}
-            saved = count_saved_bytes(model, quantization, embeddings) if quantization else 0
-            loaded_bytes = sum(parameter.nbytes for parameter in model.parameters()) - saved
-            model = model if attach is None else attach(model)
+            base = _measure_base(model, quantization, full_load_reason)
+            if attach is not None:
+                model = attach(model)
+    return _measure_shape(model, config, base, quantization=quantization, pooling=pooling)
+
+
+@dataclass(frozen=True)
+class _BaseSizes:
+    """The sizes of a model that are read before its adapter is attached."""
+
+    counts: dict[str, int]
+    """The number of parameters of each part."""
+    dense_width: int
+    embeddings: dict[int, int]
+    """The number of parameters of each embedding matrix, by its `id`."""
+    quantization_savings: int
+    """The bytes by which quantization shrinks the weights."""
+    loaded_bytes: int
+    full_load_reason: str | None
+
+
+def _measure_base(model: Any, quantization: str | None, full_load_reason: str | None) -> _BaseSizes:
+    counts = count_by_part(model)
+    dense_width = _get_dense_width(model)
+    embeddings = {id(embedding.weight): embedding.weight.numel() for embedding in _list_embeddings(model)}
+    savings = count_saved_bytes(model, quantization, embeddings) if quantization else 0
+    loaded_bytes = sum(parameter.nbytes for parameter in model.parameters()) - savings
+    return _BaseSizes(counts, dense_width, embeddings, savings, loaded_bytes, full_load_reason)
+
+
+def _measure_shape(
+    model: Any, config: Any, base: _BaseSizes, *, quantization: str | None, pooling: PoolingTask | None
+) -> ModelShape:
+    """The shape of `model`, which has its head and adapter."""
     text_config = config.get_text_config()
     head = find_linear_head(model)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    base = sum(counts.values())
+    num_base = sum(base.counts.values())
     experts = read_expert_shape(model)
     return ModelShape(
-        base=base,
-        added=sum(parameter.numel() for parameter in model.parameters()) - base,
+        base=num_base,
+        added=sum(parameter.numel() for parameter in model.parameters()) - num_base,
         trained=sum(parameter.numel() for parameter in trained),
         trained_bytes=sum(parameter.nbytes for parameter in trained),
-        weights_bytes=sum(parameter.nbytes for parameter in model.parameters()) - saved,
-        embedding=sum(embeddings.values()),
+        weights_bytes=sum(parameter.nbytes for parameter in model.parameters()) - base.quantization_savings,
+        embedding=sum(base.embeddings.values()),
         layers=text_config.num_hidden_layers,
         hidden=text_config.hidden_size,
-        intermediate=_get_mlp_width(text_config) if experts is None else dense_width,
+        intermediate=_get_mlp_width(text_config) if experts is None else base.dense_width,
         **_describe_attention(text_config),
         model_type=config.model_type,
-        loaded_bytes=loaded_bytes,
+        loaded_bytes=base.loaded_bytes,
         is_quantized=quantization is not None,
         vocabulary=0 if pooling else text_config.vocab_size,
         attention=model.config._attn_implementation or "eager",
@@ -187,10 +215,10 @@ def read_shape(
         trained_norms=_count_trained_norms(model),
         **_find_unsupported_reasons(model, quantization),
         dynamic_rope_length=text_config.max_position_embeddings if uses_dynamic_rope(config) else None,
-        full_load_reason=full_load_reason,
+        full_load_reason=base.full_load_reason,
         experts=experts,
-        vision=read_vision_shape(model, counts),
-        **_group_adapted(model, embeddings),
+        vision=read_vision_shape(model, base.counts),
+        **_group_adapted(model, base.embeddings),
     )
 
 

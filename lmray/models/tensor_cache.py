@@ -35,7 +35,7 @@ class TensorCache:
     is_writable: bool = True
 
     def get(self, key: str) -> dict[str, torch.Tensor] | None:
-        """None if the entry is missing or damaged."""
+        """The tensors stored under `key`; None if the entry is missing or damaged."""
         with suppress(OSError, SafetensorError):
             return load_file(self._get_path(key))
 

@@ -179,8 +179,11 @@ class LowRankStack:
         if count > before:
             more = max(count, 2 * before) - before
             with torch.inference_mode(False):  # else `put` could not write to them
+                # Both are allocated before either is replaced, so that running out of memory changes neither.
                 b_SRO = _append_slots(self.b_SRO, more)
-                self.a_SIW, self.b_SRO = _append_slots(self.a_SIW, more), b_SRO  # on OOM, neither is replaced
+                a_SIW = _append_slots(self.a_SIW, more)
+                self.a_SIW = a_SIW
+                self.b_SRO = b_SRO
 
     def add(self, y_NO: torch.Tensor, x_NI: torch.Tensor, segments: Sequence[LoraSegment]) -> None:
         """Adds the adapters' outputs for `x_NI` to `y_NO`, in place."""

@@ -25,7 +25,7 @@ class TokenPath:
     """One example in a flattened tree."""
 
     indices: np.ndarray
-    """Of its tokens, by position."""
+    """The indices of the example's tokens in the flattened tree, by position."""
     num_shared: int = 0
     """Length of the prefix that belongs to an earlier example."""
 

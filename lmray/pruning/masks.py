@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Any, Literal
+from typing import Literal
 
 import torch
 
@@ -119,8 +119,15 @@ class PruningBudget:
     ) -> dict[UnitKind, torch.Tensor]:
         """Exportable masks of the highest `scores` within the budget, or within a larger `fraction`; see `project`."""
         target = self.remaining if fraction is None else fraction
-        limits: dict[str, Any] = {"multiple_of": self.multiple_of, "group_counts": self.group_counts}
-        return project(scores, self.sizes, target, shape=self.shape, importance=importance, **limits)
+        return project(
+            scores,
+            self.sizes,
+            target,
+            shape=self.shape,
+            importance=importance,
+            multiple_of=self.multiple_of,
+            group_counts=self.group_counts,
+        )
 
 
 def _uniform_counts(

@@ -30,8 +30,13 @@ class OneShot(MaskScheduler):
         self.calibration: Calibration | None = None
 
     def calibrate(self, gates: MaskGates, gradients_of: GradientFn) -> None:
-        wanted = {"with_influence": self.budget.layer_fraction < 1, "with_saliency": self.criterion == "taylor"}
-        self.calibration = calibrate(gates, gradients_of, self.ranks.all_reduce_tensor, **wanted)
+        self.calibration = calibrate(
+            gates,
+            gradients_of,
+            self.ranks.all_reduce_tensor,
+            with_influence=self.budget.layer_fraction < 1,
+            with_saliency=self.criterion == "taylor",
+        )
 
     def decide(self, step: int, gates: MaskGates, gradients_of: GradientFn) -> MaskDecision:
         scores = self._compute_scores(gates)

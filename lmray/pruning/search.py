@@ -197,7 +197,8 @@ class MaskSearch(MaskScheduler):
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         self.inputs = {kind: state[f"inputs.{kind}"].clone() for kind in UNIT_KINDS if f"inputs.{kind}" in state}
-        self.influence, self.dropped = state["influence"].clone(), state["dropped"].clone()
+        self.influence = state["influence"].clone()
+        self.dropped = state["dropped"].clone()
         weights = {key.removeprefix("generator."): state[key] for key in state if key.startswith("generator.")}
         self.generator.load_state_dict(weights)
         moments: dict[int, dict[str, Any]] = {}

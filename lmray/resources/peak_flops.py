@@ -39,7 +39,11 @@ def get_peak_flops(device: str, dtype: str) -> float:
 def find_gpu_flops(name: str, dtype: str, *, tf32: bool = False) -> float | None:
     """The table's peak FLOP/s of the GPU `name`, if it has them. A MIG instance is only a part of its GPU."""
     row = next((row for pattern, row in GPU_TFLOPS.items() if re.search(pattern, name) and "MIG" not in name), {})
-    tflops = row.get(("tf32" if tf32 else "float32") if dtype == "float32" else "half")
+    if dtype == "float32":
+        precision = "tf32" if tf32 else "float32"
+    else:
+        precision = "half"
+    tflops = row.get(precision)
     return tflops and tflops * 1e12
 
 

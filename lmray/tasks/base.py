@@ -52,7 +52,9 @@ class Task(ComponentConfig):
     @classmethod
     def __pydantic_init_subclass__(cls, **options: Any) -> None:
         super().__pydantic_init_subclass__(**options)
-        for name in () if cls.__module__.startswith("lmray.") or isinstance(cls.metrics, str) else cls.metrics:
+        if cls.__module__.startswith("lmray.") or isinstance(cls.metrics, str):
+            return
+        for name in cls.metrics:
             if not is_metric(f"eval.{name}"):
                 register_metric(f"eval.{name}", better="max", help=(cls.__doc__ or "").strip().partition("\n")[0])
 

@@ -38,8 +38,15 @@ class DecodeSpeed(Task):
         def seconds(count: int) -> float:
             start = time.perf_counter()
             with mixed_precision(model):
-                options = {"stop_token_ids": (), "batch_size": 1, "threads": torch.get_num_threads()}
-                generate(model, [prompt], max_new_tokens=count, adapter=active_adapter(model), **options)
+                generate(
+                    model,
+                    [prompt],
+                    max_new_tokens=count,
+                    adapter=active_adapter(model),
+                    stop_token_ids=(),
+                    batch_size=1,
+                    threads=torch.get_num_threads(),
+                )
             return time.perf_counter() - start
 
         seconds(2)  # warm-up: the first matmuls select their kernels

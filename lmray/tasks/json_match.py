@@ -38,7 +38,12 @@ class JsonMatch(Task):
 def _parse_json(completion: str) -> Any:
     """The JSON value of `completion`, or its tool calls: one as an object, several as an array."""
     calls = _CALL.findall(completion)
-    text = completion if not calls else calls[0] if len(calls) == 1 else f"[{','.join(calls)}]"
+    if not calls:
+        text = completion
+    elif len(calls) == 1:
+        text = calls[0]
+    else:
+        text = f"[{','.join(calls)}]"
     try:
         return json.loads(text.strip())
     except (ValueError, RecursionError):  # the latter for thousands of brackets

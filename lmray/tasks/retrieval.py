@@ -63,13 +63,19 @@ class Retrieval(Task):
         classes = dict[str, dict[str, float]]()
         judged = dict[str, dict[str, float]]()
         for row in (*(row for row in held_out if not row.is_class), *rows):
-            texts = [row.text] if row.text else [get_query(row)] if row.is_class else dict(list_documents(row))
+            if row.text:
+                texts = [row.text]
+            elif row.is_class:
+                texts = [get_query(row)]
+            else:
+                texts = [text for text, _ in list_documents(row)]
             corpus |= dict.fromkeys(texts)
             if row.is_class:
                 classes.setdefault(row.completion, {})[get_query(row)] = 1.0
         for row in held_out:
             gains = judged.setdefault(get_query(row), {})
-            for text, gain in classes.get(row.completion, {}).items() if row.is_class else list_documents(row):
+            documents = classes.get(row.completion, {}).items() if row.is_class else list_documents(row)
+            for text, gain in documents:
                 gains[text] = max(gain, gains.get(text, 0.0))
             if row.is_class:
                 gains.pop(get_query(row), None)

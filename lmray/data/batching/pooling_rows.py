@@ -59,8 +59,10 @@ class PoolingDataset(PackedDataset):
     @cached_property
     def classes(self) -> dict[str, list[int]]:
         """The rows of each class."""
+        if self._is_reranker:
+            return {}
         found = defaultdict[str, list[int]](list)
-        for row in np.flatnonzero(self._texts.sizes == 1).tolist() if not self._is_reranker else ():
+        for row in np.flatnonzero(self._texts.sizes == 1).tolist():
             found[self._get_example(row).messages[-1]["content"]].append(row)
         return dict(found)
 
@@ -145,16 +147,20 @@ def _tokenize_chunks(
             ):
                 if (longest := max(one.full_length for one in row)) > max_length:
                     if over_long == "error":
-                        limits = {"allowed": f"up to {max_length}", "hint": "set `data.over_long: truncate`"}
-                        raise DataError(example.where, f"has a text of {longest} tokens", **limits)
+                        found = f"has a text of {longest} tokens"
+                        hint = "set `data.over_long: truncate`"
+                        raise DataError(example.where, found, allowed=f"up to {max_length}", hint=hint)
                     too_long.append(source)
                 if longest <= max_length or over_long == "truncate":
                     kept += [
                         TokenizedExample(np.array(one.ids), np.arange(len(one.ids)) >= one.first_length) for one in row
                     ]
                     sources += [source] * len(row)
-            changed = {"truncated_S" if over_long == "truncate" else "dropped_S": np.array(too_long, np.int64)}
-            yield replace(TokenShard.from_examples(kept, sources), **changed)
+            shard = TokenShard.from_examples(kept, sources)
+            if over_long == "truncate":
+                yield replace(shard, truncated_S=np.array(too_long, np.int64))
+            else:
+                yield replace(shard, dropped_S=np.array(too_long, np.int64))
             counter.update(first + len(chunk))
 
 

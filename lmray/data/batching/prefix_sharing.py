@@ -101,12 +101,17 @@ def _build_tree(batch: Batch, spans: Sequence[slice], shared_E: np.ndarray, size
     stop = 0
     for number, span in enumerate(spans):
         row_start = number // size * length
-        is_first = number % size == 0
-        start, num_shared = (row_start, 0) if is_first else (stop, int(shared_E[number]))
+        if number % size == 0:  # the first example of a row has none before it to share with
+            start = row_start
+            num_shared = 0
+        else:
+            start = stop
+            num_shared = int(shared_E[number])
         stop = start + span.stop - span.start - num_shared
         own = np.arange(start, stop)
         path = np.concatenate([paths[-1].indices[:num_shared], own]) if num_shared else own
-        tree_ids[own], positions[own] = ids[span][num_shared:], np.arange(num_shared, len(path))
+        tree_ids[own] = ids[span][num_shared:]
+        positions[own] = np.arange(num_shared, len(path))
         ends[path] = stop - row_start
         indices[span] = path
         counts[path] += 1

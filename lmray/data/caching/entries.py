@@ -75,7 +75,7 @@ def _write(folder: Path, make: Callable[[Path], Mapping[str, Any]]) -> None:
 
 
 def _read(folder: Path, read: Callable[[Path, Mapping[str, Any]], _T]) -> _T | None:
-    """None if the entry is missing or corrupt."""
+    """The result of `read` for the entry in `folder`; None if the entry is missing or corrupt."""
     try:
         return read(folder, verify_manifest(folder))
     except (ArtifactError, SafetensorError, AttributeError, KeyError, TypeError, ValueError):

@@ -179,7 +179,8 @@ class ExampleStoreWriter:
         self._locations = RowLocationsBuilder()
         self._starts = array("q", [0])
         self._digests = bytearray()
-        self._file, self._contents = open(folder / ROWS_FILE, "wb"), ContentSpool(folder)  # noqa: SIM115
+        self._file = open(folder / ROWS_FILE, "wb")  # noqa: SIM115
+        self._contents = ContentSpool(folder)
 
     def __enter__(self) -> ExampleStoreWriter:
         return self

@@ -57,7 +57,10 @@ def read_content_with_images(content: Any, listed: Any, where: str) -> dict[str,
     parts = content if isinstance(content, list) else [content]
     if not listed and not any(map(_is_image, parts)):
         return {"content": read_content(content, where)}
-    images = list(listed) if isinstance(listed, list | tuple) else [listed] if listed else []
+    if isinstance(listed, list | tuple):
+        images = list(listed)
+    else:
+        images = [listed] if listed else []
     if isinstance(content, str) and content.count(IMAGE_MARK) == len(images):
         return {"content": content, "images": tuple(images)}
     texts = [IMAGE_MARK if _is_image(part) else remove_marks(_read_part(part, content, where)) for part in parts]
@@ -73,8 +76,15 @@ def _get_reference(part: dict[str, Any]) -> Any:
     """The image of a part of OpenAI, Anthropic or `transformers`; None if it is in the row's image column."""
     name = next((name for name in _IMAGE_FIELDS if part.get(name)), None)
     value = None if name is None else part[name]
-    encoded = value if name == "base64" else value.get("data") if isinstance(value, dict) else None
-    return {"bytes": encoded} if isinstance(encoded, str) and not encoded.startswith("data:") else encoded or value
+    encoded = None
+    if name == "base64":
+        encoded = value
+    elif isinstance(value, dict):
+        encoded = value.get("data")
+
+    if isinstance(encoded, str) and not encoded.startswith("data:"):
+        return {"bytes": encoded}
+    return encoded or value
 
 
 def read_content(content: Any, where: str) -> str:

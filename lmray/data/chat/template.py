@@ -30,8 +30,12 @@ if TYPE_CHECKING:
 Messages = Sequence[Turn]
 Tools = Sequence[dict[str, Any]] | None
 
-SYSTEM, TOOLS, TOOL_CALLS, PARALLEL_CALLS, TOOL_RESULT = "system", "tools", "tool_calls", "several", "tool"
-"""Template features: what a conversation may contain besides user and assistant text."""
+# Template features: what a conversation may contain besides user and assistant text.
+SYSTEM = "system"
+TOOLS = "tools"
+TOOL_CALLS = "tool_calls"
+PARALLEL_CALLS = "several"
+TOOL_RESULT = "tool"
 REASONING = REASONING_KEYS[0]
 NAME = "name"
 """The speaker's name on a user turn. It has no shim, because there is no common format for it."""
@@ -155,7 +159,9 @@ def drops_speaker_names(tokenizer: PreTrainedTokenizerBase, features: Collection
 
 def remove_template_shims(template: Any) -> Any:
     """The original `template`. Both render a conversation that needs no shim identically."""
-    for preamble in PREAMBLES if isinstance(template, str) else ():
+    if not isinstance(template, str):
+        return template
+    for preamble in PREAMBLES:
         template = template.removeprefix(preamble)
     return template
 

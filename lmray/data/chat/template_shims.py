@@ -66,4 +66,4 @@ SYSTEM = """\
 {%- endif %}
 """
 PREAMBLES = (REASONING, TOOLS, SYSTEM)
-"""In order of application: a later one may rewrite the output of an earlier one."""
+"""The shims, in order of application: a later one may rewrite the output of an earlier one."""

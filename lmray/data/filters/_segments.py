@@ -12,8 +12,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
-MAX_LENGTH, MAX_MATCH = 256, 128
-"""Maximum characters of a segment, and of a match with spaces. Longer segments are searched in overlapping windows."""
+MAX_LENGTH = 256
+"""Maximum characters of a segment. Longer segments are searched in overlapping windows."""
+MAX_MATCH = 128
+"""Maximum characters of a match with spaces."""
 _WORD = re.compile(r"(\S*)(\s?)")
 _INNER_SPACES = frozenset((" ", "\t"))
 """Whitespace that may occur within a number."""

@@ -48,8 +48,9 @@ class _RegexStream:
         self._kind = config.title
         self._replacement = config.replacement
         self._max_length = config.max_match_length
-        self._text, self._position = "", 0
+        self._text = ""
         """The held-back text, preceded by recently sent text for lookbehind."""
+        self._position = 0
 
     def push(self, piece: str, *, last: bool) -> tuple[str, list[str]]:
         text = self._text + piece

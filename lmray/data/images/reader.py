@@ -135,8 +135,10 @@ class ImageReader:
 
     def describe(self) -> str:
         """Where the images were, as part of the source's line in the plan."""
+        if not self.num_images:
+            return ""
         columns = ", ".join(f"`{column}`" for column in self.used_columns)
-        return "" if not self.num_images else f", images in column {columns}" if columns else ", images in turns"
+        return f", images in column {columns}" if columns else ", images in turns"
 
     def describe_unseen(self) -> list[str]:
         """Warnings of images that the rows point at and the model does not get, but for columns of a usual name."""

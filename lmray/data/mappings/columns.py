@@ -60,7 +60,7 @@ class Columns(ChatMapping):
         return Prompt((*self._read_system(row), *prompt), row.where, tools=get_tools(row, "tools"))
 
     def _read_user_turn(self, row: DataRow) -> dict[str, str]:
-        """For captions, the image alone is the prompt."""
+        """The user turn of `row`. For captions, the image alone is the prompt."""
         is_caption = self.image and row.value.get(self.image) and self.prompt == "prompt" and "prompt" not in row.value
         return {"role": "user", "content": "" if is_caption else read_cell(row, self.prompt)}
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from pydantic import model_validator
 
 from lmray.data.base import DataRow, Example, Mapping
@@ -42,11 +40,11 @@ class Retrieval(Mapping):
         if target in negatives:
             raise DataError(row.where, "has its positive among its negatives", hint="remove that negative")
         relevance = _read_relevance(row, self.label) if self.document and self.label else None
-        fields: dict[str, Any] = {"negatives": negatives, "relevance": relevance, "is_class": self.document is None}
-        return Example(turns, row.where, row.value, **fields)
+        is_class = self.document is None
+        return Example(turns, row.where, row.value, negatives=negatives, relevance=relevance, is_class=is_class)
 
     def _read_query(self, row: DataRow) -> str:
-        """Of a conversation, the last user turn."""
+        """The text of the row's query; if that column holds a conversation, its last user turn."""
         if isinstance(turns := row.value.get(self.query), list):
             asked = [turn.get("content") for turn in turns if isinstance(turn, dict) and turn.get("role") == "user"]
             row = DataRow(row.where, {self.query: asked[-1] if asked else turns})

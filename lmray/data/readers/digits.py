@@ -23,7 +23,7 @@ MAX_LEVEL = 16
 
 
 def find_version() -> str:
-    """Of scikit-learn. Raises DataError if that is not installed."""
+    """The version of scikit-learn, which supplies the digits. Raises DataError if that is not installed."""
     try:
         return version("scikit-learn")
     except PackageNotFoundError:

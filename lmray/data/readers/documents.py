@@ -19,8 +19,12 @@ from lmray.errors import ConfigError, DataError, LmrayError
 
 SEPARATORS = (r"(?<=\n\n)", r"(?<=[.!?]\s)|(?<=[。！？])", r"(?<=\n)", r"(?<=\s)", r"")
 """Where a text that is too long is split, best first: paragraphs, sentences, lines, words, characters."""
-MIN_SCAN_COVERAGE, MIN_PAGE_CHARS, MAX_STAMP_CHARS = 0.5, 60, 400
+MIN_SCAN_COVERAGE = 0.5
 """A page is a scan if pictures cover this much of it, and its text is shorter than a line, or short and repeated."""
+MIN_PAGE_CHARS = 60
+"""A page with less text than this has less than a line."""
+MAX_STAMP_CHARS = 400
+"""A repeated text that is shorter than this counts as a stamp on a scan."""
 _TABLE = re.compile(r"^(?P<header>.*\|.*\n *\|?(?: *:?-+:? *\|)+(?: *:?-+:?)?\n)(?P<rows>(?:.*\|.*\n)+)", re.MULTILINE)
 _EMBEDDED = re.compile(
     r"data:[\w/+.;=-]*;base64,(?:[\w+/=%-]{40,}\n(?=[\w+/=]{40,}|[\w+/=]+[)>\"']))*[\w+/=%-]*"  # also if wrapped

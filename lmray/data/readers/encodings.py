@@ -152,7 +152,8 @@ def _suggest_encodings(content: bytes, offset: int) -> str:
     word = _WORD.split(before)[-1] + _WORD.split(after)[0]
     is_eastern = 2 * sum(byte > 127 for byte in word) > len(word)
     readings: dict[str, str] = {}
-    for codec in _EASTERN if is_eastern else _WESTERN:
+    candidates = _EASTERN if is_eastern else _WESTERN
+    for codec in candidates:
         with suppress(UnicodeDecodeError):
             text = word.decode(codec)
             if text.isprintable():

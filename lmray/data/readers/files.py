@@ -71,7 +71,11 @@ def read_pieces(file: DataFile) -> Iterator[DataRow | RowBlock]:
         raise DataError(file.name, "has no header row", allowed=allowed, hint="remove `header_row`")
     read = _READERS.get(file.kind)
     if read is None:
-        hint = SPREADSHEET_HINT if file.kind in SPREADSHEETS else "extract it" if file.kind in ARCHIVES else None
+        hint = None
+        if file.kind in SPREADSHEETS:
+            hint = SPREADSHEET_HINT
+        elif file.kind in ARCHIVES:
+            hint = "extract it"
         raise DataError(file.name, f"unknown file type `{file.kind}`", allowed=" ".join(SUFFIXES), hint=hint)
     with _explain_file_errors(file.name):
         yield from read(file)
@@ -167,9 +171,10 @@ def _read_batches(
     first = 0
     try:
         for batch in read_batches():
-            for row in range(len(batch)) if batch.nbytes > MAX_ROW_BYTES else ():
-                if batch.slice(row, 1).nbytes > MAX_ROW_BYTES:
-                    raise make_size_error(f"{file.name}:{first + row + 1}")
+            if batch.nbytes > MAX_ROW_BYTES:  # otherwise none of its rows can be too large
+                for row in range(len(batch)):
+                    if batch.slice(row, 1).nbytes > MAX_ROW_BYTES:
+                        raise make_size_error(f"{file.name}:{first + row + 1}")
             yield ArrowRows(file.name, kind, first, batch)
             first += len(batch)
     except (pa.ArrowException, OSError) as error:
@@ -211,7 +216,7 @@ class ArrowRows:
             yield DataRow(f"{self.name}:{number}", drop_nested_nulls(value) if nested else value)
 
     def __reduce__(self) -> Any:
-        """In Arrow's stream format: a pickled slice would hold the whole batch that it was cut from."""
+        """Pickles in Arrow's stream format: a pickled slice would hold the whole batch that it was cut from."""
         stream = pa.BufferOutputStream()
         with pa.ipc.new_stream(stream, self.batch.schema) as writer:
             writer.write_batch(self.batch)

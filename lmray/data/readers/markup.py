@@ -45,9 +45,16 @@ def convert_html(html: str) -> str:
         tag.name = "div"
     for table in soup("table"):
         _unwrap_layout(table)
-    options = {"heading_style": "atx", "bullets": "-", "wrap": True, "wrap_width": None}
-    options |= {"escape_asterisks": False, "escape_underscores": False}
-    return _Converter(strip=["a", "img", "video", "b", "strong", "i", "em"], **options).convert_soup(soup)
+    converter = _Converter(
+        strip=["a", "img", "video", "b", "strong", "i", "em"],
+        heading_style="atx",
+        bullets="-",
+        wrap=True,
+        wrap_width=None,
+        escape_asterisks=False,
+        escape_underscores=False,
+    )
+    return converter.convert_soup(soup)
 
 
 class _Converter(MarkdownConverter):

@@ -26,7 +26,7 @@ _EXACT = Context(prec=400, rounding=ROUND_HALF_UP)
 
 
 def format_value(value: Any, code: str) -> str:
-    """Without the padding that only aligns a column."""
+    """The text of `value` in the number format `code`, without the padding that only aligns a column."""
     if isinstance(value, bool):
         return str(value).upper()
     sections = _split_sections(code)
@@ -104,8 +104,9 @@ def _fill_digits(size: Decimal, tokens: Tokens) -> str:
         parts[index] = fraction[position] if tokens[index] == "0" or int(fraction[position:]) else ""
     min_digits = next((len(whole) - position for position, index in enumerate(whole) if tokens[index] == "0"), 0)
     digits = list(integer.lstrip("0").zfill(min_digits))
-    for position in range(len(digits) - 4, -1, -3) if is_grouped else ():
-        digits[position] += ","
+    if is_grouped:
+        for position in range(len(digits) - 4, -1, -3):
+            digits[position] += ","
     for index in reversed(whole):
         parts[index] = digits.pop() if digits else ""
     if places:
@@ -130,7 +131,10 @@ def _format_fraction(size: Decimal, tokens: Tokens, match: re.Match[str]) -> str
     denominator = int(match[3]) if is_fixed else Fraction(size).limit_denominator(10 ** len(match[3]) - 1).denominator
     numerator = int(_EXACT.to_integral_value(size * denominator))
     whole, numerator = divmod(numerator, denominator) if match[1] else (0, numerator)
-    fraction = f"{numerator}/{denominator}" if numerator or not match[1] else "" if whole else "0"
+    if numerator or not match[1]:
+        fraction = f"{numerator}/{denominator}"
+    else:
+        fraction = "" if whole else "0"
     before = _fill_digits(Decimal(whole), tokens[: match.start(2)])
     return before + fraction + "".join(map(_to_literal, tokens[match.end() :]))
 

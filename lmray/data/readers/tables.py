@@ -20,7 +20,7 @@ MAX_HEADER_SEARCH = 20
 SEPARATOR_LINE = "sep="
 """Excel's delimiter declaration, on a line above the header."""
 _NUMBER = re.compile(r"[^\w]*\d[\d\W]*")
-"""Also a date or an amount."""
+"""Matches a number, and also a date or an amount."""
 
 
 @dataclass(frozen=True)

@@ -116,7 +116,9 @@ class PlaceholderCheck:
         with suppress(ArtifactError):  # a processor that cannot be loaded is no obstacle to text
             if self._error is None and any(text and processor.placeholder in text for text in texts):
                 found = f"has `{processor.placeholder}` in its text, which the model would take for an image"
-                hint = "remove it" + ", or set `model.split_special_tokens: true`" * (example.text is None)
+                hint = "remove it"
+                if example.text is None:
+                    hint += ", or set `model.split_special_tokens: true`"
                 self._error = DataError(example.where, found, hint=hint)
         if self.has_images and self._error is not None:
             raise self._error

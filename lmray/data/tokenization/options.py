@@ -13,7 +13,7 @@ class TokenizeOptions:
     """Options from a job and its model. The field names are hashed into the cache key."""
 
     max_length: int | None
-    """None: no limit, for examples that are concatenated and chunked later."""
+    """The most tokens of an example. None means no limit, for examples that are concatenated and chunked later."""
     over_long: str = "drop"
     mask_history: bool = False
     stop_token_ids: tuple[int, ...] = ()

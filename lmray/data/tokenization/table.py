@@ -35,7 +35,7 @@ class TokenizedExample:
     extras: Mapping[str, np.ndarray] = field(default_factory=dict)
     """Method-specific arrays by name, with one value per example or per supervised token."""
     images: tuple[Image, ...] = ()
-    """In the order of their tokens."""
+    """The example's images, in the order of their tokens."""
 
     def __post_init__(self):
         for name in ("input_ids", "labels"):

@@ -140,9 +140,12 @@ def _write_gguf_adapter(artifacts: Artifacts, artifact: Artifact, target: Path, 
         hint = "merge it: `--format gguf`"
         raise ArtifactError(f"artifact `{artifact.ref}`", found, hint=hint)
     target.mkdir()
-    options = {"name": artifact.name, "type": "f32" if type == "auto" else type}
     write_gguf_adapter(
-        artifacts.checkout(artifact), load_empty_model(base), target / f"{artifact.name}.gguf", **options
+        artifacts.checkout(artifact),
+        load_empty_model(base),
+        target / f"{artifact.name}.gguf",
+        name=artifact.name,
+        type="f32" if type == "auto" else type,
     )
 
 

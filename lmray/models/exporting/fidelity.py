@@ -51,7 +51,7 @@ class Fidelity:
     """Fraction of the positions at which both have the same most likely token."""
     num_tokens: int
     dtype: str
-    """In which both were computed."""
+    """The dtype in which both models were run."""
 
     def __str__(self) -> str:
         return f"KL {self.kl:.2g}, top-1 agreement {self.top1_agreement:.1%}, on {self.num_tokens} sampled tokens"

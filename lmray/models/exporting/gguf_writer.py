@@ -49,7 +49,7 @@ class GgufTypes:
     matrix: GGMLQuantizationType
     file: LlamaFileType
     fallback: GGMLQuantizationType
-    """For matrices whose row length is not a multiple of the quantization block."""
+    """The type of matrices whose row length is not a multiple of the quantization block."""
 
 
 _F16 = GGMLQuantizationType.F16

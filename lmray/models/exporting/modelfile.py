@@ -18,8 +18,10 @@ from lmray.logs import get_logger
 from lmray.models.loading.load import load_tokenizer, read_stop_token_ids
 
 MODELFILE = "Modelfile"
-START, END = "start", "end"
-"""Stand for roles before the first message and after the last; the separator before `END` is the generation prompt."""
+START = "start"
+"""Stands for a role before the first message."""
+END = "end"
+"""Stands for a role after the last message; the separator before it is the generation prompt."""
 SYSTEM_PROMPT = "prompt"
 """Stands for the role of a system message that comes first, which some templates put into the first user turn."""
 _ROLES = ("system", "user", "assistant", "tool")

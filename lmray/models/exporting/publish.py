@@ -51,15 +51,23 @@ def publish(
     location = HubLocation.parse(target)
     if not target.startswith(HUB_PREFIX) or location.folder or location.revision:
         raise ArtifactError(f"--push {target}", "is not a repository", allowed=f"{HUB_PREFIX}OWNER/NAME")
-    format = format or ("peft" if artifact.kind == "adapter" else "gguf" if artifact.gguf_file else "hf")
+    if not format:
+        if artifact.kind == "adapter":
+            format = "peft"
+        elif artifact.gguf_file:
+            format = "gguf"
+        else:
+            format = "hf"
     check_export_options(artifact, format, dtype, gguf_type)
     with translate_hub_errors(location):
         if get_token() is None:
             raise ArtifactError(str(location), "cannot be written without a token", hint=LOGIN_HINT)
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch, "files")
-        options: dict[str, Any] = {"dtype": dtype, "gguf_type": gguf_type, "compare": compare, "progress": progress}
-        if (fidelity := export(artifacts, artifact, folder, format, **options)) is not None:
+        fidelity = export(
+            artifacts, artifact, folder, format, dtype=dtype, gguf_type=gguf_type, compare=compare, progress=progress
+        )
+        if fidelity is not None:
             logger.info(f"{gguf_type} against the original: {fidelity}")
         card = ModelCard(artifacts, artifact, location.repo, format, folder)
         _remove_local_paths(folder, card.base.id)

@@ -41,7 +41,7 @@ class Targets:
 
     ids_N: torch.Tensor
     indices_N: torch.Tensor
-    """Their indices in the flattened batch."""
+    """The indices of the supervised tokens in the flattened batch."""
     length: int
     """T of the batch."""
 

@@ -59,16 +59,16 @@ class PackingSupport:
     """The mechanisms by which an architecture isolates packed examples."""
 
     isolates_by_mask: bool = True
-    """With mask-based attention: `eager`, `sdpa`, `flex_attention`."""
+    """Whether packed examples are isolated with mask-based attention: `eager`, `sdpa`, `flex_attention`."""
     isolates_by_cu_seqlens: bool = True
-    """With FlashAttention, which the architecture supports and passes the example boundaries to."""
+    """Whether the architecture supports FlashAttention, and passes it the boundaries of packed examples."""
     has_flash: bool = True
     is_recurrent: bool = False
     """Whether layers other than attention mix the tokens of a sequence."""
     flash_limitation: str | None = None
     """A property of its attention that FlashAttention 2 does not support."""
     traits: AttentionTraits | None = field(default=None, compare=False)
-    """None if its attention does not go through the interface of `transformers`."""
+    """What the model passes to its attention; None if that does not go through the interface of `transformers`."""
     varlen_limitation: str | None = field(default=_UNSUPPORTED, compare=False)
     """The reason it cannot use `varlen` attention."""
     flex_limitation: str | None = field(default=_UNSUPPORTED, compare=False)

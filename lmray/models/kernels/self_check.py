@@ -20,7 +20,7 @@ from lmray.models.quiet import quiet
 
 VOCAB_SIZE = 256
 WINDOW = 5
-"""So short that a window of one token more or less is far beyond rounding."""
+"""The sliding window of the check. It is so short that one token more or less changes far more than rounding does."""
 MARGIN = 4.0
 """Two correct computations round independently, so one may err this many times as much as the other."""
 MAX_COMPARED_ELEMENTS = 2**22
@@ -89,7 +89,7 @@ def find_mismatch(
 
 
 def _make_random_model(config: Any, dtype: torch.dtype, device: str) -> Any:
-    """Its activations are of order one, so that attention is far from uniform."""
+    """A model with random weights whose activations are of order one, so that attention is far from uniform."""
     with quiet(), torch.device(device):
         model: Any = AutoModelForCausalLM.from_config(config, dtype=dtype, attn_implementation="eager")
     for weight in model.parameters():

@@ -169,9 +169,12 @@ def _find_parameter_shapes(base: nn.Module, config: LoraConfig) -> dict[str, tup
     """The factors of `target_parameters` by name. PEFT stacks the experts' factors along the rank, and wraps a module
     once for each of its matrices, the first one innermost."""
     targets = tuple(f".{target}" for target in config.target_parameters or ())
+    if not targets:
+        return {}
+
     ranks = config.rank_pattern or {}
     shapes: dict[str, tuple[int, int]] = {}
-    for path, module in base.named_modules() if targets else ():
+    for path, module in base.named_modules():
         name = path.replace(".base_layer", "")
         own = dict(module.named_parameters(recurse=False))
         matched = [key for key in own if f".{name}.{key}".endswith(targets) and own[key].dim() in (2, 3)]

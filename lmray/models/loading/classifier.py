@@ -41,8 +41,8 @@ def add_score_head(model: Any) -> Any:
         raise ConfigError("method.name", f"`transformers` has no sequence classifier for {name}") from None
     if "score.weight" not in names or not names - {"score.weight"} <= model.state_dict().keys():
         raise ConfigError("method.name", f"the weights of {name} and of its classifier have different names")
-    like_head = {"dtype": head.weight.dtype, "device": head.weight.device}
-    scores = torch.nn.Linear(head.in_features, 1, bias=False, **like_head).requires_grad_(False)
+    scores = torch.nn.Linear(head.in_features, 1, bias=False, dtype=head.weight.dtype, device=head.weight.device)
+    scores.requires_grad_(False)
     torch.nn.init.zeros_(scores.weight)
     model.set_output_embeddings(scores)
     model.all_tied_weights_keys = {}
@@ -99,7 +99,8 @@ def to_classifier(model: Any) -> Any:
 
 def _make_config(config: Any) -> Any:
     changed = deepcopy(config)
-    changed.num_labels, changed.pad_token_id = 1, get_classifier_pad_id(config)
+    changed.num_labels = 1
+    changed.pad_token_id = get_classifier_pad_id(config)
     changed.get_text_config().pad_token_id = changed.pad_token_id
     return changed
 

@@ -40,7 +40,7 @@ _SNAPSHOT = re.compile(r"/models--(?P<repo>[^/]+)/snapshots/(?P<commit>[0-9a-f]{
 
 class TensorHeader(NamedTuple):
     dtype: str
-    """As safetensors writes it: `BF16`."""
+    """The dtype's name as safetensors writes it: `BF16`."""
     shape: tuple[int, ...]
 
 

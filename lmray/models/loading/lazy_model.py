@@ -169,15 +169,17 @@ def load_lazy_model(
 ) -> LazyModel:
     """The model of `load_model`, with lazy weights. If they cannot be read one by one, warns and loads them all, with
     `progress`. Raises what `load_model` raises, as does reading a weight."""
-    options: dict[str, Any] = {"trust_remote_code": trust_remote_code, "rope_scaling": rope_scaling}
-    empty = load_empty_model(fetch_weights(folder), dtype=dtype, **options)
+    empty = load_empty_model(
+        fetch_weights(folder), dtype=dtype, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling
+    )
     check_not_prequantized(empty.config, folder)
     if reason := find_full_load_reason(empty, folder):
         size = human_bytes(sum(weight.nbytes for weight in empty.parameters()))
         logger.warning("the model in %s is loaded whole, into %s of host memory: %s", folder, size, reason)
         with track_loading(progress):
-            return LazyModel(load_model(folder, dtype, **options))
-    deferred = DeferredModel(folder, dtype, **options)
+            return LazyModel(load_model(folder, dtype, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling))
+
+    deferred = DeferredModel(folder, dtype, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
     lazy = LazyModel(deferred.model)
     for name, weight in deferred.model.named_parameters():
         swap_tensors(weight, lazy.make_weight(weight, partial(_read_stored, deferred, name)))

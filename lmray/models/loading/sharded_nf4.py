@@ -42,8 +42,13 @@ class ShardedNf4Linear(torch.nn.Linear):
         if len(rows_OI):
             packed, state = functional.quantize_4bit(rows_OI, quant_type="nf4", quant_storage=weight.dtype)
             absmax = state.absmax
-        layout: dict[str, Any] = {"shape": torch.Size((self.out_features, num_blocks)), "stride": (num_blocks, 1)}
-        scales = DTensor.from_local(absmax.view(-1, num_blocks), weight.device_mesh, weight.placements, **layout)
+        scales = DTensor.from_local(
+            absmax.view(-1, num_blocks),
+            weight.device_mesh,
+            weight.placements,
+            shape=torch.Size((self.out_features, num_blocks)),
+            stride=(num_blocks, 1),
+        )
         absmax = scales.full_tensor().flatten()
         offset = absmax.mean()
         absmax, state2 = functional.quantize_blockwise(absmax - offset, blocksize=NF4_BLOCKS_PER_SCALE)

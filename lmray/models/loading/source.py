@@ -36,8 +36,10 @@ if TYPE_CHECKING:
 
 WEIGHTS = (".gguf", ".safetensors")
 PICKLES = ("*.bin", "*.pt", "*.pth", "*.pkl", "*.ckpt")
-CONVERTED, MERGED = "converted-2", "merged-1"
-"""Cache subfolders of converted and merged models; bump a number when the conversion or the merge changes."""
+CONVERTED = "converted-2"
+"""The cache subfolder of converted models; bump its number when the conversion changes."""
+MERGED = "merged-1"
+"""The cache subfolder of merged models; bump its number when the merge changes."""
 MERGED_UNTIED = "merged-2"
 """Version in the digest of a merged model with untied embeddings, which differs from what earlier merges produced."""
 ARTIFACT_PREFIX = "artifact:"
@@ -51,7 +53,7 @@ class ResolvedModel:
     """A model resolved to a local folder."""
 
     source: str
-    """As written in the job; an artifact is pinned to its version."""
+    """The model's source as written in the job; an artifact is pinned to its version."""
     revision: str | None
     """The commit of a Hub model."""
     folder: Path
@@ -69,7 +71,7 @@ class ResolvedModel:
     """The source's own folder, if `folder` is a derived copy."""
 
     def find_image_processor(self, *, trust_remote_code: bool = False) -> ImageProcessor | None:
-        """None for a text-only model."""
+        """The model's image processor; None for a text-only model."""
         from lmray.models.vision.processor import ImageProcessor
 
         return ImageProcessor.find(self.folder, trust_remote_code=trust_remote_code)

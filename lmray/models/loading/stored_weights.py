@@ -169,7 +169,8 @@ class StoredWeights:
         converter = deepcopy(source.converter)  # it collects the tensors
         stacks = isinstance(converter.operations[0], MergeModulelist)
         for pattern, keys in source.keys.items():
-            for key in keys[rows] if stacks else keys:
+            needed_keys = keys[rows] if stacks else keys  # each key of a stack is one of its rows
+            for key in needed_keys:
                 converter.add_tensor(source.name, key, pattern, read(key, ALL_ROWS if stacks else rows))
         model = SimpleNamespace(config=self._config, get_parameter=lambda name: self._expected[name][rows])
         converted = converter.convert(source.name, model=model, config=self._config)

@@ -33,7 +33,7 @@ DTYPE_NAMES = {
     torch.uint8: "U8",
     torch.bool: "BOOL",
 }
-"""In the order in which safetensors lays tensors out, which keeps them aligned."""
+"""The names of dtypes, in the order in which safetensors lays tensors out, which keeps them aligned."""
 ReadWeight = Callable[[str, int], torch.Tensor | None]
 """Takes a weight's name and the rank that writes it. Returns the whole weight on that rank, in any dtype."""
 Write = Callable[[Callable[[], object]], object]

@@ -33,7 +33,7 @@ class PoolingSpec:
     max_length: int
     """Tokens of a text or a pair, with its prompt and special tokens."""
     prompts: Mapping[Role | None, str]
-    """By a text's role; None is for a text without one."""
+    """The prompt for each role of a text; None is for a text without one."""
     lowercases: bool = False
     normalizes: bool = False
     has_sigmoid: bool = False

@@ -37,7 +37,7 @@ class Image:
     digest: str
     """SHA-256 of the file's bytes."""
     width: int
-    """In pixels, with the EXIF orientation applied."""
+    """The width in pixels, with the EXIF orientation applied."""
     height: int
     source: Path | bytes = field(compare=False, repr=False)
     """The file, or its bytes."""

@@ -31,9 +31,12 @@ _ATTRIBUTE = "lmray_image_inputs"
 _TOKEN_TYPES = ("mm_token_type_ids", "token_type_ids")
 """Arguments that mark image tokens, for M-RoPE or for bidirectional attention within an image."""
 _GRID = "image_grid_thw"
-_STACKED, _LISTED, _DEEPSTACK = "stacked", "listed", "deepstack."
-"""Keys of `Features`: the embeddings of a model that takes one tensor for all images, or a list with one for each; and
-the prefix of those that are added to the first decoder layers (Qwen3-VL)."""
+_STACKED = "stacked"
+"""The key in `Features` of the embeddings of a model that takes one tensor for all images."""
+_LISTED = "listed"
+"""The key in `Features` of the embeddings of a model that takes a list with one tensor for each image."""
+_DEEPSTACK = "deepstack."
+"""The prefix of the keys of embeddings that are added to the first decoder layers (Qwen3-VL)."""
 DUMMY_SIZE = (64, 64)
 
 

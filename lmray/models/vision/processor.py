@@ -76,10 +76,16 @@ class ImageProcessor:
         """The processor's output for one image and its placeholder: `pixel_values`, `input_ids` and the like."""
         pixels = image.decode() if isinstance(image, Image) else image
         processor = _load(self)
-        options = {"add_special_tokens": False, "return_text_replacement_offsets": True, "return_tensors": "pt"}
         try:
             with _LOCK:
-                return dict(processor(text=[processor.image_token], images=[[pixels]], **options))
+                processed = processor(
+                    text=[processor.image_token],
+                    images=[[pixels]],
+                    add_special_tokens=False,
+                    return_text_replacement_offsets=True,
+                    return_tensors="pt",
+                )
+                return dict(processed)
         except ValueError as error:
             found = f"is rejected by the model's processor: {error}"
             raise DataError(f"an image of {pixels.width} x {pixels.height} pixels", found) from None

@@ -62,9 +62,10 @@ class EngineJudge:
     def __init__(self, config: JudgeConfig, *, storage: str | None, device: str):
         judge = find_judge_model(config, storage)
         (dtype, _) = resolve_dtype("auto", device)
-        options = {"dtype": dtype, "device": device, "quantization": config.quantization}
         with torch.random.fork_rng(devices=[]):  # training must not depend on whether a judge was loaded
-            model = load_model_for_engine(judge.engine, judge.resolved.folder, **options)
+            model = load_model_for_engine(
+                judge.engine, judge.resolved.folder, dtype=dtype, device=device, quantization=config.quantization
+            )
         is_rank = torch.distributed.is_initialized() and device.startswith("cuda")  # which sees its peers' GPUs too
         self._engine = judge.engine.start_on(
             Placement(device=device if is_rank else None),

@@ -173,8 +173,10 @@ def _read_verdict(reply: Reply, *, is_pairwise: bool) -> str | None:
 
 
 def _read_replies(path: Path) -> dict[str, Reply]:
+    if not path.is_file():
+        return {}
     replies = dict[str, Reply]()
-    for line in path.read_bytes().split(b"\n") if path.is_file() else ():
+    for line in path.read_bytes().split(b"\n"):
         with suppress(ValueError, TypeError):
             key, text, failure = json.loads(line)
             replies[key] = text, failure

@@ -235,8 +235,11 @@ def find_data_warnings(facts: DataFacts) -> list[str]:
         warnings.append(str(SkippedRows.from_dict(facts["bad_rows"])))
     warnings += _describe_findings(facts["findings"], facts["row_counts"])
     if "pooling" in facts:
-        dropped = f"{facts['dropped']} rows have a text of over {facts['max_length']} tokens, and are dropped"
-        return warnings + [f"{dropped}: `data.over_long: truncate` keeps them"] * bool(facts["dropped"])
+        if facts["dropped"]:
+            dropped = f"{facts['dropped']} rows have a text of over {facts['max_length']} tokens, and are dropped"
+            warnings.append(f"{dropped}: `data.over_long: truncate` keeps them")
+        return warnings
+
     if num_without_eos := count - facts["stop"]["examples"] - facts.get("replay", {}).get("without_eos", 0):
         warnings.append(f"{num_without_eos} of {count} examples do not end with the EOS token: raise `data.max_length`")
     if facts["bos"]["doubled"]:

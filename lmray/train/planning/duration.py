@@ -35,14 +35,14 @@ def estimate_flops(
     """The plan's `flops`, without those of a vision tower. `data`: the plan's."""
     row_tokens = data["train_tokens"] / data["rows"]
     supervised = rows_per_step * data["supervised_tokens"] / data["rows"]
-    sizes = {"tokens": rows_per_step * row_tokens, "supervised": supervised, "seq_length": row_tokens}
-    step = count_step_flops(shape, **sizes)
+    tokens = rows_per_step * row_tokens
+    step = count_step_flops(shape, tokens=tokens, supervised=supervised, seq_length=row_tokens)
     validation = count_forward_flops(shape, tokens=data["eval_tokens"])
     passes = 1 + (steps - 1) // job.train.eval_steps if job.train.eval_steps else 1
     passes += 2 * bool(job.evaluate.tasks and job.evaluate.base)  # the base model, and the tuned model per example
     total = job.method.estimate_step_cost(steps) * step + passes * validation
     if teacher is not None and (config := job.method.teacher_config):
-        teacher_step = _count_teacher_flops(teacher, **sizes)
+        teacher_step = _count_teacher_flops(teacher, tokens=tokens, supervised=supervised, seq_length=row_tokens)
         step += teacher_step
         total += teacher_step * (min(steps, data["rows"] / rows_per_step) if config.is_cached else steps)
     return {"step": step, "eval": validation, "total": total, **count_token_flops(job, shape, data)}

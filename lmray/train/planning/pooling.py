@@ -31,9 +31,9 @@ def prepare_pooling(job: TrainJob, model: ResolvedModel) -> dict[str, Any]:
     encoder = TextEncoder(read_pooling_spec(model.folder, task, job.model), tokenizer)
     examples = read_retrieval_examples(job.data)
     check_tasks(job.evaluate.tasks, examples.eval)
-    options: Any = {"max_length": min(job.data.max_length, encoder.spec.max_length), "over_long": job.data.over_long}
-    train, rows = tokenize_rows(encoder, examples.train, **options)
-    validation, held_out = tokenize_rows(encoder, examples.eval, **options)
+    max_length = min(job.data.max_length, encoder.spec.max_length)
+    train, rows = tokenize_rows(encoder, examples.train, max_length=max_length, over_long=job.data.over_long)
+    validation, held_out = tokenize_rows(encoder, examples.eval, max_length=max_length, over_long=job.data.over_long)
     held_out.positives = rows
     if task == "rerank" and all(label == 1 for row in examples.train for _, label in list_documents(row)):
         hint = "add a column `label` with 0 for irrelevant documents, or a column `negative`"

@@ -26,7 +26,7 @@ class PrefixPlan:
 
     reason: str
     sharing: PrefixSharing | None = None
-    """None if it is off."""
+    """The settings of prefix sharing; None if it is off."""
     saved_fraction: float = 0.0
     """Expected fraction of the training tokens that is not computed; 0 for rollouts, whose lengths are unknown."""
 

@@ -47,7 +47,7 @@ class Preflight:
     """Shortest, likely, longest."""
     total_seconds: tuple[float, float, float]
     cost: tuple[float, float, float] | None
-    """In the currency of `resources.price_per_worker_hour`."""
+    """The cost of each of `total_seconds`, in the currency of `resources.price_per_worker_hour`."""
     warnings: tuple[str, ...]
     efficiency: Efficiency = EFFICIENCY
 

@@ -47,9 +47,12 @@ def describe_quantization(job: TrainJob, prepared: PreparedTraining) -> dict[str
             hint = f"set `method.multiple_of={size}`, or use `w8a8`"
             widths |= {method.multiple_of, sizes.heads_per_group * sizes.head_dim}
             size = choose_group_size(widths, where=WHERE, hint=hint)
-        text += f" in groups of {'at least ' * job.method.prunes}{size}"
-    rows = f", calibrated on up to {job.output.calibration_rows} training sequences" * (scheme in CALIBRATED_SCHEMES)
-    return {"result": text + rows}
+            text += f" in groups of at least {size}"
+        else:
+            text += f" in groups of {size}"
+    if scheme in CALIBRATED_SCHEMES:
+        text += f", calibrated on up to {job.output.calibration_rows} training sequences"
+    return {"result": text}
 
 
 def check_quantizer(job: TrainJob) -> None:
