@@ -40,9 +40,13 @@ class RayCluster:
     def __init__(self, get_address: Address):
         self._get_address = get_address
 
-    def list_endpoints(self) -> list[dict[str, Any]]:
-        address = self._get_address()
-        return [] if address is None else _read_endpoints(address)
+    def describe_endpoints(self) -> dict[str, Any]:
+        if (address := self._get_address()) is None:
+            return {"data": [], "error": None}
+        try:
+            return {"data": _read_endpoints(address), "error": None}
+        except LmrayError as error:
+            return {"data": [], "error": str(error)}
 
     def describe(self, store: Store) -> dict[str, Any]:
         stored, num_older = read_stored_jobs(store, limit=MAX_RECORDS)

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from fastapi import Request
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.errors import DataError, LmrayError
+from lmray.errors import DataError
 from lmray.runs.storage import pull_named_run
 from lmray.serve.http.audit import audit, get_actor
 from lmray.storage.store import Store
@@ -27,8 +27,8 @@ class Cluster(Protocol):
         """Its resources, and its `jobs` together with those that `store` records. A failure is in `error`."""
         ...
 
-    def list_endpoints(self) -> list[dict[str, Any]]:
-        """Its endpoints. Raises LmrayError if it does not respond."""
+    def describe_endpoints(self) -> dict[str, Any]:
+        """Its endpoints, in `data`. A failure to list them is in `error`."""
         ...
 
     def stop(self, id: str) -> str:
@@ -94,14 +94,7 @@ class ClusterRoutes:
 
     async def list_endpoints(self, http: Request) -> dict[str, Any]:
         authorize_admin(http)
-
-        def describe() -> dict[str, Any]:
-            try:
-                return {"data": self._cluster.list_endpoints(), "error": None}
-            except LmrayError as error:
-                return {"data": [], "error": str(error)}
-
-        return await call_store(describe)
+        return await call_store(self._cluster.describe_endpoints)
 
     def _pull(self, name: str) -> Path:
         storage = pull_named_run(name, self._store.location)
