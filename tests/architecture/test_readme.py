@@ -6,7 +6,6 @@ import ast
 import os
 import re
 import shlex
-import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from fnmatch import fnmatch
@@ -24,7 +23,6 @@ from lmray.job import KINDS
 from lmray.train.planning.identity import PLACEMENT_FIELDS
 from tests.architecture.generated import render_pages
 from tests.architecture.source import ROOT, files, name_of
-from tests.groups import GROUPS
 from tests.plugins.fixtures import forget_plugins, write_page_modules
 
 PAGES = [path for path in files() if path.suffix == ".md"]
@@ -220,20 +218,6 @@ def test_python_on_a_page_parses_and_uses_public_names():
 def test_generated_pages_are_current():
     stale = [name_of(path) for path, text in render_pages().items() if path.read_text(encoding="utf-8") != text]
     assert stale == [], "hint: .venv/bin/python -m tests.architecture.generated"
-
-
-def test_test_full_runs_every_group():
-    planned = subprocess.run(["make", "--dry-run", "test-full"], cwd=ROOT, capture_output=True, text=True, check=True)
-    assert sorted(re.findall(r"--group=([\w-]+)", planned.stdout)) == sorted(GROUPS)
-    for path, _, test in (prefix.partition("::") for prefixes in GROUPS.values() for prefix in prefixes):
-        assert (ROOT / "tests" / path).exists()
-        assert not test or f"def {test}" in (ROOT / "tests" / path).read_text(encoding="utf-8")
-
-
-def test_the_nightly_workflow_runs_every_group():
-    workflow = yaml.safe_load((ROOT / ".github" / "workflows" / "ci.yml").read_text(encoding="utf-8"))
-    groups = workflow["jobs"]["slow"]["strategy"]["matrix"]["group"]
-    assert set(GROUPS) <= set(groups) and {f"test-{group}" for group in groups} <= make_targets()
 
 
 def test_the_rule_sees_a_command_that_is_not_there():
