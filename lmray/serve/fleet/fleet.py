@@ -27,7 +27,7 @@ class Replicas(Protocol):
     """The replicas of one model; the implementation picks one for each request."""
 
     def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
-        """Raises RemoteError if the replica died or none responds."""
+        """Streams the tokens of `request` from one replica. Raises RemoteError if it died or none responds."""
         ...
 
     async def call_all(self, method: str, *arguments: Any) -> list[Any]:
@@ -49,7 +49,7 @@ class Fleet:
         observe: Observer | None = None,
         clock: Callable[[], float] = time.monotonic,
     ):
-        """`merged`: merged models, whose own replicas serve no adapters."""
+        """`merged` holds the replicas of each merged model, by its name. Those serve no adapters."""
         self.replicas = replicas
         self.catalog = catalog
         self.canaries = canaries
@@ -61,7 +61,8 @@ class Fleet:
 
     async def ready(self) -> None:
         """Raises RemoteError while no replica runs, unless the model scales to zero: a request then starts one."""
-        for name, stats in (await self._stats_cache.get()).items():
+        stats_by_model = await self._stats_cache.get()
+        for name, stats in stats_by_model.items():
             if not stats and self._min_replicas > 0:
                 raise RemoteError(name or "endpoint", "no replica is running", hint="wait for one to start")
 
@@ -72,13 +73,17 @@ class Fleet:
 
     async def stats(self) -> list[dict[str, Any]]:
         """Each replica's engine stats from the last poll, with its time as `seen_s`. Raises LmrayError."""
-        return [replica for stats in (await self._stats_cache.get()).values() for replica in stats]
+        stats_by_model = await self._stats_cache.get()
+        return [replica for stats in stats_by_model.values() for replica in stats]
 
     async def get_merged_versions(self) -> dict[str, list[str]]:
-        """Merged model -> the `NAME@VERSION`s that its replicas serve: several during a rolling update, none without
-        replicas. Raises LmrayError."""
-        stats = await self._stats_cache.get()
-        return {name: sorted({replica["version"] for replica in stats[name]}) for name in self._merged}
+        """For each merged model, the `NAME@VERSION`s that its replicas serve: several during a rolling update, none
+        without replicas. Raises LmrayError."""
+        stats_by_model = await self._stats_cache.get()
+        versions = {}
+        for name in self._merged:
+            versions[name] = sorted({replica["version"] for replica in stats_by_model[name]})
+        return versions
 
     async def stream(self, request: Request, group: RequestGroup | None = None) -> AsyncGenerator[TokenEvent, None]:
         """Streams the tokens of `request`, with the retries of `lmray.serve.fleet.retry`. Closing it cancels the
@@ -87,7 +92,8 @@ class Fleet:
         is_merged = request.adapter in self._merged
         if is_merged:
             replicas = self._merged[request.adapter or ""]
-            request = replace(request, adapter=None)
+            request = replace(request, adapter=None)  # the adapter is part of these replicas' weights
+
         attempts = Attempts(request, group or RequestGroup(), self.catalog, self.canaries, self._clock)
         while True:
             attempt = attempts.request
@@ -104,9 +110,12 @@ class Fleet:
                     raise
 
     async def _fetch_stats(self) -> dict[str | None, list[dict[str, Any]]]:
-        """Stats by merged model; the base model's are under None."""
-        by_model = {None: self.replicas, **self._merged}
-        stats = await asyncio.gather(*(replicas.call_all("stats") for replicas in by_model.values()))
+        """Asks all replicas for their stats. Returns them by merged model, with the base model's under None."""
+        replicas_by_model = {None: self.replicas, **self._merged}
+        replies = await asyncio.gather(*(replicas.call_all("stats") for replicas in replicas_by_model.values()))
         seen_s = self._clock()
-        stamped = [[{**replica, "seen_s": seen_s} for replica in results] for results in stats]
-        return dict(zip(by_model, stamped, strict=True))
+
+        stats_by_model: dict[str | None, list[dict[str, Any]]] = {}
+        for name, stats in zip(replicas_by_model, replies, strict=True):
+            stats_by_model[name] = [{**replica, "seen_s": seen_s} for replica in stats]
+        return stats_by_model

@@ -32,6 +32,7 @@ MAX_ATTEMPTS = 2
 FAILOVER_TIMEOUT_S = 10.0
 """Time that a request whose replica died may wait for capacity on the others: it had already been admitted."""
 RETRY_INTERVAL_S = 0.25
+"""Pause before a request that met backpressure is sent again."""
 
 
 @dataclass
@@ -39,12 +40,13 @@ class RequestGroup:
     """Routing arguments and admission state shared by the completions of one HTTP request."""
 
     stage: str = ""
-    """From `NAME@STAGE`. Empty: the current version, with the canary's share of the traffic."""
+    """The stage named as `NAME@STAGE`. If empty, the current version answers, or the canary for its share."""
     key: str = ""
     """Name of the API key, for sticky canary routing. Empty if the endpoint has no keys."""
     num_admitted: int = 0
     """Completions that were sent and not rejected by backpressure."""
     has_started: bool = False
+    """Whether any of the completions has had its first token."""
 
 
 class Attempts:
@@ -73,52 +75,78 @@ class Attempts:
         return replace(self._request, id=self._request.id + suffix, adapter=self._version)
 
     def record_token(self) -> None:
+        """Notes that a token arrived. The first one rules out retries, and counts toward the canary comparison."""
         if self._has_started:
             return
-        self._has_started = self._group.has_started = True
-        if (comparison := self._comparison) is not None:
-            ttft_s = self._clock() - self._sent_s
-            version = self._version or ""
-            self._canaries.record_first_token(comparison, version, request_id=self._request.id, first_token_s=ttft_s)
-            if self._previous_was_lost:
-                self._canaries.record_lost(comparison, now_s=self._clock())
+        self._has_started = True
+        self._group.has_started = True
+
+        comparison = self._comparison
+        if comparison is None:
+            return
+        ttft_s = self._clock() - self._sent_s
+        version = self._version or ""
+        self._canaries.record_first_token(comparison, version, request_id=self._request.id, first_token_s=ttft_s)
+        # Only now are the dead replicas held against the canary: the same request works on another version.
+        if self._previous_was_lost:
+            self._canaries.record_lost(comparison, now_s=self._clock())
 
     async def prepare_retry(self, error: LmrayError) -> bool:
         """Records `error`, waits as needed and sets up the next attempt. Returns False if there is none."""
         if not self._has_started and await self._fail_over(error):
             return True
+
+        # Recorded after failover, which gives the version another chance, and before a fallback replaces it.
         self._record_failure(error)
-        return not self._has_started and (await self._fall_back(error) or await self._wait_for_group(error))
+        if self._has_started:  # another attempt would repeat tokens that were already passed on
+            return False
+
+        if await self._fall_back(error):
+            return True
+        return await self._wait_for_group(error)
 
     async def _fail_over(self, error: LmrayError) -> bool:
+        """Returns whether to resend the same version because its replica died. Pauses if the others are full."""
         if isinstance(error, RemoteError) and self._attempt < MAX_ATTEMPTS:
             self._attempt += 1
             self._lost_s = self._clock()
             return True
-        if not _is_backpressure(error) or self._lost_s is None or self._clock() - self._lost_s > FAILOVER_TIMEOUT_S:
+
+        if not _is_backpressure(error) or self._lost_s is None:
+            return False
+        if self._clock() - self._lost_s > FAILOVER_TIMEOUT_S:
             return False
         await asyncio.sleep(RETRY_INTERVAL_S)
         return True
 
     async def _fall_back(self, error: LmrayError) -> bool:
-        self._versions = self._versions or await self._find_replacement(error)
+        """Switches to another version of the adapter. Returns False if there is none to try."""
+        if not self._versions:
+            self._versions = await self._find_replacement(error)
         if not self._versions:
             return False
+
         self._previous_was_lost = isinstance(error, RemoteError)
         self._use_next_version()
         return True
 
     async def _wait_for_group(self, error: LmrayError) -> bool:
+        """After backpressure, pauses and starts over if another completion of the HTTP request was admitted. Returns
+        whether it did."""
         if not _is_backpressure(error):
             return False
+
+        # An error in one completion ends the whole HTTP request, which would waste the work of those admitted.
         self._group.num_admitted -= 1
         if not (self._group.has_started or self._group.num_admitted):
             return False
+
         await asyncio.sleep(RETRY_INTERVAL_S)
         self._start_over()
         return True
 
     def _start_over(self) -> None:
+        """Chooses the versions anew, and counts the request as admitted until backpressure rejects it."""
         self._group.num_admitted += 1
         self._versions, self._comparison = self._choose_versions()
         self._previous_was_lost = False
@@ -129,22 +157,29 @@ class Attempts:
         self._attempt = 1
         self._sent_s = self._clock()
         self._lost_s: float | None = None
+        """The time at which a replica died during an attempt with this version, if one did."""
 
     def _choose_versions(self) -> tuple[list[str | None], CanaryComparison | None]:
         """Adapter handles to try in order, and the canary comparison that the request counts toward."""
         name = self._request.adapter
         if name is None or "@" in name:  # the base model, or one version of a team's fine-tuned model
             return [name], None
+
         entry = self._catalog.get_entry(name)
         if entry is None or entry.current is None:
             raise ArtifactError(f"adapter `{name}`", "is not served", hint=did_you_mean(name, self._catalog.names))
+
         if self._group.stage:
             canary = entry.canary if self._names_canary_stage(entry) else None
             return [(canary or entry.current).ref], None
+
         response_id = to_response_id(self._request.id)  # all completions of one HTTP request use one version
         sticky_keys = {"request": response_id, "key": self._group.key or response_id}
         chosen, comparison = self._canaries.choose(name, entry, sticky_keys)
-        return list(dict.fromkeys((chosen.ref, entry.current.ref))), comparison
+        versions: list[str | None] = [chosen.ref]
+        if chosen.ref != entry.current.ref:  # a canary falls back to the current version
+            versions.append(entry.current.ref)
+        return versions, comparison
 
     async def _find_replacement(self, error: LmrayError) -> list[str | None]:
         """The version to try, if any, after the last chosen one failed with `error`."""
@@ -153,21 +188,27 @@ class Attempts:
         entry = self._catalog.get_entry(name or "")
         if name is None or version is None or entry is None or self._names_canary_stage(entry):
             return []
-        other = None
+
+        replacement = None
         if isinstance(error, ArtifactError):  # replicas reject its weights
-            other = await self._catalog.reject(name, version, str(error))
+            replacement = await self._catalog.reject(name, version, str(error))
         elif isinstance(error, AdapterCacheFullError):  # replicas may have seen a newer promotion
-            other = await self._catalog.read_current(name)
-        return [other.ref] if other is not None and other.ref != version else []
+            replacement = await self._catalog.read_current(name)
+
+        if replacement is None or replacement.ref == version:
+            return []
+        return [replacement.ref]
 
     def _names_canary_stage(self, entry: CatalogEntry) -> bool:
+        """Whether the request asks for the adapter's canary by its stage."""
         return entry.settings is not None and self._group.stage == entry.settings.stage
 
     def _record_failure(self, error: LmrayError) -> None:
-        """Load and client errors do not count against a version. A replica's death before the first token counts only
-        if the current version then succeeds (`record_token`)."""
+        """Counts `error` against the version in the canary comparison, unless load or the client caused it. A replica's
+        death before the first token counts only if the current version then succeeds (`record_token`)."""
         if self._comparison is None or isinstance(error, CapacityError | DataError):
             return
+
         if not isinstance(error, RemoteError):
             self._canaries.record_failure(self._comparison, self._version or "", has_started=self._has_started)
         elif self._has_started:
@@ -175,4 +216,5 @@ class Attempts:
 
 
 def _is_backpressure(error: LmrayError) -> bool:
+    """Whether `error` says that the replicas have no room for the request, as opposed to none for its adapter."""
     return isinstance(error, CapacityError) and not isinstance(error, AdapterCacheFullError)

@@ -48,18 +48,17 @@ def build_inference_app(models: Sequence[ModelReplicas], extension: Extension) -
     """The app with its API, monitoring and admin routes, in front of `models`, and with what `extension` adds. No
     replica is called."""
     plans = [model.plan for model in models]
-    plan = plans[0]
+    plan = plans[0]  # for what belongs to the whole endpoint: its name, store and keys
     store = open_store(plan.store, retry=None)
     canaries = Canaries(store, plan.endpoint)
     monitoring = Monitoring(models[0].replicas, plan, None, store)
     fine_tuned = extension.open_models(plans, store)
 
     fleets = [_make_fleet(model, store, canaries) for model in models]
-    load = partial(_load_tokenizers, store=store, fine_tuned=fine_tuned, monitoring=monitoring)
-    routed = [
-        RoutedModel(fleet, _make_settings(model, fleet.catalog), partial(load, model.plan, fleet))
-        for model, fleet in zip(models, fleets, strict=True)
-    ]
+    routed = []
+    for model, fleet in zip(models, fleets, strict=True):
+        load = partial(_load_tokenizers, model.plan, fleet, store=store, fine_tuned=fine_tuned, monitoring=monitoring)
+        routed.append(RoutedModel(fleet, _make_settings(model, fleet.catalog), load))
     _load_all(routed)
     router = ModelRouter(routed, fine_tuned)
 
@@ -92,6 +91,11 @@ def _make_fleet(model: ModelReplicas, store: Store, canaries: Canaries) -> Fleet
 
 def _make_settings(model: ModelReplicas, catalog: AdapterCatalog) -> GatewaySettings:
     plan = model.plan
+    versions: tuple[str, ...] = ()
+    if plan.pooling:
+        version = format_version(plan.source, plan.digest)
+        versions = tuple(name for name in (version, plan.stage) if name)
+
     return GatewaySettings(
         plan.model_name,
         model.max_length,
@@ -103,21 +107,23 @@ def _make_settings(model: ModelReplicas, catalog: AdapterCatalog) -> GatewaySett
         supports_images=plan.supports_images,
         allowed_image_hosts=plan.allowed_image_hosts,
         max_concurrent_completions=model.max_concurrent,
-        aliases=lambda: catalog.aliases,
+        aliases=lambda: catalog.aliases,  # read for each request: they change as the catalog polls the store
         sends_request_id=False,  # Ray Serve sends it
         pooling=plan.pooling,
-        versions=tuple(filter(None, (format_version(plan.source, plan.digest), plan.stage))) if plan.pooling else (),
+        versions=versions,
     )
 
 
 def _load_all(models: Sequence[RoutedModel]) -> None:
-    """Raises the first model's error only if none loads; otherwise a failed model is retried on its requests."""
+    """Loads the tokenizers of `models`. Raises the first model's error only if none loads; otherwise a failed model is
+    retried on its requests."""
     errors = []
     for model in models:
         try:
             model.load_or_log()
         except RemoteError as error:
-            errors.append(error.__cause__ or error)
+            errors.append(error.__cause__ or error)  # the RemoteError is for clients, and hides the reason
+
     if len(errors) == len(models):
         raise errors[0]
 
@@ -125,18 +131,28 @@ def _load_all(models: Sequence[RoutedModel]) -> None:
 def _load_tokenizers(
     plan: ServePlan, fleet: Fleet, *, store: Store, fine_tuned: TeamModels, monitoring: Monitoring
 ) -> ModelTokenizers:
-    """Also starts the drift detection of `fleet`, which needs the tokenizer."""
+    """Loads the tokenizers of a base model and its merged models. Also starts the drift detection of `fleet`, which
+    needs the tokenizer."""
     tokenizer = _load_base_tokenizer(plan)
     if plan.pooling is not None:
         return ModelTokenizers(tokenizer, {})
+
     merged = {name: load_tokenizer(check_out(merged_plan)) for name, merged_plan in plan.merged.items()}
-    fleet.observe = monitoring.watch(fleet.replicas, plan, tokenizer) or fleet.observe
-    return ModelTokenizers(tokenizer, AdapterTokenizers(tokenizer, merged, fleet.catalog, store, fine_tuned=fine_tuned))
+    observer = monitoring.watch(fleet.replicas, plan, tokenizer)
+    if observer is not None:
+        fleet.observe = observer
+
+    by_adapter = AdapterTokenizers(tokenizer, merged, fleet.catalog, store, fine_tuned=fine_tuned)
+    return ModelTokenizers(tokenizer, by_adapter)
 
 
 def _load_base_tokenizer(plan: ServePlan) -> PreTrainedTokenizerBase:
     tokenizer = load_tokenizer(check_out(plan), chat=plan.pooling is None, class_name=plan.tokenizer_class)
-    if plan.supports_images and (processor := get_image_processor(tokenizer)) is not None:
+    if not plan.supports_images:
+        return tokenizer
+
+    processor = get_image_processor(tokenizer)
+    if processor is not None:
         with suppress(ArtifactError):  # reported to requests with images
             _ = processor.placeholder  # loads it, and torch, before the first request
     return tokenizer

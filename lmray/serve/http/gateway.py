@@ -2,6 +2,8 @@
 
 Runs in one process or in a Serve deployment, and handles tokens, text, keys and errors, independent of the engine. CORS
 is off on purpose: pages of other origins get no access.
+
+Shapes: E inputs, D the embedding, or 1 for a reranker's logit.
 """
 
 from __future__ import annotations
@@ -66,6 +68,7 @@ NUM_TOKENIZER_THREADS = 4
 NUM_POOLING_PARTS = 8
 """Batches of one request to an embedder or a reranker that are at the replicas at a time."""
 MAX_INLINE_SIZE = 2048
+"""Work on up to this many bytes or numbers runs on the event loop: it takes less time than the switch to a thread."""
 
 
 @dataclass(frozen=True)
@@ -78,7 +81,7 @@ class _ParsedRequest(Generic[F]):
 
 
 def make_app(backend: Backend, tokenizer: PreTrainedTokenizerBase, settings: GatewaySettings) -> FastAPI:
-    """`make_routed_app` for one base model."""
+    """Builds the app of `make_routed_app` for a single base model."""
     model = RoutedModel(backend, settings, lambda: ModelTokenizers(tokenizer, settings.tokenizers))
     model.load()
     return make_routed_app(ModelRouter([model]))
@@ -91,13 +94,15 @@ def make_routed_app(
     `auth`, `router`, `metrics` and the `openapi` document in `app.state`. Default rate limiters: this app's own.
     `has_console`: the chat page links to `/console/`, which the caller adds."""
     app = FastAPI(docs_url=None, redoc_url=None, openapi_url=None)
-    settings = router.models[0].settings
+    settings = router.models[0].settings  # keys, limits and filters are the same for all base models
     gateway = _Gateway(router, settings, rate_limiters or RateLimiters(settings.keys))
+
     app.state.auth = gateway.auth
     app.state.keyring = gateway.auth.keyring
     app.state.router = router
     app.state.metrics = gateway.metrics
     app.state.openapi = openapi_document(version=__version__, has_keys=bool(settings.keys))
+
     app.add_api_route("/health", _health, methods=["GET"])
     app.add_api_route("/openapi.json", _openapi, methods=["GET"])
     app.add_api_route("/ready", gateway.ready, methods=["GET"])
@@ -109,6 +114,7 @@ def make_routed_app(
     app.add_api_route("/v1/responses", gateway.respond, methods=["POST"])
     app.add_api_route(ROUTES["embed"], gateway.embed, methods=["POST"])
     app.add_api_route(ROUTES["rerank"], gateway.rerank, methods=["POST"])
+
     app.router.on_shutdown.append(flush_documents)
     if settings.page:
         add_page(app, router, gateway.metrics, gateway.auth.require_metrics, has_console=has_console)
@@ -121,28 +127,42 @@ async def _health() -> dict[str, str]:
 
 
 async def _openapi(http: Request) -> Response:
+    document = http.app.state.openapi
     prefix = http.scope.get("root_path")
-    return JSONResponse(http.app.state.openapi | ({"servers": [{"url": prefix}]} if prefix else {}))
+    if prefix:  # the document's paths do not include the prefix under which the app is mounted
+        document = document | {"servers": [{"url": prefix}]}
+    return JSONResponse(document)
 
 
 async def resolve_model(http: Request, name: str, key: ApiKey | None) -> Route:
-    """`ModelRouter.resolve`. Without keys, raises HttpError (403) if another web site asks for a fine-tuned model."""
-    if key is None and name.startswith(PREFIX) and (problem := find_foreign_header(http.headers)) is not None:
-        raise make_foreign_error(problem, "a fine-tuned model")
+    """Finds the route of the model `name`, and raises as `ModelRouter.resolve` does. On an endpoint without keys, also
+    raises HttpError (403) if another web site asks for a fine-tuned model."""
+    if key is None and name.startswith(PREFIX):
+        problem = find_foreign_header(http.headers)
+        if problem is not None:
+            raise make_foreign_error(problem, "a fine-tuned model")
     return await http.app.state.router.resolve(name, key)
 
 
 def check_task(route: Route, task: PoolingTask | None) -> None:
     """Raises RequestError unless the model of `route` has `task`; None is generation."""
     pooling = route.model.settings.pooling
-    if (own := pooling.task if pooling else None) != task:
-        found = f"`{route.label}` is {LABELS[own] if own else 'a language model'}"
-        raise RequestError(
-            "model", found, allowed=LABELS[task] if task else "a language model", hint=f"it answers at `{ROUTES[own]}`"
-        )
+    model_task = pooling.task if pooling else None
+    if model_task == task:
+        return
+
+    found = f"`{route.label}` is {_describe_task(model_task)}"
+    raise RequestError("model", found, allowed=_describe_task(task), hint=f"it answers at `{ROUTES[model_task]}`")
+
+
+def _describe_task(task: PoolingTask | None) -> str:
+    """What an error message calls a model with `task`."""
+    return LABELS[task] if task else "a language model"
 
 
 class _Gateway:
+    """The handlers of the app's routes, and the state that their requests share."""
+
     def __init__(self, router: ModelRouter, settings: GatewaySettings, rate_limiters: RateLimiters):
         self._router = router
         self._settings = settings
@@ -151,8 +171,11 @@ class _Gateway:
         self.auth = Authenticator(settings.keys)
         self._rate_limiters = rate_limiters
         self._executor = ThreadPoolExecutor(NUM_TOKENIZER_THREADS, thread_name_prefix="lmray-tokenize")
+
+        # A warm-up, so that the first request does not pay for a filter's first use.
         for text_filter in settings.filters:
-            text_filter.open_stream().push("a.b@example.com", last=True)  # warm-up
+            text_filter.open_stream().push("a.b@example.com", last=True)
+
         self.metrics = GatewayMetrics()
 
     async def ready(self) -> Response:
@@ -162,7 +185,10 @@ class _Gateway:
             names = await self._router.list_models(None, with_fine_tuned=False)
         except LmrayError as error:
             return JSONResponse(to_http_error(error).body, 503)
-        return JSONResponse({"status": "ready"} | ({} if self._settings.keys else {"models": list(names)}))
+
+        if self._settings.keys:  # this route asks for no key, so it must not reveal the names
+            return JSONResponse({"status": "ready"})
+        return JSONResponse({"status": "ready", "models": list(names)})
 
     async def metrics_page(self, http: Request) -> Response:
         self.auth.require_metrics(http)
@@ -172,10 +198,13 @@ class _Gateway:
         key = self.auth.authenticate(http)
         is_foreign = key is None and find_foreign_header(http.headers) is not None
         routes = await self._router.list_models(key, with_fine_tuned=not is_foreign)
-        return {"object": "list", "data": [self._make_model_card(*item) for item in routes.items()]}
+        cards = [self._make_model_card(name, route) for name, route in routes.items()]
+        return {"object": "list", "data": cards}
 
     async def model(self, http: Request, name: str) -> dict[str, Any]:
-        return self._make_model_card(name, await resolve_model(http, name, self.auth.authenticate(http)))
+        key = self.auth.authenticate(http)
+        route = await resolve_model(http, name, key)
+        return self._make_model_card(name, route)
 
     async def chat(self, http: Request) -> Response:
         def parse(body: Any) -> _ParsedRequest[ChatFormat]:
@@ -204,7 +233,9 @@ class _Gateway:
         try:
             return await self._generate(http, parse, ResponseRenderer)
         except RequestError as error:
-            raise (translation.rename_error(error) if translation else error) from None
+            if translation:  # the error names a field of the chat request, which the client never sent
+                raise translation.rename_error(error) from None
+            raise error from None
 
     async def embed(self, http: Request) -> Response:
         return await self._pool(http, EmbeddingRequest)
@@ -213,11 +244,15 @@ class _Gateway:
         return await self._pool(http, RerankRequest)
 
     async def _admit(self, http: Request) -> tuple[ApiKey | None, Callable[[int], Awaitable[None]]]:
-        """Applies the key's request limits. Also returns what applies its token limits, once the prompts are known."""
+        """Authenticates the request and applies its key's request limits. Returns the key, and a function that applies
+        its token limits, to be called with the number of prompt tokens once that is known."""
         key = self.auth.authenticate(http)
         stats = http.state.stats
+
         await self._rate_limiters.prepare_admit(key)
-        charge = stats.exit_stack.enter_context(self._rate_limiters.admit(key, lambda: stats.num_completion_tokens))
+        admission = self._rate_limiters.admit(key, lambda: stats.num_completion_tokens)
+        # On the request's exit stack, because a streamed response outlives its handler.
+        charge = stats.exit_stack.enter_context(admission)
 
         async def submit(num_prompt_tokens: int) -> None:
             await self._rate_limiters.prepare_charge(key)
@@ -228,41 +263,69 @@ class _Gateway:
 
     async def _pool(self, http: Request, kind: type[PoolingRequest]) -> Response:
         """Handles a request to an embedder or a reranker. If one input is refused, none is run."""
-        (key, submit) = await self._admit(http)
+        key, submit = await self._admit(http)
         stats = http.state.stats
         limits = self._settings.limits
+
         content = await read_body(http, limits)
-        request = await self._run_briefly(http, len(content), lambda: parse_request(kind, parse_body(content)))
+        request = await self._run_by_size(http, len(content), lambda: parse_request(kind, parse_body(content)))
+
         route = await resolve_model(http, request.model, key)
         model = route.model
         stats.model = route.label
         check_task(route, kind.task)
-        filters = PromptFilters(self._settings.filters, (await model.get_tokenizers()).base)
-        encoder = model.encoder
+
+        tokenizers = await model.get_tokenizers()
+        filters = PromptFilters(self._settings.filters, tokenizers.base)
+        encoder = model.encoder  # read only now: it is set when the tokenizers are loaded
         assert encoder is not None
-        sizes = {"max_length": model.settings.max_length, "size": model.settings.max_concurrent_completions}
-        rewrite = partial(filters.filter_text, stats=stats, param=kind.field) if self._settings.filters else None
-        encode = partial(request.make_engine_requests, encoder, limits, **sizes, rewrite=rewrite)
-        parts = await self._run_briefly(http, len(content), encode)
-        await submit(num_tokens := sum(len(part.prompt_ids) for part in parts))
-        group = RequestGroup(key=stats.key)
-        outputs = [b""] * len(parts)
-        streams = [model.stream(part, group) for part in parts]
-        events = merge_streams(http, streams, max_concurrent=NUM_POOLING_PARTS, timeout_s=limits.answer_timeout_s)
-        stats.exit_stack.push_async_callback(events.aclose)
-        async for index, event in events:
-            outputs[index] = event.outputs
-        stats.record_event(TokenEvent("", None), None)
-        num_inputs = sum(len(part.pooling.lengths) for part in parts if part.pooling)
-        outputs_ED = np.frombuffer(b"".join(outputs), np.float32).reshape(num_inputs, -1)
-        if not np.isfinite(outputs_ED).all():
-            raise LmrayError(model.name, "the model's outputs are not finite", hint="set `model.dtype: float32`")
+        rewrite = None
+        if self._settings.filters:
+            rewrite = partial(filters.filter_text, stats=stats, param=kind.field)
+        encode = partial(
+            request.make_engine_requests,
+            encoder,
+            limits,
+            max_length=model.settings.max_length,
+            size=model.settings.max_concurrent_completions,
+            rewrite=rewrite,
+        )
+        batches = await self._run_by_size(http, len(content), encode)
+
+        num_tokens = sum(len(batch.prompt_ids) for batch in batches)
+        await submit(num_tokens)
+        outputs_ED = await self._run_pooling_batches(http, model, batches)
+
         usage = {"prompt_tokens": num_tokens, "total_tokens": num_tokens}
         head = {"model": "@".join((model.name, *model.settings.versions[:1])), "usage": usage}
-        body = await self._run_briefly(
+        body = await self._run_by_size(
             http, outputs_ED.size, lambda: json.dumps(request.render(outputs_ED, encoder.spec) | head)
         )
         return Response(body, media_type="application/json", headers=ignored_header(request.ignored_fields()))
+
+    async def _run_pooling_batches(
+        self, http: Request, model: RoutedModel, batches: Sequence[EngineRequest]
+    ) -> np.ndarray:
+        """Runs `batches` on the replicas, and returns a row of outputs for each input, in the order of the inputs.
+        Raises LmrayError if an output is not finite."""
+        stats = http.state.stats
+        timeout_s = self._settings.limits.answer_timeout_s
+        group = RequestGroup(key=stats.key)
+        streams = [model.stream(batch, group) for batch in batches]
+        events = merge_streams(http, streams, max_concurrent=NUM_POOLING_PARTS, timeout_s=timeout_s)
+        stats.exit_stack.push_async_callback(events.aclose)
+
+        outputs = [b""] * len(batches)
+        async for index, event in events:  # batches finish in any order
+            outputs[index] = event.outputs
+        # There are no tokens, so the time until all outputs are here counts as the time to first token.
+        stats.record_event(TokenEvent("", None), None)
+
+        num_inputs = sum(len(batch.pooling.lengths) for batch in batches if batch.pooling)
+        outputs_ED = np.frombuffer(b"".join(outputs), np.float32).reshape(num_inputs, -1)
+        if not np.isfinite(outputs_ED).all():  # JSON has neither NaN nor infinity
+            raise LmrayError(model.name, "the model's outputs are not finite", hint="set `model.dtype: float32`")
+        return outputs_ED
 
     async def _generate(
         self,
@@ -272,15 +335,20 @@ class _Gateway:
     ) -> Response:
         """Handles a completion request. Request rate limits apply before the body is read, token rate limits after a
         worker thread has tokenized the prompts."""
-        (key, submit) = await self._admit(http)
+        key, submit = await self._admit(http)
         stats = http.state.stats
         limits = self._settings.limits
+
         parsed = await self._read_request(http, parse)
         route = await resolve_model(http, parsed.request.model, key)
         stats.model = route.label
         check_task(route, None)
+
         api, requests = await self._tokenize(http, parsed, route)
-        await submit(sum(len(request.prompt_ids) for request, _ in requests) // api.request.n)
+        # Each prompt is in `n` engine requests, but is charged once.
+        num_prompt_tokens = sum(len(request.prompt_ids) for request, _ in requests) // api.request.n
+        await submit(num_prompt_tokens)
+
         filters = select_completion_filters(self._settings.filters)
         group = RequestGroup(route.stage, stats.key)
         streams = [
@@ -290,24 +358,30 @@ class _Gateway:
         max_concurrent = route.model.settings.max_concurrent_completions
         deltas = merge_streams(http, streams, max_concurrent=max_concurrent, timeout_s=limits.answer_timeout_s)
         stats.exit_stack.push_async_callback(deltas.aclose)
+
         renderer = make_renderer(api)
         headers = ignored_header(api.ignored)
         if not api.request.stream:
             is_slow = api.request.num_logprobs is not None or api.request.num_prompt_logprobs is not None
             response = await render_body(renderer, len(streams), deltas, stats, is_slow=is_slow)
             return Response(response, media_type="application/json", headers=headers)
-        first = await anext(deltas)  # an error before the first token becomes an HTTP status, not an event
+
+        # Awaited before the response starts, so that an error before the first token is an HTTP status, not an event.
+        first = await anext(deltas)
         events = stream_events(renderer, len(streams), deltas, stats, first=first)
         return StreamingResponse(events, media_type="text/event-stream", headers=headers)
 
     async def _read_request(self, http: Request, parse: Callable[[Any], _ParsedRequest[F]]) -> _ParsedRequest[F]:
+        """Reads the body within the size limits, and parses it on a tokenizer thread."""
         limits = self._settings.limits
-        content = await read_body(http, limits, with_images=any(model.takes_images for model in self._router.models))
+        # The body names the model, so while it is read, any of the base models may be meant.
+        with_images = any(model.takes_images for model in self._router.models)
+        content = await read_body(http, limits, with_images=with_images)
 
         def parse_checked() -> _ParsedRequest[F]:
             check_text_length(content, limits)
             parsed = parse(parse_body(content))
-            check_text_length(content, limits, parsed.images)
+            check_text_length(content, limits, parsed.images)  # again, now that it is known which bytes are images
             return parsed
 
         return await self._run_in_thread(http, parse_checked)
@@ -324,40 +398,61 @@ class _Gateway:
 
         if not parsed.images:
             return await self._run_in_thread(http, lambda: build(make_format()))
+
+        # Reading images is asynchronous, so it comes between two turns on a thread.
         api = await self._run_in_thread(http, make_format)
         assert isinstance(api, ChatFormat)
-        processor = route.model.image_processor and get_image_processor(api.tokenizer)
-        api.set_images(await await_unless_disconnected(http, self._images.read(parsed.images, processor)))
+        processor = None
+        if route.model.image_processor:
+            processor = get_image_processor(api.tokenizer)
+        images = await await_unless_disconnected(http, self._images.read(parsed.images, processor))
+        api.set_images(images)
         return await self._run_in_thread(http, lambda: build(api))
 
-    async def _run_briefly(self, http: Request, size: int, work: Callable[[], T]) -> T:
-        """Runs `work` on `size` bytes or numbers; here, if that takes less time than the switch to a thread."""
-        return work() if size <= MAX_INLINE_SIZE else await self._run_in_thread(http, work)
+    async def _run_by_size(self, http: Request, size: int, work: Callable[[], T]) -> T:
+        """Runs `work`, which handles `size` bytes or numbers: on the event loop if they are few, else on a thread."""
+        if size <= MAX_INLINE_SIZE:
+            return work()
+        return await self._run_in_thread(http, work)
 
     async def _run_in_thread(self, http: Request, work: Callable[[], T]) -> T:
         """Runs `work` on a tokenizer thread. Raises ClientDisconnectedError once the client disconnects."""
-        return await await_unless_disconnected(http, asyncio.get_running_loop().run_in_executor(self._executor, work))
+        future = asyncio.get_running_loop().run_in_executor(self._executor, work)
+        return await await_unless_disconnected(http, future)
 
     def _build_requests(
         self, api: ApiFormat, route: Route, tokenizer: PreTrainedTokenizerBase, stats: RequestStats
     ) -> EngineRequests:
         """Builds the engine requests, in time proportional to the prompts. Raises RequestError and HttpError."""
         check_grammar(api.request.grammar, where=api.request.grammar_field)
+
         max_length = route.model.settings.max_length
         salt = stats.key  # with a shared prefix cache, timing would leak other keys' prompts
         requests = make_engine_requests(api, route.adapter, max_length, cache_salt=salt)
+
         filters = PromptFilters(self._settings.filters, tokenizer)
         if filters.redact(api, stats):  # after the first pass, which rejects a prompt too long to search
             requests = make_engine_requests(api, route.adapter, max_length, cache_salt=salt)
-        filters.check(api, [prompt for _, prompt in requests[:: api.request.n]], stats)
+        prompts = [prompt for _, prompt in requests[:: api.request.n]]  # a prompt's `n` requests are adjacent
+        filters.check(api, prompts, stats)
         return requests
 
     def _make_model_card(self, name: str, route: Route) -> dict[str, Any]:
-        card = {"id": name, "object": "model", "created": route.created or self._created}
-        card |= {"owned_by": route.team or "lmray", "parent": route.model.name if route.adapter else None}
-        if (pooling := route.model.settings.pooling) is not None:
-            card |= {"task": pooling.task, "version": route.model.settings.versions[0]}
-        return card | ({"supports_images": True} if route.model.takes_images else {})
+        """The object that describes the model `name` in `/v1/models`."""
+        model = route.model
+        card: dict[str, Any] = {
+            "id": name,
+            "object": "model",
+            "created": route.created or self._created,
+            "owned_by": route.team or "lmray",
+            "parent": model.name if route.adapter else None,
+        }
+        if model.settings.pooling is not None:
+            card["task"] = model.settings.pooling.task
+            card["version"] = model.settings.versions[0]
+        if model.takes_images:
+            card["supports_images"] = True
+        return card
 
 
 async def _decode_stream(
@@ -368,9 +463,13 @@ async def _decode_stream(
     async with aclosing(events):
         async for event in events:
             previous_s = stats.record_event(event, previous_s)
-            is_slow = event.prompt_logprobs is not None  # decoding a whole prompt would block the event loop
-            delta = await asyncio.to_thread(decoder.push, event) if is_slow else decoder.push(event)
+
+            if event.prompt_logprobs is not None:  # decoding a whole prompt would block the event loop
+                delta = await asyncio.to_thread(decoder.push, event)
+            else:
+                delta = decoder.push(event)
             stats.record_matches("answers", delta.filter_matches)
+
             yield delta
             if delta.finish_reason is not None:
                 return
@@ -378,7 +477,7 @@ async def _decode_stream(
 
 
 class PromptFilters:
-    """The prompt filters of one endpoint."""
+    """Applies the filters of an endpoint to prompts: some redact what they match, others reject the request."""
 
     def __init__(self, filters: Sequence[TextFilter], tokenizer: PreTrainedTokenizerBase):
         self._tokenizer = tokenizer
@@ -389,7 +488,9 @@ class PromptFilters:
 
     def redact(self, api: ApiFormat, stats: RequestStats) -> bool:
         """Redacts the request's prompts, and returns whether they changed."""
-        return bool(self._redacting) and api.rewrite(lambda text: self._redact(text, stats))
+        if not self._redacting:
+            return False
+        return api.rewrite(lambda text: self._redact(text, stats))
 
     def _redact(self, text: str, stats: RequestStats) -> str:
         passed, matches = FilterChain(self._redacting).push(text, last=True)
@@ -403,6 +504,7 @@ class PromptFilters:
             raise RequestError("logprobs", "are not available when completions are filtered")
         if not self._rejecting:
             return
+
         for prompt in prompts:
             text = self._tokenizer.decode(
                 list(prompt.ids), skip_special_tokens=False, clean_up_tokenization_spaces=False
@@ -410,11 +512,13 @@ class PromptFilters:
             self._reject(str(text), stats, api.param)
 
     def filter_text(self, text: str, stats: RequestStats, param: str) -> str:
-        """`text`, redacted. Raises HttpError (400) if a filter rejects it."""
-        self._reject(text := self._redact(text, stats), stats, param)
-        return text
+        """Returns `text` after redaction. Raises HttpError (400) if a filter rejects what is left."""
+        redacted = self._redact(text, stats)
+        self._reject(redacted, stats, param)
+        return redacted
 
     def _reject(self, text: str, stats: RequestStats, param: str) -> None:
+        """Raises HttpError (400), naming the request field `param`, if a rejecting filter matches `text`."""
         _, matches = FilterChain(self._rejecting).push(text, last=True)
         if matches:
             stats.record_matches("prompts", matches[:1])

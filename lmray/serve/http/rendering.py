@@ -27,61 +27,71 @@ _to_json = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators
 
 
 class Renderer(Protocol):
-    """The body of one response, in the format of its API."""
+    """Renders the body of one response in the format of its API, at once or as a stream of events."""
 
     def render(self, deltas: Sequence[Sequence[Delta]], stats: RequestStats) -> Mapping[str, Any]:
         """The non-streaming body, from the deltas of each completion."""
         ...
 
-    def open(self, num_choices: int) -> Iterable[Event]: ...
+    def open(self, num_choices: int) -> Iterable[Event]:
+        """The events that start a stream, before its first delta."""
+        ...
 
-    def push(self, index: int, delta: Delta) -> Iterable[Event]: ...
+    def push(self, index: int, delta: Delta) -> Iterable[Event]:
+        """The events for one delta of completion `index`."""
+        ...
 
-    def close(self, stats: RequestStats) -> Iterable[Event]: ...
+    def close(self, stats: RequestStats) -> Iterable[Event]:
+        """The events that end a complete stream."""
+        ...
 
     def fail(self, failure: HttpError) -> Iterable[Event]:
-        """The end of a stream that broke off."""
+        """The events that end a stream that broke off."""
         ...
 
 
 class ChoicesRenderer:
-    """Chat and text completions."""
+    """Renders chat and text completions, whose bodies and chunks hold a list of `choices`."""
 
     def __init__(self, api: ApiFormat):
         self._api = api
         self._head = {"id": api.id, "created": int(time.time()), "model": api.request.model}
-        self._frame = {**self._head, "object": api.chunk_object} | (
-            {"usage": None} if api.request.include_usage else {}
-        )
-        self._prefix = _to_json(self._frame).removesuffix("}") + ',"choices":['
+
+        self._chunk_head: dict[str, Any] = {**self._head, "object": api.chunk_object}
+        if api.request.include_usage:  # as in OpenAI's API, `usage` is then null in all chunks but the last
+            self._chunk_head["usage"] = None
+        # Chunks differ only in their choice, so the rest is encoded once, not for every token.
+        self._chunk_prefix = _to_json(self._chunk_head).removesuffix("}") + ',"choices":['
 
     def render(self, deltas: Sequence[Sequence[Delta]], stats: RequestStats) -> Mapping[str, Any]:
-        choices = [self._api.make_choice(index, own) for index, own in enumerate(deltas)]
+        choices = [self._api.make_choice(index, choice_deltas) for index, choice_deltas in enumerate(deltas)]
         return {**self._head, "object": self._api.response_object, "choices": choices, "usage": _make_usage(stats)}
 
     def open(self, num_choices: int) -> Iterator[Event]:
-        choices = (choice for index in range(num_choices) for choice in self._api.make_opening_chunks(index))
-        return map(self._encode_chunk, choices)
+        for index in range(num_choices):
+            for choice in self._api.make_opening_chunks(index):
+                yield self._encode_chunk(choice)
 
     def push(self, index: int, delta: Delta) -> Iterator[Event]:
         return map(self._encode_chunk, self._api.make_chunks(index, delta))
 
     def close(self, stats: RequestStats) -> Iterator[Event]:
         if self._api.request.include_usage:
-            yield {**self._frame, "choices": [], "usage": _make_usage(stats)}
+            yield {**self._chunk_head, "choices": [], "usage": _make_usage(stats)}
         yield "[DONE]"
 
     def fail(self, failure: HttpError) -> Iterator[Event]:
         yield failure.body
 
     def _encode_chunk(self, choice: Mapping[str, Any]) -> str:
-        return f"{self._prefix}{_to_json(choice)}]}}"
+        return f"{self._chunk_prefix}{_to_json(choice)}]}}"
 
 
 async def render_body(
     renderer: Renderer, num_choices: int, deltas: IndexedDeltas, stats: RequestStats, *, is_slow: bool
 ) -> bytes:
-    """The JSON body of a non-streaming response. `is_slow`: log-probabilities make it so; it is built on a thread."""
+    """Collects all deltas and returns the JSON body of a non-streaming response. With `is_slow`, as for a body with
+    log-probabilities, it is built on a thread so that it does not block the event loop."""
     by_choice: list[list[Delta]] = [[] for _ in range(num_choices)]
     async with aclosing(deltas):
         async for index, delta in deltas:
@@ -90,7 +100,9 @@ async def render_body(
     def serialize() -> bytes:
         return "".join(iter_json_parts(renderer.render(by_choice, stats))).encode()
 
-    return await asyncio.to_thread(serialize) if is_slow else serialize()
+    if is_slow:
+        return await asyncio.to_thread(serialize)
+    return serialize()
 
 
 async def stream_events(
@@ -98,25 +110,28 @@ async def stream_events(
 ) -> AsyncIterator[str]:
     """Server-sent events of all completions. Those that are ready together are one string, because each string is a
     message to the proxy. An error is sent as an event, because the status is already sent."""
-    ready = [*map(_encode_event, renderer.open(num_choices))]
+    pending = [_encode_event(event) for event in renderer.open(num_choices)]
     try:
         async with aclosing(deltas):
             item: tuple[int, Delta] | None = first
             while item is not None:
-                ready += map(_encode_event, renderer.push(*item))
-                if ready and not deltas.is_ready:
-                    yield "".join(ready)
-                    ready.clear()
+                index, delta = item
+                pending.extend(map(_encode_event, renderer.push(index, delta)))
+                if pending and not deltas.is_ready:
+                    yield "".join(pending)
+                    pending.clear()
                 item = await anext(deltas, None)
-        last = renderer.close(stats)
+        final_events = renderer.close(stats)
     except ClientDisconnectedError:
         stats.status = CLIENT_CLOSED
         return
     except Exception as error:
         failure = to_http_error(error)
-        stats.status = failure.status
-        last = renderer.fail(failure)
-    yield "".join([*ready, *map(_encode_event, last)])
+        stats.status = failure.status  # for the metrics and the log; the client has got 200
+        final_events = renderer.fail(failure)
+
+    pending.extend(map(_encode_event, final_events))
+    yield "".join(pending)
 
 
 def _make_usage(stats: RequestStats) -> dict[str, int]:
@@ -128,9 +143,13 @@ def _make_usage(stats: RequestStats) -> dict[str, int]:
 
 
 def _encode_event(event: Event) -> str:
+    """The text of `event` in the wire format of server-sent events."""
     if isinstance(event, str):
         text = f"data: {event}\n\n"
     else:
         name = f"event: {event['type']}\n" if "type" in event else ""
         text = f"{name}data: {_to_json(event)}\n\n"
-    return text if text.isascii() else text.translate(_LINE_END_ESCAPES)
+
+    if text.isascii():  # none of the escaped characters is ASCII, so the text need not be scanned
+        return text
+    return text.translate(_LINE_END_ESCAPES)

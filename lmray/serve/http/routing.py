@@ -8,7 +8,7 @@ current version. No replica is called, so the state of one base model never dela
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -30,7 +30,7 @@ class Route:
     adapter: str | None = None
     """An adapter's name, or `NAME@VERSION` of a team's fine-tuned model. None: the base model."""
     stage: str = ""
-    """From `NAME@STAGE`."""
+    """The stage that the request names as `NAME@STAGE`; empty if it names none."""
     team: str = ""
     """The owner of a fine-tuned model."""
     created: int = 0
@@ -40,17 +40,22 @@ class Route:
     def label(self) -> str:
         """The name in metrics and logs: the same for all versions."""
         name = self.adapter or self.model.name
-        return name.partition("@")[0] if self.team else name
+        if self.team:
+            return name.partition("@")[0]
+        return name
 
     def is_allowed(self, key: ApiKey | None) -> bool:
-        """A fine-tuned model is for its team's keys that may use its base model."""
+        """Whether `key` may use this route. A fine-tuned model is for its team's keys that may use its base model."""
         if self.team and self.team != get_team(key):
             return False
-        return key is None or key.can_access(self.model.name if self.team else self.label)
+        if key is None:  # the endpoint has no keys
+            return True
+        name = self.model.name if self.team else self.label
+        return key.can_access(name)
 
 
 class ModelRouter:
-    """The base models of an endpoint, in the job's order."""
+    """Resolves model names among the base models of an endpoint, which are in the job's order."""
 
     def __init__(self, models: Sequence[RoutedModel], fine_tuned: TeamModels | None = None):
         self.models = tuple(models)
@@ -58,19 +63,27 @@ class ModelRouter:
         self._by_name = {model.name: model for model in models}
 
     async def resolve(self, name: str, key: ApiKey | None) -> Route:
-        """Raises HttpError (403, 404) for a name that `key` may not use, and as `TeamModels.find_model`."""
+        """Finds the route of the model `name`. Raises HttpError (403, 404) for a name that is unknown or that `key` may
+        not use, and the errors of `TeamModels.find_model`."""
         route = await self._find(name, get_team(key))
         if route is not None and route.is_allowed(key):
             return route
+
         is_fine_tuned = name.startswith(PREFIX)
         names = await self.list_models(key, with_fine_tuned=is_fine_tuned)
         if key is not None and key.models and not is_fine_tuned:  # it must not learn whether the model exists
             message = f"this key may not use `{name}`; allowed: {_format_names(names) or 'no served model'}"
             raise HttpError(403, error_body(message, code="model_not_allowed", param="model"))
+
         hint = did_you_mean(name, names)
-        if (plain := names.get(name.rpartition("@")[0])) is not None and plain.model.settings.versions:
-            hint = f"the version that is served is `{plain.model.name}@{plain.model.settings.versions[0]}`"
-        message = f"unknown model `{name}`; available: {_format_names(names)}" + (f"; {hint}" if hint else "")
+        unversioned = names.get(name.rpartition("@")[0])
+        if unversioned is not None and unversioned.model.settings.versions:
+            model = unversioned.model
+            hint = f"the version that is served is `{model.name}@{model.settings.versions[0]}`"
+
+        message = f"unknown model `{name}`; available: {_format_names(names)}"
+        if hint:
+            message += f"; {hint}"
         raise HttpError(404, error_body(message, code="model_not_found", param="model"))
 
     async def list_models(self, key: ApiKey | None, *, with_fine_tuned: bool = True) -> dict[str, Route]:
@@ -81,17 +94,20 @@ class ModelRouter:
             routes[model.name] = Route(model)
             for adapter in adapters:
                 route = Route(model, adapter)
+                # The adapter's name alone is listed only for the base model that a request for it would reach.
                 if adapter not in self._by_name and _choose_route(adapter, served) == route:
                     routes[adapter] = route
                 routes[f"{model.name}:{adapter}"] = route
+
         if with_fine_tuned and self._fine_tuned is not None:
             owned = await self._fine_tuned.list_models(get_team(key))
             for name, tuned in owned.items():
                 routes[name] = self._route_fine_tuned(tuned)
+
         return {name: route for name, route in routes.items() if route.is_allowed(key)}
 
     async def find_adapter(self, name: str) -> Route | None:
-        """The route of an adapter's `NAME` or `NAME@STAGE`."""
+        """The route of an adapter's `NAME` or `NAME@STAGE`, or None if no base model serves it."""
         plain = name.partition("@")[0]
         candidates = [model for model in self.models if model.catalog is None or model.catalog.match(plain)]
         return _choose_route(name, await _read_adapters(candidates))
@@ -103,7 +119,7 @@ class ModelRouter:
 
     async def ready(self) -> None:
         """Returns as soon as one base model is ready. Raises the first model's LmrayError if none is."""
-        checks = [asyncio.ensure_future(_get_error(model)) for model in self.models]
+        checks = [asyncio.ensure_future(_check_ready(model)) for model in self.models]
         try:
             for check in asyncio.as_completed(checks):
                 if await check is None:
@@ -111,35 +127,50 @@ class ModelRouter:
         finally:
             for check in checks:
                 check.cancel()
-        if (error := checks[0].result()) is not None:
+
+        error = checks[0].result()
+        if error is not None:
             raise error
 
     async def stats(self) -> list[dict[str, Any]]:
         """The stats of all replicas, each with its base `model`. Raises LmrayError if no base model responds."""
         outcomes = await asyncio.gather(*(model.backend.stats() for model in self.models), return_exceptions=True)
+
         stats = []
         errors = []
         for model, outcome in zip(self.models, outcomes, strict=True):
             if not isinstance(outcome, BaseException):
                 stats += [{**replica, "model": model.name} for replica in outcome]
                 continue
+
+            # A base model that does not respond must not hide the stats of the others.
             errors.append(outcome)
             if not isinstance(outcome, LmrayError) or len(errors) == len(self.models):
                 raise outcome
         return stats
 
     async def _find(self, name: str, team: str) -> Route | None:
+        """The route of `name` in any of its forms, or None. Does not check whether the request's key may use it."""
         if name in self._by_name:
             return Route(self._by_name[name])
-        plain, _, version = name.rpartition("@")
-        if plain in self._by_name and version in self._by_name[plain].settings.versions:
-            return Route(self._by_name[plain])
+
+        # `BASE@VERSION`, of an embedder or a reranker.
+        base, _, version = name.rpartition("@")
+        if base in self._by_name and version in self._by_name[base].settings.versions:
+            return Route(self._by_name[base])
+
+        # Before `BASE:ADAPTER`, because the name of a fine-tuned model has colons too.
         if self._fine_tuned is not None and self._fine_tuned.is_model_name(name):
             tuned = await self._fine_tuned.find_model(name, team)
-            return None if tuned is None else self._route_fine_tuned(tuned)
+            if tuned is None:
+                return None
+            return self._route_fine_tuned(tuned)
+
         base, _, adapter = name.rpartition(":")
         if base in self._by_name:
-            return _choose_route(adapter, await _read_adapters([self._by_name[base]]))
+            served = await _read_adapters([self._by_name[base]])
+            return _choose_route(adapter, served)
+
         return await self.find_adapter(name)
 
     def _route_fine_tuned(self, tuned: TeamModel) -> Route:
@@ -148,28 +179,42 @@ class ModelRouter:
 
 
 async def _read_adapters(models: Sequence[RoutedModel]) -> dict[RoutedModel, Collection[str]]:
-    """The adapters of each model. Also refreshes their aliases."""
+    """The names of the adapters that each model serves. Also refreshes their aliases."""
+    # The names are the keys of a dict, which keeps their order and finds one without a scan.
     if len(models) == 1:  # the usual case needs no task
         return {models[0]: dict.fromkeys(await models[0].backend.adapters())}
-    names = await asyncio.gather(*(model.backend.adapters() for model in models))
-    return dict(zip(models, map(dict.fromkeys, names), strict=True))
+
+    names_by_model = await asyncio.gather(*(model.backend.adapters() for model in models))
+    return {model: dict.fromkeys(names) for model, names in zip(models, names_by_model, strict=True)}
 
 
 def _choose_route(name: str, served: dict[RoutedModel, Collection[str]]) -> Route | None:
-    routes = [Route(model, *model.settings.aliases().get(name, (name, ""))) for model in served]
-    return min((route for route in routes if route.adapter in served[route.model]), key=_rank, default=None)
+    """The route of the adapter or alias `name` to the preferred base model that serves it, or None if none does."""
+    routes = []
+    for model, adapters in served.items():
+        adapter, stage = model.settings.aliases().get(name, (name, ""))
+        if adapter in adapters:
+            routes.append(Route(model, adapter, stage))
+    # Among equals `min` takes the first, so the job's order breaks ties.
+    return min(routes, key=_rank_route, default=None)
 
 
-def _rank(route: Route) -> tuple[bool, bool]:
-    """The sort key of the base models that serve one adapter."""
-    if (catalog := route.model.catalog) is None:
+def _rank_route(route: Route) -> tuple[bool, bool]:
+    """The sort key of the base models that serve one adapter. Those that list it by name come first, and then those
+    that can serve its current version."""
+    catalog = route.model.catalog
+    if catalog is None:
         return False, False
+
     served = catalog.match(route.label)
     entry = catalog.get_entry(route.label)
-    return served is None or served.is_pattern, entry is not None and entry.is_superseded
+    is_unlisted = served is None or served.is_pattern
+    is_superseded = entry is not None and entry.is_superseded
+    return is_unlisted, is_superseded
 
 
-async def _get_error(model: RoutedModel) -> LmrayError | None:
+async def _check_ready(model: RoutedModel) -> LmrayError | None:
+    """The reason why `model` is not ready, or None if it is."""
     try:
         await model.ready()
     except LmrayError as error:
@@ -177,7 +222,10 @@ async def _get_error(model: RoutedModel) -> LmrayError | None:
     return None
 
 
-def _format_names(names: Iterable[str]) -> str:
-    first = list(names)[:MAX_LISTED_MODELS]
-    more = len(list(names)) - MAX_LISTED_MODELS
-    return ", ".join(first) + (f" and {more} more" if more > 0 else "")
+def _format_names(names: Collection[str]) -> str:
+    """Lists the first of `names` for an error message, and counts the rest."""
+    text = ", ".join(list(names)[:MAX_LISTED_MODELS])
+    num_omitted = len(names) - MAX_LISTED_MODELS
+    if num_omitted > 0:
+        text += f" and {num_omitted} more"
+    return text

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, aclosing, contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from lmray.config.places import cache_root
 from lmray.engines.base import Engine, Request, TokenEvent
@@ -26,12 +26,14 @@ from lmray.serve.models.pins import Pins
 from lmray.serve.plan import ServePlan
 from lmray.storage.store import Store, open_store
 
+logger = get_logger(__name__)
+
 PRELOAD_TIMEOUT_S = 60.0
 """Longest wait at startup for optional preloads."""
-logger = get_logger(__name__)
 NUM_RECENT = 32
 """Number of recent requests in the timing statistics."""
 RECENT_S = 30.0
+"""Age up to which a first token counts toward the mean time to first token (TTFT)."""
 ShareAdapter = Callable[[str, Path], Awaitable[None]]
 """Copies an adapter, given its handle and its folder here, to the replica's other nodes."""
 
@@ -48,12 +50,13 @@ class EngineLoader:
         return await asyncio.to_thread(self._adapters.find, handle)
 
     async def load(self, handle: str, candidate: LocalAdapter) -> None:
-        """An ArtifactError reaches clients, so it names the adapter and none of this node's paths."""
+        """Adds the adapter to the engine, after copying it to the replica's other nodes if there are any."""
         try:
             if self._share is not None:
                 await self._share(handle, candidate.folder)
             await self._engine.add_adapter(handle, candidate.folder)
         except ArtifactError as error:
+            # The error reaches clients, so it names the adapter and none of this node's paths.
             found = error.found.replace(str(cache_root().resolve()), "").replace(str(cache_root()), "")
             raise ArtifactError(f"adapter `{handle}`", found, allowed=error.allowed, hint=error.hint) from None
 
@@ -70,15 +73,20 @@ class LiveEngine:
         store = store or open_store(plan.store, retry=None)
         requirements = plan.adapter_requirements
         self.engine = engine
+
         limits = CacheLimits(engine.capabilities.max_adapters, plan.cache.max_bytes, plan.cache.missing_s)
-        self.cache = AdapterCache(EngineLoader(engine, StoredAdapters(store, requirements), share_adapter), limits)
+        loader = EngineLoader(engine, StoredAdapters(store, requirements), share_adapter)
+        self.cache = AdapterCache(loader, limits)
+
         self._named = tuple(adapter.artifact for adapter in plan.served if not adapter.is_pattern)
         self._planned = {f"{name}@{version[:12]}" for name, version in plan.adapters.items()}
+        """Handles of the versions in the plan, in the form of an artifact's `ref`."""
         self._pins = Pins(store, plan.endpoint)
         self._catalog = AdapterCatalog(
             store, plan.served, requirements, reserved=plan.model_name, only=self._pinned_names
         )
         self._pinned: set[str] = set()
+
         self.demand = ReplicaLoad()
 
     async def start(self) -> None:
@@ -88,26 +96,35 @@ class LiveEngine:
         self._pinned = self._get_handles_to_pin()
         planned = sorted(self._pinned & self._planned)
         others = sorted(self._pinned - self._planned)
-        for outcome in await asyncio.gather(*map(self.cache.pin, planned), return_exceptions=True):
+
+        outcomes = await asyncio.gather(*(self.cache.pin(handle) for handle in planned), return_exceptions=True)
+        for outcome in outcomes:
             if outcome is not None:
                 raise outcome
+
         if others:  # in the remaining capacity; the cache logs failures
             loading = asyncio.gather(*(self.cache.pin(handle) for handle in others), return_exceptions=True)
+            # Unlike `wait_for`, `wait` lets the loads go on after the timeout.
             await asyncio.wait({loading}, timeout=PRELOAD_TIMEOUT_S)
 
     async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
         """Streams `request` under a lease on its adapter; closing cancels it. Raises as the cache and the engine."""
         async with AsyncExitStack() as stack:
+            # First, so that the wait for an adapter counts toward the replica's load and its TTFT.
             on_token = stack.enter_context(self.demand.track_request(len(request.prompt_ids)))
             await self.sync_adapters()
             if request.adapter is not None:
                 await self._lease(request.adapter, stack)
+
             events = await stack.enter_async_context(aclosing(self.engine.submit(request)))
             previous_s: float | None = None
             async for event in events:
                 on_token()
                 now_s = time.perf_counter()
-                yield event if previous_s is None else replace(event, inter_token_s=now_s - previous_s)
+                if previous_s is None:
+                    yield event
+                else:  # timed here, because tokens may reach the gateway several at a time
+                    yield replace(event, inter_token_s=now_s - previous_s)
                 previous_s = now_s
 
     def is_adapter_ready(self, handle: str | None) -> bool:
@@ -115,6 +132,7 @@ class LiveEngine:
         return handle is None or self.cache.is_ready(handle)
 
     async def _lease(self, handle: str, stack: AsyncExitStack) -> None:
+        """Holds the adapter in the cache until `stack` closes. If the cache is full, updates the pins and retries."""
         try:
             await stack.enter_async_context(self.cache.lease(handle))
         except AdapterCacheFullError:  # a stage may have moved since the last poll, which frees its old version
@@ -158,6 +176,7 @@ class LiveEngine:
         return {**self.engine.stats(), "cache": {"held": self.cache.stats(), **self.cache.counts}}
 
     def _pinned_names(self) -> tuple[str, ...]:
+        """The adapters that the job names or an operator pinned; only the job's if the pins cannot be read."""
         try:
             return (*self._named, *self._pins.names())
         except (ArtifactError, OSError) as error:
@@ -166,9 +185,25 @@ class LiveEngine:
 
     def _get_handles_to_pin(self) -> set[str]:
         """Handles of the served versions, canaries included, of named and pinned adapters."""
-        entries = [self._catalog.get_entry(name) for name in self._catalog.names]
-        versions = [version for entry in entries if entry is not None for version in (entry.current, entry.canary)]
-        return {version.ref for version in versions if version is not None}
+        handles = set()
+        for name in self._catalog.names:
+            entry = self._catalog.get_entry(name)
+            if entry is None:
+                continue
+            for version in (entry.current, entry.canary):
+                if version is not None:
+                    handles.add(version.ref)
+        return handles
+
+
+class _Prefill(NamedTuple):
+    """The timing of one request up to its first token."""
+
+    ended_s: float
+    ttft_s: float
+    busy_s: float
+    """The part of `ttft_s` after the previous prefill ended."""
+    num_tokens: int
 
 
 class ReplicaLoad:
@@ -177,12 +212,15 @@ class ReplicaLoad:
     def __init__(self, clock: Callable[[], float] = time.monotonic):
         self._clock = clock
         self._waiting: dict[object, tuple[float, int]] = {}
-        self._prefills: deque[tuple[float, float, float, int]] = deque(maxlen=NUM_RECENT)
-        """Per request: time of the first token, TTFT, prefill time, prompt tokens."""
+        """The start time and prompt tokens of each request that has no token yet."""
+        self._prefills: deque[_Prefill] = deque(maxlen=NUM_RECENT)
         self._last_prefill_s = float("-inf")
+
         self._num_requests = 0
         self._request_s = 0.0
-        self._reported_s = self._counted_s = clock()
+        """The integral of the number of requests over time, from `_reported_s` to `_counted_s`."""
+        self._reported_s = clock()
+        self._counted_s = self._reported_s
 
     @contextmanager
     def track_request(self, num_tokens: int) -> Iterator[Callable[[], None]]:
@@ -193,10 +231,14 @@ class ReplicaLoad:
         self._count(+1)
 
         def on_token() -> None:
-            if self._waiting.pop(ticket, None) is not None:
-                now = self._clock()
-                self._prefills.append((now, now - started_s, now - max(started_s, self._last_prefill_s), num_tokens))
-                self._last_prefill_s = now
+            if self._waiting.pop(ticket, None) is None:
+                return
+
+            now = self._clock()
+            # Requests wait at the same time. Counting that time once keeps the queue out of the prefill throughput.
+            busy_s = now - max(started_s, self._last_prefill_s)
+            self._prefills.append(_Prefill(ended_s=now, ttft_s=now - started_s, busy_s=busy_s, num_tokens=num_tokens))
+            self._last_prefill_s = now
 
         try:
             yield on_token
@@ -205,24 +247,35 @@ class ReplicaLoad:
             self._count(-1)
 
     def report(self) -> dict[str, float]:
-        """`requests` (time average since the last report, so that short ones count too), `waiting_tokens`,
-        `tokens_per_s` (prefill throughput), `tokens_per_request`, `first_token_s` (the recent mean, or the longest
-        ongoing wait); 0 if unknown."""
+        """Returns the replica's load, and starts the next reporting interval. A value that is unknown is 0.
+
+        - `requests`: the time average since the last report, so that short requests count too.
+        - `waiting_tokens`: the prompt tokens of the requests that have no token yet.
+        - `tokens_per_s`, `tokens_per_request`: the throughput and mean prompt length of the latest prefills.
+        - `first_token_s`: the recent mean TTFT, or the longest ongoing wait if that is longer.
+        """
         now = self._count(0)
-        requests = self._request_s / (now - self._reported_s) if now > self._reported_s else float(self._num_requests)
+        if now > self._reported_s:
+            mean_requests = self._request_s / (now - self._reported_s)
+        else:
+            mean_requests = float(self._num_requests)
         self._reported_s = now
         self._request_s = 0.0
-        recent = [entry for entry in self._prefills if now - entry[0] <= RECENT_S]
-        tokens = sum(entry[3] for entry in self._prefills)
-        busy_s = sum(entry[2] for entry in self._prefills)
-        waits = [now - started_s for started_s, _ in self._waiting.values()]
-        mean = sum(entry[1] for entry in recent) / len(recent) if recent else 0.0
+
+        num_prefilled = sum(prefill.num_tokens for prefill in self._prefills)
+        busy_s = sum(prefill.busy_s for prefill in self._prefills)
+
+        recent_ttfts_s = [prefill.ttft_s for prefill in self._prefills if now - prefill.ended_s <= RECENT_S]
+        mean_ttft_s = sum(recent_ttfts_s) / len(recent_ttfts_s) if recent_ttfts_s else 0.0
+        # Without these, a replica that is too busy to produce any first token would look fast.
+        waits_s = [now - started_s for started_s, _ in self._waiting.values()]
+
         return {
-            "requests": requests,
+            "requests": mean_requests,
             "waiting_tokens": float(sum(num_tokens for _, num_tokens in self._waiting.values())),
-            "tokens_per_s": tokens / busy_s if busy_s > 0 else 0.0,
-            "tokens_per_request": tokens / len(self._prefills) if self._prefills else 0.0,
-            "first_token_s": max([mean, *waits]),
+            "tokens_per_s": num_prefilled / busy_s if busy_s > 0 else 0.0,
+            "tokens_per_request": num_prefilled / len(self._prefills) if self._prefills else 0.0,
+            "first_token_s": max([mean_ttft_s, *waits_s]),
         }
 
     def _count(self, change: int) -> float:
@@ -230,5 +283,5 @@ class ReplicaLoad:
         now = self._clock()
         self._request_s += self._num_requests * (now - self._counted_s)
         self._counted_s = now
-        self._num_requests = self._num_requests + change
+        self._num_requests += change
         return now
