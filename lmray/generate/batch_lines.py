@@ -30,7 +30,7 @@ class RawLine(NamedTuple):
     """Counted from 1."""
     offset: int
     content: bytes | None
-    """None if it is longer than any request may be."""
+    """The line's bytes; None if it is longer than any request may be."""
 
 
 class LineError(NamedTuple):

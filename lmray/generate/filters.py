@@ -27,7 +27,7 @@ class NewRow:
     """A candidate on its way through the filters."""
 
     example: Example
-    """Without messages if the completion gave no row."""
+    """The row as an example. It has no messages if the completion gave no row."""
     provenance: dict[str, Any]
     reason: str | None = None
     """Why it is dropped."""

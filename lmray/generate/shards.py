@@ -47,7 +47,7 @@ class ShardRecord:
     prompt_tokens: int
     completion_tokens: int
     began: float
-    """Unix time."""
+    """The Unix time at which work on the shard began."""
     ended: float
     files: Mapping[str, Mapping[str, Any]]
     """`{name: {sha256, bytes}}`."""

@@ -135,7 +135,7 @@ class GenerateWorker:
         return output | {"choices": choices, "usage": usage, "error": None}
 
     async def _complete_with_retry(self, request: Request) -> tuple[dict[str, Any], int]:
-        """Like `_complete`, with backoff while the server is overloaded."""
+        """Completes `request` as `_complete` does, with backoff while the server is overloaded."""
         for pause_s in BACKOFF_S:
             with suppress(CapacityError):
                 return await self._complete(request)

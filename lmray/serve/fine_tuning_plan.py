@@ -19,7 +19,7 @@ from lmray.serve.models.compatibility import AdapterRequirements
 
 METHODS: dict[MethodType, str] = {"supervised": "sft", "dpo": "dpo", "reinforcement": "grpo"}
 DEFAULTS = {"adapter": {"name": "lora", "r": 16, "lora_alpha": 32, "target_modules": "all-linear"}, "sharding": "auto"}
-"""As in the job of `lmray new train`."""
+"""The defaults of a fine-tuning job, which are those in the job of `lmray new train`."""
 TRAINING_FIELDS = ("dtype", "quantization", "kernels", "attn_implementation", "vision")
 """The fields of a template's `model` that count. The others are the served model's, or the result would not fit it."""
 _PLACEHOLDERS = {"name": "template", "data": {"train": [{"source": "/upload.jsonl"}], "eval": {"split": 0.1}}}
@@ -54,7 +54,7 @@ class FineTuningPlan:
     """What the gateway needs to make jobs."""
 
     bases: Mapping[str, BaseTemplates]
-    """By the model's name in requests."""
+    """The templates of each base model, by the model's name in requests."""
     max_file_bytes: int
     placement: Placement
     batch_jobs: Mapping[str, Mapping[str, Any]]

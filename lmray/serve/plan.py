@@ -55,7 +55,7 @@ class ServePlan:
     """Name in requests -> version id when the endpoint was prepared, for named adapters that are not merged."""
     keys: tuple[ApiKey, ...]
     admin_keys: tuple[ApiKey, ...] = ()
-    """Empty: the endpoint has no admin calls."""
+    """The keys for admin calls. Without any, the endpoint has no admin calls."""
     rope_scaling: RopeScaling | None = None
     chat: ChatSettings = DEFAULT_CHAT
     """Chat settings of the base model that override those of its source."""
@@ -83,7 +83,7 @@ class ServePlan:
     max_length: int | None = None
     """The engine's, for this model."""
     pooling: PoolingSpec | None = None
-    """Of an embedder or a reranker."""
+    """The pooling of an embedder or a reranker; None for a language model."""
     stage: str = ""
     """The stage that the job's `artifact:NAME@STAGE` named when `source` was pinned."""
 

@@ -34,7 +34,7 @@ RETRY_INTERVAL_S = 5.0
 MAX_CONFLICTS = 20
 MAX_JITTER_S = 0.02
 _EXECUTOR = ThreadPoolExecutor(16, thread_name_prefix="lmray-shared")
-"""Not the event loop's threads, all of which a store that hangs would take."""
+"""The threads that call the store. They are not the event loop's, all of which a store that hangs would take."""
 _SYNCING: dict[asyncio.Task[None], SharedDocument] = {}
 _get_adapter = cache(TypeAdapter)
 logger = get_logger(__name__)

@@ -29,9 +29,9 @@ logger = get_logger(__name__)
 MAX_LOST_ATTEMPTS = 3
 """Attempts that may end without an outcome, as when their node dies, before the work fails."""
 KEY_LIFETIME_S = 24 * 3600
-"""For how long an `Idempotency-Key` finds finished work."""
+"""The time for which an `Idempotency-Key` finds finished work."""
 RETRY_WINDOW_S = 3600
-"""For how long a client's retry without that key finds finished work."""
+"""The time for which a client's retry without an `Idempotency-Key` finds finished work."""
 
 
 class QueuedRecord(Record):
@@ -56,7 +56,7 @@ class QueuedRecord(Record):
 
     @property
     def key_name(self) -> str:
-        """Under which its usage is counted; empty on an endpoint without keys."""
+        """The name of the key under which the work's usage is counted; empty on an endpoint without keys."""
         return self.actor.removeprefix("key:") if self.actor.startswith("key:") else ""
 
     @property

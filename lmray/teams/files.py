@@ -20,7 +20,7 @@ SUFFIXES = (".jsonl", ".json", ".csv", ".tsv", ".xlsx", ".parquet")
 """File types. A name with another suffix, or none, is taken for JSON lines, as OpenAI takes every file."""
 REFUSED_SUFFIXES = (".xls", ".ods", ".numbers", ".gz", ".bz2", ".xz", ".zst", ".zip", ".tar", ".tgz", ".7z", ".rar")
 PART_PURPOSE = "upload-part"
-"""Of the parts of an upload, which are hidden."""
+"""The `purpose` of the files that hold the parts of an upload. Such files are hidden."""
 ORPHAN_AFTER_S = 3600.0
 """Age from which content without a record counts as left by a killed process."""
 

@@ -33,7 +33,8 @@ class FineTunedModel:
     team: str
     suffix: str = ""
     endpoint: str = ""
-    """Empty in a name that was parsed, and for a model of an earlier release, which all endpoints of a store share."""
+    """The endpoint that the model belongs to. It is empty in a name that was parsed, and for a model of an earlier
+    release, which all endpoints of a store share."""
 
     def __post_init__(self) -> None:
         if not re.fullmatch(_SUFFIX, self.suffix):
@@ -47,7 +48,7 @@ class FineTunedModel:
 
     @cached_property
     def artifact(self) -> str:
-        """Its name in the model registry, by whose form `is_team_artifact` knows it."""
+        """The model's name in the model registry. `is_team_artifact` recognizes it by its form."""
         parts = [self.base, self.team, self.suffix, *([self.endpoint] if self.endpoint else [])]
         return f"ft-{sha256_json(parts)[:24]}"
 
@@ -57,7 +58,7 @@ class FineTunedModel:
         return own if store.stamp(_get_record_key(own)) is not None else replace(self, endpoint="")
 
     def format_name(self, at: str) -> str:
-        """Its name in requests, `ft:BASE:TEAM:SUFFIX:AT`; `at` is a version's id or a stage."""
+        """The model's name in requests, `ft:BASE:TEAM:SUFFIX:AT`; `at` is a version's id or a stage."""
         return f"{PREFIX}{self.base}:{self.team}:{self.suffix}:{at if at in STAGES else at[:VERSION_DIGITS]}"
 
     def save(self, store: Store) -> None:

@@ -54,7 +54,7 @@ class FineTunedCatalog:
         self._clock = clock
         self._endpoint = endpoint
         self._entries: dict[FineTunedModel, _Versions] = {}
-        """By the model as it is parsed from a name."""
+        """The cached versions of each model, keyed by the model as it is parsed from a name."""
         self._by_handle: dict[str, Artifact] = {}
         self._polls: dict[FineTunedModel, tuple[float, asyncio.Task[None]]] = {}
         self._expired_s = -math.inf
@@ -153,7 +153,7 @@ class FineTunedCatalog:
         return is_read
 
     def _read(self, model: FineTunedModel, now_s: float) -> _Versions | None:
-        """None if `model` has no version: names that clients make up take no memory."""
+        """Reads the versions of `model`. Returns None if it has none, so that made-up names take no memory."""
         name = (model.locate(self._store, self._endpoint) if self._endpoint else model).artifact
         cached = self._entries.get(model)
         if not (keys := self._store.list(f"artifacts/{name}/versions")):

@@ -21,7 +21,7 @@ class Submission:
     """Arguments of `python`."""
     kind: str
     name: str
-    """With `kind`, what `lmray jobs list` shows."""
+    """The name that `lmray jobs list` shows, together with `kind`."""
     request: ResourceRequest
     actor: str = ""
     """The name under which the audit log records what the job does."""

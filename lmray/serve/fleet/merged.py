@@ -67,8 +67,8 @@ class MergedModelUpdater:
             self.poll()
 
     def _update(self, served: ServedAdapter, serving: EndpointState, base: ServePlan) -> None:
-        """On failure, logs the error and keeps the served version. A failed merge is retried with backoff; other
-        failures only after the stage has moved."""
+        """Updates one merged model. On failure, logs the error and keeps the served version. A failed merge is retried
+        with backoff; other failures only after the stage has moved."""
         name = served.artifact
         source = ""
         message = self._errors.get(served.artifact, "")

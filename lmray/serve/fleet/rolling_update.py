@@ -47,7 +47,7 @@ class EndpointState:
     revision: str = field(default_factory=lambda: secrets.token_hex(8))
     """Gateways are replaced when it changes."""
     num_lost: Counter[str | None] = field(default_factory=Counter)
-    """By group, times that both an update and its rollback failed; None is the gateways."""
+    """How often both an update and its rollback failed, by group; None stands for the gateways."""
 
     def list_groups(self) -> list[ReplicaGroup]:
         return [

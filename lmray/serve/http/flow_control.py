@@ -15,7 +15,8 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 WINDOW_BYTES = 2**19
-"""Small, because the parts cross Ray's object store, which frees them a hundred at a time."""
+"""The limit on unacknowledged bytes. It is small, because the parts cross Ray's object store, which frees them a
+hundred at a time."""
 ACK_BYTES = 2**18
 ACK = "lmray.ack"
 """Type of an acknowledgment, and the key of the scope by which the proxy announces that it takes part."""

@@ -64,7 +64,7 @@ class Keyring:
             self.on_reload(self._source.field, old, keys)
 
     def _read(self, source: FileKeys) -> tuple[ApiKey, ...] | None:
-        """None if the file is unusable, which is logged once per cause."""
+        """Reads the keys from their file. Returns None if it is unusable, which is logged once per cause."""
         try:
             with open(source.path, "rb"):
                 keys = parse_keys(source.path, field=source.field)

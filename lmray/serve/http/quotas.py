@@ -106,7 +106,7 @@ class KeyUsage:
     windows: dict[str, dict[int, int]] = field(default_factory=dict)
     """Limit's name -> slot -> amount."""
     leases: dict[str, Lease] = field(default_factory=dict)
-    """By gateway."""
+    """The lease that each gateway holds."""
 
     def add(self, amounts: Mapping[str, Counter[int]], now_s: float) -> None:
         for name, span_s in (REQUEST_SPANS_S | TOKEN_SPANS_S).items():
@@ -123,7 +123,7 @@ class SharedRateLimiter(RateLimiter, SharedDocument[KeyUsage]):
         self._clock = clock
         self._num_held = self._num_waiting = 0
         self._needed_s = -math.inf
-        """When this gateway last needed a lease."""
+        """The time at which this gateway last needed a lease."""
 
     @property
     def _slack(self) -> int:

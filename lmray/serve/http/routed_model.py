@@ -44,7 +44,7 @@ class RoutedModel:
         self.catalog = backend.catalog if isinstance(backend, Fleet) else None
         self.image_processor: ImageProcessor | None = None
         self.encoder: TextEncoder | None = None
-        """Of an embedder or a reranker, once its tokenizer is loaded."""
+        """The text encoder of an embedder or a reranker, once its tokenizer is loaded."""
         self._load_tokenizers = load_tokenizers
         self._tokenizers: ModelTokenizers | None = None
         self._reload = SingleFlightCache(lambda: asyncio.to_thread(self.load_or_log))
@@ -83,6 +83,6 @@ class RoutedModel:
         await self.backend.ready()
 
     def stream(self, request: Request, group: RequestGroup) -> AsyncGenerator[TokenEvent, None]:
-        """Only a fleet routes and retries; any other backend is a single engine."""
+        """Streams the tokens of `request`. Only a fleet routes and retries; any other backend is a single engine."""
         backend = self.backend
         return backend.stream(request, group) if isinstance(backend, Fleet) else backend.stream(request)

@@ -40,6 +40,6 @@ class GatewaySettings:
     """Whether the engine takes images, given a model that does."""
     allowed_image_hosts: tuple[str, ...] = ()
     pooling: PoolingSpec | None = None
-    """Of an embedder or a reranker."""
+    """The pooling of an embedder or a reranker; None for a language model."""
     versions: tuple[str, ...] = ()
     """What may follow `@` in its name: the version that is served, and the stage from which that was taken."""

@@ -68,7 +68,7 @@ class Canaries:
         comparison.count(version, lambda stats: stats.with_score(score))
 
     async def submit_score(self, response_id: str, score: float, catalogs: Iterable[AdapterCatalog]) -> None:
-        """As `record_score`, for a response of any gateway."""
+        """Records a score as `record_score` does, but for a response of any gateway."""
         catalogs = list(catalogs)
         for pause_s in RESPONSE_POLLS_S:
             if self._find_response(response_id) is not None or (pause_s and not self._comparisons):

@@ -63,7 +63,7 @@ class VersionDrift:
     alerts: int = 0
     outcome: Outcome = "learning"
     differences: dict[str, MetricDifference] = field(default_factory=dict)
-    """From the last full window."""
+    """The difference in each metric, as measured in the last full window."""
     sampled_s: float = 0.0
     """Time of the last sample."""
 

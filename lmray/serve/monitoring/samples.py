@@ -130,7 +130,7 @@ class SampleStore:
         self._cursor = f"endpoints/{endpoint}/next-sample"
 
     def save(self, record: dict[str, Any]) -> None:
-        """Raises OSError."""
+        """Stores `record`. Raises OSError."""
         content = (json.dumps({**record, "answer": self._filter(record["answer"])}, ensure_ascii=False) + "\n").encode()
         self._store.put(self._key(self._claim_slot()), content)
 

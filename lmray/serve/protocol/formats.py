@@ -92,7 +92,7 @@ class ApiFormat(Protocol):
 
 
 class ChatFormat:
-    """`POST /v1/chat/completions`."""
+    """The request and response format of `POST /v1/chat/completions`."""
 
     param = "messages"
     response_object = "chat.completion"
@@ -237,7 +237,7 @@ class ChatFormat:
 
 
 class CompletionFormat:
-    """`POST /v1/completions`."""
+    """The request and response format of `POST /v1/completions`."""
 
     param = "prompt"
     response_object = "text_completion"

@@ -12,7 +12,7 @@ from lmray.serve.protocol.failures import RequestError
 from lmray.serve.protocol.messages import NestedRequestModel
 
 MAX_GRAMMAR = 120_000
-"""In characters. A grammar of this length compiles in a third of a second."""
+"""The maximum length of a grammar, in characters. A grammar of this length compiles in a third of a second."""
 MAX_MERGED_PATTERNS = 8
 """Maximum patterns in a schema that merges subschemas. Each pattern on the same string doubles the compile time."""
 _ANNOTATION_KEYWORDS = frozenset(("$defs", "definitions", "title", "description", "default", "examples"))

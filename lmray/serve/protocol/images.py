@@ -31,7 +31,7 @@ class ImageSource:
     """The URL of an `image_url` part."""
 
     param: str
-    """Its path in the request."""
+    """The path of the image's field in the request."""
     url: str
 
     @property
@@ -104,7 +104,7 @@ class ImageReader:
         return url
 
     async def _download(self, url: httpx.URL, param: str, max_bytes: int) -> bytes:
-        """Without redirects, proxies or decompression. Reading stops beyond `max_bytes`."""
+        """Downloads an image without redirects, proxies or decompression. Reading stops beyond `max_bytes`."""
         data = bytearray()
         timeout_s = self._limits.image_timeout_s
         try:

@@ -30,7 +30,7 @@ MAX_BIASES = 300
 """Entries of `logit_bias`, as at OpenAI."""
 MAX_NAME = 512
 MAX_STOP_LENGTH = 1000
-"""In characters."""
+"""The maximum length of a stop string, in characters."""
 MAX_TOOLS = 128
 MAX_PROBLEMS = 1000
 """Validation errors per request above which only their number is reported."""

@@ -27,9 +27,9 @@ class TokenInfo:
 
     token_id: int
     offset: int
-    """In characters."""
+    """The token's position in the text, in characters."""
     logprob: TokenLogprob | None
-    """None for the first token of a prompt."""
+    """The token's log-probability; None for the first token of a prompt."""
 
 
 @lru_cache(maxsize=2**18)  # top log-probabilities repeat the same few thousand tokens

@@ -55,7 +55,7 @@ class BareJsonParser(ToolCallParser):
 
 
 class MistralParser(BareJsonParser):
-    """Also parses the calls that follow `[TOOL_CALLS]`, which text may precede."""
+    """Parses bare JSON calls, and also the calls that follow `[TOOL_CALLS]`, which text may precede."""
 
     markers = (_CALLS, _CALL_ID, _ARGS)
 

@@ -60,7 +60,7 @@ class XmlParser(KeyedParser):
 
 
 class XmlToolFormat(HermesToolFormat):
-    """`<tool_call><function=NAME><parameter=KEY>VALUE</parameter></function></tool_call>`."""
+    """Calls look like `<tool_call><function=NAME><parameter=KEY>VALUE</parameter></function></tool_call>`."""
 
     parser = XmlParser
 
@@ -77,7 +77,7 @@ class GlmParser(KeyedParser):
 
 
 class GlmToolFormat(HermesToolFormat):
-    """`<tool_call>NAME<arg_key>KEY</arg_key><arg_value>VALUE</arg_value></tool_call>`."""
+    """Calls look like `<tool_call>NAME<arg_key>KEY</arg_key><arg_value>VALUE</arg_value></tool_call>`."""
 
     parser = GlmParser
 
@@ -97,7 +97,7 @@ class GemmaParser(HermesParser):
 
 
 class GemmaToolFormat(ToolCallFormat):
-    """`<|tool_call>call:NAME{KEY:<|"|>TEXT<|"|>,KEY:1}<tool_call|>`."""
+    """Calls look like `<|tool_call>call:NAME{KEY:<|"|>TEXT<|"|>,KEY:1}<tool_call|>`."""
 
     parser = GemmaParser
     opening = _GEMMA_TAGS[0]

@@ -27,7 +27,7 @@ UNSUPPORTED_FIELDS = {
     "response_format": UnsupportedField("use `text.format`"),
     "truncation": UnsupportedField("shorten `input` yourself", ("disabled",)),
 }
-"""In addition to those of chat completions."""
+"""The fields that this API does not support, in addition to those of chat completions."""
 
 
 def _reject_type(raw: Any, allowed: tuple[str, ...], hint: str) -> Any:

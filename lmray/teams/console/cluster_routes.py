@@ -24,11 +24,11 @@ class Cluster(Protocol):
     """The cluster as the console sees it. Calls block. `lmray.on_ray.console` implements it for Ray."""
 
     def describe(self, store: Store) -> dict[str, Any]:
-        """Its resources, and its `jobs` together with those that `store` records. A failure is in `error`."""
+        """The cluster's resources, and its `jobs` together with those that `store` records. A failure is in `error`."""
         ...
 
     def describe_endpoints(self) -> dict[str, Any]:
-        """Its endpoints, in `data`. A failure to list them is in `error`."""
+        """Lists the cluster's endpoints in `data`. A failure to list them is in `error`."""
         ...
 
     def stop(self, id: str) -> str:

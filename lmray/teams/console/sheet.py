@@ -22,7 +22,7 @@ from lmray.teams.console.preview import run_child
 
 MAX_ROWS = 5000
 MAX_CELL_CHARS = 32_767
-"""Of a workbook."""
+"""The maximum number of characters in a cell of a workbook."""
 MAX_EXACT_INTEGER = 10**15
 
 
@@ -86,7 +86,8 @@ def _write_workbook(table: Sequence[Sequence[Any]], target: Path) -> None:
 
 
 def process_file(path: Path, name: str, reading: Mapping[str, Any], **task: Any) -> dict[str, Any]:
-    """With `roles`: `prompts`. With `added` and `target`: writes the table. Any unreadable row: `error`."""
+    """Reads the rows of a file. If `task` has `roles`, returns their `prompts`; if it has `added` and `target`, writes
+    the table. If any row is unreadable, returns an `error`."""
     try:
         rows = list(islice(read_rows(path, name, **reading), MAX_ROWS + 1))
         if len(rows) > MAX_ROWS:

@@ -182,5 +182,5 @@ def authorize_admin(http: Request) -> None:
 
 
 def describe_views(*, can_operate: bool, has_models: bool = True) -> dict[str, bool]:
-    """For the session of a key that may browse: which further views this app has."""
+    """Tells the session of a key that may browse which further views this app has."""
     return {"can_operate": can_operate, "has_models": has_models}

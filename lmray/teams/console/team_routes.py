@@ -177,7 +177,8 @@ def parse_reader_options(query: Mapping[str, str]) -> dict[str, Any]:
 
 
 def make_child_environment() -> dict[str, str]:
-    """With one thread: a pool for every core would count toward the child's memory limit, and slow the gateway."""
+    """The environment of a child process, which gets one thread: a pool for every core would count toward the child's
+    memory limit, and slow the gateway."""
     return os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "OMP_NUM_THREADS": "1"}
 
 

@@ -122,7 +122,7 @@ class FineTuningJobs:
         return record, has_changed
 
     def read_validation(self, team: str, id: str) -> Validation | None:
-        """None until the job has been validated."""
+        """Reads the result of the job's validation. Returns None until the job has been validated."""
         stored = self._teams.store.get(self.records.get(team, id).get_validation_key(self._teams.endpoint))
         return None if stored is None else Validation.model_validate_json(stored)
 

@@ -81,7 +81,8 @@ def to_job_object(store: Store, record: FineTuningRecord) -> dict[str, Any]:
 
 
 def _estimate_finish(record: FineTuningRecord, latest: list[Step]) -> int | None:
-    """By the pace of the latest steps of this attempt, else by the preflight. Early stopping may end it sooner."""
+    """Estimates when a running job ends, as a Unix time: by the pace of the latest steps of this attempt, else by the
+    preflight. Early stopping may end it sooner."""
     if record.status != "running" or record.total_steps is None:
         return None
     steps = [step for step in latest if step.get("attempt") == latest[0].get("attempt")]

@@ -161,7 +161,7 @@ _COLUMN_SETS: dict[MethodType, tuple[tuple[set[str], set[str]], ...]] = {
     "dpo": (({"prompt", "chosen", "rejected"}, {"system", "context"}), ({"chosen", "rejected"}, {"system"})),
     "reinforcement": (({"prompt"}, {"system", "context"}), ({"messages"}, set())),
 }
-"""By method, the alternatives of required and optional columns. `image` goes with all."""
+"""The alternative pairs of required and optional columns that each method accepts. `image` goes with all."""
 
 
 def parse_fine_tuning_request(body: Any) -> FineTuningRequest:

@@ -40,7 +40,7 @@ class TeamAdmin:
         return {"data": await self.describe_active()}
 
     async def describe_active(self) -> Sequence[dict[str, Any]]:
-        """Oldest first."""
+        """Describes the teams' active work, oldest first."""
         records = await self._teams.call(self._teams.list_active)
         return [_describe(record) for record in sorted(records, key=lambda record: record.created_at)]
 

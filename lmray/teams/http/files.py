@@ -51,7 +51,7 @@ class _FileRoutes:
         self._uploads = Uploads(teams.store, teams.endpoint, teams.files)
         self._timeout_s = limits.body_timeout_s
         self._spooled_bytes = Counter[str]()
-        """By team, the bytes of the uploads in progress, which count toward its quota."""
+        """The bytes of each team's uploads in progress, which count toward its quota."""
 
     async def create(self, http: Request) -> dict[str, Any]:
         record = await self._receive(http, FIELDS)

@@ -27,7 +27,7 @@ from lmray.teams.files import FileRecord
 from lmray.teams.programs.attempt import LOCK_WAIT_S, BaseAttempt
 
 MAX_REQUESTS = 50_000
-"""As at OpenAI."""
+"""The maximum number of requests in a batch, which is the same as at OpenAI."""
 PROGRESS_INTERVAL_S = 2.0
 BatchAttempt = BaseAttempt[BatchRecord]
 

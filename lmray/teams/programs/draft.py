@@ -86,7 +86,7 @@ def draft_job(
 
 
 def _load(tree: Tree) -> TrainJob:
-    """As `lmray run` will. All component names in `tree` are the template's or this module's."""
+    """Loads the job as `lmray run` will. All component names in `tree` are the template's or this module's."""
     with tempfile.TemporaryDirectory() as folder:
         (path := Path(folder) / "job.yaml").write_text(json.dumps(tree, ensure_ascii=False), encoding="utf-8")
         return load(path)

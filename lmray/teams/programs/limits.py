@@ -18,7 +18,7 @@ from lmray.metrics.polling import polling
 from lmray.units import human_bytes, human_seconds
 
 MAX_MEMORY_FRACTION = 0.5
-"""Of the machine's memory. Files that are mapped, such as weights, do not count."""
+"""The memory limit, as a fraction of the machine's memory. Files that are mapped, such as weights, do not count."""
 POLL_S = 0.25
 GRACE_S = 60.0
 
