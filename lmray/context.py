@@ -154,7 +154,7 @@ class Result:
             fields["details"] = dict(self.details)
         return fields
 
-    def seen_in(self, folder: Path) -> Result:
+    def with_run_folder(self, folder: Path) -> Result:
         """This result with its paths moved to the run folder `folder`: another machine may have written it."""
 
         def relocate(value: Any) -> Any:

@@ -9,11 +9,14 @@ from __future__ import annotations
 import json
 import os
 import warnings
-from functools import cache
+from collections.abc import Callable
+from functools import cache, wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
+
+_Class = TypeVar("_Class", bound=type)
 
 
 @cache
@@ -24,6 +27,27 @@ def read_table() -> dict[str, dict[str, Any]]:
 
 def _warn(old: str, new: str) -> None:
     warnings.warn(f"{old} was renamed to {new}", DeprecationWarning, stacklevel=3)
+
+
+def accept_old_keyword(old: str, *, new: str) -> Callable[[_Class], _Class]:
+    """A class decorator that lets the constructor take the argument `new` under its old name too, which the table
+    cannot express."""
+
+    def decorate(cls: Any) -> Any:
+        original_init = cls.__init__
+
+        @wraps(original_init)
+        def init(self: Any, *args: Any, **keywords: Any) -> None:
+            if old in keywords:
+                _warn(f"{cls.__name__}({old}=)", new)
+                # The old name wins, because `dataclasses.replace` passes the previous value under the new one.
+                keywords[new] = keywords.pop(old)
+            original_init(self, *args, **keywords)
+
+        cls.__init__ = init
+        return cls
+
+    return decorate
 
 
 class Finder:

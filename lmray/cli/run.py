@@ -61,7 +61,7 @@ def run_job_file(config: str, overrides: Sequence[str], restart: bool, as_json: 
     read_job = partial(load, config, *overrides)
     restart = restart and not SupervisedProcess.is_restarted()
     with clean_stdout(as_json):
-        result = run_to_completion(read_job(), again=read_job, restart=restart)
+        result = run_to_completion(read_job(), reload_job=read_job, restart=restart)
     print_result_and_exit(result, as_json=as_json)
 
 
@@ -179,13 +179,13 @@ def _exit_like_driver(exit_info: ExitInfo, tracker: JobTracker, *, as_json: bool
     print_result_and_exit(Result(**outcome), as_json=as_json)
 
 
-def run_to_completion(job: Any, *, again: Callable[[], Any] | None = None, restart: bool = False) -> Result:
+def run_to_completion(job: Any, *, reload_job: Callable[[], Any] | None = None, restart: bool = False) -> Result:
     """Runs `job` through `lmray.run`; Ctrl-C gives a `stopped` result."""
     from lmray.runner.run import run as launch
 
     options: dict[str, Any] = {"restart": True} if restart else {}
     try:
-        return launch(job, again=again, **options)
+        return launch(job, reload_job=reload_job, **options)
     except KeyboardInterrupt:
         return make_stopped_result(job)
     except RuntimeError as error:

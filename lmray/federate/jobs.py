@@ -56,7 +56,8 @@ def make_site_job(job: FederateJob, site: Site) -> TrainJob:
         "storage": get_storage(job),
         "data.train": sources,
         "data.eval": dump(eval_data) if eval_data and splits else None,
-        "data.train_fraction": 1.0 if job.dealt else job.job.data.train_fraction,  # a partition is already reduced
+        # A partition is already reduced.
+        "data.train_fraction": 1.0 if job.partitions_data else job.job.data.train_fraction,
         "output": None,
         "report_to": [],
         "sharding": "single",
@@ -78,7 +79,7 @@ def without_experts(job: TrainJob) -> TrainJob:
 def has_per_site_eval(job: FederateJob) -> bool:
     """Whether each site evaluates on a held-out split of its own data."""
     eval_data = job.job.data.eval
-    return not job.dealt and eval_data is not None and eval_data.split is not None
+    return not job.partitions_data and eval_data is not None and eval_data.split is not None
 
 
 def evaluate_at_sites(

@@ -168,18 +168,18 @@ def rebalance_plans(
 ) -> dict[str, SitePlan]:
     """New plans for the sites whose round time differs by more than the fraction `threshold` from that of the fastest
     site that does the full job."""
-    most = max(plan.rows * plan.steps for plan in plans.values())
-    full = [name for name, plan in plans.items() if plan.rows * plan.steps == most]
+    max_rows = max(plan.rows * plan.steps for plan in plans.values())
+    full = [name for name, plan in plans.items() if plan.rows * plan.steps == max_rows]
     full_s = [timings[name].seconds for name in full if name in timings]
     changed = {}
     for name, plan in plans.items():
         if not full_s or name not in timings or abs(timings[name].seconds / min(full_s) - 1) <= threshold:
             continue
         share = max(0.0, (1 + threshold / 2) * min(full_s) - timings[name].overhead_s) / max(1e-9, timings[name].step_s)
-        steps, rows = _split_into_steps(plan.rows * plan.steps * share, most // local_steps, local_steps)
+        steps, rows = _split_into_steps(plan.rows * plan.steps * share, max_rows // local_steps, local_steps)
         if (rows, steps) != (plan.rows, plan.steps):
             micro = next(count for count in range(min(plan.micro_batch, rows), 0, -1) if rows % count == 0)
-            limit = "speed" if rows * steps < most else ""
+            limit = "speed" if rows * steps < max_rows else ""
             seconds = timings[name].overhead_s + timings[name].step_s * rows * steps / (plan.rows * plan.steps)
             changed[name] = replace(plan, rows=rows, steps=steps, micro_batch=micro, seconds=seconds, limit=limit)
     return changed

@@ -42,9 +42,9 @@ class SiteInfo:
 
 def inspect_site(job: FederateJob, site: Site, machines: Sequence[Machine]) -> SiteInfo:
     """Reads the data of `site` and plans its training on `machines`, whose speed must have been measured."""
-    trained = _make_unpartitioned_job(job, site) if job.dealt else make_site_job(job, site)
+    trained = _make_unpartitioned_job(job, site) if job.partitions_data else make_site_job(job, site)
     prepared = prepare_training(trained)
-    rows = len(prepared.sequences) // (len(job.sites) if job.dealt else 1)
+    rows = len(prepared.sequences) // (len(job.sites) if job.partitions_data else 1)
 
     def plan_with(weights: dict[str, Any]) -> tuple[TrainPlan, SiteCapacity]:
         plan = make_plan(without_experts(trained.changed(weights) if weights else trained), prepared, machines=machines)
@@ -85,14 +85,14 @@ def prepare_federation(job: FederateJob, machines: Sequence[Machine]) -> Federat
     check_aggregator(job)
     infos: list[SiteInfo] = []
     for site in job.sites:
-        same = next((info for info in infos if job.dealt and not info.capacity.weights), None)  # shared data
+        same = next((info for info in infos if job.partitions_data and not info.capacity.weights), None)  # shared data
         if same and (capacity := _estimate_capacity(site, same.plan, machines, rows=same.capacity.rows)).fits_in_memory:
             infos.append(replace(same, capacity=capacity))
             continue
         try:
             infos.append(inspect_site(job, site, machines))
         except LmrayError as error:
-            if not job.dealt:
+            if not job.partitions_data:
                 error.where = f"site `{site.name}`: {error.where}"
             raise
     capacities = tuple(info.capacity for info in infos)

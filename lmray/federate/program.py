@@ -90,7 +90,7 @@ def read_finished_result(job: FederateJob, folder: Path) -> Result | None:
     if not path.is_file() or (stored := check_federation(job, folder)) is None or stored.rounds != job.rounds:
         return None
     fields = read_json(path, hint="remove it; the same command writes it again")
-    return Result(**{"details": {}, **fields, "status": "already-done"}).seen_in(folder)
+    return Result(**{"details": {}, **fields, "status": "already-done"}).with_run_folder(folder)
 
 
 def run_federation(job: FederateJob, sites: Sites, setup: FederationSetup) -> Result:

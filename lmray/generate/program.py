@@ -79,7 +79,8 @@ def load_finished_result(job: BatchJob, plan: GeneratePlan) -> Result | None:
     hint = "remove it, and the same command rebuilds it from the shards"
     if read_json(manifest, hint=hint).get("run_key") != plan.run_key:
         return None
-    result = Result(**{"details": {}, **read_json(path, hint=hint), "status": "already-done"}).seen_in(run_folder(job))
+    stored = Result(**{"details": {}, **read_json(path, hint=hint), "status": "already-done"})
+    result = stored.with_run_folder(run_folder(job))
     return None if isinstance(job, SynthesizeJob) and not has_current_rows(job, plan, result.details) else result
 
 

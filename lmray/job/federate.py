@@ -135,7 +135,7 @@ class FederateJob(Job):
     Empty: sites are Ray actors."""
 
     @property
-    def dealt(self) -> bool:
+    def partitions_data(self) -> bool:
         """Whether `job.data.train` is partitioned among the sites."""
         return not self.sites[0].data and self.superlink is None
 

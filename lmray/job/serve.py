@@ -129,7 +129,7 @@ class ServeJob(Job):
         num_models = 1 + sum(adapter.merged for adapter in self.adapters)
         fewest = max(1, self.autoscaling.min_replicas) * num_models * cast(EngineConfig, self.engine).num_nodes
         parts = self.autoscaling.max_replicas * num_models
-        return replace(super().request_resources(), workers=fewest, most=fewest, parts=parts)
+        return replace(super().request_resources(), workers=fewest, max_workers=fewest, parts=parts)
 
     def _select(self, entry: ServedModel) -> SingleModelJob:
         sections = {field: value for field, value in entry if field != "name" and value is not None}
@@ -194,8 +194,8 @@ def _request_for_models(jobs: Sequence[ServeJob]) -> ResourceRequest:
     largest = max(always or requests, key=lambda request: request.size)
     count = 0
     for request in always:
-        resized = replace(request, workers=largest.workers, most=largest.most, parts=largest.parts)
+        resized = replace(request, workers=largest.workers, max_workers=largest.max_workers, parts=largest.parts)
         if resized == largest:  # its replicas are of the largest size
             count += request.workers
     count = count or largest.workers
-    return replace(largest, workers=count, most=count, parts=sum(request.parts for request in requests))
+    return replace(largest, workers=count, max_workers=count, parts=sum(request.parts for request in requests))

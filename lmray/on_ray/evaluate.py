@@ -47,7 +47,7 @@ def evaluate(
         task: Any = ray.remote(**options, max_retries=job.resources.max_failures)(call_in_workdir)
         with lock_run(storage, progress=progress, remote=True):
             result = _await_result(task.remote(os.getcwd(), run_in_process, job), should_stop)
-        return result.seen_in(storage.folder) if result else stopped
+        return result.with_run_folder(storage.folder) if result else stopped
 
 
 def _await_nodes(job: EvaluateJob, *, reserves: bool, should_stop: Callable[[], bool]) -> EvaluateJob:

@@ -57,7 +57,7 @@ def federate(job: FederateJob, *, progress: bool = True) -> Result:
     check_writable(storage.folder)
     with connect_ray(job):
         bundles = [{"CPU": site.cpus, "GPU": site.gpus, "memory": _get_reserved_bytes(site)} for site in job.sites]
-        largest = replace(job.request_resources(), workers=1, most=1)
+        largest = replace(job.request_resources(), workers=1, max_workers=1)
         with reserve(largest, check=lambda: _check_capacity(job), bundles=bundles, storage=storage):
             if setup is None:
                 setup = prepare_federation(job, probe_machines(on_gpu=on_gpu, speed_in=job.job.model.dtype))
@@ -65,7 +65,7 @@ def federate(job: FederateJob, *, progress: bool = True) -> Result:
             setup.log = lambda text: None
         resolved = job.model_copy(update={"storage": open_store(job.storage).location})  # a site's default may differ
         with storage.write_lock(), storage.syncing_up(Retry()):
-            if job.dealt:
+            if job.partitions_data:
                 partition_dataset(resolved)
             sites = SiteActors(resolved)
             try:

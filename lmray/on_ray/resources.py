@@ -47,7 +47,7 @@ def survey_machines(resources: Resources, *, speed_in: str | None = None) -> tup
         check_resources(resources)
 
     # If no node fits even one worker, a reservation makes the autoscaler add one to probe.
-    single = replace(request, workers=1, most=1)
+    single = replace(request, workers=1, max_workers=1)
     with nullcontext() if has_nodes(single, cluster) else reserve(single, check=lambda: check_resources(resources)):
         machines = list(probe())
 

@@ -27,16 +27,18 @@ def run(
     job: Job,
     *,
     progress: bool = True,
-    again: Callable[[], Job] | None = None,
+    reload_job: Callable[[], Job] | None = None,
     restart: bool = False,
+    again: Callable[[], Job] | None = None,
     anew: bool = False,
 ) -> Result:
     """Runs `job` on the cluster at RAY_ADDRESS, else on this machine: training, evaluation and batch inference with
     one worker in a child process, anything else on a temporary local Ray. Raises the LmrayError that stopped it, even
     a worker's. The job gets a record in its store, which `lmray jobs list` shows.
 
-    `progress`: display it on stderr; messages go to the `lmray` logger. `again`: reloads an endpoint's job on SIGUSR1.
-    `restart` (formerly `anew`): archive an earlier run of this name and start from scratch."""
+    `progress`: display it on stderr; messages go to the `lmray` logger. `reload_job` (formerly `again`): reloads an
+    endpoint's job on SIGUSR1. `restart` (formerly `anew`): archive an earlier run of this name and start from
+    scratch."""
     _warn_of_idle_gpus(job)
 
     # `report` passes events to whoever keeps the job's record: the supervisor, or else this process.
@@ -45,8 +47,8 @@ def run(
 
         if job.kind == "serve":
             launch = load_launcher(job)
-            reload_job = again or (lambda: job)
-            result = launch(job, again=reload_job)
+            reload_job = reload_job or again or (lambda: job)
+            result = launch(job, reload_job=reload_job)
         else:
             with _prepare_launch(job, restart=restart or anew) as launch:
                 result = launch(job, progress=progress)

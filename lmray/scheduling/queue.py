@@ -12,12 +12,15 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
+from lmray.deprecations import accept_old_keyword
+
 PREFIX = "lmray."
 """The start of lmray's keys in the metadata of a Ray submission."""
 SHARED = "shared"
 """How a submission's metadata, which holds only strings, spells `cpus=None`."""
-_COUNTS = ("workers", "most", "cpus", "gpus", "parts")
-"""The fields of a request that have a metadata key of their own. The others share the key `hardware`."""
+_METADATA_KEYS = {"workers": "workers", "max_workers": "most", "cpus": "cpus", "gpus": "gpus", "parts": "parts"}
+"""The fields of a request that have a metadata key of their own, with that key. The others share the key `hardware`.
+Job records store the keys and other releases read them, so a key stays when its field is renamed."""
 
 WAIT_PREFIX = "waits for "
 """The start of a waiting job's log line."""
@@ -35,13 +38,14 @@ SHARED_VARIABLE = "LMRAY_SHARED_MACHINE"
 endpoints, and its driver is its worker."""
 
 
+@accept_old_keyword("most", new="max_workers")
 @dataclass(frozen=True)
 class ResourceRequest:
     """A job's resource request. `cpus`, `gpus` and `memory_bytes` are per worker."""
 
     workers: int = 0
     """Minimum number of workers."""
-    most: int = 0
+    max_workers: int = 0
     """Maximum number of workers."""
     cpus: int | None = 0
     """Cores per worker. None stands for an equal share of the smallest node's cores; see `count_cores`."""
@@ -61,9 +65,9 @@ class ResourceRequest:
     def to_metadata(self) -> dict[str, str]:
         """The request as the metadata of a Ray submission, where the other jobs in the queue read it."""
         metadata = {}
-        for name in _COUNTS:
+        for name, key in _METADATA_KEYS.items():
             value = getattr(self, name)
-            metadata[PREFIX + name] = SHARED if value is None else str(value)
+            metadata[PREFIX + key] = SHARED if value is None else str(value)
 
         hardware = [self.memory_bytes, self.accelerator_type, dict(self.label_selector)]
         if any(hardware):
@@ -114,8 +118,8 @@ def parse_request(metadata: Mapping[str, str] | None) -> ResourceRequest | None:
     """The request that `to_metadata` wrote into `metadata`; None if it is missing or malformed."""
     metadata = metadata or {}
     counts: dict[str, Any] = {}
-    for name in _COUNTS:
-        text = metadata.get(PREFIX + name, "")
+    for name, key in _METADATA_KEYS.items():
+        text = metadata.get(PREFIX + key, "")
         if text.isdecimal():
             counts[name] = int(text)
         elif name == "cpus" and text == SHARED:
@@ -137,7 +141,7 @@ def to_request(resources: Any) -> ResourceRequest:
     """The request for a job's `resources` section. Rollout workers count as workers of the same size."""
     return ResourceRequest(
         workers=resources.workers.min + resources.rollout_workers,
-        most=resources.workers.max + resources.rollout_workers,
+        max_workers=resources.workers.max + resources.rollout_workers,
         cpus=resources.cpus_per_worker,
         gpus=resources.gpus_per_worker,
         memory_bytes=resources.memory_bytes,
@@ -233,7 +237,7 @@ def shares_machine(placement: Placement, request: ResourceRequest, cluster: Clus
     # On a single machine, the replicas may hold all that the job could reserve, and it would wait for ever. With
     # several GPUs there, a job that needs one reserves it.
     (node,) = nodes
-    is_one_fitting_worker = request.most == 1 and request.count_workers(node) > 0
+    is_one_fitting_worker = request.max_workers == 1 and request.count_workers(node) > 0
     return is_one_fitting_worker and (not request.gpus or node.gpus <= 1)
 
 
@@ -282,7 +286,7 @@ class _FreeResources:
             return node.gpus >= request.gpus and node.cpus >= cpus and node.memory_bytes >= request.memory_bytes
 
         num_placed = 0
-        while num_placed < max(request.workers, request.most):
+        while num_placed < max(request.workers, request.max_workers):
             candidates = [index for index in selected if fits(free[index])]
             if not candidates:
                 break
@@ -321,17 +325,17 @@ def _count_sharing_workers(request: ResourceRequest, node: NodeSpec, num_nodes: 
         num_fitting = node.gpus // request.gpus
         if is_endpoint:  # a rolling update adds a replica, so cores go in proportion to GPUs
             return num_fitting
-        return min(request.most, int(num_fitting))
+        return min(request.max_workers, int(num_fitting))
 
     if is_endpoint:
         return request.parts
-    return math.ceil(request.most / num_nodes)
+    return math.ceil(request.max_workers / num_nodes)
 
 
 def _describe_shortage(request: ResourceRequest, free: _FreeResources) -> str:
     """What the job waits for, such as `2 GPUs`: GPUs if they alone do not fit, else memory, else cores."""
     cpus = count_cores(request, free.nodes)
-    without_cpus = replace(request, cpus=0, most=request.workers)
+    without_cpus = replace(request, cpus=0, max_workers=request.workers)
     gpus_only = replace(without_cpus, memory_bytes=0)
 
     # `take` uses up what fits, so the first test is made on a copy.

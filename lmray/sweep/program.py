@@ -81,7 +81,7 @@ def read_finished_result(job: SweepJob, folder: Path) -> Result | None:
 
     stored = read_json(folder / RESULT_FILE, hint="remove it; the same command writes it again")
     fields = {"details": {}, **stored, "status": "already-done"}  # empty details are not stored
-    return Result(**fields).seen_in(folder)
+    return Result(**fields).with_run_folder(folder)
 
 
 def _has_finished_with_same(job: SweepJob, folder: Path, field_names: Sequence[str]) -> bool:

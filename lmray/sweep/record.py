@@ -148,7 +148,7 @@ def _localize_details(result: Mapping[str, Any], folder: Path) -> Mapping[str, A
     """The result's details with this machine's paths; another machine may have written them."""
     if "run" not in result:
         return result.get("details")
-    return Result(**{"details": {}, **result}).seen_in(folder).details
+    return Result(**{"details": {}, **result}).with_run_folder(folder).details
 
 
 def _read_optional_json(path: Path) -> dict[str, Any] | None:

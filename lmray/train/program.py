@@ -106,7 +106,7 @@ def read_finished_result(folder: Path, job: TrainJob | None = None) -> Result | 
         return None
 
     fields["status"] = "already-done"
-    return Result(**fields).seen_in(folder)
+    return Result(**fields).with_run_folder(folder)
 
 
 def train(

@@ -34,10 +34,16 @@ PYTHON_API = "import lmray, sys; sys.exit(lmray.run(lmray.load(sys.argv[1])).sta
 
 
 def make_config(gcs_address):
-    def node_type(cpus, accelerator=None, most=2, **labels):
+    def node_type(cpus, accelerator=None, max_workers=2, **labels):
         resources = {"CPU": cpus, "memory": 4 * 2**30, "object_store_memory": OBJECT_STORE_BYTES}
         resources |= {"GPU": 1, f"accelerator_type:{accelerator}": 1} if accelerator else {}
-        return {"resources": resources, "labels": labels, "node_config": {}, "min_workers": 0, "max_workers": most}
+        return {
+            "resources": resources,
+            "labels": labels,
+            "node_config": {},
+            "min_workers": 0,
+            "max_workers": max_workers,
+        }
 
     types = {"cpu": node_type(2, pool="batch"), "l4": node_type(2, "L4"), "h100": node_type(3, "H100")}
     # As type `fake_multinode` it would read defaults from a file that Ray's wheel lacks.
@@ -49,7 +55,7 @@ def make_config(gcs_address):
     }
     provider |= dict.fromkeys(("use_node_id_as_ip", "disable_node_updaters", "disable_launch_config_check"), True)
     config = {"cluster_name": "test", "max_workers": 6, "provider": provider | {"launch_multiple": True}, "auth": {}}
-    config |= {"available_node_types": types | {"ray.head.default": node_type(0, most=0)}, "docker": {}}
+    config |= {"available_node_types": types | {"ray.head.default": node_type(0, max_workers=0)}, "docker": {}}
     config |= {"head_node_type": "ray.head.default", "idle_timeout_minutes": IDLE_S / 60, "upscaling_speed": 10.0}
     commands = ("initialization", "setup", "head_setup", "worker_setup", "head_start_ray", "worker_start_ray")
     return config | {f"{name}_commands": [] for name in commands} | {"file_mounts": {}, "cluster_synced_files": []}

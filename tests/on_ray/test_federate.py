@@ -55,8 +55,8 @@ def test_site_without_cpu_capacity_is_named(ray_cluster, job):
 
 
 def test_site_without_memory_capacity_fails_without_waiting(ray_cluster, job):
-    most = 0.6 * read_cluster_resources().nodes[0].memory_bytes / 1e9
-    sites = tuple(site.model_copy(update={"memory_gb": most}) for site in job.sites)
+    memory_gb = 0.6 * read_cluster_resources().nodes[0].memory_bytes / 1e9
+    sites = tuple(site.model_copy(update={"memory_gb": memory_gb}) for site in job.sites)
     with pytest.raises(CapacityError, match=r"site `south`: its \S+ GB of memory"):
         on_ray._check_capacity(job.model_copy(update={"sites": sites}))
 

@@ -96,7 +96,7 @@ def test_endpoint_reloads_on_sigusr1_and_survives_an_invalid_job(ray_cluster, mo
     jobs = iter((make_job(kind="serve", name="new"), other, *errors))
     updated, stopped = [], []
 
-    def again():
+    def reload_job():
         found = next(jobs)
         last = isinstance(found, ZeroDivisionError)
         os.kill(os.getpid(), signal.SIGTERM if last else signal.SIGUSR1)
@@ -113,7 +113,7 @@ def test_endpoint_reloads_on_sigusr1_and_survives_an_invalid_job(ray_cluster, mo
         return SimpleNamespace(name=job.name, url="http://127.0.0.1:8000", **changed)
 
     monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
-    assert run(make_job(kind="serve", name="old"), again=again).status == "stopped"
+    assert run(make_job(kind="serve", name="old"), reload_job=reload_job).status == "stopped"
     assert (updated, stopped) == (["new"], ["old"])
     stderr = capsys.readouterr().err
     assert "old: updated" in stderr and re.search(r"old: not updated.*\nfile\.yaml: kind: unknown", stderr)

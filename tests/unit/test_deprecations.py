@@ -4,15 +4,20 @@ import pickle
 import subprocess
 import sys
 import warnings
+from dataclasses import replace
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import lmray
+from lmray.context import Result
 from lmray.deprecations import read_table
 from lmray.heartbeat import Heartbeat
+from lmray.launcher.tracker import reporting_to
+from lmray.scheduling.queue import ResourceRequest, parse_request
 
 TABLE = read_table()
 
@@ -69,6 +74,42 @@ def test_an_override_under_an_old_name_takes_effect():
 def test_a_pickle_with_an_old_class_name_loads():
     with pytest.warns(DeprecationWarning):
         assert pickle.loads(b"clmray.pulse\nPulse\n.") is Heartbeat
+
+
+def test_a_resource_request_takes_its_old_keyword():
+    request = ResourceRequest(workers=1, max_workers=4)
+
+    with pytest.warns(DeprecationWarning, match="max_workers"):
+        assert ResourceRequest(workers=1, most=4) == request
+    with pytest.warns(DeprecationWarning, match="max_workers"):
+        assert replace(request, most=2).max_workers == 2
+    with pytest.warns(DeprecationWarning, match="max_workers"):
+        assert request.most == 4
+
+
+def test_a_resource_request_keeps_its_stored_keys():
+    request = ResourceRequest(workers=1, max_workers=4, cpus=2)
+    stored = {"lmray.workers": "1", "lmray.most": "4", "lmray.cpus": "2", "lmray.gpus": "0", "lmray.parts": "0"}
+
+    assert request.to_metadata() == stored
+    assert parse_request(stored) == request
+
+
+@pytest.mark.parametrize("keyword", ["reload_job", "again"])
+def test_run_takes_the_job_reloader_under_both_names(keyword, monkeypatch):
+    received = []
+
+    def launch(job, *, reload_job):
+        received.append(reload_job())
+        return Result("stopped", run="")
+
+    monkeypatch.setattr(import_module("lmray.runner.run"), "load_launcher", lambda job: launch)
+    job = SimpleNamespace(kind="serve", name="endpoint", storage=None, request_resources=ResourceRequest)
+
+    with reporting_to(lambda event: None):
+        lmray.run(job, **{keyword: lambda: "reloaded"})
+
+    assert received == ["reloaded"]
 
 
 def test_unknown_names_still_fail():

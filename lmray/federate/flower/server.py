@@ -37,9 +37,9 @@ from lmray.storage.retry import Retry
 logger = get_logger(__name__)
 JOB = "job"
 """Key of the app's run config that holds the job, as JSON."""
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 """Polling interval for replies."""
-GONE_S = 15.0
+DISCONNECT_TIMEOUT_S = 15.0
 """Time after which a node that the server no longer lists has disconnected."""
 WAIT_S = 600.0
 """Maximum wait for sites to connect."""
@@ -107,7 +107,7 @@ class Nodes:
             if (names := ", ".join(missing)) != logged:
                 logger.info(f"waiting for sites: {names}")
                 logged = names
-            time.sleep(LOOK_S)
+            time.sleep(POLL_INTERVAL_S)
         connected = [site.name for site in self._job.sites if site.name in self._sites]
         if len(connected) < self._job.protect.min_sites:
             problem = f"{len(connected)} of {len(self._names)} sites connected, {self._job.protect.min_sites} required"
@@ -135,11 +135,11 @@ class Nodes:
         self, name: str, kind: str, head: Mapping[str, Any], body: bytes = b"", round_: int = 0
     ) -> tuple[dict[str, Any], bytes]:
         """The reply of site `name` to a request. Raises the site's error, or RemoteError if it has disconnected."""
-        deadline = time.monotonic() + GONE_S
+        deadline = time.monotonic() + DISCONNECT_TIMEOUT_S
         while (node := self._refresh_sites().get(name)) is None:
             if time.monotonic() > deadline:
                 raise RemoteError(f"site `{name}`", "is not connected", hint="run `lmray site POLICY` there")
-            time.sleep(LOOK_S)
+            time.sleep(POLL_INTERVAL_S)
         reply, content = self._receive(self._send(node, kind, head, body, round_), node)
         if "error" in reply:
             error = ConfigError if reply["final"] else RemoteError
@@ -165,9 +165,9 @@ class Nodes:
                 if reply.has_error():
                     raise RemoteError(f"node {node}", str(reply.error.reason), hint="see the node's log")
                 return reply
-            if time.monotonic() - seen > GONE_S:
+            if time.monotonic() - seen > DISCONNECT_TIMEOUT_S:
                 raise RemoteError(f"node {node}", "has disconnected", hint="it rejoins once it reconnects")
-            time.sleep(LOOK_S)
+            time.sleep(POLL_INTERVAL_S)
 
 
 def setting_of(job: FederateJob, known: Iterable[Mapping[str, Any]]) -> FederationSetup:
@@ -196,7 +196,7 @@ def main(grid: Any, context: Any) -> None:
     storage = open_run_storage(job)
     storage.pull()
     nodes = Nodes(grid, job)
-    with storage.write_lock(wait_s=GONE_S), storage.syncing_up(Retry()):
+    with storage.write_lock(wait_s=DISCONNECT_TIMEOUT_S), storage.syncing_up(Retry()):
         setup = setting_of(job, nodes.describe_sites())
         setup.aggregate_securely = nodes.aggregate_securely if job.protect.secure_aggregation else None
         run_federation(job, nodes, setup)

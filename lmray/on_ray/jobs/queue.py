@@ -204,12 +204,12 @@ class QueuePosition:
 
 
 class WaitLog:
-    """Tells the log and the job's record what the job waits for, whenever that changes. `over` is the line to log when
-    the wait is over."""
+    """Tells the log and the job's record what the job waits for, whenever that changes. `end_message` is the line to
+    log when the wait is over."""
 
-    def __init__(self, over: str, report: Reporter | None = None):
+    def __init__(self, end_message: str, report: Reporter | None = None):
         self.reason = ""
-        self._end_message = over
+        self._end_message = end_message
         self._report = report or get_reporter()
 
     def set(self, reason: str) -> None:

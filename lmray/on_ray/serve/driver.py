@@ -53,8 +53,8 @@ class _Orders:
                 self.queue.put(command)
 
 
-def serve(job: ServeJob, *, again: Callable[[], Job]) -> Result:
-    """Serves until it is told to stop, then stops the endpoint. SIGUSR1 updates it to the result of `again`."""
+def serve(job: ServeJob, *, reload_job: Callable[[], Job]) -> Result:
+    """Serves until it is told to stop, then stops the endpoint. SIGUSR1 updates it to the result of `reload_job`."""
     started = time.monotonic()
     process = SupervisedProcess.current
     orders = _Orders(job.name)
@@ -64,7 +64,7 @@ def serve(job: ServeJob, *, again: Callable[[], Job]) -> Result:
         if process is not None:
             process.finish_imports()
         with connect_ray(job):
-            details = _serve_until_stopped(job, plan, again, orders)
+            details = _serve_until_stopped(job, plan, reload_job, orders)
             if is_local and job.fine_tuning is not None:  # after the gateways, which would submit them again
                 import_module("lmray.on_ray.jobs.local_stop").stop_local_jobs()
     # Ray would list the job as failed if it exited like an interrupted one, and KubeRay would start it again.
@@ -73,7 +73,7 @@ def serve(job: ServeJob, *, again: Callable[[], Job]) -> Result:
 
 
 def _serve_until_stopped(
-    job: ServeJob, plan: Future[Plans] | None, again: Callable[[], Job], orders: _Orders
+    job: ServeJob, plan: Future[Plans] | None, reload_job: Callable[[], Job], orders: _Orders
 ) -> dict[str, Any]:
     """The details of the result; none if the endpoint was stopped before it was ready."""
     with (
@@ -91,7 +91,7 @@ def _serve_until_stopped(
             logger.info("%s: serving at %s; Ctrl-C stops it", job.name, service.url)
             while (order := orders.queue.get()) and not orders.stoppers:
                 if not isinstance(order, DriverCommand):
-                    _update(service, again, None)
+                    _update(service, reload_job, None)
                 elif order.action == "update":
                     order.reply(_update(service, partial(_parse_job, order.job), order.actor))
                 else:

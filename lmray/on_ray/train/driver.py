@@ -89,12 +89,12 @@ def train(job: TrainJob, *, progress: bool = True, place: str | None = None, unt
             with start_rollout_workers(job, plan) as rollout_names, report_waiting(_to_train_request(job.resources)):
                 work = _work(job, plan, place, until=until, names=rollout_names)
                 result = _fit(job, work, storage)
-                return result.seen_in(storage.folder)  # its paths are those of a worker's node
+                return result.with_run_folder(storage.folder)  # its paths are those of a worker's node
 
 
 def _to_train_request(resources: Resources) -> ResourceRequest:
     """The request of the worker group alone, without rollout workers."""
-    return replace(to_request(resources), workers=resources.workers.min, most=resources.workers.max)
+    return replace(to_request(resources), workers=resources.workers.min, max_workers=resources.workers.max)
 
 
 def _log_elastic_capacity(resources: Resources) -> None:

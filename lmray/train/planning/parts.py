@@ -36,8 +36,8 @@ def count_images(prepared: PreparedTraining) -> ImageLoad:
     table = prepared.train.examples
     sequences = prepared.sequences
     largest = int((table.image_tokens // table.num_images.clip(min=1)).max())
-    most = int(sequences.num_images.max()) if isinstance(sequences, PackedDataset) else 1
-    in_sequence = min(most * largest, int(sequences.lengths.max()))
+    max_images = int(sequences.num_images.max()) if isinstance(sequences, PackedDataset) else 1
+    in_sequence = min(max_images * largest, int(sequences.lengths.max()))
     distinct = prepared.image_counts.num_distinct
     return ImageLoad(counts.num_images, distinct, counts.num_tokens / counts.num_images, in_sequence)
 

@@ -86,7 +86,7 @@ def runner(monkeypatch):
     def put(outcome):
         calls = []
 
-        def run(job, again=None):
+        def run(job, reload_job=None):
             calls.append(job)
             print("a library talks")
             if isinstance(outcome, BaseException):

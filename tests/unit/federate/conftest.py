@@ -81,7 +81,7 @@ def run():
         setup = prepare_federation(job, [machine])
         setup.log = (log if log is not None else []).append
         open_run_storage(job).folder.mkdir(parents=True, exist_ok=True)
-        if job.dealt:
+        if job.partitions_data:
             partition_dataset(job)
         sites = LocalSites(job, **options)
         return run_federation(job, sites, setup), sites.requests

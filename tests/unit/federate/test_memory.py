@@ -47,12 +47,12 @@ def test_site_that_cannot_fit_one_example_fails_alone(make, run):
 def test_tensors_count_toward_limit_and_mapped_files_do_not(tmp_path):
     (tmp_path / "weights").write_bytes(bytes(128 * MIB))
     free_memory()
-    most = peak_memory._used_bytes("cpu") + 64 * MIB
+    limit_bytes = peak_memory._used_bytes("cpu") + 64 * MIB
     with open(tmp_path / "weights", "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as weights:
         assert weights.find(b"x") == -1  # reads all of it
-        peak_memory.check_memory(most, "cpu")
+        peak_memory.check_memory(limit_bytes, "cpu")
     tensor = torch.ones(128 * MIB, dtype=torch.uint8)
     with pytest.raises(MemoryError, match="`memory_gb` allows"):
-        peak_memory.check_memory(most, "cpu")
+        peak_memory.check_memory(limit_bytes, "cpu")
     del tensor
-    peak_memory.check_memory(most, "cpu")
+    peak_memory.check_memory(limit_bytes, "cpu")

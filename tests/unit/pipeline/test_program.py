@@ -48,17 +48,17 @@ def test_independent_steps_run_concurrently_within_limits(fake, make):
     both = {name: {"job": TRAIN} for name in ("a", "b")}
     fake.meets = dict.fromkeys(both, threading.Barrier(2))
     assert fake(make(both)).status == "succeeded"
-    running, most = set[str](), []
+    running, num_running = set[str](), []
 
     def counted(name):
         running.add(name)
-        most.append(len(running))
+        num_running.append(len(running))
         running.discard(name)
 
     fake.meets, fake.before = {}, {name: lambda name=name: counted(name) for name in both}
     for fields, more in (({"max_concurrent_steps": 1}, {}), ({}, {"has_capacity": lambda job, others: False})):
         fake(make(both, name=f"one-{len(more)}", **fields), **more)
-        assert fake.ran == ["a", "b"] and set(most) == {1}
+        assert fake.ran == ["a", "b"] and set(num_running) == {1}
 
 
 def test_regression_fails_gate_and_leaves_production(fake, make, stages):

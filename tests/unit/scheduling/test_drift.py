@@ -106,9 +106,9 @@ def test_distance_grows_with_refusals_when_the_p_value_underflows(num):
     before = {"refusal": [float(source.random() < 0.03) for _ in range(num)]}
     found = compare(before, {"refusal": [1.0] * num}, false_alarms=0.001)["refusal"]
     assert found.drifted and found.now == 1.0
-    most = compare({"refusal": [0.0] * num}, {"refusal": [1.0] * num}, false_alarms=0.001)["refusal"]
+    largest = compare({"refusal": [0.0] * num}, {"refusal": [1.0] * num}, false_alarms=0.001)["refusal"]
     exact = (math.log(2.0) - math.log(math.comb(2 * num, num))) / math.log(0.001)  # exact for integers of any size
-    assert most.distance == pytest.approx(exact, rel=1e-9) and most.distance > found.distance
+    assert largest.distance == pytest.approx(exact, rel=1e-9) and largest.distance > found.distance
 
 
 def test_fewer_refusals_are_drift_too():

@@ -26,8 +26,8 @@ from lmray.scheduling.queue import (
 )
 
 
-def request_of(cpus, gpus=0, *, workers=1, most=None):
-    return ResourceRequest(workers, most or workers, cpus, gpus)
+def request_of(cpus, gpus=0, *, workers=1, max_workers=None):
+    return ResourceRequest(workers, max_workers or workers, cpus, gpus)
 
 
 def two_cores(**fields):
@@ -69,7 +69,7 @@ def test_unpublished_request_blocks_later_jobs():
 
 
 def test_elastic_job_counts_with_its_maximum():
-    grows = request_of(1, workers=1, most=4)
+    grows = request_of(1, workers=1, max_workers=4)
     assert find_wait_reason(request_of(1), [grows], two_cores()) is not None
     assert find_wait_reason(grows, [request_of(1)], two_cores()) is None, "it starts with its minimum"
 
@@ -154,13 +154,17 @@ def test_metadata_without_a_valid_request(metadata):
     ("name", "changes", "expected"),
     [
         ("train", {}, request_of(None)),
-        ("train", {"resources.workers": {"min": 1, "max": 4}, "resources.cpus_per_worker": 2}, request_of(2, most=4)),
+        (
+            "train",
+            {"resources.workers": {"min": 1, "max": 4}, "resources.cpus_per_worker": 2},
+            request_of(2, max_workers=4),
+        ),
         ("train", {"resources.workers": 2, "resources.gpus_per_worker": 1}, request_of(None, 1, workers=2)),
         ("evaluate", {}, request_of(None)),
         ("generate", {"resources.cpus_per_worker": 1}, request_of(1, workers=2)),
-        ("sweep", {"max_concurrent_trials": 3, "job.resources.cpus_per_worker": 1}, request_of(1, most=3)),
-        ("sweep", {"job.resources.gpus_per_worker": 0.5}, request_of(None, 0.5, most=2)),
-        ("sweep", {"job.resources.workers": 2, "job.sharding": "ddp"}, request_of(None, workers=2, most=4)),
+        ("sweep", {"max_concurrent_trials": 3, "job.resources.cpus_per_worker": 1}, request_of(1, max_workers=3)),
+        ("sweep", {"job.resources.gpus_per_worker": 0.5}, request_of(None, 0.5, max_workers=2)),
+        ("sweep", {"job.resources.workers": 2, "job.sharding": "ddp"}, request_of(None, workers=2, max_workers=4)),
         ("serve", {"autoscaling.max_replicas": 4}, ResourceRequest(1, 1, None, 0, parts=4)),
         ("serve", {"autoscaling": {"min_replicas": 2, "max_replicas": 2}}, ResourceRequest(2, 2, None, 0, parts=2)),
         ("pipeline", {}, request_of(None)),

@@ -53,14 +53,14 @@ def allocate() -> torch.Tensor:
 
 @pytest.fixture
 def limit_memory(monkeypatch):
-    """From step `since` on, micro-batches of more than `most` examples run out of memory. Returns the sizes of all."""
+    """From step `since` on, micro-batches of more than `max_examples` run out of memory. Returns the sizes of all."""
     taken, steps = [], [0]
     real_loss, real_step = Policy._loss, Policy.step
 
-    def put(most: int, *, since: int = 1) -> list[int]:
+    def put(max_examples: int, *, since: int = 1) -> list[int]:
         def loss(self, batch):
             taken.append(sum(map(len, batch.lengths)))
-            if taken[-1] > most and steps[0] >= since:
+            if taken[-1] > max_examples and steps[0] >= since:
                 allocate()
             return real_loss(self, batch)
 

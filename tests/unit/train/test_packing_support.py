@@ -59,7 +59,7 @@ def test_packing_is_rejected_with_the_allowed_setting(job, changes, refused):
 def test_held_out_examples_are_not_packed(job, convolving, tiny_model, tiny_data, tmp_path):
     assert set(prepare_training(job()).eval_sequences.sizes) == {1}
     assert max(prepare_training(tiny_job(tiny_model, tiny_data, tmp_path / "store")).eval_sequences.sizes) > 1
-    for model, most in ((convolving, 1), (tiny_model, 2)):
+    for model, min_examples in ((convolving, 1), (tiny_model, 2)):
         tree = {
             "kind": "evaluate",
             "name": "rows",
@@ -70,7 +70,7 @@ def test_held_out_examples_are_not_packed(job, convolving, tiny_model, tiny_data
             "evaluate": {"tasks": ["loss"]},
         }
         rows = evaluating.prepare_evaluation(decode(EvaluateJob, Document("test", tree))).held_out.rows
-        assert max(rows.sizes) >= most and (most > 1 or set(rows.sizes) == {1})
+        assert max(rows.sizes) >= min_examples and (min_examples > 1 or set(rows.sizes) == {1})
 
 
 def test_attention_without_example_boundaries_is_rejected(job):

@@ -154,8 +154,8 @@ def test_double_bos_is_rejected():
 def test_ids_outside_the_vocabulary_are_rejected_with_their_row():
     tokenizer = tiny_tokenizer()
     fine, odd = conversation(("user", "a"), ("assistant", "b")), Example(TWO.messages, "file:2")
-    most = max(max(tokenize_example(tokenizer, one).input_ids) for one in (fine, odd))
-    assert tokenize_all(tokenizer, [fine, odd], **LONG, vocab_size=int(most) + 1).examples
+    max_token_id = max(max(tokenize_example(tokenizer, one).input_ids) for one in (fine, odd))
+    assert tokenize_all(tokenizer, [fine, odd], **LONG, vocab_size=int(max_token_id) + 1).examples
     tokenizer.add_tokens(["<new>"])
     odd = Example(conversation(("user", "<new>"), ("assistant", "b")).messages, "file:2")
     with pytest.raises(DataError, match=f"token id {len(tokenizer) - 1}") as caught:

@@ -26,13 +26,13 @@ class SmallBackend(FakeBackend):
 
     def __init__(self, ids, *, capacity: int, error: CapacityError = FULL):
         super().__init__(ids)
-        self.capacity, self.full, self.most, self.running = capacity, error, 0, 0
+        self.capacity, self.full, self.max_running, self.running = capacity, error, 0, 0
 
     async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
         if self.running >= self.capacity:
             raise self.full
         self.running += 1
-        self.most = max(self.most, self.running)
+        self.max_running = max(self.max_running, self.running)
         try:
             async for event in super().stream(request):
                 await asyncio.sleep(0)
@@ -57,7 +57,7 @@ def test_rejected_completions_wait_for_admitted_ones(chat, ids, capacity, stream
     response = chat(backend, n=8, stream=stream)
     assert response.status_code == 200 and response.text.count('"finish_reason":"stop"') == 8
     assert sorted({one.id.rpartition("-")[2] for one in backend.requests}) == [str(place) for place in range(8)]
-    assert backend.most == capacity and backend.running == 0
+    assert backend.max_running == capacity and backend.running == 0
 
 
 @pytest.mark.parametrize(("capacity", "error"), [(0, FULL), (1, AdapterCacheFullError("adapter `x`", "does not fit"))])
@@ -74,12 +74,12 @@ def test_started_completion_is_not_retried(chat, ids):
 
 
 def test_concurrency_is_limited_and_every_stream_finishes():
-    running, most = 0, 0
+    running, max_running = 0, 0
 
     async def stream(length: int) -> AsyncGenerator[int, None]:
-        nonlocal running, most
+        nonlocal running, max_running
         running += 1
-        most = max(most, running)
+        max_running = max(max_running, running)
         for number in range(length):
             await asyncio.sleep(0)
             yield number
@@ -91,4 +91,4 @@ def test_concurrency_is_limited_and_every_stream_finishes():
 
     said = asyncio.run(main())
     assert sorted(said) == [(place, number) for place in range(9) for number in range(place % 3)]
-    assert (running, most) == (0, 2)
+    assert (running, max_running) == (0, 2)

@@ -31,12 +31,12 @@ def relay(app):
 
 def transfer(method: str, path: str, *, leaves_after: int = NUM_PARTS) -> tuple[int, int]:
     """A fast sender and a slow receiver; returns the parts received, and the most bytes that were in between."""
-    sent = received = most = 0
+    sent = received = max_buffered = 0
     gone = asyncio.Event()
 
     def produce(kind):
-        nonlocal sent, most
-        sent, most = sent + 1, max(most, (sent + 1 - received) * len(PART))
+        nonlocal sent, max_buffered
+        sent, max_buffered = sent + 1, max(max_buffered, (sent + 1 - received) * len(PART))
         return {"type": kind, "body": PART, "more_body": sent < NUM_PARTS}
 
     async def consume(message):
@@ -60,13 +60,13 @@ def transfer(method: str, path: str, *, leaves_after: int = NUM_PARTS) -> tuple[
 
     stack = FlowControlMiddleware(relay(GatewayFlowControl(app)))
     asyncio.run(asyncio.wait_for(stack({"type": "http", "method": method, "path": path}, client_receive, consume), 60))
-    return received, most
+    return received, max_buffered
 
 
 @pytest.mark.parametrize(("method", "path"), [("POST", "/team-a/v1/files"), ("GET", "/v1/files/file-1/content")])
 def test_sender_stays_within_the_window(method, path):
-    received, most = transfer(method, path)
-    assert received == NUM_PARTS and most <= WINDOW_BYTES + 2 * len(PART)
+    received, max_buffered = transfer(method, path)
+    assert received == NUM_PARTS and max_buffered <= WINDOW_BYTES + 2 * len(PART)
 
 
 def test_other_routes_pass_unchanged():

@@ -25,14 +25,14 @@ class Gate:
     def __init__(self, tokenizer: Any):
         self._tokenizer, self.opened, self.read = tokenizer, threading.Event(), []
         self.entered = threading.Semaphore(0)
-        self.inside, self.most = 0, 0
+        self.inside, self.max_inside = 0, 0
         self._lock = threading.Lock()
 
     def __call__(self, text: str, **options: Any) -> Any:
         if "held" in text:
             with self._lock:
                 self.inside += 1
-                self.most = max(self.most, self.inside)
+                self.max_inside = max(self.max_inside, self.inside)
             self.entered.release()
             assert self.opened.wait(60)
             with self._lock:
@@ -142,7 +142,7 @@ def test_concurrent_tokenization_is_bounded(gate, ids):
         return [answer.status_code for answer in await asyncio.gather(*slow)]
 
     assert with_client(app, main) == [200] * (NUM_TOKENIZER_THREADS + 3)
-    assert gate.most == NUM_TOKENIZER_THREADS
+    assert gate.max_inside == NUM_TOKENIZER_THREADS
 
 
 def test_rate_limited_key_is_rejected_before_tokenization(gate, ids):

@@ -129,10 +129,10 @@ def test_the_largest_micro_batch_is_the_last_that_fits(tiny_model):
     parts = estimate_memory(shape, rows, "bfloat16", **settings)
     assert parts["total"] == sum(size for part, size in parts.items() if part != "total")
     memory, one = 3 * 10**8, {"rows": 1, "row_bytes": estimate_sequence_bytes(shape, rows, "bfloat16", device="cpu")}
-    most = find_max_micro_batch(parts["total"], **one, memory_bytes=memory)
+    max_micro_batch = find_max_micro_batch(parts["total"], **one, memory_bytes=memory)
     fits = [
         estimate_memory(shape, replace(rows, count=count), "bfloat16", **settings)["total"] <= 0.9 * memory
-        for count in (most, most + 1)
+        for count in (max_micro_batch, max_micro_batch + 1)
     ]
     assert fits == [True, False]
     assert find_max_micro_batch(parts["total"], **one, memory_bytes=10**8) == 0
