@@ -25,13 +25,13 @@ from lmray.models import precision
 from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.resources.hardware import measure_flops
 from lmray.storage.files import write_json
-from lmray.testing.base_model import base_model_folder
 from lmray.testing.jobs import tiny_rows, write_jsonl
-from lmray.testing.pictures import disable_plots
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train import interrupts, scaffold
 from tests.buckets import NO_CLOUD, bucket, bucket_server  # noqa: F401  fixtures
 from tests.groups import GROUPS, QUICK_PATHS, find_group, is_integration
+from tests.support.base_model import base_model_folder
+from tests.support.pictures import disable_plots
 
 gc.set_threshold(50_000)  # imports create millions of objects, and little garbage
 
@@ -218,7 +218,7 @@ def wide_model(tmp_path_factory) -> Path:
 
 @pytest.fixture(scope="session")
 def matrix_model(tiny_model, wide_model) -> Callable[[str], Path]:
-    """The model for an adapter of `lmray.testing.matrix`; skips the test where its library is not here."""
+    """The model for an adapter of `tests.support.matrix`; skips the test where its library is not here."""
 
     def model(adapter: str) -> Path:
         if adapter != "qlora":

@@ -1,7 +1,7 @@
 """Stand-ins for the GPU's attention kernels, so that the code around them runs on a CPU.
 
 PyTorch's `varlen_attn` and its autograd are the real ones; only the two ATen operators below them get a CPU kernel,
-the naive one of `lmray.testing.flash_attention`. FlexAttention gets its real block mask.
+the naive one of `tests.support.flash_attention`. FlexAttention gets its real block mask.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import torch
 from torch.nn.attention.flex_attention import create_block_mask, create_mask
 from transformers import AttentionInterface, masking_utils
 
-from lmray.testing.flash_attention import _attend
+from tests.support.flash_attention import _attend
 
 
 @contextmanager

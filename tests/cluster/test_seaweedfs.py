@@ -16,7 +16,6 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.storage.bucket_store import BucketStore
 from lmray.storage.store import Store, open_store
 from lmray.teams.files import Files
-from lmray.testing.ranks import RankDiedError, collect_outcomes
 from tests.buckets import NO_CLOUD
 from tests.cluster.seaweedfs import SeaweedFS, run_seaweedfs
 from tests.contracts import test_artifacts, test_removal, test_runs, test_stores
@@ -24,6 +23,7 @@ from tests.contracts.test_removal import keep  # noqa: F401  fixture
 from tests.distributed.test_bucket_resume import NEWEST, SHARDS, Run
 from tests.e2e.test_fine_tuning_api import measure_growth
 from tests.slow_link import slow_link
+from tests.support.ranks import RankDiedError, collect_outcomes
 from tests.unit.artifacts import test_home
 from tests.unit.artifacts.test_home import machine, objects  # noqa: F401  fixtures
 

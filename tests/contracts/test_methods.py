@@ -11,8 +11,8 @@ from lmray.rewards.length import Length
 from lmray.storage.store import run_folder
 from lmray.testing.contracts import check_method
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.testing.pruned import TINY_ATP
 from lmray.testing.tiny import tiny_model_folder
+from tests.support.pruned import TINY_ATP
 
 NAMES = [name for name in METHODS.names() if name not in ("embed", "rerank")]
 """Those two train other kinds of model: see tests/numerics/test_pooling.py."""

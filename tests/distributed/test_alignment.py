@@ -7,8 +7,8 @@ import pytest
 from lmray.errors import ConfigError
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
-from lmray.testing.ranks import train_ranks
 from lmray.train.planning.plan import make_plan
+from tests.support.ranks import train_ranks
 
 OWN = {"rewards": [{"name": "regex", "pattern": "[aeiou0-4]"}], "num_questions": 5, "num_generations": 4}
 METHODS = {

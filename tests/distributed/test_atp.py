@@ -18,11 +18,11 @@ from lmray.pruning.generator import MaskGenerator
 from lmray.pruning.structure import UNIT_KINDS
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.testing.matrix import GLOBAL_BATCH_SIZE, split_over_workers
-from lmray.testing.pruned import TINY_ATP
-from lmray.testing.ranks import RankDiedError, run_ranks, train_ranks, train_until_killed
 from lmray.train.group import torchrun_context
 from lmray.train.program import train
+from tests.support.matrix import GLOBAL_BATCH_SIZE, split_over_workers
+from tests.support.pruned import TINY_ATP
+from tests.support.ranks import RankDiedError, run_ranks, train_ranks, train_until_killed
 
 
 def atp_job(model: Path, rows: Path, folder: Path, strategy: str, workers: int, **changes: Any) -> TrainJob:

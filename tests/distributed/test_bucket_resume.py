@@ -15,11 +15,11 @@ from lmray.runs.storage import open_run_storage
 from lmray.storage.bucket_store import BucketStore
 from lmray.storage.retry import Retry
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.ranks import collect_outcomes, run_ranks
 from lmray.testing.waiting import wait_until
 from lmray.train.group import torchrun_context
 from lmray.train.program import train
 from tests.buckets import NO_CLOUD
+from tests.support.ranks import collect_outcomes, run_ranks
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from lmray.sharding.base import Sharding
 from lmray.sharding.ddp import Ddp
 from lmray.sharding.fsdp2 import Fsdp2
-from lmray.testing.ranks import run_ranks
+from tests.support.ranks import run_ranks
 
 
 class Branches(torch.nn.Module):

@@ -22,9 +22,9 @@ from lmray.sharding._deepspeed_nvme import check_async_io, load_async_io
 from lmray.sharding.base import ParallelModel, Sharding
 from lmray.sharding.deepspeed import Deepspeed
 from lmray.sharding.single import Single
-from lmray.testing.ranks import run_ranks
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.group import torchrun_context
+from tests.support.ranks import run_ranks
 
 STEPS, SAVED_AT, ROWS = 4, 2, 8
 DATA = torch.randint(3, 250, (ROWS, 12), generator=torch.Generator().manual_seed(1))

@@ -8,10 +8,10 @@ import pytest
 
 from lmray.config.places import cache_root
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.matrix import sharding
-from lmray.testing.pruned import TINY_ATP
-from lmray.testing.ranks import train_ranks
 from lmray.testing.tiny import tiny_model_folder
+from tests.support.matrix import sharding
+from tests.support.pruned import TINY_ATP
+from tests.support.ranks import train_ranks
 
 METHODS = {
     "full": {"name": "distill", "divergence": "jsd"},

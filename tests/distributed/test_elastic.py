@@ -10,7 +10,7 @@ from lmray.errors import CapacityError
 from lmray.runs.checkpoints import list_committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.ranks import train_ranks
+from tests.support.ranks import train_ranks
 
 ROWS = ("train.tokens", "train.supervised_tokens", "train.epoch")
 

@@ -14,8 +14,8 @@ from lmray.metrics.events import read_events
 from lmray.storage.files import MANIFEST, verify_manifest
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.testing.matrix import ADAPTERS, sharding, split_over_workers
-from lmray.testing.ranks import train_ranks
+from tests.support.matrix import ADAPTERS, sharding, split_over_workers
+from tests.support.ranks import train_ranks
 
 CHANGES = {"train__max_steps": 4, "train__save_steps": 2, "train__eval_steps": 2, "evaluate": {"tasks": ["loss"]}}
 

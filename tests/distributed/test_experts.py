@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 from lmray.storage.store import run_folder
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.ranks import train_ranks
+from tests.support.ranks import train_ranks
 
 
 @pytest.mark.slow

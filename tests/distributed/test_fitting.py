@@ -15,9 +15,9 @@ from lmray.models.kernels.lm_loss import supervised_loss
 from lmray.sharding._context_parallel import enable_context_parallel
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.testing.matrix import ADAPTERS
-from lmray.testing.ranks import run_ranks, train_ranks
 from tests.distributed.test_equivalences import CHANGES, assert_same
+from tests.support.matrix import ADAPTERS
+from tests.support.ranks import run_ranks, train_ranks
 
 OFFLOADED = {"train__gradient_checkpointing": True, "train__activation_offloading": True}
 SPLIT = {"name": "auto", "context_parallel": 2}

@@ -8,11 +8,11 @@ import pytest
 
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.matrix import split_over_workers
-from lmray.testing.ranks import run_ranks
 from lmray.train.group import torchrun_context
 from lmray.train.policy import Policy
 from lmray.train.program import train
+from tests.support.matrix import split_over_workers
+from tests.support.ranks import run_ranks
 
 
 def train_with_overflow(rank: int, job) -> None:

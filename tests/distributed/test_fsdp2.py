@@ -21,7 +21,7 @@ from lmray.models.loading.sharded_load import DeferredModel
 from lmray.models.precision import mixed_precision
 from lmray.sharding.fsdp2 import Fsdp2
 from lmray.sharding.single import Single
-from lmray.testing.ranks import run_ranks
+from tests.support.ranks import run_ranks
 
 IDS = torch.randint(3, 250, (4, 12), generator=torch.Generator().manual_seed(0))
 

@@ -18,11 +18,11 @@ from lmray.storage.files import verify_manifest
 from lmray.storage.retry import Retry
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.testing.ranks import RankDiedError, collect_outcomes, run_ranks, train_ranks, train_until_killed
 from lmray.train import checkpoint
 from lmray.train.group import GroupContext, torchrun_context
 from lmray.train.program import train
 from tests.buckets import NO_CLOUD
+from tests.support.ranks import RankDiedError, collect_outcomes, run_ranks, train_ranks, train_until_killed
 
 
 @pytest.fixture

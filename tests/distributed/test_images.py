@@ -6,8 +6,8 @@ import pytest
 
 from lmray.testing.families import tiny_family_folder, write_image_rows
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.matrix import sharding
-from lmray.testing.ranks import train_ranks
+from tests.support.matrix import sharding
+from tests.support.ranks import train_ranks
 
 TRAINED = {"model__vision": {"freeze_tower": False, "freeze_projector": False}}
 CASES = {

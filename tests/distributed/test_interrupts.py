@@ -8,10 +8,10 @@ from lmray.metrics.events import read_events
 from lmray.runs.checkpoints import list_committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, tiny_job
-from lmray.testing.ranks import run_ranks, train_ranks
-from lmray.testing.stops import check_interrupts_always, stop_within_step
 from lmray.train.group import torchrun_context
 from lmray.train.program import train
+from tests.support.ranks import run_ranks, train_ranks
+from tests.support.stops import check_interrupts_always, stop_within_step
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from safetensors.torch import load_file, save_file
 
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.ranks import train_ranks
+from tests.support.ranks import train_ranks
 
 ADAPTERS = {
     "lora": {},

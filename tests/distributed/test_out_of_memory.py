@@ -15,11 +15,11 @@ from lmray.errors import OutOfMemoryError
 from lmray.metrics.events import read_events
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
-from lmray.testing.ranks import collect_outcomes, run_ranks
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.group import torchrun_context
 from lmray.train.policy import Policy
 from lmray.train.program import train
+from tests.support.ranks import collect_outcomes, run_ranks
 
 ROOM_BYTES = 200 * 2**20
 """Several times the memory of one row of the wide model, and less than that of eight."""

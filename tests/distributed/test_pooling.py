@@ -7,8 +7,8 @@ from safetensors.torch import load_file
 
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here
-from lmray.testing.ranks import train_ranks
 from tests.pooling_models import make_job, make_rows, save_model
+from tests.support.ranks import train_ranks
 
 pytestmark = pytest.mark.slow
 CLASSES = [{"text": row["positive"], "label": str(index % 5)} for index, row in enumerate(make_rows(30))]

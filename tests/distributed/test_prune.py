@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from lmray.testing.jobs import run_here, tiny_rows, write_jsonl
-from lmray.testing.matrix import GLOBAL_BATCH_SIZE
-from lmray.testing.pruned import TINY_ATP
-from lmray.testing.ranks import train_ranks
 from lmray.testing.tiny import tiny_model_folder
 from tests.distributed.test_atp import atp_job, same
+from tests.support.matrix import GLOBAL_BATCH_SIZE
+from tests.support.pruned import TINY_ATP
+from tests.support.ranks import train_ranks
 
 PRUNE = {"name": "prune", "remaining": 0.6, "multiple_of": 8, "calibration_rows": 7}
 """An odd number of rows gives the second rank a dummy micro-batch."""

@@ -22,14 +22,14 @@ from lmray.storage.retry import Retry
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.matrix import ADAPTERS, sharding, split_over_workers
-from lmray.testing.ranks import collect_outcomes, run_ranks, train_ranks
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train import model as models
 from lmray.train import trainer as trainers
 from lmray.train.group import torchrun_context
 from lmray.train.planning.plan import make_plan
 from lmray.train.program import train
+from tests.support.matrix import ADAPTERS, sharding, split_over_workers
+from tests.support.ranks import collect_outcomes, run_ranks, train_ranks
 
 
 @pytest.fixture

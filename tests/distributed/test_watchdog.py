@@ -16,10 +16,10 @@ from lmray.metrics.events import read_attempts, read_events
 from lmray.runs.checkpoints import list_committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.ranks import collect_outcomes, train_ranks
 from lmray.train import watchdog as hang
 from lmray.train.group import torchrun_context
 from lmray.train.program import train
+from tests.support.ranks import collect_outcomes, train_ranks
 
 sft_loss = sft.sft_loss
 

@@ -8,8 +8,8 @@ from safetensors.torch import load_file
 
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.matrix import ADAPTERS
-from lmray.testing.ranks import train_ranks
+from tests.support.matrix import ADAPTERS
+from tests.support.ranks import train_ranks
 
 SETTINGS = {"train__weight_averaging": {"last_fraction": 0.8}, "train__eval_steps": 1}
 GATHERED = {"name": "fsdp2", "reshard_after_forward": False}

@@ -19,10 +19,10 @@ from lmray.models.loading.load import load_model
 from lmray.resources.hardware import measure_flops
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_job, write_jsonl
-from lmray.testing.ranks import run_ranks
 from lmray.train.callbacks.base import TrainerCallback
 from lmray.train.model import make_loss_contexts
 from lmray.train.program import train
+from tests.support.ranks import run_ranks
 
 pytestmark = pytest.mark.integration
 

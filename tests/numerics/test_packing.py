@@ -20,8 +20,8 @@ from lmray.models.rope import RopeScaling
 from lmray.models.rope_by_example import enable_per_example_rope
 from lmray.optim.adamw_torch import AdamwTorch
 from lmray.sharding.single import Single
-from lmray.testing.flash_attention import fake_flash_attention
 from lmray.train.policy import Policy
+from tests.support.flash_attention import fake_flash_attention
 
 LENGTHS = (17, 9, 23, 5, 12)
 FLASH = "flash_attention_2"

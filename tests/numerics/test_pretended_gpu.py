@@ -15,9 +15,9 @@ from lmray.engines.native import generate
 from lmray.models.loading.load import load_model
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, tiny_job, tiny_rows, write_jsonl
-from lmray.testing.ranks import run_ranks
 from lmray.train.program import train
 from tests.pooling_models import make_rows, save_model
+from tests.support.ranks import run_ranks
 
 pytestmark = pytest.mark.integration
 

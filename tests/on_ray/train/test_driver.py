@@ -31,10 +31,10 @@ from lmray.on_ray.train.driver import train
 from lmray.resources.hardware import Machine, get_local_machine
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.matrix import ADAPTERS, sharding, split_over_workers
 from lmray.testing.waiting import wait_until
 from lmray.train import watchdog as hang
 from lmray.train.policy import Policy
+from tests.support.matrix import ADAPTERS, sharding, split_over_workers
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ import pytest
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.errors import ArtifactError
 from lmray.storage.file_store import FileStore
-from lmray.testing.kills import Killed, file_operations
+from tests.support.kills import Killed, file_operations
 
 BASE = {"source": "tiny", "revision": None, "digest": "d" * 64}
 

@@ -14,7 +14,7 @@ import pytest
 from lmray.audit import log as module
 from lmray.audit.log import HEAD, LOG, Anchor, AuditLog, Entry, get_default_actor, record, to_key
 from lmray.storage.store import open_store
-from lmray.testing.kills import Killed, file_operations
+from tests.support.kills import Killed, file_operations
 
 
 @pytest.fixture

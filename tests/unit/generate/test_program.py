@@ -23,9 +23,9 @@ from lmray.metrics.events import read_events
 from lmray.models.loading.load import load_model
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, write_jsonl
-from lmray.testing.kills import Killed
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder, tiny_tokenizer
+from tests.support.kills import Killed
 from tests.unit.engines.remote import Scripted, chunk
 from tests.unit.engines.vllm_server import NAME
 from tests.unit.generate.conftest import QUESTIONS, parts, rows_of, texts_of

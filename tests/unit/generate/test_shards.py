@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from lmray.generate.shards import ShardRecord, ShardStore, busy_seconds
-from lmray.testing.kills import Killed, file_operations
+from tests.support.kills import Killed, file_operations
 
 
 def row(index: int, error: str | None = None) -> dict:

@@ -9,7 +9,7 @@ import pytest
 
 from lmray.job import TrainJob
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
-from lmray.testing.pruned import TINY_ATP
+from tests.support.pruned import TINY_ATP
 
 
 @pytest.fixture

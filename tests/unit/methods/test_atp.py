@@ -32,12 +32,12 @@ from lmray.pruning.record import PruningRecord
 from lmray.pruning.structure import find_structure
 from lmray.storage.store import run_folder as folder_of
 from lmray.testing.jobs import curve, run_here, tiny_rows, write_jsonl
-from lmray.testing.kills import Killed, file_operations
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.planning.memory import PlannedBatch, estimate_memory, estimate_sequence_bytes, get_search_batch_size
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.policy import Policy
+from tests.support.kills import Killed, file_operations
 
 FEWER = {"method__layers": 1, "method__remaining": 0.4}
 

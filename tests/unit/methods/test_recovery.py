@@ -15,9 +15,9 @@ from lmray.pruning.record import PruningRecord
 from lmray.storage.files import write_json
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here
-from lmray.testing.pruned import TINY_ATP
 from lmray.train.planning.plan import make_plan
 from lmray.train.program import train
+from tests.support.pruned import TINY_ATP
 from tests.unit.methods.test_atp import logged, weights
 
 PRUNE = {"name": "prune", "remaining": 0.6, "multiple_of": 8, "calibration_rows": 6}

@@ -8,7 +8,7 @@ import pytest
 
 from lmray.metrics import pruning_plots as module
 from lmray.metrics.pruning_plots import find_freeze_step, pareto_front, plot_pareto, plot_retained, plot_search
-from lmray.testing.pruned import make_mask_log, make_pruning_events
+from tests.support.pruned import make_mask_log, make_pruning_events
 
 pytestmark = pytest.mark.draws
 

@@ -14,8 +14,8 @@ from lmray.models.chat import ChatSettings, check_same_chat
 from lmray.models.loading.load import load_model, load_tokenizer, read_stop_token_ids
 from lmray.models.loading.source import find_model
 from lmray.models.spec import ModelSpec
-from lmray.testing.base_model import base_model_folder
 from lmray.testing.jobs import tiny_job
+from tests.support.base_model import base_model_folder
 
 OWN = "{% for one in messages %}<{{ one.role }}>{{ one.content }}<|done|>{% endfor %}"
 

@@ -12,10 +12,10 @@ import torch
 from lmray.context import LocalContext
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, tiny_job
-from lmray.testing.stops import check_interrupts_always, stop_within_step
 from lmray.train import interrupts, trainer
 from lmray.train.callbacks.base import TrainerCallback
 from lmray.train.program import train
+from tests.support.stops import check_interrupts_always, stop_within_step
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.metrics.events import read_events
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.testing.kills import Killed, file_operations
+from tests.support.kills import Killed, file_operations
 
 CHANGES = {"train__max_steps": 3, "train__save_steps": 1, "output": {"artifact": "kept"}, "evaluate": {"tasks": []}}
 

@@ -14,8 +14,8 @@ from lmray.models.loading.adapters import find_adapter
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_base, find_model
 from lmray.storage.store import open_store, run_folder
-from lmray.testing.base_model import base_model_folder
 from lmray.testing.jobs import run_here, tiny_job
+from tests.support.base_model import base_model_folder
 
 TOKENS = ["<|im_start|>", "<|im_end|>"]
 

@@ -21,7 +21,6 @@ from lmray.storage.files import verify_manifest, write_json
 from lmray.storage.retry import Retry
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.kills import Killed, file_operations
 from lmray.testing.waiting import wait_until
 from lmray.train import loss_monitor, program
 from lmray.train import trainer as loops
@@ -29,6 +28,7 @@ from lmray.train.callbacks.base import TrainerState
 from lmray.train.checkpoint import save_checkpoint
 from lmray.train.checkpoint_writer import CheckpointSnapshot, CheckpointWriter
 from lmray.train.policy import Policy, StepReport
+from tests.support.kills import Killed, file_operations
 
 LONG_S = 60.0
 """Timeout for events that should happen."""

@@ -14,10 +14,10 @@ from lmray.metrics.events import read_events
 from lmray.runs.checkpoints import list_committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.stops import check_interrupts_always, stop_within_step
 from lmray.train import interrupts
 from lmray.train.interrupts import InterruptCheck, StepAbortedError
 from lmray.train.program import train
+from tests.support.stops import check_interrupts_always, stop_within_step
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ import pytest
 
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
-from lmray.testing.pruned import make_mask_log, make_pruning_events
 from lmray.train.reporting.report import write_report
+from tests.support.pruned import make_mask_log, make_pruning_events
 
 pytestmark = pytest.mark.draws
 

@@ -14,8 +14,8 @@ from lmray.errors import ArtifactError
 from lmray.models.exporting.export import export
 from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.storage.store import open_store
-from lmray.testing.kills import Killed, file_operations
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
+from tests.support.kills import Killed, file_operations
 
 IDS = torch.randint(3, 250, (2, 20), generator=torch.Generator().manual_seed(0))
 

@@ -25,9 +25,9 @@ from lmray.teams.dispatcher import MAX_LOST_ATTEMPTS
 from lmray.teams.fine_tuned import FineTunedModel
 from lmray.teams.http.batches import make_batch_job
 from lmray.teams.programs import batch as program
-from lmray.testing.kills import Killed
 from lmray.testing.tiny import tiny_adapter_folder
 from lmray.testing.waiting import wait_until
+from tests.support.kills import Killed
 from tests.unit.teams.batches.conftest import create_batch, make_request, read_file
 from tests.unit.teams.endpoints import make_job, serve_here, to_jsonl
 from tests.unit.teams.queues import SubprocessQueue

@@ -17,12 +17,12 @@ from lmray.resources.hardware import Machine, get_local_machine
 from lmray.runs.checkpoints import list_committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.ranks import train_ranks
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.planning.disk import check_worker_disk
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.preflight import preflight
 from lmray.train.record import read_record
+from tests.support.ranks import train_ranks
 
 FULL, LORA = {"adapter": "full"}, {"adapter": {"name": "lora", "r": 64}}
 TWO = {"resources": {"workers": 2}}

@@ -14,13 +14,13 @@ from lmray.models.kernels.attention import FLEX, VARLEN
 from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.resources.hardware import Machine
 from lmray.storage.store import run_folder
-from lmray.testing.flash_attention import fake_flash_attention
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import kernel_check, program
 from lmray.train import model as models
 from lmray.train.planning import kernels
 from lmray.train.planning.plan import make_plan
 from tests.numerics.test_prefix_sharing import make_config
+from tests.support.flash_attention import fake_flash_attention
 
 GIB = 2**30
 FLASH = "flash_attention_2"

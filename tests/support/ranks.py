@@ -21,10 +21,10 @@ from lmray.context import Result
 from lmray.job import TrainJob
 from lmray.runs.storage import open_run_storage
 from lmray.testing.listening import free_port
-from lmray.testing.pictures import disable_plots
 from lmray.train import interrupts
 from lmray.train.group import torchrun_context
 from lmray.train.program import train
+from tests.support.pictures import disable_plots
 
 _PROCESSES = get_context("forkserver")
 _PROCESSES.set_forkserver_preload(["lmray.train.program", "lmray.train.group"])
