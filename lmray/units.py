@@ -30,12 +30,3 @@ def human_seconds(seconds: float) -> str:
         return f"{minutes} min {rest:02d} s"
     hours, minutes = divmod(minutes, 60)
     return f"{hours} h {minutes:02d} min"
-
-
-def parse_seconds(text: str) -> float:
-    """The inverse of `human_seconds`, up to its rounding: `1 min 05 s` -> `65`."""
-    words = text.split()
-    return sum(
-        float(number) * {"s": 1, "min": 60, "h": 3600}[unit]
-        for number, unit in zip(words[::2], words[1::2], strict=True)
-    )

@@ -1,4 +1,4 @@
-"""Pruning plots: retained units per layer during the search, distance to the budget, quality against size and latency.
+"""Pruning plots: retained units per layer during the search, and the distance to the budget.
 
 R and G are those of arXiv 2412.14426: the log ratio of retained to target size, and the LoRA norms of pruned units.
 """
@@ -15,16 +15,7 @@ from matplotlib.ticker import MaxNLocator
 from lmray.metrics.plots import extract_series, render_png, set_fonts
 
 PANELS = {"groups": "key-value groups retained", "channels": "MLP channels retained"}
-COLORS = ("#1f4e8c", "#c8502d", "#3c8d5a", "#8a5fb0", "#b58a1b", "#4a4a4a", "#5aa7c7", "#c75a8a")
-MAX_COLUMNS = 3
-AXES = {
-    "remaining": "fraction of prunable weights retained",
-    "prefill_1_tokens_per_s": "prefill at batch size 1, ms/token",
-    "decode_1_tokens_per_s": "decode at batch size 1, ms/token",
-    "prefill_8_tokens_per_s": "prefill at batch size 8, ms/token",
-    "decode_8_tokens_per_s": "decode at batch size 8, ms/token",
-}
-"""Axes that quality is plotted against, with their labels; throughputs are shown as time per token."""
+COLORS = ("#1f4e8c", "#c8502d")
 
 
 def find_freeze_step(masks: Sequence[Mapping[str, Any]]) -> int | None:
@@ -79,53 +70,6 @@ def plot_search(events: Sequence[Mapping[str, Any]], frozen: int | None) -> byte
     if frozen is not None:
         figure.axes[0].legend(frameon=False, fontsize=8)
     return render_png(figure)
-
-
-def plot_pareto(rows: Sequence[Mapping[str, Any]], *, title: str) -> bytes:
-    """A PNG of validation loss against size, and against latency where it was measured. A row has `method`,
-    `remaining`, `loss`, and optionally other keys of AXES. The Pareto front is filled and joined by a line."""
-    set_fonts()
-    shown = [name for name in AXES if any(name in row for row in rows)]
-    across = min(MAX_COLUMNS, len(shown))
-    down = math.ceil(len(shown) / MAX_COLUMNS)
-    figure = Figure(figsize=(1.2 + 4.2 * across, 0.6 + 3.6 * down), layout="constrained")
-    figure.suptitle(title)
-    methods = list(dict.fromkeys(row["method"] for row in rows))
-    axes = figure.subplots(down, across, squeeze=False).flatten()
-    for unused in axes[len(shown) :]:
-        unused.remove()
-    for axis, name in zip(axes, shown, strict=False):
-        points = [(_x_value(row, name), row["loss"], row["method"]) for row in rows if name in row]
-        best = pareto_front([(x, y) for x, y, _ in points])
-        axis.plot(*zip(*best, strict=True), color="#9aa4b0", linestyle="--", linewidth=1.2, zorder=1)
-        for number, method in enumerate(methods):
-            color = COLORS[number % len(COLORS)]
-            for x, y in ((x, y) for x, y, point_method in points if point_method == method):
-                filled = color if (x, y) in best else "white"
-                axis.plot(x, y, "o", color=color, markerfacecolor=filled, markersize=7)
-            axis.plot([], [], "o", color=color, label=method)
-        axis.set_xlabel(AXES[name])
-        axis.grid(alpha=0.25)
-        axis.spines[["top", "right"]].set_visible(False)
-        if axis.get_subplotspec().is_first_col():
-            axis.set_ylabel("validation loss, nats/token")
-    handles, labels = figure.axes[0].get_legend_handles_labels()
-    columns = min(len(methods), MAX_COLUMNS * across)
-    figure.legend(handles, labels, loc="outside lower center", ncols=columns, frameon=False)
-    return render_png(figure)
-
-
-def pareto_front(points: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
-    """The Pareto front of `points`, minimizing both coordinates, from left to right."""
-    best: list[tuple[float, float]] = []
-    for x, y in sorted(set(points)):
-        if not best or y < best[-1][1]:
-            best.append((x, y))
-    return best
-
-
-def _x_value(row: Mapping[str, Any], name: str) -> float:
-    return 1000.0 / row[name] if name.endswith("_per_s") else row[name]
 
 
 def _cell_edges(steps: Sequence[int]) -> list[float]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -10,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors.torch import load, load_file, save
+from safetensors.torch import load, save
 from torch.nn.functional import linear, pad
 
 from lmray.errors import ArtifactError
@@ -53,11 +52,6 @@ def _get_scale(layer: str, rank: int, config: Mapping[str, Any]) -> float:
     alpha_pattern = config.get("alpha_pattern") or {}
     alpha = alpha_pattern.get(get_pattern_key(list(alpha_pattern), layer), config["lora_alpha"])
     return alpha / (math.sqrt(rank) if config.get("use_rslora") else rank)
-
-
-def read_deltas(folder: Path) -> dict[str, LowRank]:
-    config = json.loads((folder / CONFIG).read_text(encoding="utf-8"))
-    return scale_factors(parse_factors(load_file(folder / WEIGHTS), str(folder / WEIGHTS)), config)
 
 
 def write_deltas(folder: Path, deltas: LoraDeltas, config: Mapping[str, Any]) -> None:

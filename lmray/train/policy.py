@@ -425,11 +425,6 @@ class Policy:
         zero = torch.zeros((), dtype=torch.float64, device=self._device)
         return self.parallel.all_reduce_tensor(sum(scalars, zero))
 
-    def optim_step(self, learning_rate: float, *, step: int = 0) -> float:
-        """Clips the gradient and, if its norm is finite, updates the weights. Returns the norm before clipping."""
-        _, grad_norm, _ = self._update_weights(learning_rate, loss=torch.zeros(()), step=step, on_update=None)
-        return grad_norm
-
     def _update_weights(
         self, learning_rate: float, loss: torch.Tensor, step: int, on_update: Callable[[], None] | None
     ) -> tuple[float, float, float]:

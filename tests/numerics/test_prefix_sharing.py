@@ -92,7 +92,8 @@ def check_same_step(
     (loss, gradient), (shared_loss, shared_gradient) = results
     assert shared_loss == pytest.approx(loss, abs=1e-5)
     assert (shared_gradient - gradient).abs().max() <= 1e-5 * gradient.abs().max()
-    assert policy.optim_step(0.0) == pytest.approx(float(gradient.norm()), rel=1e-4)
+    _, grad_norm, _ = policy._update_weights(0.0, loss=torch.zeros(()), step=0, on_update=None)
+    assert grad_norm == pytest.approx(float(gradient.norm()), rel=1e-4)
 
 
 @pytest.mark.parametrize(

@@ -54,12 +54,12 @@ def _list_names(value):
 
 def test_a_script_is_warned_at_its_own_line(tmp_path):
     script = tmp_path / "old.py"
-    script.write_text("from lmray.pulse import Pulse\nprint(Pulse().beats)\nfrom lmray.units import read_seconds\n")
+    script.write_text("from lmray.pulse import Pulse\nprint(Pulse().beats)\nfrom lmray.errors import NoRoomError\n")
     done = subprocess.run([sys.executable, script], capture_output=True, text=True, check=True)
     assert done.stdout == "0\n"
     assert f"{script}:1: DeprecationWarning: lmray.pulse was renamed to lmray.heartbeat" in done.stderr
     assert f"{script}:2: DeprecationWarning: Heartbeat.beats was renamed to num_beats" in done.stderr
-    assert f"{script}:3: DeprecationWarning: lmray.units.read_seconds was renamed to" in done.stderr
+    assert f"{script}:3: DeprecationWarning: lmray.errors.NoRoomError was renamed to" in done.stderr
 
 
 def test_an_override_under_an_old_name_takes_effect():

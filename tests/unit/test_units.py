@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.units import human_bytes, human_count, human_seconds, parse_seconds
+from lmray.units import human_bytes, human_count, human_seconds
 
 
 @pytest.mark.parametrize(
@@ -44,8 +44,3 @@ def test_counts(value, text):
 )
 def test_seconds(value, text):
     assert human_seconds(value) == text
-
-
-@pytest.mark.parametrize(("text", "value"), [("3.1 s", 3.1), ("1 min 05 s", 65), ("25 h 02 min", 90_120)])
-def test_seconds_are_read(text, value):
-    assert parse_seconds(text) == value and human_seconds(value) == text

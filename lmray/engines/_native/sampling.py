@@ -201,12 +201,6 @@ def _flatten_entries(
     )
 
 
-def sample_token(logits_V: torch.Tensor, sampling: SamplingParams, uniform: float) -> int:
-    """Sample from one row of processed logits at `uniform` (0 to 1). `temperature` must be above 0."""
-    scores_1V = logits_V[None].clamp(max=torch.finfo(logits_V.dtype).max)
-    return int(_draw_tokens(scores_1V, [SamplingRow(sampling, {}, uniform=uniform)]))
-
-
 def _draw_tokens(scores_NV: torch.Tensor, rows: Sequence[SamplingRow]) -> torch.Tensor:
     """(N,) tokens by inverse CDF: over the candidates from the most likely one, or if no row truncates, by id."""
     vocab_size = scores_NV.shape[1]

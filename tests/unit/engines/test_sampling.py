@@ -19,10 +19,10 @@ from lmray.engines._native.sampling import (
     NUM_CANDIDATES,
     SamplingRow,
     TokenSampler,
+    _draw_tokens,
     compute_logprob,
     process_logits,
     sample_batch,
-    sample_token,
 )
 from lmray.engines.base import Request, SamplingParams
 from lmray.errors import DataError
@@ -31,6 +31,12 @@ pytestmark = pytest.mark.integration
 
 VOCABULARY = 2 * NUM_CANDIDATES
 GRID = [(place + 0.5) / 4000 for place in range(4000)]
+
+
+def sample_token(logits_V: torch.Tensor, sampling: SamplingParams, uniform: float) -> int:
+    """Sample from one row of processed logits at `uniform` (0 to 1). `temperature` must be above 0."""
+    scores_1V = logits_V[None].clamp(max=torch.finfo(logits_V.dtype).max)
+    return int(_draw_tokens(scores_1V, [SamplingRow(sampling, {}, uniform=uniform)]))
 
 
 def logits(spread: float) -> torch.Tensor:

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import math
 import random
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from safetensors.torch import load, save
+from safetensors.torch import load, load_file, save
 
 from lmray.errors import ConfigError, LmrayError, RemoteError
 from lmray.federate import program
 from lmray.federate.messages import SecureMean
 from lmray.federate.program import read_finished_result, run_federation
 from lmray.federate.record import read_rounds
-from lmray.models.lora_delta import parse_factors, read_deltas, scale_factors
+from lmray.models.lora_delta import CONFIG, WEIGHTS, parse_factors, scale_factors
 from lmray.runs.storage import open_run_storage
 from tests.unit.federate.clock import Clock
 from tests.unit.federate.toy import LAYER, OUTPUTS, KilledError, Toy, make_setup
@@ -180,7 +181,9 @@ def test_updates_are_weighted_by_examples(make):
     learned = scale_factors(
         parse_factors(load(sites.adapters["site0", "from-0001/left/00000002"]), "toy"), job.job.adapter.config_json()
     )
-    assert read_deltas(adapter)[LAYER].to_dense().allclose(learned[LAYER].to_dense(), atol=1e-3)
+    config = json.loads((adapter / CONFIG).read_text(encoding="utf-8"))
+    written = scale_factors(parse_factors(load_file(adapter / WEIGHTS), "written"), config)
+    assert written[LAYER].to_dense().allclose(learned[LAYER].to_dense(), atol=1e-3)
 
 
 def test_secure_aggregation_survives_dropout(make):

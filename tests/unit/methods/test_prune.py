@@ -23,7 +23,6 @@ from lmray.pruning.masks import project
 from lmray.pruning.record import PruningRecord
 from lmray.pruning.shrink import build_pruned_model
 from lmray.pruning.structure import find_structure
-from lmray.pruning.two_stage import CRITERIA, prune_model
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here
 from lmray.testing.tiny import tiny_model_folder
@@ -34,6 +33,7 @@ from lmray.train.planning.prepare import prepare_training
 from lmray.train.policy import MicroBatches, Policy
 from lmray.train.teacher import Teacher
 from tests.support.pruned import TINY_ATP
+from tests.support.two_stage import CRITERIA, prune_model
 from tests.unit.methods.test_atp import logged, weights
 from tests.unit.methods.test_atp_validation import adapted_to, sized
 from tests.unit.ops.naive_distillation import naive_loss

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import random
-
 import pytest
 
 from lmray.metrics import pruning_plots as module
-from lmray.metrics.pruning_plots import find_freeze_step, pareto_front, plot_pareto, plot_retained, plot_search
+from lmray.metrics.pruning_plots import find_freeze_step, plot_retained, plot_search
 from tests.support.pruned import make_mask_log, make_pruning_events
 
 pytestmark = pytest.mark.draws
@@ -68,49 +66,3 @@ def test_search_plot_marks_freeze_step(figures):
 
 def test_no_search_plot_without_pruning_events():
     assert plot_search([{"step": 1, "train.loss": 2.0}], None) is None
-
-
-ROWS = [
-    {"method": "dense", "remaining": 1.0, "loss": 2.0, "prefill_1_tokens_per_s": 900.0, "decode_1_tokens_per_s": 20.0},
-    {"method": "atp", "remaining": 0.6, "loss": 2.3, "prefill_1_tokens_per_s": 1500.0, "decode_1_tokens_per_s": 30.0},
-    {
-        "method": "二段階",
-        "remaining": 0.6,
-        "loss": 2.6,
-        "prefill_1_tokens_per_s": 1400.0,
-        "decode_1_tokens_per_s": 29.0,
-    },
-    {"method": "base", "remaining": 1.0, "loss": 3.0},
-]
-
-
-def test_quality_is_plotted_against_size_and_latency(figures):
-    assert plot_pareto(ROWS, title="品質").startswith(PNG)
-    size, prefill, decode = figures[0].axes
-    assert [axis.get_xlabel() for axis in (size, prefill, decode)] == [
-        module.AXES[name] for name in ("remaining", "prefill_1_tokens_per_s", "decode_1_tokens_per_s")
-    ]
-    assert list(size.lines[0].get_xdata()) == [0.6, 1.0] and list(size.lines[0].get_ydata()) == [2.3, 2.0]
-    assert list(decode.lines[0].get_xdata()) == pytest.approx([1000 / 30, 1000 / 20])
-    points = [line for line in decode.lines[1:] if len(line.get_xdata())]
-    assert len(points) == 3, "the row without a time is not on that panel"
-
-
-def test_batch_size_8_panels_are_in_second_row(figures):
-    both = {"prefill_8_tokens_per_s": 7.0, "decode_8_tokens_per_s": 70.0}
-    plot_pareto([row | both for row in ROWS[:2]], title="five")
-    places = [axis.get_subplotspec() for axis in figures[0].axes]
-    assert [(place.rowspan.start, place.colspan.start) for place in places] == [(0, 0), (0, 1), (0, 2), (1, 0), (1, 1)]
-    assert figures[0].axes[4].lines[0].get_xdata()[0] == pytest.approx(1000 / 70)
-
-
-def test_unmeasured_latencies_have_no_panel(figures):
-    plot_pareto([ROWS[3]], title="one")
-    assert len(figures[0].axes) == 1
-
-
-def test_pareto_front_has_exactly_the_undominated_points():
-    rng = random.Random(0)
-    points = [(rng.randint(0, 9) / 10, rng.randint(0, 9) / 10) for _ in range(30)]
-    dominated = {(x, y) for x, y in points if any(a <= x and b <= y and (a, b) != (x, y) for a, b in points)}
-    assert pareto_front(points) == sorted(set(points) - dominated)

@@ -7,12 +7,12 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from lmray.errors import ConfigError
-from lmray.models.loading.load import load_model
+from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.pruning.structure import find_structure
-from lmray.pruning.two_stage import CRITERIA, IMPORTANCE, prune_model, write_pruned
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
+from tests.support.two_stage import CRITERIA, prune_model
 
 IDS = torch.randint(3, 264, (2, 11), generator=torch.Generator().manual_seed(0))
 ROWS = [(IDS, IDS)]
@@ -23,12 +23,19 @@ def folder(tmp_path):
     return tiny_model_folder(tmp_path / "model", num_hidden_layers=4, num_attention_heads=8, num_key_value_heads=4)
 
 
+def save_pruned(folder, target, criterion):
+    """Prunes the model in `folder` to 60 %, saves it with its tokenizer to `target`, and returns it."""
+    pruned = prune_model(load_model(folder, "float32"), criterion, ROWS, remaining=0.6, multiple_of=8)
+    pruned.save_pretrained(target)
+    load_tokenizer(folder, chat=False).save_pretrained(target)
+    return pruned
+
+
 @pytest.mark.parametrize("criterion", CRITERIA)
 def test_saved_model_matches_pruned_model_and_meets_budget(criterion, folder, tmp_path):
     before = load_model(folder, "float32")
-    write_pruned(folder, tmp_path / "smaller", criterion, ROWS, remaining=0.6, multiple_of=8)
+    wanted = save_pruned(folder, tmp_path / "smaller", criterion)
     reloaded = AutoModelForCausalLM.from_pretrained(tmp_path / "smaller").eval()
-    wanted = prune_model(before, criterion, ROWS, remaining=0.6, multiple_of=8)
     with torch.no_grad():
         assert torch.allclose(reloaded(IDS).logits, wanted(IDS).logits, atol=1e-6)
     whole, left = (find_structure(model, block=1).sizes.prunable for model in (before, reloaded))
@@ -37,25 +44,13 @@ def test_saved_model_matches_pruned_model_and_meets_budget(criterion, folder, tm
     assert reloaded.dtype == before.config.dtype
 
 
-def test_weights_are_saved_in_original_dtype(folder, tmp_path):
-    AutoModelForCausalLM.from_pretrained(folder).to(torch.bfloat16).save_pretrained(folder)
-    write_pruned(folder, tmp_path / "smaller", "magnitude", (), remaining=0.6, multiple_of=8)
-    assert AutoModelForCausalLM.from_pretrained(tmp_path / "smaller", dtype="auto").dtype == torch.bfloat16
-
-
 def test_pruned_model_trains_in_an_ordinary_job(folder, tmp_path):
-    write_pruned(folder, tmp_path / "smaller", "taylor", ROWS, remaining=0.6, multiple_of=8)
+    save_pruned(folder, tmp_path / "smaller", "taylor")
     data = write_jsonl(tmp_path / "data.jsonl", tiny_rows())
     job = tiny_job(tmp_path / "smaller", data, tmp_path / "store")
     assert run_here(job, tmp_path / "scratch").status == "succeeded"
     losses = curve(job)
     assert losses[-1] < losses[0] and (run_folder(job) / "adapter" / "adapter_model.safetensors").is_file()
-
-
-def test_unknown_criterion_lists_choices(folder):
-    with pytest.raises(ConfigError, match="`wanda` is unknown") as caught:
-        prune_model(load_model(folder, "float32"), "wanda", ROWS, remaining=0.6)
-    assert "wanda_sp" in str(caught.value) and all(name in str(caught.value) for name in IMPORTANCE)
 
 
 def test_budget_below_minimum_is_rejected(folder):

@@ -1,14 +1,10 @@
-"""One-shot pruning of a model in memory or in a folder, without recovery. In a job, that is `method: prune`."""
+"""The naive twin of `method: prune`: one-shot pruning of a model in memory, without recovery."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Any
 
-from lmray.errors import ConfigError, did_you_mean
-from lmray.models.loading.load import load_config, load_model, load_tokenizer
-from lmray.models.precision import cast_weights, get_stored_dtype
 from lmray.pruning.depth import block_influence, drop_layers, layers_to_keep
 from lmray.pruning.gates import kept_units
 from lmray.pruning.importance.base import CalibrationRows, Scores
@@ -32,13 +28,10 @@ def prune_model(model: Any, criterion: str, rows: CalibrationRows, *, remaining:
     """Prunes `model` by `criterion` (one of CRITERIA) to at most `remaining` of its prunable weights, using calibration
     `rows`. All layers get the same width, with MLPs a multiple of `multiple_of`; `depth` drops layers instead.
 
-    Raises ConfigError for an unknown criterion, an unsupported architecture, or too small a budget.
+    Raises ConfigError for an unsupported architecture or too small a budget.
     """
     if criterion == DEPTH:
         return drop_layers(model, layers_to_keep(block_influence(model, rows), remaining))
-    if criterion not in IMPORTANCE:
-        hint = did_you_mean(criterion, CRITERIA)
-        raise ConfigError("importance", f"`{criterion}` is unknown", allowed=", ".join(CRITERIA), hint=hint)
     structure = find_structure(model, block=1)
     scores = IMPORTANCE[criterion](model, structure, rows)
     masks = project(
@@ -51,14 +44,3 @@ def prune_model(model: Any, criterion: str, rows: CalibrationRows, *, remaining:
         importance=lambda score: score,
     )
     return build_pruned_model(model, structure, kept_units(masks), "uniform")
-
-
-def write_pruned(
-    folder: Path, target: Path, criterion: str, rows: CalibrationRows, *, remaining: float, multiple_of: int = 64
-) -> None:
-    """Prunes the model in `folder` and saves it with its tokenizer to `target`, for plain `from_pretrained`. Scores in
-    float32 and saves in the original dtype. Raises as `prune_model` does, and ArtifactError for an unreadable model."""
-    model: Any = load_model(folder, "float32")
-    pruned = prune_model(model, criterion, rows, remaining=remaining, multiple_of=multiple_of)
-    cast_weights(pruned, get_stored_dtype(load_config(folder))).save_pretrained(target)
-    load_tokenizer(folder, chat=False).save_pretrained(target)
