@@ -5,10 +5,12 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable
 
-from lmray.engines._vllm.installation import find_installation
+from lmray.engines._vllm.installation import REQUIREMENT, find_installation
 from lmray.errors import LmrayError
 
-INSTALL_HINT = "run `pip install vllm && vllm download-kernels` in an environment of its own, and put `vllm` on PATH"
+INSTALL_HINT = (
+    f"run `pip install {REQUIREMENT} && vllm download-kernels` in an environment of its own, and put `vllm` on PATH"
+)
 
 
 def choose_gpu_engine(check_vllm: Callable[[], None]) -> tuple[str, str]:

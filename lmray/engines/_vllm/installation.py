@@ -15,7 +15,9 @@ from lmray.logs import get_logger
 MIN_VERSION = (0, 12)
 """Earlier versions lack options that the server is started with."""
 MIN_TESTED_VERSION = (0, 32)
-INSTALL = "python -m venv ~/vllm && ~/vllm/bin/pip install vllm && ~/vllm/bin/vllm download-kernels"
+REQUIREMENT = "vllm==0.32.0"
+"""What the hints tell pip to install: the tested version, which `cluster/Dockerfile` installs too."""
+INSTALL = f"python -m venv ~/vllm && ~/vllm/bin/pip install {REQUIREMENT} && ~/vllm/bin/vllm download-kernels"
 _INSTALL_HINT = f"install vLLM with `{INSTALL}`, and set `engine.python=~/vllm/bin/python`"
 _FIND_VERSION = """\
 import importlib.metadata as metadata
@@ -87,7 +89,7 @@ def _check_version(version: str, python: Path) -> None:
     release = tuple(map(int, re.findall(r"\d+", version)[:2]))
     oldest, tested = (".".join(map(str, limit)) for limit in (MIN_VERSION, MIN_TESTED_VERSION))
     if release < MIN_VERSION:
-        hint = f"run `{python} -m pip install --upgrade vllm`"
+        hint = f"run `{python} -m pip install --upgrade {REQUIREMENT}`"
         raise ConfigError("engine.python", f"`{python}` has vLLM {version}", allowed=f"{oldest} or later", hint=hint)
     if release < MIN_TESTED_VERSION:
         logger.warning(f"vLLM {version} is older than {tested}, which lmray is tested with and which images need")

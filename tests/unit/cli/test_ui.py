@@ -62,7 +62,7 @@ def test_models_use_gpus_if_there_is_one_for_each(monkeypatch, tmp_path, visible
     ("is_installed", "overrides", "engine", "reason"),
     [
         (True, ["engine.max_length=64"], "vllm", "is installed"),
-        (False, [], "native", "`pip install vllm "),
+        (False, [], "native", "`pip install vllm=="),
         (True, ["engine.name=native"], "native", ""),
         (True, ["engine.max_length=64", "model.quantization=int8"], "native", "model.quantization"),
         (True, ["engine.max_length=64", "resources.gpus_per_worker=0"], "native", "gpus_per_worker"),

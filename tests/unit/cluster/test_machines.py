@@ -14,6 +14,7 @@ import pytest
 import yaml
 
 import lmray
+from lmray.engines._vllm.installation import REQUIREMENT as VLLM_REQUIREMENT
 from tests.unit.cluster.manifests import KUBERAY
 
 CLUSTER = KUBERAY.parent
@@ -122,7 +123,7 @@ def test_build_arguments_choose_extras_and_a_wrong_torch_fails_the_build(tmp_pat
 @pytest.mark.parametrize(
     ("arguments", "installed", "kernels"),
     [
-        ({"DEVICE": "cuda"}, "vllm==0.32.0", "download-kernels"),
+        ({"DEVICE": "cuda"}, VLLM_REQUIREMENT, "download-kernels"),
         ({"DEVICE": "cuda12", "VLLM": "own.whl"}, "own.whl", "install-cubin-wheel"),
         ({"DEVICE": "cpu", "VLLM": "own.whl"}, "own.whl", None),
         ({"DEVICE": "cuda", "VLLM": ""}, None, None),

@@ -36,7 +36,7 @@ def test_llama_cpp_is_proposed_where_it_runs_and_there_is_no_gpu(
     assert job["engine"]["name"] == engine and job["adapters"] == [{"artifact": "faq"}]
     assert ("quantizes" in scaffold.text) == ("quantizes" in scaffold.findings[-1]) == (engine == "llama_cpp")
     assert job.get("resources", {}).get("gpus_per_worker", 0) == num_gpus
-    assert ("`pip install vllm " in scaffold.findings[-1]) == bool(num_gpus)
+    assert ("`pip install vllm==" in scaffold.findings[-1]) == bool(num_gpus)
 
 
 @pytest.mark.parametrize(
