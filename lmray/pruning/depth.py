@@ -17,20 +17,10 @@ from transformers import AutoModelForCausalLM
 
 from lmray.errors import ConfigError
 from lmray.models.layers import find_decoder_layers
-from lmray.pruning.importance.base import CalibrationRows, run_calibration, temporary_hooks
+from lmray.pruning.importance.base import temporary_hooks
 
 PER_LAYER_FIELDS = ("layer_types", "no_rope_layers", "mlp_layer_types", "block_configs")
 """Config fields that have one entry per layer."""
-
-
-@torch.no_grad()
-def block_influence(model: Any, rows: CalibrationRows) -> list[float]:
-    """Block influence of each layer on calibration `rows`: 0 if it only scales its input, 2 if it negates it."""
-    sums_L = zero_influence(model)
-    with accumulate_influence(model, sums_L):
-        run_calibration(model, rows)
-    tokens = sum(ids_BT.numel() for ids_BT, _ in rows)
-    return (sums_L / tokens).tolist()
 
 
 def zero_influence(model: Any) -> torch.Tensor:
@@ -60,12 +50,6 @@ def accumulate_influence(
     handles = [layer.register_forward_hook(make_hook(index), with_kwargs=True) for index, layer in enumerate(layers)]
     with temporary_hooks(handles):
         yield
-
-
-def layers_to_keep(influence: Sequence[float], remaining: float) -> list[int]:
-    """Sorted indices of the most influential layers, at most the fraction `remaining` of all (equally sized) layers.
-    Raises ConfigError if that leaves no layer."""
-    return most_influential(influence, count_retained_layers(len(influence), remaining))
 
 
 def count_retained_layers(total: int, remaining: float) -> int:

@@ -24,11 +24,6 @@ ColumnSums = dict[UnitKind, torch.Tensor]
 """[L, I] per kind, float64 on the CPU: a statistic of each input of the output projections."""
 
 
-def run_calibration(model: Any, rows: CalibrationRows) -> None:
-    for ids_BT, _ in rows:
-        model(input_ids=ids_BT.to(model.device), use_cache=False)
-
-
 @contextmanager
 def temporary_hooks(handles: Iterable[RemovableHandle]) -> Iterator[None]:
     """Removes the hooks on exit."""

@@ -15,30 +15,13 @@ from typing import Any
 import torch
 
 from lmray.pruning.importance.base import (
-    CalibrationRows,
     ColumnSums,
     Scores,
     accumulate_on_device,
     find_output_part,
     hook_output_projections,
-    zero_inputs,
 )
 from lmray.pruning.structure import UNIT_KINDS, PrunableStructure, UnitKind
-
-
-def taylor(model: Any, structure: PrunableStructure, rows: CalibrationRows) -> Scores:
-    """Scores in nats per supervised token and weight, on `rows`."""
-    saliency = zero_inputs(structure)
-    total = sum(int((labels_BT[:, 1:] >= 0).sum()) for _, labels_BT in rows)
-    with accumulate_saliency(model, structure, saliency):
-        for ids_BT, labels_BT in rows:
-            embedded = model.get_input_embeddings()(ids_BT.to(model.device)).detach().requires_grad_()
-            logits = model(inputs_embeds=embedded, use_cache=False).logits[:, :-1]
-            logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
-            targets = labels_BT[:, 1:].to(logits.device)
-            loss = torch.nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten(), reduction="sum")
-            torch.autograd.grad(loss / total, embedded)
-    return compute_taylor_scores(structure, saliency)
 
 
 @contextmanager

@@ -14,7 +14,6 @@ from typing import Any
 import torch
 
 from lmray.pruning.importance.base import (
-    CalibrationRows,
     ColumnSums,
     Scores,
     accumulate_on_device,
@@ -22,22 +21,12 @@ from lmray.pruning.importance.base import (
     gather_base_weight,
     hook_output_projections,
     normalize_per_layer,
-    run_calibration,
     unit_scores,
-    zero_inputs,
 )
 from lmray.pruning.structure import UNIT_KINDS, LinearSlice, PrunableStructure, UnitKind, get_linear
 
 SquaredInputs = ColumnSums
 """The squared inputs of the output projections, summed over tokens."""
-
-
-def wanda_sp(model: Any, structure: PrunableStructure, rows: CalibrationRows) -> Scores:
-    """Scores of all units of `model` on calibration `rows`, normalized per layer and kind."""
-    squares = zero_inputs(structure)
-    with torch.no_grad(), accumulate_inputs(model, structure, squares):
-        run_calibration(model, rows)
-    return compute_scores(model, structure, squares)
 
 
 @contextmanager

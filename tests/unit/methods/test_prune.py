@@ -18,7 +18,6 @@ from lmray.methods.prune import Prune
 from lmray.models.loading.load import load_model
 from lmray.ops.distillation import DistillationLoss
 from lmray.pruning.gates import kept_units
-from lmray.pruning.importance.wanda_sp import wanda_sp
 from lmray.pruning.masks import project
 from lmray.pruning.record import PruningRecord
 from lmray.pruning.shrink import build_pruned_model
@@ -33,7 +32,7 @@ from lmray.train.planning.prepare import prepare_training
 from lmray.train.policy import MicroBatches, Policy
 from lmray.train.teacher import Teacher
 from tests.support.pruned import TINY_ATP
-from tests.support.two_stage import CRITERIA, prune_model
+from tests.support.two_stage import CRITERIA, prune_model, wanda_sp
 from tests.unit.methods.test_atp import logged, weights
 from tests.unit.methods.test_atp_validation import adapted_to, sized
 from tests.unit.ops.naive_distillation import naive_loss

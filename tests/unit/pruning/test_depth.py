@@ -7,8 +7,9 @@ import torch
 from transformers import AutoModelForCausalLM, Gemma3TextConfig, Qwen2Config
 
 from lmray.errors import ConfigError
-from lmray.pruning.depth import accumulate_influence, block_influence, drop_layers, layers_to_keep, zero_influence
+from lmray.pruning.depth import accumulate_influence, drop_layers, zero_influence
 from lmray.testing.tiny import tiny_config
+from tests.support.two_stage import block_influence, layers_to_keep
 
 SHAPE = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 4, "num_attention_heads": 4}
 MORE = {"num_key_value_heads": 2, "vocab_size": 264, "pad_token_id": 0, "max_position_embeddings": 64}

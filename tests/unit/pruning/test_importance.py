@@ -8,11 +8,10 @@ from transformers import AutoModelForCausalLM, Qwen2Config
 
 from lmray.pruning.importance.base import normalize_per_layer
 from lmray.pruning.importance.magnitude import magnitude
-from lmray.pruning.importance.taylor import taylor
-from lmray.pruning.importance.wanda_sp import wanda_sp
 from lmray.pruning.masks import project, retained_fraction
 from lmray.pruning.structure import UNIT_KINDS, find_structure
 from lmray.testing.tiny import tiny_config
+from tests.support.two_stage import taylor, wanda_sp
 
 SHAPE = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
 CONFIGS = {

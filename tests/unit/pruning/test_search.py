@@ -12,12 +12,13 @@ import pytest
 import torch
 
 from lmray.errors import DivergenceError
-from lmray.pruning.depth import block_influence
 from lmray.pruning.gates import MaskGates
-from lmray.pruning.importance.wanda_sp import accumulate_inputs, compute_scores, wanda_sp, zero_inputs
+from lmray.pruning.importance.base import zero_inputs
+from lmray.pruning.importance.wanda_sp import accumulate_inputs, compute_scores
 from lmray.pruning.masks import PruningBudget, retained_fraction
 from lmray.pruning.search import MaskSearch, SearchArgs, count_stages, layer_thresholds, standardize
 from lmray.pruning.structure import UNIT_KINDS, LayerSizes, find_structure
+from tests.support.two_stage import block_influence, wanda_sp
 from tests.unit.pruning.test_gates import IDS, adapted
 
 pytestmark = pytest.mark.integration
