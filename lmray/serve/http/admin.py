@@ -42,11 +42,6 @@ REPLICA_ACTIONS = ("load", "prewarm", "unload")
 PIN_ACTIONS = ("pin", "unpin")
 
 
-def add_admin(app: FastAPI, fleet: Fleet, plan: ServePlan, drift: DriftDetector | None = None) -> None:
-    """`add_admin_routes` for one base model."""
-    add_admin_routes(app, [(fleet, plan)], drift)
-
-
 def add_admin_routes(
     app: FastAPI, models: Sequence[tuple[Fleet, ServePlan]], drift: DriftDetector | None
 ) -> EndpointAdmin:

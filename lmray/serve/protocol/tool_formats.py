@@ -35,13 +35,6 @@ _PROBE_PROMPT = "Will it rain?"
 _CACHE_ATTRIBUTE = "_lmray_tool_formats"
 
 
-def detect_tool_format(template: object) -> ToolCallFormat | None:
-    """The tool call format that the source of a chat template suggests; None if it has none or an unknown one."""
-    if not isinstance(template, str):
-        return None
-    return next((form for form in TOOL_FORMATS if form.matches_template(template)), None)
-
-
 def get_tool_format(tokenizer: Any, *, constrained: bool = False) -> ToolCallFormat | None:
     """The first format that parses a call as the chat template writes it; None if none does. The tokenizer's
     `response_template` comes first, unless a grammar will constrain the completion."""

@@ -20,7 +20,7 @@ from lmray.data.tokenization.tokenize import IGNORED, encode_prompt, tokenize_al
 from lmray.errors import DataError
 from lmray.serve.protocol.formats import ChatFormat
 from lmray.serve.protocol.openai import ChatRequest
-from lmray.serve.protocol.tool_formats import detect_tool_format, parse_tool_calls
+from lmray.serve.protocol.tool_formats import TOOL_FORMATS, parse_tool_calls
 from lmray.testing.tiny import CHATML, tiny_tokenizer
 
 LONG = {"max_length": 100_000, "over_long": "error"}
@@ -140,7 +140,8 @@ def test_supervised_tool_calls_are_parsed_by_an_endpoint(kind, name):
     assert [(call["function"]["name"], json.loads(call["function"]["arguments"])) for call in calls] == [
         (call["function"]["name"], call["function"]["arguments"]) for call in example.messages[1]["tool_calls"]
     ]
-    assert not content.strip() and (detect_tool_format(tokenizer.chat_template) is not None or name == "calls alone")
+    assert not content.strip()
+    assert any(form.matches_template(tokenizer.chat_template) for form in TOOL_FORMATS) or name == "calls alone"
     asked = tokenizer.decode(encode_prompt(tokenizer, example.messages[:1], example.tools))
     assert ("weather" in asked) == bool(example.tools)
 

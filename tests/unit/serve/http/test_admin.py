@@ -11,7 +11,7 @@ from fastapi import FastAPI
 
 from lmray.artifacts.served import ServedAdapter
 from lmray.serve.fleet.fleet import Fleet, Replicas
-from lmray.serve.http.admin import add_admin
+from lmray.serve.http.admin import add_admin_routes
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.models import catalog as module
 from lmray.serve.models.canaries import Canaries
@@ -78,7 +78,7 @@ def visit(small, tokenizer):
             told_by: dict[str, Replicas] = {name: Merged(*versions) for name, versions in names.items()}
             fleet = Fleet(HereReplicas(*engines), catalogue, Canaries(small.store, "endpoint"), merged=told_by)
             app: FastAPI = make_app(fleet, tokenizer, GatewaySettings("tiny", 64))
-            add_admin(app, fleet, plan)
+            add_admin_routes(app, [(fleet, plan)], None)
             transport = httpx.ASGITransport(app, raise_app_exceptions=False)
             headers = {"Authorization": f"Bearer {key}"} if key else {}
             async with httpx.AsyncClient(transport=transport, base_url="http://gateway", headers=headers) as client:

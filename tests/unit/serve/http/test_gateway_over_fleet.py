@@ -11,7 +11,7 @@ import pytest
 from lmray.artifacts.served import Canary, ServedAdapter
 from lmray.engines.base import Request, TokenEvent
 from lmray.serve.fleet.fleet import Fleet
-from lmray.serve.http.admin import add_admin
+from lmray.serve.http.admin import add_admin_routes
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import AdapterCatalog
@@ -65,7 +65,7 @@ def session(small, tokenizer):
         fleet.stream = record_key  # type: ignore[method-assign]
         told = {"aliases": lambda: catalogue.aliases, "keys": keys, "sends_request_id": False}
         app = make_app(fleet, tokenizer, GatewaySettings("tiny", 256, **told))
-        add_admin(app, fleet, plan_of(small, "*", admin_keys=("operator",)))
+        add_admin_routes(app, [(fleet, plan_of(small, "*", admin_keys=("operator",)))], None)
 
         async def main():
             transport = httpx.ASGITransport(app, raise_app_exceptions=False)

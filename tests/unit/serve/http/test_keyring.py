@@ -12,7 +12,7 @@ import pytest
 from fastapi.testclient import TestClient
 
 from lmray.serve.http import keyring as module
-from lmray.serve.http.admin import add_admin
+from lmray.serve.http.admin import add_admin_routes
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.http.keyring import Keyring
 from lmray.serve.keys import ADMIN_FIELD, read_keys
@@ -162,7 +162,7 @@ def test_admin_keys_are_reloaded_and_a_clients_key_is_none(start, tmp_path, monk
     monkeypatch.setattr(module, "POLL_S", 0.01)
     client, path = start(write(tmp_path / "keys", "client\n")), write(tmp_path / "admin", "old\n")
     plan = replace(plan_of(SmallStore(tmp_path), "*"), admin_keys=read_keys(str(path), field=ADMIN_FIELD))
-    add_admin(client.app, None, plan)
+    add_admin_routes(client.app, [(None, plan)], None)
 
     def is_admitted(key: str) -> bool:
         return client.get("/admin/drift", headers={"Authorization": f"Bearer {key}"}).status_code != 401

@@ -21,7 +21,7 @@ from lmray.config.monitor import Monitor
 from lmray.job import EndpointMonitor
 from lmray.models.loading.load import load_model
 from lmray.serve.fleet.fleet import Fleet
-from lmray.serve.http.admin import add_admin
+from lmray.serve.http.admin import add_admin_routes
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.keys import ApiKey
 from lmray.serve.models import catalog
@@ -70,7 +70,7 @@ class Endpoint:
         fleet = Fleet(Here(live), adapters, Canaries(place.store, "endpoint"), observe=self.monitoring.observe)
         app = self.app = make_app(fleet, tokenizer, GatewaySettings("tiny", 64))
         self.monitoring.add_to(app, fleet)
-        add_admin(app, fleet, plan, self.monitoring.drift)
+        add_admin_routes(app, [(fleet, plan)], self.monitoring.drift)
         transport = httpx.ASGITransport(app, raise_app_exceptions=False)
         self.client = httpx.AsyncClient(transport=transport, base_url="http://gateway")
 

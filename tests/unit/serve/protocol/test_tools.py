@@ -7,7 +7,7 @@ import json
 import pytest
 from openai.types.chat import ChatCompletion, ChatCompletionChunk
 
-from lmray.serve.protocol.tool_formats import detect_tool_format, parse_tool_calls
+from lmray.serve.protocol.tool_formats import TOOL_FORMATS, parse_tool_calls
 from lmray.serve.protocol.tools_bare import BareJsonParser, LlamaToolFormat, MistralToolFormat
 from lmray.serve.protocol.tools_tagged import HermesParser, HermesToolFormat
 from lmray.testing.tiny import CHATML
@@ -110,10 +110,11 @@ def test_completion_truncated_inside_a_call_ends_with_length(chat, ids):
 
 
 def test_tool_format_is_detected_from_the_template():
-    found = [detect_tool_format(one) for one in (TEMPLATE, LLAMA, MISTRAL, CHATML, None, [])]
-    assert [type(one) for one in found[:3]] == [HermesToolFormat, LlamaToolFormat, MistralToolFormat] and found[3:] == [
-        None
-    ] * 3
+    def find_first(template):
+        return next((type(form) for form in TOOL_FORMATS if form.matches_template(template)), None)
+
+    found = [find_first(template) for template in (TEMPLATE, LLAMA, MISTRAL, CHATML)]
+    assert found == [HermesToolFormat, LlamaToolFormat, MistralToolFormat, None]
 
 
 ONE = '{"name": "weather", "parameters": {"city": "大阪"}}'
