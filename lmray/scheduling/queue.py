@@ -17,7 +17,8 @@ from lmray.deprecations import accept_old_keyword
 PREFIX = "lmray."
 """The start of lmray's keys in the metadata of a Ray submission."""
 SHARED = "shared"
-"""How a submission's metadata, which holds only strings, spells `cpus=None`."""
+"""How a submission's metadata, which holds only strings, spells `cpus=None`: the workers share out a node's cores. This
+has nothing to do with the `Placement` of that name."""
 _METADATA_KEYS = {"workers": "workers", "max_workers": "most", "cpus": "cpus", "gpus": "gpus", "parts": "parts"}
 """The fields of a request that have a metadata key of their own, with that key. The others share the key `hardware`.
 Job records store the keys and other releases read them, so a key stays when its field is renamed."""
@@ -35,7 +36,7 @@ Placement = Literal["auto", "shared", "reserved"]
 """Whether a job that an endpoint submits shares the machine with its replicas; see `shares_machine`."""
 SHARED_VARIABLE = "LMRAY_SHARED_MACHINE"
 """The environment variable that is set in a job that shares the machine. Such a job waits for other jobs but not for
-endpoints, and its driver is its worker."""
+endpoints, and runs in its driver, without Ray workers."""
 
 
 @accept_old_keyword("most", new="max_workers")
@@ -48,10 +49,11 @@ class ResourceRequest:
     max_workers: int = 0
     """Maximum number of workers."""
     cpus: int | None = 0
-    """Cores per worker. None stands for an equal share of the smallest node's cores; see `count_cores`."""
+    """Cores per worker. None stands for an equal share of a node's cores; see `count_cores`. 0 asks for none."""
     gpus: float = 0
     parts: int = 0
-    """The number of an endpoint's replicas that share a node's cores if `cpus` is None; 0 for other jobs."""
+    """The number of an endpoint's replicas, among which a node's cores are divided if `cpus` is None. It is 0 for every
+    other job, so it also marks an endpoint. Job records store it under this name."""
     memory_bytes: int = 0
     accelerator_type: str | None = None
     label_selector: Mapping[str, str] = field(default_factory=dict, hash=False)
@@ -75,7 +77,8 @@ class ResourceRequest:
         return metadata
 
     def selects(self, node: Any) -> bool:
-        """Whether a node has the accelerator type and the labels that a worker needs."""
+        """Whether a node has the accelerator type and the labels that a worker needs. `node` is a `NodeSpec`, or
+        anything else with its `accelerator_type` and `labels`."""
         if self.accelerator_type not in (None, node.accelerator_type):
             return False
         return all(_matches_selector(node.labels.get(key), condition) for key, condition in self.label_selector.items())
@@ -84,9 +87,14 @@ class ResourceRequest:
         """Number of workers that fit on a node; one core each if `cpus` is None."""
         if not self.selects(node):
             return 0
-        sizes = ((node.cpus, self.cpus or 1), (node.gpus, self.gpus), (node.memory_bytes, self.memory_bytes))
+
+        limits = [node.cpus / (self.cpus or 1)]
+        if self.gpus:
+            limits.append(node.gpus / self.gpus)
+        if self.memory_bytes:
+            limits.append(node.memory_bytes / self.memory_bytes)
         # The epsilon makes up for rounding with fractional GPUs: 0.3 / 0.1 is 2.9999999999999996.
-        return min(int(available / needed + 1e-6) for available, needed in sizes if needed)
+        return int(min(limits) + 1e-6)
 
     def describe(self, cpus: float | None = 1) -> str:
         """The minimum request in words, such as `2 workers with 4 CPUs and 1 GPU each`. `cpus` is a worker's share of
@@ -124,7 +132,7 @@ def parse_request(metadata: Mapping[str, str] | None) -> ResourceRequest | None:
             counts[name] = int(text)
         elif name == "cpus" and text == SHARED:
             counts[name] = None
-        elif name == "gpus" and text.removeprefix("0.").isdecimal():  # a fraction of one GPU
+        elif name == "gpus" and text.removeprefix("0.").isdecimal():  # Ray reserves fractions only below one GPU
             counts[name] = float(text)
         else:
             return None
@@ -138,7 +146,10 @@ def parse_request(metadata: Mapping[str, str] | None) -> ResourceRequest | None:
 
 
 def to_request(resources: Any) -> ResourceRequest:
-    """The request for a job's `resources` section. Rollout workers count as workers of the same size."""
+    """The request for a job's `resources` section. Rollout workers count as workers of the same size.
+
+    The section's type is in `lmray.resources.spec`, which this module does not import: a waiting job loads no pydantic.
+    """
     return ResourceRequest(
         workers=resources.workers.min + resources.rollout_workers,
         max_workers=resources.workers.max + resources.rollout_workers,
@@ -210,7 +221,9 @@ def find_wait_reason(
 ) -> WaitReason | None:
     """Why the job with `request` must wait; None if it may start. `ahead` has the requests of the earlier unfinished
     jobs, oldest first, with None for a job that has yet to publish its request."""
-    # Replay the queue on an empty cluster: an earlier job that fits counts as running, any other as waiting.
+    # Replay the queue on an empty cluster: an earlier job that fits counts as running, any other as waiting. One that
+    # fits but stands behind a waiting one is counted as running too. That can only make the reported position too
+    # low, since one waiting job is enough to hold this one back.
     free = _FreeResources(cluster.list_possible_nodes())
     num_waiting = 0
     for earlier in ahead:
@@ -235,7 +248,7 @@ def shares_machine(placement: Placement, request: ResourceRequest, cluster: Clus
         return False
 
     # On a single machine, the replicas may hold all that the job could reserve, and it would wait for ever. With
-    # several GPUs there, a job that needs one reserves it.
+    # several GPUs there, a job that needs one reserves it. So does a job of several workers, which need Ray.
     (node,) = nodes
     is_one_fitting_worker = request.max_workers == 1 and request.count_workers(node) > 0
     return is_one_fitting_worker and (not request.gpus or node.gpus <= 1)
@@ -286,6 +299,7 @@ class _FreeResources:
             return node.gpus >= request.gpus and node.cpus >= cpus and node.memory_bytes >= request.memory_bytes
 
         num_placed = 0
+        # A request that names no maximum has 0 there.
         while num_placed < max(request.workers, request.max_workers):
             candidates = [index for index in selected if fits(free[index])]
             if not candidates:
@@ -323,7 +337,8 @@ def _count_sharing_workers(request: ResourceRequest, node: NodeSpec, num_nodes: 
     is_endpoint = bool(request.parts)
     if request.gpus:
         num_fitting = node.gpus // request.gpus
-        if is_endpoint:  # a rolling update adds a replica, so cores go in proportion to GPUs
+        # An endpoint leaves each free GPU its cores, for the extra replica of a rolling update.
+        if is_endpoint:
             return num_fitting
         return min(request.max_workers, int(num_fitting))
 
@@ -338,10 +353,10 @@ def _describe_shortage(request: ResourceRequest, free: _FreeResources) -> str:
     without_cpus = replace(request, cpus=0, max_workers=request.workers)
     gpus_only = replace(without_cpus, memory_bytes=0)
 
-    # `take` uses up what fits, so the first test is made on a copy.
+    # `take` uses up what fits, so each test is made on a copy. A shallow one will do: `take` replaces its list.
     if request.gpus and not copy(free).take(gpus_only):
         return _format_count(request.workers * request.gpus, f"{request.accelerator_type or ''} GPU".lstrip())
-    if request.memory_bytes and not free.take(without_cpus):
+    if request.memory_bytes and not copy(free).take(without_cpus):
         return f"{request.workers * request.memory_bytes / 2**30:g} GiB of memory"
     return _format_count(request.workers * cpus, "CPU")
 

@@ -1,12 +1,16 @@
 """The policy: the model being trained and its optimizer. Forward, backward and step for any method, on every rank.
 
+Start at `Policy.step`. With sharded weights, every forward and backward pass all-gathers them. A pass is then a
+collective: all ranks must run it, or the others wait for ever.
+
 Losses are sums. Their denominator is counted over all ranks and micro-batches before the first backward pass, so the
 gradient does not depend on how a step's rows are split into micro-batches.
 
 A step waits for the device once, to read its loss and gradient norm before the update. In float16 the loss is scaled
 (Micikevicius et al., "Mixed Precision Training", arXiv 1710.03740, section 3.2).
 
-Shapes: a micro-batch has B rows of T positions, which hold E examples with N supervised tokens; D is a pooled output.
+Shapes: a micro-batch has B rows of T positions, which hold E examples with N supervised tokens. D is the width of an
+embedder's vector, or 1 for a reranker's logit.
 """
 
 from __future__ import annotations
@@ -50,7 +54,8 @@ from lmray.train.teacher import Teacher
 
 LossContext = Callable[[Batch], AbstractContextManager[object]]
 FUSED_MULTIPLE = 64
-"""Padding multiple, in tokens, for fused kernels. Their single row is long, so length buckets would pad too much."""
+"""The kernels of `lmray.models.kernels.fused` take one long row, which is padded to a multiple of this many tokens.
+That keeps the matmul shapes few, each of which is compiled, and pads less than `length_buckets.py` would."""
 MIN_LOSS_SCALE = 1.0
 """The loss scale at which a step is no longer repeated: gradients that overflow even unscaled have diverged."""
 
@@ -76,7 +81,7 @@ class StepReport:
     """Loss, gradient norm and token counts of one optimizer step."""
 
     loss: float
-    """The mean loss over the step's supervised tokens, in nats."""
+    """The step's summed loss over the objective's count: for fine-tuning, nats per supervised token."""
     grad_norm: float
     """The global gradient norm, before clipping."""
     num_supervised: int
@@ -92,7 +97,9 @@ class Policy:
 
     `adapter` is notified of every step. The `fused` kernels take micro-batches of a single row (see `join_rows`).
     `loss_contexts` are entered around each micro-batch's loss. `method_callback` may replace the objective; the
-    trainer's callbacks drive it.
+    trainer's callbacks drive it. `load_balancing` adds the router's auxiliary loss of a mixture of experts, `teacher`
+    predicts the targets of distillation, `prefix_sharing` computes a prompt once for all its completions, and `pooler`
+    turns the hidden states of an embedder or a reranker into its output.
     """
 
     def __init__(
@@ -128,13 +135,16 @@ class Policy:
             objective = method_callback.wrap_objective(objective)
         self.objective = objective
         self.baseline: float | torch.Tensor = 0.0
+        """A mean over the whole step that the objective's loss reads, such as KTO's estimate of the KL divergence."""
 
         self.needs_cu_seqlens = is_padding_free(parallel.model)
+        # Dynamic RoPE depends on an example's length, so padding must not count as a part of the last example.
         self.isolate_padding = uses_dynamic_rope(parallel.model.config)
         self._bucket_length = make_length_bucketer(parallel.model, device)
         self.prefix_sharing = prefix_sharing
         if prefix_sharing is not None and self.needs_cu_seqlens:
-            # The plan allows for a dense attention mask, in case the kernel falls back. This kernel needs none.
+            # The job's plan weighs sharing against the cost of a dense attention mask, which a fallback would need.
+            # This model has padding-free attention, which needs none.
             self.prefix_sharing = replace(prefix_sharing, attention_cost=None, is_eager=False)
 
         self.reference_cache: Callable[[Batch, Callable[[], torch.Tensor]], torch.Tensor] | None = None
@@ -148,7 +158,7 @@ class Policy:
         weights_device = next(parallel.model.parameters()).device
         self.scaler = GradScaler(weights_device.type, enabled=get_compute_dtype(parallel.model) == torch.float16)
         self._one = torch.ones((), device=weights_device)
-        self.scaler.scale(self._one)
+        self.scaler.scale(self._one)  # only to create the scale, which GradScaler does on its first use
 
     @property
     def model(self) -> torch.nn.Module:
@@ -174,8 +184,10 @@ class Policy:
                 kernels = mixed_precision(self.model)
             loss_contexts = [make_context(batch) for make_context in self.loss_contexts]
 
-            for context in (kernels, *loss_contexts, self.abort_points()):
+            stack.enter_context(kernels)
+            for context in loss_contexts:
                 stack.enter_context(context)
+            stack.enter_context(self.abort_points())
             stack.enter_context(self._declare_packing(batch))
             return compute_loss(self, batch)
 
@@ -183,9 +195,11 @@ class Policy:
         """Tells `transformers` whether `batch` is packed, which it would otherwise wait for the device to find out."""
         if batch.position_ids_BT.is_cpu:  # there is no device to wait for
             return nullcontext()
-        # `lengths` cannot tell if padding is an example of its own, or if it was cleared, as for a search's dummy.
-        if self.isolate_padding or not batch.lengths:
+        if self.isolate_padding:  # padding is then an example of its own, which `lengths` does not list
             return nullcontext()
+        if not batch.lengths:  # cleared by `compute_gradients`
+            return nullcontext()
+
         is_packed = any(len(row) > 1 for row in batch.lengths)
         return declare_packing(batch.position_ids_BT, is_packed=is_packed)
 
@@ -221,7 +235,8 @@ class Policy:
         """(E, D) an embedder's vector or a reranker's logit for each example."""
         assert self.pooler is not None
 
-        # An example's span: its start in the flattened batch, its length, and how many of its tokens have type 0.
+        # An example's span: its start in the flattened batch, its length, and how many of its tokens have the token
+        # type id 0, which are the query of a reranker's pair.
         width = batch.input_ids_BT.shape[1]
         first_lengths = iter(batch.first_lengths)
         spans = []
@@ -231,6 +246,7 @@ class Policy:
                 spans.append((start, length, next(first_lengths)))
                 start += length
 
+        # Splitting by length saves padding, but would give ranks with sharded weights unequal numbers of passes.
         return self.pooler.pool(self.model, batch.input_ids_BT.flatten(), spans, splits=self.parallel.is_replicated)
 
     @contextmanager
@@ -262,11 +278,11 @@ class Policy:
         self.model.eval()
         self.abort_check = None
 
-        value = self._loss(batch, loss)
-
-        self.abort_check = abort_check
-        self.model.train(was_training)
-        return value
+        try:
+            return self._loss(batch, loss)
+        finally:
+            self.abort_check = abort_check
+            self.model.train(was_training)
 
     def sample(self, requests: Sequence[SamplingInput], **options: Any) -> list[SampledCompletion]:
         """Samples completions for this rank's prompts from the current weights, with the native serving engine.
@@ -287,9 +303,11 @@ class Policy:
         assert self.objective.eval_metrics is not None
         was_training = self.model.training
         self.model.eval()
-        with mixed_precision(self.model), self.abort_points():
-            sums = {name: float(values.sum()) for name, values in self.objective.eval_metrics(self, batch).items()}
-        self.model.train(was_training)
+        try:
+            with mixed_precision(self.model), self.abort_points():
+                sums = {name: float(values.sum()) for name, values in self.objective.eval_metrics(self, batch).items()}
+        finally:
+            self.model.train(was_training)
         return sums | {"count": float(self.objective.count(batch))}
 
     def abort_points(self) -> AbstractContextManager[None]:
@@ -300,7 +318,8 @@ class Policy:
         self, micro_batches: MicroBatches, leaves: Sequence[torch.Tensor]
     ) -> tuple[float, list[torch.Tensor]]:
         """The mean loss of `micro_batches` in evaluation mode, and its gradient with respect to each of `leaves`. Both
-        are reduced over all ranks. This is the `GradientFn` of a method's callback."""
+        are reduced over all ranks. This is the `GradientFn` with which a pruning method searches its masks, which are
+        the `leaves`. The model stays in evaluation mode until the next step."""
         count = self._count_over_ranks(micro_batches)
 
         # A layer recomputes its activations only if its own `training` flag is set. Its children stay in eval mode.
@@ -315,7 +334,7 @@ class Policy:
             is_real = number <= len(micro_batches.real_batches)
             if not is_real:
                 batch = replace(batch, lengths=())  # a dummy has no examples for a teacher to predict
-            loss = self._loss(batch) * is_real / count
+            loss = self._loss(batch) * is_real / count  # a dummy runs like the others, and adds zero
             # With `autograd.grad` no weight gets a gradient, so the sharding strategy reduces none.
             for gradient_sum, gradient in zip(gradient_sums, torch.autograd.grad(loss, leaves), strict=True):
                 gradient_sum += gradient
@@ -373,7 +392,7 @@ class Policy:
         """Accumulates the gradient of the objective's mean over all ranks' micro-batches, times the loss scale, and
         returns the mean: a scalar on the device."""
         count = self._count_over_ranks(micro_batches)
-        if not count:  # every advantage of this step was zero, so its loss is zero
+        if not count:  # nothing to learn from, as in GRPO when each prompt's rewards are all equal
             return self._sum_over_ranks([])
 
         self.model.train()

@@ -3,6 +3,13 @@
 The chat template is rendered up to each assistant turn and through it. The difference is the completion, so the
 template needs no `{% generation %}` markers. If a template rewrites earlier turns (reasoning models strip earlier
 reasoning), a new document starts at that turn, with the prompt that the model will see at inference.
+
+`render_turns` renders, then `make_documents` cuts. With ChatML, "Hi", "Hello", "Bye", "See you" become four spans:
+
+    masked      <|im_start|>user\\nHi<|im_end|>\\n<|im_start|>assistant\\n
+    supervised  Hello<|im_end|>
+    masked      \\n<|im_start|>user\\nBye<|im_end|>\\n<|im_start|>assistant\\n
+    supervised  See you<|im_end|>
 """
 
 from __future__ import annotations
@@ -16,7 +23,7 @@ from lmray.data.base import Example
 from lmray.data.chat.content_format import make_format_options
 from lmray.data.chat.control_tokens import encode_escaped, get_control_tokens, is_escaped
 from lmray.data.chat.reasoning_turns import restore_reasoning
-from lmray.data.chat.template import Messages, Tools, fix_date, render
+from lmray.data.chat.template import fix_date, render
 from lmray.data.chat.template_check import check_nothing_dropped
 from lmray.data.chat.turn_weights import is_masked, strip_weights
 from lmray.data.reasoning import MARKER_TOKENS
@@ -24,18 +31,6 @@ from lmray.errors import ArtifactError, DataError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
-
-__all__ = [
-    "Document",
-    "Messages",
-    "RenderedTurn",
-    "TextSpan",
-    "TokenConventions",
-    "Tools",
-    "encode",
-    "make_documents",
-    "render",
-]
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,8 +56,8 @@ class TokenConventions:
     bos: str | None
     """The BOS token, if the tokenizer adds one itself."""
     anchor: str
-    """Context for a span in the middle of a text, which keeps a prefix-space tokenizer from inserting a space there.
-    Empty for other tokenizers."""
+    """Context for a span in the middle of a text. SentencePiece tokenizers put a space before the start of a text,
+    and must not do so there. Empty for other tokenizers."""
     mask_after_eos: bool = True
     """Whether the whitespace after an end-of-turn token is masked. If not, it belongs to the completion."""
 
@@ -70,9 +65,9 @@ class TokenConventions:
     def probe(cls, tokenizer: PreTrainedTokenizerBase, stop_token_ids: Sequence[int] = ()) -> TokenConventions:
         """Finds the conventions of `tokenizer` by encoding short texts. `stop_token_ids` end a completion in addition
         to its EOS."""
-        # The EOS comes first, because `_split_text` ends plain text with the first stop token.
-        stop_ids = dict.fromkeys((tokenizer.eos_token_id, *stop_token_ids))
-        candidates = {tokenizer.convert_ids_to_tokens(id): id for id in stop_ids if isinstance(id, int)}
+        # The EOS comes first, because `_split_text` ends plain text with the first stop token. It may be None.
+        stop_ids = [id for id in (tokenizer.eos_token_id, *stop_token_ids) if isinstance(id, int)]
+        candidates = {tokenizer.convert_ids_to_tokens(id): id for id in stop_ids}
 
         # Stop tokens are looked for in rendered text, so only those count whose text encodes back to their id.
         stops: dict[str, int] = {}
@@ -80,7 +75,8 @@ class TokenConventions:
             if isinstance(text, str) and encode(tokenizer, text) == [token_id]:
                 stops[text] = token_id
 
-        adds_bos = tokenizer("")["input_ids"][:1] == [tokenizer.bos_token_id]  # type: ignore[index]
+        added_ids: list[int] = tokenizer("")["input_ids"]  # type: ignore[assignment]
+        adds_bos = bool(added_ids) and added_ids[0] == tokenizer.bos_token_id
         bos = str(tokenizer.bos_token) if adds_bos else None
 
         # A tokenizer that adds a prefix space encodes a word differently at the start of a text and after a newline.
@@ -92,11 +88,62 @@ class TokenConventions:
         return cls(stops, bos, anchor)
 
 
+@dataclass(frozen=True, slots=True)
+class RenderedTurn:
+    """An assistant turn as rendered by the chat template."""
+
+    prompt: str
+    """The conversation before the turn, with the generation prompt."""
+    completed: str
+    """The conversation through the turn."""
+    index: int
+    """The turn's index among the messages of the conversation."""
+    where: str
+    """The turn's place in the data, for errors."""
+    supervised: bool
+    """False if `mask_history` leaves the turn out. An example without `assistant_only_loss` is supervised anyway."""
+
+
 def encode(tokenizer: PreTrainedTokenizerBase, text: str) -> list[int]:
     """Encodes rendered `text` without adding special tokens."""
     if is_escaped(text):  # a message spells out a control token, which must stay text
         return encode_escaped(tokenizer, text)
     return tokenizer(text, add_special_tokens=False)["input_ids"]  # type: ignore[return-value]
+
+
+def render_turns(
+    tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], *, mask_history: bool
+) -> list[list[RenderedTurn]]:
+    """Renders the assistant turns of every example. One that opens a conversation has no prompt, so it becomes a part
+    of the next turn's. With `mask_history`, only the last one is supervised."""
+    positions = _find_assistant_turns(examples)
+    before_turns = [(examples[example_index], index) for example_index, index in positions]
+    through_turns = [(example, index + 1) for example, index in before_turns]
+    prompts = _render_all(tokenizer, before_turns, as_prompt=True)
+    completed_texts = _render_all(tokenizer, through_turns, as_prompt=False)
+
+    template = str(tokenizer.chat_template)
+    control_tokens = get_control_tokens(tokenizer)
+    has_reasoning = any(token in template for token in MARKER_TOKENS)
+    last_turns = dict(positions)  # an example's later turns overwrite its earlier ones
+
+    turns: list[list[RenderedTurn]] = [[] for _ in examples]
+    for (example_index, index), prompt, completed in zip(positions, prompts, completed_texts, strict=True):
+        example = examples[example_index]
+        where = f"{example.where}, turn {index + 1}"
+        # A reasoning model's template may render a finished turn otherwise than the model would generate it.
+        if has_reasoning:
+            # Escaped as it was for rendering, or it would not match the rendered text.
+            (message,) = control_tokens.escape_messages(example.messages[index : index + 1])
+            completed = restore_reasoning(template, prompt, completed, message, where)
+        is_supervised = not mask_history or index == last_turns[example_index]
+        turns[example_index].append(RenderedTurn(prompt, completed, index, where, is_supervised))
+
+    # A template may ignore part of a conversation, such as its system message or tools, without an error.
+    for example, example_turns in zip(examples, turns, strict=True):
+        if example_turns:
+            check_nothing_dropped(tokenizer, example, [(turn.index, turn.completed) for turn in example_turns])
+    return turns
 
 
 def make_documents(example: Example, turns: Sequence[RenderedTurn], conventions: TokenConventions) -> list[Document]:
@@ -144,6 +191,7 @@ def _split_conversation(
         # The prompt is one span, so one masked message in it masks all of it.
         prompt_messages = example.messages[next_message : turn.index]
         is_prompt_supervised = supervise_all and not any(map(is_masked, prompt_messages))
+        # A tokenizer may treat text after a special token in its own way, so the prompt gets the one that precedes it.
         spans.append(TextSpan(turn.prompt[len(consumed) :], is_prompt_supervised, context=previous_eos))
 
         is_supervised = (supervise_all or turn.supervised) and not is_masked(example.messages[turn.index])
@@ -154,54 +202,6 @@ def _split_conversation(
         next_message = turn.index + 1
 
     yield tuple(spans)
-
-
-@dataclass(frozen=True, slots=True)
-class RenderedTurn:
-    """An assistant turn as rendered by the chat template."""
-
-    prompt: str
-    """The conversation before the turn, with the generation prompt."""
-    completed: str
-    """The conversation through the turn."""
-    index: int
-    """The turn's index among the messages of the conversation."""
-    where: str
-    supervised: bool
-
-
-def render_turns(
-    tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], *, mask_history: bool
-) -> list[list[RenderedTurn]]:
-    """Renders the assistant turns of every example. One that opens a conversation has no prompt and is masked. With
-    `mask_history`, only the last one is supervised."""
-    positions = _find_assistant_turns(examples)
-    before_turns = [(examples[example_index], index) for example_index, index in positions]
-    through_turns = [(example, index + 1) for example, index in before_turns]
-    prompts = _render_all(tokenizer, before_turns, as_prompt=True)
-    completed_texts = _render_all(tokenizer, through_turns, as_prompt=False)
-
-    template = str(tokenizer.chat_template)
-    control_tokens = get_control_tokens(tokenizer)
-    has_reasoning = any(token in template for token in MARKER_TOKENS)
-    last_turns = dict(positions)  # an example's later turns overwrite its earlier ones
-
-    turns: list[list[RenderedTurn]] = [[] for _ in examples]
-    for (example_index, index), prompt, completed in zip(positions, prompts, completed_texts, strict=True):
-        example = examples[example_index]
-        where = f"{example.where}, turn {index + 1}"
-        # A reasoning model's template may render a finished turn otherwise than the model would generate it.
-        if has_reasoning:
-            (message,) = control_tokens.escape_messages(example.messages[index : index + 1])
-            completed = restore_reasoning(template, prompt, completed, message, where)
-        is_supervised = not mask_history or index == last_turns[example_index]
-        turns[example_index].append(RenderedTurn(prompt, completed, index, where, is_supervised))
-
-    # A template may ignore part of a conversation, such as its system message or tools, without an error.
-    for example, example_turns in zip(examples, turns, strict=True):
-        if example_turns:
-            check_nothing_dropped(tokenizer, example, [(turn.index, turn.completed) for turn in example_turns])
-    return turns
 
 
 def _find_assistant_turns(examples: Sequence[Example]) -> list[tuple[int, int]]:
@@ -223,9 +223,12 @@ def _render_all(
     is_plain = [example.tools is None and not example.images for example, _ in parts]
     plain = [escape(strip_weights(example.messages[:end])) for example, end in compress(parts, is_plain)]
     try:
-        options: Any = {"add_generation_prompt": as_prompt, **fix_date(tokenizer)}
+        # For a template that prints today's date, `fix_date` gives a `chat_template` that prints a fixed one.
+        options: Any = fix_date(tokenizer)
         options |= make_format_options(tokenizer, options.get("chat_template"))
-        batched: Any = tokenizer.apply_chat_template(plain, tokenize=False, **options) if plain else ()
+        batched: Any = ()
+        if plain:
+            batched = tokenizer.apply_chat_template(plain, tokenize=False, add_generation_prompt=as_prompt, **options)
     except Exception:
         batched = [None] * len(plain)  # retry one by one, to report the example
 

@@ -3,7 +3,10 @@
 Runs in one process or in a Serve deployment, and handles tokens, text, keys and errors, independent of the engine. CORS
 is off on purpose: pages of other origins get no access.
 
-Shapes: E inputs, D the embedding, or 1 for a reranker's logit.
+A request is authenticated and admitted, then parsed, and its `model` is resolved to a `Route`: a base model with an
+adapter, not a path of the app. Its prompts are tokenized and charged, the replicas stream tokens, and a renderer turns
+those into the reply; `_Gateway._generate` has these steps. The middleware keeps each request's `RequestStats` in
+`http.state.stats`.
 """
 
 from __future__ import annotations
@@ -44,7 +47,7 @@ from lmray.serve.http.routed_model import ModelTokenizers, RoutedModel
 from lmray.serve.http.routing import ModelRouter, Route
 from lmray.serve.http.settings import GatewaySettings
 from lmray.serve.keys import ApiKey
-from lmray.serve.models.team_models import PREFIX
+from lmray.serve.models import team_models
 from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.openapi import openapi_document
 from lmray.serve.protocol.completion import Backend, CompletionBuilder, Delta, TokenizedPrompt
@@ -66,7 +69,7 @@ EngineRequests = list[tuple[EngineRequest, TokenizedPrompt]]
 NUM_TOKENIZER_THREADS = 4
 """Threads that parse bodies and tokenize prompts."""
 NUM_POOLING_PARTS = 8
-"""Batches of one request to an embedder or a reranker that are at the replicas at a time."""
+"""A request to an embedder or a reranker is split into batches; this many of them are at the replicas at a time."""
 MAX_INLINE_SIZE = 2048
 """Work on up to this many bytes or numbers runs on the event loop: it takes less time than the switch to a thread."""
 
@@ -137,7 +140,8 @@ async def _openapi(http: Request) -> Response:
 async def resolve_model(http: Request, name: str, key: ApiKey | None) -> Route:
     """Finds the route of the model `name`, and raises as `ModelRouter.resolve` does. On an endpoint without keys, also
     raises HttpError (403) if another web site asks for a fine-tuned model."""
-    if key is None and name.startswith(PREFIX):
+    # Such a model has learned a team's files, and without keys any page in the user's browser could ask it.
+    if key is None and name.startswith(team_models.PREFIX):
         problem = find_foreign_header(http.headers)
         if problem is not None:
             raise make_foreign_error(problem, "a fine-tuned model")
@@ -172,7 +176,8 @@ class _Gateway:
         self._rate_limiters = rate_limiters
         self._executor = ThreadPoolExecutor(NUM_TOKENIZER_THREADS, thread_name_prefix="lmray-tokenize")
 
-        # A warm-up, so that the first request does not pay for a filter's first use.
+        # A warm-up, so that the first request does not pay for a filter's first use. The text is one that the filter
+        # `pii` matches, so that its recognizers run too.
         for text_filter in settings.filters:
             text_filter.open_stream().push("a.b@example.com", last=True)
 
@@ -196,7 +201,7 @@ class _Gateway:
 
     async def models(self, http: Request) -> dict[str, Any]:
         key = self.auth.authenticate(http)
-        is_foreign = key is None and find_foreign_header(http.headers) is not None
+        is_foreign = key is None and find_foreign_header(http.headers) is not None  # as in `resolve_model`
         routes = await self._router.list_models(key, with_fine_tuned=not is_foreign)
         cards = [self._make_model_card(name, route) for name, route in routes.items()]
         return {"object": "list", "data": cards}
@@ -222,6 +227,7 @@ class _Gateway:
         return await self._generate(http, parse)
 
     async def respond(self, http: Request) -> Response:
+        # `parse` makes it on a tokenizer thread, and an error after that needs it here.
         translation: ChatTranslation | None = None
 
         def parse(body: Any) -> _ParsedRequest[ResponsesFormat]:
@@ -235,7 +241,7 @@ class _Gateway:
         except RequestError as error:
             if translation:  # the error names a field of the chat request, which the client never sent
                 raise translation.rename_error(error) from None
-            raise error from None
+            raise
 
     async def embed(self, http: Request) -> Response:
         return await self._pool(http, EmbeddingRequest)
@@ -247,24 +253,26 @@ class _Gateway:
         """Authenticates the request and applies its key's request limits. Returns the key, and a function that applies
         its token limits, to be called with the number of prompt tokens once that is known."""
         key = self.auth.authenticate(http)
-        stats = http.state.stats
+        stats: RequestStats = http.state.stats
 
+        # Gateways share their counts. Catching up with the others may wait; the decision itself does not, so that no
+        # other request comes between its check and its count.
         await self._rate_limiters.prepare_admit(key)
         admission = self._rate_limiters.admit(key, lambda: stats.num_completion_tokens)
         # On the request's exit stack, because a streamed response outlives its handler.
         charge = stats.exit_stack.enter_context(admission)
 
-        async def submit(num_prompt_tokens: int) -> None:
+        async def charge_prompt(num_prompt_tokens: int) -> None:
             await self._rate_limiters.prepare_charge(key)
             charge(num_prompt_tokens)
             stats.record_submission(num_prompt_tokens)
 
-        return key, submit
+        return key, charge_prompt
 
     async def _pool(self, http: Request, kind: type[PoolingRequest]) -> Response:
         """Handles a request to an embedder or a reranker. If one input is refused, none is run."""
-        key, submit = await self._admit(http)
-        stats = http.state.stats
+        key, charge_prompt = await self._admit(http)
+        stats: RequestStats = http.state.stats
         limits = self._settings.limits
 
         content = await read_body(http, limits)
@@ -287,20 +295,24 @@ class _Gateway:
             encoder,
             limits,
             max_length=model.settings.max_length,
-            size=model.settings.max_concurrent_completions,
+            size=model.settings.max_concurrent_completions,  # inputs per batch
             rewrite=rewrite,
         )
         batches = await self._run_by_size(http, len(content), encode)
 
         num_tokens = sum(len(batch.prompt_ids) for batch in batches)
-        await submit(num_tokens)
-        outputs_ED = await self._run_pooling_batches(http, model, batches)
+        await charge_prompt(num_tokens)
+        outputs = await self._run_pooling_batches(http, model, batches)
 
         usage = {"prompt_tokens": num_tokens, "total_tokens": num_tokens}
-        head = {"model": "@".join((model.name, *model.settings.versions[:1])), "usage": usage}
-        body = await self._run_by_size(
-            http, outputs_ED.size, lambda: json.dumps(request.render(outputs_ED, encoder.spec) | head)
-        )
+        served_name = model.name
+        if model.settings.versions:  # vectors of different versions cannot be compared
+            served_name += f"@{model.settings.versions[0]}"
+
+        def render() -> str:
+            return json.dumps(request.render(outputs, encoder.spec) | {"model": served_name, "usage": usage})
+
+        body = await self._run_by_size(http, outputs.size, render)
         return Response(body, media_type="application/json", headers=ignored_header(request.ignored_fields()))
 
     async def _run_pooling_batches(
@@ -308,24 +320,24 @@ class _Gateway:
     ) -> np.ndarray:
         """Runs `batches` on the replicas, and returns a row of outputs for each input, in the order of the inputs.
         Raises LmrayError if an output is not finite."""
-        stats = http.state.stats
+        stats: RequestStats = http.state.stats
         timeout_s = self._settings.limits.answer_timeout_s
         group = RequestGroup(key=stats.key)
         streams = [model.stream(batch, group) for batch in batches]
         events = merge_streams(http, streams, max_concurrent=NUM_POOLING_PARTS, timeout_s=timeout_s)
         stats.exit_stack.push_async_callback(events.aclose)
 
-        outputs = [b""] * len(batches)
+        buffers = [b""] * len(batches)
         async for index, event in events:  # batches finish in any order
-            outputs[index] = event.outputs
+            buffers[index] = event.outputs
         # There are no tokens, so the time until all outputs are here counts as the time to first token.
         stats.record_event(TokenEvent("", None), None)
 
         num_inputs = sum(len(batch.pooling.lengths) for batch in batches if batch.pooling)
-        outputs_ED = np.frombuffer(b"".join(outputs), np.float32).reshape(num_inputs, -1)
-        if not np.isfinite(outputs_ED).all():  # JSON has neither NaN nor infinity
+        outputs = np.frombuffer(b"".join(buffers), np.float32).reshape(num_inputs, -1)
+        if not np.isfinite(outputs).all():  # JSON has neither NaN nor infinity
             raise LmrayError(model.name, "the model's outputs are not finite", hint="set `model.dtype: float32`")
-        return outputs_ED
+        return outputs
 
     async def _generate(
         self,
@@ -335,8 +347,8 @@ class _Gateway:
     ) -> Response:
         """Handles a completion request. Request rate limits apply before the body is read, token rate limits after a
         worker thread has tokenized the prompts."""
-        key, submit = await self._admit(http)
-        stats = http.state.stats
+        key, charge_prompt = await self._admit(http)
+        stats: RequestStats = http.state.stats
         limits = self._settings.limits
 
         parsed = await self._read_request(http, parse)
@@ -344,25 +356,25 @@ class _Gateway:
         stats.model = route.label
         check_task(route, None)
 
-        api, requests = await self._tokenize(http, parsed, route)
+        formatted, requests = await self._tokenize(http, parsed, route)
         # Each prompt is in `n` engine requests, but is charged once.
-        num_prompt_tokens = sum(len(request.prompt_ids) for request, _ in requests) // api.request.n
-        await submit(num_prompt_tokens)
+        num_prompt_tokens = sum(len(request.prompt_ids) for request, _ in requests) // formatted.request.n
+        await charge_prompt(num_prompt_tokens)
 
         filters = select_completion_filters(self._settings.filters)
         group = RequestGroup(route.stage, stats.key)
         streams = [
-            _decode_stream(route.model.stream(request, group), api.make_builder(prompt, filters), stats)
+            _decode_stream(route.model.stream(request, group), formatted.make_builder(prompt, filters), stats)
             for request, prompt in requests
         ]
         max_concurrent = route.model.settings.max_concurrent_completions
         deltas = merge_streams(http, streams, max_concurrent=max_concurrent, timeout_s=limits.answer_timeout_s)
         stats.exit_stack.push_async_callback(deltas.aclose)
 
-        renderer = make_renderer(api)
-        headers = ignored_header(api.ignored)
-        if not api.request.stream:
-            is_slow = api.request.num_logprobs is not None or api.request.num_prompt_logprobs is not None
+        renderer = make_renderer(formatted)
+        headers = ignored_header(formatted.ignored)
+        if not formatted.request.stream:
+            is_slow = formatted.request.num_logprobs is not None or formatted.request.num_prompt_logprobs is not None
             response = await render_body(renderer, len(streams), deltas, stats, is_slow=is_slow)
             return Response(response, media_type="application/json", headers=headers)
 
@@ -379,7 +391,7 @@ class _Gateway:
         content = await read_body(http, limits, with_images=with_images)
 
         def parse_checked() -> _ParsedRequest[F]:
-            check_text_length(content, limits)
+            check_text_length(content, limits)  # spares parsing a body that is too long even without its `data:` URLs
             parsed = parse(parse_body(content))
             check_text_length(content, limits, parsed.images)  # again, now that it is known which bytes are images
             return parsed
@@ -393,21 +405,21 @@ class _Gateway:
         def make_format() -> F:
             return parsed.make_format(tokenizers.select(route.adapter or route.model.name))
 
-        def build(api: F) -> tuple[F, EngineRequests]:
-            return api, self._build_requests(api, route, tokenizers.base, http.state.stats)
+        def build(formatted: F) -> tuple[F, EngineRequests]:
+            return formatted, self._build_requests(formatted, route, tokenizers.base, http.state.stats)
 
         if not parsed.images:
             return await self._run_in_thread(http, lambda: build(make_format()))
 
         # Reading images is asynchronous, so it comes between two turns on a thread.
-        api = await self._run_in_thread(http, make_format)
-        assert isinstance(api, ChatFormat)
+        formatted = await self._run_in_thread(http, make_format)
+        assert isinstance(formatted, ChatFormat)
         processor = None
         if route.model.image_processor:
-            processor = get_image_processor(api.tokenizer)
+            processor = get_image_processor(formatted.tokenizer)
         images = await await_unless_disconnected(http, self._images.read(parsed.images, processor))
-        api.set_images(images)
-        return await self._run_in_thread(http, lambda: build(api))
+        formatted.set_images(images)
+        return await self._run_in_thread(http, lambda: build(formatted))
 
     async def _run_by_size(self, http: Request, size: int, work: Callable[[], T]) -> T:
         """Runs `work`, which handles `size` bytes or numbers: on the event loop if they are few, else on a thread."""
@@ -421,20 +433,21 @@ class _Gateway:
         return await await_unless_disconnected(http, future)
 
     def _build_requests(
-        self, api: ApiFormat, route: Route, tokenizer: PreTrainedTokenizerBase, stats: RequestStats
+        self, formatted: ApiFormat, route: Route, tokenizer: PreTrainedTokenizerBase, stats: RequestStats
     ) -> EngineRequests:
         """Builds the engine requests, in time proportional to the prompts. Raises RequestError and HttpError."""
-        check_grammar(api.request.grammar, where=api.request.grammar_field)
+        check_grammar(formatted.request.grammar, where=formatted.request.grammar_field)
 
         max_length = route.model.settings.max_length
         salt = stats.key  # with a shared prefix cache, timing would leak other keys' prompts
-        requests = make_engine_requests(api, route.adapter, max_length, cache_salt=salt)
+        requests = make_engine_requests(formatted, route.adapter, max_length, cache_salt=salt)
 
         filters = PromptFilters(self._settings.filters, tokenizer)
-        if filters.redact(api, stats):  # after the first pass, which rejects a prompt too long to search
-            requests = make_engine_requests(api, route.adapter, max_length, cache_salt=salt)
-        prompts = [prompt for _, prompt in requests[:: api.request.n]]  # a prompt's `n` requests are adjacent
-        filters.check(api, prompts, stats)
+        # Tokenizing comes first because it rejects an overlong prompt, which bounds the text that filters search.
+        if filters.redact(formatted, stats):
+            requests = make_engine_requests(formatted, route.adapter, max_length, cache_salt=salt)
+        prompts = [prompt for _, prompt in requests[:: formatted.request.n]]  # a prompt's `n` requests are adjacent
+        filters.check(formatted, prompts, stats)
         return requests
 
     def _make_model_card(self, name: str, route: Route) -> dict[str, Any]:
@@ -486,21 +499,21 @@ class PromptFilters:
         self._redacting = [text_filter for text_filter in on_prompts if text_filter.match_action == "redact"]
         self._rejecting = [text_filter for text_filter in on_prompts if text_filter.match_action == "refuse"]
 
-    def redact(self, api: ApiFormat, stats: RequestStats) -> bool:
+    def redact(self, formatted: ApiFormat, stats: RequestStats) -> bool:
         """Redacts the request's prompts, and returns whether they changed."""
         if not self._redacting:
             return False
-        return api.rewrite(lambda text: self._redact(text, stats))
+        return formatted.rewrite(lambda text: self._redact(text, stats))
 
     def _redact(self, text: str, stats: RequestStats) -> str:
         passed, matches = FilterChain(self._redacting).push(text, last=True)
         stats.record_matches("prompts", matches)
         return passed
 
-    def check(self, api: ApiFormat, prompts: Iterable[TokenizedPrompt], stats: RequestStats) -> None:
+    def check(self, formatted: ApiFormat, prompts: Iterable[TokenizedPrompt], stats: RequestStats) -> None:
         """Raises HttpError (400) for a prompt that a filter rejects, and RequestError for log-probabilities of filtered
         completions, which would reveal the removed text."""
-        if api.request.num_logprobs is not None and self._filters_completions:
+        if formatted.request.num_logprobs is not None and self._filters_completions:
             raise RequestError("logprobs", "are not available when completions are filtered")
         if not self._rejecting:
             return
@@ -509,7 +522,7 @@ class PromptFilters:
             text = self._tokenizer.decode(
                 list(prompt.ids), skip_special_tokens=False, clean_up_tokenization_spaces=False
             )
-            self._reject(str(text), stats, api.param)
+            self._reject(str(text), stats, formatted.param)
 
     def filter_text(self, text: str, stats: RequestStats, param: str) -> str:
         """Returns `text` after redaction. Raises HttpError (400) if a filter rejects what is left."""

@@ -15,10 +15,10 @@ from transformers import PreTrainedTokenizerBase
 
 from lmray.data.chat.contents import IMAGE_MARK, list_images
 from lmray.data.chat.control_tokens import find_prompt_block
+from lmray.data.chat.template import Messages
 from lmray.data.chat.tool_calls import order_results
 from lmray.data.filters.base import TextFilter
 from lmray.data.reasoning import FINAL_HEADER, ChannelStream, ReasoningStream, has_channels
-from lmray.data.tokenization.spans import Messages
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.engines.base import Request
 from lmray.errors import LmrayError

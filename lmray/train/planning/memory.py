@@ -2,12 +2,9 @@
 
 Start at `estimate_memory`. Throughout, `element_bytes` is the size of one element in the compute dtype.
 
-Per layer and token, autograd saves (T: sequence length): the inputs of the adapters' A matrices (a shared input once)
-and their r outputs; queries, keys, values and the attention output, plus one float32 per head; the float32 inputs of
-two norms; and the gate, activated gate and up projection of the gated MLP. A packed sequence also needs a mask of T
-values per token and, on a CPU, keys and values repeated for every query head. A pruning mask search also saves values,
-gate and up before masking. Trainable norms also save their normalized input; frozen matrices save no activations. For
-fused kernels see `_count_fused_bytes`, for experts `_count_expert_bytes`, and for images `_count_tower_bytes`.
+The estimate adds up what autograd saves, tensor by tensor: `_count_layer_bytes` for a decoder layer,
+`_count_adapter_bytes` for LoRA of rank r, `_count_fused_bytes` for both in fused kernels, `_count_expert_bytes` for
+experts and `_count_tower_bytes` for images. A frozen matrix saves no activations. T is the sequence length.
 `tests/unit/train/planning/test_memory.py` checks this sum against `saved_tensors_hooks`.
 """
 
@@ -33,21 +30,21 @@ HEAP_OVERHEAD = 0.5
 """Heap fragmentation on a CPU, as a fraction of the saved tensors: freed temporaries leave holes that are not reused.
 `lmray bench memory` measured 0.3 to 0.9, and 0.5 on average."""
 FUSED_OVERHEAD = {4: 0.0, 2: 0.35}
-"""Heap fragmentation with fused kernels, which free few temporaries, by bytes per element."""
+"""Heap fragmentation with fused kernels, which free few temporaries, by bytes per element. Fitted to measured runs."""
 FUSED_BYTES = 140 * 2**20
-"""Total code and buffers of the matmuls in fused kernels."""
+"""Total code and buffers of the matmuls in fused kernels. Fitted to the same runs."""
 CUDA_OVERHEAD = 0.1
-"""Fragmentation in PyTorch's CUDA caching allocator."""
+"""Fragmentation in PyTorch's CUDA caching allocator. An allowance, not a measurement."""
 CUDA_PROCESS_BYTES = 512 * 2**20
-"""CUDA context and kernels of one process."""
+"""CUDA context and kernels of one process. An allowance, not a measurement."""
 SAMPLING_BYTES = 48
-"""Bytes per logit of the temporary tensors of sampling, most of which are float64."""
+"""Bytes per logit of the temporary tensors of sampling, most of which are float64: room for six of those."""
 NUM_WHOLE_HIDDEN_STATES = 2
 """Under context parallelism, hidden states of the whole sequence that exist at a time, or their gradients."""
 NUM_INPUTS_ON_GPU = 2
 """With activation offloading, how many of the layers' saved inputs the estimate puts on the GPU at a time."""
 USABLE_FRACTION = 0.9
-"""Fraction of a machine's memory that a micro-batch may fill."""
+"""Fraction of a machine's or a GPU's memory that a worker's estimate may fill."""
 
 
 @dataclass(frozen=True)
@@ -55,6 +52,7 @@ class PlannedBatch:
     """The worst-case micro-batch: `count` sequences of the maximum length, with the most supervised tokens."""
 
     count: int
+    """Number of sequences."""
     tokens: int
     """Length of the longest sequence."""
     supervised: int
@@ -68,11 +66,12 @@ class PlannedBatch:
     checkpointed: bool = False
     """Layers save only their inputs, and are recomputed one at a time."""
     searched: bool = False
-    """The batch trains pruning masks, which need the unmasked activations."""
+    """This batch is itself one of a mask search: it trains pruning masks, which need the unmasked activations."""
     distilled: bool = False
     """The loss has a divergence from a teacher's logits."""
     search: PlannedBatch | None = None
-    """The largest single sequence of a pruning method's mask search, which runs `get_search_batch_size` at a time."""
+    """For a pruning method, a second batch beside this one of training: the largest single sequence of its mask search,
+    which runs `get_search_batch_size` at a time."""
     image_tokens: int = 0
     """The most image tokens in one sequence."""
     teacher: ModelShape | None = None
@@ -83,6 +82,64 @@ class PlannedBatch:
     """The inputs that checkpointed layers save are in host memory."""
     context_parallel: int = 1
     """Workers that share each sequence."""
+
+
+def estimate_memory(
+    shape: ModelShape,
+    micro_batch: PlannedBatch,
+    dtype: str,
+    *,
+    optimizer_bytes: int,
+    device: str,
+    process_bytes: int,
+    averages_weights: bool = False,
+    workers: int = 1,
+    sharding: Sharding | None = None,
+    loads_unsharded: bool = False,
+) -> dict[str, int]:
+    """The peak memory of one worker during a training step, in bytes by part and in `total`.
+
+    - `weights`, `gradients`, `optimizer`: `sharding` divides them among the `workers`. A GPU holds none that is
+      offloaded.
+    - `masters`, `buffers`, `gathered`: a sharding's float32 master weights, its buffers, and all-gathered weights.
+    - `averaged`: the weight average, in float32. `teacher`: the weights of a second model, which are never sharded.
+    - `activations`: what autograd saves, with mixed precision's 16-bit copies of the float32 trainable weights.
+    - `logits`: what the loss needs. `search`: what a pruning method's mask search needs beyond a step.
+    - `process`: the libraries, or the CUDA context.
+    - `loading`: with `loads_unsharded`, a CPU's extra peak from loading all weights before sharding.
+    """
+    parts = count_state_bytes(
+        shape, optimizer_bytes=optimizer_bytes, averages_weights=averages_weights, workers=workers, sharding=sharding
+    )
+    if sharding and device == "cuda":
+        parts |= {part: 0 for part in parts if part in sharding.offloaded_state}
+
+    copy_bytes = _count_weight_copy_bytes(shape, dtype)
+    shards_weights = sharding is not None and workers > 1 and "weights" in sharding.sharded_state
+    if sharding and shards_weights:
+        if copy_bytes and sharding.gathers_master_weights:
+            parts["gathered"] = _count_gathered_bytes(shape, "float32")
+        else:  # the weights arrive in the compute dtype, so no matmul casts a copy
+            parts["gathered"] = _count_gathered_bytes(shape, dtype)
+            copy_bytes = 0
+
+    if micro_batch.teacher:
+        parts["teacher"] = micro_batch.teacher.weights_bytes
+    parts["activations"] = _count_activation_bytes(shape, micro_batch, dtype, device) + copy_bytes
+    parts["logits"] = _count_logit_bytes(shape, micro_batch, dtype, device)
+    if micro_batch.search:
+        parts["search"] = _count_search_bytes(shape, micro_batch, dtype, device)
+    parts["process"] = CUDA_PROCESS_BYTES if device == "cuda" else process_bytes
+
+    # These two peaks come before there are activations, so only their excess over the peak of a step counts.
+    if shards_weights and device == "cuda":  # at the start of a pass, embedding and head are also in a buffer
+        buffer_bytes = shape.embedding * DTYPE_BYTES[dtype]
+        parts["gathered"] += max(0, buffer_bytes - parts["activations"] - parts["logits"])
+    if shards_weights and loads_unsharded and device == "cpu":
+        loading_peak = shape.weights_bytes + parts["process"] + parts.get("teacher", 0)
+        parts["loading"] = max(0, loading_peak - sum(parts.values()))
+
+    return parts | {"total": sum(parts.values())}
 
 
 def find_worst_batch(
@@ -106,7 +163,7 @@ def get_search_batch_size(micro_batch: int) -> int:
 
 
 def count_saved_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, *, device: str = "cpu") -> int:
-    """Bytes that autograd saves in all layers for one micro-batch; the module docstring lists the tensors."""
+    """Bytes that autograd saves in all layers for one micro-batch."""
     element_bytes = DTYPE_BYTES[dtype]
     tokens = micro_batch.count * micro_batch.tokens
 
@@ -122,7 +179,7 @@ def count_saved_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, 
         return tokens * shape.layers * _count_fused_bytes(shape, element_bytes)
 
     per_token = shape.layers * _count_layer_bytes(shape, micro_batch, element_bytes, device)
-    per_token += FLOAT32_BYTES * shape.trained_norms
+    per_token += FLOAT32_BYTES * shape.trained_norms  # their total width: each also saves its normalized input
     per_token += _count_adapter_bytes(shape, element_bytes)
     return tokens * per_token + _count_expert_bytes(shape, tokens, element_bytes)
 
@@ -153,32 +210,39 @@ def _count_cast_bytes(element_bytes: int) -> int:
 
 
 def _count_expert_bytes(shape: ModelShape, tokens: int, element_bytes: int) -> int:
-    """Bytes saved in the routed experts: for each token and chosen expert its input, its output before and after
-    reordering, and gate, up, activated gate and their product. With LoRA also a copy of the adapted weights, to which
-    PEFT adds the update."""
+    """Bytes saved in the routed experts of all layers."""
     experts = shape.experts
     if experts is None:
         return 0
 
-    per_token = experts.top_k * element_bytes * (3 * shape.hidden + 4 * experts.width)
+    per_expert = 3 * shape.hidden  # its input, and its output before and after reordering
+    per_expert += 4 * experts.width  # gate, up, activated gate and their product
+    per_token = experts.top_k * element_bytes * per_expert
     per_token += FLOAT32_BYTES * experts.count  # the router's score of every expert
-    return tokens * experts.layers * per_token + element_bytes * experts.adapted
+
+    # PEFT adds LoRA's update to a copy of the adapted weights; `adapted` is their number.
+    copy_bytes = element_bytes * experts.adapted
+    return tokens * experts.layers * per_token + copy_bytes
 
 
 def _count_tower_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str) -> int:
-    """Bytes of the vision tower's activations: per layer and patch, eight hidden and two intermediate ones. A trained
-    tower saves them for all images; a frozen one holds one layer's, for one image at a time."""
+    """Bytes of the vision tower's activations. A trained tower saves them for all images; a frozen one holds one
+    layer's, for one image at a time."""
     vision = shape.vision
     if vision is None:
         return 0
 
     patch_bytes = micro_batch.image_tokens * vision.patches_per_token * DTYPE_BYTES[dtype]
-    layer = patch_bytes * (8 * vision.hidden + 2 * vision.intermediate)
+    width = 4 * vision.hidden  # the inputs and outputs of two norms
+    width += 4 * vision.hidden  # queries, keys, values and the attention output
+    width += 2 * vision.intermediate  # the MLP's activation, before and after
+    layer_bytes = patch_bytes * width
+
     if "tower" not in vision.trained_parts:
-        return layer
-    if micro_batch.checkpointed:
-        return layer + micro_batch.count * vision.layers * patch_bytes * vision.hidden
-    return micro_batch.count * vision.layers * layer
+        return layer_bytes
+    if micro_batch.checkpointed:  # every layer's input, and the one layer that is being recomputed
+        return layer_bytes + micro_batch.count * vision.layers * patch_bytes * vision.hidden
+    return micro_batch.count * vision.layers * layer_bytes
 
 
 def _count_teacher_bytes(teacher: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
@@ -191,11 +255,11 @@ def _count_teacher_bytes(teacher: ModelShape, micro_batch: PlannedBatch, dtype: 
 def _count_fused_bytes(shape: ModelShape, element_bytes: int) -> int:
     """Bytes saved per token in one layer of `lmray.models.kernels.fused`, with its adapters."""
     elements = 4 * shape.hidden  # the inputs and outputs of two norms
-    elements += 3 * shape.query_width  # queries and the attention output, which is saved again as the next input
+    elements += 3 * shape.query_width  # queries, the attention output, and its copy as the output projection's input
     elements += 2 * shape.key_value_width  # keys and values
     elements += 3 * shape.intermediate  # gate, up and their product
 
-    # The adapters' r outputs count twice for gate and up, because the two share those buffers.
+    # Gate and up are computed as one matmul. The estimate allows each of them twice its r outputs.
     low_rank = 0
     for linear in shape.adapted:
         is_gate_or_up = linear.out_features == shape.intermediate
@@ -234,61 +298,6 @@ def _follows_attention(linear: AdaptedLinear, shape: ModelShape) -> bool:
     return is_output and shape.query_width != shape.hidden
 
 
-def estimate_memory(
-    shape: ModelShape,
-    micro_batch: PlannedBatch,
-    dtype: str,
-    *,
-    optimizer_bytes: int,
-    device: str,
-    process_bytes: int,
-    averages_weights: bool = False,
-    workers: int = 1,
-    sharding: Sharding | None = None,
-    loads_unsharded: bool = False,
-) -> dict[str, int]:
-    """The peak memory of one worker during a training step, in bytes by part and in `total`.
-
-    `sharding` divides weights, gradients and optimizer state among the `workers`, and may add `masters` (fp32 master
-    weights), `buffers` and `gathered` (all-gathered weights). A GPU does not hold offloaded state. With
-    `loads_unsharded`, `loading` is a CPU's extra peak from loading all weights before sharding. Mixed precision also
-    holds bf16 copies of the fp32 trainable weights. `teacher` is the weights of a second model, which are never
-    sharded. `averaged` is the weight average, in float32.
-    """
-    parts = count_state_bytes(
-        shape, optimizer_bytes=optimizer_bytes, averages_weights=averages_weights, workers=workers, sharding=sharding
-    )
-    if sharding and device == "cuda":
-        parts |= {part: 0 for part in parts if part in sharding.offloaded_state}
-
-    copy_bytes = _count_weight_copy_bytes(shape, dtype)
-    shards_weights = sharding is not None and workers > 1 and "weights" in sharding.sharded_state
-    if sharding and shards_weights:
-        if copy_bytes and sharding.gathers_master_weights:
-            parts["gathered"] = _count_gathered_bytes(shape, "float32")
-        else:  # the weights arrive in the compute dtype, so no matmul casts a copy
-            parts["gathered"] = _count_gathered_bytes(shape, dtype)
-            copy_bytes = 0
-
-    if micro_batch.teacher:
-        parts["teacher"] = micro_batch.teacher.weights_bytes
-    parts["activations"] = _count_activation_bytes(shape, micro_batch, dtype, device) + copy_bytes
-    parts["logits"] = _count_logit_bytes(shape, micro_batch, dtype, device)
-    if micro_batch.search:
-        parts["search"] = _count_search_bytes(shape, micro_batch, dtype, device)
-    parts["process"] = CUDA_PROCESS_BYTES if device == "cuda" else process_bytes
-
-    # These two peaks come before there are activations, so only their excess over the peak of a step counts.
-    if shards_weights and device == "cuda":  # at the start of a pass, embedding and head are also in a buffer
-        buffer_bytes = shape.embedding * DTYPE_BYTES[dtype]
-        parts["gathered"] += max(0, buffer_bytes - parts["activations"] - parts["logits"])
-    if shards_weights and loads_unsharded and device == "cpu":
-        loading_peak = shape.weights_bytes + parts["process"] + parts.get("teacher", 0)
-        parts["loading"] = max(0, loading_peak - sum(parts.values()))
-
-    return parts | {"total": sum(parts.values())}
-
-
 def _count_weight_copy_bytes(shape: ModelShape, dtype: str) -> int:
     """Bytes of the trainable weights' copies in the compute dtype, which each matmul saves for the backward pass under
     mixed precision. 0 if the weights are held in that dtype already."""
@@ -325,13 +334,14 @@ def count_state_bytes(
 def _count_gathered_bytes(shape: ModelShape, dtype: str) -> int:
     """Bytes of the all-gathered weights in `dtype`: embedding, head, the current layer and the prefetched one."""
     element_bytes = DTYPE_BYTES[dtype]
-    layer_parameters = (shape.language - shape.embedding) // shape.layers
-    elements = 2 * layer_parameters
+    decoder_parameters = shape.language - shape.embedding  # both count parameters
+    two_layers = 2 * (decoder_parameters // shape.layers)
+    layer_bytes = two_layers * element_bytes
     if shape.is_quantized and shape.experts is None:
         # NF4 packs two weights into a byte, and one matrix at a time is dequantized.
-        packed_bytes = elements // 2
-        elements = packed_bytes // element_bytes + shape.hidden * shape.intermediate
-    return (shape.embedding + elements) * element_bytes
+        packed_elements = two_layers // 2 // element_bytes
+        layer_bytes = (packed_elements + shape.hidden * shape.intermediate) * element_bytes
+    return shape.embedding * element_bytes + layer_bytes
 
 
 def estimate_sequence_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, *, device: str) -> int:
@@ -362,9 +372,9 @@ def _count_sequence_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: s
     """Bytes of activations and logits that one more sequence adds to `micro_batch`."""
 
     def count(planned: PlannedBatch) -> int:
-        return _count_activation_bytes(shape, planned, dtype, device) + _count_logit_bytes(
-            shape, planned, dtype, device
-        )
+        activation_bytes = _count_activation_bytes(shape, planned, dtype, device)
+        logit_bytes = _count_logit_bytes(shape, planned, dtype, device)
+        return activation_bytes + logit_bytes
 
     return count(replace(micro_batch, count=micro_batch.count + 1)) - count(micro_batch)
 
@@ -425,10 +435,12 @@ def _count_distillation_bytes(
     chunk_tokens = min(tokens, get_distillation_chunk_rows(shape.vocabulary, device))
     chunk_bytes = NUM_CHUNK_COPIES * chunk_tokens * shape.vocabulary * FLOAT32_BYTES
 
-    # Per token, each model keeps the input of its head or, without a linear head, its logits. The student's come with
-    # their gradient, and its logits also as they were before a soft cap. The teacher's exist twice, since its
-    # examples are concatenated.
-    student_width = 2 * shape.hidden if shape.has_linear_head else 4 * shape.vocabulary
+    # Per token, each model keeps the input of its head or, without a linear head, its logits.
+    if shape.has_linear_head:
+        student_width = 2 * shape.hidden  # with its gradient
+    else:
+        student_width = 4 * shape.vocabulary  # before and after a tanh that caps them (Gemma), each with its gradient
+    # The teacher's exist twice, since its examples are concatenated.
     teacher_width = 2 * teacher.hidden if teacher.has_linear_head else 2 * teacher.vocabulary
     token_bytes = tokens * element_bytes * (student_width + teacher_width)
 
