@@ -86,7 +86,7 @@ def list_rows(part: str, prepared: PreparedTraining, *, steps: int) -> list[dict
             rows.append({name: prepared.tokenizer.decode(part_ids) for name, part_ids in ids.items()})
             continue
         example = prepared.examples.train[int(prepared.train.examples.sources[index])]
-        (*text, eos) = completion
+        *text, eos = completion
         completions = [[*text[shift:], *text[: shift - shift % 2], eos] for shift in range(GROUP)]
         prompt = list(encode_prompt(prepared.tokenizer, example.prompt, example.tools))
         rows.append({"prompt_ids": prompt, "completion_ids": completions})

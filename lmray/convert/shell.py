@@ -159,7 +159,7 @@ class _Shell:
     def _read_simple(self, words: list[Word], *, is_certain: bool) -> None:
         assigned = dict[str, str]()
         while words and (match := _ASSIGNMENT.fullmatch(words[0].text)):
-            (name, appends, text) = match.groups()
+            name, appends, text = match.groups()
             words = words[1:]
             is_array = text.startswith("(")
             value = self._expand_array(text) if is_array else self._expand(text, split=False)

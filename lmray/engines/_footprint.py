@@ -53,7 +53,7 @@ def estimate_footprint(
         cache = num_seqs * count_cache_bytes(config, num_tokens, own.cache_item_bytes)
         return Footprint(own.name, own.reason, 1, int(full_bytes * own.bits_per_weight / 32), cache)
     if engine is not None and gpus:
-        (dtype, why) = engine.choose_gpu_dtype(planned, config)
+        dtype, why = engine.choose_gpu_dtype(planned, config)
         num_gpus = engine.count_gpus(math.ceil(gpus), config)
         reason = f"instead of {planned} ({reason}): {why}" if why else reason
     sized_as = "bfloat16" if dtype == "float16" else dtype

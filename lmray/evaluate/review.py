@@ -242,7 +242,7 @@ def measure_agreement(votes: Iterable[tuple[str, CompletionRecord, CompletionRec
     if not pairs:
         return None
     count = len(pairs)
-    (people, judge) = (Counter(side) for side in zip(*pairs, strict=True))
+    people, judge = (Counter(side) for side in zip(*pairs, strict=True))
     rate = sum(first == second for first, second in pairs) / count
     chance = sum(people[outcome] * judge[outcome] for outcome in people) / count**2
     kappa = (rate - chance) / (1 - chance) if chance < 1 else None

@@ -94,9 +94,9 @@ class EtaEstimator:
         return ProgressState(task, done, total, left_s=None if total is None else self._estimate_left_s(total))
 
     def _estimate_left_s(self, total: int) -> float | None:
-        (_, started) = self._start
-        (first_done, first_s) = self._first
-        (done, last_s) = self._last
+        _, started = self._start
+        first_done, first_s = self._first
+        done, last_s = self._last
         if done == total:
             return 0.0
         is_early = done < min(FEW_ITEMS, total / 2)

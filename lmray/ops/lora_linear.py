@@ -93,7 +93,7 @@ class _LoraLinear(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *grads: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
-        (x_NI, u_NR) = ctx.saved_tensors
+        x_NI, u_NR = ctx.saved_tensors
         (dy_NO,) = grads
         group = ctx.group
         du_NR = torch.mm(dy_NO, group.block_diag_OR)

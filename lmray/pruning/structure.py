@@ -160,7 +160,7 @@ def find_structure(model: Any, *, block: int) -> PrunableStructure:
         raise ConfigError("method.name", "the layers of this model have different widths; it may already be pruned")
     heads = config.num_attention_heads
     head_dim = getattr(config, "head_dim", None) or config.hidden_size // heads
-    (query, key, channels) = widths[0]  # type: ignore[misc]
+    query, key, channels = widths[0]  # type: ignore[misc]
     sizes = LayerSizes(len(layers), config.hidden_size, key // head_dim, query // key, head_dim, channels, block)
     if not 1 <= block <= channels:
         raise ValueError(f"blocks of {block} channels in an MLP of {channels}")

@@ -64,7 +64,7 @@ class DocumentQa(PairRecipe):
         ]
 
     def _read(self, source: DocumentSource, data: RecipeInput, bad_files: BadRowCollector) -> Iterator[Passage]:
-        (files, others) = find_documents(source.source)
+        files, others = find_documents(source.source)
         count = 0
         for file in others:
             data.skip(str(file), "not a document")

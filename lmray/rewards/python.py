@@ -54,7 +54,7 @@ class Python(Reward):
 
     def _import_function(self) -> Callable[..., Any]:
         where = "reward `python`"
-        (module, _, name) = self.function.partition(":")
+        module, _, name = self.function.partition(":")
         try:
             function = getattr(import_module(module), name)
         except Exception as error:  # importing runs user code

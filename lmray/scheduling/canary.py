@@ -132,8 +132,8 @@ def find_rollback_reason(rule: RollbackRule, current: VersionStats, canary: Vers
 
 def _has_more_errors(current: tuple[int, int], canary: tuple[int, int], allowed: float) -> bool:
     """Whether the error rate has grown significantly by more than `allowed`."""
-    (old, old_variance) = _smoothed_rate(*current)
-    (new, new_variance) = _smoothed_rate(*canary)
+    old, old_variance = _smoothed_rate(*current)
+    new, new_variance = _smoothed_rate(*canary)
     return _exceeds(new - old, new_variance + old_variance, allowed)
 
 

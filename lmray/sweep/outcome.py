@@ -40,7 +40,7 @@ INTERVAL_COLUMNS = ("minus winner, low", "minus winner, high")
 def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, status: str, artifact: str | None) -> None:
     """Writes all outputs to the run folder; `best.yaml` only if there is a best trial. `trials` must be ranked."""
     best = pick_best(job, trials)
-    (metric, mode) = next(iter(job.objectives.items()))
+    metric, mode = next(iter(job.objectives.items()))
     if best is not None:
         text = yaml.safe_dump(dump(make_best_job(job, best)), sort_keys=False, allow_unicode=True)
         write_atomic(folder / "best.yaml", text)

@@ -67,7 +67,7 @@ class PrefixSharing:
     ) -> tuple[int, int] | None:
         """The examples per row and the row length of the cheapest tree; None if no tree saves enough."""
         count = len(lengths_E)
-        (num_sequences, width) = batch.input_ids_BT.shape
+        num_sequences, width = batch.input_ids_BT.shape
         sizes = {count} if self.attention_cost is None else {-(-count // rows) for rows in range(1, count + 1)}
         is_masked = count > num_sequences  # causal attention without a mask skips half of the pairs
         unshared = self._estimate_cost(num_sequences, width, pairs=1.0 if is_masked else 0.5)

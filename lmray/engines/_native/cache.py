@@ -94,7 +94,7 @@ class _SlotLayer(CacheLayerMixin):
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """[N, H, 1, D] in, [N, H, L, D] out."""
         cursor = self.cursor
-        (keys_RHSD, values_RHSD) = self._buffers
+        keys_RHSD, values_RHSD = self._buffers
         self._zero_up_to(cursor.longest)
         indices_N = cursor.lengths_N % self.capacity
         keys_RHSD[cursor.rows_N, :, indices_N] = key_states[:, :, 0]

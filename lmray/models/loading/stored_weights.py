@@ -111,7 +111,7 @@ class StoredWeights:
         """safetensors' own slices would read the whole tensor."""
         if rows == ALL_ROWS:
             return self._files[key].get_tensor(key)
-        (path, offset) = self._locations[key]
+        path, offset = self._locations[key]
         header = self._headers[key]
         first, end, _ = rows.indices(header.shape[0])
         values = torch.empty((end - first, *header.shape[1:]), dtype=DTYPES[header.dtype])

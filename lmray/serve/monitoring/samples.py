@@ -146,7 +146,7 @@ class SampleStore:
         if not self._filters:
             return completion
         filtered = FilterChain(self._filters)
-        (text, calls) = parse_tool_calls(completion)
+        text, calls = parse_tool_calls(completion)
         text, _ = filtered.push(text, last=True)
         passed = [] if filtered.stopped else [filter_tool_call(call, self._filters)[0] for call in calls]
         functions = [json.dumps(call["function"], ensure_ascii=False) for call in passed if call]

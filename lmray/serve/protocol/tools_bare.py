@@ -71,7 +71,7 @@ class MistralParser(BareJsonParser):
         return super().push(text[:start])
 
     def finish(self) -> tuple[str, ToolCalls]:
-        (values, rest) = _parse_marked(self._marked)
+        values, rest = _parse_marked(self._marked)
         self._marked = ""
         text, calls = super().finish()
         return text + rest, calls + self._accept(map(_make_call, values))

@@ -61,7 +61,7 @@ class EngineJudge:
 
     def __init__(self, config: JudgeConfig, *, storage: str | None, device: str):
         judge = find_judge_model(config, storage)
-        (dtype, _) = resolve_dtype("auto", device)
+        dtype, _ = resolve_dtype("auto", device)
         with torch.random.fork_rng(devices=[]):  # training must not depend on whether a judge was loaded
             model = load_model_for_engine(
                 judge.engine, judge.resolved.folder, dtype=dtype, device=device, quantization=config.quantization

@@ -33,7 +33,7 @@ def change_production(
     """Promotes the version `name`, or rolls the production name `name` back, and describes the model. Raises HttpError:
     404 unless the key's team has it, 409 if there is nothing to roll back to."""
     team = get_team(key)
-    (model, at) = FineTunedModel.parse(name) or (None, "")
+    model, at = FineTunedModel.parse(name) or (None, "")
     model = model and model.locate(jobs.store, jobs.endpoint)
     details = {"team": team, "model": model and model.format_name(STAGE)}
     registry = Artifacts(jobs.store, actor=actor, audit_details=details)

@@ -53,11 +53,11 @@ class TeamAdmin:
         record = next((one for one in await self._teams.call(self._teams.list_active) if one.id == id), None)
         if isinstance(record, FineTuningRecord) and action in ("cancel", "pause", "resume"):
             kind = "fine_tuning"
-            (record, has_changed) = await self._teams.call(self._jobs.act, record.team, id, action)
+            record, has_changed = await self._teams.call(self._jobs.act, record.team, id, action)
         elif isinstance(record, BatchRecord) and action == "cancel":
             batches = Records(self._teams.store, self._teams.endpoint, BatchRecord)
             kind = "batch"
-            (record, has_changed) = await self._teams.call(cancel_batch, batches, record.team, id)
+            record, has_changed = await self._teams.call(cancel_batch, batches, record.team, id)
             self._teams.wake()
         else:
             raise HttpError(404, error_body(f"no unfinished job `{id}` that can {action}", code="not_found"))

@@ -63,7 +63,7 @@ class _BatchRoutes:
 
     async def create(self, http: Request) -> dict[str, Any]:
         """The model is resolved here, with the request's key, and never by the job."""
-        (team, quota) = self._teams.authorize(http)
+        team, quota = self._teams.authorize(http)
         call = self._teams.call
         content = await read_body(http, self._limits)
         request = await call(lambda: BatchRequest.parse(parse_body(content)))

@@ -84,7 +84,7 @@ class _FileRoutes:
     async def _receive(self, http: Request, form_fields: tuple[str, ...], **facts: Any) -> FileRecord:
         """Stores the file of a form, with `facts` or else those of the form. Refuses it by its `Content-Length` before
         reading any of it, else as soon as it is too large."""
-        (team, quota) = self._teams.authorize(http)
+        team, quota = self._teams.authorize(http)
         call = self._teams.call
         declared = http.headers.get("content-length", "")
         max_stored = quota.max_stored_bytes

@@ -50,7 +50,7 @@ class _JobRoutes:
         self._router = router
 
     async def create(self, http: Request) -> dict[str, Any]:
-        (team, quota) = self._teams.authorize(http)
+        team, quota = self._teams.authorize(http)
         call = self._teams.call
         key = get_auth(http).authenticate(http)
         content = await read_body(http, self._limits)

@@ -152,7 +152,7 @@ def test_endpoint_with_the_saved_template_prompts_as_in_training(kind):
     tokenizer = tokenizer_of(kind, example)
     body = {"model": "m", "messages": [USER], "tools": [TOOL]}
     (question,) = ChatFormat(ChatRequest.model_validate(body), tokenizer).tokenize_prompts()
-    (first, *_) = tokenize_all(tokenizer, [example], **LONG).examples
+    first, *_ = tokenize_all(tokenizer, [example], **LONG).examples
     assert tuple(first.input_ids[: len(question.ids)]) == question.ids
 
 
