@@ -33,49 +33,62 @@ BatchAttempt = BaseAttempt[BatchRecord]
 
 
 def run_batch(attempt: BatchAttempt) -> None:
-    """Raises KeyboardInterrupt if the batch is stopped; after any other error, another attempt may succeed."""
+    """Generates the responses that the batch still lacks, and delivers its files.
+
+    Raises KeyboardInterrupt if the batch is stopped; after any other error, another attempt may succeed.
+    """
     record = attempt.record
     file = attempt.files.get(record.team, record.request.input_file_id, or_expired=True)
     limits = HttpLimits(**record.job["requests"]["limits"])
     found = read_lines(attempt.files.localize(file), record.request.endpoint, limits, model=record.model)
+    # The bodies are dropped to save memory: batch inference reads them from the file itself.
     lines = [replace(line, body=None) for line in islice(found, MAX_REQUESTS + 1)]
     if len(lines) > MAX_REQUESTS:
         message = f"the file has more than {MAX_REQUESTS} requests; split it"
         error = BatchError(code="too_many_requests", message=message, param="input_file_id", line=lines[-1].number)
         attempt.update(lambda one: one.advance("failed", error=error))
         return
+
     run = make_run_storage(open_store(attempt.store.location, retry=None), f"runs/{record.id}")
-    if run.exists():  # a killed attempt's worker may outlive it
+    if run.exists():  # a killed attempt's worker may outlive it, so wait until that has released the run
         with run.write_lock(wait_s=LOCK_WAIT_S):
             pass
+
     if record.may_generate:
         _generate(attempt, file, num_requests=len(lines))
+
     if attempt.should_run:
         run.pull()
         size = record.job["output"]["shard_size"]
-        _finish(attempt, ShardStore(run.folder, run.folder / "answers", num_rows=len(lines), size=size), lines)
+        shards = ShardStore(run.folder, run.folder / "answers", num_rows=len(lines), size=size)
+        _finish(attempt, shards, lines)
+
     if attempt.record.is_finished and run.exists():  # or responses would outlive the files that their team deletes
         remove_run(attempt.store, record.id)
 
 
 def _generate(attempt: BatchAttempt, file: FileRecord, *, num_requests: int) -> None:
+    """Runs batch inference on the requests in `file`, and moves the batch on to `finalizing`."""
     record = attempt.record
     store = attempt.store
     counts = RequestCounts(total=num_requests)
     attempt.update(lambda one: one.advance("in_progress", counts=counts) if one.status == "validating" else one)
     if not attempt.should_run:
         return
+
     if attempt.cluster is not None:  # its workers may be on other machines
         source = f"{store.location}/{attempt.files.get_key(file)}"
     else:
         source = str(attempt.files.localize(file))
     job: dict[str, Any] = record.job | {"name": record.id, "storage": store.location}
+    job["requests"] = job["requests"] | {"source": source}
 
     def record_why(job: JobRecord) -> None:
         attempt.update(lambda one: one.replace(why=explain(job)))
 
     with _report_progress(attempt):
-        result = attempt.run_job(job | {"requests": job["requests"] | {"source": source}}, on_change=record_why)
+        result = attempt.run_job(job, on_change=record_why)
+
     # The job's own message may name the server's paths and hosts.
     message = f"batch inference failed; an administrator finds the cause with `lmray jobs logs {record.submission_id}`"
     error = BatchError(code="server_error", message=message) if result["status"] == "failed" else None
@@ -90,8 +103,12 @@ def _report_progress(attempt: BatchAttempt) -> Iterator[None]:
 
     def report() -> None:
         keys = [key for key in attempt.store.list(f"runs/{attempt.record.id}/shards") if key.endswith(".json")]
-        shards.update((key, json.loads(text)) for key, text in read_all(attempt.store, set(keys) - set(shards)).items())
-        rows, errors = (sum(shard[name] for shard in shards.values()) for name in ("rows", "errors"))
+        unread = set(keys) - set(shards)
+        for key, text in read_all(attempt.store, unread).items():
+            shards[key] = json.loads(text)
+
+        rows = sum(shard["rows"] for shard in shards.values())
+        errors = sum(shard["errors"] for shard in shards.values())
         counts = RequestCounts(total=attempt.record.counts.total, completed=rows - errors, failed=errors)
         attempt.update(lambda one: one.replace(counts=counts))
 
@@ -119,6 +136,7 @@ def _finish(attempt: BatchAttempt, shards: ShardStore, lines: Sequence[RequestLi
         status = "failed"
     else:
         status = "completed"
+
     paths = {role: files.make_spool_path(record.team) for role in ("output", "error")}
     key = record.key_name
     usage = Usage(key, record.usage_model)
@@ -127,24 +145,45 @@ def _finish(attempt: BatchAttempt, shards: ShardStore, lines: Sequence[RequestLi
     with ExitStack() as stack:
         for path in paths.values():
             stack.callback(path.unlink, missing_ok=True)
+
         with open(paths["output"], "wb") as output, open(paths["error"], "wb") as errors:
             for row in _collect_rows(shards, lines, status):
                 has_failed = row["error"] is not None
                 tokens = row.pop("usage", {})
-                (errors if has_failed else output).write(json.dumps(row).encode() + b"\n")  # ASCII: safe to split
-                num_lines["error" if has_failed else "output"] += 1
+                line = json.dumps(row).encode() + b"\n"  # ASCII, so a client can split at any kind of line break
+                if has_failed:
+                    errors.write(line)
+                    num_lines["error"] += 1
+                else:
+                    output.write(line)
+                    num_lines["output"] += 1
                 if row["response"] is not None:
                     usage += Usage(key, record.usage_model, 1, int(has_failed), **tokens)
+
         expiry = record.request.output_expires_after
-        for role in (role for role in paths if num_lines[role]):
-            names: Any = {"id": FileRecord.derive_id(record.id, role), "filename": f"{record.id}_{role}.jsonl"}
-            names |= {"purpose": "batch_output", "expires_after_s": expiry and expiry.seconds}
-            ids[f"{role}_file_id"] = files.add(record.team, paths[role], **names).id
+        for role, path in paths.items():
+            if not num_lines[role]:
+                continue
+            file = files.add(
+                record.team,
+                path,
+                id=FileRecord.derive_id(record.id, role),  # the same in every attempt, so none adds a second file
+                filename=f"{record.id}_{role}.jsonl",
+                purpose="batch_output",
+                expires_after_s=expiry.seconds if expiry else None,
+            )
+            ids[f"{role}_file_id"] = file.id
+
     if usage.requests:
         close_job_usage(attempt.store, attempt.endpoint, record.id, record.created_at, usage)
+
+    # The status comes last: no attempt works on a batch that is finished.
     counts = RequestCounts(total=len(lines), completed=num_lines["output"], failed=num_lines["error"])
-    totals = {"counts": counts, "input_tokens": usage.prompt_tokens, "output_tokens": usage.completion_tokens}
-    attempt.update(lambda one: one.advance(status, **totals, **ids))
+    attempt.update(
+        lambda one: one.advance(
+            status, counts=counts, input_tokens=usage.prompt_tokens, output_tokens=usage.completion_tokens, **ids
+        )
+    )
 
 
 def _collect_rows(shards: ShardStore, lines: Sequence[RequestLine], status: str) -> Iterator[OutputRow]:
@@ -154,6 +193,10 @@ def _collect_rows(shards: ShardStore, lines: Sequence[RequestLine], status: str)
         if index in finished or status == "completed":
             yield from shards.read_shard(index)
             continue
-        for line in (lines[row] for row in shards.rows(index)):
-            reason = f"batch_{status}", f"the batch ended as `{status}` before this request was completed"
-            yield make_output_line(line if line.error else line.refuse(*reason))
+
+        message = f"the batch ended as `{status}` before this request was completed"
+        for row in shards.rows(index):
+            line = lines[row]
+            if not line.error:  # an invalid request keeps its own error
+                line = line.refuse(f"batch_{status}", message)
+            yield make_output_line(line)

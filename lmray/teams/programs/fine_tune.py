@@ -40,7 +40,9 @@ JobAttempt = BaseAttempt[FineTuningRecord]
 def _validate_in_child(
     record: FineTuningRecord, location: str, endpoint: str, cluster: FindMachines | None
 ) -> Validation:
-    """One at a time on a machine: it comes before the queue, and each loads torch. A team has one waiting at most."""
+    """Validates the job in a child process, which keeps torch out of this one."""
+    # One at a time on a machine, because validation comes before the queue and each child loads torch. The team's
+    # lock is taken first, so that a team has at most one job waiting for the machine's.
     cache_root().mkdir(parents=True, exist_ok=True)
     team_lock = FileLock(cache_root() / f"validation-{sha256_json([endpoint, record.team])[:16]}.lock")
     with team_lock, FileLock(cache_root() / "validation.lock"):
@@ -48,25 +50,33 @@ def _validate_in_child(
 
 
 def fine_tune(attempt: JobAttempt, *, validate: Callable[..., Validation] = _validate_in_child) -> None:
-    """Raises KeyboardInterrupt if the job is stopped; after any other error, another attempt may succeed."""
+    """Validates the job unless an earlier attempt has, trains it, and records the outcome.
+
+    Raises KeyboardInterrupt if the job is stopped; after any other error, another attempt may succeed.
+    """
     record = attempt.record
     store = attempt.store
+
     key = record.get_validation_key(attempt.endpoint)
     if (stored := store.get(key)) is None:
         logger.debug(f"validating {', '.join(record.file_ids)} by `lmray check`")
         stored = validate(record, store.location, attempt.endpoint, attempt.cluster).model_dump_json().encode()
-        if not attempt.should_run and attempt.record.is_finished:  # its files may be deleted by now
+        # `should_run` reads the record again. If the job has ended meanwhile, its files may be deleted by now.
+        if not attempt.should_run and attempt.record.is_finished:
             return
         store.put(key, stored)
+
     validation = Validation.model_validate_json(stored)
     attempt.update(partial(_record_validation, validation=validation))
     if not attempt.should_run:
         return
+
     inputs = JobInputs(record, store, attempt.endpoint, cluster=attempt.cluster is not None)
     run = make_run_storage(open_store(store.location, retry=None), f"runs/{record.run_name}")
-    if run.exists():  # a killed attempt's trainer may outlive it
+    if run.exists():  # a killed attempt's trainer may outlive it, so wait until that has released the run
         with run.write_lock(wait_s=LOCK_WAIT_S):
             pass
+
     result = attempt.run_job(validation.job, on_change=partial(_record_progress, attempt, inputs.redact))
     if result["status"] == "failed":
         error = JobError(code="training_failed", message=inputs.redact(result["error"]))
@@ -76,14 +86,16 @@ def fine_tune(attempt: JobAttempt, *, validate: Callable[..., Validation] = _val
 
 
 def _record_validation(record: FineTuningRecord, validation: Validation) -> FineTuningRecord:
-    if record.status != "validating_files":
+    if record.status != "validating_files":  # an earlier attempt has recorded it, or the job has moved on
         return record
     if validation.error is not None:
         return record.finish("failed", validation.error.message, error=validation.error)
+
     for line in validation.lines:
         record = record.log(line)
     for warning in validation.warnings:
         record = record.log(warning, "warn")
+
     report = validation.report
     record = record.replace(total_steps=report["steps"], estimated_s=report["preflight"]["total_seconds"][1])
     record = record.replace(status="queued", hyperparameters=validation.hyperparameters)
@@ -107,34 +119,45 @@ def _record_progress(attempt: JobAttempt, redact: Callable[[str], str], job: Job
 
 
 def _record_result(attempt: JobAttempt, result: Mapping[str, Any], *, loads_best: bool) -> None:
-    """The model answers from the moment its version is registered, which the job has done."""
+    """Records a finished training: the model's name, the results file, the usage and the final status.
+
+    The model answers from the moment its version is registered, which the job has done.
+    """
     record = attempt.record
     artifact = Artifacts(attempt.store).find(result["artifact"])
     if artifact.num_bytes > record.max_adapter_bytes:
-        sizes = (
-            f"has {human_bytes(artifact.num_bytes)}, and the endpoint serves {human_bytes(record.max_adapter_bytes)}"
-        )
-        attempt.update(lambda one: one.fail(f"the adapter {sizes}; an administrator must raise `adapter_cache`"))
+        size = human_bytes(artifact.num_bytes)
+        limit = human_bytes(record.max_adapter_bytes)
+        found = f"the adapter has {size}, and the endpoint serves {limit}"
+        attempt.update(lambda one: one.fail(f"{found}; an administrator must raise `adapter_cache`"))
         return
+
     record.model_ref.save(attempt.store)
+
     steps = [*read_steps(attempt.store, record)][::-1]
     metrics = result["metrics"]
     last_step = int(metrics["train.steps"])
-    outcome = {
-        "version": artifact.id,
-        "result_step": int(metrics.get("train.best_step", last_step)) if loads_best else last_step,
-        "trained_tokens": int(sum(step.get("train.tokens", 0) for step in steps)),
-        "result_files": (_save_metrics(attempt, steps).id,),
-    }
-    usage = Usage(record.key_name, record.request.model, training_tokens=outcome["trained_tokens"])
+    result_step = int(metrics.get("train.best_step", last_step)) if loads_best else last_step
+    trained_tokens = int(sum(step.get("train.tokens", 0) for step in steps))
+    results_file = _save_metrics(attempt, steps)
+
+    # The usage comes before the status: no attempt works on a job that is finished.
+    usage = Usage(record.key_name, record.request.model, training_tokens=trained_tokens)
     close_job_usage(attempt.store, attempt.endpoint, record.id, record.created_at, usage)
 
     def succeed(one: FineTuningRecord) -> FineTuningRecord:
         if last_step < (one.total_steps or 0):
             one = one.log(f"Stopped early at step {last_step}: the validation set showed no more improvement")
-        one = one.log(f"Checkpoint created at step {outcome['result_step']}")
+        one = one.log(f"Checkpoint created at step {result_step}")
         one = one.log(f"New fine-tuned model created: {one.model_ref.format_name(artifact.id)}")
-        return one.finish("succeeded", "The job has successfully completed", **outcome)
+        return one.finish(
+            "succeeded",
+            "The job has successfully completed",
+            version=artifact.id,
+            result_step=result_step,
+            trained_tokens=trained_tokens,
+            result_files=(results_file.id,),
+        )
 
     attempt.update(succeed)
 
@@ -144,10 +167,17 @@ def _save_metrics(attempt: JobAttempt, steps: list[Any]) -> FileRecord:
     record = attempt.record
     rows = [{"step": step["step"], **select_metrics(step)} for step in steps]
     columns = ["step", *(name for name in METRIC_NAMES.values() if any(name in row for row in rows))]
+
     with tempfile.NamedTemporaryFile("w", encoding="utf-8", newline="") as file:
         writer = csv.DictWriter(file, columns, extrasaction="ignore")
         writer.writeheader()
         writer.writerows(rows)
         file.flush()
-        names: Any = {"id": FileRecord.derive_id(record.id, "results"), "filename": "step_metrics.csv"}
-        return attempt.files.add(record.team, Path(file.name), purpose="fine-tune-results", **names)
+
+        return attempt.files.add(
+            record.team,
+            Path(file.name),
+            id=FileRecord.derive_id(record.id, "results"),  # the same in every attempt, so none adds a second file
+            filename="step_metrics.csv",
+            purpose="fine-tune-results",
+        )

@@ -24,37 +24,55 @@ MAX_MESSAGE_CHARS = 8000
 WARNING_LABELS = ("warning", "unused")
 """Labels of the check's lines that a client must not overlook."""
 HIDDEN_LABELS = ("machines", "disk")
+"""Labels of the check's lines that describe the server, and are not shown to a client."""
+LABEL_WIDTH = 11
+"""The column at which the text of a check's line starts."""
 
 
 def validate(
     record: FineTuningRecord, location: str, endpoint: str, cluster: FindMachines | None, timeout_s: float | None = None
 ) -> Validation:
-    """Loads torch. `cluster`: finds the nodes to plan for; None: this machine. `timeout_s`: in a process of its own,
-    limits its time, and its memory too. Raises only if the cluster or the store fails."""
+    """Drafts and checks the training job of `record`; what is wrong with it is the result's `error`. Loads torch.
+
+    `cluster` finds the nodes to plan for; None means this machine. `timeout_s` limits the time and the memory of the
+    whole process, so it is for a process of its own. Raises only if the cluster or the store fails.
+    """
     inputs = JobInputs(record, open_store(location), endpoint, cluster=cluster is not None)
     try:
         with nullcontext() if timeout_s is None else limit_resources(timeout_s):
+            # Imported here, because the job's supervisor imports this module and must not load torch.
             draft_job = import_module("lmray.teams.programs.draft").draft_job
             draft = draft_job(record, inputs.sources, storage=location, cluster=cluster)
             report = check_training(draft.job, cluster=cluster, examples=NUM_EXAMPLES)
-    except RemoteError:
+    except RemoteError:  # not the fault of the request, so another attempt may succeed
         raise
     except LmrayError as error:
         param = inputs.find_param(str(error))
         message = inputs.redact(str(error))[:MAX_MESSAGE_CHARS]
         return Validation(error=JobError(code=f"invalid_{param or 'job'}", message=message, param=param))
+
     lines = list(draft.notes)
     warnings = list(draft.warnings)
-    if (longest := report.value["data"]["tokens_max"]) > (record.served_length or longest):
+    longest = report.value["data"]["tokens_max"]
+    if record.served_length and longest > record.served_length:
         found = f"the longest row has {longest} tokens, and this endpoint serves {record.served_length}"
         warnings.append(f"{found} for prompt and answer together: shorten the rows, or ask its operator for more")
+
     for label, text in _split_lines(report.lines):
-        if label not in HIDDEN_LABELS:
-            line = inputs.redact(text if label == "warning" else f"{label}: {text}")[:MAX_MESSAGE_CHARS]
-            (warnings if label in WARNING_LABELS else lines).append(line)
+        if label in HIDDEN_LABELS:
+            continue
+        line = text if label == "warning" else f"{label}: {text}"
+        line = inputs.redact(line)[:MAX_MESSAGE_CHARS]
+        if label in WARNING_LABELS:
+            warnings.append(line)
+        else:
+            lines.append(line)
+
+    # The round trip through JSON turns values such as paths into strings, which can be redacted.
+    plain_report = json.loads(json.dumps(report.value, default=str))
     return Validation(
         job=draft.tree,
-        report=_redact_tree(json.loads(json.dumps(report.value, default=str)), inputs),
+        report=_redact_tree(plain_report, inputs),
         lines=lines,
         warnings=warnings,
         hyperparameters=draft.hyperparameters,
@@ -65,7 +83,7 @@ def validate(
 def _split_lines(lines: list[str]) -> Iterator[tuple[str, str]]:
     """The label and the text of each of the check's lines, with its indented continuation."""
     for line in re.sub(r"\n +", "; ", "\n".join(lines)).splitlines():
-        yield line[:11].strip(), line[11:]
+        yield line[:LABEL_WIDTH].strip(), line[LABEL_WIDTH:]
 
 
 def _redact_tree(value: Any, inputs: JobInputs) -> Any:
@@ -78,7 +96,12 @@ def _redact_tree(value: Any, inputs: JobInputs) -> Any:
 
 def _read_held_out(job: Any, inputs: JobInputs) -> Iterator[dict[str, Any]]:
     """The validation rows that can be sent as a chat request."""
-    for example in import_module("lmray.train.planning.prepare").prepare_training(job).examples.eval:
+    prepare_training = import_module("lmray.train.planning.prepare").prepare_training
+    for example in prepare_training(job).examples.eval:
         if example.messages and not example.images and example.num_chars <= MAX_HELD_OUT_CHARS:
-            prompt = {"messages": list(example.prompt), "tools": example.tools}
-            yield {"where": inputs.redact(example.where), **prompt, "expected": example.completion}
+            yield {
+                "where": inputs.redact(example.where),
+                "messages": list(example.prompt),
+                "tools": example.tools,
+                "expected": example.completion,
+            }
