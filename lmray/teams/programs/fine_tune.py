@@ -59,7 +59,7 @@ def fine_tune(attempt: JobAttempt, *, validate: Callable[..., Validation] = _val
 
     key = record.get_validation_key(attempt.endpoint)
     if (stored := store.get(key)) is None:
-        logger.debug(f"validating {', '.join(record.file_ids)} by `lmray check`")
+        logger.info(f"validating {', '.join(record.file_ids)} by `lmray check`")
         stored = validate(record, store.location, attempt.endpoint, attempt.cluster).model_dump_json().encode()
         # `should_run` reads the record again. If the job has ended meanwhile, its files may be deleted by now.
         if not attempt.should_run and attempt.record.is_finished:
