@@ -5,10 +5,14 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import pytest
 
+from lmray.api_jobs.draft import draft_job
+from lmray.api_jobs.validate import validate
 from lmray.on_ray.jobs.local_stop import PROGRAMS
+from lmray.on_ray.preflight import find_cluster_machines
 from lmray.teams import batch_record
 from lmray.teams.fine_tuning import jobs, record
 
@@ -18,6 +22,16 @@ def test_jobs_are_submitted_under_the_released_names():
     assert record.PROGRAM == f"{PROGRAMS}fine_tune" == "lmray.api_jobs.fine_tune"
     assert batch_record.PROGRAM == f"{PROGRAMS}batch" == "lmray.api_jobs.batch"
     assert jobs.CHECK_PROGRAM == "lmray.api_jobs.validate"
+
+
+@pytest.mark.parametrize(("cluster", "expected"), [(False, None), (True, find_cluster_machines)])
+def test_the_released_functions_take_cluster_as_a_bool(cluster, expected, monkeypatch):
+    monkeypatch.setattr("lmray.teams.programs.validate.validate", lambda *arguments: arguments)
+    monkeypatch.setattr("lmray.teams.programs.draft.draft_job", lambda *arguments, **keywords: keywords)
+    job = Mock()
+
+    assert validate(job, "store", "studio", cluster, timeout_s=5.0) == (job, "store", "studio", expected, 5.0)
+    assert draft_job(job, {}, storage="store", cluster=cluster) == {"storage": "store", "cluster": expected}
 
 
 @pytest.mark.integration
