@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import cache, wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any, TypeVar
 
 _Class = TypeVar("_Class", bound=type)
@@ -59,6 +59,12 @@ class Finder:
         table = read_table()
         if name in table["modules"]:
             return ModuleSpec(name, _MovedLoader(), is_package=True)  # type: ignore[arg-type]
+
+        # A moved module is a package, so `python -m OLD` looks for `OLD.__main__`.
+        parent, _, child = name.rpartition(".")
+        if child == "__main__" and parent in table["modules"]:
+            return ModuleSpec(name, _MainLoader(table["modules"][parent]))  # type: ignore[arg-type]
+
         spec = PathFinder.find_spec(name, path) if name in table["names"] or name in table["members"] else None
         if spec is not None and isinstance(spec.loader, SourceFileLoader):
             spec.loader = _AliasLoader(name, spec.loader.path)
@@ -75,6 +81,24 @@ class _MovedLoader:
         successor = read_table()["modules"][module.__name__]
         _warn(module.__name__, successor)
         _add_old_names(module, successor)
+
+
+class _MainLoader:
+    """Loads the `__main__` of a moved module, which runs its successor as the program."""
+
+    def __init__(self, successor: str):
+        self.successor = successor
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Does nothing: an import must not start the program."""
+
+    def get_code(self, name: str) -> CodeType:
+        """The code that `python -m` runs."""
+        source = f"import runpy; runpy.run_module({self.successor!r}, run_name='__main__', alter_sys=True)"
+        return compile(source, f"<{name}>", "exec")
 
 
 class _AliasLoader(SourceFileLoader):

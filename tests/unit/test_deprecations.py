@@ -1,5 +1,6 @@
 """Old names of modules, functions, classes and methods still work, with a DeprecationWarning."""
 
+import json
 import pickle
 import subprocess
 import sys
@@ -60,6 +61,25 @@ def test_a_script_is_warned_at_its_own_line(tmp_path):
     assert f"{script}:1: DeprecationWarning: lmray.pulse was renamed to lmray.heartbeat" in done.stderr
     assert f"{script}:2: DeprecationWarning: Heartbeat.beats was renamed to num_beats" in done.stderr
     assert f"{script}:3: DeprecationWarning: lmray.errors.NoRoomError was renamed to" in done.stderr
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("program", "options"), [("preview", {}), ("sheet", {"reading": {}, "roles": {"prompt": "prompt"}})]
+)
+def test_a_moved_module_runs_as_a_program(program, options, tmp_path):
+    """A gateway of an earlier release that still runs starts these by their old names."""
+    path = tmp_path / "rows.csv"
+    path.write_text("prompt,completion\nHello,Hi\n")
+    arguments = json.dumps([str(path), path.name, options])
+
+    def run(package):
+        command = [sys.executable, "-m", f"{package}.{program}"]
+        return json.loads(subprocess.check_output(command, input=arguments, text=True))
+
+    result = run("lmray.serve.http.console")
+    assert "error" not in result
+    assert result == run("lmray.teams.console")
 
 
 def test_an_override_under_an_old_name_takes_effect():
