@@ -29,7 +29,7 @@ DEFAULT_VARIABLES = {
     "HF_UPDATE_DOWNLOAD_COUNTS": "0",  # `datasets` reports downloads to a host that no job names
     "USE_HUB_KERNELS": "NO",  # some models of `transformers` download kernel code while they are built
 }
-"""For the processes that lmray starts. Libraries read them on import."""
+"""Environment variables for the processes that lmray starts. Libraries read them on import."""
 _REMOTE: ContextVar[Collection[str] | None] = ContextVar("libraries", default=None)
 
 
@@ -60,8 +60,8 @@ def assume_installed(names: Collection[str]) -> Iterator[None]:
 
 
 def import_bitsandbytes() -> Any:
-    """On a CPU with AVX512-BF16, the import asks the Hub for a kernel, and warns if it gets none. That kernel is for
-    repacked weights, which lmray disables."""
+    """Imports bitsandbytes without the `kernels` package. Otherwise, on a CPU with AVX512-BF16, the import asks the Hub
+    for a kernel, and warns if it gets none. That kernel is for repacked weights, which lmray disables."""
     if "bitsandbytes" in sys.modules:
         return sys.modules["bitsandbytes"]
     logging.getLogger("bitsandbytes.backends.cpu.ops").setLevel(logging.ERROR)

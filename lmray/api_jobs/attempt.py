@@ -69,8 +69,9 @@ class Attempt(BaseAttempt[Q]):
 
 @contextmanager
 def open_attempt(cls: type[Q], arguments: Sequence[str]) -> Iterator[Attempt[Q]]:
-    """For a program's `main`: runs the block under the record's lock, if the record still asks for this attempt.
-    SIGTERM raises KeyboardInterrupt there. Exits like the command line; after an error, the gateway tries again."""
+    """Opens the attempt of a program's `main`, and runs the block under the record's lock, if the record still asks for
+    this attempt. SIGTERM raises KeyboardInterrupt there. Exits like the command line; after an error, the gateway tries
+    again."""
     configure_streams()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # the processes of a local Ray inherit it blocked

@@ -82,8 +82,8 @@ class Artifact:
     created: float = 0.0
     """Seconds since the epoch."""
     origin: Mapping[str, Any] = field(default_factory=dict)
-    """For an imported artifact, its `source`: a folder or a Hub repository. For a trained one, the commits of its
-    Hub `datasets` and the `mappings` of its data. Not part of the version's id."""
+    """Where the artifact came from. For an imported one, its `source`: a folder or a Hub repository. For a trained one,
+    the commits of its Hub `datasets` and the `mappings` of its data. Not part of the version's id."""
 
     @property
     def ref(self) -> str:

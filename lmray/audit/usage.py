@@ -33,7 +33,7 @@ class Usage:
     prompt_tokens: int = 0
     completion_tokens: int = 0
     training_tokens: int = 0
-    """Of the fine-tuning jobs that succeeded; `model` is their base model."""
+    """The tokens trained on by the fine-tuning jobs that succeeded; `model` is their base model."""
 
     def __add__(self, other: Usage) -> Usage:
         return Usage(

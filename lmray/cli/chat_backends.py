@@ -109,7 +109,7 @@ def open_local_backend(target: str, **sampling: Any) -> Iterator[ChatBackend]:
 
 
 def _make_image_reader() -> ImageReader:
-    """With the limits for image files, and as many images as fit into the context."""
+    """An image reader with the limits for image files, and as many images as fit into the context."""
     from lmray.config.endpoint import HttpLimits
     from lmray.models.vision.image import DEFAULT_LIMITS
     from lmray.serve.protocol.images import ImageReader

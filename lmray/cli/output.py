@@ -34,7 +34,7 @@ Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmat
 
 
 def configure_process() -> None:
-    """For a process that runs a command."""
+    """Sets up the streams and the exit of a process that runs a command."""
     configure_streams()
     atexit.register(_skip_final_gc)
 

@@ -156,7 +156,8 @@ def _run_in_driver(work: Callable[..., None], arguments: tuple[Any, ...], as_jso
 
 
 def raise_if_died(exit_info: ExitInfo, tracker: JobTracker, current: Submission | None = None) -> None:
-    """Also raises the KeyboardInterrupt of a driver that was stopped before it knew its job."""
+    """Raises an error if the driver died unasked and without an outcome. Also raises the KeyboardInterrupt of a driver
+    that was stopped before it knew its job."""
     if exit_info.died and not exit_info.num_signals and tracker.record.outcome is None:
         raise exit_info.make_error() if current is None or exit_info.started else current.make_error(exit_info)
     if exit_info.outcome is not None and exit_info.outcome.error is not None:
@@ -164,7 +165,7 @@ def raise_if_died(exit_info: ExitInfo, tracker: JobTracker, current: Submission 
 
 
 def _exit_like_driver(exit_info: ExitInfo, tracker: JobTracker, *, as_json: bool) -> NoReturn:
-    """For a driver that died, prints what it had returned, or that it was stopped."""
+    """Exits with the driver's status. If the driver died, prints what it had returned, or that it was stopped."""
     if not exit_info.died and exit_info.outcome is not None:
         raise typer.Exit(exit_info.outcome.value)
     from lmray.context import Result

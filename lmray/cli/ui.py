@@ -178,7 +178,7 @@ def _derive_name(source: str) -> str:
 
 
 def _count_gpus() -> int:
-    """Without torch, which the endpoint's driver does not import."""
+    """The number of visible NVIDIA GPUs, counted without torch, which the endpoint's driver does not import."""
     from lmray.runner.select import DEVICES
 
     present = len(list(DEVICES.glob("nvidia[0-9]*")))

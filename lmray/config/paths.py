@@ -24,8 +24,8 @@ JOB_FOLDER = "the folder of the job file"
 
 @contextmanager
 def decoding_file_in(folder: Path) -> Iterator[None]:
-    """For the user's own files only: within the block, plug-ins are imported. They, and the files of `resolve_path`,
-    are also looked up in `folder`."""
+    """Allows plug-ins to be imported within the block, so it is for the user's own job files only. Plug-ins, and the
+    files of `resolve_path`, are also looked up in `folder`."""
     before = JOB_FILE_FOLDER.set(folder)
     try:
         with allow_plugins():

@@ -43,7 +43,7 @@ class Plugin:
     group: str
     """The entry point group of its component type."""
     name: str
-    """Its name in a job: that of its entry point, else `reference`."""
+    """The plug-in's name in a job: that of its entry point, else `reference`."""
     reference: str
     """`MODULE:CLASS` of its definition."""
     modules: tuple[str, ...]
@@ -61,7 +61,7 @@ _Permission = frozenset[str] | Literal["any", "loaded"]
 _PERMISSION = ContextVar[_Permission | None]("plug-ins that a job may name", default=None)
 _PLUGINS: dict[type, Plugin] = {}
 _CLASSES: dict[tuple[str, str], type] = {}
-"""By group and by every name that has led to the class."""
+"""The loaded plug-in classes, by group and by every name that has led to the class."""
 
 
 def allow_plugins(names: Iterable[str] | None = None) -> AbstractContextManager[None]:

@@ -35,8 +35,8 @@ class ReplaySample:
 
     table: TokenTable
     facts: dict[str, Any]
-    """For the plan: `source`, its `rows` that were read, those `dropped` and `held_out_too`, `unused_columns`, and the
-    sample's `examples`, `supervised_tokens`, their `fraction` of an epoch's, and `digest`."""
+    """What the plan reports of the sample: `source`, its `rows` that were read, those `dropped` and `held_out_too`,
+    `unused_columns`, and the sample's `examples`, `supervised_tokens`, their `fraction` of an epoch's, and `digest`."""
 
 
 def read_replay_rows(spec: DataSpec, examples: DatasetSplits) -> DatasetSplits | None:

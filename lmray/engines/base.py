@@ -89,7 +89,7 @@ class PoolingInputs:
     """The texts or pairs whose tokens follow each other in a request's `prompt_ids`."""
 
     lengths: tuple[tuple[int, int], ...]
-    """Of each: all its tokens, and those of type 0."""
+    """The lengths of each text or pair: the number of all its tokens, and of those of type 0."""
     pairs: tuple[tuple[str, str], ...] = ()
     """A reranker's queries and documents, for a server that takes no token types."""
 
@@ -130,15 +130,15 @@ class TokenEvent:
     logprob: TokenLogprob | None = None
     """Set if requested, also for a stop token."""
     prompt_logprobs: tuple[TokenLogprob | None, ...] | None = None
-    """On the first event, if requested: one per prompt token, None for the first."""
+    """The log-probability of each prompt token, None for the first. Only on the first event, if requested."""
     prefill_s: float | None = field(default=None, compare=False)
-    """On the first event: time since prefill began."""
+    """The time since prefill began. Only on the first event."""
     inter_token_s: float | None = field(default=None, compare=False)
-    """On later events, if set by a replica: inter-token latency, unaffected by coalescing."""
+    """The inter-token latency, unaffected by coalescing. Only on events after the first, if a replica sets it."""
     version: str | None = field(default=None, compare=False)
-    """On the first event, if set by a replica: its model, as an artifact's `NAME@VERSION`."""
+    """The replica's model, as an artifact's `NAME@VERSION`. Only on the first event, if a replica sets it."""
     outputs: bytes = b""
-    """On the only event of a request with `pooling`: each input's embedding or logit, as float32."""
+    """Each input's embedding or logit, as float32, on the only event of a request with `pooling`."""
 
     @property
     def num_tokens(self) -> int:
@@ -155,7 +155,7 @@ class SampledCompletion:
     """One completion."""
 
     token_ids: tuple[int, ...]
-    """Without the stop token."""
+    """The generated tokens, without the stop token."""
     logprobs: tuple[TokenLogprob, ...]
     """If requested: one per sampled token, including the stop token."""
 
@@ -194,13 +194,13 @@ class Placement:
     num_gpus: float = 0
     """The GPUs of this node that are reserved for it alone, or a fraction of one. 0: it shares the visible ones."""
     device: str | None = None
-    """Its one GPU, such as `cuda:3`, if the other visible ones belong to other workers."""
+    """The engine's one GPU, such as `cuda:3`, if the other visible ones belong to other workers."""
     node_rank: int = 0
     host_ip: str = LOOPBACK
     """This node's address, for the engine's other nodes."""
     master_addr: str = LOOPBACK
     master_port: int = 0
-    """With `master_addr`, where the nodes meet; 0 if there is only one."""
+    """The port at `master_addr` where the nodes meet; 0 if there is only one."""
 
 
 class Engine(Protocol):

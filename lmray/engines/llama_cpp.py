@@ -25,7 +25,8 @@ _RESERVED_ARGUMENTS = (
 )  # fmt: skip
 """Arguments that the engine sets itself, or that would replace them."""
 _BITS = {"q8_0": 8.5, "q4_k_m": 6.5, "f16": 16, "bf16": 16, "f32": 32}
-"""Per weight. `q4_k_m` mixes types, and takes larger ones for widths that are no multiple of 256."""
+"""The bits per weight of each GGUF type. `q4_k_m` mixes types, and takes larger ones for widths that are no multiple of
+256."""
 _TYPE_BY_DTYPE = {"float32": "f32", "float16": "f16", "bfloat16": "bf16"}
 
 

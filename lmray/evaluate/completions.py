@@ -38,7 +38,7 @@ class CompletionRecord:
     """The generated text, or the most likely choice if nothing was generated."""
     scores: dict[str, float] = field(default_factory=dict)
     log_likelihoods: dict[str, float] = field(default_factory=dict)
-    """Per choice, in nats."""
+    """The log-likelihood of each choice, in nats."""
     images: tuple[str, ...] = ()
     """SHA-256 of each image in any turn of the prompt; see `lmray.evaluate.thumbnails`."""
     judge_replies: tuple[str, ...] = ()

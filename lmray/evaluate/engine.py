@@ -135,8 +135,9 @@ def generate_on_engine(
     threads: int,
     **options: Any,
 ) -> list[list[int]]:
-    """With its first three arguments bound, an `EngineFn`: starts the engine on the model that `load` returns, decodes
-    greedily with the adapter in `adapter_folder`, if there is one, and stops the engine. Raises the engine's errors."""
+    """Starts the engine on the model that `load` returns, decodes greedily with the adapter in `adapter_folder`, if
+    there is one, and stops the engine. Raises the engine's errors. With its first three arguments bound, it is an
+    `EngineFn`."""
     config = config.model_copy(update={"max_adapters": int(adapter_folder is not None)})
     with closing(EngineRunner(config, load, stop_token_ids=stop_token_ids, threads=threads)) as runner:
         runner.select_adapter(HANDLE, adapter_folder)

@@ -62,11 +62,11 @@ class AggregationMode(ABC):
 
     @abstractmethod
     def serialize(self, folder: Path) -> bytes:
-        """At a site: serializes the adapter in `folder`, with PEFT's tensor names."""
+        """Serializes a site's adapter in `folder`, with PEFT's tensor names."""
 
     @abstractmethod
     def make_round_inputs(self, request: TrainRequest, own_adapter: Path | None, scratch: Path) -> dict[str, Any]:
-        """At a site: the local round's arguments other than its steps. `own_adapter`: the adapter that it continues."""
+        """The arguments of a site's local round, other than its steps. `own_adapter`: the adapter that it continues."""
 
     @abstractmethod
     def extract_update(self, upload: SiteUpload) -> dict[str, LowRank]:

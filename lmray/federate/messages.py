@@ -65,8 +65,8 @@ class EvalRequest:
     adapter: bytes
     """The adapter, with PEFT's tensor names. Empty: evaluate the base model."""
     config: Mapping[str, Any]
-    """Its PEFT config."""
+    """The adapter's PEFT config."""
     is_last: bool = False
     """Whether this is the final evaluation, which runs all of the job's tasks, also on the base model."""
     weights: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    """By site, job overrides of the base model's dtype or quantization."""
+    """Job overrides of the base model's dtype or quantization, by site."""

@@ -37,7 +37,7 @@ class SiteState:
     changes: Mapping[str, Any] = field(default_factory=dict)
     """The job overrides that its run started with."""
     plan: Mapping[str, Any] = field(default_factory=dict)
-    """Its current `SitePlan`, as a dict."""
+    """The site's current `SitePlan`, as a dict."""
 
 
 @dataclass(frozen=True)

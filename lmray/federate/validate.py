@@ -67,7 +67,7 @@ def _is_in_range(value: object) -> bool:
 def reject_incompatible(
     mode: AggregationMode, global_adapter: bytes, updates: Sequence[CheckedUpdate]
 ) -> dict[str, str]:
-    """By site, the rejection of each update that cannot be aggregated with the others and `global_adapter`."""
+    """The rejection of each update that cannot be aggregated with the others and `global_adapter`, by site."""
     layers = {update.site: update.layers for update in updates if update.layers and not update.rejection}
     return dict.fromkeys(mode.find_incompatible(global_adapter, layers), PLAN_MISMATCH)
 
@@ -75,7 +75,8 @@ def reject_incompatible(
 def reject_outsized(
     updates: Sequence[CheckedUpdate], previous_norms: Sequence[float], max_ratio: float | None
 ) -> dict[str, str]:
-    """By site, the rejection of each update whose norm exceeds `max_ratio` times the median, with previous norms."""
+    """The rejection, by site, of each update whose norm exceeds `max_ratio` times the median norm. The median includes
+    `previous_norms`."""
     norms = [update.norm for update in updates if not update.rejection] + list(previous_norms)
     if max_ratio is None or len(norms) < 2:
         return {}

@@ -92,7 +92,7 @@ class ExitInfo:
     """A child's exit status and messages."""
 
     code: int = 0
-    """As in `subprocess`: the exit status, or minus the number of the signal that ended the child."""
+    """The exit status, or minus the number of the signal that ended the child, as in `subprocess`."""
     started: Started | None = None
     """The child's message that it has begun resumable work; None if it did not get that far."""
     error_text: str = ""

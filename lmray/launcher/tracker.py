@@ -25,7 +25,7 @@ RETRY_S = 2.0
 STORE_INTERVAL_S = 10.0
 """Interval at which mere progress is written to the store. Any other change is written at once."""
 FINAL_WRITE_S = 30.0
-"""For how long a job that has ended waits for a bucket to take its last record."""
+"""How long a job that has ended waits for a bucket to take its last record."""
 logger = get_logger(__name__)
 Reporter = Callable[[Event], None]
 _REPORTER = ContextVar[Reporter | None]("lmray_job_reporter", default=None)

@@ -66,7 +66,7 @@ class ProgressState:
 
 
 PROGRESS_LISTENER = ContextVar[Callable[[ProgressState], None] | None]("lmray_progress_listener", default=None)
-"""Also gets what the displays that this thread makes show: the job's record."""
+"""A listener that also gets what this thread's displays show, for the job's record."""
 
 
 class EtaEstimator:

@@ -34,21 +34,24 @@ class Architecture:
     liger_kernels: bool = False
     """Training can use Liger's GPU kernels."""
     prefix_sharing: bool = False
-    """Its tokens interact only through the attention mask and `position_ids`, so training can run on a prefix tree."""
+    """Whether the model's tokens interact only through the attention mask and `position_ids`, so training can run on a
+    prefix tree."""
     context_parallel: bool = False
-    """Besides, its layers get positions only as rotary embeddings, so each rank can run them on part of a sequence."""
+    """Whether, in addition to what `prefix_sharing` needs, the layers get positions only as rotary embeddings, so that
+    each rank can run them on part of a sequence."""
     paged_engine: bool = False
     """The native engine runs it with a paged KV cache, instead of the `transformers` forward pass."""
     embeds_images_only: bool = False
-    """Its images change nothing but the decoder's input embeddings, so it is paged if its decoder is."""
+    """Whether the model's images change nothing but the decoder's input embeddings, so it is paged if its decoder
+    is."""
     causal_images: bool = False
-    """Its images change more than that, but not the attention mask."""
+    """Whether the model's images change more than the decoder's input embeddings, but not the attention mask."""
     pruning: bool = False
     """Structured pruning is verified, and may also drop whole layers."""
     hetero_pruning: bool = False
     """A pruned model can be saved with a different MLP width in each layer (`shape: hetero`)."""
     gguf: str | None = None
-    """Its architecture name in GGUF; None if it cannot be exported."""
+    """The model's architecture name in GGUF; None if it cannot be exported."""
     vllm_float16: bool = True
     """False if vLLM 0.35 refuses to run it in float16."""
 

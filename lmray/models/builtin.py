@@ -23,7 +23,7 @@ class BuiltinModel:
 
     @property
     def source(self) -> str:
-        """Its location, as a value for `model.source`."""
+        """The model's location, as a value for `model.source`."""
         return f"pypi:{self.package}=={self.version}/{self.member}"
 
 

@@ -33,7 +33,7 @@ class AdaptedLinear:
     """A linear layer with a LoRA update of rank `r`, or fully trained (`r` is 0)."""
 
     name: str
-    """Its dotted path."""
+    """The layer's dotted path."""
     in_features: int
     out_features: int
     r: int
@@ -41,7 +41,7 @@ class AdaptedLinear:
 
     @property
     def parent(self) -> str:
-        """Its parent module. Layers with the same parent and input size share their input."""
+        """The path of the layer's parent module. Layers with the same parent and input size share their input."""
         return self.name.rpartition(".")[0]
 
 

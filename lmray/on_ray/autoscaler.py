@@ -15,7 +15,7 @@ from lmray.on_ray.cluster_state import is_autoscaled, to_node_spec
 from lmray.scheduling.queue import Cluster, NodeSpec
 
 BOOTSTRAP_CONFIG = Path("~/ray_bootstrap_config.yaml")
-"""On the head of a cluster made by `ray up`."""
+"""The cluster's configuration file, on the head of a cluster made by `ray up`."""
 NAMESPACE_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 
 

@@ -43,7 +43,7 @@ from lmray.scheduling.queue import Cluster, to_request
 
 PROBE_TIMEOUT_S = 5.0
 OBJECT_STORE_BYTES = 256 * 2**20
-"""For a local Ray. Small, because data and checkpoints go through storage."""
+"""The size of the object store of a local Ray. Small, because data and checkpoints go through storage."""
 START_ATTEMPTS = 2
 SIGNAL_POLL_S = 0.2
 RAY_STARTUP_TIMEOUT_S = 30

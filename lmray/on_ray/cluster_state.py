@@ -13,7 +13,8 @@ from lmray.scheduling.queue import NodeSpec, ResourceRequest, parse_request
 
 JOBS_PATH = "/api/jobs/"
 NODES_PATH = "/api/v0/nodes?detail=true&limit=10000&filter_keys=state&filter_predicates=%3D&filter_values=ALIVE"
-"""Without limit and filter Ray returns 100 nodes in arbitrary order, of which most may be dead."""
+"""The query for a cluster's live nodes. Without limit and filter Ray returns 100 nodes in arbitrary order, of which
+most may be dead."""
 ACCELERATOR_PREFIX = "accelerator_type:"
 """Prefix of the resource that marks a node's GPU type."""
 TERMINAL_STATUSES = ("SUCCEEDED", "FAILED", "STOPPED")

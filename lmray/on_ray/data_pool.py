@@ -33,7 +33,8 @@ logger = get_logger(__name__)
 MAX_WORKERS = 32
 """About as many as one driver can supply with shards."""
 SHARDS_PER_WORKER = 10
-"""In one dataset. The driver holds its shards, and workers idle while the last ones finish."""
+"""The number of shards for each worker in one dataset. The driver holds its shards, and workers idle while the last
+ones finish."""
 
 
 @contextmanager

@@ -34,7 +34,7 @@ HEAD_NODE_RESOURCE = "node:__internal_head__"
 NO_PRESTART_OPTIONS: dict[str, Any] = {
     "_system_config": {"enable_worker_prestart": False, "prestart_worker_first_driver": False}
 }
-"""For `ray.init`: workers start on demand only."""
+"""Options of `ray.init` with which workers start on demand only."""
 JOB_API_MODULES = ("JobHead", "NodeHead", "StateHead", "ServeHead")
 """The dashboard's modules that serve jobs, find the job agent, list nodes and logs, and report Ray Serve's status."""
 PACKAGING_LOGGER = "ray._private.runtime_env.packaging"

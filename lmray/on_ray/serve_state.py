@@ -22,9 +22,11 @@ SERVE_PATH = "/api/serve/applications/"
 GATEWAY = "gateway"
 ENGINE = "engine"
 MODELS_KEY = "lmray.models"
-"""In the gateways' `user_config`: each model's name -> its application (None: the gateways') and deployment."""
+"""The key in the gateways' `user_config` that holds each model's name -> its application (None: the gateways') and
+deployment."""
 RECORD_KEY = "endpoint/{}/record"
-"""In the cluster's key-value store from an endpoint's first deployment until it is stopped."""
+"""The key of an endpoint's record, which is in the cluster's key-value store from the first deployment until the
+endpoint is stopped."""
 ALL_INTERFACES = ("0.0.0.0", "::")
 DEFAULT_HTTP = {"host": "127.0.0.1", "port": 8000}
 """Ray Serve's, which its details omit."""
@@ -39,7 +41,7 @@ class DeploymentStatus:
     status: str
     """Ray Serve's, in lower case: `healthy`, `updating`, `upscaling`, `downscaling`, `unhealthy`, `deploy_failed`."""
     replicas: int = 0
-    """Those that serve requests."""
+    """The number of replicas that serve requests."""
     min_replicas: int = 0
     max_replicas: int = 0
     message: str = ""

@@ -55,7 +55,7 @@ def _list_uploaded_files(plugin: Plugin) -> dict[PurePath, Path]:
 
 
 def _make_metadata(plugins: Sequence[Plugin]) -> dict[str, str]:
-    """By path, the files by which Python finds the entry points of `plugins`."""
+    """The files by which Python finds the entry points of `plugins`: the text of each, by its path."""
     texts: dict[str, str] = {}
     for plugin in sorted(plugins, key=lambda plugin: (plugin.group, plugin.name)):
         if plugin.distribution is not None:

@@ -83,7 +83,8 @@ def linear_cross_entropy_per_token(
 def _iterate_chunks(
     hidden_ND: Tensor, weight_VD: Tensor, bias_V: Tensor | None, targets: Sequence[Tensor]
 ) -> Iterator[Chunk]:
-    """Per chunk: its slice, its losses (M,), e - s [i = t] (M, V), and 1 / s (M, 1), which is 0 for ignored rows."""
+    """Yields for each chunk its slice, its losses (M,), e - s [i = t] (M, V), and 1 / s (M, 1), which is 0 for ignored
+    rows."""
     with torch.autocast(hidden_ND.device.type, enabled=False):
         stop = 0
         for targets_M in targets:

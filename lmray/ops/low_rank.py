@@ -154,7 +154,7 @@ class LowRankStack:
         self.a_SIW = like.new_zeros(0, num_inputs, len(sizes) * SLOT_RANK)
         self.b_SRO = like.new_zeros(0, SLOT_RANK, sum(sizes))
         self._is_adapted = [False] * len(sizes)
-        """Per part, whether any adapter targets it."""
+        """A flag for each part: whether any adapter targets it."""
         self.gathers_a = like.device.type != "cpu"
         """Whether A is gathered per row for `bmm`: such long, narrow sums would underutilize a GPU."""
 

@@ -26,7 +26,8 @@ from lmray.ops.prefix_tree import TokenPath
 MIN_LENGTH_RATIO = 0.7
 """An example shorter than this fraction of its group's longest starts a new group."""
 MIN_QUERY_RATIO = 0.5
-"""The same for the numbers of queries under a mask, which are few."""
+"""Under a mask, an example joins a group only if, of its query count and that of the group's longest, the smaller is
+at least this fraction of the larger. Such queries are few."""
 LENGTH_MULTIPLE = 16
 """Group lengths are rounded up to a multiple of this, so that the kernel sees few shapes."""
 MAX_FLOAT32_BACKWARD_TOKENS = 384
@@ -41,9 +42,9 @@ class Padding:
     """The places of some tokens in a padded batch of `num_examples` x `length`."""
 
     tokens_M: torch.Tensor
-    """Their indices among the N."""
+    """The tokens' indices among the N packed tokens."""
     places_M: torch.Tensor
-    """Their indices in the flattened batch."""
+    """The tokens' indices in the flattened padded batch."""
     num_examples: int
     length: int
 
@@ -64,7 +65,7 @@ class LengthGroup:
     """Examples of similar length, batched together."""
 
     queries: Padding
-    """Their own tokens."""
+    """The examples' own tokens."""
     keys: Padding
     """All their tokens, shared prefixes included."""
     mask_B1TT: torch.Tensor | None

@@ -30,7 +30,7 @@ class DecodeGroup:
     rows_n: torch.Tensor
     """Indices of their tokens among the N."""
     table_M: torch.Tensor
-    """Their concatenated block tables, each padded to the longest with its own first block."""
+    """The sequences' concatenated block tables, each padded to the longest with its own first block."""
     mask_n11L: torch.Tensor
     """Additive attention mask: 0 for visible tokens, else -inf."""
 
@@ -41,7 +41,7 @@ class PrefillChunk:
 
     rows: slice
     table_M: torch.Tensor | None
-    """Its block table; None if the sequence starts with this chunk."""
+    """The sequence's block table; None if the sequence starts with this chunk."""
     mask_TL: torch.Tensor | None
     """True for visible tokens; None for ordinary causal attention within the chunk."""
 

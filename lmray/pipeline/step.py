@@ -33,10 +33,10 @@ class ReadyStep:
     tree: Mapping[str, Any]
     """All steps as plain data."""
     config: Config
-    """Its job, promotion or export, with references resolved."""
+    """The step's job, promotion or export, with references resolved."""
     key: str
     earlier: StepRecord | None
-    """Its record from an earlier attempt."""
+    """The step's record from an earlier attempt."""
 
 
 def find_cached_record(step: ReadyStep) -> StepRecord | None:

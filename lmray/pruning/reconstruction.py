@@ -39,7 +39,7 @@ class _Batch:
     pruned_BTE: torch.Tensor
     token_mask_BT: torch.Tensor
     arguments: list[tuple[Any, ...]]
-    """By layer, what the model passes it besides the hidden state: positional and keyword arguments."""
+    """What the model passes to each layer besides the hidden state: positional and keyword arguments."""
 
 
 class _EarlyExitError(Exception):

@@ -60,7 +60,7 @@ class JobKind(NamedTuple):
     list_outputs: Callable[[Any], list[Any]] = _list_run_outputs
     """The run storages and folders that a job resumes from, which `--restart` archives."""
     runs_jobs: bool = False
-    """Its launcher gets `lmray.run` as the argument `run`."""
+    """Whether the kind's launcher gets `lmray.run` as the argument `run`."""
 
 
 _BATCH_INFERENCE = JobKind(

@@ -30,14 +30,14 @@ class IndexedRun:
     name: str
     kind: str
     state: str
-    """As in `RunSummary`."""
+    """The run's state, as in `RunSummary`."""
     time: float
     step: int | None
     artifact: str | None
     metrics: Mapping[str, float]
-    """The finite ones: of its result, else of its last step."""
+    """The run's finite metrics: those of its result, else of its last step."""
     settings: Mapping[str, Any]
-    """Its job, by dotted keys."""
+    """The run's job, by dotted keys."""
     text: str
     """What a search looks at, in lower case."""
 

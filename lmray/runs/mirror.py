@@ -56,7 +56,7 @@ class MirrorIndex:
     attempt: str = ""
     """The last attempt that used the mirror."""
     files: dict[str, list[Any]] = field(default_factory=dict)
-    """By file name: the ETag in the bucket and the stamp of the local file."""
+    """The ETag in the bucket and the stamp of the local file, by file name."""
 
 
 class RunMirror:

@@ -77,7 +77,8 @@ class VersionStats:
         return replace(self, requests=self.requests + 1, log_first_token_s=moments)
 
     def with_failure(self, *, has_started: bool = False) -> VersionStats:
-        """These statistics with one more failed request. `has_started`: it was already counted at its first token."""
+        """A copy of the statistics with one more failed request. `has_started`: it was already counted at its first
+        token."""
         return replace(self, requests=self.requests + (not has_started), errors=self.errors + 1)
 
     def with_lost(self) -> VersionStats:

@@ -7,7 +7,8 @@ import io
 from collections.abc import Iterable
 
 FORMULA_STARTS = ("=", "+", "-", "@", "\uff1d", "\uff0b", "\uff0d", "\uff20")
-"""With their full-width forms, which spreadsheets in East Asian locales accept too."""
+"""The characters that start a formula, with their full-width forms, which spreadsheets in East Asian locales accept
+too."""
 
 
 def format_csv(rows: Iterable[Iterable[object]]) -> str:

@@ -14,7 +14,7 @@ from lmray.config.search import Space
 from lmray.sweep.formatting import format_value
 
 COLORS = {"finished": "#1f4e8c", "stopped": "#9aa5b1", "failed": "#b03a2e", "oom": "#c98a1b", "unfinished": "#c9d0d8"}
-"""By trial state."""
+"""The color of each trial state."""
 BEST_COLOR = "#c8502d"
 WIDTH = 900
 LEFT = 74

@@ -46,13 +46,13 @@ class Trial:
     """For a failed trial, whether a retry would fail again. For a stopped trial, whether a scheduler stopped it;
     earlier releases also stored trials as stopped while they waited for promotion."""
     until: int | None = None
-    """Its latest target step; None for the end of training."""
+    """The trial's latest target step; None for the end of training."""
     losses: Mapping[int, float] = field(default_factory=dict)
     """Held-out losses by step."""
     details: Mapping[str, Any] | None = None
-    """For a finished trial: `kind`, the output folder under that key, `base` and `run_key`."""
+    """The details of a finished trial: `kind`, the output folder under that key, `base` and `run_key`."""
     seed_scores: tuple[float, ...] = ()
-    """For a finalist of `confirm_seeds`, the quality metric with each seed. See `lmray.sweep.uncertainty`."""
+    """The quality metric with each seed, for a finalist of `confirm_seeds`. See `lmray.sweep.uncertainty`."""
     is_tied: bool = False
     """Whether its quality metric does not differ significantly from the leading trial's."""
     interval: tuple[float, float] | None = None

@@ -181,7 +181,7 @@ PROCESSORS = {
 }
 """The families that take images."""
 NEEDS_TORCHVISION = ("mistral3",)
-"""Those whose processor cannot be imported without torchvision."""
+"""The model families whose processor cannot be imported without torchvision."""
 
 
 def tiny_family_folder(folder: Path, family: str, *, seed: int = 0) -> Path:

@@ -1,4 +1,4 @@
-"""After the last step: saves the trained model, then evaluates it and its base model. Runs on rank 0 only."""
+"""Saves the trained model after the last step, then evaluates it and its base model. Runs on rank 0 only."""
 
 from __future__ import annotations
 

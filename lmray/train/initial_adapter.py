@@ -12,7 +12,8 @@ from lmray.storage.store import open_store
 
 FIELD = "adapter.init_from"
 SCALE_FIELDS = ("r", "lora_alpha", "use_rslora", "use_dora", "rank_pattern", "alpha_pattern")
-"""They must be equal, or the same weights would be another function. Other differences show in the tensors' shapes."""
+"""Fields of the PEFT config that must be equal, or the same weights would be another function. Other differences show
+in the tensors' shapes."""
 
 
 def find_initial_adapter(job: TrainJob) -> Artifact | None:

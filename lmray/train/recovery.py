@@ -1,4 +1,4 @@
-"""From the dense model to the pruned one that a run then trains: masks, slicing and reconstruction. Runs on every rank.
+"""Prunes the dense model into the one that a run then trains: masks, slicing and reconstruction. Runs on every rank.
 
 The pruned model is the base model of the recovery, and stays in the run folder as `pruned/`, because the checkpoints
 hold only what is trained on top of it. Until it is there, `search/` has the state of a mask search on frozen weights.

@@ -1,4 +1,4 @@
-"""After the last step: the forward passes of a sharded model's evaluation, on all ranks together.
+"""The forward passes of a sharded model's evaluation after the last step, on all ranks together.
 
 Losses and log-likelihoods go into the targets' result caches, where rank 0 finds them when it scores the tasks. For the
 best step and for the base model, the trained weights are overwritten in place: the result is saved by then.

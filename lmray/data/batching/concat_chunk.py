@@ -33,7 +33,7 @@ class ChunkedDataset(LazySequence[tuple[TokenizedExample, ...]]):
         stats = np.array([_count_tokens(self._build_sequence(index)) for index in range(count)], dtype=np.int64)
         self._chunk_indices = np.flatnonzero(stats[:, 2]).tolist()
         self.sizes, self.lengths, self.supervised = stats[self._chunk_indices].T
-        """Per sequence: number of examples, of tokens and of supervised tokens."""
+        """The number of examples, of tokens and of supervised tokens in each sequence."""
 
     def __len__(self) -> int:
         return len(self._chunk_indices)

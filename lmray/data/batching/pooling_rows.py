@@ -51,7 +51,7 @@ class PoolingDataset(PackedDataset):
         self._draw = 0
 
     def redraw(self, number: int) -> PoolingDataset:
-        """These rows with other positives for texts with a class; the same for the same `number`."""
+        """A copy of the dataset with other positives for texts with a class; the same for the same `number`."""
         changed = copy(self)
         changed._draw = number
         return changed

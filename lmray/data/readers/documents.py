@@ -131,7 +131,7 @@ def _name_cells(header: str, row: str) -> str:
 
 
 def _clean(text: str) -> str:
-    """Without embedded data, trailing spaces, runs of blank lines, and the lone surrogates of some PDF fonts."""
+    """`text` without embedded data, trailing spaces, runs of blank lines, and the lone surrogates of some PDF fonts."""
     lines = (line.rstrip() for line in text.encode("utf-8", "replace").decode().splitlines())
     text, num_embedded = _EMBEDDED.subn("", "\n".join(lines))
     return re.sub(r"\n{3,}", "\n\n", _EMPTY_PICTURE.sub("", text) if num_embedded else text)

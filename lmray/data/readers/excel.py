@@ -74,7 +74,7 @@ class _Layout:
     hidden_rows: set[int] = field(default_factory=set)
     hidden_columns: set[int] = field(default_factory=set)
     last_rows: dict[tuple[int, int], int] = field(default_factory=dict)
-    """By the row and column of the first of some merged cells, their last row."""
+    """The last row of each range of merged cells, by the row and column of its first cell."""
 
 
 def _read_layout(sheet: Any) -> _Layout:

@@ -37,7 +37,7 @@ class LlamaServer:
     process: ServerProcess
     client: ServerClient
     adapters: tuple[Path, ...]
-    """Its GGUF adapters; their indices are their ids."""
+    """The server's GGUF adapters; their indices are their ids."""
 
     async def close(self) -> None:
         try:

@@ -282,7 +282,8 @@ def compute_logprobs(logits_TV: torch.Tensor, token_ids: Sequence[int], num_top:
 
 
 def _tabulate_logprobs(logits_NV: torch.Tensor, ids_N: torch.Tensor, num_top: int) -> torch.Tensor:
-    """For each row, in float64: the log-probability of its token, then id and log-probability of each top token."""
+    """A float64 table with a row for each of `ids_N`: that token's log-probability, then id and log-probability of each
+    top token."""
     logprobs_NV = logits_NV.float().log_softmax(-1)
     chosen_N1 = logprobs_NV.gather(1, ids_N[:, None]).double()
     if not num_top:

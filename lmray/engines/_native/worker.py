@@ -115,7 +115,7 @@ class NativeEngine:
             self._calls.discard(future)
 
     def _fail(self, error: LmrayError) -> None:
-        """On the loop: fail all pending streams and calls. The first error wins."""
+        """Fail all pending streams and calls. Runs on the event loop. The first error wins."""
         self._error = self._error or error
         for stream in self._streams.values():
             stream.put_nowait(self._error)
@@ -128,7 +128,7 @@ class NativeEngine:
                 stream.put_nowait(output)
 
     def _post(self, callback: Callable[..., None], *args: Any) -> None:
-        """From the worker: schedule `callback(*args)` on the loop, unless the loop is closed."""
+        """Schedule `callback(*args)` on the event loop from the worker, unless the loop is closed."""
         if self._loop is not None and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(callback, *args)
 

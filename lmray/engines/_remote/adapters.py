@@ -30,8 +30,8 @@ def check_applied(adapter: AdapterFolder, model: Any) -> None:
 
 
 def check_named(adapter: AdapterFolder, folder: Path, model: Any) -> None:
-    """For an adapter that a server of any kind has loaded by itself from a copy of `folder`: raise ArtifactError if its
-    keys do not name the model's modules, and warn about parts that depend on the server's settings."""
+    """Check an adapter that a server of any kind has loaded by itself from a copy of `folder`: raise ArtifactError if
+    its keys do not name the model's modules, and warn about parts that depend on the server's settings."""
     if adapter.path != folder:
         found = "has the keys of a text-only model, which a server that runs the multimodal class ignores"
         raise ArtifactError(str(folder), found, hint="remove `engine.adapters`, so that a converted copy is loaded")

@@ -27,7 +27,8 @@ _SEPARATOR_SPACE = {
     "item_separator": r",[ \n\t]{0,20}",
     "key_separator": r":[ \n\t]{0,20}",
 }
-"""In place of `FLEXIBLE_SPACE`, whose pattern llguidance 1.7, which vLLM pins, repeats without end."""
+"""The whitespace options of a JSON grammar that replace `FLEXIBLE_SPACE`, whose pattern llguidance 1.7, which vLLM
+pins, repeats without end."""
 _REASONS: dict[str, FinishReason] = {"stop": "stop", "length": "length"}
 
 

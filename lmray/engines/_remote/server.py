@@ -27,7 +27,7 @@ class ServerAddress:
     """A server's address and connection settings."""
 
     url: str
-    """Without `/v1`."""
+    """The server's base URL, without `/v1`."""
     api_key: str | None = None
     connect_timeout_s: float = 10.0
     read_timeout_s: float = 300.0

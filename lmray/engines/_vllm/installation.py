@@ -37,7 +37,7 @@ runpy.run_module("vllm.entrypoints.cli.main", run_name="__main__")
 """
 """`python -m vllm.entrypoints.cli.main`, which by itself fails without a distribution named `vllm`."""
 _UNINHERITED_VARIABLES = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV", "VLLM_API_KEY")
-"""They would leak this environment's packages into the server's, or make it ask for a key."""
+"""Variables that would leak this environment's packages into the server's, or make the server ask for a key."""
 logger = get_logger(__name__)
 
 

@@ -201,11 +201,11 @@ class PublicModel:
     """Public identity of a model, without local paths."""
 
     id: str | None = None
-    """Its Hub id, if any."""
+    """The model's Hub id, if any."""
     source: str | None = None
     """A source that lmray resolves on any machine: a built-in name or a Hub id."""
     modification: str | None = None
-    """Its difference from the model that `id` names."""
+    """How the model differs from the one that `id` names."""
     license: str | None = None
     """The Hub's license identifier, if known."""
 

@@ -50,7 +50,7 @@ def find_quantizer() -> str:
 
 
 def list_input_widths(model: Any, *, where: str) -> set[int]:
-    """Those of the layers to quantize. Raises ConfigError for a model that the format cannot hold here."""
+    """The input widths of the layers to quantize. Raises ConfigError for a model that the format cannot hold here."""
     layers = list_quantized_layers(model, get_embedding_ids(model)).values()
     for applies, what in (
         (get_model_kind(model.config).takes_images, "a vision tower"),

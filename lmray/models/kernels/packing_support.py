@@ -26,7 +26,7 @@ from lmray.models.transformers_internals import is_flash_attention_requested
 
 FLASH = "flash_attention_2"
 INSTALL_FLASH = "pip install flash-attn --no-build-isolation"
-"""It must be built against the installed PyTorch."""
+"""The command that installs flash-attn, which must be built against the installed PyTorch."""
 PADDING_FREE = (*PACKED_ATTENTION, FLASH)
 """The implementations that take a micro-batch as one packed sequence."""
 MAX_FLASH_HEAD_DIM = 256

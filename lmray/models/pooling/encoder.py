@@ -23,7 +23,7 @@ class EncodedInput(NamedTuple):
     first_length: int
     """The tokens of type 0; the others belong to the second text of a pair."""
     full_length: int
-    """Its length before it was cut."""
+    """The input's length before it was cut."""
 
 
 @dataclass(frozen=True)

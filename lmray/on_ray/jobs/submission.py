@@ -182,7 +182,7 @@ def list_jobs(address: str | None = None) -> list[JobDetails]:
 
 
 def fetch_records(jobs: Iterable[JobDetails], address: str | None = None) -> dict[str, JobRecord]:
-    """By id, the records that the cluster has of `jobs`. Each takes a request."""
+    """The records that the cluster has of `jobs`, by id. Each takes a request."""
     with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as pool:
         return {record.id: record for record in pool.map(partial(_fetch_record, connect(address)), jobs) if record}
 

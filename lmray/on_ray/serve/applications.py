@@ -133,7 +133,7 @@ def remove_endpoint(record: EndpointRecord) -> None:
     """Drains and deletes the applications of `record`, then the record itself."""
 
     def list_own() -> list[str]:
-        """With those that an update has removed and that still drain."""
+        """The names of the endpoint's applications, including those that an update has removed and that still drain."""
         names = ray_serve.status().applications
         return [name for name in names if name in record.applications or name.startswith(f"{record.name}:")]
 

@@ -96,7 +96,8 @@ def _bind_gateways(
 
 
 def _place_gateways(job: ServeJob) -> dict[str, Any]:
-    """By default a gateway reserves no core, which would cost a small machine a replica."""
+    """The actor options that place the gateways. By default a gateway reserves no core, which would cost a small
+    machine a replica."""
     gateways = job.http.gateways
     if gateways.selects_nodes:
         return to_options(to_gateway_needs(job)) | {"num_cpus": gateways.cpus_per_replica}

@@ -45,7 +45,7 @@ logging.getLogger("ray.serve").setLevel(logging.WARNING)
 
 
 def inspect_ray_serve() -> dict[str, Any]:
-    """Its details, once another endpoint has finished stopping it; empty if it is not running."""
+    """Ray Serve's details, once another endpoint has finished stopping it; empty if it is not running."""
     with _lock():
         return private.read_serve_details()
 

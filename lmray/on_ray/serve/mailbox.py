@@ -23,7 +23,7 @@ class DriverCommand:
     action: Literal["update", "stop", "ping"]
     """`ping` is answered once the endpoint is ready."""
     job: str = ""
-    """For `update`: the text of a job file."""
+    """The text of a job file, if the command is `update`."""
     actor: str = field(default_factory=get_default_actor)
     sender: str = field(default_factory=get_driver_id)
     time: float = field(default_factory=time.time)

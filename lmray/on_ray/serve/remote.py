@@ -138,7 +138,7 @@ def _ends_soon(run: Run) -> bool:
 
 
 def _submit_control_job(client: JobSubmissionClient, action: str, name: str, job: ServeJob | None) -> Run:
-    """It requests no resources, and does not wait in the queue."""
+    """Submits a job for `action` on the endpoint `name`. It requests no resources, and does not wait in the queue."""
     run_id = f"endpoints-{action}-{secrets.token_hex(5)}"
     command = ["python", "-m", control.__name__, action, name]
     metadata = {"lmray.kind": f"endpoints {action}", "lmray.name": name, **ResourceRequest().to_metadata()}

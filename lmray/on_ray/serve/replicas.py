@@ -184,7 +184,8 @@ def _connect_engines(engines: DeploymentHandle | str) -> RoutedReplicas:
 
 
 def _check_keys_files(plan: ServePlan) -> None:
-    """Without the files a gateway would go on accepting keys that were revoked."""
+    """Raises ConfigError if this node cannot read a keys file: without it, a gateway would go on accepting keys that
+    were revoked."""
     for keys in (plan.keys, plan.admin_keys):
         if isinstance(keys, FileKeys) and not os.access(keys.path, os.R_OK):
             hint = "put it at this path on every node that `http.gateways` selects"

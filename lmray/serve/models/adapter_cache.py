@@ -247,7 +247,7 @@ class AdapterCache:
                 self._start_unload(other)
 
     def _on_release(self, entry: _Entry) -> None:
-        """After a lease, pin or load ends: unloads the entry if requested, and wakes the waiters."""
+        """Unloads the entry if requested, and wakes the waiters. Called after a lease, pin or load ends."""
         if entry.unload_requested and entry.state == "ready" and not entry.leases:
             self._start_unload(entry)
         self._notify()

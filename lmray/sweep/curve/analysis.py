@@ -26,7 +26,7 @@ from lmray.tasks.base import ScoredExample, Task
 class LearningCurve:
     job: SweepJob
     trials: Sequence[Sequence[Trial]]
-    """By seed, then by size."""
+    """The curve's trials, by seed, then by size."""
     sizes: Sequence[float]
     """Training examples at each size: the mean over seeds."""
     num_eval_examples: int

@@ -47,7 +47,7 @@ class CurveFit:
 
     points: tuple[Interval, ...]
     changes: tuple[Interval, ...]
-    """From each size to the next, paired."""
+    """The change of the metric from each size to the next, paired."""
     verdict: Verdict
     forecast: Interval | None
     """The change from one more doubling; only if the verdict is `improving`."""

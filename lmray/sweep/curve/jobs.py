@@ -22,7 +22,7 @@ from lmray.train.planning.prepare import prepare_training
 
 MIN_TRAIN_EXAMPLES = 32
 MIN_EVAL_EXAMPLES = 10
-"""With fewer, a percentile bootstrap covers far less than it claims."""
+"""The minimum number of held-out examples. With fewer, a percentile bootstrap covers far less than it claims."""
 
 
 def make_curve_sweep(

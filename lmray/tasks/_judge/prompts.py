@@ -65,7 +65,7 @@ def parse_verdict(reply: str, *, is_pairwise: bool) -> str | None:
 
 
 def escape_control_tokens(text: str) -> str:
-    """For a server whose tokenizer is unknown: breaks up whatever could be a special token, such as `<|im_end|>`."""
+    """Breaks up whatever could be a special token, such as `<|im_end|>`, for a server whose tokenizer is unknown."""
     return _CONTROL_TOKEN.sub(ZERO_WIDTH_SPACE, text)
 
 

@@ -48,12 +48,12 @@ class Judgment:
 
     where: str
     score: float | None
-    """From 0 to 1: the scaled rating, or the mean over both orders of 1 for a win and 0.5 for a tie."""
+    """The score, from 0 to 1: the scaled rating, or the mean over both orders of 1 for a win and 0.5 for a tie."""
     failure: str | None = None
     """Why there is no score."""
     verdicts: tuple[str | None, ...] = ()
     replies: tuple[str, ...] = ()
-    """Per prompt, like `verdicts`: the judge's text, or an error message."""
+    """The judge's text or an error message for each prompt, in the order of `verdicts`."""
 
     @property
     def is_consistent(self) -> bool | None:

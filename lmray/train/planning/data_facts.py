@@ -279,7 +279,7 @@ def describe_unread(findings: dict[str, Any]) -> list[str]:
 
 
 def find_unused_columns(job: TrainJob, findings: dict[str, Any]) -> dict[str, list[str]]:
-    """By source, the columns that no mapping, task or reward of `job` reads."""
+    """The columns that no mapping, task or reward of `job` reads, by source."""
     rewards = job.method.rollout_config.rewards if job.method.rollout_config else ()
     if any(reward.name == "python" for reward in rewards):  # it receives all columns
         return {}

@@ -76,7 +76,10 @@ def _describe_split(examples: TokenTable) -> dict[str, Any]:
 
 
 def make_histogram(lengths: Sequence[int] | np.ndarray) -> dict[str, list[int]]:
-    """At most NUM_BINS equal bins; `counts[i]` is the number of `lengths` in `[edges[i], edges[i + 1])`."""
+    """A histogram of at most NUM_BINS equal bins.
+
+    `counts[i]` is the number of `lengths` in `[edges[i], edges[i + 1])`.
+    """
     low = int(np.min(lengths))
     high = int(np.max(lengths))
     width = max(1, -(-(high - low + 1) // NUM_BINS))
