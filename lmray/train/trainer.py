@@ -55,7 +55,7 @@ from lmray.train.record import EXAMPLE_LOSSES
 class Trainer:
     """Trains the policy of `collator`, resuming from the run's last checkpoint if there is one.
 
-    After step `until`, training stops as if it had been asked to. If the model is a pruned one, the run's first
+    After step `until`, training stops as if it had been asked to. If the model was made smaller, the run's first
     `num_dense_steps` steps trained the dense model that it was made from.
     """
 
@@ -319,7 +319,7 @@ class Trainer:
             for callback in self.callbacks:
                 callback.on_evaluate(self.state, metrics, self.control)
 
-        # After `on_evaluate`, in which early stopping may have made this step the last.
+        # After `on_evaluate`, in which a callback may have made this step the last.
         self.final_loss = metrics.get("eval.loss") if self.is_done else None
         self.final_losses = self._example_losses if self.final_loss is not None else None
 
@@ -330,7 +330,7 @@ class Trainer:
         if force_save or self.is_done or self.control.should_save or self._is_save_due(step):
             self._save()
         else:
-            self._writer.poll()  # raises if a commit has failed in the background
+            self._writer.poll()  # raises if a commit has failed on its thread
 
     def _save_example_losses(self) -> None:
         """Writes the last evaluation's loss per example on rank 0, if this step is the run's result so far."""
