@@ -1,7 +1,7 @@
 """Deprecated names: an import hook that serves the old names in `renamed.json`, with a DeprecationWarning.
 
-The table has three parts: `modules` (old module -> new), `names` (old module -> old name -> `module:name`) and
-`members` (module -> class -> old attribute -> new).
+The table has four parts: `modules` (old module -> new), `names` (old module -> old name -> `module:name`), `members`
+(module -> class -> old attribute -> new) and `keywords` (the same for the arguments of a constructor).
 """
 
 from __future__ import annotations
@@ -9,14 +9,11 @@ from __future__ import annotations
 import json
 import os
 import warnings
-from collections.abc import Callable
 from functools import cache, wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
-from typing import Any, TypeVar
-
-_Class = TypeVar("_Class", bound=type)
+from typing import Any
 
 
 @cache
@@ -27,27 +24,6 @@ def read_table() -> dict[str, dict[str, Any]]:
 
 def _warn(old: str, new: str) -> None:
     warnings.warn(f"{old} was renamed to {new}", DeprecationWarning, stacklevel=3)
-
-
-def accept_old_keyword(old: str, *, new: str) -> Callable[[_Class], _Class]:
-    """A class decorator that lets the constructor take the argument `new` under its old name too, which the table
-    cannot express."""
-
-    def decorate(cls: Any) -> Any:
-        original_init = cls.__init__
-
-        @wraps(original_init)
-        def init(self: Any, *args: Any, **keywords: Any) -> None:
-            if old in keywords:
-                _warn(f"{cls.__name__}({old}=)", new)
-                # The old name wins, because `dataclasses.replace` passes the previous value under the new one.
-                keywords[new] = keywords.pop(old)
-            original_init(self, *args, **keywords)
-
-        cls.__init__ = init
-        return cls
-
-    return decorate
 
 
 class Finder:
@@ -65,7 +41,9 @@ class Finder:
         if child == "__main__" and parent in table["modules"]:
             return ModuleSpec(name, _MainLoader(table["modules"][parent]))  # type: ignore[arg-type]
 
-        spec = PathFinder.find_spec(name, path) if name in table["names"] or name in table["members"] else None
+        if not any(name in table[part] for part in ("names", "members", "keywords")):
+            return None
+        spec = PathFinder.find_spec(name, path)
         if spec is not None and isinstance(spec.loader, SourceFileLoader):
             spec.loader = _AliasLoader(name, spec.loader.path)
         return spec
@@ -111,6 +89,8 @@ class _AliasLoader(SourceFileLoader):
         for name, members in read_table()["members"].get(module.__name__, {}).items():
             if name in vars(module):
                 _add_old_members(vars(module)[name], members)
+        for name, keywords in read_table()["keywords"].get(module.__name__, {}).items():
+            _add_old_keywords(vars(module)[name], keywords)
 
 
 def _add_old_names(module: ModuleType, successor: str | None = None) -> None:
@@ -160,3 +140,18 @@ def _add_old_members(cls: Any, members: dict[str, str]) -> None:
         setattr(cls, old, _OldMember(f"{cls.__name__}.{old}", new))
     if "__init_subclass__" not in vars(cls):
         cls.__init_subclass__ = classmethod(forward_overrides)
+
+
+def _add_old_keywords(cls: Any, keywords: dict[str, str]) -> None:
+    """Lets the constructor take its renamed arguments under their old names too."""
+    original_init = cls.__init__
+
+    @wraps(original_init)
+    def init(self: Any, *args: Any, **given: Any) -> None:
+        for old in keywords.keys() & given.keys():
+            _warn(f"{cls.__name__}({old}=)", keywords[old])
+            # The old name wins, because `dataclasses.replace` passes the previous value under the new one.
+            given[keywords[old]] = given.pop(old)
+        original_init(self, *args, **given)
+
+    cls.__init__ = init

@@ -12,8 +12,6 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-from lmray.deprecations import accept_old_keyword
-
 PREFIX = "lmray."
 """The start of lmray's keys in the metadata of a Ray submission."""
 SHARED = "shared"
@@ -39,7 +37,6 @@ SHARED_VARIABLE = "LMRAY_SHARED_MACHINE"
 endpoints, and runs in its driver, without Ray workers."""
 
 
-@accept_old_keyword("most", new="max_workers")
 @dataclass(frozen=True)
 class ResourceRequest:
     """A job's resource request. `cpus`, `gpus` and `memory_bytes` are per worker."""
