@@ -365,7 +365,7 @@ time.sleep(600)
 
 
 def test_growing_log_is_truncated_to_its_tail(tmp_path, monkeypatch):
-    changes = {"POLL_S = 60.0": "POLL_S = 0.01", "4_000_000, 100_000": "2000, 500"}
+    changes = {"POLL_S = 60.0": "POLL_S = 0.01", "= 4_000_000": "= 2000", "= 100_000": "= 500"}
     monkeypatch.setattr(watchdog_process, "WATCHDOG", shorten_watchdog(tmp_path, changes))
     os.mkfifo(tmp_path / "go")
     process = ServerProcess([sys.executable, "-c", TALKATIVE, str(tmp_path / "go")], os.environ, name="test")
