@@ -45,8 +45,10 @@ class FileStore:
 
     def link(self, key: str, file: Path) -> None:
         """Like `put`, for a file that is never edited in place; see `link_or_copy`."""
-        (self.root / key).parent.mkdir(parents=True, exist_ok=True)
-        self._put_file(self.root / key, file, link_or_copy)
+        path = self.root / key
+        path.parent.mkdir(parents=True, exist_ok=True)
+        remove_abandoned(path.parent)
+        self._put_file(path, file, link_or_copy)
 
     def _put_file(self, path: Path, content: Path, copy: Callable[[Path, Path], object]) -> None:
         temporary = make_temporary_path(path)
