@@ -80,11 +80,12 @@ ATP = {"name": "atp", "remaining": 0.7, "search_fraction": 0.2, "multiple_of": 1
 
 
 @pytest.mark.parametrize(
-    ("step", "look"), [(1, 3), *(pytest.param(*one, marks=pytest.mark.slow) for one in ((2, 4), (3, 7), (4, 2)))]
+    ("search", "step", "look"),
+    [("first", 1, 3), *(pytest.param("joint", *one, marks=pytest.mark.slow) for one in ((2, 4), (3, 7), (4, 2)))],
 )
-def test_aborted_step_restores_the_masks(job, poll_everywhere, tmp_path, step, look):
-    """Some abort points are within the mask search; step 4 freezes the masks."""
-    straight, broken = (job(name, method=ATP) for name in ("straight", "broken"))
+def test_aborted_step_restores_the_masks(job, poll_everywhere, tmp_path, search, step, look):
+    """Some abort points are within the mask search. A joint one runs in every step, until step 4 freezes the masks."""
+    straight, broken = (job(name, method=ATP | {"search": search}) for name in ("straight", "broken"))
     run_here(straight, tmp_path / "scratch")
     HEARTBEAT.step = 0
     assert run(broken, tmp_path, stop=stop_within_step(step, look)).status == "stopped"

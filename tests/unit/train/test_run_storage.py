@@ -93,7 +93,9 @@ def test_a_kill_at_any_request_loses_nothing_and_leaves_nothing(
         return job(tiny_model, data, f"{bucket}/{name}", **changes, resources={"async_checkpoints": False})
 
     def left(one: TrainJob) -> list[str]:
-        return [key for key in open_store(one.storage).sizes("") if "/versions/" not in key]
+        """Without the audit log, whose entry is written after its change: a kill between the two leaves none."""
+        keys = open_store(one.storage).sizes("")
+        return [key for key in keys if "/versions/" not in key and not key.startswith("audit/")]
 
     whole = make("whole")
     asked = requests(monkeypatch, lambda: run_here(whole, machine("whole")))
