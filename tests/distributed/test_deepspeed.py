@@ -182,23 +182,25 @@ def test_every_stage_with_every_adapter_and_world_size(tiny_model, alone, tmp_pa
         assert_same(found, alone, first=SAVED_AT)
 
 
-def accelerators(rank: int, folder: Path, model: Path) -> tuple[list[str], float]:
-    """DeepSpeed's accelerator before and after a model is parallelized, and the timeout in seconds of a process group
-    that the engine created."""
+def accelerators(rank: int, folder: Path, model: Path) -> tuple[list[str], list[float]]:
+    """DeepSpeed's accelerator before and after a model is parallelized, and the timeouts in seconds of the default
+    process group and of one that the engine created."""
     os.environ["DS_ACCELERATOR"] = "cuda"
     from deepspeed.accelerator import get_accelerator  # noqa: PLC0415
 
     before = get_accelerator().device_name()
     with torchrun_context(folder, step_timeout_s=5000.0):
         engine: Any = placed(Deepspeed(stage=2), model, "lora").optimizer
-        options = engine.dp_process_group._get_backend(torch.device("cpu")).options
-    return [before, get_accelerator().device_name()], options._timeout.total_seconds()
+        process_groups = (torch.distributed.group.WORLD, engine.dp_process_group)
+        timeouts = [one._get_backend(torch.device("cpu")).options._timeout.total_seconds() for one in process_groups]
+    return [before, get_accelerator().device_name()], timeouts
 
 
 def test_device_and_group_timeout_apply_after_an_earlier_deepspeed_import(tiny_model, tmp_path):
-    ((devices, timeout_s),) = run_ranks(1, accelerators, tmp_path, tiny_model)
+    ((devices, (default_s, engine_s)),) = run_ranks(1, accelerators, tmp_path, tiny_model)
     assert devices == ["cuda", "cpu"]
-    assert timeout_s == 5060.0
+    assert engine_s == default_s
+    assert round(default_s) == 5060, "PyTorch 2.16 stores it as 5059.999"
 
 
 @pytest.fixture
