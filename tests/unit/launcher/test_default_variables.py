@@ -1,4 +1,4 @@
-"""The processes that lmray starts wait passively in OpenMP, unless the user has chosen otherwise."""
+"""The processes that lmray starts wait passively in OpenMP and send no telemetry, unless the user has chosen so."""
 
 from __future__ import annotations
 
@@ -32,3 +32,20 @@ def test_the_policy_is_set_before_torch_is_imported(start, expected):
 
 def test_a_child_of_a_users_program_has_it_too(expected):
     assert call_in_subprocess(os.getenv, POLICY) == expected
+
+
+ASK_MLFLOW = """
+import os
+os.environ.clear()  # MLflow keeps quiet by itself under pytest and in CI
+os.environ["HOME"] = {home!r}
+import lmray.on_ray
+from mlflow.telemetry import get_telemetry_client
+print(get_telemetry_client())
+"""
+
+
+@pytest.mark.slow  # MLflow takes seconds to import
+def test_mlflow_has_no_telemetry_client(tmp_path):
+    """A client contacts its host with the first event, and an import is none."""
+    done = python(ASK_MLFLOW.format(home=str(tmp_path)))
+    assert done.stdout.split() == ["None"], done.stderr
