@@ -27,7 +27,8 @@ from lmray.train.program import train
 from tests.support.pictures import disable_plots
 
 _PROCESSES = get_context("forkserver")
-_PROCESSES.set_forkserver_preload(["lmray.train.program", "lmray.train.group"])
+# DeepSpeed imports MLflow, which is most of the time that a new rank needs to import DeepSpeed.
+_PROCESSES.set_forkserver_preload(["lmray.train.program", "lmray.train.group", "mlflow"])
 
 
 class RankDiedError(Exception):
