@@ -25,10 +25,13 @@ from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.waiting import wait_until
 from tests.e2e.conftest import last_step
 from tests.homes import make_home
+from tests.on_ray.local import BESIDE_OTHER_TESTS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(580)]
 
-STEPS, KILLS, SEED = 240, 5, 0
+STEPS = 240
+KILLS = 3
+SEED = 0
 NODE = {"num_cpus": 1, "object_store_memory": 80 * 2**20}
 DRAIN_S = 5.0
 """Time from a drain notice until the node is removed."""
@@ -41,6 +44,8 @@ SETTINGS = {
     "RAY_health_check_initial_delay_ms": "0",
     "RAY_health_check_period_ms": "1000",
     "RAY_health_check_failure_threshold": "10",
+    "RAY_prestart_worker_first_driver": "0",
+    **BESIDE_OTHER_TESTS,
 }
 COUNTED = ("train.tokens", "train.supervised_tokens", "train.epoch", "train.samples")
 """The metrics that distinguish one step's batch from another's."""

@@ -137,20 +137,11 @@ def test_killed_worker_resumes_with_the_local_loss_curve(
     assert train(remote, progress=False).status == "already-done"
 
 
+# Each strategy and each adapter once: tests/distributed has all their pairs, on ranks that start in no time.
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "adapter", "killed"),
-    [
-        ("ddp", "lora", True),
-        ("ddp", "full", False),
-        ("ddp", "qlora", False),
-        ("fsdp2", "lora", True),
-        ("fsdp2", "full", False),
-        ("zero 1", "full", False),
-        ("zero 2", "lora", False),
-        ("zero 3", "lora", False),
-        ("zero 3", "full", False),
-    ],
+    [("ddp", "qlora", True), ("fsdp2", "full", True), ("zero 2", "lora", False), ("zero 3", "full", False)],
 )
 def test_two_workers_match_one_even_if_one_is_killed(ray_cluster, job, train_and, tmp_path, strategy, adapter, killed):
     steps = 12 if killed else 4
@@ -219,9 +210,8 @@ def test_hung_worker_restarts_and_a_repeated_hang_raises(ray_cluster, job, tmp_p
     assert [event["step"] for event in events if event.get("replayed")] == [5, 6]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("workers", [1, 4])
-@pytest.mark.parametrize(("strategy", "adapter"), [("fsdp2", "lora"), ("zero 3", "full")])
+@pytest.mark.slow  # tests/distributed resumes each strategy at both sizes
+@pytest.mark.parametrize(("strategy", "adapter", "workers"), [("fsdp2", "lora", 4), ("zero 3", "full", 1)])
 def test_checkpoint_of_two_workers_resumes_on_one_and_on_four(
     ray_cluster, job, train_and, tmp_path, strategy, adapter, workers
 ):
