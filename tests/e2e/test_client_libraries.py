@@ -23,6 +23,7 @@ from lmray.models.loading.source import find_model
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.listening import listening
 from lmray.testing.tiny import CHATML, tiny_model_folder
+from tests.e2e.conftest import ROOT
 from tests.homes import make_home
 from tests.pooling_models import TEXTS, load_theirs
 from tests.unit.serve.servers import EngineBackend
@@ -44,10 +45,13 @@ def python(tmp_path_factory) -> Path:
     place = tmp_path_factory.mktemp("clients") / "environment"
     python = place / "bin" / "python"
     subprocess.run([sys.executable, "-m", "venv", str(place)], check=True, capture_output=True, timeout=INSTALL_S)
-    install = [str(python), "-m", "pip", "install", "--quiet", *CLIENTS]
-    ended = subprocess.run(install, capture_output=True, text=True, timeout=INSTALL_S, check=False)
-    if ended.returncode:
-        pytest.skip(f"{', '.join(CLIENTS)} cannot be installed: {ended.stderr.strip()[-300:]}")
+
+    # pip would take three minutes, most of them to compile modules that no test imports.
+    env = os.environ | {"PATH": f"{python.parent}{os.pathsep}{os.environ['PATH']}"}
+    for words in (["-m", "pip", "install", "uv"], [ROOT / ".ci" / "uv.py", "install", *CLIENTS]):
+        ended = subprocess.run([python, *words], env=env, capture_output=True, text=True, timeout=INSTALL_S)
+        if ended.returncode:
+            pytest.skip(f"{', '.join(CLIENTS)} cannot be installed: {ended.stderr.strip()[-300:]}")
     return python
 
 
