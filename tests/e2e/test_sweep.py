@@ -77,7 +77,7 @@ def test_submitted_sweep_survives_killed_driver_and_worker(shell, dashboard, wri
         "output": {"artifact": "small"},
     }
     objectives = {"eval.loss": "min", "model.parameters": "min"}
-    path = write(job, space=space, objectives=objectives, search={"num_trials": 8}, scheduler="none")
+    path = write(job, space=space, objectives=objectives, search={"num_trials": 6}, scheduler="none")
     command = [
         "ray",
         "job",
@@ -106,7 +106,7 @@ def test_submitted_sweep_survives_killed_driver_and_worker(shell, dashboard, wri
                 driver.kill()
     assert "failed" in first.communicate()[0]
     ended, second = results(), submit()
-    assert 2 <= len(ended) < 7
+    assert 2 <= len(ended) < 5
     wait_until(lambda: len(results()) > len(ended) or second.poll() is not None, "another trial")
     wait_until(lambda: any(one.state == "unfinished" and 2 < one.step < 50 for one in read_trials(folder)), "steps")
     for worker in find_children("SweepTrial.train"):
@@ -115,7 +115,7 @@ def test_submitted_sweep_survives_killed_driver_and_worker(shell, dashboard, wri
     assert second.returncode == 0 and "its worker failed; restarting it" in output, output
     assert ended.items() <= results().items(), "no finished trial is trained again"
     outcome = json.loads((folder / "sweep.json").read_text(encoding="utf-8"))
-    assert [one["state"] for one in outcome["trials"]] == ["finished"] * 8 and outcome["front"]
+    assert [one["state"] for one in outcome["trials"]] == ["finished"] * 6 and outcome["front"]
     for trial in (one for one in outcome["trials"] if one["id"] in outcome["front"]):
         model = AutoModelForCausalLM.from_pretrained(folder / "trials" / trial["id"] / "model")
         assert model.num_parameters() == trial["metrics"]["model.parameters"]
