@@ -24,13 +24,16 @@ NUM_SHARDS = 32
 MXFP4_BLOCK_SIZE = 32
 
 
-def publish(cache: Path, repo: str, *, num_layers: int | None = None) -> None:
-    config, root = deepcopy(MODELS[repo]), cache / f"models--{repo.replace('/', '--')}"
+def publish(cache: Path, repo: str, *, num_layers: int | None = None) -> str:
+    """Returns the model's name, which is another if it is cut to `num_layers`."""
+    config = deepcopy(MODELS[repo])
     if num_layers is not None:
+        repo = f"{repo}-{num_layers}-layers"
         text_config = config.get_text_config()
         text_config.num_hidden_layers = num_layers
         if getattr(text_config, "layer_types", None):
             text_config.layer_types = text_config.layer_types[:num_layers]
+    root = cache / f"models--{repo.replace('/', '--')}"
     folder = root / "snapshots" / COMMIT
     for directory in (folder, root / "blobs", root / "refs"):
         directory.mkdir(parents=True)
@@ -46,6 +49,7 @@ def publish(cache: Path, repo: str, *, num_layers: int | None = None) -> None:
         config.update({name: value for name, value in vars(tiny).items() if name.endswith("_token_id")})
     tokenizer.save_pretrained(folder)
     config.save_pretrained(folder)
+    return repo
 
 
 def _write_shards(folder: Path, blobs: Path, tensors: dict) -> None:

@@ -72,7 +72,10 @@ class Phases(TrainerCallback):
 def run_scenario(args, meter: Meter, folder: Path) -> dict[str, Any]:
     shipped = _load_job(args, folder)
     job = shipped.changed({key: json.loads(value) for key, _, value in (one.partition("=") for one in args.overrides)})
-    publish(Path(os.environ["HF_HUB_CACHE"]), job.model.source, num_layers=args.layers)
+    cache = Path(os.environ["HF_HUB_CACHE"])
+    publish(cache, job.model.source)  # for the plan of the shipped config, whatever runs
+    if args.layers:
+        job = job.changed({"model.source": publish(cache, job.model.source, num_layers=args.layers)})
     prepared = prepare_training(job)
     size = GPU_BYTES[job.resources.accelerator_type or "H100"]
     nodes = [Machine(f"node-{n}", 96, 8, 10**12, size, gpu_bfloat16=True, libraries=LIBRARIES) for n in range(4)]

@@ -1,5 +1,6 @@
-"""Every shipped GPU config at full size on a fake H100: counts, never times. `python -m tests.dry_run --help` runs one.
+"""Every shipped GPU config on a fake H100: counts, never times. `python -m tests.dry_run --help` runs one.
 
+Most models are cut to two layers of full width, unless pytest gets `--all-layers`.
 A device mismatch raises, and so fails the test of its config.
 """
 
@@ -20,6 +21,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 ROOT = Path(__file__).parents[2]
 PACKAGES = Path(sys.prefix) / "dry-run"
 """Liger and Triton, apart from the other packages: PyTorch behaves differently once it finds Triton."""
+NUM_LAYERS = 2
+WHOLE = ("sft-8b", "full-70b")
+"""These always run all layers, one on a single GPU and one sharded: what leaks in each layer shows only in depth."""
+LAUNCHES_OUTSIDE_LAYERS = 100
 LONG = ("--lengths", "1900", "2040")
 RANDOM_REWARD = 'method.rewards=[{"name": "regex", "pattern": "^[a-m]"}]'
 ONE_GPU = ("resources.workers=1", "evaluate.max_examples=8", RANDOM_REWARD, *LONG)
@@ -34,7 +39,7 @@ COLOCATED = (
 
 @dataclass(frozen=True)
 class Case:
-    """A config, and the budgets of the last step that runs."""
+    """A config, and the budgets of the last step that runs, with all layers."""
 
     config: str
     attention_tflop: float
@@ -88,8 +93,8 @@ def run_module(module: str, *arguments: str) -> dict:
     return json.loads(done.stdout)
 
 
-def run_case(name: str) -> dict:
-    return run_module("tests.dry_run", f"configs/{CASES[name].config}.yaml", *CASES[name].arguments)
+def run_case(case: Case, num_layers: int) -> dict:
+    return run_module("tests.dry_run", f"configs/{case.config}.yaml", *case.arguments, f"--layers={num_layers}")
 
 
 def check_memory(name: str, report: dict) -> None:
@@ -101,15 +106,19 @@ def check_memory(name: str, report: dict) -> None:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_config_stays_within_its_plan_and_its_budgets(name, record_property):
-    case, report = CASES[name], run_case(name)
+def test_config_stays_within_its_plan_and_its_budgets(name, record_property, pytestconfig):
+    case = CASES[name]
+    is_whole = name in WHOLE or pytestconfig.getoption("--all-layers")
+    num_layers = case.num_layers if is_whole else NUM_LAYERS
+    report = run_case(case, num_layers)
     record_property("report", json.dumps(report))
     plan, step = report["plan"], report["phases"][case.step]
     assert plan["attention"] == ("flex_attention" if name == "gpt-oss-20b" else "varlen")
     assert not [warning for warning in plan["warnings"] if "failed its check" in warning]
     assert [tensor for counts in report["phases"].values() for tensor in counts["quadratic"]] == []
-    assert 0 < step["attention_flops"] <= case.attention_tflop * 1e12
-    assert step["num_launches"] <= case.launches_per_layer * case.num_layers * case.micro_batches
+    assert 0 < step["attention_flops"] <= case.attention_tflop * 1e12 * num_layers / case.num_layers
+    outside_layers = 0 if is_whole else LAUNCHES_OUTSIDE_LAYERS
+    assert step["num_launches"] <= (case.launches_per_layer * num_layers + outside_layers) * case.micro_batches
     assert 1 <= step["num_syncs"] <= case.syncs, step["syncs"]
     if name in ("dpo-8b", "reward-8b", "grpo-8b", "grpo-8b-colocated"):
         assert report["shares_prefixes"]
