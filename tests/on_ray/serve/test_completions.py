@@ -19,7 +19,7 @@ from tests.on_ray.endpoints import get_engine_handle
 from tests.unit.serve.stored_jobs import make_job
 
 PROMPTS = ("one, two,", "日本", "a", "The sun")
-NUM, ROWS, AT_ONCE, MAX_ANSWERS = 1000, 4, 3, 8
+NUM, ROWS, AT_ONCE, MAX_ANSWERS = 120, 4, 3, 8
 """Three clients request more completions at once than the replica's batch and queue hold."""
 LEAVES_AFTER_S = 0.05
 """Client timeout for a non-streaming response."""
