@@ -84,12 +84,11 @@ def draft(folder: Path, to: Path) -> Draft:
     return Draft(model=str(to), num_tokens=4)
 
 
-SIZES = [(4, 512, None), (16, 9, 400), (2, 5, 112)]
-"""Maximum sequences, prefill tokens per step, KV cache tokens."""
+CASES = [(2, 5, 112, "none"), (16, 9, 400, "prompt_lookup"), (4, 512, None, "pruned draft")]
+"""Maximum sequences, prefill tokens per step, KV cache tokens, speculation. The tiny model has their combinations."""
 
 
-@pytest.mark.parametrize(("rows", "prefill", "cache"), SIZES)
-@pytest.mark.parametrize("speculation", ["none", "prompt_lookup", "pruned draft"])
+@pytest.mark.parametrize(("rows", "prefill", "cache", "speculation"), CASES)
 def test_greedy_output_matches_transformers_in_any_batch(
     folder, adapter_folders, prompts, expected, tmp_path, rows, prefill, cache, speculation
 ):
