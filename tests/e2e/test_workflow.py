@@ -138,16 +138,16 @@ def test_train_register_serve_query(shell, train_file, tmp_path, intrusions):
     assert "Warning" not in trained.stderr + errors and "WARNING" not in trained.stderr + errors
 
 
-@pytest.mark.slow  # two minutes; kills at every write, and of workers and controllers, have fast tests
+@pytest.mark.slow  # kills at every write, and of workers and controllers, have fast tests
 def test_killed_command_resumes(shell, train_file, tmp_path):
-    """kill -9 of the driver; its local Ray dies with it, so nothing writes alongside the second attempt."""
+    """kill -9 of the command; what it started dies with it, so nothing writes alongside the second attempt."""
     events = tmp_path / "store" / "runs" / "tiny" / "events.jsonl"
     arguments = ("run", "train.yaml", "train.max_steps=300", "train.save_steps=20", "--json")
     first = shell.start(*arguments)
     wait_until(lambda: len(read_events(events)) >= 12 or first.poll() is not None, "twelve steps")
     first.kill()
     first.communicate()
-    wait_until(lambda: not any(_writes(process) for process in shell.alive(first)), "its Ray to end")
+    wait_until(lambda: not any(_writes(process) for process in shell.alive(first)), "its processes to end")
     done = len(read_events(events))
     assert done < 300, "killed in the middle, else the test says nothing"
     last = shell.lmray(*arguments)
@@ -162,10 +162,11 @@ def _writes(process: psutil.Process) -> bool:
     return bool(told) and not any(agent in told for agent in ("DashboardAgent", "RuntimeEnvAgent"))
 
 
-@pytest.mark.slow  # three minutes; a stop request on the shared cluster has a fast test
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_signal_saves_and_exits_with_130(shell, train_file, tmp_path, number):
+@pytest.mark.slow
+@pytest.mark.parametrize(("number", "address"), [(signal.SIGINT, ""), (signal.SIGTERM, "local")])
+def test_signal_saves_and_exits_with_130(shell, train_file, tmp_path, number, address):
     """As with a terminal's Ctrl-C, `timeout` and Slurm, the signal reaches the local Ray's processes too."""
+    shell.env["RAY_ADDRESS"] = address  # one worker uses Ray only if an address is set
     folder = tmp_path / "store" / "runs" / "tiny"
     long = [
         "train.max_steps=100000",
