@@ -18,8 +18,8 @@ from lmray.config import dump
 from lmray.testing.listening import free_port
 from tests.buckets import NO_CLOUD
 from tests.homes import make_home
-from tests.on_ray.heads import PORTS, TOKEN
-from tests.on_ray.local import BESIDE_OTHER_TESTS, OBJECT_STORE_BYTES
+from tests.on_ray.heads import PORTS
+from tests.on_ray.local import BESIDE_OTHER_TESTS, OBJECT_STORE_BYTES, TOKEN
 
 BIN = Path(sys.executable).parent
 

@@ -23,8 +23,7 @@ from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
 from tests.cluster.nodes import choose_ports, make_environment, start_command, start_node, write_job
 from tests.homes import BOOTSTRAP
-from tests.on_ray.heads import TOKEN
-from tests.on_ray.local import OBJECT_STORE_BYTES
+from tests.on_ray.local import OBJECT_STORE_BYTES, TOKEN
 
 pytestmark = pytest.mark.slow
 

@@ -20,7 +20,8 @@ from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.waiting import wait_until
 from tests.cluster.nodes import make_environment, start_node, write_job
 from tests.cluster.programs import require_program
-from tests.on_ray.heads import TOKEN, head  # noqa: F401  fixture
+from tests.on_ray.heads import head  # noqa: F401  fixture
+from tests.on_ray.local import TOKEN
 
 pytestmark = pytest.mark.slow
 

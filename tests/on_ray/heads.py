@@ -19,9 +19,8 @@ from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
 from tests.buckets import NO_CLOUD
 from tests.homes import make_home
-from tests.on_ray.local import BESIDE_OTHER_TESTS
+from tests.on_ray.local import BESIDE_OTHER_TESTS, TOKEN
 
-TOKEN = "a" * 64
 PORTS = ("port", "dashboard-port", "dashboard-agent-listen-port", "dashboard-agent-grpc-port")
 PORTS += ("runtime-env-agent-port", "metrics-export-port", "ray-client-server-port")
 

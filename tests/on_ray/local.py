@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,10 +15,14 @@ from tests.homes import make_home
 OBJECT_STORE_BYTES = 100 * 2**20
 BESIDE_OTHER_TESTS = {"RAY_worker_niceness": "5"}
 """At Ray's default of 15, a worker gets a thirtieth of a busy core and takes minutes to start."""
+TOKEN = secrets.token_hex(32)
+"""Of this Ray and of the tests' heads: a process has one token at a time, and may be connected to both."""
 
 
 @contextmanager
 def local_ray(root: Path) -> Iterator[None]:
+    (root / ".ray").mkdir(parents=True, exist_ok=True)
+    (root / ".ray" / "auth_token").write_text(TOKEN, encoding="utf-8")  # else Ray would make one up
     settings = {
         "HOME": make_home(root),
         "LMRAY_CACHE": str(root / "cache"),

@@ -40,7 +40,7 @@ from lmray.testing.jobs import tiny_job
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
 from tests.homes import make_home
-from tests.on_ray.heads import TOKEN
+from tests.on_ray.local import TOKEN
 
 pytestmark = pytest.mark.usefixtures("no_token_of_other_tests")
 
