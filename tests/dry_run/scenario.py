@@ -94,9 +94,11 @@ def run_scenario(args, meter: Meter, folder: Path) -> dict[str, Any]:
     with meter, suppress(_StoppedError):
         assert train(job, ctx, plan=plan, prepared=prepared, callbacks=[phases]).status == "succeeded"
     ran = json.loads((ctx.folder / "plan.json").read_text())
+    shipped_plan = make_plan(shipped.changed({"train.max_steps": 100}), machines=nodes)
     return {
         "plan": {name: ran[name] for name in ("attention", "kernels", "sharding", "memory_bytes", "warnings")},
-        "shipped_bytes": make_plan(shipped.changed({"train.max_steps": 100}), machines=nodes).memory_bytes["total"],
+        "shipped_bytes": shipped_plan.memory_bytes["total"],
+        "shipped_sharding": shipped_plan.sharding["name"],
         "shares_prefixes": plan.prefix_sharing is not None,
         "decodes": decodes,
         "phases": {name: _describe(counts) for name, counts in phases.counts.items()},

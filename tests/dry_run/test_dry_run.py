@@ -22,9 +22,6 @@ ROOT = Path(__file__).parents[2]
 PACKAGES = Path(sys.prefix) / "dry-run"
 """Liger and Triton, apart from the other packages: PyTorch behaves differently once it finds Triton."""
 NUM_LAYERS = 2
-WHOLE = ("sft-8b", "full-70b")
-"""These always run all layers, one on a single GPU and one sharded: what leaks in each layer shows only in depth."""
-LAUNCHES_OUTSIDE_LAYERS = 100
 LONG = ("--lengths", "1900", "2040")
 RANDOM_REWARD = 'method.rewards=[{"name": "regex", "pattern": "^[a-m]"}]'
 ONE_GPU = ("resources.workers=1", "evaluate.max_examples=8", RANDOM_REWARD, *LONG)
@@ -35,16 +32,23 @@ COLOCATED = (
     "method.max_staleness=0",
     "resources.rollout_workers=0",
 )
+SHARDED = 'sharding="fsdp2"'
+"""What `auto` chooses for all layers; two would fit one GPU."""
+SHORT_SEARCH = ("train.max_steps=4", "method.freeze_after=0.75", "method.calibration_rows=8")
 
 
 @dataclass(frozen=True)
 class Case:
-    """A config, and the budgets of the last step that runs, with all layers."""
+    """A config, and the budgets of the last step that runs."""
 
     config: str
     attention_tflop: float
+    """With all layers."""
     launches_per_layer: int
-    """Of the whole step, by its decoder layers and forward passes with gradient."""
+    """With all layers: of the whole step, by its decoder layers and forward passes with gradient."""
+    launches_when_cut: int | None
+    """Of the whole step with two layers, where the head, the optimizer and a vision tower weigh more.
+    None: it always runs all layers, since what leaks in each of them shows only in depth."""
     num_layers: int = 36
     micro_batches: int = 1
     syncs: int = 1
@@ -53,33 +57,45 @@ class Case:
 
 
 CASES = {
-    "sft-8b": Case("train/sft-8b", 13, 125, arguments=('evaluate.tasks=["loss", "exact_match"]',)),
-    "qlora-70b": Case("train/qlora-70b", 13, 150, num_layers=80),
-    "full-70b": Case("train/full-70b", 16, 72, num_layers=80),
-    "qlora-70b-24gb": Case("train/qlora-70b-24gb", 17, 165, num_layers=80),
-    "long-8b": Case("train/long-8b", 5700, 185, arguments=("--lengths", "130000", "131000")),
-    "full-30b-a3b": Case("train/full-30b-a3b", 6, 300, num_layers=48, syncs=2),
-    "gpt-oss-20b": Case("train/gpt-oss-20b", 12, 350, num_layers=24, micro_batches=2),
-    "vision-8b": Case("train/vision-8b", 5, 400, micro_batches=2, syncs=105 * 8),  # its tower's, for each new image
-    "dpo-8b": Case("train/dpo-8b", 90, 175, micro_batches=2, arguments=LONG),
-    "reward-8b": Case("train/reward-8b", 75, 145, micro_batches=2, arguments=LONG),
+    "sft-8b": Case("train/sft-8b", 13, 125, None, arguments=('evaluate.tasks=["loss", "exact_match"]',)),
+    "qlora-70b": Case("train/qlora-70b", 13, 150, 385, num_layers=80),
+    "full-70b": Case("train/full-70b", 16, 72, None, num_layers=80),
+    "qlora-70b-24gb": Case("train/qlora-70b-24gb", 17, 165, 420, num_layers=80, arguments=(SHARDED,)),
+    "long-8b": Case("train/long-8b", 5700, 185, 770, arguments=("--lengths", "130000", "131000")),
+    "full-30b-a3b": Case("train/full-30b-a3b", 6, 300, 790, num_layers=48, syncs=2),
+    "gpt-oss-20b": Case("train/gpt-oss-20b", 12, 350, 1820, num_layers=24, micro_batches=2),
+    # Its tower synchronizes for each new image.
+    "vision-8b": Case("train/vision-8b", 5, 400, 8600, micro_batches=2, syncs=105 * 8),
+    "dpo-8b": Case("train/dpo-8b", 90, 175, 1550, micro_batches=2, arguments=LONG),
+    "reward-8b": Case("train/reward-8b", 75, 145, 740, micro_batches=2, arguments=LONG),
     "grpo-8b": Case(
-        "train/grpo-8b", 40, 140, micro_batches=2, arguments=(*SMALL_ROUND, "method.num_prompts=2", "train.max_steps=3")
+        "train/grpo-8b",
+        40,
+        140,
+        950,
+        micro_batches=2,
+        arguments=(*SMALL_ROUND, "method.num_prompts=2", "train.max_steps=3"),
     ),
-    "grpo-8b-colocated": Case("train/grpo-8b", 20, 140, micro_batches=2, arguments=(*COLOCATED, *SMALL_ROUND)),
+    "grpo-8b-colocated": Case("train/grpo-8b", 20, 140, 775, micro_batches=2, arguments=(*COLOCATED, *SMALL_ROUND)),
     "raft-8b": Case(
-        "train/raft-8b", 32, 120, arguments=("method.num_prompts=16", "train.gradient_accumulation_steps=1", *ONE_GPU)
+        "train/raft-8b",
+        32,
+        120,
+        405,
+        arguments=("method.num_prompts=16", "train.gradient_accumulation_steps=1", *ONE_GPU),
     ),
-    "sweep": Case(
+    "sweep": Case("sweep/qwen3-8b", 4, 125, 770, micro_batches=2, arguments=SHORT_SEARCH),
+    "sweep-joint-search": Case(
         "sweep/qwen3-8b",
         22,
         280,
+        3700,
         micro_batches=2 + 4,
         syncs=10,
-        arguments=("train.max_steps=4", "method.freeze_after=0.75"),
+        arguments=(*SHORT_SEARCH, 'method.search="joint"'),
         step="step 3",
     ),
-    "sites-8b": Case("federate/sites-8b", 7, 125),
+    "sites-8b": Case("federate/sites-8b", 7, 125, 380),
 }
 
 
@@ -93,33 +109,46 @@ def run_module(module: str, *arguments: str) -> dict:
     return json.loads(done.stdout)
 
 
-def run_case(case: Case, num_layers: int) -> dict:
-    return run_module("tests.dry_run", f"configs/{case.config}.yaml", *case.arguments, f"--layers={num_layers}")
+def run_case(case: Case, *, is_cut: bool) -> dict:
+    depth = [f"--layers={NUM_LAYERS}"] if is_cut else []
+    return run_module("tests.dry_run", f"configs/{case.config}.yaml", *case.arguments, *depth)
 
 
-def check_memory(name: str, report: dict) -> None:
+def check_costs(case: Case, step: dict, *, is_cut: bool) -> None:
+    max_flops = case.attention_tflop * 1e12
+    max_launches = case.launches_per_layer * case.num_layers * case.micro_batches
+    if is_cut:
+        max_flops *= NUM_LAYERS / case.num_layers
+        max_launches = case.launches_when_cut
+
+    assert 0 < step["attention_flops"] <= max_flops
+    assert step["num_launches"] <= max_launches
+    assert 1 <= step["num_syncs"] <= case.syncs, step["syncs"]
+
+
+def check_memory(case: Case, report: dict, *, is_cut: bool) -> None:
     planned = report["plan"]["memory_bytes"]["total"]
     peak = max(counts["peak_bytes"] for counts in report["phases"].values())
-    assert 0.75 * planned <= peak <= planned
-    text = (ROOT / "configs" / f"{CASES[name].config}.yaml").read_text()
+    assert peak <= planned
+    if not is_cut:  # with two layers, what the plan keeps in reserve is up to a third of it
+        assert peak >= 0.75 * planned
+
+    text = (ROOT / "configs" / f"{case.config}.yaml").read_text()
     assert int(re.search(r"Planned memory: (\d+) GB", text)[1]) == pytest.approx(report["shipped_bytes"] / 1e9, abs=1)
 
 
 @pytest.mark.parametrize("name", CASES)
 def test_config_stays_within_its_plan_and_its_budgets(name, record_property, pytestconfig):
     case = CASES[name]
-    is_whole = name in WHOLE or pytestconfig.getoption("--all-layers")
-    num_layers = case.num_layers if is_whole else NUM_LAYERS
-    report = run_case(case, num_layers)
+    is_cut = case.launches_when_cut is not None and not pytestconfig.getoption("--all-layers")
+    report = run_case(case, is_cut=is_cut)
     record_property("report", json.dumps(report))
     plan, step = report["plan"], report["phases"][case.step]
     assert plan["attention"] == ("flex_attention" if name == "gpt-oss-20b" else "varlen")
+    assert plan["sharding"]["name"] == report["shipped_sharding"] or set(ONE_GPU) <= set(case.arguments)
     assert not [warning for warning in plan["warnings"] if "failed its check" in warning]
     assert [tensor for counts in report["phases"].values() for tensor in counts["quadratic"]] == []
-    assert 0 < step["attention_flops"] <= case.attention_tflop * 1e12 * num_layers / case.num_layers
-    outside_layers = 0 if is_whole else LAUNCHES_OUTSIDE_LAYERS
-    assert step["num_launches"] <= (case.launches_per_layer * num_layers + outside_layers) * case.micro_batches
-    assert 1 <= step["num_syncs"] <= case.syncs, step["syncs"]
+    check_costs(case, step, is_cut=is_cut)
     if name in ("dpo-8b", "reward-8b", "grpo-8b", "grpo-8b-colocated"):
         assert report["shares_prefixes"]
     if name in ("grpo-8b", "raft-8b"):
@@ -132,7 +161,7 @@ def test_config_stays_within_its_plan_and_its_budgets(name, record_property, pyt
         record_property("peer", json.dumps(peer))
         assert step["num_launches"] <= peer["num_launches"] and step["peak_bytes"] <= peer["peak_bytes"]
         assert {decode["core"] for decode in report["decodes"]} == {"paged"}, "also after gradient checkpointing"
-    check_memory(name, report)
+    check_memory(case, report, is_cut=is_cut)
 
 
 def test_every_gpu_training_config_has_a_case():
