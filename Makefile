@@ -139,7 +139,7 @@ test-api: $(READY)  ## the fine-tuning API with OpenAI's client and DSPy
 test-e2e: $(READY)  ## commands with signals, a real model, evaluation and batch inference on Ray
 	@$(GROUP)e2e $(ARGS)
 
-test-tutorials: $(READY)  ## the commands of the tutorials, in a fresh clone and on a real model
+test-tutorials: $(READY)  ## the commands of the tutorials, in a fresh clone; ARGS=--full-size checks their figures
 	@$(GROUP)tutorials $(ARGS)
 
 test-resume test-chaos test-nodes: test-train

@@ -70,7 +70,7 @@ def _freeze_survivors():
 
 def pytest_addoption(parser):
     parser.addoption("--slow-group", action="append", choices=GROUPS, help="run only this group (tests/groups.py)")
-    parser.addoption("--all-layers", action="store_true", help="cut no model of the dry runs to two layers")
+    parser.addoption("--full-size", action="store_true", help="the dry runs with all layers, the tutorials' own model")
     parser.addoption("--quick", action="store_true", help="do not even import the files that have no quick test")
 
 

@@ -63,7 +63,7 @@ jobs:
           path: build/kuberay
       - if: matrix.group == 'cluster'
         run: echo "LMRAY_KUBERAY_CRDS=$PWD/build/kuberay/ray-operator/config/crd/bases" >> "$GITHUB_ENV"
-      - if: matrix.group == 'dry-run'
-        run: echo "ARGS=--all-layers" >> "$GITHUB_ENV"
+      - if: matrix.group == 'dry-run' || matrix.group == 'tutorials'
+        run: echo "ARGS=--full-size" >> "$GITHUB_ENV"
       # As root, or the tests that make network namespaces skip themselves.
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make llama-cpp test-${{ matrix.group }}

@@ -1,6 +1,6 @@
 """Every shipped GPU config on a fake H100: counts, never times. `python -m tests.dry_run --help` runs one.
 
-Most models are cut to two layers of full width, unless pytest gets `--all-layers`.
+Most models are cut to two layers of full width, unless pytest gets `--full-size`.
 A device mismatch raises, and so fails the test of its config.
 """
 
@@ -140,7 +140,7 @@ def check_memory(case: Case, report: dict, *, is_cut: bool) -> None:
 @pytest.mark.parametrize("name", CASES)
 def test_config_stays_within_its_plan_and_its_budgets(name, record_property, pytestconfig):
     case = CASES[name]
-    is_cut = case.launches_when_cut is not None and not pytestconfig.getoption("--all-layers")
+    is_cut = case.launches_when_cut is not None and not pytestconfig.getoption("--full-size")
     report = run_case(case, is_cut=is_cut)
     record_property("report", json.dumps(report))
     plan, step = report["plan"], report["phases"][case.step]

@@ -2,7 +2,10 @@
 
 A `yaml` block is the file that its first line names. An `sh` block runs in the reader's terminal, which keeps its
 exported variables; one that ends with "until Ctrl-C" gets a second terminal. Ports and Ray's settings differ, so that
-the test can run beside others."""
+the test can run beside others.
+
+A tiny model stands in for the pages' own, and learns nothing. With `--full-size`, theirs runs, and must reach their
+figures."""
 
 from __future__ import annotations
 
@@ -26,6 +29,7 @@ import psutil
 import pytest
 from huggingface_hub.constants import HF_HUB_CACHE
 
+from lmray.testing.tiny import tiny_model_folder
 from lmray.testing.waiting import wait_until
 from tests.architecture.source import ROOT, files
 from tests.cluster.nodes import choose_ports
@@ -38,12 +42,15 @@ FENCE = re.compile(r"^```(sh|yaml)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 ON_GPUS = "\n## An 8B model on GPUs\n"
 """What follows is not run."""
 BASH = ("bash", "-e", "-o", "pipefail", "-c")
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+PRUNABLE = {"hidden_size": 64, "intermediate_size": 256, "num_attention_heads": 8, "num_key_value_heads": 4}
 
 
 @dataclass
 class Reader:
     clone: Path
     env: dict[str, str]
+    has_real_model: bool
     ports: dict[str, int] = field(default_factory=choose_ports)
     outputs: dict[str, str] = field(default_factory=dict)
     """By the block that printed them."""
@@ -117,8 +124,17 @@ class Reader:
                     left.kill()
 
 
+def publish_stand_in(cache: Path) -> None:
+    """Puts a tiny model into a Hub cache, as MODEL."""
+    repo = cache / f"models--{MODEL.replace('/', '--')}"
+    commit = "0" * 40
+    tiny_model_folder(repo / "snapshots" / commit, **PRUNABLE)
+    (repo / "refs").mkdir()
+    (repo / "refs" / "main").write_text(commit, encoding="utf-8")
+
+
 @pytest.fixture
-def reader(tmp_path) -> Iterator[Reader]:
+def reader(tmp_path, pytestconfig) -> Iterator[Reader]:
     clone = tmp_path / "lmray"
     for path in files():
         (copy := clone / path.relative_to(ROOT)).parent.mkdir(parents=True, exist_ok=True)
@@ -127,8 +143,13 @@ def reader(tmp_path) -> Iterator[Reader]:
     env = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "LMRAY_", "XDG_"))}
     env |= {"HOME": make_home(tmp_path / "home"), "HF_HUB_CACHE": HF_HUB_CACHE, **BESIDE_OTHER_TESTS}
     env["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # a local Ray on loopback
+    has_real_model = pytestconfig.getoption("--full-size")
+    if not has_real_model:
+        publish_stand_in(tmp_path / "hub")
+        env |= {"HF_HUB_CACHE": str(tmp_path / "hub"), "HF_HUB_OFFLINE": "1"}
+
     with tempfile.TemporaryDirectory(prefix="lmray-", ignore_cleanup_errors=True) as state:  # sockets need a short path
-        reader = Reader(clone, env | {"RAY_TMPDIR": state})
+        reader = Reader(clone, env | {"RAY_TMPDIR": state}, has_real_model)
         yield reader
         reader.close()
 
@@ -146,26 +167,36 @@ def test_from_a_file_to_a_cluster(reader):
     reader.follow("cluster.md")
     assert re.search(r"«(accounts|hardware|network|payroll)<\|im_end\|>»", reader.saw("lmray check"))
     ((base, tuned),) = re.findall(r"^eval.accuracy +([\d.]+) +([\d.]+) ", reader.saw("ray job submit"), re.MULTILINE)
-    assert float(base) <= 0.3 and float(tuned) >= 0.9
     assert re.search(r"succeeded +train +tickets", reader.saw("lmray jobs list"))
-    assert reader.saw("lmray chat").split()[-1] == "network"
+
+    if reader.has_real_model:
+        assert float(base) <= 0.3 and float(tuned) >= 0.9
+        assert reader.saw("lmray chat").split()[-1] == "network"
 
 
 def test_a_sweep_over_rank_alpha_and_pruning_ratio(reader):
     reader.follow("sweep.md")
     with (reader.store / "runs" / "small-router" / "trials.csv").open(encoding="utf-8") as file:
         assert [trial["state"] for trial in csv.DictReader(file)] == ["finished"] * 8
-    assert "adapter.lora_alpha=32, method.remaining=0.7 (trial" in reader.saw("lmray run")
     (accuracy,) = re.findall(r"^\S*accuracy +([\d.]+)", reader.saw("lmray evaluate"), re.MULTILINE)
-    assert float(accuracy) >= 0.85
+
+    if reader.has_real_model:
+        assert "adapter.lora_alpha=32, method.remaining=0.7 (trial" in reader.saw("lmray run")
+        assert float(accuracy) >= 0.85
 
 
 def test_an_endpoint_with_keys_a_canary_and_a_rollback(reader):
     reader.follow("endpoint.md")
-    assert "invalid_api_key" in reader.saw("lmray chat") and reader.saw("lmray chat").split()[-1] == "network"
-    assert count_right(reader.saw("/load"))[0] >= 0.9
-    assert read_last_json(reader.saw("/load"))["replicas"] == 2
+    assert "invalid_api_key" in reader.saw("lmray chat")
+    (first,) = count_right(reader.saw("/load"))
     (canary,) = read_last_json(reader.saw("/admin/canaries"))["canaries"]
-    assert canary["taken_back"] and canary["canary"]["score"] <= 0.5 < canary["current"]["score"]
+    assert canary["canary"]["score"] is not None, "the app's scores arrive"
     promoted, rolled_back = count_right(reader.saw("lmray artifacts rollback"))
-    assert promoted <= 0.5 and rolled_back >= 0.9
+    assert "artifact.rollback" in reader.saw("lmray audit")
+
+    if reader.has_real_model:
+        assert reader.saw("lmray chat").split()[-1] == "network"
+        assert first >= 0.9
+        assert read_last_json(reader.saw("/load"))["replicas"] == 2
+        assert canary["taken_back"] and canary["canary"]["score"] <= 0.5 < canary["current"]["score"]
+        assert promoted <= 0.5 and rolled_back >= 0.9
