@@ -8,11 +8,13 @@ from __future__ import annotations
 import json
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
-from lmray.artifacts.artifact import OBJECTS, Artifact, ArtifactRef, Artifacts, record_key
+import yaml
+
+from lmray.artifacts.artifact import OBJECTS, Artifact, ArtifactRef, Artifacts, name_unquantized, record_key
 from lmray.artifacts.gc_guard import removal_lock
 from lmray.artifacts.stages import encode_document
 from lmray.audit.log import record
@@ -38,15 +40,18 @@ class Removal:
     """Size in bytes, by key, of the files that only `versions` use or that no version uses."""
     retained: Mapping[str, str] = field(default_factory=dict)
     """Requested versions that are retained, each with the reason."""
+    ignored_runs: Collection[str] = ()
+    """Runs whose references do not count."""
 
     @property
     def num_bytes(self) -> int:
         return sum(self.files.values())
 
 
-def plan_removal(registry: Artifacts, refs: Sequence[str]) -> Removal:
+def plan_removal(registry: Artifacts, refs: Sequence[str], *, ignored_runs: Collection[str] = ()) -> Removal:
     """Plans the removal of `refs`; a bare `NAME` selects all its unreferenced versions. Raises ArtifactError if an
-    explicitly named version is referenced, or if all selected versions are."""
+    explicitly named version is referenced, or if all selected versions are. `ignored_runs`: the names of runs that the
+    caller removes too, or knows not to need the versions."""
     all_versions = _load_all_versions(registry)
     requested: dict[str, Artifact] = {}
     explicit = set[str]()
@@ -54,13 +59,13 @@ def plan_removal(registry: Artifacts, refs: Sequence[str]) -> Removal:
         matches = [registry.find(ref)] if ref.at else all_versions.get(ref.name) or [registry.find(ref)]
         requested |= {artifact.ref: artifact for artifact in matches}
         explicit |= {artifact.ref for artifact in matches if ref.at}
-    retained = _find_referenced(registry, requested, all_versions, explicit)
+    retained = _find_referenced(registry, requested, all_versions, explicit, ignored_runs)
     removable = tuple(artifact for ref, artifact in requested.items() if ref not in retained)
     if refused := [ref for ref in retained if ref in explicit or not removable]:
         reason, hint = retained[refused[0]]
         raise ArtifactError(f"artifact `{refused[0]}`", f"cannot be removed: {reason}", hint=hint)
     files = _find_unused_files(registry.store, all_versions, {artifact.ref for artifact in removable})
-    return Removal(removable, files, {ref: reason for ref, (reason, _) in retained.items()})
+    return Removal(removable, files, {ref: reason for ref, (reason, _) in retained.items()}, ignored_runs)
 
 
 def remove(registry: Artifacts, removal: Removal) -> Removal:
@@ -69,7 +74,7 @@ def remove(registry: Artifacts, removal: Removal) -> Removal:
     store = registry.store
     with removal_lock(store) as renew:
         refs = [artifact.ref for artifact in removal.versions]
-        current = plan_removal(registry, refs)
+        current = plan_removal(registry, refs, ignored_runs=removal.ignored_runs)
         renew()
         store.remove(*(record_key(artifact.name, artifact.id) for artifact in current.versions))
         promoted = _restore_promoted(registry, current.versions)
@@ -100,15 +105,15 @@ def _find_referenced(
     requested: Mapping[str, Artifact],
     all_versions: Mapping[str, list[Artifact]],
     explicit: set[str],
+    ignored_runs: Collection[str],
 ) -> dict[str, RetentionReason]:
     """The `requested` versions that are referenced by something that is not being removed."""
     retained = _find_staged(registry, requested, explicit)
     paths = [key for key in registry.store.list("runs") if key.rpartition("/")[2] in REFERENCING_FILES or STEPS in key]
+    paths = [key for key in paths if key.split("/")[1] not in ignored_runs]
     texts = {key: content.decode(errors="replace") for key, content in read_all(registry.store, paths).items()}
     for ref, artifact in requested.items():
-        keys = (key for key, text in texts.items() if _references(text, artifact))
-        if ref not in retained and (key := next(keys, None)):
-            run = key.split("/")[1]
+        if ref not in retained and (run := _find_referencing_run(texts, artifact)):
             retained[ref] = f"run `{run}` references it", f"lmray runs remove {run}"
     others = [other for versions in all_versions.values() for other in versions]
     while True:
@@ -143,10 +148,33 @@ def _find_staged(
     return retained
 
 
+def _find_referencing_run(texts: Mapping[str, str], artifact: Artifact) -> str | None:
+    """A run that names the version, or that may have made it. `texts`: the runs' files, by key."""
+    for key, text in texts.items():
+        run = key.split("/")[1]
+        if _references(text, artifact):
+            return run
+
+        # A run that was killed after it registered the version has only its run key. But the same training has the
+        # same key under any name.
+        if artifact.run_key and artifact.run_key in text:
+            output = _parse_output_name(texts.get(f"runs/{run}/job.yaml", ""))
+            if output is None or artifact.name in (output, name_unquantized(output)):
+                return run
+    return None
+
+
+def _parse_output_name(job_text: str) -> str | None:
+    """The artifact that a job, or the job in a sweep, registers; None if the text does not say."""
+    try:
+        job = yaml.safe_load(job_text)
+        return str(job.get("job", job)["output"]["artifact"])
+    except (yaml.YAMLError, AttributeError, KeyError, TypeError):
+        return None
+
+
 def _references(text: str, artifact: Artifact) -> bool:
-    """True if `text` contains a reference to the version, of any valid length, or the key of the run that made it."""
-    if artifact.run_key and artifact.run_key in text:
-        return True
+    """True if `text` contains a reference to the version, of any valid length."""
     names = {artifact.name, json.dumps(artifact.name)[1:-1]}
     return any(re.search(rf"(?<![\w.\-]){re.escape(name)}@{artifact.id[:8]}", text) for name in names)
 

@@ -120,6 +120,19 @@ def test_version_referenced_by_run_is_retained_until_run_is_removed(file, conten
     assert collect(kept, "calls") == [version.ref]
 
 
+@pytest.mark.parametrize("job", ["output: {{artifact: {name}}}", "job: {{output: {{artifact: {name}}}}}"])
+def test_same_training_under_another_name_is_no_reference(job, kept, keep):
+    """The hint would have its user remove the other model's run."""
+    version = keep("first", run_key="e" * 64)
+    kept.store.put("runs/twin/plan.json", json.dumps({"run_key": version.run_key}).encode())
+    kept.store.put("runs/twin/job.yaml", job.format(name="calls").encode())
+    with pytest.raises(ArtifactError, match="run `twin` references it"):
+        plan_removal(kept, ["calls"])
+
+    kept.store.put("runs/twin/job.yaml", job.format(name="live").encode())
+    assert collect(kept, "calls") == [version.ref]
+
+
 def test_reference_is_found_in_escaped_json(kept, keep):
     version = keep("first", "関数")
     kept.store.put("runs/run/result.json", json.dumps({"artifact": version.ref}).encode())
