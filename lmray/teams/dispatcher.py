@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain, takewhile
@@ -18,6 +18,7 @@ from typing import Any, Generic, Self, TypeVar
 from lmray.artifacts.stages import decode_document
 from lmray.errors import CheckpointError, LmrayError
 from lmray.logs import get_logger
+from lmray.runs.listing import RUNS_FOLDER
 from lmray.serve.protocol.failures import RequestError
 from lmray.storage.files import sha256_json
 from lmray.storage.store import Store, open_store
@@ -73,14 +74,34 @@ class QueuedRecord(Record):
         """Whether it goes on to its result without another request."""
         return not (self.is_finished or self.paused)
 
+    @property
+    def run_name(self) -> str:
+        return self.id
+
     def get_cache_folder(self, store_location: str, endpoint: str) -> str:
         """Where its rows are cached: in the store, which all nodes see, or beside a bucket's local mirror."""
-        return str(open_store(store_location).root / get_team_folder(endpoint, self.team) / "cache" / self.id)
+        return str(open_store(store_location).root / self._get_cache_prefix(endpoint))
+
+    def _get_cache_prefix(self, endpoint: str) -> str:
+        return f"{get_team_folder(endpoint, self.team)}/cache/{self.id}/"
+
+    def list_leftovers(self, store: Store, endpoint: str) -> list[str]:
+        """The keys, and the folders with a final `/`, that the work may have left in the store. Only this record, and
+        the files and models that it gave its team, are not among them."""
+        job_records = [key for key in store.list("jobs") if self.id in key]  # their errors quote rows
+        return [*job_records, self._get_cache_prefix(endpoint), f"{RUNS_FOLDER}/{self.run_name}/"]
+
+    def remove_leftovers(self, store: Store, endpoint: str, *, keep: Collection[str] = ()) -> None:
+        """Removes them but for those in `keep`, with this machine's copies of a bucket's. The work must have ended."""
+        keys = [key for key in self.list_leftovers(store, endpoint) if key not in keep]
+        store.remove(*keys)
+        for key in keys:
+            if key.endswith("/"):
+                shutil.rmtree(store.root / key, ignore_errors=True)
 
     def forget_rows(self, store: Store, endpoint: str) -> Self:
         """Removes what it has kept of its files' rows, and returns this record without them. It must be finished."""
-        shutil.rmtree(self.get_cache_folder(store.location, endpoint), ignore_errors=True)
-        store.remove(*(key for key in store.list("jobs") if self.id in key))  # job records, whose errors quote rows
+        self.remove_leftovers(store, endpoint)
         return self
 
     def fail(self, message: str) -> Self:

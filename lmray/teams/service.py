@@ -17,6 +17,7 @@ from lmray.errors import LmrayError, RemoteError
 from lmray.logs import get_logger
 from lmray.serve.http.auth import get_auth
 from lmray.serve.keys import TrainingQuota, get_team
+from lmray.serve.protocol.failures import HttpError, error_body
 from lmray.storage.store import Store
 from lmray.teams.dispatcher import Dispatcher, Q, QueuedRecord
 from lmray.teams.files import FileRecord, Files
@@ -72,12 +73,15 @@ class Teams:
 
     def list_active(self, team: str | None = None) -> list[QueuedRecord]:
         """The unfinished records of one team, or of all."""
-        active = (record for dispatcher in self._dispatchers for record in dispatcher.list_active(team))
-        return [record for record in active if not record.is_finished]
+        return [record for record in self.list_unsettled(team) if not record.is_finished]
 
-    def list_files_in_use(self, team: str) -> dict[str, str]:
-        """File id -> the id of an unfinished record that needs it."""
-        return {id: record.id for record in self.list_active(team) for id in record.file_ids}
+    def list_unsettled(self, team: str | None = None) -> list[QueuedRecord]:
+        """The unfinished records, and the cancelled ones whose process may still save a checkpoint."""
+        return [record for dispatcher in self._dispatchers for record in dispatcher.list_active(team)]
+
+    def list_files_in_use(self, team: str) -> dict[str, QueuedRecord]:
+        """File id -> an unsettled record that needs it."""
+        return {id: record for record in self.list_unsettled(team) for id in record.file_ids}
 
     def start(self) -> None:
         """Starts the thread, which ends with `close` or with this object."""
@@ -111,6 +115,16 @@ class Teams:
     def _remove_stale_files(self) -> None:
         for team in list_teams(self.store, self.endpoint):
             self.files.remove_stale(team, in_use=self.list_files_in_use(team))
+
+
+def make_in_use_error(user: QueuedRecord, what: str, *, code: str, param: str | None = None) -> HttpError:
+    """The 409 for the deletion of `what`, which the unsettled record `user` needs."""
+    if user.is_finished:
+        message = f"`{user.id}` is still stopping, and needs {what} until it has; try again"
+    else:
+        message = f"`{user.id}` needs {what}; wait for it to finish, or cancel it"
+    should_retry = "true" if user.is_finished else "false"  # OpenAI's clients follow this header
+    return HttpError(409, error_body(message, code=code, param=param), {"x-should-retry": should_retry})
 
 
 def _forget_file(dispatchers: list[Dispatcher[Any]], file: FileRecord) -> None:

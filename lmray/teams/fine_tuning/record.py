@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Literal, Self
 from pydantic import BaseModel, Field
 
 from lmray.resources.spec import Resources
-from lmray.runs.listing import remove_run_files
+from lmray.runs.listing import RUNS_FOLDER, remove_run_files
 from lmray.scheduling.queue import Placement, to_request
 from lmray.storage.store import Store
 from lmray.teams.dispatcher import QueuedRecord
@@ -102,10 +102,6 @@ class FineTuningRecord(QueuedRecord):
         return [id for id in (self.request.training_file, self.request.validation_file) if id is not None]
 
     @property
-    def run_name(self) -> str:
-        return self.id
-
-    @property
     def model_ref(self) -> FineTunedModel:
         return FineTunedModel(self.base or self.request.model, self.team, self.request.suffix, self.model_endpoint)
 
@@ -132,17 +128,22 @@ class FineTuningRecord(QueuedRecord):
         """OpenAI has no status for a paused job, and clients reject other words."""
         return self.replace(paused=True, status="queued" if self.status == "running" else self.status).log(text)
 
+    def list_leftovers(self, store: Store, endpoint: str) -> list[str]:
+        return [self.get_validation_key(endpoint), *super().list_leftovers(store, endpoint)]
+
     def forget_rows(self, store: Store, endpoint: str) -> Self:
         """Keeps the run's figures and weights. Findings and errors may quote rows, so they go too."""
         if (stored := store.get(key := self.get_validation_key(endpoint))) is not None:
             kept = Validation.model_validate_json(stored).model_dump(include={"job", "hyperparameters"})
             store.put(key, Validation(**kept).model_dump_json().encode())
         remove_run_files(store, self.run_name, keep=KEPT_RUN_FILES)
+        self.remove_leftovers(store, endpoint, keep=(key, f"{RUNS_FOLDER}/{self.run_name}/"))
+
         messages = tuple(
             one if one.level == "info" else one.model_copy(update={"text": FORGOTTEN}) for one in self.messages
         )
         error = self.error and self.error.model_copy(update={"message": FORGOTTEN})
-        return super().forget_rows(store, endpoint).replace(messages=messages, error=error, why="")
+        return self.replace(messages=messages, error=error, why="")
 
     def record_external_stop(self) -> Self:
         return self.pause("An administrator paused the job")

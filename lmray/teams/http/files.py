@@ -18,7 +18,7 @@ from lmray.serve.protocol.failures import HttpError, error_body
 from lmray.teams.files import PART_PURPOSE, FileRecord, check_stored_bytes
 from lmray.teams.http.upload_form import FIELDS, UploadParser, parse_boundary
 from lmray.teams.paging import PageQuery, make_page
-from lmray.teams.service import Teams
+from lmray.teams.service import Teams, make_in_use_error
 from lmray.teams.uploads import LIFETIME_S, CompleteRequest, UploadRequest, Uploads
 from lmray.units import human_bytes
 
@@ -138,8 +138,7 @@ class _FileRoutes:
         team, _ = self._teams.authorize(http)
         record = await self._teams.call(self._files.get, team, id)
         if (user := (await self._teams.call(self._teams.list_files_in_use, team)).get(id)) is not None:
-            body = error_body(f"`{user}` needs this file; wait for it to finish, or cancel it", code="file_in_use")
-            raise HttpError(409, body, {"x-should-retry": "false"})
+            raise make_in_use_error(user, "this file", code="file_in_use")
         await self._teams.call(self._files.remove, record)
         audit(http, "file.delete", id, team=team)
         return {"id": id, "object": "file", "deleted": True}

@@ -11,7 +11,7 @@ from lmray.audit.log import AuditLog
 from lmray.config.places import DATA_CACHE_VARIABLE, cache_root
 from lmray.metrics.events import read_events
 from tests.unit.teams.endpoints import chat_rows, make_job, serve_here, to_jsonl, write_keys
-from tests.unit.teams.queues import InlineQueue
+from tests.unit.teams.queues import FakeQueue, InlineQueue
 
 MARKER = "Customer 4711"
 TEMPLATE = {"adapter": {"r": 4}, "train": {"learning_rate": 0.02, "max_steps": 4, "warmup_ratio": 0}}
@@ -71,6 +71,60 @@ def test_model_is_trained_on_stays_at_its_endpoint_and_is_deleted_with_its_rows(
             client.models.delete("tiny")
         (promotion,) = [one for one in AuditLog(endpoint.app.state.teams.store).read() if "promote" in one.action]
         assert promotion.details.items() >= {"team": "support", "model": "ft:tiny:support::production"}.items()
+
+
+def read_files(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and not path.name.startswith(".")}
+
+
+def test_deletion_is_refused_or_done_whole_and_takes_nothing_of_another_job(tiny_model, tmp_path):
+    store, queue = tmp_path / "store", InlineQueue()
+    with serve_here(make_job(tiny_model, tmp_path, job=TEMPLATE), queue) as endpoint:
+        client, file = endpoint.client(), endpoint.upload()
+        cancelled = client.fine_tuning.jobs.create(model="tiny", training_file=file, suffix="test")
+        endpoint.poll()
+        queue.before_step = lambda: (client.fine_tuning.jobs.cancel(cancelled.id), endpoint.poll())
+        queue.run_pending()
+        queue.before_step = bool
+        endpoint.poll()
+        test, live = (train(endpoint, file, suffix=suffix) for suffix in ("test", "live"))
+        assert test.fine_tuned_model[-12:] == live.fine_tuned_model[-12:], "else the two models share nothing"
+        assert (store / "runs" / cancelled.id / "plan.json").is_file(), "else no other run has the run key"
+
+        operators = store / "runs" / "operators" / "result.json"
+        operators.parent.mkdir()
+        operators.write_bytes((store / "runs" / test.id / "result.json").read_bytes())
+        before = read_files(store / "runs") | read_files(store / "artifacts")
+        with pytest.raises(openai.ConflictError, match="ask an administrator"):
+            client.models.delete(test.fine_tuned_model)
+        assert read_files(store / "runs") | read_files(store / "artifacts") == before
+
+        operators.unlink()
+        others = read_files(store / "runs" / live.id) | read_files(store / "runs" / cancelled.id)
+        assert client.models.delete(test.fine_tuned_model).deleted
+        assert read_files(store / "runs") == others
+        assert [path.parent.name for path in read_files(store) if test.id in str(path)] == ["fine-tuning"], "its record"
+        assert endpoint.call("GET", f"/console/api/jobs/{live.id}/held-out").json()["rows"]
+        client.chat.completions.create(model=live.fine_tuned_model, messages=chat_rows()[0]["messages"], max_tokens=1)
+
+
+def test_file_of_a_cancelled_job_stays_until_its_process_has_ended(tiny_model, tmp_path):
+    queue = FakeQueue()
+    with serve_here(make_job(tiny_model, tmp_path), queue) as endpoint:
+        file = endpoint.upload()
+        id = endpoint.create(training_file=file).json()["id"]
+        endpoint.poll()
+        endpoint.client().fine_tuning.jobs.cancel(id)
+        endpoint.poll()
+        refused = endpoint.call("DELETE", f"/v1/files/{file}")
+        assert (refused.status_code, refused.headers["x-should-retry"]) == (409, "true")
+
+        checkpoint = tmp_path / "store" / "runs" / id / "checkpoint-00000001" / "weights.safetensors"
+        checkpoint.parent.mkdir(parents=True)
+        checkpoint.touch()
+        queue.states[id] = "stopped"
+        endpoint.poll()
+        assert endpoint.client().files.delete(file).deleted and not checkpoint.exists()
 
 
 @pytest.fixture(scope="module")
