@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import logging
+import time
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -16,7 +17,7 @@ from ray import serve as ray_serve
 from ray.exceptions import GetTimeoutError, RayActorError, RayError
 from ray.serve.exceptions import RayServeException
 
-from lmray.errors import RemoteError
+from lmray.errors import CapacityError, RemoteError
 from lmray.job import ServeJob
 from lmray.logs import get_logger
 from lmray.on_ray import private
@@ -24,16 +25,18 @@ from lmray.on_ray.driver_log import NAMESPACE
 from lmray.on_ray.serve.claims import Claim, has_endpoint_drivers
 from lmray.on_ray.serve.proxy import build_proxy_environment
 from lmray.on_ray.serve_state import check_address
+from lmray.serve.prepare import check_port
 
 POLL_S = 0.1
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 30.0
 """Time for Ray Serve to stop, on top of draining in-flight requests."""
+PORT_RELEASE_TIMEOUT_S = 10.0
 LOCK_TIMEOUT_S = 300.0
 START_ERRORS = (RayError, RayServeException, RuntimeError, TimeoutError)
 QUIET = {"log_level": "WARNING", "enable_access_log": False}
 _OWNER_KEY = "serve-instance"
-"""Names the controller that lmray started, and its proxies' send timeout."""
+"""Names the controller that lmray started, and its proxies' address and send timeout."""
 _CONTROLLER_ENV = {
     private.PROXY_READY_TIMEOUT_VARIABLE: f"{READY_TIMEOUT_S:.0f}",
     private.CONTROL_LOOP_INTERVAL_VARIABLE: "0.25",
@@ -95,15 +98,31 @@ def _await_controller(job: ServeJob, started: Future[None]) -> None:
             pass
     finally:
         owner = {"controller": _get_controller_id(), "send_timeout_s": job.http.limits.send_timeout_s}
+        owner["address"] = [job.http.host, job.http.port]
         private.write_value(NAMESPACE, _OWNER_KEY, json.dumps(owner).encode())
     if started.done():
         started.result()
 
 
 def _stop_ray_serve() -> None:
+    address = _read_owner().get("address")  # an earlier release did not record it
     with suppress(ValueError, RayActorError, GetTimeoutError):  # a slow controller is stopped below
         private.stop_serve_controller(timeout_s=STOP_TIMEOUT_S)
     ray_serve.shutdown()
+    if address is not None:
+        _await_free_port(*address)
+
+
+def _await_free_port(host: str, port: int) -> None:
+    """Ray calls a killed proxy dead before its process has ended, and the next endpoint would find the port taken."""
+    deadline = time.monotonic() + PORT_RELEASE_TIMEOUT_S
+    while time.monotonic() < deadline:
+        try:
+            check_port(host, port)
+        except CapacityError:
+            time.sleep(POLL_S)
+        else:
+            return
 
 
 def _get_controller_id() -> str | None:

@@ -2,14 +2,29 @@
 
 from __future__ import annotations
 
+import socket
+import time
+from types import SimpleNamespace
+
 import pytest
 
 from lmray.errors import CapacityError, RemoteError
 from lmray.on_ray import private
-from lmray.on_ray.serve import control, endpoint
+from lmray.on_ray.serve import control, endpoint, instance
 from lmray.on_ray.serve.claims import Claim, has_endpoint_drivers
 from lmray.on_ray.serve.mailbox import DriverCommand, receive_commands
 from tests.unit.serve.deployments import merging_job
+
+
+def test_ray_serve_has_stopped_only_when_its_port_is_free(monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as dying_proxy:
+        monkeypatch.setattr(instance, "_read_owner", lambda: {"address": dying_proxy.getsockname()})
+        monkeypatch.setattr(private, "stop_serve_controller", lambda timeout_s: None)
+        monkeypatch.setattr(instance.ray_serve, "shutdown", lambda: None)
+        clock = SimpleNamespace(monotonic=time.monotonic, sleep=lambda seconds: dying_proxy.close())
+        monkeypatch.setattr(instance, "time", clock)
+        instance._stop_ray_serve()
+        assert dying_proxy.fileno() == -1, "it returned while the proxy listened"
 
 
 def test_claim_passes_on_only_when_released_or_its_holder_dies(cluster):
