@@ -65,6 +65,11 @@ class QueuedRecord(Record):
         raise NotImplementedError
 
     @property
+    def is_settled(self) -> bool:
+        """Whether it is finished, and no process of it is still being stopped."""
+        return self.is_finished and not self.stopping
+
+    @property
     def file_ids(self) -> Sequence[str]:
         """The files that must stay until it is finished."""
         raise NotImplementedError
@@ -86,8 +91,8 @@ class QueuedRecord(Record):
         return f"{get_team_folder(endpoint, self.team)}/cache/{self.id}/"
 
     def list_leftovers(self, store: Store, endpoint: str) -> list[str]:
-        """The keys, and the folders with a final `/`, that the work may have left in the store. Only this record, and
-        the files and models that it gave its team, are not among them."""
+        """The keys, and the folders with a final `/`, that the work may have left in the store. Not among them are this
+        record, its attempts' empty lock, and the files and models that it gave its team."""
         job_records = [key for key in store.list("jobs") if self.id in key]  # their errors quote rows
         return [*job_records, self._get_cache_prefix(endpoint), f"{RUNS_FOLDER}/{self.run_name}/"]
 
@@ -171,7 +176,7 @@ class Dispatcher(Generic[Q]):
 
     def list_active(self, team: str | None = None) -> list[Q]:
         """The records, of one team or all, that are unfinished or still being stopped."""
-        return [record for record in self._load(self._read()[1], team) if not record.is_finished or record.stopping]
+        return [record for record in self._load(self._read()[1], team) if not record.is_settled]
 
     def forget_file(self, team: str, file_id: str) -> None:
         """See `QueuedRecord.forget_rows`."""
@@ -250,7 +255,7 @@ def _make_next_attempt(ended: int, *, was_stopped: bool) -> Callable[[Q], Q]:
     """The change to a record whose attempt `ended` is not running."""
 
     def change(record: Q) -> Q:
-        if record.attempt != ended or (record.is_finished and not record.stopping):
+        if record.attempt != ended or record.is_settled:
             return record
         following = record.replace(attempt=ended + 1, stopping=False)
         if record.stopping:

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.gc import plan_removal, remove
+from lmray.artifacts.gc import Removal, plan_removal, remove
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, CapacityError
 from lmray.runs.listing import RUNS_FOLDER, is_running, parse_file
 from lmray.serve.protocol.failures import HttpError, error_body
 from lmray.storage.store import Store
+from lmray.teams.batch_record import BatchRecord
+from lmray.teams.fine_tuned import VERSION_DIGITS, list_fine_tuned
 from lmray.teams.fine_tuning.record import FineTuningRecord
 from lmray.teams.records import Records
 from lmray.teams.service import Teams, make_in_use_error
@@ -19,63 +22,93 @@ from lmray.teams.service import Teams, make_in_use_error
 CONFLICT_CODE = "model_in_use"
 
 
+@dataclass(frozen=True)
+class Deletion:
+    """What goes: the versions of `removal`, and the leftovers of `jobs`."""
+
+    removal: Removal
+    jobs: Sequence[FineTuningRecord]
+
+
 def delete_version(teams: Teams, team: str, ref: str, *, name: str, actor: str) -> None:
     """`ref`: the version in the registry. `name`: its name in requests. Raises HttpError (409), before anything is
     removed, while it is in any stage, unsettled work uses it, or another model was trained on from it."""
-    store = teams.store
-    registry = Artifacts(store, actor=actor)
+    registry = Artifacts(teams.store, actor=actor)
     version = registry.find(ref)
+    deletion = _plan_deletion(teams, team, registry, version, name)
+
+    # The version goes last: for as long as it is listed, deleting it again completes this.
+    for job in deletion.jobs:
+        job.remove_leftovers(teams.store, teams.endpoint)
+    try:
+        remove(registry, deletion.removal)
+    except (ArtifactError, CapacityError) as error:
+        raise _make_operator_conflict(name) from error
+
+    # A version's id is a digest of its content, so another model may have the same, and share its cached files.
+    if not any(key.endswith(f"/versions/{version.id}.json") for key in teams.store.list("artifacts")):
+        shutil.rmtree(cache_root() / "artifacts" / version.id, ignore_errors=True)
+
+
+def _plan_deletion(teams: Teams, team: str, registry: Artifacts, version: Artifact, name: str) -> Deletion:
+    store = teams.store
     for stage, id in registry.stages(version.name).items():
         if id == version.id:
             raise _make_conflict(f"`{name}` is in {stage}; promote another version first")
 
-    unsettled = {record.id: record for record in teams.list_unsettled(team)}
-    for record in unsettled.values():
-        if version.ref in record.model_dump_json():
+    jobs = list(Records(store, teams.endpoint, FineTuningRecord).iterate(team))
+    batches = list(Records(store, teams.endpoint, BatchRecord).iterate(team))
+    users = [record for record in (*jobs, *batches) if version.ref in record.model_dump_json()]
+    siblings = [job for job in jobs if job.model_ref.artifact == version.name]
+    makers = [job for job in siblings if _read_made_ref(store, job) == version.ref]
+
+    for record in (*users, *makers):
+        if not record.is_settled:
             raise make_in_use_error(record, f"`{name}`", code=CONFLICT_CODE, param="model")
 
-    jobs = list(Records(store, teams.endpoint, FineTuningRecord).iterate(team))
     successors = [job for job in jobs if job.template.get("adapter", {}).get("init_from") == version.ref]
-    _check_no_descendant(registry, successors)
-
-    # A version's id is a digest of its content, so another model may have the same.
-    siblings = [job for job in jobs if job.model_ref.artifact == version.name]
-    makers = [job for job in siblings if _has_made(store, job, version)]
-    for job in makers:
-        if job.id in unsettled:
-            raise make_in_use_error(job, f"`{name}`", code=CONFLICT_CODE, param="model")
-
-    # The model's other ended jobs stay. One that was cancelled and then repeated has the run key, but not the version.
-    doomed = [*successors, *makers]
-    ignored_runs = {job.run_name for job in (*successors, *siblings) if job.id not in unsettled}
-    held_on_server = _make_conflict(f"`{name}` is still in use on the server; ask an administrator")
+    orphans = _find_orphans(registry, successors)
+    doomed = [*makers, *orphans.values()]
     if any(is_running(store, job.run_name) for job in doomed):
-        raise held_on_server
+        raise _make_operator_conflict(name)
 
+    # Ended work keeps its run, and no longer needs the version. A job that was cancelled and repeated has its run key.
+    ignored_runs = {record.run_name for record in (*users, *siblings) if record.is_settled}
     try:
-        removal = plan_removal(registry, [version.ref], ignored_runs=ignored_runs)
-        # The version goes last: for as long as it is listed, deleting it again completes this.
-        for job in doomed:
-            job.remove_leftovers(store, teams.endpoint)
-        remove(registry, removal)
-    except (ArtifactError, CapacityError) as error:
-        raise held_on_server from error
-    shutil.rmtree(cache_root() / "artifacts" / version.id, ignore_errors=True)
+        return Deletion(plan_removal(registry, [version.ref, *orphans], ignored_runs=ignored_runs), doomed)
+    except ArtifactError as error:
+        for job in siblings:
+            if not job.is_settled:  # it may be about to register the same version
+                raise make_in_use_error(job, f"`{name}`", code=CONFLICT_CODE, param="model") from error
+        raise _make_operator_conflict(name) from error
 
 
-def _check_no_descendant(registry: Artifacts, successors: Sequence[FineTuningRecord]) -> None:
+def _find_orphans(registry: Artifacts, successors: Sequence[FineTuningRecord]) -> dict[str, FineTuningRecord]:
+    """The versions that `successors` registered but never gave their team, each with its job. Raises HttpError (409)
+    for one that the team can see, and so can delete."""
+    orphans = {}
     for job in successors:
-        if job.version and any(one.id == job.version for one in registry.versions(job.model_ref.artifact)):
-            descendant = job.model_ref.format_name(job.version)
-            raise _make_conflict(f"`{descendant}` was trained on from it; delete that first")
+        model = job.model_ref
+        made_ref = _read_made_ref(registry.store, job)
+        for made in registry.versions(model.artifact):
+            if made.ref != made_ref:
+                continue
+            if model in list_fine_tuned(registry.store, job.team, model.endpoint):
+                raise _make_conflict(f"`{model.format_name(made.id)}` was trained on from it; delete that first")
+            orphans[made.ref] = job
+    return orphans
 
 
-def _has_made(store: Store, job: FineTuningRecord, version: Artifact) -> bool:
-    """A job that was cancelled in its last moment has registered a version that only its run names."""
+def _read_made_ref(store: Store, job: FineTuningRecord) -> str | None:
+    """The version that a job registered. If it was cancelled in its last moment, only its run names that."""
     if job.version is not None:
-        return job.version == version.id
+        return f"{job.model_ref.artifact}@{job.version[:VERSION_DIGITS]}"
     key = f"{RUNS_FOLDER}/{job.run_name}/result.json"
-    return parse_file(key, store.get(key) or b"").get("artifact") == version.ref
+    return parse_file(key, store.get(key) or b"").get("artifact")
+
+
+def _make_operator_conflict(name: str) -> HttpError:
+    return _make_conflict(f"`{name}` is still in use on the server; ask an administrator")
 
 
 def _make_conflict(message: str) -> HttpError:

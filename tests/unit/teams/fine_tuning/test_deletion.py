@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 
 import openai
 import pytest
@@ -10,6 +11,10 @@ import pytest
 from lmray.audit.log import AuditLog
 from lmray.config.places import DATA_CACHE_VARIABLE, cache_root
 from lmray.metrics.events import read_events
+from lmray.teams.batch_record import BatchRecord
+from lmray.teams.programs import fine_tune
+from lmray.teams.records import Records
+from tests.unit.teams.batches.conftest import CHAT, make_request
 from tests.unit.teams.endpoints import chat_rows, make_job, serve_here, to_jsonl, write_keys
 from tests.unit.teams.queues import FakeQueue, InlineQueue
 
@@ -100,12 +105,44 @@ def test_deletion_is_refused_or_done_whole_and_takes_nothing_of_another_job(tiny
         assert read_files(store / "runs") | read_files(store / "artifacts") == before
 
         operators.unlink()
+        client.chat.completions.create(model=live.fine_tuned_model, messages=chat_rows()[0]["messages"], max_tokens=1)
+        cached = read_files(cache_root() / "artifacts")
         others = read_files(store / "runs" / live.id) | read_files(store / "runs" / cancelled.id)
         assert client.models.delete(test.fine_tuned_model).deleted
         assert read_files(store / "runs") == others
         assert [path.parent.name for path in read_files(store) if test.id in str(path)] == ["fine-tuning"], "its record"
         assert endpoint.call("GET", f"/console/api/jobs/{live.id}/held-out").json()["rows"]
-        client.chat.completions.create(model=live.fine_tuned_model, messages=chat_rows()[0]["messages"], max_tokens=1)
+        assert cached and read_files(cache_root() / "artifacts") == cached, "an engine may load `live` from there again"
+
+
+def test_ended_work_that_used_a_version_does_not_hold_it(tiny_model, tmp_path, monkeypatch):
+    store, queue = tmp_path / "store", InlineQueue()
+    with serve_here(make_job(tiny_model, tmp_path, job=TEMPLATE), queue) as endpoint:
+        client, file = endpoint.client(), endpoint.upload()
+        parent = train(endpoint, file)
+
+        # Cancelled after it has registered its version, which its team never sees.
+        successor = client.fine_tuning.jobs.create(model=parent.fine_tuned_model, training_file=file, suffix="next")
+        monkeypatch.setattr(fine_tune, "_record_result", lambda *_, **__: client.fine_tuning.jobs.cancel(successor.id))
+        endpoint.poll()
+        queue.run_pending()
+        refused = endpoint.call("DELETE", f"/v1/models/{parent.fine_tuned_model}")
+        assert (refused.status_code, refused.headers["x-should-retry"]) == (409, "true"), "it is still stopping"
+        endpoint.poll()
+        assert len(list((store / "artifacts").iterdir())) == 2
+
+        # Failed by the gateway, so that it has not removed its run.
+        requests = endpoint.upload(to_jsonl([make_request(0, model=parent.fine_tuned_model)]), purpose="batch")
+        batch = client.batches.create(input_file_id=requests, endpoint=CHAT, completion_window="24h")
+        records = Records(endpoint.app.state.teams.store, "studio", BatchRecord)
+        failed = records.update("support", batch.id, lambda record: record.fail("lost"))
+        records.store.put(f"runs/{batch.id}/job.yaml", json.dumps(failed.job).encode())
+
+        assert client.models.delete(parent.fine_tuned_model).deleted
+        assert not read_files(store / "artifacts") and not read_files(store / "objects")
+        assert [path.name for path in (store / "runs").iterdir()] == [batch.id]
+        client.files.delete(requests)
+        assert not read_files(store / "runs")
 
 
 def test_file_of_a_cancelled_job_stays_until_its_process_has_ended(tiny_model, tmp_path):
