@@ -3,17 +3,25 @@ deadline."""
 
 from __future__ import annotations
 
+import faulthandler
 import json
+import os
+import sys
+import threading
 import time
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+import psutil
 import pytest
 
 SLOWDOWN = 3
 """Some machines are half as fast as the one that measured the durations, and a test's time varies besides."""
 SET_UP_S = 120
 """A shard may begin amid a file, with a test whose duration does not include the fixtures that the file shares."""
+TEARDOWN_S = 120
+"""After a test's timeout, before its process is ended."""
 
 
 @dataclass(frozen=True)
@@ -85,8 +93,18 @@ class Deadline:
         # A test that takes the whole process down reports nothing, and must still count as failed.
         self._record(item.nodeid, "failed")
         self.phases = []
-        item.add_marker(pytest.mark.timeout(min(_get_timeout_s(item), remaining_s)), append=False)
-        result = yield
+        # Its own timeout may be too short for a slow machine.
+        timeout_s = max(_get_timeout_s(item), allow_seconds(self.order.durations[item.nodeid]))
+        timeout_s = min(timeout_s, remaining_s)
+        item.add_marker(pytest.mark.timeout(timeout_s), append=False)
+
+        # pytest-timeout raises once, so a test can still hang while it cleans up.
+        watchdog = threading.Timer(timeout_s + TEARDOWN_S, _end_process, args=(item,))
+        watchdog.start()
+        try:
+            result = yield
+        finally:
+            watchdog.cancel()
         worst = next(outcome for outcome in ("failed", "skipped", "passed") if outcome in self.phases)
         self._record(item.nodeid, worst)
         return result
@@ -98,6 +116,17 @@ class Deadline:
         self.outcomes[node_id] = outcome
         with open(self.order.outcomes_path, "a", encoding="utf-8") as file:
             file.write(json.dumps([node_id, outcome]) + "\n")
+
+
+def _end_process(item) -> None:
+    """Prints where the test hangs, and ends this process and what it has started."""
+    item.config.pluginmanager.getplugin("capturemanager").suspend_global_capture()
+    print(f"\nshard: {item.nodeid} hangs", file=sys.stderr, flush=True)
+    faulthandler.dump_traceback()
+    for child in psutil.Process().children(recursive=True):
+        with suppress(psutil.NoSuchProcess):
+            child.kill()
+    os._exit(1)
 
 
 def _get_timeout_s(item) -> float:

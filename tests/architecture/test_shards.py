@@ -47,6 +47,21 @@ def test_too_long():
 def test_passes_within_the_deadline(request):
     assert request.node.get_closest_marker("timeout").args[0] < 10_000
 """
+HANGS = """
+import threading, pytest
+from tests import deadline
+
+deadline.SET_UP_S = deadline.TEARDOWN_S = 0
+
+@pytest.mark.timeout(0.1)
+def test_hangs_again_in_teardown(request):
+    request.addfinalizer(threading.Event().wait)
+    threading.Event().wait()
+
+@pytest.mark.timeout(1)
+def test_gets_the_time_of_a_slow_machine(request):
+    assert request.node.get_closest_marker("timeout").args[0] > 100
+"""
 
 
 def test_test_full_runs_every_group_once():
@@ -79,9 +94,9 @@ def test_shards_hold_the_measured_groups_that_need_no_other_environment():
     assert shards.count_shards(durations) == 3
 
 
-def make_launch(folder, *options):
-    """Runs TESTS in `folder`, with no plug-in that they do not need."""
-    (folder / "test_cases.py").write_text(TESTS)
+def make_launch(folder, *options, source=TESTS):
+    """Runs `source` in `folder`, with no plug-in that they do not need."""
+    (folder / "test_cases.py").write_text(source)
     environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 
     def launch(group, arguments):
@@ -118,6 +133,14 @@ def test_a_shard_repeats_failures_alone_and_leaves_what_might_not_end(tmp_path, 
     assert not shards.report(outcomes)
     printed = capsys.readouterr().out
     assert "FLAKY test_cases.py::test_flaky" in printed and "1 left" in printed
+
+
+@pytest.mark.integration
+def test_a_shard_goes_on_after_a_test_that_hangs_beyond_its_timeout(tmp_path):
+    names = [f"test_cases.py::{name}" for name in re.findall(r"def (test_\w+)", HANGS)]
+    durations = dict(zip(names, (0.01, 100.0), strict=True))
+    outcomes = shards.run_group("unit", durations, math.inf, make_launch(tmp_path, source=HANGS))
+    assert list(outcomes.values()) == ["failed", "passed"]
 
 
 def test_flaky_and_left_tests_do_not_fail_a_shard():
