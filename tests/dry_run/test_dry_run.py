@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+import torch
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -100,6 +101,8 @@ CASES = {
 
 
 def run_module(module: str, *arguments: str) -> dict:
+    if torch.version.cuda:
+        pytest.skip("needs a CPU build of PyTorch: the CUDA build cannot pretend to have a device")
     if not (PACKAGES / "liger_kernel").is_dir():
         pytest.skip("needs Liger and Triton: `make test-dry-run` installs them")
     environment = {**os.environ, "PYTHONPATH": str(PACKAGES), "OMP_NUM_THREADS": "1"}
