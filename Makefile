@@ -155,7 +155,7 @@ test-flower: $(READY)  ## federated learning through Flower, in its own environm
 	  $$(grep '^torch==' constraints.txt) pytest pytest-timeout hypothesis
 	@$(FLOWER)/python -m pytest --noconftest tests/federated $(ARGS)
 
-test-cluster: $(READY) $(PROGRAMS)/bin/promtool  ## against Kubernetes, an autoscaler, two hosts, S3
+test-cluster: $(READY) $(PROGRAMS)/bin/prometheus  ## against Kubernetes, an autoscaler, two hosts, S3, Prometheus
 	@$(GROUP)cluster $(IN_TWO) $(ARGS)
 
 test-dry-run: $(READY) $(DRY_RUN)/liger_kernel  ## the GPU configs on a fake GPU; needs a C++ compiler
@@ -227,12 +227,12 @@ $(PROGRAMS)/bin/weed:
 	  "conda create --prefix $(PROGRAMS) --channel conda-forge $(CONDA_PACKAGES)" >&2; exit 1; }
 	@micromamba create --quiet --yes --prefix $(CURDIR)/$(PROGRAMS) --channel conda-forge $(CONDA_PACKAGES)
 
-# conda-forge has no promtool. Debian's package is unpacked, not installed, so no service starts.
-$(PROGRAMS)/bin/promtool: | $(PROGRAMS)/bin/weed
-	@if command -v promtool > /dev/null; then ln -s "$$(command -v promtool)" $@; else \
+# conda-forge has neither Prometheus nor its promtool. Debian's package is unpacked, not installed, so no service starts.
+$(PROGRAMS)/bin/prometheus: | $(PROGRAMS)/bin/weed
+	@if command -v prometheus > /dev/null; then ln -s "$$(command -v prometheus)" $@; else \
 	  cd $(PROGRAMS) && apt-get download -qq prometheus && dpkg-deb --fsys-tarfile prometheus_*.deb \
-	    | tar --extract --strip-components=3 --directory bin ./usr/bin/promtool && rm prometheus_*.deb \
-	  || { echo "test-cluster: needs promtool on the PATH (it comes with Prometheus), or \`apt-get update\`" >&2; exit 1; }; fi
+	    | tar --extract --strip-components=3 --directory bin ./usr/bin/prom{etheus,tool} && rm prometheus_*.deb \
+	  || { echo "test-cluster: needs Prometheus and its promtool on the PATH, or \`apt-get update\`" >&2; exit 1; }; fi
 
 test-full: test test-integration $(TEST_GROUPS)  ## every test but those that need a GPU; with -k, it continues after a failed group
 

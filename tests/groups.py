@@ -13,7 +13,12 @@ MODEL_FIXTURES = {"tiny_model", "wide_model", "base_model", "model_folder"}
 """A unit test that takes a model on disk plans, trains or serves it. Contracts and numerics are quick with one too."""
 
 GROUPS = {
-    "cluster": ("cluster/", "distributed/test_bucket_resume.py", "unit/train/test_large_configs.py"),
+    "cluster": (
+        "cluster/",
+        "distributed/test_bucket_resume.py",
+        "on_ray/test_metrics.py",
+        "unit/train/test_large_configs.py",
+    ),
     "dry-run": ("dry_run/",),
     "vllm": ("vllm/", "contracts/test_engines.py"),
     "flower": ("federated/",),

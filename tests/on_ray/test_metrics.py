@@ -6,7 +6,6 @@ import gc
 import json
 import re
 import runpy
-import shutil
 import subprocess
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -31,6 +30,7 @@ from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_model_folder
 from lmray.testing.waiting import wait_until
+from tests.cluster.programs import require_program
 
 DASHBOARDS = Path(__file__).parents[2] / "dashboards"
 
@@ -142,7 +142,7 @@ def ask(tmp_path):
     settings = json.loads(start["prometheus_settings"](discovery=str(tmp_path / "ray.json"), interval="1s"))
     settings["scrape_configs"] = [one for one in settings["scrape_configs"] if one["job_name"] == "ray"]
     (tmp_path / "prometheus.yml").write_text(json.dumps(settings))
-    command = start["prometheus_command"]("prometheus", tmp_path, port)
+    command = start["prometheus_command"](require_program("prometheus"), tmp_path, port)
 
     def asked(query: str) -> list[Any]:
         with suppress(httpx.TransportError):  # while it starts
@@ -156,7 +156,6 @@ def ask(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(shutil.which("prometheus") is None, reason="Prometheus is not installed")
 def test_every_panel_finds_data(ray_cluster, ask, tmp_path):
     model, rows = tiny_model_folder(tmp_path / "model"), write_jsonl(tmp_path / "rows.jsonl", tiny_rows())
     changes = {"max_steps": 20_000, "eval_steps": 20, "save_steps": 1000}
