@@ -16,6 +16,6 @@ runs:
     # PyPI's build is for CUDA. The dry run and vLLM's tests need the one for CPUs, and it spares the runner's disk.
     - run: echo UV_TORCH_BACKEND=cpu >> "$GITHUB_ENV"
       shell: bash
-    # `make test-cluster` unpacks promtool from a package.
+    # `make test-cluster` unpacks Prometheus from a package.
     - run: sudo apt-get update -qq
       shell: bash
