@@ -164,7 +164,8 @@ def test_every_panel_finds_data(ray_cluster, ask, tmp_path):
     with pytest.raises(ValueError), jobs.track(job):
         raise ValueError
     with ThreadPoolExecutor(1) as pool, jobs.track(job):
-        SweepGauges("sweep").report(["finished", "unfinished"], 0.5)
+        sweep = SweepGauges("sweep")  # its values are exported for as long as it lives
+        sweep.report(["finished", "unfinished"], 0.5)
         running = pool.submit(train, job, progress=False)
         try:
             missing = queries()
