@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 from contextlib import suppress
 from pathlib import Path
 
@@ -51,6 +52,9 @@ def dashboard(shell, monkeypatch):
     """The dashboard URL of a cluster of two one-core nodes."""
     shell.env |= {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     shell.env |= {"RAY_USAGE_STATS_ENABLED": "0", "RAY_AUTH_MODE": "disabled"}
+    # A job finds its cluster by a file there, which any other Ray of this machine would overwrite.
+    state = tempfile.TemporaryDirectory(prefix="lmray-", ignore_cleanup_errors=True)  # sockets need a short path
+    shell.env["RAY_TMPDIR"] = state.name
     for name, value in shell.env.items():
         monkeypatch.setenv(name, value)
     port, cluster = free_port(), Cluster()
@@ -60,6 +64,7 @@ def dashboard(shell, monkeypatch):
         yield f"http://127.0.0.1:{port}"
     finally:
         cluster.shutdown()
+        state.cleanup()
 
 
 def find_children(word: str) -> list[psutil.Process]:
@@ -108,6 +113,7 @@ def test_submitted_sweep_survives_killed_driver_and_worker(shell, dashboard, wri
     ended, second = results(), submit()
     assert 2 <= len(ended) < 5
     wait_until(lambda: len(results()) > len(ended) or second.poll() is not None, "another trial")
+    assert second.poll() is None, second.communicate()[0]
     wait_until(lambda: any(one.state == "unfinished" and 2 < one.step < 50 for one in read_trials(folder)), "steps")
     for worker in find_children("SweepTrial.train"):
         worker.kill()
