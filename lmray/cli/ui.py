@@ -76,7 +76,7 @@ def _serve_views(location: str | None, address: str | None, port: int, *, opens_
     import uvicorn
 
     from lmray.on_ray.console import make_views_app
-    from lmray.serve.prepare import check_port
+    from lmray.serve.access import check_port
     from lmray.storage.store import open_store
 
     check_port(HOST, port)
@@ -188,7 +188,7 @@ def _count_gpus() -> int:
 
 def _find_free_port() -> int:
     """The first of `PORTS` if none is free, which the endpoint then reports."""
-    from lmray.serve.prepare import check_port
+    from lmray.serve.access import check_port
 
     for port in PORTS:
         with suppress(CapacityError):

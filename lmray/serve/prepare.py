@@ -5,7 +5,6 @@ Imports of model code are local: the driver imports this module, and runs withou
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
@@ -15,13 +14,13 @@ from typing import Any
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.artifacts.served import ServedAdapter
 from lmray.artifacts.stages import STAGES
-from lmray.errors import CapacityError, ConfigError, LmrayError
+from lmray.errors import ConfigError, LmrayError
 from lmray.job import ScheduledEvaluation, ServeJob
 from lmray.job.serve import SingleModelJob
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
 from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, find_pooling_task, read_pooling_spec
+from lmray.serve.access import check_access
 from lmray.serve.fine_tuning_plan import ServedBase, plan_fine_tuning
-from lmray.serve.keys import ADMIN_FIELD, ApiKey, check_exposure, read_keys
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ServePlan
 from lmray.storage.store import Store, open_store
@@ -181,17 +180,6 @@ def _plan_pooling(job: SingleModelJob, model: ResolvedModel) -> PoolingSpec | No
     return read_pooling_spec(model.folder, task, job.model)
 
 
-def check_access(job: ServeJob, *, is_running: bool) -> tuple[tuple[ApiKey, ...], tuple[ApiKey, ...]]:
-    """Checks that the endpoint may listen at its address, and returns its API keys and admin keys. Raises ConfigError
-    and CapacityError."""
-    keys = read_keys(job.http.api_keys_file)
-    admin_keys = _read_admin_keys(job, keys)
-    check_exposure(job.http.host, keys)
-    if not is_running:
-        check_port(job.http.host, job.http.port)
-    return keys, admin_keys
-
-
 def _check_engine(
     job: SingleModelJob, base: ResolvedModel, draft: ResolvedModel | None, adapters: Mapping[str, Path]
 ) -> int:
@@ -253,26 +241,6 @@ def plan_merged_model(served: ServedAdapter, plan: ServePlan) -> ServePlan:
 def _pin_source(model: ResolvedModel) -> str:
     """A source that names the same model on every node, regardless of later promotions."""
     return str(model.origin or model.folder) if Path(model.source).expanduser().exists() else model.source
-
-
-def check_port(host: str, port: int) -> None:
-    """Raises CapacityError if `host:port` cannot be bound on this machine."""
-    try:
-        family, kind, protocol, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family, kind, protocol) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind(address)
-    except OSError as error:
-        hint = "set `http.port` to a free port, or stop the process that uses it"
-        raise CapacityError(f"http {host}:{port}", f"cannot listen there: {error.strerror}", hint=hint) from None
-
-
-def _read_admin_keys(job: ServeJob, keys: tuple[ApiKey, ...]) -> tuple[ApiKey, ...]:
-    admin_keys = read_keys(job.http.admin_keys_file, field=ADMIN_FIELD)
-    if {key.sha256 for key in admin_keys} & {key.sha256 for key in keys}:
-        hint = "use separate keys for administrators"
-        raise ConfigError(ADMIN_FIELD, "shares a key with `http.api_keys_file`", hint=hint)
-    return admin_keys
 
 
 def check_evaluations(job: ServeJob, *, known: Sequence[ScheduledEvaluation] = ()) -> None:

@@ -19,9 +19,9 @@ from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.source import ARTIFACT_PREFIX, find_job_model
 from lmray.models.pooling.spec import find_pooling_task
 from lmray.models.rope import get_max_positions
+from lmray.serve.access import check_port
 from lmray.serve.default_engine import choose_gpu_engine
 from lmray.serve.models.team_models import is_team_artifact
-from lmray.serve.prepare import check_port
 from lmray.storage.store import open_store
 
 HEAD = """\

@@ -25,7 +25,7 @@ from lmray.on_ray.driver_log import NAMESPACE
 from lmray.on_ray.serve.claims import Claim, has_endpoint_drivers
 from lmray.on_ray.serve.proxy import build_proxy_environment
 from lmray.on_ray.serve_state import check_address
-from lmray.serve.prepare import check_port
+from lmray.serve.access import check_port
 
 POLL_S = 0.1
 READY_TIMEOUT_S = 60.0

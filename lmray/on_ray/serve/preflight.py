@@ -13,8 +13,9 @@ from lmray.errors import LmrayError
 from lmray.job import ServeJob
 from lmray.launcher.spawn import can_pickle, start_in_subprocess
 from lmray.launcher.supervised import pause_gc
+from lmray.serve.access import check_access
 from lmray.serve.plan import ServePlan
-from lmray.serve.prepare import check_access, check_evaluations, prepare_models
+from lmray.serve.prepare import check_evaluations, prepare_models
 
 Plans = dict[str, ServePlan]
 

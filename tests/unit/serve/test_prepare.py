@@ -18,8 +18,9 @@ from lmray.job import ServeJob
 from lmray.models.loading import quantization
 from lmray.models.loading.load import get_stop_token_ids, load_empty_model, load_model, load_tokenizer
 from lmray.models.loading.source import find_model
+from lmray.serve.access import check_port
 from lmray.serve.plan import PlannedDraft, check_out, check_out_engine
-from lmray.serve.prepare import check_port, prepare_endpoint
+from lmray.serve.prepare import prepare_endpoint
 from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 
