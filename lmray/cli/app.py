@@ -27,6 +27,7 @@ from lmray.cli import (
     submit,
     ui,
 )
+from lmray.cli.remote import Paths, add_address, add_address_to_group
 from lmray.errors import ConfigError, did_you_mean
 
 app = typer.Typer(
@@ -59,15 +60,16 @@ app.command("run")(run.run)
 app.command("submit")(submit.submit)
 app.add_typer(jobs.app, name="jobs")
 app.add_typer(endpoints.app, name="endpoints")
-app.add_typer(runs.app, name="runs")
-app.command("report")(report.report)
+app.add_typer(add_address_to_group(runs.app), name="runs")
+app.command("report")(add_address(report.report, Paths(fetched=("out",))))
 app.command("check")(check.check)
 app.command("show", help=check.SHOW_HELP)(check.show)
 app.command("schema")(check.schema)
-app.command("evaluate")(evaluate.evaluate)
+app.command("evaluate")(add_address(evaluate.evaluate, Paths(sent=("data", "votes"), fetched=("out",))))
 app.command("curve")(curve.curve)
+add_address_to_group(artifacts.app, {"export": Paths(on_cluster=("target", "job"))})
 app.add_typer(artifacts.app, name="artifacts")
-app.add_typer(audit.app, name="audit")
+app.add_typer(add_address_to_group(audit.app), name="audit")
 app.command("chat")(chat.chat)
 app.command("ui")(ui.ui)
 app.command("doctor")(doctor.doctor)

@@ -12,6 +12,8 @@ import traceback
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, redirect_stdout
+from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Annotated, Any
 
 import typer
@@ -31,6 +33,19 @@ Overrides = Annotated[
     typer.Argument(metavar="a.b=c", help="Overrides a value of the job file, like train.max_steps=20."),
 ]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
+
+
+@dataclass
+class Client:
+    """The user of a command that `--address` has sent to this cluster, who cannot be asked while it runs."""
+
+    confirmed: str | None = None
+    """The question that was answered with yes before this run."""
+    question: str | None = None
+    """The question at which the command ended."""
+
+
+CLIENT = ContextVar[Client | None]("lmray_command_client", default=None)
 
 
 def configure_process() -> None:
@@ -63,6 +78,12 @@ def confirm_removal(question: str, *, yes: bool) -> None:
     """Asks for confirmation unless `yes`, and exits if it is declined. Raises ConfigError without a terminal."""
     if yes:
         return
+    client = CLIENT.get()
+    if client is not None:
+        if client.confirmed == question:
+            return
+        client.question = question
+        raise typer.Exit(1)
     if not sys.stdin.isatty():
         raise ConfigError("--yes", "is required without a terminal to confirm on", hint="add `--yes` to remove it")
     if not typer.confirm(question, err=True):

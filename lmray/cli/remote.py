@@ -1,0 +1,223 @@
+"""`--address` for the commands that need the store: the same command runs on the cluster, as a short job.
+
+So a laptop needs neither the store's file system nor its credentials, and a command has one implementation.
+"""
+
+from __future__ import annotations
+
+import base64
+import functools
+import glob
+import inspect
+import json
+import os
+import secrets
+import shutil
+import sys
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated, Any, NoReturn
+
+import typer
+
+from lmray.cli.output import confirm_removal, print_stderr
+from lmray.errors import ConfigError
+from lmray.units import human_bytes
+
+CONFIRMED_VARIABLE = "LMRAY_CONFIRMED"
+"""The question that the client's user has answered with yes."""
+OUTPUTS_VARIABLE = "LMRAY_OUTPUTS"
+"""The files that the client expects back, as a JSON list of names."""
+MAX_SENT_BYTES = 100 * 2**20
+StoreAddress = Annotated[
+    str | None,
+    typer.Option(
+        "--address",
+        metavar="URL",
+        help="Run this on the cluster with the dashboard at http://HOST:8265, on its store. Default: on this machine.",
+    ),
+]
+
+
+@dataclass(frozen=True)
+class Paths:
+    """The parameters of a command that name files, by what `--address` does with them."""
+
+    sent: tuple[str, ...] = ()
+    """Inputs. A relative path is this machine's, and its files are sent along; an absolute one is the cluster's."""
+    fetched: tuple[str, ...] = ()
+    """Outputs, which are written on this machine."""
+    on_cluster: tuple[str, ...] = ()
+    """Too large to travel, so they must be absolute: a relative one would lie in a temporary folder of Ray's."""
+
+
+@dataclass
+class Transfer:
+    """The files of one command: this machine's, by their names in the command's working directory on the cluster."""
+
+    inputs: dict[str, Path] = field(default_factory=dict)
+    outputs: dict[str, Path] = field(default_factory=dict)
+
+
+def add_address(function: Callable[..., None], paths: Paths | None = None) -> Callable[..., None]:
+    """The command `function` with the option `--address`."""
+    signature = inspect.signature(function, eval_str=True)
+    has_context = "context" in signature.parameters
+
+    @functools.wraps(function)
+    def command(*, context: typer.Context, address: str | None = None, **values: Any) -> None:
+        # A group's callback also runs before its subcommands, which have the option themselves.
+        if address is not None and context.invoked_subcommand is None:
+            transfer = Transfer()
+            arguments = _rebuild_arguments(context, _place_files(values, paths or Paths(), transfer))
+            run_on_cluster(arguments, address, transfer)
+        if has_context:
+            values["context"] = context
+        function(**values)
+
+    keyword = inspect.Parameter.KEYWORD_ONLY
+    parameters = [one.replace(kind=keyword) for one in signature.parameters.values()]
+    parameters.append(inspect.Parameter("address", keyword, default=None, annotation=StoreAddress))
+    if not has_context:
+        parameters.append(inspect.Parameter("context", keyword, annotation=typer.Context))
+    command.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]  # Typer reads it
+    command.__annotations__ = {one.name: one.annotation for one in parameters}
+    return command
+
+
+def add_address_to_group(group: typer.Typer, paths: Mapping[str, Paths] | None = None) -> typer.Typer:
+    """Gives `--address` to each command of `group` that lacks it. `paths`: by the name of a command's function."""
+    for entry in [*group.registered_commands, group.registered_callback]:
+        if entry is None or entry.callback is None or "address" in inspect.signature(entry.callback).parameters:
+            continue
+        entry.callback = add_address(entry.callback, (paths or {}).get(entry.callback.__name__))
+    return group
+
+
+def run_on_cluster(arguments: Sequence[str], address: str | None, transfer: Transfer | None = None) -> NoReturn:
+    """Runs `lmray ARGUMENTS` on the cluster, prints its output, and exits with its exit code."""
+    sys.stdout.write(call_on_cluster(arguments, address, transfer))
+    sys.stdout.flush()
+    raise typer.Exit
+
+
+def call_on_cluster(arguments: Sequence[str], address: str | None, transfer: Transfer | None = None) -> str:
+    """Runs `lmray ARGUMENTS` on the cluster, and returns its stdout. Its messages are printed, and its question is
+    asked here. If it fails, prints its stdout too and exits with its exit code."""
+    from lmray.storage.files import write_atomic
+
+    transfer = transfer or Transfer()
+    reply = _execute(arguments, address, transfer, confirmed=None)
+    # A command that would remove something ends at its question. Run again, it goes on if the question is the same.
+    while reply["question"] is not None:
+        confirm_removal(reply["question"], yes=False)
+        reply = _execute(arguments, address, transfer, confirmed=reply["question"])
+
+    for name, path in transfer.outputs.items():
+        if name in reply["files"]:
+            write_atomic(path, base64.b64decode(reply["files"][name]))
+    if reply["exit_code"]:
+        sys.stdout.write(reply["stdout"])
+        if address is not None:
+            print_stderr(f"note: this ran on the cluster, with its files and store; a hint needs `--address {address}`")
+        raise typer.Exit(reply["exit_code"])
+    return reply["stdout"]
+
+
+def _execute(
+    arguments: Sequence[str], address: str | None, transfer: Transfer, *, confirmed: str | None
+) -> dict[str, Any]:
+    from lmray.on_ray.jobs.command import execute_command
+
+    variables = {OUTPUTS_VARIABLE: json.dumps(list(transfer.outputs))}
+    if confirmed is not None:
+        variables[CONFIRMED_VARIABLE] = confirmed
+    if not transfer.inputs and not transfer.outputs:
+        return execute_command(arguments, address, show=print_stderr, variables=variables)
+
+    with tempfile.TemporaryDirectory() as folder:
+        # Ray gives jobs with equal files one working directory, where their outputs would meet.
+        Path(folder, ".command").write_text(secrets.token_hex(8), encoding="ascii")
+        for name, path in transfer.inputs.items():
+            Path(folder, name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(path, Path(folder, name))
+        return execute_command(arguments, address, show=print_stderr, working_dir=Path(folder), variables=variables)
+
+
+def _place_files(values: Mapping[str, Any], paths: Paths, transfer: Transfer) -> dict[str, Any]:
+    """The command's values as the cluster needs them. Adds the files that travel to `transfer`."""
+    placed = dict(values)
+    for name in ("store", *paths.on_cluster):
+        text = str(values.get(name) or "/")
+        if not text.startswith(("/", "~")) and "://" not in text:
+            found = f"`{text}` is relative, and with --address it is a path on the cluster"
+            raise ConfigError(name, found, hint="give the absolute path of a place that the cluster's head sees")
+
+    for name in paths.sent:
+        if isinstance(values[name], list | tuple):
+            placed[name] = [_add_input(str(value), transfer) for value in values[name]]
+        elif values[name] is not None:
+            placed[name] = _add_input(str(values[name]), transfer)
+    num_bytes = sum(path.stat().st_size for path in transfer.inputs.values())
+    if num_bytes > MAX_SENT_BYTES:
+        hint = "put them where the cluster sees them, and give that absolute path or URL"
+        allowed = f"at most {human_bytes(MAX_SENT_BYTES)}"
+        raise ConfigError("--address", f"would send {human_bytes(num_bytes)} of files", allowed=allowed, hint=hint)
+
+    for name in paths.fetched:
+        if values[name] is not None:
+            path = Path(values[name])
+            transfer.outputs[path.name] = path
+            placed[name] = path.name
+    return placed
+
+
+def _add_input(text: str, transfer: Transfer) -> str:
+    """Adds the files of a relative path, folder or glob to `transfer`, and returns what names them on the cluster.
+    Any other text, such as a URL, stays as it is."""
+    if os.path.isabs(text):
+        return text
+    matches = [text] if os.path.exists(text) else glob.glob(text, recursive=True)
+    if not matches:
+        return text
+
+    for match in map(Path, matches):
+        files = [path for path in match.rglob("*") if path.is_file()] if match.is_dir() else [match]
+        for file in files:
+            transfer.inputs[_to_inner_name(str(file))] = file
+    return _to_inner_name(text)
+
+
+def _to_inner_name(path: str) -> str:
+    """A relative path that stays inside the working directory: `../a.csv` becomes `_parent/a.csv`."""
+    parts = os.path.normpath(path).split(os.sep)
+    return "/".join("_parent" if part == ".." else part for part in parts)
+
+
+def _rebuild_arguments(context: typer.Context, values: Mapping[str, Any]) -> list[str]:
+    """The command line that gives the command of `context` these `values`."""
+    options = []
+    positional = []
+    for parameter in context.command.params:
+        value = values.get(parameter.name or "")
+        if value is None or value == parameter.default:
+            continue
+        items = value if isinstance(value, list | tuple) else [value]
+        if parameter.param_type_name == "argument":
+            positional += map(str, items)
+        elif value is True:
+            options.append(parameter.opts[0])
+        elif value is False:
+            options.append(parameter.secondary_opts[0])
+        else:
+            options += [f"{parameter.opts[0]}={item}" for item in items]
+
+    words = []
+    while context.parent is not None:
+        words.insert(0, str(context.info_name))
+        context = context.parent  # type: ignore[assignment]  # click's base class
+    if positional:
+        options.append("--")  # a name may start with a dash
+    return [*words, *options, *positional]

@@ -1,0 +1,101 @@
+"""Runs a command of the command line on a cluster, as a short job, for a client that has only the dashboard's address.
+
+The job's log is the way back. `lmray.cli.on_cluster` writes the submission's id on a line of its own, then the
+command's messages, then the id again with the reply as JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import shlex
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from lmray.audit.log import ACTOR_VARIABLE, get_default_actor
+from lmray.errors import RemoteError
+from lmray.on_ray.environment import make_package_environment
+from lmray.on_ray.jobs.client import connect, convert_api_errors, start_job
+from lmray.on_ray.jobs.submission import ENDED, Run
+from lmray.scheduling.queue import ResourceRequest
+
+KIND = "command"
+"""The `lmray.kind` of such a submission."""
+ENTRYPOINT = "exec python -m lmray.cli.on_cluster"
+FIRST_POLL_S = 0.25
+MAX_POLL_S = 2.0
+"""Each poll downloads the whole log, so a long command is polled less often."""
+
+
+def execute_command(
+    arguments: Sequence[str],
+    address: str | None,
+    *,
+    show: Callable[[str], None],
+    working_dir: Path | None = None,
+    variables: Mapping[str, str] | None = None,
+) -> dict[str, Any]:
+    """Runs `lmray ARGUMENTS` on the cluster's head, and returns its reply. It reserves nothing and does not wait in
+    the queue. `show` gets each line of its messages. Raises RemoteError; an interrupt stops the command."""
+    client = connect(address)
+    run = Run(f"{KIND}-{secrets.token_hex(6)}", client)
+    environment = make_package_environment()
+    environment["env_vars"] = {ACTOR_VARIABLE: get_default_actor(), "PYTHONUTF8": "1", **(variables or {})}
+    if working_dir is not None:
+        environment["working_dir"] = str(working_dir)
+    metadata = {"lmray.kind": KIND, "lmray.name": arguments[0], **ResourceRequest().to_metadata()}
+    entrypoint = f"{ENTRYPOINT} {run.id} {shlex.join(arguments)}"
+    with convert_api_errors(client.get_address()):
+        start_job(client, entrypoint=entrypoint, submission_id=run.id, runtime_env=environment, metadata=metadata)
+
+    try:
+        reply = _await_reply(run, show)
+    except KeyboardInterrupt:
+        run.stop()
+        raise
+
+    # Ray keeps a submission for ever, and every job in the queue downloads their list. `lmray gc` takes what is left.
+    with suppress(RemoteError), convert_api_errors(client.get_address()):
+        client.delete_job(run.id)
+    return reply
+
+
+def _await_reply(run: Run, show: Callable[[str], None]) -> dict[str, Any]:
+    num_shown = 0
+    pause_s = FIRST_POLL_S
+    while True:
+        has_ended = run.status() in ENDED  # asked first, so that the log of an ended job is whole
+        messages, reply = parse_log(run.logs(), run.id)
+        for line in messages[num_shown:]:
+            show(line)
+        num_shown = len(messages)
+        if has_ended:
+            break
+        time.sleep(pause_s)
+        pause_s = min(pause_s * 1.05, MAX_POLL_S)
+
+    if reply is None:
+        reason = (run.info().message or "no message").strip()[-2000:]
+        hint = f"`lmray jobs logs {run.id} --address {run.client.get_address()}` shows its output"
+        raise RemoteError(run.client.get_address(), f"the command ended without a reply: {reason}", hint=hint)
+    return reply
+
+
+def parse_log(log: str, id: str) -> tuple[list[str], dict[str, Any] | None]:
+    """The whole lines of the command's messages so far, and its reply once that is there."""
+    lines = log.split("\n")[:-1]  # the last one is unfinished, or empty
+    if id not in lines:  # Ray's own lines come first
+        return [], None
+
+    messages = []
+    for line in lines[lines.index(id) + 1 :]:
+        # The last message may lack its line end.
+        message, is_reply, reply = line.partition(f"{id} {{")
+        if message or not is_reply:
+            messages.append(message)
+        if is_reply:
+            return messages, json.loads("{" + reply)
+    return messages, None

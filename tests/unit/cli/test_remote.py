@@ -1,0 +1,180 @@
+"""`--address`, with a cluster that is another folder and another store in this process."""
+
+from __future__ import annotations
+
+import json
+import sys
+from contextlib import chdir
+from pathlib import Path
+
+import pytest
+
+from lmray.artifacts.artifact import Artifacts
+from lmray.audit.log import AuditLog, record
+from lmray.cli import on_cluster, remote
+from lmray.on_ray.jobs import command
+from lmray.storage.store import open_store
+from tests.architecture.cli_page import walk_commands
+
+URL = "http://head:8265"
+
+
+class Cluster:
+    """Stands for `execute_command`. `calls` has the arguments of each command, `files` what the last one was sent."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.store = open_store(str(folder / "store"))
+        self.calls = []
+        self.files = {}
+
+    def execute(self, arguments, address, *, show, working_dir=None, variables=None):
+        assert address == URL
+        self.calls.append(list(arguments))
+        folder = working_dir or self.folder
+        if working_dir is not None:
+            self.files = {str(path.relative_to(folder)): path.read_text() for path in folder.rglob("*.csv")}
+        with pytest.MonkeyPatch.context() as patch, chdir(folder):
+            for name, value in {"LMRAY_STORE": self.store.location, **variables}.items():
+                patch.setenv(name, value)
+            return json.loads(json.dumps(on_cluster.answer(arguments)))
+
+    def add_run(self, name):
+        self.store.put(f"runs/{name}/job.yaml", f"kind: train\nname: {name}\n".encode())
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch):
+    (tmp_path / "cluster").mkdir()
+    (tmp_path / "laptop" / "project").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "laptop" / "project")
+    monkeypatch.setenv("LMRAY_STORE", str(tmp_path / "laptop" / "store"))
+    fake = Cluster(tmp_path / "cluster")
+    monkeypatch.setattr(command, "execute_command", fake.execute)
+    return fake
+
+
+def test_every_command_that_opens_a_store_takes_an_address():
+    flags = {path: {flag for one in found.params for flag in one.opts} for path, found in walk_commands()}
+    needs_store = [path for path in flags if "--store" in flags[path] and path != "lmray chat"]
+    missing = [path for path in [*needs_store, "lmray evaluate"] if "--address" not in flags[path]]
+    assert len(needs_store) > 15
+    assert missing == []
+
+
+def test_a_command_reads_the_clusters_store_and_not_this_machines(cli, cluster):
+    record(cluster.store, "run.remove", "実験 $HOME")
+    record(cluster.store, "artifact.promote", "other")
+
+    for words in (["audit"], ["audit", "list"]):
+        listed = cli(*words, "--action", "remove", "--json", "--address", URL)
+        assert [entry["target"] for entry in json.loads(listed.out)["entries"]] == ["実験 $HOME"]
+    assert json.loads(cli("audit", "--json").out) == {"entries": []}
+    assert len(cluster.calls) == 2
+
+
+def test_a_failure_keeps_its_message_and_exit_code(cli, cluster):
+    here = cli("artifacts", "show", "--json", "--", "-missing")
+    there = cli("artifacts", "show", "--json", "--address", URL, "--", "-missing")
+
+    assert there.code == here.code != 0
+    assert "-missing" in json.loads(there.out)["error"]
+    assert f"--address {URL}" in there.err
+    assert Artifacts(cluster.store).names() == []
+
+
+def test_options_reach_the_cluster_as_they_were_given(cli, cluster):
+    cli("artifacts", "export", "faq", "/shared/faq", "--no-compare", "--dtype", "bfloat16", "--address", URL)
+    cli("audit", "verify", "--anchor", "1:a", "--anchor", "2:b", "--address", URL)
+
+    assert cluster.calls == [
+        ["artifacts", "export", "--dtype=bfloat16", "--no-compare", "--", "faq", "/shared/faq"],
+        ["audit", "verify", "--anchor=1:a", "--anchor=2:b"],
+    ]
+
+
+@pytest.mark.parametrize("words", [("artifacts", "export", "faq", "out"), ("runs", "list", "--store", "out")])
+def test_a_relative_path_on_the_cluster_is_refused(cli, cluster, words):
+    refused = cli(*words, "--address", URL)
+
+    assert refused.code == 2
+    assert "`out` is relative" in refused.err
+    assert cluster.calls == []
+
+
+@pytest.mark.parametrize(("answer", "left"), [(True, []), (False, ["old"])])
+def test_a_removal_is_confirmed_on_this_machine(cli, cluster, monkeypatch, answer, left):
+    cluster.add_run("old")
+    questions = []
+    monkeypatch.setattr(sys.stdin, "isatty", lambda: True, raising=False)
+    monkeypatch.setattr("typer.confirm", lambda question, err: questions.append(question) or answer)
+
+    cli("runs", "remove", "old", "--address", URL)
+
+    assert len(questions) == 1
+    assert "old" in questions[0]
+    assert list(cluster.store.folders("runs")) == left
+    assert len(list(AuditLog(cluster.store).read())) == 1 - len(left)
+
+
+def test_a_removal_that_has_changed_is_confirmed_again(cli, cluster, monkeypatch):
+    cluster.add_run("old")
+    answers = [True, False]
+
+    def confirm(question, err):
+        cluster.store.put("runs/old/checkpoint", b"x" * 10_000)
+        return answers.pop(0)
+
+    monkeypatch.setattr(sys.stdin, "isatty", lambda: True, raising=False)
+    monkeypatch.setattr("typer.confirm", confirm)
+
+    assert cli("runs", "remove", "old", "--address", URL).code == 1
+    assert answers == []
+    assert list(cluster.store.folders("runs")) == ["old"]
+
+
+def test_a_removal_without_a_terminal_needs_yes(cli, cluster):
+    cluster.add_run("old")
+
+    assert "--yes" in cli("runs", "remove", "old", "--address", URL).err
+    assert list(cluster.store.folders("runs")) == ["old"]
+    assert cli("runs", "remove", "old", "--yes", "--address", URL).code == 0
+    assert list(cluster.store.folders("runs")) == []
+
+
+def test_relative_inputs_are_sent_and_outputs_come_back(cli, cluster, monkeypatch, tmp_path):
+    Path("rows").mkdir()
+    Path("rows/a.csv").write_text("a")
+    Path("../a.csv").write_text("parent")
+    Path("b1.csv").write_text("b")
+    Path("private.csv").write_text("not named")
+    monkeypatch.setattr("lmray.cli.evaluate._write_review", lambda run, out, **_: out.write_bytes(b"\xff page"))
+    data = ["rows", "../a.csv", "b*.csv", "/shared/c.csv", "hf:owner/name"]
+    words = [f"--data={text}" for text in data]
+
+    cli("evaluate", *words, "--review", "run", "--out", tmp_path / "sheet.html", "--address", URL)
+
+    assert cluster.files == {"rows/a.csv": "a", "_parent/a.csv": "parent", "b1.csv": "b"}
+    assert cluster.calls[0][1:6] == [word.replace("..", "_parent") for word in words]
+    assert (tmp_path / "sheet.html").read_bytes() == b"\xff page"
+
+
+def test_too_large_inputs_are_refused(cli, cluster, monkeypatch):
+    monkeypatch.setattr(remote, "MAX_SENT_BYTES", 10)
+    Path("a.csv").write_text("x" * 11)
+
+    refused = cli("evaluate", "base", "--data", "a.csv", "--address", URL)
+
+    assert refused.code == 2
+    assert "absolute path" in refused.err
+    assert cluster.calls == []
+
+
+def test_every_prefix_of_a_log_gives_a_prefix_of_its_messages():
+    log = 'Running entrypoint: on_cluster id-1 runs list\nid-1\nfirst\n\nlastid-1 {"stdout": "id-1 {\\n"}\nat exit\n'
+
+    assert command.parse_log(log, "id-1") == (["first", "", "last"], {"stdout": "id-1 {\n"})
+    for end in range(len(log)):
+        messages, reply = command.parse_log(log[:end], "id-1")
+        assert messages == ["first", "", "last"][: len(messages)]
+        assert reply in (None, {"stdout": "id-1 {\n"})
