@@ -62,9 +62,18 @@ def save_record(record: JobRecord, location: str, *, creates_store: bool) -> boo
     store = open_store(location, retry=None)
     if not creates_store and "://" not in store.location and not store.root.is_dir():
         return False
-    moment = datetime.fromtimestamp(record.created_at, UTC).strftime("%Y%m%dT%H%M%S%f")
-    store.put(f"{FOLDER}/{moment}-{_to_key_part(record.id)}.json", encode_record(record))
+    store.put(get_record_key(record), encode_record(record))
     return True
+
+
+def get_record_name(record: JobRecord) -> str:
+    """`TIME-ID`, which is unique in the store. An id alone is unique only on its cluster."""
+    moment = datetime.fromtimestamp(record.created_at, UTC).strftime("%Y%m%dT%H%M%S%f")
+    return f"{moment}-{_to_key_part(record.id)}"
+
+
+def get_record_key(record: JobRecord) -> str:
+    return f"{FOLDER}/{get_record_name(record)}.json"
 
 
 def list_record_keys(store: Store, id_prefix: str = "") -> list[str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any, Literal
 
 from lmray.metrics.progress_state import ProgressState
@@ -85,6 +86,21 @@ class JobRecord:
         saving_attempts = [index for index, attempt in enumerate(self.attempts) if attempt.has_saved]
         num_deaths = len(self.attempts) - max(saving_attempts, default=0)
         return num_deaths <= last.max_failures
+
+
+@dataclass(frozen=True)
+class JobFiles:
+    """All that another process needs to run a job again."""
+
+    text: str
+    """The resolved job file."""
+    files: Mapping[str, Path | bytes] = field(default_factory=dict)
+    """Plug-ins and uploaded inputs, by their path in the working directory of a submission."""
+    folder: str = "."
+    """Where the job's relative paths start: a folder in that working directory, or an absolute one. They are not
+    rewritten, because run keys include some of them."""
+    runtime_env: Mapping[str, Any] = field(default_factory=dict)
+    """The packages and variables that its submission asked Ray for, without secrets."""
 
 
 @dataclass(frozen=True)

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Sequence
 from functools import partial
-from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path, PurePath
 from typing import Any
 
 from lmray.config.places import cache_root
-from lmray.config.plugin_source import find_source, list_files
-from lmray.config.plugins import Plugin, check_source
+from lmray.config.plugins import Plugin
 from lmray.job import Job
+from lmray.launcher.input_files import list_plugin_files, make_plugin_metadata
 from lmray.logs import get_logger
 from lmray.on_ray.environment import make_package_environment
 from lmray.storage.files import build_once, sha256_file, sha256_json
@@ -29,7 +27,7 @@ def make_job_environment(job: Job | None, *, working_dir: Path | None = None) ->
     if not files:
         return environment
     sources = {place: file for found in files.values() for place, file in found.items()}
-    metadata = _make_metadata([*files])
+    metadata = make_plugin_metadata([*files])
     key = sha256_json([{str(place): sha256_file(file) for place, file in sources.items()}, metadata])
     staged = build_once(cache_root() / "plugins" / key, partial(_stage, sources, metadata))
     local = {place.parts[0] for plugin, found in files.items() if plugin.is_local for place in found}
@@ -44,27 +42,10 @@ def make_job_environment(job: Job | None, *, working_dir: Path | None = None) ->
 
 
 def _list_uploaded_files(plugin: Plugin) -> dict[PurePath, Path]:
-    """The Python files of `plugin`, and an installed package's data; nothing if it has compiled code."""
-    check_source(plugin)
-    specs = [spec for module in plugin.modules if (spec := find_source(module))]
-    pattern = "*.py" if plugin.is_local else "*"
-    if any(list_files(spec, f"*{EXTENSION_SUFFIXES[-1]}") for spec in specs if spec.submodule_search_locations):
+    files = list_plugin_files(plugin)
+    if not files:
         logger.info(f"note: the plug-in `{plugin.name}` has compiled code and is not uploaded; every node needs it")
-        return {}
-    return {place: file for spec in specs for place, file in list_files(spec, pattern).items()}
-
-
-def _make_metadata(plugins: Sequence[Plugin]) -> dict[str, str]:
-    """The files by which Python finds the entry points of `plugins`: the text of each, by its path."""
-    texts: dict[str, str] = {}
-    for plugin in sorted(plugins, key=lambda plugin: (plugin.group, plugin.name)):
-        if plugin.distribution is not None:
-            name, version = plugin.distribution
-            folder = f"{name.replace('-', '_')}-{version}.dist-info"
-            texts[f"{folder}/METADATA"] = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
-            entries = texts.get(f"{folder}/entry_points.txt", "")
-            texts[f"{folder}/entry_points.txt"] = f"{entries}[{plugin.group}]\n{plugin.name} = {plugin.reference}\n"
-    return texts
+    return {PurePath(place): file for place, file in files.items()}
 
 
 def _stage(sources: dict[PurePath, Path], metadata: dict[str, str], folder: Path) -> None:

@@ -1,0 +1,194 @@
+"""The local files that a job reads: its plug-ins and its inputs. They travel with a submission, and are kept in the
+store so that the job can be resumed."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from fnmatch import fnmatch
+from importlib.machinery import EXTENSION_SUFFIXES
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from lmray.config import dump
+from lmray.config.paths import ENTRY, SOURCE_PREFIXES, glob_files, is_relative, list_paths
+from lmray.config.plugin_source import find_source, follow_imports, list_files
+from lmray.config.plugins import REFERENCE, Plugin, check_source
+from lmray.config.uploaded import find_uploaded_root
+from lmray.job import Job
+from lmray.launcher.state import JobFiles
+
+SECRET_FIELDS = ("api_key_file", "api_keys_file", "admin_keys_file", "private_key")
+"""Fields that name a file with a secret, which is never copied."""
+SKIPPED_NAMES = (
+    *("*.key", "*.token", "*.pem", "keys.yaml", ".env"),  # the usual names of secrets
+    *(".git", ".venv", "__pycache__"),
+    *(".gitignore", ".rayignore"),  # Ray would leave out what they name
+)
+"""Files and folders that are not copied with a folder."""
+IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp", ".gif", ".bmp", ".tif", ".tiff")
+
+
+def format_job(job: Job) -> str:
+    """`job` as a job file that needs no other."""
+    return yaml.safe_dump(dump(job), allow_unicode=True, sort_keys=False)
+
+
+def collect_job_files(job: Job) -> JobFiles:
+    """The files of `job` as this process sees them. Raises ConfigError for a plug-in that has been edited."""
+    files: dict[str, Path | bytes] = {}
+    plugins = []
+    for plugin in job.list_plugins():
+        if sources := list_plugin_files(plugin):
+            files |= sources
+            plugins.append(plugin)
+    files |= {place: text.encode() for place, text in make_plugin_metadata(plugins).items()}
+
+    here = Path.cwd().resolve()
+    root = find_uploaded_root(here)
+    if root is not None:
+        files |= list_uploaded_inputs(job, root)
+        return JobFiles(format_job(_make_uploads_relative(job, root)), files, here.relative_to(root).as_posix())
+
+    for _, text, annotation in list_paths(job):
+        is_name = annotation.or_name and not Path(text).exists()
+        if is_relative(text) and not is_name:
+            return JobFiles(format_job(job), files, str(here))
+    return JobFiles(format_job(job), files)
+
+
+def _make_uploads_relative(job: Job, root: Path) -> Job:
+    """`job` without absolute paths into the uploaded working directory `root`, which the next cluster has elsewhere."""
+    changes = {}
+    for key, text, _ in list_paths(job):
+        if Path(text).is_absolute() and Path(text).resolve().is_relative_to(root):
+            changes[key] = os.path.relpath(Path(text).resolve())
+    return job.changed(changes) if changes else job
+
+
+def list_plugin_files(plugin: Plugin) -> dict[str, Path]:
+    """The Python files of `plugin`, and an installed package's data, by their path below an import root; nothing if it
+    has compiled code. Raises ConfigError if it has been edited."""
+    check_source(plugin)
+    specs = [spec for module in plugin.modules if (spec := find_source(module))]
+    packages = [spec for spec in specs if spec.submodule_search_locations]
+    if any(list_files(spec, f"*{EXTENSION_SUFFIXES[-1]}") for spec in packages):
+        return {}
+
+    pattern = "*.py" if plugin.is_local else "*"
+    return {place.as_posix(): file for spec in specs for place, file in list_files(spec, pattern).items()}
+
+
+def make_plugin_metadata(plugins: Sequence[Plugin]) -> dict[str, str]:
+    """The files by which Python finds the entry points of `plugins`: the text of each, by its path."""
+    texts: dict[str, str] = {}
+    for plugin in sorted(plugins, key=lambda plugin: (plugin.group, plugin.name)):
+        if plugin.distribution is not None:
+            name, version = plugin.distribution
+            folder = f"{name.replace('-', '_')}-{version}.dist-info"
+            texts[f"{folder}/METADATA"] = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
+            entries = texts.get(f"{folder}/entry_points.txt", "")
+            texts[f"{folder}/entry_points.txt"] = f"{entries}[{plugin.group}]\n{plugin.name} = {plugin.reference}\n"
+    return texts
+
+
+def is_secret_field(key: str) -> bool:
+    """Whether the dotted `key` of a job names a file with a secret."""
+    return key.rpartition(".")[2] in SECRET_FIELDS
+
+
+def is_local_path(text: str) -> bool:
+    """Whether `text` can be a path of this machine, unlike a URL or a source such as `hf:OWNER/NAME`."""
+    return not (text.startswith(SOURCE_PREFIXES) or "://" in text)
+
+
+def list_source_files(text: str, folder: Path) -> list[Path]:
+    """The files that `text` names: a file, a folder, a pattern or the entry of a `dataset_info.json`, absolute or
+    relative to `folder`. Empty if there are none."""
+    entry = ENTRY.fullmatch(text)
+    if entry is not None:
+        return _list_entry_files(folder / Path(entry["path"]).expanduser(), entry["name"])
+
+    path = folder / Path(text).expanduser()
+    if path.is_file():
+        return [path]
+    if path.is_dir():
+        return _list_folder(path)
+    return [file for file in glob_files(path) if not _is_skipped(file.name)]
+
+
+def _list_entry_files(path: Path, name: str | None) -> list[Path]:
+    """A `dataset_info.json` with the files of its entry `name`, or of all its entries."""
+    if not path.is_file():
+        return []
+
+    files = [path]
+    with suppress(ValueError, AttributeError, TypeError):  # the job itself says what is wrong with the file
+        for key, entry in json.loads(path.read_bytes()).items():
+            if name in (None, key) and "file_name" in entry:
+                files += list_source_files(entry["file_name"], path.parent)
+    return files
+
+
+def _list_folder(folder: Path) -> list[Path]:
+    files = []
+    for parent, folders, names in os.walk(folder):
+        folders[:] = [name for name in folders if not _is_skipped(name)]
+        files += [Path(parent, name) for name in names if not _is_skipped(name)]
+    return sorted(file for file in files if file.is_file())
+
+
+def _is_skipped(name: str) -> bool:
+    return any(fnmatch(name, pattern) for pattern in SKIPPED_NAMES)
+
+
+def list_uploaded_inputs(job: Job, root: Path) -> dict[str, Path]:
+    """The files that `job` reads in the uploaded working directory `root`, by their path in it. No secrets."""
+    files: list[Path] = []
+    secrets: set[Path] = set()
+    for key, text, annotation in list_paths(job):
+        if annotation.is_output or not is_local_path(text):
+            continue
+        path = Path(text).expanduser().resolve()
+        if is_secret_field(key):
+            secrets.add(path)
+        elif path.is_relative_to(root):
+            files += list_source_files(text, Path.cwd())
+
+    if files:  # rows may name images, of which the job says nothing
+        files += [file for file in _list_folder(root) if file.suffix.lower() in IMAGE_SUFFIXES]
+    for text in _list_strings(dump(job)):
+        files += _find_unmarked_files(text, root)
+
+    resolved = {file.resolve() for file in files} - secrets
+    return {file.relative_to(root).as_posix(): file for file in sorted(resolved) if file.is_relative_to(root)}
+
+
+def _list_strings(tree: Any) -> Iterator[str]:
+    if isinstance(tree, str):
+        yield tree
+    elif isinstance(tree, dict):
+        yield from _list_strings(list(tree.values()))
+    elif isinstance(tree, list):
+        for part in tree:
+            yield from _list_strings(part)
+
+
+def _find_unmarked_files(text: str, root: Path) -> list[Path]:
+    """The files behind a value whose field is not marked as a path: a choice of a sweep, or `MODULE:FUNCTION`."""
+    if re.fullmatch(REFERENCE, text):
+        module = text.partition(":")[0]
+        spec = find_source(module)
+        if spec is None or not Path(str(spec.origin)).resolve().is_relative_to(root):
+            return []
+        specs = follow_imports(spec, [root, Path.cwd().resolve()])
+        return [file for one in specs for file in list_files(one).values()]
+
+    if os.path.isfile(text) and not _is_skipped(Path(text).name):
+        return [Path(text)]
+    return []

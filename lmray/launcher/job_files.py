@@ -1,0 +1,123 @@
+"""What the store keeps beside a job's record, below `job-files/TIME-ID/`, so that the job outlives its cluster.
+
+`job.yaml` is the resolved job, and `log.txt` its log. `files.json` names the plug-ins and the uploaded inputs by their
+SHA-256; the content of each is stored once for all jobs, below `job-inputs/`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from lmray.errors import ArtifactError
+from lmray.launcher.records import get_record_name
+from lmray.launcher.state import JobFiles, JobRecord
+from lmray.storage.files import sha256_file, to_json, write_atomic
+
+if TYPE_CHECKING:
+    from lmray.job import Job
+    from lmray.storage.store import Store
+
+FOLDER = "job-files"
+INPUTS_FOLDER = "job-inputs"
+JOB_FILE = "job.yaml"
+MANIFEST_FILE = "files.json"
+LOG_FILE = "log.txt"
+MAX_CONCURRENT_COPIES = 8
+
+
+def get_files_prefix(record: JobRecord) -> str:
+    """The folder of the job's files in its store, without a trailing slash."""
+    return f"{FOLDER}/{get_record_name(record)}"
+
+
+def read_log(store: Store, record: JobRecord) -> str | None:
+    """The job's log, which lags by some seconds while it runs; None if it has none."""
+    content = store.get(f"{get_files_prefix(record)}/{LOG_FILE}")
+    if content is None:
+        return None
+    return content.decode(errors="replace")
+
+
+def save_log(store: Store, record: JobRecord, text: str) -> None:
+    store.put(f"{get_files_prefix(record)}/{LOG_FILE}", text.encode(errors="replace"))
+
+
+def save_job(store: Store, record: JobRecord, job: Job) -> None:
+    """Keeps `job` with its plug-ins and uploaded inputs beside `record`, in place of an earlier one. A running job
+    calls `lmray.launcher.tracker.report_job` instead, which also tells its record."""
+    from lmray.launcher.input_files import collect_job_files  # noqa: PLC0415  # a supervisor does without job types
+
+    save_job_files(store, record, collect_job_files(job))
+
+
+def save_job_files(store: Store, record: JobRecord, job_files: JobFiles) -> None:
+    prefix = get_files_prefix(record)
+    digests = {place: _hash(content) for place, content in job_files.files.items()}
+    manifest = {"files": digests, "folder": job_files.folder, "runtime_env": job_files.runtime_env}
+
+    # The manifest comes first, so that `lmray gc` never meets content that nothing refers to. The job file comes last.
+    store.put(f"{prefix}/{MANIFEST_FILE}", to_json(manifest).encode())
+
+    def save(digest: str, content: Path | bytes) -> None:
+        if store.stamp(_get_input_key(digest)) is None:
+            store.put(_get_input_key(digest), content)
+
+    contents = {digests[place]: content for place, content in job_files.files.items()}
+    with ThreadPoolExecutor(MAX_CONCURRENT_COPIES) as pool:
+        list(pool.map(save, contents.keys(), contents.values()))
+    store.put(f"{prefix}/{JOB_FILE}", job_files.text.encode())
+
+
+def restore_job_files(store: Store, record: JobRecord, target: Path) -> JobFiles:
+    """Writes the job file, the plug-ins and the inputs of `record` into the empty folder `target`. Raises ArtifactError
+    if the store lacks one of them, or has it damaged."""
+    prefix = get_files_prefix(record)
+    hint = "submit the job's file again; it resumes from its last checkpoint"
+    text = store.get(f"{prefix}/{JOB_FILE}")
+    manifest = _read_manifest(store, record)
+    if text is None or manifest is None:
+        raise ArtifactError(f"job `{record.id}`", f"has no complete files in {store.location}/{prefix}", hint=hint)
+
+    def restore(place: str, digest: str) -> Path:
+        path = target / place
+        is_inside = path.resolve().is_relative_to(target.resolve())
+        if not (is_inside and store.fetch(_get_input_key(digest), path) and sha256_file(path) == digest):
+            raise ArtifactError(f"job `{record.id}`", f"its file `{place}` is missing or damaged", hint=hint)
+        return path
+
+    digests = manifest["files"]
+    with ThreadPoolExecutor(MAX_CONCURRENT_COPIES) as pool:
+        paths = list(pool.map(restore, digests.keys(), digests.values()))
+    write_atomic(target / JOB_FILE, text)
+    return JobFiles(text.decode(), dict(zip(digests, paths, strict=True)), manifest["folder"], manifest["runtime_env"])
+
+
+def list_input_keys(store: Store, record: JobRecord) -> list[str]:
+    """The keys below INPUTS_FOLDER that `record` refers to. Other jobs may refer to them too."""
+    manifest = _read_manifest(store, record)
+    if manifest is None:
+        return []
+    return sorted({_get_input_key(digest) for digest in manifest["files"].values()})
+
+
+def _read_manifest(store: Store, record: JobRecord) -> dict[str, Any] | None:
+    """None if it is missing or corrupt."""
+    try:
+        tree = json.loads(store.get(f"{get_files_prefix(record)}/{MANIFEST_FILE}") or b"")
+        return {"files": dict(tree["files"]), "folder": str(tree["folder"]), "runtime_env": dict(tree["runtime_env"])}
+    except (ValueError, TypeError, KeyError):
+        return None
+
+
+def _get_input_key(digest: str) -> str:
+    return f"{INPUTS_FOLDER}/{digest[:2]}/{digest}"
+
+
+def _hash(content: Path | bytes) -> str:
+    if isinstance(content, bytes):
+        return hashlib.sha256(content).hexdigest()
+    return sha256_file(content)
