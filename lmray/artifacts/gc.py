@@ -1,4 +1,4 @@
-"""Garbage collection: removes versions that no stage, run or other artifact references, and unreferenced files.
+"""Garbage collection: removes versions that no stage, endpoint, run or other artifact needs, and unreferenced files.
 
 A version's record is removed before its files, so a kill leaves orphaned files, never a version without its files.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import time
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +17,7 @@ import yaml
 
 from lmray.artifacts.artifact import OBJECTS, Artifact, ArtifactRef, Artifacts, name_unquantized, record_key
 from lmray.artifacts.gc_guard import removal_lock
+from lmray.artifacts.leases import TTL_S, list_served_versions
 from lmray.artifacts.stages import encode_document
 from lmray.audit.log import record
 from lmray.errors import ArtifactError
@@ -83,7 +85,8 @@ def remove(registry: Artifacts, removal: Removal) -> Removal:
                 record(store, "artifact.remove", artifact.ref, actor=registry.actor)
                 renew()
         if promoted:
-            raise ArtifactError(f"artifact `{promoted[0].ref}`", "was promoted during the removal and is retained")
+            found = "was promoted during the removal, or an endpoint began to serve it, and is retained"
+            raise ArtifactError(f"artifact `{promoted[0].ref}`", found)
         for name in {artifact.name for artifact in current.versions}:
             if not store.list(f"artifacts/{name}/versions"):
                 store.remove(f"artifacts/{name}/")
@@ -109,6 +112,8 @@ def _find_referenced(
 ) -> dict[str, RetentionReason]:
     """The `requested` versions that are referenced by something that is not being removed."""
     retained = _find_staged(registry, requested, explicit)
+    for ref, reason in _find_served(registry.store, requested).items():
+        retained.setdefault(ref, reason)
     paths = [key for key in registry.store.list("runs") if key.rpartition("/")[2] in REFERENCING_FILES or STEPS in key]
     paths = [key for key in paths if key.split("/")[1] not in ignored_runs]
     texts = {key: content.decode(errors="replace") for key, content in read_all(registry.store, paths).items()}
@@ -145,6 +150,17 @@ def _find_staged(
                 elif requested[ref].id == previous[stage] and ref not in explicit:
                     reason = f"a rollback of {name}@{stage} would restore it"
                     retained.setdefault(ref, (reason, f"name it explicitly: {ref}"))
+    return retained
+
+
+def _find_served(store: Store, requested: Collection[str]) -> dict[str, RetentionReason]:
+    """Versions that an endpoint serves. Its next replica would not start without them."""
+    retained: dict[str, RetentionReason] = {}
+    for ref, endpoints in list_served_versions(store).items():
+        if ref in requested:
+            hint = f"move it to another version, or run `lmray endpoints stop {shlex.quote(endpoints[0])}`"
+            hint += f"; one that was killed releases its versions after {TTL_S / 60:.0f} minutes"
+            retained[ref] = f"endpoint `{endpoints[0]}` serves it", hint
     return retained
 
 
@@ -199,10 +215,11 @@ def _is_old(store: Store, key: str) -> bool:
 
 
 def _restore_promoted(registry: Artifacts, removed: Sequence[Artifact]) -> list[Artifact]:
-    """Restores the records of the versions that were promoted while being removed, and returns these versions."""
+    """Restores the records of the versions that were promoted or deployed while being removed, and returns them."""
     names = {artifact.name for artifact in removed}
     staged = {(name, version) for name in names for version in registry.stages(name).values()}
-    promoted = [artifact for artifact in removed if (artifact.name, artifact.id) in staged]
+    served = list_served_versions(registry.store)
+    promoted = [artifact for artifact in removed if (artifact.name, artifact.id) in staged or artifact.ref in served]
     for artifact in promoted:
         key = record_key(artifact.name, artifact.id)
         registry.store.compare_and_swap(key, None, encode_document(artifact.to_record()))

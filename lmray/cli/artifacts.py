@@ -86,6 +86,7 @@ def add(
         added = import_artifact(registry, request, check_served=read_adapter_folder)
     if stage is not None:
         registry.promote(added.artifact.ref, stage)
+        _warn_of_driverless_endpoints(registry, name, stage)
     for note in added.notes:
         print_stderr(f"note: {note}")
     summary = _summarize(added.artifact, registry.stages(name)) | {"notes": list(added.notes)}
@@ -109,20 +110,24 @@ def promote(
     artifact: ArtifactArgument, stage: StageArgument, store: StoreOption = None, as_json: AsJson = False
 ) -> None:
     """Assign a stage to a version. Endpoints that serve the stage switch to it."""
-    version = _open_registry(store).promote(artifact, stage)
+    registry = _open_registry(store)
+    version = registry.promote(artifact, stage)
+    _warn_of_driverless_endpoints(registry, version.name, stage)
     emit({"artifact": version.ref, "stage": stage}, f"{version.name}@{stage} is now {version.ref}", as_json=as_json)
 
 
 @app.command()
 def rollback(name: NameArgument, stage: StageArgument, store: StoreOption = None, as_json: AsJson = False) -> None:
     """Roll a stage back to its previous version."""
-    version = _open_registry(store).rollback(name, stage)
+    registry = _open_registry(store)
+    version = registry.rollback(name, stage)
+    _warn_of_driverless_endpoints(registry, name, stage)
     emit({"artifact": version.ref, "stage": stage}, f"{name}@{stage} is {version.ref} again", as_json=as_json)
 
 
 @app.command()
 def withdraw(name: NameArgument, stage: StageArgument, store: StoreOption = None, as_json: AsJson = False) -> None:
-    """Unassign a stage. Endpoints that serve the stage stop serving this name."""
+    """Unassign a stage. Endpoints stop serving an adapter of the stage; a model with its own replicas stays."""
     previous = _open_registry(store).withdraw(name, stage)
     ref = f"{name}@{previous[:12]}" if previous else None
     text = f"{name}@{stage} was {ref}, and is now unassigned" if ref else f"{name}@{stage} is unassigned"
@@ -142,7 +147,7 @@ def remove(
     store: StoreOption = None,
     as_json: AsJson = False,
 ) -> None:
-    """Remove versions that no stage, run or other artifact references. Shows the space it frees and asks first."""
+    """Remove versions that no stage, endpoint, run or other artifact needs. Shows the space it frees and asks first."""
     from lmray.artifacts.gc import plan_removal
     from lmray.artifacts.gc import remove as apply_removal
 
@@ -280,6 +285,14 @@ def _publish(
         )
     record(registry.store, "artifact.export", version.ref, repository=repository, private=private)
     return url
+
+
+def _warn_of_driverless_endpoints(registry: Artifacts, name: str, stage: str) -> None:
+    from lmray.artifacts.leases import list_driverless_endpoints
+
+    for endpoint in list_driverless_endpoints(registry.store, f"{name}@{stage}"):
+        hint = "`lmray endpoints update CONFIG` starts one; a Serve config must be deployed again"
+        print_stderr(f"warning: endpoint `{endpoint}` has no driver, so it keeps the version that it serves: {hint}")
 
 
 def _summarize(artifact: Artifact, stages: dict[str, str]) -> dict[str, Any]:

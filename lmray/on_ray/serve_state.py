@@ -45,6 +45,11 @@ class DeploymentStatus:
     min_replicas: int = 0
     max_replicas: int = 0
     message: str = ""
+    """Ray Serve's whole message, and why the model does not have the version of its stage."""
+    version: str | None = None
+    """The first 12 digits of the served artifact's version, or else of the digest of the weights."""
+    phase: str | None = None
+    """What new replicas are doing, such as `waiting for a node`, `downloading` or `loading`; None if none starts."""
 
 
 @dataclass(frozen=True)
