@@ -85,11 +85,14 @@ class Http(Config):
     """The path below which the endpoint's routes are, such as `/team-a`. Each endpoint of a cluster has its own."""
     gateways: Annotated[Gateways, OmitDefaultFromRunKey()] = Gateways()
     """Number and placement of the processes that check keys, tokenize and stream."""
+    require_api_key: Annotated[bool, OmitDefaultFromRunKey()] = False
+    """Refuse requests without a key even if the store has none for this endpoint. False: only from the first
+    `lmray keys create` on, or with `api_keys_file`."""
     api_keys_file: Annotated[str | None, HoldsPath()] = None
-    """File with one API key per line, or YAML with key hashes, permissions and rate limits. Empty: no authentication,
-    so keep `host` on loopback."""
+    """File with one API key per line, or YAML with key hashes, permissions and rate limits, beside the keys of
+    `lmray keys`. It may not be in a folder that Ray uploads."""
     admin_keys_file: Annotated[str | None, HoldsPath()] = None
-    """File with the keys for `/admin`, in the same format. Empty: `/admin` is disabled."""
+    """File with keys for `/admin`, in the same format. Without any admin key, `/admin` is disabled."""
     page: bool = True
     """Serve a web page at `/` to chat with the models and see the load."""
     separate_reasoning: Annotated[bool, OmitDefaultFromRunKey()] = False

@@ -3,21 +3,87 @@
 from __future__ import annotations
 
 import socket
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
 
-from lmray.errors import CapacityError, ConfigError
+from lmray.errors import ArtifactError, CapacityError, ConfigError, RemoteError
 from lmray.job import ServeJob
-from lmray.serve.keys import ADMIN_FIELD, ApiKey, check_exposure, read_keys
+from lmray.logs import get_logger
+from lmray.serve.key_store import KeyStore, list_key_stores
+from lmray.serve.keys import (
+    ADMIN_FIELD,
+    API_FIELD,
+    ApiKey,
+    EndpointKeys,
+    StoredKeysPlan,
+    check_exposure,
+    count_keys,
+    format_create_command,
+    read_keys,
+    requires_key,
+)
+from lmray.storage.store import open_store
+
+UPLOAD_FOLDERS = frozenset({"working_dir_files", "py_modules_files"})
+"""The folders into which Ray unpacks what a job uploads, on each node."""
+logger = get_logger(__name__)
 
 
 def check_access(job: ServeJob, *, is_running: bool) -> tuple[tuple[ApiKey, ...], tuple[ApiKey, ...]]:
-    """Checks that the endpoint may listen at its address, and returns its API keys and admin keys. Raises ConfigError
-    and CapacityError."""
+    """Checks that the endpoint may listen at its address, and returns the API keys and admin keys of its files. The
+    former also name its stored keys. Raises ConfigError and CapacityError; RemoteError and ArtifactError if the stored
+    keys cannot be read."""
+    stored = _plan_stored_keys(job)
+    _check_not_uploaded(job.http.api_keys_file, API_FIELD, stored)
+    _check_not_uploaded(job.http.admin_keys_file, ADMIN_FIELD, stored)
+
     keys = read_keys(job.http.api_keys_file)
+    if not isinstance(keys, EndpointKeys):
+        keys = EndpointKeys()
+    keys.stored = stored
     admin_keys = _read_admin_keys(job, keys)
+
     check_exposure(job.http.host, keys)
+    if not requires_key(keys):
+        _warn_of_unused_keys(stored)
+    elif not count_keys(keys):
+        logger.warning("%s: admits no client until it has a key\n  hint: %s", job.name, format_create_command(stored))
     if not is_running:
         check_port(job.http.host, job.http.port)
     return keys, admin_keys
+
+
+def _plan_stored_keys(job: ServeJob) -> StoredKeysPlan:
+    key_store = KeyStore(open_store(job.storage, retry=None), job.name)
+    try:
+        keys = key_store.read()
+    except OSError as error:
+        hint = "try again once the store is readable: it says whether the endpoint needs a key"
+        raise RemoteError(key_store.location, f"cannot be read: {error.strerror or error}", hint=hint) from None
+
+    now = datetime.now(UTC)
+    return StoredKeysPlan(
+        key_store.store.location,
+        job.name,
+        is_required=job.http.require_api_key,
+        has_keys=bool(keys),
+        num_active=sum(key.get_status(now) == "active" and not key.admin for key in keys),
+    )
+
+
+def _check_not_uploaded(path: str | None, field: str, stored: StoredKeysPlan) -> None:
+    """Raises ConfigError if the keys file is Ray's copy of the user's, which no edit reaches. That comes before any
+    attempt to read it: the copy is missing if `.gitignore` lists the file."""
+    if path is None or UPLOAD_FOLDERS.isdisjoint(Path(path).expanduser().resolve().parts):
+        return
+    found = f"{path} is in the copy that Ray has uploaded, so a key that you remove from your file would keep working"
+    command = format_create_command(stored, is_admin=field == ADMIN_FIELD)
+    hint = (
+        f"remove this field and run `{command}`, from another machine with --address; or move the file out of the "
+        "uploaded folder, and give the absolute path at which the cluster reads it"
+    )
+    raise ConfigError(field, found, hint=hint)
 
 
 def _read_admin_keys(job: ServeJob, keys: tuple[ApiKey, ...]) -> tuple[ApiKey, ...]:
@@ -26,6 +92,16 @@ def _read_admin_keys(job: ServeJob, keys: tuple[ApiKey, ...]) -> tuple[ApiKey, .
         hint = "use separate keys for administrators"
         raise ConfigError(ADMIN_FIELD, "shares a key with `http.api_keys_file`", hint=hint)
     return admin_keys
+
+
+def _warn_of_unused_keys(stored: StoredKeysPlan) -> None:
+    """Warns an open endpoint's user of keys that no endpoint has used: they may have been meant for this one."""
+    now = datetime.now(UTC)
+    for other in list_key_stores(open_store(stored.store, retry=None)):
+        with suppress(OSError, ArtifactError):  # another endpoint's trouble must not stop this one
+            if not other.is_followed() and any(key.get_status(now) == "active" for key in other.read()):
+                message = "%s: needs no API key; the store has keys for `%s`, which has never run\n  hint: %s"
+                logger.warning(message, stored.endpoint, other.endpoint, format_create_command(stored))
 
 
 def check_port(host: str, port: int) -> None:

@@ -1,4 +1,4 @@
-"""API keys: read from a file, held only as hashes, compared in constant time.
+"""API keys, held only as hashes, and the files that list them. `lmray.serve.key_store` has those in the store.
 
 A text file has one key per line, without limits and without training. A YAML file has hashes with permissions:
 
@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import shlex
+from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Annotated, Any
@@ -95,13 +97,50 @@ class KeyFile(Config):
         return self
 
 
-class FileKeys(tuple[ApiKey, ...]):
+@dataclass(frozen=True)
+class StoredKeysPlan:
+    """Where an endpoint's stored keys are, and what its preflight found there."""
+
+    store: str
+    endpoint: str
+    is_required: bool = False
+    """The job's `http.require_api_key`."""
+    has_keys: bool = False
+    """Whether the store had any, if only revoked ones."""
+    num_active: int = 0
+    """The number of keys that opened the API then."""
+
+
+class EndpointKeys(tuple[ApiKey, ...]):
+    """The keys of an endpoint's file, if it has one, and where its gateways find the others."""
+
+    stored: StoredKeysPlan | None = None
+
+
+class FileKeys(EndpointKeys):
     """Keys that remember their file, so that the gateway can reload it."""
 
     path: Path
     """Absolute, with symlinks unresolved: Kubernetes updates a mounted Secret by swapping one."""
     field: str
     """The job's field that names the file."""
+
+
+def get_stored_keys_plan(keys: tuple[ApiKey, ...]) -> StoredKeysPlan | None:
+    """None for keys that did not come from an endpoint's preflight."""
+    return keys.stored if isinstance(keys, EndpointKeys) else None
+
+
+def requires_key(keys: tuple[ApiKey, ...]) -> bool:
+    """Whether an endpoint that starts with `keys` refuses requests without a key."""
+    stored = get_stored_keys_plan(keys)
+    return bool(keys) or (stored is not None and (stored.is_required or stored.has_keys))
+
+
+def count_keys(keys: tuple[ApiKey, ...]) -> int:
+    """The number of keys that open an endpoint which starts with `keys`, in its file and in the store."""
+    stored = get_stored_keys_plan(keys)
+    return len(keys) if stored is None else len(keys) + stored.num_active
 
 
 def read_keys(path: str | None, *, field: str = API_FIELD) -> tuple[ApiKey, ...]:
@@ -151,21 +190,31 @@ def _parse_lines(file: Path, field: str) -> tuple[ApiKey, ...]:
         problem = f"{file} cannot be read: {getattr(error, 'strerror', None) or 'not UTF-8'}"
         raise ConfigError(field, problem, hint="write one key per line") from None
     secrets = [line.strip() for line in lines if line.strip() and not line.lstrip().startswith("#")]
-    return tuple(ApiKey(name=f"key-{number}", sha256=_hash(key), metrics=True) for number, key in enumerate(secrets, 1))
+    hashes = map(hash_key, secrets)
+    return tuple(ApiKey(name=f"key-{number}", sha256=sha256, metrics=True) for number, sha256 in enumerate(hashes, 1))
 
 
 def find_key(given: str, keys: tuple[ApiKey, ...]) -> ApiKey | None:
     """The entry of `keys` that matches `given`; takes the same time for every wrong key."""
-    hashed = _hash(given)
+    hashed = hash_key(given)
     matches = [key for key in keys if hmac.compare_digest(hashed, key.sha256)]
     return matches[0] if matches else None
 
 
 def check_exposure(host: str, keys: tuple[ApiKey, ...]) -> None:
     """Raises ConfigError if other machines can reach `host` and no API key is required."""
-    if not keys and not _is_loopback(host):
-        hint = "set `http.api_keys_file` to a file with one key per line"
-        raise ConfigError("http.host", f"{host} is open to other machines and no API key is required", hint=hint)
+    if requires_key(keys) or _is_loopback(host):
+        return
+    hint = "set `http.api_keys_file` to a file with one key per line"
+    if (stored := get_stored_keys_plan(keys)) is not None:
+        hint = f"run `{format_create_command(stored)}`, or {hint}"
+    raise ConfigError("http.host", f"{host} is open to other machines and no API key is required", hint=hint)
+
+
+def format_create_command(stored: StoredKeysPlan, *, is_admin: bool = False) -> str:
+    """The command that gives the endpoint a key, for hints."""
+    name = ["admin", "--admin"] if is_admin else ["app"]
+    return shlex.join(["lmray", "keys", "create", *name, "--endpoint", stored.endpoint, "--store", stored.store])
 
 
 def _is_loopback(host: str) -> bool:
@@ -175,5 +224,6 @@ def _is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-def _hash(key: str) -> str:
+def hash_key(key: str) -> str:
+    """The SHA-256 of `key`, in hexadecimal."""
     return hashlib.sha256(key.encode()).hexdigest()

@@ -51,7 +51,7 @@ engine:
 GPU = "resources: {gpus_per_worker: 1}  # GPUs of each replica\n"
 TAIL = """\
 http:
-  port: $port  # localhost only; `host` and `api_keys_file` open it to others
+  port: $port  # localhost only; `host` opens it to others, once it has a key from `lmray keys create`
   separate_reasoning: true  # return reasoning as `reasoning_content`, not in `content`
 autoscaling: {max_replicas: 1}  # each replica holds a full copy of the model
 """

@@ -1,5 +1,5 @@
-"""Admin routes of a running endpoint: list, load, unload, pin and compare adapters. They exist only if admin keys are
-configured.
+"""Admin routes of a running endpoint: list, load, unload, pin and compare adapters. They answer only on an endpoint
+that has admin keys.
 
 Adapters are named `NAME` (the served version), `NAME@STAGE` or `NAME@VERSION`; no route takes a path. The query
 parameter `model` selects a base model.
@@ -19,7 +19,6 @@ from lmray.artifacts.artifact import ArtifactRef, Artifacts
 from lmray.errors import ArtifactError, LmrayError, did_you_mean
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.auth import Authenticator
-from lmray.serve.http.keyring import Keyring
 from lmray.serve.http.routing import ModelRouter
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import AdapterCatalog
@@ -45,25 +44,25 @@ PIN_ACTIONS = ("pin", "unpin")
 def add_admin_routes(
     app: FastAPI, models: Sequence[tuple[Fleet, ServePlan]], drift: DriftDetector | None
 ) -> EndpointAdmin:
-    """Adds the `/admin` routes to an app from `make_routed_app`, if there are admin keys. The fleets of `models` share
-    their canaries."""
+    """Adds the `/admin` routes to an app from `make_routed_app`. They give a 404 until there is an admin key, which
+    may be created while the endpoint runs. The fleets of `models` share their canaries."""
     admin = EndpointAdmin(models, app.state.router, drift)
-    if keys := models[0][1].admin_keys:
-        auth: Authenticator = app.state.auth
-        auth.admin_keyring = app.state.admin_keyring = Keyring(keys)
+    auth: Authenticator = app.state.auth
+    auth.add_admin_keys(models[0][1].admin_keys)
+    app.state.admin_keyring = auth.admin_keyring
 
-        async def authenticate(http: Request) -> None:
-            auth.require_admin(http)
+    async def authenticate(http: Request) -> None:
+        auth.require_admin(http)
 
-        for method, path, route in (
-            ("GET", "/admin/drift", admin.drift),
-            ("POST", "/admin/drift/{version}/reset", admin.reset_drift),
-            ("GET", "/admin/adapters", admin.list_adapters),
-            ("GET", "/admin/canaries", admin.canaries),
-            ("POST", "/admin/canaries/scores", admin.score),
-            ("POST", "/admin/adapters/{reference}/{action}", admin.act),
-        ):
-            app.add_api_route(path, route, methods=[method], dependencies=[Depends(authenticate)])
+    for method, path, route in (
+        ("GET", "/admin/drift", admin.drift),
+        ("POST", "/admin/drift/{version}/reset", admin.reset_drift),
+        ("GET", "/admin/adapters", admin.list_adapters),
+        ("GET", "/admin/canaries", admin.canaries),
+        ("POST", "/admin/canaries/scores", admin.score),
+        ("POST", "/admin/adapters/{reference}/{action}", admin.act),
+    ):
+        app.add_api_route(path, route, methods=[method], dependencies=[Depends(authenticate)])
     return admin
 
 

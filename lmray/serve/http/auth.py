@@ -2,30 +2,64 @@
 
 from __future__ import annotations
 
-from fastapi import Request
+from datetime import UTC, datetime
 
-from lmray.serve.http.keyring import Keyring
+from fastapi import HTTPException, Request
+
+from lmray.serve.http.keyring import Keyring, StoredKeyring
 from lmray.serve.http.request_stats import RequestStats
-from lmray.serve.keys import ApiKey
+from lmray.serve.key_store import StoredKey
+from lmray.serve.keys import ApiKey, get_stored_keys_plan
 from lmray.serve.protocol.failures import HttpError, error_body
 
 
 class Authenticator:
-    """Finds a request's key, and records its name and the route's path in the request's stats."""
+    """Finds a request's key, and records its name and the route's path in the request's stats.
+
+    The store decides about every key that it knows, so that revoking one holds even if a file still lists it.
+    """
 
     def __init__(self, keys: tuple[ApiKey, ...]):
-        self.has_keys = bool(keys)
-        """Whether requests need a key. The keys at startup decide: a file emptied since admits nobody."""
+        self._has_file_keys = bool(keys)
         self.keyring = Keyring(keys)
         self.admin_keyring = Keyring(())
+        self._has_admin_file_keys = False
+        plan = get_stored_keys_plan(keys)
+        self.stored_keyring = None if plan is None else StoredKeyring(plan)
+
+    @property
+    def has_keys(self) -> bool:
+        """Whether requests need a key. That begins with the first stored key, and never ends: an endpoint whose keys
+        are all revoked, or whose file is emptied, admits nobody."""
+        return self._has_file_keys or (self.stored_keyring is not None and self.stored_keyring.requires_key)
+
+    @property
+    def has_admin_keys(self) -> bool:
+        """Whether `/admin` exists. It does from the first admin key on."""
+        return self._has_admin_file_keys or (self.stored_keyring is not None and self.stored_keyring.has_admin_keys)
+
+    def add_admin_keys(self, keys: tuple[ApiKey, ...]) -> None:
+        """Accepts the keys of the admin keys file."""
+        self.admin_keyring = Keyring(keys)
+        self._has_admin_file_keys = bool(keys)
+
+    def close(self) -> None:
+        """Stops following the store, when the gateway shuts down."""
+        if self.stored_keyring is not None:
+            self.stored_keyring.close()
+
+    def list_keys(self) -> list[ApiKey]:
+        """The clients' keys, with the stored ones that are revoked or have expired."""
+        stored = () if self.stored_keyring is None else self.stored_keyring.keys
+        return [*self.keyring.keys, *(key for key in stored if not key.admin)]
 
     def authenticate(self, http: Request) -> ApiKey | None:
         """The request's key; None if none is required. Raises HttpError (401) for a missing or wrong key."""
         stats = _open_stats(http)
         if not self.has_keys:
             return None
-        if (key := _find_key(http, self.keyring)) is None:
-            raise _make_unauthorized_error(http, "API key")
+        if (key := self._find_client_key(_read_bearer_token(http))) is None:
+            raise self._make_unauthorized_error(http, "API key")
         stats.key = key.name
         return key
 
@@ -40,25 +74,59 @@ class Authenticator:
         """`authenticate`, which also raises HttpError (403) for a key without the training permission."""
         key = self.authenticate(http)
         if key is not None and key.training is None:
-            message = "this key may not train; it needs `training: true` in the endpoint's keys file"
+            message = "this key may not train; it needs `lmray keys create --training`, or `training: true` in its file"
             raise HttpError(403, error_body(message, code="not_allowed"))
         return key
 
     def find_admin(self, http: Request) -> ApiKey | None:
         """The request's admin key; None if it has none."""
         stats = _open_stats(http)
-        key = _find_key(http, self.admin_keyring)
-        # The two files are reloaded separately, so a key may end up in both; it then counts as a client key.
-        if key is None or _find_key(http, self.keyring) is not None:
-            return None
-        stats.key = key.name
+        key = self._find_admin_key(_read_bearer_token(http))
+        if key is not None:
+            stats.key = key.name
         return key
 
     def require_admin(self, http: Request) -> ApiKey:
-        """The request's admin key. Raises HttpError (401) for a missing or wrong one."""
+        """The request's admin key. Raises HttpError (401) for a missing or wrong one, and HTTPException (404) if the
+        endpoint has never had any."""
+        if not self.has_admin_keys:
+            raise HTTPException(404)
         if (key := self.find_admin(http)) is None:
-            raise _make_unauthorized_error(http, "admin key")
+            raise self._make_unauthorized_error(http, "admin key")
         return key
+
+    def _find_client_key(self, given: str | None) -> ApiKey | None:
+        if given is None:
+            return None
+        if (stored := self._find_stored_key(given)) is None:
+            return self.keyring.find(given)
+        return stored if _is_active(stored) and not stored.admin else None
+
+    def _find_admin_key(self, given: str | None) -> ApiKey | None:
+        if given is None:
+            return None
+        if (stored := self._find_stored_key(given)) is not None:
+            return stored if _is_active(stored) and stored.admin else None
+        # The two files are reloaded separately, so a key may end up in both; it then counts as a client key.
+        if self.keyring.find(given) is not None:
+            return None
+        return self.admin_keyring.find(given)
+
+    def _find_stored_key(self, given: str | None) -> StoredKey | None:
+        if given is None or self.stored_keyring is None:
+            return None
+        return self.stored_keyring.find(given)
+
+    def _make_unauthorized_error(self, http: Request, kind: str) -> HttpError:
+        _, _, given = http.headers.get("authorization", "").partition(" ")
+        stored = self._find_stored_key(_read_bearer_token(http))
+        if not given:
+            message = f"no {kind}; send `Authorization: Bearer KEY`"
+        elif stored is not None and not _is_active(stored):
+            message = f"this key is {stored.get_status(datetime.now(UTC))}"
+        else:
+            message = f"wrong {kind}"
+        return HttpError(401, error_body(message, code="invalid_api_key"), {"WWW-Authenticate": "Bearer"})
 
 
 def get_auth(http: Request) -> Authenticator:
@@ -72,12 +140,10 @@ def _open_stats(http: Request) -> RequestStats:
     return stats
 
 
-def _find_key(http: Request, keyring: Keyring) -> ApiKey | None:
+def _read_bearer_token(http: Request) -> str | None:
     scheme, _, given = http.headers.get("authorization", "").partition(" ")
-    return keyring.find(given.strip()) if scheme.lower() == "bearer" else None
+    return given.strip() if scheme.lower() == "bearer" else None
 
 
-def _make_unauthorized_error(http: Request, kind: str) -> HttpError:
-    _, _, given = http.headers.get("authorization", "").partition(" ")
-    message = f"wrong {kind}" if given else f"no {kind}; send `Authorization: Bearer KEY`"
-    return HttpError(401, error_body(message, code="invalid_api_key"), {"WWW-Authenticate": "Bearer"})
+def _is_active(key: StoredKey) -> bool:
+    return key.get_status(datetime.now(UTC)) == "active"

@@ -1,6 +1,6 @@
-"""The API keys that a gateway accepts; a thread polls their file and reloads it. Runs in the gateway's process.
+"""The API keys that a gateway accepts; threads poll their files and the store. Runs in the gateway's process.
 
-Polling the content works on NFS and through the symlink that Kubernetes swaps, where inotify and mtimes do not.
+Polling a file's content works on NFS and through the symlink that Kubernetes swaps, where inotify and mtimes do not.
 """
 
 from __future__ import annotations
@@ -10,14 +10,90 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 
-from lmray.errors import ConfigError
+from lmray.errors import ConfigError, LmrayError, RemoteError
 from lmray.logs import get_logger
-from lmray.serve.keys import ApiKey, FileKeys, find_key, has_names, parse_keys
+from lmray.serve.key_store import KeyStore, StoredKey
+from lmray.serve.keys import ApiKey, FileKeys, StoredKeysPlan, find_key, has_names, hash_key, parse_keys
+from lmray.storage.store import open_store
 
 POLL_S = 5.0
-"""A change applies once two reads in a row agree, so within twice this time; a half-written file never does."""
+"""A change in the store applies within this time. That of a file applies once two reads in a row agree, so within
+twice this time; a half-written file never does."""
 logger = get_logger(__name__)
+
+
+class StoredKeyring:
+    """Follows an endpoint's keys in the store. While they cannot be read, the last good ones stay in place.
+
+    A poll is one request for the document's stamp, and a lookup one in a dictionary, however many keys there are.
+    """
+
+    def __init__(self, plan: StoredKeysPlan):
+        """Raises the store's errors, or RemoteError if the keys are gone: a gateway that started without them could not
+        tell who is revoked, or whether it needs a key at all."""
+        self._key_store = KeyStore(open_store(plan.store, retry=None), plan.endpoint)
+        self._has_keys = plan.has_keys
+        self._is_required = plan.is_required
+        self._by_hash: dict[str, StoredKey] = {}
+        self._stamp: tuple[int | str, ...] | None = None
+        self._last_error = ""
+        self._is_closed = False
+        self.has_admin_keys = False
+        """Whether there are any, if only revoked ones."""
+
+        self._reload()
+        with suppress(OSError, LmrayError):  # an endpoint can serve from a read-only store
+            self._key_store.mark_followed()
+        _start_polling(self)
+
+    @property
+    def requires_key(self) -> bool:
+        """Once true, it stays so."""
+        return self._is_required or self._has_keys
+
+    @property
+    def keys(self) -> tuple[StoredKey, ...]:
+        return tuple(self._by_hash.values())
+
+    def find(self, given: str) -> StoredKey | None:
+        """The entry of `given`, whatever its status. The lookup's time can reveal at most a part of a hash."""
+        return self._by_hash.get(hash_key(given))
+
+    def poll(self) -> None:
+        """Applies a change. A failure is logged once per cause."""
+        if self._is_closed:
+            return
+        try:
+            self._reload()
+        except (OSError, LmrayError) as error:
+            if str(error) != self._last_error:
+                logger.error("the stored keys were not reloaded, so the last good ones stay valid: %s", error)
+            self._last_error = str(error)
+        else:
+            self._last_error = ""
+
+    def close(self) -> None:
+        """Stops reading the store."""
+        self._is_closed = True
+
+    def _reload(self) -> None:
+        # The stamp comes first, so that the next poll sees a change between it and the read.
+        stamp = self._key_store.stamp()
+        if stamp is None and not self._has_keys:
+            return
+        if stamp is not None and stamp == self._stamp:
+            return
+
+        keys = self._key_store.read()
+        if not keys and self._has_keys:  # a file system that is not mounted looks like an empty store
+            hint = "every node that may run a gateway needs the store; if the keys were removed, restart the endpoint"
+            raise RemoteError(self._key_store.location, f"is missing on {socket.gethostname()}", hint=hint)
+        self._by_hash = {key.sha256: key for key in keys}
+        self.has_admin_keys = any(key.admin for key in keys)
+        self._has_keys = bool(keys)
+        self._stamp = stamp
 
 
 class Keyring:
@@ -39,7 +115,7 @@ class Keyring:
             # A restarted gateway gets the keys of the endpoint's start, some of which may be revoked by now.
             self._last_read = self._read(self._source)
             self.poll()
-            threading.Thread(target=_watch, args=(weakref.ref(self),), name="lmray-keys", daemon=True).start()
+            _start_polling(self)
 
     @property
     def keys(self) -> tuple[ApiKey, ...]:
@@ -91,7 +167,12 @@ class Keyring:
         return key.model_copy(update=dict.fromkeys(("name", "team"), self._names[key.sha256]))
 
 
-def _watch(reference: weakref.ref[Keyring]) -> None:
+def _start_polling(keyring: Keyring | StoredKeyring) -> None:
+    """Each keyring has its own thread, so that a store that hangs delays no change of a file."""
+    threading.Thread(target=_watch, args=(weakref.ref(keyring),), name="lmray-keys", daemon=True).start()
+
+
+def _watch(reference: weakref.ref[Keyring | StoredKeyring]) -> None:
     """Polls until the keyring is garbage collected."""
     while True:
         time.sleep(POLL_S)
@@ -100,5 +181,5 @@ def _watch(reference: weakref.ref[Keyring]) -> None:
         try:
             keyring.poll()
         except Exception:  # otherwise no key could be revoked anymore
-            logger.exception("the keys file was not reloaded")
+            logger.exception("the keys were not reloaded")
         del keyring

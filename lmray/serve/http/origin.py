@@ -17,7 +17,7 @@ _HOST = re.compile(r"(?:\[(?P<v6>[0-9a-f:.]+)\]|(?P<name>[a-z0-9.]+))(?::[0-9]{1
 
 
 def make_foreign_error(problem: str, what: str) -> HttpError:
-    hint = "open it as http://127.0.0.1:PORT, or set `http.api_keys_file`"
+    hint = "open it as http://127.0.0.1:PORT, or give it keys: `lmray keys create`, or `http.api_keys_file`"
     message = f"{problem}; without API keys, {what} serves only its own pages on loopback\n  hint: {hint}"
     return HttpError(403, error_body(message, code="not_allowed"))
 
