@@ -28,6 +28,7 @@ from lmray.errors import CapacityError, ConfigError, did_you_mean
 from lmray.heartbeat import HEARTBEAT
 from lmray.storage.bucket_errors import has_no_response, is_missing_bucket, translate_error
 from lmray.storage.bucket_upload import request_timeout_s, run_while_alive
+from lmray.storage.listings import FolderEntries
 from lmray.storage.retry import Retry
 
 if TYPE_CHECKING:
@@ -141,6 +142,15 @@ class BucketStore:
     def list(self, prefix: str) -> list[str]:
         return sorted(self.sizes(prefix))
 
+    def list_after(self, prefix: str, key: str) -> Sequence[str]:
+        return sorted(meta["path"] for meta in self._list_objects(prefix, after=key) if not _is_hidden(meta["path"]))
+
+    def scan(self, prefix: str) -> FolderEntries:
+        action = f"listing {self.location}/{prefix}"
+        listed = self._request(action, lambda: obstore.list_with_delimiter(self._client, prefix.strip("/") or None))
+        stamps = {meta["path"].rpartition("/")[2]: _stamp(meta) for meta in listed["objects"]}
+        return FolderEntries(stamps, sorted(path.rpartition("/")[2] for path in listed["common_prefixes"]))
+
     def sizes(self, prefix: str) -> dict[str, int]:
         return {meta["path"]: meta["size"] for meta in self._list_objects(prefix) if not _is_hidden(meta["path"])}
 
@@ -156,17 +166,18 @@ class BucketStore:
     def snapshot(self, prefix: str) -> BucketListing:
         return BucketListing({meta["path"]: _stamp(meta) for meta in self._list_objects(prefix)})
 
-    def _list_objects(self, prefix: str) -> Sequence[ObjectMeta]:
+    def _list_objects(self, prefix: str, *, after: str = "") -> Sequence[ObjectMeta]:
         """Metadata of all objects below folder `prefix`, including hidden ones."""
 
         def request() -> Sequence[ObjectMeta]:
-            pages = obstore.list(self._client, prefix.strip("/") or None, chunk_size=1000)
+            pages = obstore.list(self._client, prefix.strip("/") or None, offset=after or None, chunk_size=1000)
             return [meta for page in pages for meta in page]
 
         return self._request(f"listing {self.location}/{prefix}", request)
 
     def folders(self, prefix: str) -> list[str]:
-        """Derived from the keys: with real folders (SeaweedFS), a listing by delimiter includes empty ones."""
+        """Derived from the keys: with real folders (SeaweedFS), a listing by delimiter includes empty ones. For a
+        folder with many keys below it, `scan` is cheaper."""
         return [*self.snapshot(prefix).folders(prefix)]
 
     def stamp(self, key: str) -> tuple[int | str, ...] | None:

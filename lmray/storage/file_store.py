@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,6 +19,7 @@ from lmray.storage.files import (
     sha256_file,
     write_atomic,
 )
+from lmray.storage.listings import FolderEntries
 
 
 class FileStore:
@@ -78,21 +79,47 @@ class FileStore:
             return None
 
     def list(self, prefix: str) -> list[str]:
-        return sorted(path.relative_to(self.root).as_posix() for path in self._files(prefix))
+        return sorted(self._walk(prefix))
+
+    def list_after(self, prefix: str, key: str) -> Sequence[str]:
+        return sorted(found for found in self._walk(prefix) if found > key)
 
     def sizes(self, prefix: str) -> dict[str, int]:
-        return {path.relative_to(self.root).as_posix(): path.stat().st_size for path in sorted(self._files(prefix))}
+        stamps = {key: self.stamp(key) for key in sorted(self._walk(prefix))}
+        return {key: stamp[-1] for key, stamp in stamps.items() if stamp is not None}  # else it was just removed
 
-    def _files(self, prefix: str) -> Iterator[Path]:
-        paths = (self.root / prefix).rglob("*")
-        return (path for path in paths if path.is_file() and not path.name.startswith("."))
+    def _walk(self, prefix: str) -> Iterator[str]:
+        """The keys below folder `prefix`, without hidden ones and without following links to folders."""
+        folder = f"{prefix.strip('/')}/".lstrip("/")
+        try:
+            entries = self._read_folder(folder)
+        except PermissionError:  # like `lost+found`
+            return
+        for entry in entries:
+            if entry.is_dir(follow_symlinks=False):
+                yield from self._walk(folder + entry.name)
+            elif entry.is_file() and not entry.name.startswith("."):
+                yield folder + entry.name
+
+    def _read_folder(self, prefix: str) -> Sequence[os.DirEntry[str]]:
+        try:
+            with os.scandir(f"{self.root}/{prefix}") as entries:
+                return [*entries]
+        except (FileNotFoundError, NotADirectoryError):
+            return []
 
     def folders(self, prefix: str) -> list[str]:
-        try:
-            with os.scandir(self.root / prefix) as entries:
-                return sorted(entry.name for entry in entries if entry.is_dir())
-        except FileNotFoundError:
-            return []
+        return sorted(entry.name for entry in self._read_folder(prefix) if entry.is_dir())
+
+    def scan(self, prefix: str) -> FolderEntries:
+        stamps = {}
+        folders = []
+        for entry in self._read_folder(prefix):
+            if entry.is_dir():
+                folders.append(entry.name)
+            elif (stamp := self.stamp(f"{prefix}/{entry.name}")) is not None:
+                stamps[entry.name] = stamp
+        return FolderEntries(stamps, sorted(folders))
 
     def snapshot(self, prefix: str) -> FileStore:
         return self

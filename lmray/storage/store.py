@@ -11,6 +11,7 @@ from lmray.config.places import store_place
 from lmray.storage.bucket_store import DEFAULT_RETRY, BucketStore
 from lmray.storage.file_store import FileStore
 from lmray.storage.files import check_writable
+from lmray.storage.listings import FolderEntries
 from lmray.storage.retry import Retry
 
 MAX_CONCURRENT_READS = 16
@@ -74,6 +75,14 @@ class Store(KeyListing, Protocol):
 
     def sizes(self, prefix: str) -> dict[str, int]:
         """The size in bytes of each key of `list`."""
+        ...
+
+    def list_after(self, prefix: str, key: str) -> Sequence[str]:
+        """The keys of `list` that sort after `key`. A bucket does not send the others."""
+        ...
+
+    def scan(self, prefix: str) -> FolderEntries:
+        """The direct entries of folder `prefix`. Unlike `folders`, it has a bucket list nothing that lies deeper."""
         ...
 
     def snapshot(self, prefix: str) -> KeyListing:

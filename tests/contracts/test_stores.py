@@ -32,6 +32,7 @@ def test_keys_in_any_script_round_trip(store, name):
     store.put(f"{name}/{name}", b"")
     assert store.list(name) == [f"{name}/{name}"] and store.folders("") == [name]
     assert store.get(f"{name}/{name}") == b""
+    assert store.scan("").folders == [name] and list(store.scan(name).stamps) == [name]
 
 
 def test_list_omits_hidden_keys(store):
@@ -49,6 +50,15 @@ def test_folders_lists_direct_subfolders(store):
     for key in ("a/c/two", "a/b/one", "a/b/deep/three", "a/file", "ab/c"):
         store.put(key, b"")
     assert store.folders("a") == ["b", "c"]
+
+
+def test_scan_has_direct_entries_and_list_after_later_keys(store):
+    assert (store.scan("a").stamps, store.scan("a").folders, store.list_after("a", "")) == ({}, [], [])
+    for key in ("a/c/two", "a/b/one", "a/b/deep/three", "a/file", "a/.hidden", "ab/c"):
+        store.put(key, b"1")
+    assert store.scan("a").folders == ["b", "c"] and store.scan("a/file").folders == []
+    assert store.scan("a").stamps == {"file": store.stamp("a/file"), ".hidden": store.stamp("a/.hidden")}
+    assert store.list_after("a", "a/b/one") == ["a/c/two", "a/file"] and store.list_after("a", "") == store.list("a")
 
 
 @pytest.mark.slow
