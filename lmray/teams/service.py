@@ -1,10 +1,9 @@
-"""What the routes for files, fine-tuning jobs and batches share, and the thread that follows the queue."""
+"""What the routes for files, fine-tuning jobs and batches share, and the threads that follow the queue and clean up."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
-import time
 import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -29,6 +28,8 @@ logger = get_logger(__name__)
 POLL_S = 3.0
 """Interval at which unfinished work is compared with the queue."""
 CLEAN_UP_S = 900.0
+FIRST_CLEAN_UP_S = 60.0
+"""By then all dispatchers are added, without which a file in use would count as unused."""
 NUM_THREADS = 8
 """Threads for the store, apart from those that completions need."""
 
@@ -45,7 +46,6 @@ class Teams:
         self._executor = ThreadPoolExecutor(NUM_THREADS, thread_name_prefix="lmray-teams")
         self._wake = threading.Event()
         self._closed = threading.Event()
-        self._clean_up_due = 0.0
         self._errors = set[str]()
 
     def add_dispatcher(self, cls: type[Q]) -> Dispatcher[Q]:
@@ -84,9 +84,12 @@ class Teams:
         return {id: record for record in self.list_unsettled(team) for id in record.file_ids}
 
     def start(self) -> None:
-        """Starts the thread, which ends with `close` or with this object."""
+        """Starts the threads, which end with `close` or with this object."""
         arguments = (weakref.ref(self), self._wake, self._closed)
         threading.Thread(target=_follow, args=arguments, name="lmray-dispatch", daemon=True).start()
+        # A clean-up reads every file's record; no submission or cancellation waits for that.
+        arguments = (weakref.ref(self), self._closed)
+        threading.Thread(target=_keep_clean, args=arguments, name="lmray-clean-up", daemon=True).start()
 
     def wake(self) -> None:
         """Has the thread act on a changed record now."""
@@ -97,24 +100,24 @@ class Teams:
         self._wake.set()
 
     def poll(self) -> None:
-        """Reconciles all unfinished work, and removes stale files if that is due. Logs an error once while it lasts."""
-        steps: list[Callable[[], None]] = [dispatcher.reconcile_all for dispatcher in self._dispatchers]
-        if time.monotonic() >= self._clean_up_due:
-            self._clean_up_due = time.monotonic() + CLEAN_UP_S
-            steps.append(self._remove_stale_files)
+        """Reconciles all unfinished work. Logs an error once while it lasts."""
         errors = set[str]()
-        for step in steps:
+        for dispatcher in self._dispatchers:
             try:
-                step()
+                dispatcher.reconcile_all()
             except (LmrayError, OSError) as error:
                 errors.add(str(error))
         for error in errors - self._errors:
             logger.warning("jobs of the API are delayed, and will be tried again: %s", error)
         self._errors = errors
 
-    def _remove_stale_files(self) -> None:
+    def clean_up(self) -> None:
+        """Removes the teams' stale files. Logs an error, and goes on with the next team."""
         for team in list_teams(self.store, self.endpoint):
-            self.files.remove_stale(team, in_use=self.list_files_in_use(team))
+            try:
+                self.files.remove_stale(team, in_use=self.list_files_in_use(team))
+            except (LmrayError, OSError) as error:
+                logger.warning("the stale files of team `%s` stay until the next clean-up: %s", team, error)
 
 
 def make_in_use_error(user: QueuedRecord, what: str, *, code: str, param: str | None = None) -> HttpError:
@@ -134,7 +137,7 @@ def _forget_file(dispatchers: list[Dispatcher[Any]], file: FileRecord) -> None:
 
 def _follow(reference: weakref.ref[Teams], wake: threading.Event, closed: threading.Event) -> None:
     while True:
-        wake.wait(POLL_S)  # first, so that all dispatchers are added before a file counts as unused
+        wake.wait(POLL_S)
         wake.clear()
         if closed.is_set() or (teams := reference()) is None:
             return
@@ -143,3 +146,14 @@ def _follow(reference: weakref.ref[Teams], wake: threading.Event, closed: thread
         except Exception:  # otherwise no job would start anymore
             logger.exception("jobs of the API were not compared with the queue")
         del teams
+
+
+def _keep_clean(reference: weakref.ref[Teams], closed: threading.Event) -> None:
+    wait_s = FIRST_CLEAN_UP_S
+    while not closed.wait(wait_s) and (teams := reference()) is not None:
+        try:
+            teams.clean_up()
+        except Exception:  # otherwise no file would expire anymore
+            logger.exception("the teams' stale files were not removed")
+        del teams
+        wait_s = CLEAN_UP_S
