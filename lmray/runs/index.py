@@ -1,12 +1,18 @@
-"""An index of a store's runs for search and sorting, and their curves. It reads again only what has changed."""
+"""An index of a store's runs for search and sorting, and their curves.
+
+It reads every run once. After that, a listing checks a fixed number of runs for changes, however many there are: the
+running ones, the latest, and the others in turn.
+"""
 
 from __future__ import annotations
 
+import heapq
 import json
 import math
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
@@ -14,15 +20,23 @@ from typing import Any
 import numpy as np
 from pydantic_core import from_json
 
-from lmray.runs.listing import RUNS_FOLDER, is_running, list_run_names, parse_file, parse_last_event
-from lmray.storage.store import Store
+from lmray.runs.listing import RUNS_FOLDER, SUMMARY_FILES, is_run_name, is_running, parse_file, parse_last_event
+from lmray.storage.listings import PacedListing
+from lmray.storage.store import MAX_CONCURRENT_READS, Store
 
-FILES = ("job.yaml", "result.json", "diverged.json", "events.jsonl")
+FILES = (*SUMMARY_FILES, "events.jsonl")
 IDLE_AFTER_S = 24 * 3600
 """A run that has not written for this long is taken for not running, without a look at its locks."""
+NUM_LATEST = 50
+"""The most recently written runs, which every listing checks for changes."""
+NUM_IN_TURN = 50
+"""The other runs that a listing checks: those that were checked longest ago."""
+MAX_CACHED_RUNS = 64
 MAX_POINTS = 400
 MAX_CACHED_CURVES = 32
 Curve = list[tuple[int, float]]
+Stamps = tuple[tuple[int | str, ...] | None, ...]
+"""The stamp of each of a run's FILES."""
 
 
 @dataclass(frozen=True)
@@ -48,37 +62,94 @@ class IndexedRun:
         return self.metrics.get(field, self.settings.get(field))
 
 
+@dataclass(frozen=True)
+class _Entry:
+    stamps: Stamps
+    run: IndexedRun
+    """As its files say: never `running`."""
+    is_running: bool
+
+    def get_run(self) -> IndexedRun:
+        return replace(self.run, state="running") if self.is_running else self.run
+
+
 class RunIndex:
     """Thread-safe. All I/O blocks."""
 
     def __init__(self, store: Store):
         self._store = store
         self._lock = threading.Lock()
-        self._entries: dict[str, tuple[object, IndexedRun]] = {}
+        self._names = PacedListing(lambda: store.scan(RUNS_FOLDER).folders)
+        self._entries: dict[str, _Entry | None] = {}
+        """By name, in the order in which they were last checked. None for a folder without files."""
+        self._read_cached = lru_cache(MAX_CACHED_RUNS)(self._read)
         self._read_curves = lru_cache(MAX_CACHED_CURVES)(self._parse_curves)
 
     def list_runs(self) -> list[IndexedRun]:
+        """All runs, by name. In a large store, a new run or the change of an old one shows after some listings."""
         with self._lock:
-            listing = self._store.snapshot(RUNS_FOLDER)
-            names = list_run_names(self._store)
-            stamps = {name: [listing.stamp(f"{RUNS_FOLDER}/{name}/{file}") for file in FILES] for name in names}
-            known = {name: entry for name, entry in self._entries.items() if stamps.get(name) == entry[0]}
-            self._entries = known | {name: (stamps[name], self.read_run(name)) for name in stamps.keys() - known}
-            return [self._add_state(self._entries[name][1]) for name in names]
+            names = list(filter(is_run_name, self._names.get()))
+            for name in self._entries.keys() - names:
+                del self._entries[name]
+
+            due = [name for name in names if name not in self._entries] + self._choose_due()
+            with ThreadPoolExecutor(MAX_CONCURRENT_READS) as pool:
+                checked = list(pool.map(self._check, due))
+            for name, entry in zip(due, checked, strict=True):
+                self._entries.pop(name, None)  # it goes to the end
+                self._entries[name] = entry
+            return [entry.get_run() for name in names if (entry := self._entries[name])]
+
+    def find_run(self, path: str) -> IndexedRun | None:
+        """The run at `path` below `runs/`, a name or that of a sweep's trial, as it is now. None if it has no file."""
+        entry = self._check(path)
+        return entry and entry.get_run()
 
     def read_run(self, path: str) -> IndexedRun:
-        """The run at `path` below `runs/`: a name, or that of a sweep's trial."""
-        keys = [f"{RUNS_FOLDER}/{path}/{file}" for file in FILES]
-        job, result, diverged = (parse_file(key, self._store.get(key) or b"") for key in keys[:3])
-        event = {} if result else parse_last_event(self._store.get(keys[3]) or b"")
+        """Like `find_run`, with an empty run for one that has no file yet."""
+        return self.find_run(path) or self._read(path, (None,) * len(FILES))
+
+    def _choose_due(self) -> list[str]:
+        entries = {name: entry for name, entry in self._entries.items() if entry}
+        due = {name for name, entry in entries.items() if entry.is_running}
+        due.update(heapq.nlargest(NUM_LATEST, entries, key=lambda name: entries[name].run.time))
+        others = [name for name in self._entries if name not in due]
+        return [*due, *others[:NUM_IN_TURN]]
+
+    def _check(self, path: str) -> _Entry | None:
+        """One request for a run that has ended and is unchanged."""
+        files = self._store.scan(f"{RUNS_FOLDER}/{path}").stamps
+        if not files:
+            return None
+
+        stamps = tuple(files.get(name) for name in FILES)
+        known = self._entries.get(path)
+        run = known.run if known and known.stamps == stamps else self._read_cached(path, stamps)
+        may_run = run.state == "unfinished" and not 0 < run.time < time.time() - IDLE_AFTER_S
+        return _Entry(stamps, run, may_run and is_running(self._store, path))
+
+    def _read(self, path: str, stamps: Stamps) -> IndexedRun:
+        def read(name: str) -> bytes:
+            if stamps[FILES.index(name)] is None:
+                return b""
+            return self._store.get(f"{RUNS_FOLDER}/{path}/{name}") or b""
+
+        job, result, diverged = (parse_file(name, read(name)) for name in SUMMARY_FILES)
+        event = {} if result else parse_last_event(read("events.jsonl"))
         metrics = select_finite(result.get("metrics") or {key: value for key, value in event.items() if "." in key})
         step = metrics.get("train.steps", event.get("step"))
         settings = dict(flatten(job))
-        written_ns = max((int(stamp[0]) for key in keys if (stamp := self._store.stamp(key))), default=0)
-        state = result.get("status") or ("failed" if diverged else "unfinished")
-        text = " ".join([path, *(f"{key}={value}" for key, value in settings.items())]).lower()
-        facts = (written_ns / 1e9, None if step is None else int(step), result.get("artifact"))
-        return IndexedRun(path, job.get("kind", ""), state, *facts, metrics, settings, text)
+        return IndexedRun(
+            name=path,
+            kind=job.get("kind", ""),
+            state=result.get("status") or ("failed" if diverged else "unfinished"),
+            time=max((int(stamp[0]) for stamp in stamps if stamp), default=0) / 1e9,
+            step=None if step is None else int(step),
+            artifact=result.get("artifact"),
+            metrics=metrics,
+            settings=settings,
+            text=" ".join([path, *(f"{key}={value}" for key, value in settings.items())]).lower(),
+        )
 
     def read_curves(self, path: str) -> Mapping[str, Curve]:
         """The curve of each metric, with at most MAX_POINTS steps and values. Each value is the mean of the steps since
@@ -90,10 +161,6 @@ class RunIndex:
         events = _parse_events(self._store.get(key) or b"")
         names = sorted(name for name in set[str]().union(*events) if "." in name)
         return {name: _downsample(events, name) for name in names}
-
-    def _add_state(self, run: IndexedRun) -> IndexedRun:
-        may_run = run.state == "unfinished" and not 0 < run.time < time.time() - IDLE_AFTER_S
-        return replace(run, state="running") if may_run and is_running(self._store, run.name) else run
 
 
 def select_finite(metrics: Mapping[str, Any]) -> dict[str, float]:

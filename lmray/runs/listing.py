@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import time
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -53,17 +54,29 @@ def list_runs(store: Store, names: Sequence[str] | None = None) -> list[RunSumma
     documents = read_all(store, [key for name in names for key in _keys(name, *SUMMARY_FILES) if key in sizes])
     unfinished = [name for name in names if f"{RUNS_FOLDER}/{name}/result.json" not in documents]
     documents |= read_all(store, [key for name in unfinished for key in _keys(name, "events.jsonl") if key in sizes])
-    return sorted((_summarize(store, name, sizes, documents) for name in names), key=lambda run: run.time)
+
+    sizes_by_run = defaultdict[str, dict[str, int]](dict)
+    for key, size in sizes.items():
+        sizes_by_run[key.split("/")[1]][key] = size
+    return sorted((_summarize(store, name, sizes_by_run[name], documents) for name in names), key=lambda run: run.time)
 
 
 def find_run(store: Store, name: str) -> RunSummary:
     """The summary of run `name`. Raises ArtifactError, listing the existing runs, if there is none."""
+    if is_run_name(name) and store.scan(f"{RUNS_FOLDER}/{name}").stamps:
+        return list_runs(store, [name])[0]
+
     names = list_run_names(store)
     if name not in names:
         allowed = ", ".join(names) or "the store has no runs yet"
         problem = f"no such run in {store.location}"
         raise ArtifactError(f"run `{name}`", problem, allowed=allowed, hint=did_you_mean(name, names))
     return list_runs(store, [name])[0]
+
+
+def is_run_name(text: str) -> bool:
+    """Whether `text` could name a run: it is no path, and nothing hidden."""
+    return text.isprintable() and 0 < len(text.encode()) <= 255 and "/" not in text and not text.startswith(".")
 
 
 def list_run_names(store: Store) -> list[str]:
@@ -112,7 +125,7 @@ def _summarize(store: Store, name: str, sizes: Mapping[str, int], documents: Map
         state=state,
         step=None if step is None else int(step),
         loss=metrics.get("train.loss"),
-        num_bytes=sum(size for key, size in sizes.items() if key.startswith(f"{RUNS_FOLDER}/{name}/")),
+        num_bytes=sum(sizes.values()),
         time=max((int(stamp[0]) / 1e9 for stamp in stamps if stamp is not None), default=0.0),
         artifact=result.get("artifact"),
         metrics=metrics,

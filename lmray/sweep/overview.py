@@ -2,24 +2,110 @@
 
 from __future__ import annotations
 
+import tempfile
+import threading
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.errors import DataError
+from lmray.evaluate.scores import SCORES_FILE
 from lmray.job import SweepJob
 from lmray.runs.index import flatten, select_finite
+from lmray.runs.listing import RUNS_FOLDER
+from lmray.storage.file_store import FileStore
+from lmray.storage.store import MAX_CONCURRENT_READS, Store
 from lmray.sweep.answer import describe_answer
 from lmray.sweep.jobs import read_sweep
 from lmray.sweep.pareto import find_pareto_front, pick_best, rank_trials
-from lmray.sweep.record import Trial, read_trials
+from lmray.sweep.record import ERROR_FILE, RESULT_FILE, STOPPED_FILE, TIMED_METRICS_FILE, TRIAL_FILE, Trial, read_trials
 from lmray.sweep.uncertainty import compare_trials
+from lmray.train.record import EXAMPLE_LOSSES
+
+JOB_FILE = "job.yaml"
+OUTCOME_FILES = (RESULT_FILE, STOPPED_FILE, ERROR_FILE, TIMED_METRICS_FILE, EXAMPLE_LOSSES, SCORES_FILE)
+"""The files of a trial on which its comparison with the others depends."""
+PROGRESS_FILES = (TRIAL_FILE, "events.jsonl")
+Stamps = Mapping[str, tuple[int | str, ...]]
+"""The stamps of a sweep's files, by their paths in its folder."""
+
+
+class SweepFollower:
+    """Describes the sweep `name` again and again. It reads the trials only if a file has changed, and repeats their
+    bootstrap only if one has begun or ended. Thread-safe."""
+
+    def __init__(self, store: Store, name: str):
+        self._store = store
+        self._prefix = f"{RUNS_FOLDER}/{name}"
+        self._lock = threading.Lock()
+        self._folder = store.root / self._prefix
+        self._scratch = None
+        if not isinstance(store, FileStore):
+            # Not the mirror: a pull would fetch the trials' weights, and a trial on this machine may be writing to it.
+            self._scratch = tempfile.TemporaryDirectory(prefix="lmray-sweep-")
+            self._folder = Path(self._scratch.name, name)
+        self._stamps: Stamps = {}
+        self._outcome_stamps: object = None
+        self._finished: dict[str, Trial] = {}
+        """The finished trials with their intervals, by id."""
+        self._description: dict[str, Any] | None = None
+
+    def describe(self) -> dict[str, Any]:
+        """See `describe_sweep`."""
+        with self._lock:
+            stamps = self._list_stamps()
+            if self._description is None or stamps != self._stamps:
+                if self._scratch is not None:
+                    self._download_changes(stamps)
+                self._description = self._read(stamps)
+                self._stamps = stamps
+            return self._description
+
+    def _list_stamps(self) -> Stamps:
+        """One request for each trial, however many checkpoints it has."""
+        folders = [f"trials/{id}" for id in self._store.scan(f"{self._prefix}/trials").folders]
+        with ThreadPoolExecutor(MAX_CONCURRENT_READS) as pool:
+            scans = list(pool.map(self._store.scan, [f"{self._prefix}/{folder}" for folder in folders]))
+
+        stamps = {}
+        if (stamp := self._store.stamp(f"{self._prefix}/{JOB_FILE}")) is not None:
+            stamps[JOB_FILE] = stamp
+        for folder, entries in zip(folders, scans, strict=True):
+            for name in entries.stamps.keys() & {*OUTCOME_FILES, *PROGRESS_FILES}:
+                stamps[f"{folder}/{name}"] = entries.stamps[name]
+        return stamps
+
+    def _download_changes(self, stamps: Stamps) -> None:
+        def download(path: str) -> None:
+            self._store.fetch(f"{self._prefix}/{path}", self._folder / path)
+
+        for path in self._stamps.keys() - stamps.keys():
+            (self._folder / path).unlink(missing_ok=True)
+        with ThreadPoolExecutor(MAX_CONCURRENT_READS) as pool:
+            list(pool.map(download, [path for path, stamp in stamps.items() if stamp != self._stamps.get(path)]))
+
+    def _read(self, stamps: Stamps) -> dict[str, Any]:
+        job = _read_job(self._folder)
+        trials = read_trials(self._folder)
+        outcomes = {path: stamp for path, stamp in stamps.items() if not path.endswith(PROGRESS_FILES)}
+        outcome_stamps = (outcomes, len(trials))  # the intervals widen with the number of trials
+        if outcome_stamps != self._outcome_stamps:
+            compared = compare_trials(job, self._folder, trials)
+            self._finished = {trial.id: trial for trial in compared if trial.state == "finished"}
+            self._outcome_stamps = outcome_stamps
+        return _describe_trials(job, [self._finished.get(trial.id, trial) for trial in trials])
 
 
 def describe_sweep(folder: Path) -> dict[str, Any]:
     """Trials from best to worst. `interval`: of a trial's quality metric minus the winner's."""
     job = _read_job(folder)
-    trials = rank_trials(job, compare_trials(job, folder, read_trials(folder)))
+    return _describe_trials(job, compare_trials(job, folder, read_trials(folder)))
+
+
+def _describe_trials(job: SweepJob, compared: Sequence[Trial]) -> dict[str, Any]:
+    trials = rank_trials(job, compared)
     best = pick_best(job, trials)
     front = {trial.id for trial in find_pareto_front(job, trials)}
     return {

@@ -8,16 +8,20 @@ request's model name leads to it without a lookup, and logs and metrics show no 
 from __future__ import annotations
 
 import re
+import threading
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 
 from lmray.artifacts.stages import STAGES, encode_document, make_corrupt_error, read_store_json
 from lmray.errors import ArtifactError, DataError
 from lmray.logs import get_logger
-from lmray.serve.models.team_models import PREFIX
+from lmray.serve.models.team_models import PREFIX, is_team_artifact
 from lmray.storage.files import sha256_json
+from lmray.storage.listings import PacedListing
 from lmray.storage.store import Store
 
+FOLDER = "fine-tuned"
 VERSION_DIGITS = 12
 _SUFFIX = r"[\w.-]{0,64}"
 _NAME = re.compile(rf"{PREFIX}(.+):([\w.-]+):({_SUFFIX}):([0-9a-f]{{{VERSION_DIGITS}}}|{'|'.join(STAGES)})")
@@ -81,6 +85,34 @@ def list_fine_tuned(store: Store, team: str, endpoint: str = "") -> list[FineTun
     )
 
 
+class ModelOwners:
+    """Leads from artifacts' names to the models of all teams. An ownership record never changes, so each is read once.
+    Thread-safe."""
+
+    def __init__(self, store: Store):
+        self._store = store
+        self._lock = threading.Lock()
+        self._keys = PacedListing(lambda: store.list(FOLDER))
+        self._models: dict[str, FineTunedModel] = {}
+
+    def find(self, artifacts: Iterable[str]) -> Mapping[str, FineTunedModel]:
+        """The model of each of `artifacts` that is a team's. Corrupt records are logged and skipped."""
+        wanted = set(filter(is_team_artifact, artifacts))
+        with self._lock:
+            if missing := wanted - self._models.keys():
+                self._read(missing)
+            return {artifact: self._models[artifact] for artifact in wanted & self._models.keys()}
+
+    def _read(self, artifacts: set[str]) -> None:
+        for key in self._keys.get():
+            artifact = key.rpartition("/")[2].removesuffix(".json")
+            if artifact in artifacts:
+                try:
+                    self._models[artifact] = _read_record(self._store, key)
+                except ArtifactError as error:
+                    logger.warning("%s", error)
+
+
 def _read_record(store: Store, key: str) -> FineTunedModel:
     try:
         model = FineTunedModel(**read_store_json(store, key))
@@ -92,7 +124,7 @@ def _read_record(store: Store, key: str) -> FineTunedModel:
 
 
 def _get_team_folder(team: str) -> str:
-    return f"fine-tuned/{sha256_json(team)[:24]}"  # a team's name may be `..`
+    return f"{FOLDER}/{sha256_json(team)[:24]}"  # a team's name may be `..`
 
 
 def _get_record_key(model: FineTunedModel) -> str:

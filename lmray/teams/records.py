@@ -17,6 +17,7 @@ from lmray.errors import CheckpointError
 from lmray.logs import get_logger
 from lmray.serve.protocol.failures import HttpError, error_body
 from lmray.storage.files import sha256_json
+from lmray.storage.listings import NewestKeys
 from lmray.storage.store import Store
 from lmray.teams.paging import PageQuery
 
@@ -40,7 +41,7 @@ def get_team_folder(endpoint: str, team: str) -> str:
 
 def list_teams(store: Store, endpoint: str) -> list[str]:
     """The teams that have stored anything."""
-    folders = store.folders(f"endpoints/{endpoint}/teams")
+    folders = store.scan(f"endpoints/{endpoint}/teams").folders
     return [name.removeprefix(_TEAM_PREFIX) for name in folders if name.startswith(_TEAM_PREFIX)]
 
 
@@ -87,6 +88,7 @@ class Records(Generic[R]):
         self.store = store
         self.endpoint = endpoint
         self.cls = cls
+        self._newest_keys = NewestKeys(store)
 
     def add(self, record: R) -> bool:
         """Writes `record` unless its id exists; returns whether it did."""
@@ -117,8 +119,11 @@ class Records(Generic[R]):
 
     def iterate(self, team: str, query: PageQuery | None = None) -> Iterator[R]:
         """The team's records after the cursor of `query`, by default all, newest first. Reads them on demand."""
-        keys = self.store.list(f"{get_team_folder(self.endpoint, team)}/{self.cls.folder}")
-        for id in (query or PageQuery()).select(key.rpartition("/")[2].removesuffix(".json") for key in keys):
+        query = query or PageQuery()
+        keys = self._newest_keys.iterate(f"{get_team_folder(self.endpoint, team)}/{self.cls.folder}")
+        ids = (key.rpartition("/")[2].removesuffix(".json") for key in keys)
+        selected = query.select(ids) if query.is_ascending else filter(query.follows, ids)
+        for id in selected:
             try:
                 if (record := self.find(team, id)) is not None:
                     yield record

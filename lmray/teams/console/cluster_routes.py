@@ -6,18 +6,25 @@ opens does not pay for them.
 
 from __future__ import annotations
 
+from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from fastapi import Request
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import DataError
-from lmray.runs.storage import pull_named_run
+from lmray.runs.listing import RUNS_FOLDER
+from lmray.runs.storage import make_run_storage
 from lmray.serve.http.audit import audit, get_actor
-from lmray.storage.store import Store
+from lmray.storage.store import Store, open_store
 from lmray.teams.console.store_routes import StoreRoutes, authorize_admin, call_store
 from lmray.teams.http.admin import TeamAdmin
+
+if TYPE_CHECKING:
+    from lmray.sweep.overview import SweepFollower
+
+MAX_FOLLOWED_SWEEPS = 8
 
 
 class Cluster(Protocol):
@@ -48,16 +55,11 @@ class ClusterRoutes:
         self._store = runs.store
         self._cluster = cluster
         self._team_admin = team_admin
+        self._get_follower = lru_cache(MAX_FOLLOWED_SWEEPS)(partial(_make_follower, runs.store))
 
     async def get_sweep(self, http: Request, name: str) -> dict[str, Any]:
         await self._runs.check_run(http, name)
-
-        def describe() -> dict[str, Any]:
-            from lmray.sweep.overview import describe_sweep
-
-            return describe_sweep(self._pull(name))
-
-        return await call_store(describe)
+        return await call_store(lambda: self._get_follower(name).describe())
 
     async def promote_trial(self, http: Request, name: str, id: str) -> dict[str, Any]:
         await self._runs.check_run(http, name)
@@ -65,7 +67,7 @@ class ClusterRoutes:
         def promote() -> str:
             from lmray.sweep.overview import promote_trial
 
-            return promote_trial(self._pull(name), id, Artifacts(self._store, actor=get_actor(http))).ref
+            return promote_trial(self._pull_trial(name, id), id, Artifacts(self._store, actor=get_actor(http))).ref
 
         return {"artifact": await call_store(promote)}
 
@@ -96,7 +98,17 @@ class ClusterRoutes:
         authorize_admin(http)
         return await call_store(self._cluster.describe_endpoints)
 
-    def _pull(self, name: str) -> Path:
-        storage = pull_named_run(name, self._store.location)
-        assert storage is not None
-        return storage.folder
+    def _pull_trial(self, name: str, id: str) -> Path:
+        """The local folder of the sweep `name`, with the files of its trial `id`, which a bucket keeps apart."""
+        store = open_store(self._store.location, retry=None)
+        sweep = make_run_storage(store, f"{RUNS_FOLDER}/{name}")
+        sweep.pull()
+        if id in store.scan(f"{RUNS_FOLDER}/{name}/trials").folders:
+            make_run_storage(store, f"{RUNS_FOLDER}/{name}/trials/{id}").pull()
+        return sweep.folder
+
+
+def _make_follower(store: Store, name: str) -> SweepFollower:
+    from lmray.sweep.overview import SweepFollower
+
+    return SweepFollower(store, name)

@@ -11,7 +11,7 @@ from typing import Any
 
 from fastapi import Request
 
-from lmray.audit.log import AuditLog
+from lmray.audit.recent import RecentEntries
 from lmray.audit.usage import USAGE_ACTION, read_usage
 from lmray.serve.http.auth import get_auth
 from lmray.serve.http.extension import GatewayParts
@@ -43,13 +43,21 @@ async def get_endpoint(http: Request, gateway: GatewayParts) -> dict[str, Any]:
     return {"load": counts, "latency": latency, "adapters": adapters["adapters"], **canaries}
 
 
-async def get_history(http: Request, store: Store, endpoint: str) -> dict[str, Any]:
+async def get_history(
+    http: Request, store: Store, endpoint: str, recent: RecentEntries | None = None
+) -> dict[str, Any]:
+    """`recent`: from `follow_audit_log`, and the same for every request, so that each reads only the new entries."""
     authorize_admin(http)
     teams = {(endpoint, key.name): key.team for key in get_auth(http).keyring.keys}
-    return await call_store(_read_history, store, teams)
+    return await call_store(_read_history, store, teams, recent or follow_audit_log(store))
 
 
-def _read_history(store: Store, teams: Mapping[tuple[str, str], str]) -> dict[str, Any]:
+def follow_audit_log(store: Store) -> RecentEntries:
+    # A day's usage is logged on that day or later, and the first day that is shown began up to a day before the period.
+    return RecentEntries(store, period_s=(NUM_DAYS + 1) * 86_400, num_entries=NUM_ENTRIES)
+
+
+def _read_history(store: Store, teams: Mapping[tuple[str, str], str], recent: RecentEntries) -> dict[str, Any]:
     """`teams`: by endpoint and key, where they are known; any other key stands for itself."""
     since = time.strftime("%Y-%m-%d", time.gmtime(time.time() - NUM_DAYS * 86_400))
     totals = defaultdict(Counter)
@@ -57,7 +65,7 @@ def _read_history(store: Store, teams: Mapping[tuple[str, str], str]) -> dict[st
         if day >= since:
             team = teams.get((endpoint, key), f"key {key}" if key else LOCAL_TEAM)
             totals[endpoint, team].update({name: getattr(usage, name) for name in COUNTS})
-    entries = (entry for entry in AuditLog(store).read(newest_first=True) if entry.action != USAGE_ACTION)
+    entries = (entry for entry in recent.read() if entry.action != USAGE_ACTION)
     fields = ("time", "actor", "action", "target")
     return {
         "usage": [{"endpoint": endpoint, "team": team, **sums} for (endpoint, team), sums in sorted(totals.items())],

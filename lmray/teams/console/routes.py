@@ -18,7 +18,7 @@ from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.storage.store import Store
 from lmray.teams.console.cluster_routes import Cluster, ClusterRoutes
 from lmray.teams.console.downloads import DownloadRoutes
-from lmray.teams.console.endpoint_routes import get_endpoint, get_history
+from lmray.teams.console.endpoint_routes import follow_audit_log, get_endpoint, get_history
 from lmray.teams.console.store_routes import StoreRoutes, describe_views
 from lmray.teams.console.team_routes import TeamRoutes
 from lmray.teams.fine_tuning.jobs import FineTuningJobs
@@ -98,8 +98,10 @@ def make_store_app(store: Store, cluster: Cluster | None = None) -> FastAPI:
 
 
 def _add_store_routes(app: FastAPI, store: StoreRoutes, endpoint: str) -> None:
+    recent = follow_audit_log(store.store)
+
     async def describe_history(http: Request) -> dict[str, Any]:
-        return await get_history(http, store.store, endpoint)
+        return await get_history(http, store.store, endpoint, recent)
 
     routes = (
         ("GET", "/runs", store.list_runs),

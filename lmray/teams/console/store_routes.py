@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Annotated, Any, Literal, TypeVar
 
 from fastapi import Query, Request
@@ -15,12 +15,11 @@ from fastapi import Query, Request
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.errors import ArtifactError, ConfigError, RemoteError
 from lmray.runs.index import IndexedRun, RunIndex, select_finite, sort_runs
-from lmray.runs.listing import RUNS_FOLDER, list_run_names
+from lmray.runs.listing import RUNS_FOLDER, is_run_name
 from lmray.serve.http.auth import get_auth
 from lmray.serve.protocol.failures import HttpError, RequestError, error_body
 from lmray.storage.store import Store
-from lmray.teams.fine_tuned import list_fine_tuned
-from lmray.teams.records import list_teams
+from lmray.teams.fine_tuned import ModelOwners
 
 REPORTS = ("report.html", "comparison.html")
 MAX_COMPARED = 10
@@ -57,6 +56,7 @@ class StoreRoutes:
         self.store = store
         self._endpoint = endpoint
         self.index = RunIndex(store)
+        self._owners = ModelOwners(store)
 
     async def list_runs(
         self,
@@ -72,9 +72,9 @@ class StoreRoutes:
         authorize_admin(http)
 
         def read_page() -> dict[str, Any]:
-            labels = self._list_labels()
             words = search.lower().split()
             listed = [run for run in self.index.list_runs() if kinds in (None, LISTS.get(run.kind, "runs"))]
+            labels = self._find_labels(map(_get_artifact_name, listed))
             texts = (f"{run.text} {run.state} {_get_label(run, labels) or ''}".lower() for run in listed if words)
             found = [run for run, text in zip(listed, texts, strict=False) if all(word in text for word in words)]
             runs = sort_runs(found if words else listed, sort, is_descending=order == "desc")
@@ -89,8 +89,8 @@ class StoreRoutes:
         authorize_admin(http)
         if not 1 <= len(paths := http.query_params.getlist("run")) <= MAX_COMPARED:
             raise RequestError("run", f"is given {len(paths)} times", allowed=f"1 to {MAX_COMPARED}")
-        for path in paths:
-            await self.check_run(http, re.sub(r"/trials/[\w-]+\Z", "", path))
+        for name in {re.sub(r"/trials/[\w-]+\Z", "", path) for path in paths}:
+            await self.check_run(http, name)
 
         def read() -> dict[str, Any]:
             curves = [self.index.read_curves(path) for path in paths]
@@ -104,9 +104,8 @@ class StoreRoutes:
         return await call_store(read)
 
     async def get_run(self, http: Request, name: str) -> dict[str, Any]:
-        await self.check_run(http, name)
-        (run,) = (run for run in await call_store(self.index.list_runs) if run.name == name)
-        return _describe_run(run, await call_store(self._list_labels))
+        run = await self.check_run(http, name)
+        return _describe_run(run, await call_store(self._find_labels, [_get_artifact_name(run)]))
 
     async def get_report(self, http: Request, name: str) -> dict[str, Any]:
         """As a JSON string, so that no browser renders it with the console's origin."""
@@ -121,26 +120,28 @@ class StoreRoutes:
         authorize_admin(http)
         return {"data": await call_store(self._describe_artifacts)}
 
-    async def check_run(self, http: Request, name: str) -> None:
-        """Raises HttpError unless `name` is among the store's runs, so it is never a path."""
+    async def check_run(self, http: Request, name: str) -> IndexedRun:
+        """Raises HttpError unless `name` is that of a run in the store, so it is never a path."""
         authorize_admin(http)
-        if name not in await call_store(list_run_names, self.store):
-            raise HttpError(404, error_body(f"no such run: `{name}`", code="not_found"))
+        if is_run_name(name) and (run := await call_store(self.index.find_run, name)):
+            return run
+        raise HttpError(404, error_body(f"no such run: `{name}`", code="not_found"))
 
-    def _list_labels(self) -> dict[str, str]:
-        """Team and name of each fine-tuned model, whose artifact's name is a digest."""
-        teams = list_teams(self.store, self._endpoint)
-        owned = (model for team in teams for model in list_fine_tuned(self.store, team, self._endpoint))
-        return {model.artifact: f"{model.team} / {model.suffix or 'unnamed'}" for model in owned}
+    def _find_labels(self, artifacts: Iterable[str]) -> dict[str, str]:
+        """Team and name of the fine-tuned models among `artifacts`, whose names are digests."""
+        models = self._owners.find(artifacts).values()
+        visible = [model for model in models if model.endpoint in (self._endpoint, "")]
+        return {model.artifact: f"{model.team} / {model.suffix or 'unnamed'}" for model in visible}
 
     def _describe_artifacts(self) -> list[dict[str, Any]]:
         """Versions newest first. One that cannot be read is listed with its `error`."""
         registry = Artifacts(self.store)
-        labels = self._list_labels()
+        names = registry.names()
+        labels = self._find_labels(names)
         # The first run that registered a version.
         runs = {run.artifact: run.name for run in sort_runs(self.index.list_runs(), "time", is_descending=True)}
         described = []
-        for name in registry.names():
+        for name in names:
             entry: dict[str, Any] = {"name": name, "label": labels.get(name), "versions": [], "error": None}
             try:
                 stages = registry.stages(name)
@@ -152,8 +153,12 @@ class StoreRoutes:
         return described
 
 
+def _get_artifact_name(run: IndexedRun) -> str:
+    return (run.artifact or "").partition("@")[0]
+
+
 def _get_label(run: IndexedRun, labels: dict[str, str]) -> str | None:
-    return labels.get((run.artifact or "").partition("@")[0])
+    return labels.get(_get_artifact_name(run))
 
 
 def _describe_run(run: IndexedRun, labels: dict[str, str]) -> dict[str, Any]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import time
 
 from lmray.runs import index as module
 from lmray.runs.index import RunIndex, sort_runs
@@ -19,12 +21,36 @@ def test_runs_are_sorted_by_any_field_and_follow_the_store(tmp_path, monkeypatch
     for is_descending, names in ((False, ["b", "a", "c", "broken"]), (True, ["a", "b", "c", "broken"])):
         assert [run.name for run in sort_runs(index.list_runs(), "adapter.r", is_descending=is_descending)] == names
     store.put("runs/a/result.json", b'{"status": "succeeded", "metrics": {"eval.loss": 1.5, "train.loss": NaN}}')
-    read, read_run = [], index.read_run
-    monkeypatch.setattr(index, "read_run", lambda name: read.append(name) or read_run(name))
+    read, get = set(), store.get
+    monkeypatch.setattr(store, "get", lambda key: read.add(key.split("/")[1]) or get(key))
     with write_lock(tmp_path / "runs" / "b"):
         runs = {run.name: run for run in index.list_runs()}
-    assert read == ["a"] and runs["a"].metrics == {"eval.loss": 1.5} and "adapter.r=16" in runs["a"].text
+    assert read == {"a"} and runs["a"].metrics == {"eval.loss": 1.5} and "adapter.r=16" in runs["a"].text
     assert [runs[name].state for name in "abc"] == ["succeeded", "running", "unfinished"]
+
+
+def test_a_listing_checks_the_running_and_the_latest_runs_and_all_others_in_turn(tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "NUM_LATEST", 1)
+    monkeypatch.setattr(module, "NUM_IN_TURN", 2)
+    store = open_store(str(tmp_path))
+    for age_s, name in enumerate("abcdefgh"):
+        store.put(f"runs/{name}/job.yaml", b"kind: train")
+        os.utime(tmp_path / "runs" / name / "job.yaml", (time.time() - 10 * age_s,) * 2)
+    (tmp_path / "runs" / "emptied" / "checkpoint-1").mkdir(parents=True)
+    index = RunIndex(store)
+    with write_lock(tmp_path / "runs" / "h"):
+        assert [run.name for run in index.list_runs()] == list("abcdefgh")
+    for name in "abcdefgh":
+        store.put(f"runs/{name}/result.json", b'{"status": "succeeded"}')
+
+    def list_succeeded() -> str:
+        return "".join(run.name for run in index.list_runs() if run.state == "succeeded")
+
+    assert list_succeeded() == "abch"
+    assert index.find_run("g").state == "succeeded", "a run's own page is always current"
+    assert [list_succeeded() for _ in range(3)][-1] == "abcdefgh"
+    store.remove("runs/c/")
+    assert list_succeeded() == "abdefgh" and index.find_run("c") is None
 
 
 def test_curves_are_averaged_and_survive_a_cut_line(tmp_path, monkeypatch):

@@ -135,10 +135,10 @@ def test_stored_bytes_are_limited_until_files_are_deleted(endpoint):
 
 
 def test_store_outage_is_a_503_without_its_path(endpoint, monkeypatch):
-    def fail(prefix):
+    def fail(prefix, key):
         raise OSError(5, "Input/output error", "/secret/place")
 
-    monkeypatch.setattr(endpoint.app.state.teams.store, "list", fail)
+    monkeypatch.setattr(endpoint.app.state.teams.store, "list_after", fail)
     response = endpoint.call("GET", "/v1/files")
     assert response.status_code == 503 and "secret" not in response.text
 
