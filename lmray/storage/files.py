@@ -19,6 +19,7 @@ from filelock import FileLock, Timeout
 
 from lmray.errors import ArtifactError, CapacityError
 from lmray.heartbeat import HEARTBEAT
+from lmray.storage.cache_use import mark_in_use
 
 MANIFEST = "manifest.json"
 STOP_FILE = "stop"
@@ -176,6 +177,7 @@ def move_folder(source: Path, target: Path) -> None:
 def build_once(folder: Path, build: Callable[[Path], None]) -> Path:
     """Returns `folder`, first creating it atomically if it is missing; concurrent callers build it once. `build`
     receives the path of the folder to create. Leftovers of a killed build are removed."""
+    mark_in_use(folder)
     folder.parent.mkdir(parents=True, exist_ok=True)
     scratch = folder.with_name(f".{folder.name}.tmp")
     with FileLock(folder.with_name(f".{folder.name}.lock")):

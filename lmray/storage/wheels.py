@@ -14,6 +14,7 @@ from filelock import FileLock
 
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
+from lmray.storage.cache_use import mark_in_use
 from lmray.storage.files import replace_folder
 
 _PACKAGE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*(==[A-Za-z0-9.!+_-]+)?")
@@ -25,6 +26,7 @@ def fetch_wheel(package: str) -> Path:
     if not _PACKAGE.fullmatch(package):
         raise ArtifactError(f"pypi:{package}", "is not a valid package name", allowed="NAME or NAME==VERSION")
     folder = cache_root() / "wheels" / package
+    mark_in_use(folder)
     folder.parent.mkdir(parents=True, exist_ok=True)
     with FileLock(folder.with_name(f".{package}.lock")):
         if not folder.is_dir():
