@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict
+from textwrap import indent
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -14,7 +15,7 @@ from lmray.errors import ConfigError
 if TYPE_CHECKING:
     from lmray.on_ray.serve_state import DeploymentStatus, EndpointStatus
 
-app = typer.Typer(help="List, update or stop the endpoints of a cluster.", no_args_is_help=True)
+app = typer.Typer(help="List, inspect, update or stop the endpoints of a cluster.", no_args_is_help=True)
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The `name` of the endpoint's job.")]
 
 
@@ -33,10 +34,28 @@ def list_(address: Address = None, as_json: AsJson = False) -> None:
 
 @app.command()
 def status(name: Name, address: Address = None, as_json: AsJson = False) -> None:
-    """Show an endpoint's gateways and the replicas of each model."""
+    """Show an endpoint's phase and gateways, and the version, replicas and errors of each model."""
     from lmray.on_ray.serve.remote import find_endpoint
 
     _print_status(find_endpoint(name, address), as_json=as_json)
+
+
+@app.command()
+def logs(
+    name: Name,
+    lines: Annotated[int, typer.Option(min=1, help="Lines from the end of each log file.")] = 100,
+    address: Address = None,
+    as_json: AsJson = False,
+) -> None:
+    """Print the logs of an endpoint's driver, gateways and engines, and of the replicas that stopped last."""
+    from lmray.on_ray.serve.remote import read_endpoint_logs
+
+    found = read_endpoint_logs(name, address, num_lines=lines)
+    sections = []
+    for log in found:
+        text = "(cannot be read: its node may be gone)" if log.text is None else log.text or "(empty)"
+        sections.append(f"==> {log.role} ({log.state}): {log.source} <==\n{text}")
+    emit({"name": name, "logs": [asdict(log) for log in found]}, "\n\n".join(sections), as_json=as_json)
 
 
 @app.command()
@@ -67,15 +86,26 @@ def stop(name: Name, address: Address = None, as_json: AsJson = False) -> None:
 
 def _print_status(endpoint: EndpointStatus, *, as_json: bool) -> None:
     no_driver = "none: a Serve config deploys it" if endpoint.has_serve_config else "none: an update starts one"
-    facts = {"name": endpoint.name, "status": endpoint.status, "url": endpoint.url or "-"}
-    lines = [f"{key:<7} {value}" for key, value in (facts | {"driver": endpoint.driver or no_driver}).items()]
+    facts = {"name": endpoint.name, "status": endpoint.status}
+    if endpoint.phase is not None:
+        facts["phase"] = endpoint.phase
+    facts |= {"url": endpoint.url or "-", "driver": endpoint.driver or no_driver}
+    sections = ["\n".join(f"{key:<7} {value}" for key, value in facts.items())]
+
+    deployments = dict(endpoint.models)
     if endpoint.gateways is not None:
-        rows = [_format_row(*item) for item in (("(gateways)", endpoint.gateways), *endpoint.models.items())]
-        lines += ["", format_table(("model", "status", "replicas", "min", "max", "message"), rows)]
-    emit(asdict(endpoint), "\n".join(lines), as_json=as_json)
+        deployments = {"(gateways)": endpoint.gateways} | deployments
+        rows = [_format_row(name, deployment) for name, deployment in deployments.items()]
+        sections.append(format_table(("model", "version", "status", "replicas", "min", "max", "phase"), rows))
+    if endpoint.adapters:
+        rows = [(name, adapter.version) for name, adapter in endpoint.adapters.items()]
+        sections.append(format_table(("adapter", "version"), rows))
+
+    for name, part in (*deployments.items(), *endpoint.adapters.items()):
+        if part.message.strip():
+            sections.append(f"{name}:\n{indent(part.message.strip(), '  ')}")
+    emit(asdict(endpoint), "\n\n".join(sections), as_json=as_json)
 
 
 def _format_row(name: str, one: DeploymentStatus) -> tuple[object, ...]:
-    """A message may end in a traceback, whose last line says the most."""
-    last_line = one.message.strip().rpartition("\n")[2].strip()
-    return name, one.status, one.replicas, one.min_replicas, one.max_replicas, last_line
+    return name, one.version or "-", one.status, one.replicas, one.min_replicas, one.max_replicas, one.phase or "-"

@@ -18,6 +18,7 @@ from ray.serve import Application
 
 from lmray.errors import ConfigError
 from lmray.job import ServeJob, load
+from lmray.logs import get_logger
 from lmray.on_ray.cluster import read_cluster
 from lmray.on_ray.serve.capacity import share_cores
 from lmray.on_ray.serve.deployments import build_endpoint_application
@@ -25,12 +26,17 @@ from lmray.serve.fleet.rolling_update import EndpointState
 from lmray.serve.prepare import prepare_models
 
 ALL_INTERFACES = "0.0.0.0"
+logger = get_logger(__name__)
 
 
 def endpoint(args: dict[str, Any]) -> Application:
     """Builds the application. Raises ConfigError for features that need `lmray run`, and as `prepare_models`."""
     job = _load_job(args)
     plans = prepare_models(job, is_running=True)
+    for plan in plans.values():
+        if plan.stage:
+            text = "%s: `%s` stays at %s: following the stage `%s` needs the driver of `lmray submit`"
+            logger.warning(text, job.name, plan.model_name, plan.source, plan.stage)
     # The nodes may not exist yet; the autoscaler's node types then give their core counts.
     return build_endpoint_application(EndpointState(job, plans, share_cores(job, read_cluster().list_possible_nodes())))
 

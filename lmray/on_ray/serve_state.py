@@ -5,25 +5,41 @@ An endpoint is the application `NAME`, which has its gateways and its route, and
 
 from __future__ import annotations
 
+import hashlib
+import json
 import re
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlencode
 
 from lmray.config.endpoint import ROUTE_SEGMENTS
 from lmray.errors import CapacityError, ConfigError
-from lmray.on_ray.cluster_state import TERMINAL_STATUSES
+from lmray.on_ray.cluster_state import TERMINAL_STATUSES, Fetch, fetch_record
 
 if TYPE_CHECKING:
     from lmray.job import ServeJob
 
 SERVE_PATH = "/api/serve/applications/"
+LOGS_PATH = "/api/v0/logs/file"
 # The names of an endpoint's deployments.
 GATEWAY = "gateway"
 ENGINE = "engine"
 MODELS_KEY = "lmray.models"
 """The key in the gateways' `user_config` that holds each model's name -> its application (None: the gateways') and
 deployment."""
+VERSIONS_KEY = "lmray.versions"
+"""Likewise: each model's name -> the version that these gateways serve."""
+STAGES_KEY = "lmray.stages"
+"""Likewise: the `NAME@STAGE` that any of the models was taken from."""
+GATEWAY_FILE = "lmray-gateway-{}.json"
+"""A gateway's adapters, by its replica's id, in Ray's log folder on its node."""
+ENGINE_LOG_FILE = "lmray-engine-{}.log"
+"""Likewise, by its actor's id, the output of the server that an engine replica runs, such as vLLM."""
+WAITING = "waiting for a node"
+"""The phase of a replica that Ray has not placed yet."""
+CLOCK_SKEW_S = 60.0
 RECORD_KEY = "endpoint/{}/record"
 """The key of an endpoint's record, which is in the cluster's key-value store from the first deployment until the
 endpoint is stopped."""
@@ -49,7 +65,18 @@ class DeploymentStatus:
     version: str | None = None
     """The first 12 digits of the served artifact's version, or else of the digest of the weights."""
     phase: str | None = None
-    """What new replicas are doing, such as `waiting for a node`, `downloading` or `loading`; None if none starts."""
+    """What is being done for its new replicas: `preparing` (the driver fetches and checks the model), `waiting for a
+    node`, `starting`, `downloading` or `loading`. None if none is on its way."""
+
+
+@dataclass(frozen=True)
+class AdapterStatus:
+    """An adapter that shares its base model's replicas."""
+
+    version: str
+    """The first 12 digits of the served version."""
+    message: str = ""
+    """Why the version of its stage, or its canary, is not served."""
 
 
 @dataclass(frozen=True)
@@ -66,27 +93,134 @@ class EndpointStatus:
     models: Mapping[str, DeploymentStatus]
     has_serve_config: bool = False
     """Whether a RayService or `serve deploy` manages it."""
+    phase: str | None = None
+    """What its start or update is doing, such as `router: loading`; None if there is none."""
+    adapters: Mapping[str, AdapterStatus] = field(default_factory=dict)
 
 
-def list_endpoints(details: Details, jobs: Iterable[Mapping[str, Any]], *, host: str) -> list[EndpointStatus]:
+def list_endpoints(
+    details: Details, jobs: Iterable[Mapping[str, Any]], *, host: str, fetch: Fetch | None = None
+) -> list[EndpointStatus]:
     """The cluster's endpoints, sorted by name. `jobs`: a response to `JOBS_PATH`. `host`: the cluster's, if Ray Serve
-    listens on all interfaces."""
+    listens on all interfaces. With `fetch`, they also have what only their drivers and gateways know: the exact phase,
+    failed promotions, and adapters."""
+    jobs = list(jobs)
     drivers = {name: ids[0] for name, ids in list_drivers(jobs).items()}
     found = {name: EndpointStatus(name, "starting", None, id, None, {}) for name, id in drivers.items()}
     applications = details.get("applications", {})
     for name, application in applications.items():
-        if (places := _get_models(application)) is None:
-            continue
-        parts = {model: applications.get(own or name, {}) for model, (own, _) in places.items()}
-        models = {model: _summarize(parts[model], deployment) for model, (_, deployment) in places.items()}
-        statuses = [part.get("status", "UNHEALTHY").lower() for part in (application, *parts.values())]
-        status = next((status for status in statuses if status != "running"), "running")
-        http = DEFAULT_HTTP | details["http_options"]
-        url = format_url(http["host"], http["port"], application["route_prefix"] or "/", local=host)
-        gateways = _summarize(application, GATEWAY)
-        is_declared = application["source"] == "declarative"
-        found[name] = EndpointStatus(name, status, url, drivers.get(name), gateways, models, is_declared)
+        if _get_models(application) is not None:
+            found[name] = _describe_endpoint(name, details, drivers.get(name), host)
+
+    if fetch is not None:
+        jobs_by_id = {job["submission_id"] or job["job_id"]: job for job in jobs}
+        for name, endpoint in found.items():
+            if endpoint.driver is not None:
+                endpoint = _add_driver_report(endpoint, jobs_by_id[endpoint.driver], fetch)
+            found[name] = replace(endpoint, adapters=_fetch_adapters(applications.get(name, {}), fetch))
     return [found[name] for name in sorted(found)]
+
+
+def _describe_endpoint(name: str, details: Details, driver: str | None, host: str) -> EndpointStatus:
+    applications = details["applications"]
+    application = applications[name]
+    config = application["deployments"][GATEWAY]["deployment_config"]["user_config"]
+    is_declared = application["source"] == "declarative"
+
+    statuses = [application["status"].lower()]
+    models = {}
+    for model, (own, deployment) in config[MODELS_KEY].items():
+        part = applications.get(own or name, {})
+        statuses.append(part.get("status", "UNHEALTHY").lower())
+        models[model] = replace(_summarize(part, deployment), version=config.get(VERSIONS_KEY, {}).get(model))
+        stage = config.get(STAGES_KEY, {}).get(model)
+        if is_declared and stage is not None:
+            models[model] = _add_message(models[model], f"follows no promotion of {stage}: a Serve config deploys it")
+
+    status = next((status for status in statuses if status != "running"), "running")
+    phase = next((format_phase(one.phase, model) for model, one in models.items() if one.phase), None)
+    http = DEFAULT_HTTP | details["http_options"]
+    url = format_url(http["host"], http["port"], application["route_prefix"] or "/", local=host)
+    return EndpointStatus(name, status, url, driver, _summarize(application, GATEWAY), models, is_declared, phase)
+
+
+def _add_driver_report(endpoint: EndpointStatus, job: Mapping[str, Any], fetch: Fetch) -> EndpointStatus:
+    """`endpoint` with what its driver has published. `job`: the driver's, from the list of jobs."""
+    if endpoint.gateways is None and job["submission_id"]:
+        record = fetch_record(job["submission_id"], job.get("driver_node_id"), fetch)
+        if record is not None and record.wait_reason:  # in the queue, or for nodes
+            return replace(endpoint, phase=record.wait_reason)
+
+    report = fetch_driver_report(endpoint.name, job, fetch)
+    if not report:
+        return endpoint
+
+    models = dict(endpoint.models)
+    for model, error in report["errors"].items():
+        if model in models:
+            models[model] = _add_message(models[model], error)
+    if report["phase"] is None:
+        return replace(endpoint, models=models)
+
+    if report["model"] in models:
+        models[report["model"]] = replace(models[report["model"]], phase=report["phase"])
+    status = "deploying" if endpoint.status == "running" else endpoint.status  # Ray Serve knows of no update yet
+    return replace(endpoint, status=status, models=models, phase=format_phase(report["phase"], report["model"]))
+
+
+def fetch_driver_report(name: str, job: Mapping[str, Any], fetch: Fetch) -> dict[str, Any]:
+    """The `phase`, `model` and `errors` that the endpoint's driver, which runs in `job`, has published; else empty."""
+    if job.get("driver_node_id"):
+        node = {"node_id": job["driver_node_id"]}
+    elif job.get("driver_info"):  # it was not submitted
+        node = {"node_ip": job["driver_info"]["node_ip_address"]}
+    else:
+        return {}
+
+    report = _fetch_json(node, get_driver_file(name), fetch)
+    is_current = report.get("time", 0.0) >= (job["start_time"] or 0) / 1000 - CLOCK_SKEW_S  # or an earlier job's
+    return report if is_current else {}
+
+
+def _fetch_adapters(application: Mapping[str, Any], fetch: Fetch) -> dict[str, AdapterStatus]:
+    """As the first running gateway has them."""
+    for replica in application.get("deployments", {}).get(GATEWAY, {}).get("replicas", ()):
+        if replica["state"] == "RUNNING" and replica.get("node_id"):
+            adapters = _fetch_json({"node_id": replica["node_id"]}, GATEWAY_FILE.format(replica["replica_id"]), fetch)
+            return {name: AdapterStatus(one["version"], one["message"]) for name, one in adapters.items()}
+    return {}
+
+
+def _fetch_json(node: Mapping[str, str], filename: str, fetch: Fetch) -> dict[str, Any]:
+    """A file of a node's log folder; empty if it cannot be read."""
+    with suppress(OSError, ValueError, TypeError):
+        value = json.loads(fetch(f"{LOGS_PATH}?{urlencode({**node, 'filename': filename, 'lines': -1})}"))
+        if isinstance(value, dict):
+            return value
+    return {}
+
+
+def _add_message(status: DeploymentStatus, message: str) -> DeploymentStatus:
+    return replace(status, message=f"{status.message.strip()}\n{message}".strip())
+
+
+def get_driver_file(name: str) -> str:
+    """The file in Ray's log folder to which the driver of the endpoint `name` reports."""
+    return f"lmray-endpoint-{hashlib.sha256(name.encode()).hexdigest()[:16]}.json"
+
+
+def format_phase(phase: str, model: str | None) -> str:
+    return phase if model is None else f"{model}: {phase}"
+
+
+def find_phase(deployment: Mapping[str, Any], read_phase: Callable[[str], str]) -> str | None:
+    """What the starting replicas in the details of a deployment are doing; None if there is none. `read_phase` gives
+    the phase of one that has a node, by its actor's id."""
+    starting = [replica for replica in deployment.get("replicas", ()) if replica["state"] == "STARTING"]
+    for replica in starting:
+        if replica.get("node_id"):
+            return read_phase(replica["actor_id"])
+    return WAITING if starting else None
 
 
 def list_drivers(jobs: Iterable[Mapping[str, Any]]) -> dict[str, list[str]]:
@@ -175,4 +309,5 @@ def _summarize(application: Mapping[str, Any], name: str) -> DeploymentStatus:
     target = deployment["target_num_replicas"]
     num_running = sum(replica["state"] == "RUNNING" for replica in deployment["replicas"])
     bounds = scaling.get("min_replicas", target), scaling.get("max_replicas", target)
-    return DeploymentStatus(deployment["status"].lower(), num_running, *bounds, deployment["message"])
+    phase = find_phase(deployment, lambda actor: "starting")
+    return DeploymentStatus(deployment["status"].lower(), num_running, *bounds, deployment["message"], phase=phase)

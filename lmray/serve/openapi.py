@@ -7,7 +7,7 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
-from lmray.serve.protocol.fields import IGNORED_HEADER, NO_EFFECT, UNSUPPORTED_FIELDS
+from lmray.serve.protocol.fields import IGNORED_HEADER, NO_EFFECT, UNSUPPORTED_FIELDS, VERSION_HEADER
 from lmray.serve.protocol.messages import RequestModel
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest
 from lmray.serve.protocol.pooling import EmbeddingReply, EmbeddingRequest, RerankReply, RerankRequest
@@ -41,6 +41,7 @@ _ERRORS = {
 }
 _RETRY_HEADER = {"Retry-After": {"description": "Seconds.", "schema": {"type": "integer", "minimum": 1}}}
 _IGNORED_HEADER = {IGNORED_HEADER: {"description": "Request fields that were ignored.", "schema": {"type": "string"}}}
+_VERSION_HEADER = {VERSION_HEADER: {"description": "The version that answered.", "schema": {"type": "string"}}}
 _POST_ERRORS = (400, 401, 403, 404, 408, 413, 429, 500, 503, 504)
 _GET_ERRORS = (401, 429, 500, 503)
 
@@ -82,7 +83,7 @@ def _post_operation(request: type[BaseModel], reply: type[BaseModel]) -> dict[st
     events = {"type": "string", "description": "Server-sent events if `stream` is true."}
     if "stream" in request.model_fields:
         operation["responses"]["200"]["content"]["text/event-stream"] = {"schema": events}
-    operation["responses"]["200"]["headers"] = _IGNORED_HEADER
+    operation["responses"]["200"]["headers"] = _IGNORED_HEADER | _VERSION_HEADER
     return {**operation, "requestBody": {"required": True, "content": {"application/json": {"schema": _ref(request)}}}}
 
 

@@ -17,7 +17,7 @@ from lmray.engines.base import EngineConfig
 from lmray.errors import ArtifactError
 from lmray.job import EndpointMonitor
 from lmray.models.chat import DEFAULT_CHAT, ChatSettings
-from lmray.models.loading.source import ResolvedModel, find_model
+from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_model, format_version
 from lmray.models.pooling.spec import PoolingSpec
 from lmray.models.rope import RopeScaling
 from lmray.serve.fine_tuning_plan import FineTuningPlan
@@ -88,6 +88,11 @@ class ServePlan:
     """The stage that the job's `artifact:NAME@STAGE` named when `source` was pinned."""
 
     @property
+    def version(self) -> str:
+        """The version that responses name: that of the artifact, or else the digest of the weights, in 12 digits."""
+        return format_version(self.source, self.digest)
+
+    @property
     def adapter_requirements(self) -> AdapterRequirements:
         max_bytes = min(self.cache.max_adapter_bytes, self.cache.max_bytes)  # a larger one would wait forever
         return AdapterRequirements(
@@ -106,6 +111,32 @@ class ServePlan:
         """The requirements on a merged adapter, which is not held in the adapter cache."""
         max_bytes = self.cache.max_adapter_bytes
         return replace(self.adapter_requirements, max_adapter_bytes=max_bytes, chat=None, max_lora_rank=None)
+
+
+def get_artifact_ref(source: str) -> str | None:
+    """The `NAME@VERSION` of a pinned source; None for a model from outside the registry."""
+    return source.removeprefix(ARTIFACT_PREFIX) if source.startswith(ARTIFACT_PREFIX) else None
+
+
+def list_versions(plan: ServePlan) -> list[str]:
+    """The `NAME@VERSION` of the artifacts among the base model of `plan`, its draft model and its merged models."""
+    sources = [plan.source, *(merged.source for merged in plan.merged.values())]
+    if plan.draft is not None:
+        sources.append(plan.draft.source)
+    return [ref for ref in map(get_artifact_ref, sources) if ref is not None]
+
+
+def get_stage_ref(plan: ServePlan) -> str | None:
+    """The `NAME@STAGE` from which the model of `plan` was taken, if any."""
+    ref = get_artifact_ref(plan.source)
+    if ref is None or not plan.stage:
+        return None
+    return f"{ref.partition('@')[0]}@{plan.stage}"
+
+
+def list_stages(plan: ServePlan) -> list[str]:
+    """The `NAME@STAGE` that the base model of `plan` and its merged models follow."""
+    return [stage for stage in map(get_stage_ref, (plan, *plan.merged.values())) if stage is not None]
 
 
 def check_out(plan: ServePlan) -> Path:

@@ -14,7 +14,7 @@ from typing import Any
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.artifacts.served import ServedAdapter
 from lmray.artifacts.stages import STAGES
-from lmray.errors import ConfigError, LmrayError
+from lmray.errors import ArtifactError, ConfigError, LmrayError
 from lmray.job import ScheduledEvaluation, ServeJob
 from lmray.job.serve import SingleModelJob
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
@@ -31,24 +31,66 @@ def prepare_models(
 ) -> dict[str, ServePlan]:
     """Resolves and checks everything that `job` names, and returns a plan for each job of `job.split()`.
 
-    `is_running`: the endpoint already holds its port. `previous`: its job and plans, at an update; unchanged entries of
-    `models` are not resolved again, so that their sources can neither change them nor block the update of another. An
-    embedder or a reranker keeps its version until its `model.source` or `revision` changes.
+    `is_running`: the endpoint already holds its port. `previous`: its job and plans, at an update. Unchanged entries of
+    `models`, and an unchanged model of a stage, are not resolved again, so that their sources can neither change them
+    nor block the update of another. An embedder or a reranker whose source names no stage keeps its version until its
+    `model.source` or `revision` changes.
     Raises ArtifactError, ConfigError, CapacityError.
     """
     settings = _prepare_gateway(job, is_running=is_running)
     plans = {}
     running_jobs, running_plans = (previous[0].split(), previous[1]) if previous else ({}, {})
     for name, one in job.split().items():
-        if name and name in running_plans and _is_same_model(one, running_jobs[name]):
-            plans[name] = _with_settings(running_plans[name], settings | {"min_replicas": one.autoscaling.min_replicas})
-            continue
         before = running_plans.get(name)
-        is_pinned = before is not None and before.pooling is not None and _has_same_source(one, running_jobs[name])
+        has_stage = parse_stage(one) is not None
+        if before is not None and (name or has_stage) and _is_same_model(one, running_jobs[name]):
+            plans[name] = _with_settings(before, settings | {"min_replicas": one.autoscaling.min_replicas})
+            continue
+
+        pinned = None
+        if before is not None and before.pooling and not has_stage and _has_same_source(one, running_jobs[name]):
+            pinned = {"source": before.source, "revision": before.revision}
         with locate_model_errors(job, name):
-            plans[name] = _prepare_model(one, name, settings, pinned=before if is_pinned else None)
+            plans[name] = _prepare_model(one, name, settings, pinned)
     if not is_running:
         check_evaluations(job)
+    return _add_fine_tuning(job, plans)
+
+
+def plan_promotion(job: ServeJob, running: Mapping[str, ServePlan], name: str, source: str) -> dict[str, ServePlan]:
+    """The `running` plans of `job`, with the pinned `source` as the base or merged model that requests call `name`.
+    Raises as `prepare_models`."""
+    settings = _prepare_gateway(job, is_running=True)  # the new gateways must not start with keys that were revoked
+    plans = {}
+    for key, one in job.split().items():
+        plan = _with_settings(running[key], settings)
+        if name == plan.model_name:
+            plan = _prepare_model(one, key, settings, {"source": source})
+            _check_same_task(plan, running[key])
+        elif name in plan.merged:
+            merged = _plan_merged_source(source, plan.merged[name].stage, plan)
+            plan = replace(plan, merged=plan.merged | {name: merged})
+        plans[key] = plan
+    return _add_fine_tuning(job, plans)
+
+
+def parse_stage(job: SingleModelJob) -> ArtifactRef | None:
+    """The `NAME@STAGE` that the source of the job's base model names, if it does."""
+    if not job.model.source.startswith(ARTIFACT_PREFIX):
+        return None
+    name, _, stage = job.model.source.removeprefix(ARTIFACT_PREFIX).partition("@")
+    return ArtifactRef(name, stage) if stage in STAGES else None
+
+
+def _check_same_task(new: ServePlan, old: ServePlan) -> None:
+    """Raises ArtifactError if the route that clients call would refuse the new version."""
+    new_label, old_label = (LABELS[plan.pooling.task] if plan.pooling else "a language model" for plan in (new, old))
+    if new_label != old_label:
+        hint = "serve it as an entry of `models`, with its own name"
+        raise ArtifactError(f"model `{new.source}`", f"is {new_label}", allowed=old_label, hint=hint)
+
+
+def _add_fine_tuning(job: ServeJob, plans: Mapping[str, ServePlan]) -> dict[str, ServePlan]:
     pairs = zip(job.split().values(), plans.values(), strict=True)
     served = [
         ServedBase(
@@ -120,16 +162,17 @@ def _with_settings(plan: ServePlan, settings: Mapping[str, Any]) -> ServePlan:
     return replace(plan, **settings, merged={name: replace(one, **settings) for name, one in plan.merged.items()})
 
 
-def _prepare_model(job: SingleModelJob, name: str, settings: Mapping[str, Any], pinned: ServePlan | None) -> ServePlan:
-    """The plan of one base model. Without a `name`, it is named after its source. `pinned`: the plan whose version it
-    keeps."""
+def _prepare_model(
+    job: SingleModelJob, name: str, settings: Mapping[str, Any], pinned: Mapping[str, str | None] | None
+) -> ServePlan:
+    """The plan of one base model. Without a `name`, it is named after its source. `pinned`: the `source` and `revision`
+    to take in place of the job's."""
     from lmray.models.loading.tokenizer import get_tokenizer_class_name, load_tokenizer
 
     _check_unsupported_fields(job)
-    stage = job.model.source.rpartition("@")[2] if job.model.source.startswith(ARTIFACT_PREFIX) else ""
+    followed = parse_stage(job)
     if pinned is not None:
-        version = {"source": pinned.source, "revision": pinned.revision}
-        job = job.model_copy(update={"model": job.model.model_copy(update=version)})
+        job = job.model_copy(update={"model": job.model.model_copy(update=pinned)})
     base = find_job_model(job, _get_chat_adapters(job))
     pooling = _plan_pooling(job, base)
     tokenizer = load_tokenizer(base.folder, chat=pooling is None)
@@ -153,7 +196,7 @@ def _prepare_model(job: SingleModelJob, name: str, settings: Mapping[str, Any], 
         max_lora_rank=job.engine.lora_rank_limit,
         tokenizer_class=get_tokenizer_class_name(tokenizer),
         pooling=pooling,
-        stage=stage if pooling and stage in STAGES else "",
+        stage="" if followed is None else str(followed.at),
         **settings,
     )
     artifacts = _find_named_adapters(job, store, plan)
@@ -231,11 +274,16 @@ def find_merged_source(served: ServedAdapter, plan: ServePlan) -> str:
 def plan_merged_model(served: ServedAdapter, plan: ServePlan) -> ServePlan:
     """The plan for the replicas of `served`. Merges its current version into the base model unless that was done
     before. Raises ArtifactError."""
-    model = find_model(find_merged_source(served, plan), storage=plan.store)
+    stage = served.stage if served.stage in STAGES else ""
+    return _plan_merged_source(find_merged_source(served, plan), stage, plan)
+
+
+def _plan_merged_source(source: str, stage: str, plan: ServePlan) -> ServePlan:
+    model = find_model(source, storage=plan.store)
     overrides: dict[str, Any] = {"served": (), "adapters": {}, "merged": {}, "chat": model.chat}
     overrides["rope_scaling"] = None  # in the weights' config
     overrides["tokenizer_class"] = None  # it has the adapter's tokenizer
-    return replace(plan, source=model.source, revision=None, digest=model.digest, **overrides)
+    return replace(plan, source=model.source, revision=None, digest=model.digest, stage=stage, **overrides)
 
 
 def _pin_source(model: ResolvedModel) -> str:

@@ -6,13 +6,16 @@ import os
 import re
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import ray
 from ray import serve as ray_serve
 from ray.serve.schema import ApplicationStatus, ApplicationStatusOverview
 
+from lmray.artifacts.leases import LeaseHolder, release_endpoint
 from lmray.audit.log import ACTOR_VARIABLE
 from lmray.errors import RemoteError
 from lmray.on_ray import private
@@ -25,13 +28,19 @@ from lmray.on_ray.serve.deployments import (
     get_application_name,
 )
 from lmray.on_ray.serve.instance import POLL_S, QUIET, START_ERRORS, STOP_TIMEOUT_S
+from lmray.on_ray.serve.phases import PhaseReporter, read_replica_phase
 from lmray.on_ray.serve.records import EndpointRecord
+from lmray.on_ray.serve_state import ENGINE, find_phase
 from lmray.scheduling.autoscaling import compute_shutdown_timeout_s
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup
+from lmray.serve.plan import list_stages, list_versions
 from lmray.storage.files import sha256_json
+from lmray.storage.store import open_store
 
 START_TIMEOUT_S = 600.0
 """Time for a replica to be placed and load its model, on top of draining the replica that it replaces."""
+PHASE_INTERVAL_S = 0.5
+"""Interval at which the phase of starting replicas is read."""
 _EXCEPTION_LINES = re.compile(r"^[A-Za-z_][\w.]*: (.*(?:\n  \w+: .*)*)", re.MULTILINE)
 """The exception line of a traceback, with the `allowed:` and `hint:` lines below it."""
 
@@ -39,12 +48,16 @@ _EXCEPTION_LINES = re.compile(r"^[A-Za-z_][\w.]*: (.*(?:\n  \w+: .*)*)", re.MULT
 class ServeApplications:
     """`Deployments` implemented as Ray Serve applications. One that is as it should be is not deployed again."""
 
-    def __init__(self, record: EndpointRecord, ended: Callable[[], bool]):
+    def __init__(self, record: EndpointRecord, ended: Callable[[], bool], phases: PhaseReporter | None = None):
         self._record = record
+        self._phases = phases or PhaseReporter(record.name)
+        self.lease: LeaseHolder | None = None
+        """Holds the versions that are deployed, or that a rollback would deploy. Its owner renews and releases it."""
         self._should_stop = ended
         self._runtime_env = _get_replica_environment()
 
     def put(self, serving: EndpointState, group: ReplicaGroup | None) -> bool:
+        self._hold_versions(serving, keeps_others=True)  # before a replica reads them
         name = self._get_name(group)
         digest = self._compute_digest(serving, group)
         record = self._record
@@ -74,16 +87,22 @@ class ServeApplications:
         record.write()
         return True
 
-    def await_running(self, serving: EndpointState, group: ReplicaGroup | None) -> None:
+    def await_running(self, serving: EndpointState, group: ReplicaGroup | None, *, first_only: bool = False) -> None:
         """Also raises RemoteError if the replicas cannot be placed in time, or the endpoint stops first."""
         per_replica_s = START_TIMEOUT_S + compute_shutdown_timeout_s(serving.job.http.limits.answer_timeout_s)
         per_replica_s += 0 if group is None else getattr(group.job.engine, "start_timeout_s", 0)
         limit_s = (serving.job.http.gateways if group is None else group.job.autoscaling).max_replicas * per_replica_s
         where = self._locate(group)
         deadline = time.monotonic() + limit_s
+        report_s = 0.0
         while (overview := self._read_status(group)).status != ApplicationStatus.RUNNING:
             if overview.status == ApplicationStatus.DEPLOY_FAILED:
                 raise RemoteError(where, f"did not start: {_get_failure_reason(overview)}")
+            if first_only and _count_running(overview):
+                return
+            if time.monotonic() >= report_s:
+                report_s = time.monotonic() + PHASE_INTERVAL_S
+                self._report_phase(group)
             if self._should_stop():
                 raise RemoteError(where, "was stopped before it was ready")
             if time.monotonic() > deadline:
@@ -92,8 +111,14 @@ class ServeApplications:
                 raise RemoteError(where, problem, hint=hint)
             time.sleep(POLL_S)
 
-    def has_capacity(self, group: ReplicaGroup) -> bool:
-        count = max(1, group.job.autoscaling.min_replicas) * group.job.engine.num_nodes
+    def count_replicas(self, group: ReplicaGroup) -> int:
+        overview = ray_serve.status().applications.get(self._get_name(group))
+        if overview is None or overview.status == ApplicationStatus.DELETING:
+            return 0
+        return _count_running(overview)
+
+    def has_capacity(self, group: ReplicaGroup, num_replicas: int | None = None) -> bool:
+        count = (num_replicas or max(1, group.job.autoscaling.min_replicas)) * group.job.engine.num_nodes
         return has_spare_capacity(replace(to_replica_needs(group.job, group.num_cpus), workers=count))
 
     def list_obsolete(self, serving: EndpointState) -> list[str]:
@@ -106,6 +131,35 @@ class ServeApplications:
 
     def save(self, serving: EndpointState) -> None:
         self._record.write_state(serving)
+        self._hold_versions(serving, keeps_others=False)
+
+    def _hold_versions(self, serving: EndpointState, *, keeps_others: bool) -> None:
+        """The gateways hold the versions of adapters that are not merged."""
+        plans = list(serving.plans.values())
+        store = open_store(plans[0].store, retry=None)
+        if self.lease is None or self.lease.store.location != store.location:  # a lease in another store lapses
+            self.lease = LeaseHolder(store, self._record.name, "driver")
+
+        versions = [version for plan in plans for version in list_versions(plan)]
+        if keeps_others:
+            versions += self.lease.versions
+        self.lease.hold(versions, [stage for plan in plans for stage in list_stages(plan)])
+
+    def _report_phase(self, group: ReplicaGroup | None) -> None:
+        if group is None:
+            self._phases.set_phase("starting the gateways")
+            return
+
+        with suppress(*START_ERRORS):  # `_read_status` reports a controller that is gone
+            application = private.read_serve_details().get("applications", {}).get(self._get_name(group), {})
+            deployment = application.get("deployments", {}).get(ENGINE, {})
+            phase = find_phase(deployment, partial(read_replica_phase, self._record.name))
+            if phase is not None:
+                num_replicas = deployment["target_num_replicas"]
+                num_starting = sum(replica["state"] == "STARTING" for replica in deployment["replicas"])
+                num_running = sum(replica["state"] == "RUNNING" for replica in deployment["replicas"])
+                num_ready = max(0, min(num_running, num_replicas - num_starting))  # one that is replaced still runs
+                self._phases.set_phase(phase, group.name, num_ready=num_ready, num_replicas=num_replicas)
 
     def _get_name(self, group: ReplicaGroup | None) -> str:
         return self._record.name if group is None else get_application_name(group)
@@ -130,7 +184,7 @@ class ServeApplications:
 
 
 def remove_endpoint(record: EndpointRecord) -> None:
-    """Drains and deletes the applications of `record`, then the record itself."""
+    """Drains and deletes the applications of `record`, then releases its versions and deletes the record itself."""
 
     def list_own() -> list[str]:
         """The names of the endpoint's applications, including those that an update has removed and that still drain."""
@@ -142,7 +196,14 @@ def remove_endpoint(record: EndpointRecord) -> None:
     deadline = time.monotonic() + record.drain_s + STOP_TIMEOUT_S
     while list_own() and time.monotonic() < deadline:
         time.sleep(POLL_S)
+    if record.store is not None:
+        release_endpoint(open_store(record.store, retry=None), record.name)
     record.delete()
+
+
+def _count_running(application: ApplicationStatusOverview) -> int:
+    states = [deployment.replica_states.items() for deployment in application.deployments.values()]
+    return sum(count for items in states for state, count in items if state == "RUNNING")
 
 
 def _get_replica_environment() -> dict[str, Any]:

@@ -18,11 +18,11 @@ from lmray.on_ray.private import HEAD_NODE_RESOURCE, set_deployment_version
 from lmray.on_ray.serve.capacity import has_spare_capacity, to_gateway_needs, to_replica_needs
 from lmray.on_ray.serve.replicas import EngineReplica, Gateway, GatewayModel
 from lmray.on_ray.serve.routing import AdapterRouter
-from lmray.on_ray.serve_state import ENGINE, GATEWAY, MODELS_KEY
+from lmray.on_ray.serve_state import ENGINE, GATEWAY, MODELS_KEY, STAGES_KEY, VERSIONS_KEY
 from lmray.scheduling.autoscaling import TokenPolicy, build_autoscaling_arguments, compute_shutdown_timeout_s
 from lmray.scheduling.queue import ResourceRequest
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup
-from lmray.serve.plan import ServePlan
+from lmray.serve.plan import ServePlan, get_artifact_ref, get_stage_ref
 
 QUEUED_PER_SLOT = 4
 """Queued requests per batch slot before backpressure rejects more."""
@@ -38,11 +38,16 @@ MAX_NAME_LENGTH = 48
 
 
 def get_application_name(group: ReplicaGroup) -> str:
-    """`ENDPOINT:MODEL:DIGEST`, where the digest changes with the base model's weights. No job's name has a colon."""
+    """`ENDPOINT:MODEL:DIGEST`, where the digest changes with the base model's weights or version; two versions may
+    differ in their tokenizers alone. A merged model's name and version follow. No job's name has a colon."""
     base = group.base
-    digest = hashlib.sha256(f"{base.model_name} {base.digest}".encode()).hexdigest()[:8]
-    name = f"{base.endpoint}:{_to_label(base.model_name)}:{digest}"
-    return name if group.name == base.model_name else get_merged_application_name(name, group.name)
+    identity = [base.model_name, base.digest]
+    if get_artifact_ref(base.source) is not None:
+        identity.append(base.source)
+    name = f"{base.endpoint}:{_to_label(base.model_name)}:{_shorten(' '.join(identity))}"
+    if group.name == base.model_name:
+        return name
+    return f"{get_merged_application_name(name, group.name)}:{_shorten(group.plan.source)}"
 
 
 def get_merged_application_name(base: str, name: str) -> str:
@@ -81,6 +86,9 @@ def _bind_gateways(
     slots = sum(
         one.engine.max_batch_size * one.autoscaling.max_replicas * count_models(one) for one in job.split().values()
     )
+    groups = serving.list_groups()
+    versions = {group.name: group.plan.version for group in groups}
+    stages = {group.name: get_stage_ref(group.plan) for group in groups}
     gateway = ray_serve.deployment(
         ray_serve.ingress()(Gateway),
         name=GATEWAY,
@@ -88,7 +96,7 @@ def _bind_gateways(
         max_ongoing_requests=slots * (2 + QUEUED_PER_SLOT) + SPARE_SLOTS,
         ray_actor_options=_with_runtime_env(_place_gateways(job), runtime_env),
         max_surge_percent=compute_surge_percent(to_gateway_needs(job)),
-        user_config={MODELS_KEY: dict(places)},
+        user_config={MODELS_KEY: dict(places), VERSIONS_KEY: versions, STAGES_KEY: stages},
         **_scale_gateways(job),
         **_lifecycle_options(job),
     )
@@ -165,7 +173,7 @@ def _span_nodes(needs: ResourceRequest, num_nodes: int) -> dict[str, Any]:
 
 def compute_engine_version(job: SingleModelJob, plan: ServePlan, num_cpus: int, *, num_lost: int = 0) -> str:
     """A deployment version that changes only if engine replicas must be replaced: not with gateway settings, nor with
-    promotions, which replicas follow themselves. `num_lost` changes it after a failed start, because Ray Serve does not
+    promotions of adapters, which they follow. `num_lost` changes it after a failed start, because Ray Serve does not
     retry a version."""
     served = [
         (adapter.artifact, adapter.stage, adapter.merged, adapter.canary and adapter.canary.stage)
@@ -203,11 +211,17 @@ def _autoscaling_config(group: ReplicaGroup, *, is_running: bool) -> Autoscaling
     arguments = build_autoscaling_arguments(scaling.preset, **bounds)
     if is_running or group.starts_idle:
         arguments["initial_replicas"] = None if is_running else 0
+    elif group.initial_replicas:
+        arguments["initial_replicas"] = group.initial_replicas
     return AutoscalingConfig(policy=policy, **arguments)
 
 
 def _with_runtime_env(options: dict[str, Any], runtime_env: Mapping[str, Any] | None) -> dict[str, Any]:
     return options | ({"runtime_env": dict(runtime_env)} if runtime_env else {})
+
+
+def _shorten(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:8]
 
 
 def _to_label(model: str) -> str:

@@ -1,21 +1,23 @@
 """Starts or adopts, updates and stops an endpoint. Runs in its driver.
 
-The endpoint's applications and its record outlive the driver. Only merged models' promotions, scheduled evaluations and
-updates wait for the next one.
+The endpoint's applications and its record outlive the driver. Only promotions of models with their own replicas,
+scheduled evaluations and updates wait for the next one.
 """
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
-from concurrent.futures import Future, wait
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
 from contextlib import nullcontext, suppress
+from functools import partial
 from operator import attrgetter
 
 import httpx
 import ray
 
+from lmray.artifacts.leases import RENEW_S
 from lmray.audit.log import record as record_action
 from lmray.config import dump
 from lmray.context import Result
@@ -30,24 +32,26 @@ from lmray.on_ray.serve.applications import ServeApplications, remove_endpoint
 from lmray.on_ray.serve.capacity import await_nodes, size_replicas
 from lmray.on_ray.serve.claims import Claim
 from lmray.on_ray.serve.instance import (
-    POLL_S,
     READY_TIMEOUT_S,
     STOP_TIMEOUT_S,
     inspect_ray_serve,
     join_ray_serve,
     leave_ray_serve,
 )
-from lmray.on_ray.serve.preflight import Plans, start_preflight
+from lmray.on_ray.serve.phases import PhaseReporter
+from lmray.on_ray.serve.preflight import Plans, await_plans, prepare_promotion, start_preflight
 from lmray.on_ray.serve.records import EndpointRecord
 from lmray.on_ray.serve_state import Details, check_address, format_url, is_deployed, make_running_error
-from lmray.serve.fleet.merged import MergedModelUpdater
 from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
+from lmray.serve.fleet.stages import PromotionListener, StageFollower
 from lmray.serve.monitoring.schedule import EvaluationScheduler
 from lmray.serve.prepare import check_evaluations, prepare_models
 from lmray.storage.files import sha256_json
 from lmray.storage.store import open_store
 
 FIXED_FIELDS = ("name", "http.host", "http.port", "http.route_prefix", "http.limits.send_timeout_s")
+PREPARING = "preparing"
+"""The phase in which the driver fetches and checks the models."""
 RESTART_TIMEOUT_S = 30.0
 """Time for the cluster to notice that a restarted driver's predecessor is dead."""
 logger = get_logger(__name__)
@@ -56,7 +60,15 @@ logger = get_logger(__name__)
 class Service:
     """A running endpoint."""
 
-    def __init__(self, serving: EndpointState, record: EndpointRecord, claim: Claim, *, ended: Callable[[], bool]):
+    def __init__(
+        self,
+        serving: EndpointState,
+        record: EndpointRecord,
+        claim: Claim,
+        *,
+        ended: Callable[[], bool],
+        phases: PhaseReporter | None = None,
+    ):
         job = serving.job
         self.name = job.name
         self.url = format_url(job.http.host, job.http.port, job.http.route_prefix)
@@ -64,23 +76,43 @@ class Service:
         self._claim = claim
         self._stopping = threading.Event()
         self._stop_requested = ended
-        self._rollout = RollingUpdater(ServeApplications(record, self._should_stop), serving, ended=self._should_stop)
-        self._merged = MergedModelUpdater(self._rollout, self._stopping)
+        self._phases = phases or PhaseReporter(job.name)
+        self._applications = ServeApplications(record, self._should_stop, self._phases)
+        self._rollout = RollingUpdater(self._applications, serving, ended=self._should_stop)
+        plan = partial(prepare_promotion, ended=self._should_stop)
+        self._stages = StageFollower(self._rollout, self._stopping, plan=plan, listener=_Promotions(self))
         self._evaluator = EvaluationScheduler(
             lambda: self._rollout.serving.job, self._stopping, run=evaluate_unreserved, reason=describe_failure
         )
+        threading.Thread(target=self._renew_lease, name="lmray-lease", daemon=True).start()
+
+    def _renew_lease(self) -> None:
+        """On its own thread, because an update may take longer than a lease lasts."""
+        while not self._stopping.wait(RENEW_S / 4):
+            if self._applications.lease is not None:
+                self._applications.lease.renew()
+
+    def _abandon(self) -> None:
+        """Ends this driver's part in the endpoint. Gateways that go on hold their versions themselves."""
+        self._stopping.set()
+        if self._applications.lease is not None:
+            self._applications.lease.release()
+
+    def _report_serving(self) -> None:
+        self._phases.set_serving(len(self._rollout.serving.list_groups()))
 
     def _should_stop(self) -> bool:
         return self._stopping.is_set() or self._stop_requested()
 
     def _start_threads(self) -> None:
-        self._merged.start()
+        self._stages.start()
         if self._rollout.serving.job.evaluations:
             self._evaluator.start()
 
-    def _audit(self, action: str, actor: str | None = None) -> None:
+    def _audit(self, action: str, actor: str | None = None, **details: str) -> None:
         models = [plan.model_name for plan in self._rollout.serving.plans.values()]
-        record_action(open_store(self._record.store, retry=None), action, self.name, actor=actor, models=models)
+        store = open_store(self._record.store, retry=None)
+        record_action(store, action, self.name, actor=actor, models=models, **details)
 
     def update(self, job: ServeJob, *, actor: str | None = None) -> None:
         """Rolling update to `job` at the same address: other models, adapters, keys, limits or autoscaling bounds.
@@ -96,11 +128,20 @@ class Service:
         self._start_threads()
 
     def _apply(self, job: ServeJob, actor: str | None = None) -> None:
+        with self._rollout.lock:  # a promotion in the meantime would be undone
+            try:
+                self._plan_and_roll_out(job, actor)
+            finally:
+                self._report_serving()
+            self._stages.forget_failures()
+
+    def _plan_and_roll_out(self, job: ServeJob, actor: str | None) -> None:
         running = self._rollout.serving
         for field in FIXED_FIELDS:
             _check_unchanged(field, *map(attrgetter(field), (running.job, job)))
         if job.fine_tuning and not running.job.fine_tuning and get_job_api() is None:
             raise ConfigError("fine_tuning", "needs a Jobs API, which this Ray lacks", hint="restart the endpoint")
+        self._phases.set_phase(PREPARING)
         plans = prepare_models(job, is_running=True, previous=(running.job, running.plans))
         check_evaluations(job, known=running.job.evaluations)
         new = EndpointState(job, plans, *size_replicas(job, running.num_cpus))
@@ -122,6 +163,7 @@ class Service:
         self._stopping.set()
         with self._rollout.lock:
             remove_endpoint(self._record)
+            self._abandon()
             self._evaluator.join(STOP_TIMEOUT_S)
             self._audit("endpoint.stop", actor)
             leave_ray_serve(self._claim)
@@ -131,6 +173,31 @@ class Service:
 
     def __exit__(self, *exc_info: object) -> None:
         self.stop()
+
+
+class _Promotions(PromotionListener):
+    """Reports the promotions that a service applies."""
+
+    def __init__(self, service: Service):
+        self._service = service
+
+    def on_begin(self, name: str, source: str) -> None:
+        logger.info("%s: `%s` moves to %s", self._service.name, name, source)
+        self._service._phases.set_phase(PREPARING, name)
+
+    def on_end(self, name: str, source: str, error: Exception | None) -> None:
+        service = self._service
+        if service._should_stop():
+            return
+        service._report_serving()
+        if error is None:
+            logger.info("%s: `%s` is now %s", service.name, name, source)
+            service._audit("endpoint.update", f"endpoint:{service.name}", source=source)
+        elif isinstance(error, RemoteError):
+            service._audit("endpoint.rollback", f"endpoint:{service.name}", source=source)
+
+    def on_errors(self, errors: Mapping[str, str]) -> None:
+        self._service._phases.set_errors(errors)
 
 
 def serve(job: ServeJob, *, ended: Callable[[], bool] = lambda: False, plan: Future[Plans] | None = None) -> Service:
@@ -144,27 +211,34 @@ def serve(job: ServeJob, *, ended: Callable[[], bool] = lambda: False, plan: Fut
     claim = Claim.of_endpoint(job.name)
     if not claim.acquire(wait_s=RESTART_TIMEOUT_S if SupervisedProcess.is_restarted() else 0.0):
         raise make_running_error(job.name)
+    phases = PhaseReporter(job.name)
+    service = None
     try:
         details = inspect_ray_serve()
         record = EndpointRecord.read(job.name)
         check_address(job, details)
         if is_deployed(job.name, details) and (serving := record.read_state()) is not None:
-            service = _adopt(Service(serving, record, claim, ended=ended), job)
+            service = Service(serving, record, claim, ended=ended, phases=phases)
+            _adopt(service, job)
         else:
+            phases.set_phase(PREPARING)
             with nullcontext(plan) if plan else start_preflight(job, is_running=bool(details)) as plans:
                 if plan is None:
-                    _await_plans(job, plans, ended)  # only a valid job may start something on a shared cluster
-                service = _start(job, plans, details, record, claim, ended=ended)
+                    await_plans(job, plans, ended)  # only a valid job may start something on a shared cluster
+                service = _start(job, plans, details, record, claim, phases, ended=ended)
         record.origin = sha256_json(dump(job))
         record.write()
     except BaseException:
+        if service is not None:
+            service._abandon()
         leave_ray_serve(claim)
         raise
+    service._report_serving()
     service._start_threads()
     return service
 
 
-def _adopt(service: Service, job: ServeJob) -> Service:
+def _adopt(service: Service, job: ServeJob) -> None:
     """A restarted driver keeps the updates that the endpoint has had since its job was applied."""
     try:
         service._rollout.adopt()
@@ -175,7 +249,6 @@ def _adopt(service: Service, job: ServeJob) -> Service:
     was_applied = SupervisedProcess.is_restarted() and service._record.origin == sha256_json(dump(job))
     if not was_applied and dump(job) != dump(service._rollout.serving.job):
         service._apply(job)
-    return service
 
 
 def _start(
@@ -184,6 +257,7 @@ def _start(
     details: Details,
     record: EndpointRecord,
     claim: Claim,
+    phases: PhaseReporter,
     *,
     ended: Callable[[], bool],
 ) -> Service:
@@ -192,24 +266,24 @@ def _start(
     has_leftovers = any(name in details.get("applications", {}) for name in record.applications)
     was_serving = bool(record.version) and is_deployed(job.name, details)
     sizes = size_replicas(job) if has_leftovers else await_nodes(job, ended)
+    service = None
     try:
         with join_ray_serve(job):
-            service = Service(EndpointState(job, _await_plans(job, plans, ended), *sizes), record, claim, ended=ended)
-            service._rollout.start()
+            serving = EndpointState(job, await_plans(job, plans, ended), *sizes)
+            service = Service(serving, record, claim, ended=ended, phases=phases)
+            if was_serving:  # its applications may have other names, and must answer until the new ones do
+                service._rollout.adopt()
+            else:
+                service._rollout.start()
         _await_ready(service.url)
     except BaseException:
+        if service is not None:
+            service._abandon()
         if not was_serving:
             remove_endpoint(record)
         raise
     service._audit("endpoint.start")
     return service
-
-
-def _await_plans(job: ServeJob, plans: Future[Plans], ended: Callable[[], bool]) -> Plans:
-    while not ended():
-        if wait([plans], POLL_S).done:
-            return plans.result()
-    raise RemoteError(f"endpoint `{job.name}`", "was stopped before it was ready")
 
 
 def evaluate_unreserved(job: EvaluateJob, *, ended: Callable[[], bool]) -> Result:

@@ -4,19 +4,20 @@ for, so they run in a child process that exits; a local Ray starts meanwhile."""
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
-from concurrent.futures import Future
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from importlib import import_module
 
-from lmray.errors import LmrayError
+from lmray.errors import LmrayError, RemoteError
 from lmray.job import ServeJob
 from lmray.launcher.spawn import can_pickle, start_in_subprocess
 from lmray.launcher.supervised import pause_gc
 from lmray.serve.access import check_access
 from lmray.serve.plan import ServePlan
-from lmray.serve.prepare import check_evaluations, prepare_models
+from lmray.serve.prepare import check_evaluations, plan_promotion, prepare_models
 
+POLL_S = 0.1
 Plans = dict[str, ServePlan]
 
 
@@ -40,10 +41,41 @@ def start_preflight(job: ServeJob, *, is_running: bool) -> Iterator[Future[Plans
             raise
 
 
+def prepare_promotion(
+    job: ServeJob, running: Mapping[str, ServePlan], name: str, source: str, *, ended: Callable[[], bool]
+) -> Plans:
+    """`plan_promotion`, in a child unless this process has torch: a merge that runs out of memory then spares the
+    driver. Also raises RemoteError if the child dies, or once `ended` returns True."""
+    if "torch" in sys.modules or not can_pickle(job):
+        return plan_promotion(job, running, name, source)
+    with start_in_subprocess(_plan_promotion_in_child, job, running, name, source) as plans:
+        try:
+            return await_plans(job, plans, ended)
+        except KeyboardInterrupt:  # the child's; this is not the main thread
+            raise RemoteError(f"model `{source}`", "its preflight was interrupted") from None
+
+
+def await_plans(job: ServeJob, plans: Future[Plans], ended: Callable[[], bool]) -> Plans:
+    """Raises the preflight's error, and RemoteError once `ended` returns True."""
+    while not ended():
+        if wait([plans], POLL_S).done:
+            return plans.result()
+    raise RemoteError(f"endpoint `{job.name}`", "was stopped before it was ready")
+
+
 def _prepare_in_child(job: ServeJob) -> Plans:
+    _import_model_code()
+    return _prepare(job)
+
+
+def _plan_promotion_in_child(job: ServeJob, running: Mapping[str, ServePlan], name: str, source: str) -> Plans:
+    _import_model_code()
+    return plan_promotion(job, running, name, source)
+
+
+def _import_model_code() -> None:
     with pause_gc():
         import_module("lmray.models.loading.load")
-    return _prepare(job)
 
 
 def _prepare(job: ServeJob) -> Plans:

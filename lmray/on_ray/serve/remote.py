@@ -7,7 +7,7 @@ import secrets
 import shlex
 import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,10 +29,13 @@ from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboar
 from lmray.on_ray.jobs.submission import ENDED, POLL_S, Run, submit
 from lmray.on_ray.serve import control
 from lmray.on_ray.serve.mailbox import raise_outcome
+from lmray.on_ray.serve_logs import ProcessLog, read_logs
 from lmray.on_ray.serve_state import SERVE_PATH, EndpointStatus
 from lmray.scheduling.queue import ResourceRequest
 
 EXIT_TIMEOUT_S = 30.0
+PHASE_INTERVAL_S = 1.0
+"""Interval at which an update asks for the phase."""
 logger = get_logger(__name__)
 
 
@@ -46,6 +49,13 @@ def find_endpoint(name: str, address: str | None = None) -> EndpointStatus:
     return _find_endpoint(connect(address), name)
 
 
+def read_endpoint_logs(name: str, address: str | None = None, *, num_lines: int = 100) -> list[ProcessLog]:
+    """The last `num_lines` of each log of the endpoint's driver, gateways and engines. Raises as `find_endpoint`."""
+    client = connect(address)
+    driver = _find_endpoint(client, name).driver
+    return read_logs(name, _query(client, SERVE_PATH), driver, partial(query_dashboard, client), num_lines=num_lines)
+
+
 def update_endpoint(job: ServeJob, address: str | None = None) -> EndpointStatus:
     """Blocks until the endpoint of the job's name serves `job`. One without a driver gets a new one. Raises as
     `find_endpoint`, and as `Service.update`: the previous job then keeps running."""
@@ -55,10 +65,10 @@ def update_endpoint(job: ServeJob, address: str | None = None) -> EndpointStatus
     if endpoint.driver is None:
         driver = submit(job, address=address)
         logger.info("%s: has no driver; run %s adopts it", job.name, driver.id)
-        _run_control_job(client, "ping", job.name, driver=driver)
+        _run_control_job(client, "ping", job.name, driver=driver, on_poll=_PhaseLog(client, job.name, driver.id))
     else:
         logger.info("%s: updating; `lmray jobs logs %s --follow` shows its driver's log", job.name, endpoint.driver)
-        _run_control_job(client, "update", job.name, job=job)
+        _run_control_job(client, "update", job.name, job=job, on_poll=_PhaseLog(client, job.name, endpoint.driver))
     return _find_endpoint(client, job.name)
 
 
@@ -75,6 +85,31 @@ def stop_endpoint(name: str, address: str | None = None) -> None:
         run.wait()
 
 
+class _PhaseLog:
+    """Logs the phase of an endpoint, when called, if its driver has reported a new one."""
+
+    def __init__(self, client: JobSubmissionClient, name: str, driver: str):
+        self._fetch = partial(query_dashboard, client)
+        self._name = name
+        self._driver = driver
+        self._last = ""
+        self._due_s = 0.0
+
+    def __call__(self) -> None:
+        if time.monotonic() < self._due_s:
+            return
+        self._due_s = time.monotonic() + PHASE_INTERVAL_S
+
+        job = self._fetch(JOBS_PATH + self._driver)
+        report = serve_state.fetch_driver_report(self._name, job, self._fetch) if job else {}
+        if not report.get("phase"):
+            return
+        phase = serve_state.format_phase(report["phase"], report["model"])
+        if phase != self._last:
+            logger.info("%s: %s", self._name, phase)
+            self._last = phase
+
+
 def _query(client: JobSubmissionClient, path: str) -> Any:
     if (response := query_dashboard(client, path)) is None:
         hint = "try again; the cluster needs Ray Serve, which `pip install 'ray[serve]'` installs"
@@ -88,7 +123,8 @@ def _list_jobs(client: JobSubmissionClient) -> list[Mapping[str, Any]]:
 
 def _list_endpoints(client: JobSubmissionClient) -> list[EndpointStatus]:
     host = urlsplit(client.get_address()).hostname or ""
-    return serve_state.list_endpoints(_query(client, SERVE_PATH), _list_jobs(client), host=host)
+    fetch = partial(query_dashboard, client)
+    return serve_state.list_endpoints(_query(client, SERVE_PATH), _list_jobs(client), host=host, fetch=fetch)
 
 
 def _find_endpoint(client: JobSubmissionClient, name: str) -> EndpointStatus:
@@ -110,14 +146,21 @@ def _find_managed_endpoint(client: JobSubmissionClient, name: str) -> EndpointSt
 
 
 def _run_control_job(
-    client: JobSubmissionClient, action: str, name: str, *, job: ServeJob | None = None, driver: Run | None = None
+    client: JobSubmissionClient,
+    action: str,
+    name: str,
+    *,
+    job: ServeJob | None = None,
+    driver: Run | None = None,
+    on_poll: Callable[[], None] = lambda: None,
 ) -> None:
-    """Raises the error of the command, or that of the new `driver`."""
+    """Raises the error of the command, or that of the new `driver`. `on_poll` is called while it waits."""
     run = _submit_control_job(client, action, name, job)
     while run.status() not in ENDED:
         if driver is not None and driver.status() in ENDED:
             run.stop()
             run.wait()
+        on_poll()
         time.sleep(POLL_S / 2)
     lines = [line for line in run.logs().splitlines() if line.startswith('{"error": ')]
     outcome = json.loads(lines[-1]) if lines else None

@@ -11,12 +11,13 @@ import gc
 import logging
 import os
 import socket
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+import ray
 from fastapi import FastAPI
 from ray import serve as ray_serve
 from ray.exceptions import RayActorError, RayError, RayTaskError
@@ -34,10 +35,13 @@ from lmray.on_ray.gpus import hide_unassigned_gpus
 from lmray.on_ray.private import AppBuilder, get_replica_log_handlers
 from lmray.on_ray.serve.followers import Followers
 from lmray.on_ray.serve.pending_loads import PendingLoad, add_pending_load, remove_pending_load
-from lmray.on_ray.serve_state import ENGINE, GATEWAY
+from lmray.on_ray.serve.phases import find_log_folder, publish_file, write_replica_phase
+from lmray.on_ray.serve_state import ENGINE, ENGINE_LOG_FILE, GATEWAY, GATEWAY_FILE
+from lmray.serve.fleet.startup import StartupWatch
 from lmray.serve.http.request_stats import ACCESS_LOG, FILTERS_LOG
 from lmray.serve.keys import FileKeys
-from lmray.serve.plan import ServePlan
+from lmray.serve.models.served_versions import ServedVersions
+from lmray.serve.plan import ServePlan, get_artifact_ref
 from lmray.serve.replica.coalesce import CoalescingBuffer
 from lmray.serve.replica.live import LiveEngine
 
@@ -45,6 +49,10 @@ BROADCAST_TIMEOUT_S = 60.0
 """Timeout of a call to all replicas."""
 SCRAPE_TIMEOUT_S = 5.0
 """Timeout for the other gateways' metrics; Prometheus waits 10 s for a scrape."""
+SERVER_LOG_VARIABLE = "LMRAY_SERVER_LOG"
+"""Names the file for the output of a server that an engine starts."""
+START_FAILURE_TEXT = "failed to start"
+"""In a deployment's message from a replica's failed start until the deployment is healthy."""
 logger = get_logger("ray.serve")
 
 
@@ -54,6 +62,26 @@ class EngineReplica:
     _follower_failure: asyncio.Task[LmrayError] | None = None
 
     async def __init__(self, plan: ServePlan, config: EngineConfig, dtype: str, num_cpus: int, num_gpus: float):
+        actor = ray.get_runtime_context().get_actor_id() or ""
+        log_folder = find_log_folder()
+        if actor and log_folder is not None:
+            os.environ[SERVER_LOG_VARIABLE] = str(log_folder / ENGINE_LOG_FILE.format(actor))
+
+        report_phase = partial(write_replica_phase, plan.endpoint, actor)
+        try:
+            await self._start(plan, config, dtype, num_cpus, num_gpus, report_phase)
+        finally:
+            report_phase(None)
+
+    async def _start(
+        self,
+        plan: ServePlan,
+        config: EngineConfig,
+        dtype: str,
+        num_cpus: int,
+        num_gpus: float,
+        report_phase: Callable[[str], None],
+    ) -> None:
         hide_unassigned_gpus()
         self._interval_s = plan.stream_interval_s
         self._version = plan.source.removeprefix(ARTIFACT_PREFIX)
@@ -61,8 +89,12 @@ class EngineReplica:
         if config.num_nodes > 1:
             followers = Followers(plan, config, Placement(num_gpus), dtype=dtype, num_cpus=num_cpus)
         with pause_gc():
-            from lmray.serve.replica.start import start_engine
+            from lmray.serve.replica.start import download_model, start_engine
 
+        report_phase("downloading")
+        await asyncio.to_thread(download_model, plan, config)
+
+        report_phase("loading")
         start = partial(start_engine, plan, config, dtype=dtype, num_cpus=num_cpus, num_gpus=num_gpus)
         if followers is None:
             self._live = LiveEngine(start(), plan)
@@ -147,7 +179,8 @@ class Gateway(AppBuilder):
 
         models = []
         for model in self._models:
-            merged = {name: _connect_engines(engines) for name, engines in model.engines.items()}
+            plans = {**model.plan.merged, model.plan.model_name: model.plan}
+            merged = {name: _connect_engines(engines, plans[name]) for name, engines in model.engines.items()}
             base = merged.pop(model.plan.model_name)
             models.append(ModelReplicas(model.plan, base, merged, model.max_length, model.max_concurrent))
         if models[0].plan.fine_tuning is None:
@@ -160,12 +193,20 @@ class Gateway(AppBuilder):
             queue = RayQueue()
             app = build_endpoint_app(models, queue=queue, cluster=RayCluster(queue.get_address))
 
+        self._record_versions(app)
         self._metrics = app.state.metrics
         if self._settings.max_replicas > 1:
             self._metrics.read_gateways = self._read_gateways
         gc.collect()
         gc.freeze()  # a full collection of the startup objects takes a third of a second
         return app
+
+    def _record_versions(self, app: FastAPI) -> None:
+        file = GATEWAY_FILE.format(ray_serve.get_replica_context().replica_id.unique_id)
+        catalogs = [model.catalog for model in app.state.router.models]
+        versions = ServedVersions([model.plan for model in self._models], catalogs, partial(publish_file, file))
+        versions.start()
+        app.router.on_shutdown.append(versions.stop)
 
     def reconfigure(self, user_config: Mapping[str, Any]) -> None:
         """Ray Serve requires this of a deployment with a `user_config`, which is there for `lmray endpoints`."""
@@ -179,8 +220,9 @@ class Gateway(AppBuilder):
         return dict([*await gateways.call_all("collect_metrics"), await self.collect_metrics()])
 
 
-def _connect_engines(engines: DeploymentHandle | str) -> RoutedReplicas:
-    return RoutedReplicas(ray_serve.get_deployment_handle(ENGINE, engines) if isinstance(engines, str) else engines)
+def _connect_engines(engines: DeploymentHandle | str, plan: ServePlan) -> RoutedReplicas:
+    handle = ray_serve.get_deployment_handle(ENGINE, engines) if isinstance(engines, str) else engines
+    return RoutedReplicas(handle, version=get_artifact_ref(plan.source))
 
 
 def _check_keys_files(plan: ServePlan) -> None:
@@ -195,30 +237,55 @@ def _check_keys_files(plan: ServePlan) -> None:
 class RoutedReplicas:
     """Streaming calls to whichever replica Ray Serve picks."""
 
-    def __init__(self, engines: DeploymentHandle, *, timeout_s: float = BROADCAST_TIMEOUT_S):
+    def __init__(
+        self, engines: DeploymentHandle, *, timeout_s: float = BROADCAST_TIMEOUT_S, version: str | None = None
+    ):
+        """`version`: the `NAME@VERSION` that the requests were tokenized for, if the model is an artifact."""
         self._streaming = engines.options(stream=True)
         self._engines = engines
         self._timeout_s = timeout_s
+        self._version = version
+        self._startup = StartupWatch(self._has_failed_to_start)
 
     async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
         response: Any = self._streaming.stream.remote(request)
         waiting: str | None = None
         try:
-            async for events in response:
-                if isinstance(events, PendingLoad):
-                    waiting = events.replica
-                    add_pending_load(waiting)
-                    continue
+            messages = aiter(response)
+            async with self._startup.guard():
+                events = await anext(messages, None)
+            if isinstance(events, PendingLoad):
+                waiting = events.replica
+                add_pending_load(waiting)
+                events = await anext(messages, None)
                 remove_pending_load(waiting)
                 waiting = None
+
+            while events is not None:
+                self._check_version(events[0])
                 for event in events:
                     yield event
+                events = await anext(messages, None)
         except (RayError, RayServeException) as error:
             raise as_lmray_error(error) from None
         finally:
             remove_pending_load(waiting)
             with suppress(RayError, RayServeException):  # `cancel` raises the routing error again
                 response.cancel()
+
+    def _check_version(self, event: TokenEvent) -> None:
+        """A driver gives each version its own application. A Serve config replaces gateways and replicas in place."""
+        if self._version is not None and event.version not in (None, self._version):
+            raise RemoteError("endpoint", "the model is being replaced by another version", hint="retry shortly")
+
+    async def _has_failed_to_start(self) -> bool:
+        try:
+            status = await asyncio.to_thread(ray_serve.status)
+            deployment = status.applications[self._engines.app_name].deployments[self._engines.deployment_name]
+        except Exception:  # the controller is unavailable, while replicas may well be running
+            return False
+        is_running = any(state == "RUNNING" and count for state, count in deployment.replica_states.items())
+        return not is_running and START_FAILURE_TEXT in deployment.message
 
     async def call_all(self, method: str, *arguments: Any) -> list[Any]:
         try:

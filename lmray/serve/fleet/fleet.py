@@ -77,8 +77,8 @@ class Fleet:
         return [replica for stats in stats_by_model.values() for replica in stats]
 
     async def get_merged_versions(self) -> dict[str, list[str]]:
-        """For each merged model, the `NAME@VERSION`s that its replicas serve: several during a rolling update, none
-        without replicas. Raises LmrayError."""
+        """For each merged model, the `NAME@VERSION`s that its replicas serve; none without replicas. Raises
+        LmrayError."""
         stats_by_model = await self._stats_cache.get()
         versions = {}
         for name in self._merged:
@@ -101,8 +101,8 @@ class Fleet:
                 with self.observe(attempt, is_merged) as on_event:
                     async with aclosing(replicas.stream(attempt)) as events:
                         async for event in events:
-                            on_event(event)
                             attempts.record_token()
+                            on_event(event)
                             yield event
                 return
             except LmrayError as error:

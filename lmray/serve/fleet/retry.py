@@ -1,5 +1,6 @@
 """Version selection and retry policy of a request: the only place that decides whether a request is sent again.
 
+All completions of an HTTP request come from one version, which its response names: that of the first token of any.
 Nothing is retried after the first token. Before it, these rules apply in order:
 
 1. The replica died: resend the same version, and wait up to `FAILOVER_TIMEOUT_S` if the other replicas are full.
@@ -47,6 +48,12 @@ class RequestGroup:
     """Completions that were sent and not rejected by backpressure."""
     has_started: bool = False
     """Whether any of the completions has had its first token."""
+    version: str | None = None
+    """The `NAME@VERSION` of the adapter that gave that token."""
+
+
+class _OtherVersionError(LmrayError):
+    """An attempt's first token is from another version than the first token of its group."""
 
 
 class Attempts:
@@ -75,11 +82,15 @@ class Attempts:
         return replace(self._request, id=self._request.id + suffix, adapter=self._version)
 
     def record_token(self) -> None:
-        """Notes that a token arrived. The first one rules out retries, and counts toward the canary comparison."""
+        """Notes that a token arrived. The first one rules out retries, and counts toward the canary comparison. Raises
+        an LmrayError for `prepare_retry` if the token must not be passed on."""
         if self._has_started:
             return
+        if self._group.version not in (None, self._version):
+            raise _OtherVersionError(f"adapter `{self._version}`", "is not the version of the response")
         self._has_started = True
         self._group.has_started = True
+        self._group.version = self._version
 
         comparison = self._comparison
         if comparison is None:
@@ -93,6 +104,12 @@ class Attempts:
 
     async def prepare_retry(self, error: LmrayError) -> bool:
         """Records `error`, waits as needed and sets up the next attempt. Returns False if there is none."""
+        if isinstance(error, _OtherVersionError):
+            self._versions = [self._group.version]
+            self._comparison = None
+            self._use_next_version()
+            return True
+
         if not self._has_started and await self._fail_over(error):
             return True
 
@@ -121,6 +138,9 @@ class Attempts:
 
     async def _fall_back(self, error: LmrayError) -> bool:
         """Switches to another version of the adapter. Returns False if there is none to try."""
+        if self._group.version is not None and self._group.version == self._version:  # the response has begun with it
+            return False
+
         if not self._versions:
             self._versions = await self._find_replacement(error)
         if not self._versions:
@@ -149,6 +169,9 @@ class Attempts:
         """Chooses the versions anew, and counts the request as admitted until backpressure rejects it."""
         self._group.num_admitted += 1
         self._versions, self._comparison = self._choose_versions()
+        if self._group.version not in (None, self._versions[0]):  # a promotion or a fallback since the response began
+            self._versions = [self._group.version]
+            self._comparison = None
         self._previous_was_lost = False
         self._use_next_version()
 

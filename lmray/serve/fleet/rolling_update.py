@@ -1,7 +1,7 @@
 """Rolling updates of an endpoint, with rollback if the new replicas do not start.
 
 `Deployments` starts and removes replicas; this module decides the order and the rollback. A gateway tokenizes for one
-model's weights, so other weights get a group of their own: it starts, the gateways move to it, and the old one drains.
+version of a model, so another gets a group of its own: it starts, the gateways move to it, and the old one drains.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from typing import Protocol
 
 from lmray.errors import RemoteError
 from lmray.job.serve import ServeJob, SingleModelJob
+from lmray.logs import get_logger
 from lmray.serve.plan import ServePlan
+
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -32,6 +35,8 @@ class ReplicaGroup:
     num_cpus: int
     """CPUs per replica."""
     starts_idle: bool = False
+    initial_replicas: int = 0
+    """The replicas that a new group starts with, if more than its minimum: it takes over the load of as many."""
 
 
 @dataclass(frozen=True)
@@ -65,12 +70,17 @@ class Deployments(Protocol):
         """Begins to deploy `group`; False if it is deployed as it should be. Raises RemoteError."""
         ...
 
-    def await_running(self, serving: EndpointState, group: ReplicaGroup | None) -> None:
-        """Blocks until all replicas of `group` are replaced. Raises RemoteError if they do not start."""
+    def await_running(self, serving: EndpointState, group: ReplicaGroup | None, *, first_only: bool = False) -> None:
+        """Blocks until all replicas of `group` are replaced, or until the first one of a new group runs. Raises
+        RemoteError if they do not start."""
         ...
 
-    def has_capacity(self, group: ReplicaGroup) -> bool:
-        """Whether its replicas can start beside all that runs now."""
+    def has_capacity(self, group: ReplicaGroup, num_replicas: int | None = None) -> bool:
+        """Whether so many of its replicas, by default its minimum, can start beside all that runs now."""
+        ...
+
+    def count_replicas(self, group: ReplicaGroup) -> int:
+        """The replicas of `group` that are running."""
         ...
 
     def list_obsolete(self, serving: EndpointState) -> Sequence[str]:
@@ -93,7 +103,8 @@ class RollingUpdater:
         """Nothing is started once `ended` returns True."""
         self.serving = serving
         self.ended = ended
-        self.lock = threading.Lock()
+        self.lock = threading.RLock()
+        """Whoever derives a new state from `serving` holds it until that is applied."""
         self._deployments = deployments
         self._failing: set[str | None] = set()
         """Groups whose last deployment failed."""
@@ -123,18 +134,22 @@ class RollingUpdater:
             with self._rollback_on_error(lambda: self._roll_out(old)):
                 self._roll_out(replace(new, num_lost=old.num_lost))
 
-    def replace(self, serving: EndpointState, name: str, plan: ServePlan) -> None:
-        """Serves `plan` as the merged model `name` if the state is still `serving`. Raises as `update`."""
+    def replace(self, serving: EndpointState, name: str, plans: Mapping[str, ServePlan]) -> None:
+        """Updates to `plans`, in which the base or merged model `name` has another version, if the state is still
+        `serving`. Raises as `update`."""
         with self.lock:
-            if self.serving is serving and not self.ended():
-                [before] = [group for group in serving.list_groups() if group.name == name]
-                with self._rollback_on_error(lambda: self._deploy(serving, before)):
-                    self._deploy(serving, replace(before, plan=plan))
-                before.base.merged[name] = plan  # the rollback target of later updates
-                self._deployments.save(serving)
+            if self.serving is not serving or self.ended():
+                return
+
+            # Only a replica shows whether the version starts, so an idle model gets one if that fits.
+            [group] = [group for group in serving.list_groups() if group.name == name]
+            idle = serving.idle
+            if self._deployments.has_capacity(group):
+                idle -= {key for key, plan in serving.plans.items() if plan is group.base}
+            self.update(EndpointState(serving.job, plans, serving.num_cpus, idle))
 
     def is_running(self, name: str) -> bool:
-        """Whether the last deployment of the merged model `name` started."""
+        """Whether the last deployment of the model `name` started."""
         return name not in self._failing
 
     def _roll_out(self, new: EndpointState) -> None:
@@ -143,10 +158,11 @@ class RollingUpdater:
         deferred = []
         for group in new.list_groups():
             if not obsolete or self._deployments.has_capacity(group):
-                self._deploy(new, group)
+                self._deploy(new, self._match_load(group))
                 continue
-            with self._track_failure(group):  # its requests wait until the obsolete replicas have drained
-                deferred += [group] if self._deployments.put(new, group) else []
+            with self._track_failure(group):  # its other replicas start once the obsolete ones have drained
+                if self._start_first_replica(new, group, is_first=not deferred):
+                    deferred.append(group)
         self._deploy(new, None)
         self._remove(obsolete)
         for group in deferred:
@@ -154,6 +170,47 @@ class RollingUpdater:
                 self._deployments.await_running(new, group)
         self.serving = new
         self._deployments.save(new)
+
+    def _match_load(self, group: ReplicaGroup) -> ReplicaGroup:
+        """`group`, starting with as many replicas as its model has scaled to, or with those that fit."""
+        _, num_running = self._find_predecessor(group)
+        scaling = group.job.autoscaling
+        for count in range(min(num_running, scaling.max_replicas), max(1, scaling.min_replicas), -1):
+            if self._deployments.has_capacity(group, count):
+                return replace(group, initial_replicas=count)
+        return group
+
+    def _start_first_replica(self, new: EndpointState, group: ReplicaGroup, *, is_first: bool) -> bool:
+        """Deploys a group that does not fit beside the obsolete ones; False if it is deployed already. If one replica
+        fits, or its predecessor can spare one, waits for that, so that the model answers throughout and a version that
+        does not start is noticed while the old one runs. Otherwise requests will wait for the first replica.
+        `is_first`: no other group waits for capacity, which would take that room."""
+        predecessor, num_running = self._find_predecessor(group)
+        has_room = is_first and num_running > 0 and self._deployments.has_capacity(group, 1)
+        if not self._deployments.put(new, group):
+            return False
+        if predecessor is None or group.starts_idle:
+            return True
+
+        if is_first and not has_room and num_running > 1 and _has_same_size(group, predecessor):
+            bounds = {"min_replicas": num_running - 1, "max_replicas": num_running - 1}
+            scaling = predecessor.job.autoscaling.model_copy(update=bounds)
+            shrunk = replace(predecessor, job=predecessor.job.model_copy(update={"autoscaling": scaling}))
+            self._deployments.put(self.serving, shrunk)
+            has_room = True
+
+        if has_room:
+            self._deployments.await_running(new, group, first_only=True)
+        elif num_running:
+            logger.warning("%s: no second replica of `%s` fits, so its requests will wait", new.job.name, group.name)
+        return True
+
+    def _find_predecessor(self, group: ReplicaGroup) -> tuple[ReplicaGroup | None, int]:
+        """The other group that serves the name of `group` until the gateways move, and its running replicas."""
+        for old in self.serving.list_groups():
+            if old.name == group.name and not self._deployments.count_replicas(group):
+                return old, self._deployments.count_replicas(old)
+        return None, 0
 
     def _deploy(self, serving: EndpointState, group: ReplicaGroup | None) -> None:
         with self._track_failure(group):
@@ -188,3 +245,9 @@ class RollingUpdater:
                     problem = f"{error.found}\nthe rollback failed too: {rollback_error.found}"
                     raise RemoteError(error.where, problem, allowed=error.allowed, hint=error.hint) from None
             raise
+
+
+def _has_same_size(group: ReplicaGroup, other: ReplicaGroup) -> bool:
+    """Whether a replica of one fits where a replica of the other has run."""
+    has_same_nodes = group.job.engine.num_nodes == other.job.engine.num_nodes
+    return has_same_nodes and group.num_cpus == other.num_cpus and group.job.resources == other.job.resources

@@ -11,7 +11,6 @@ from fastapi import FastAPI
 from transformers import PreTrainedTokenizerBase
 
 from lmray.errors import ArtifactError, RemoteError
-from lmray.models.loading.source import format_version
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.vision.processor import get_image_processor
 from lmray.serve.fleet.fleet import Fleet, Replicas
@@ -91,11 +90,6 @@ def _make_fleet(model: ModelReplicas, store: Store, canaries: Canaries) -> Fleet
 
 def _make_settings(model: ModelReplicas, catalog: AdapterCatalog) -> GatewaySettings:
     plan = model.plan
-    versions: tuple[str, ...] = ()
-    if plan.pooling:
-        version = format_version(plan.source, plan.digest)
-        versions = tuple(name for name in (version, plan.stage) if name)
-
     return GatewaySettings(
         plan.model_name,
         model.max_length,
@@ -110,7 +104,8 @@ def _make_settings(model: ModelReplicas, catalog: AdapterCatalog) -> GatewaySett
         aliases=lambda: catalog.aliases,  # read for each request: they change as the catalog polls the store
         sends_request_id=False,  # Ray Serve sends it
         pooling=plan.pooling,
-        versions=versions,
+        versions=tuple(name for name in (plan.version, plan.stage) if name),
+        merged_versions={name: merged.version for name, merged in plan.merged.items()},
     )
 
 

@@ -52,7 +52,7 @@ from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.openapi import openapi_document
 from lmray.serve.protocol.completion import Backend, CompletionBuilder, Delta, TokenizedPrompt
 from lmray.serve.protocol.failures import HttpError, RequestError, error_body, to_http_error
-from lmray.serve.protocol.fields import ignored_header
+from lmray.serve.protocol.fields import VERSION_HEADER, ignored_header
 from lmray.serve.protocol.filters import FilterChain, select_completion_filters, select_prompt_filters
 from lmray.serve.protocol.formats import ApiFormat, ChatFormat, CompletionFormat, make_engine_requests
 from lmray.serve.protocol.guided import check_grammar
@@ -313,7 +313,8 @@ class _Gateway:
             return json.dumps(request.render(outputs, encoder.spec) | {"model": served_name, "usage": usage})
 
         body = await self._run_by_size(http, outputs.size, render)
-        return Response(body, media_type="application/json", headers=ignored_header(request.ignored_fields()))
+        headers = ignored_header(request.ignored_fields()) | _make_version_header(route)
+        return Response(body, media_type="application/json", headers=headers)
 
     async def _run_pooling_batches(
         self, http: Request, model: RoutedModel, batches: Sequence[EngineRequest]
@@ -376,10 +377,12 @@ class _Gateway:
         if not formatted.request.stream:
             is_slow = formatted.request.num_logprobs is not None or formatted.request.num_prompt_logprobs is not None
             response = await render_body(renderer, len(streams), deltas, stats, is_slow=is_slow)
+            headers |= _make_version_header(route, group.version)
             return Response(response, media_type="application/json", headers=headers)
 
         # Awaited before the response starts, so that an error before the first token is an HTTP status, not an event.
         first = await anext(deltas)
+        headers |= _make_version_header(route, group.version)
         events = stream_events(renderer, len(streams), deltas, stats, first=first)
         return StreamingResponse(events, media_type="text/event-stream", headers=headers)
 
@@ -462,10 +465,18 @@ class _Gateway:
         }
         if model.settings.pooling is not None:
             card["task"] = model.settings.pooling.task
-            card["version"] = model.settings.versions[0]
+        if route.version is not None:
+            card["version"] = route.version
         if model.takes_images:
             card["supports_images"] = True
         return card
+
+
+def _make_version_header(route: Route, adapter: str | None = None) -> dict[str, str]:
+    """Names the version that answers. `adapter`: the `NAME@VERSION` that the fleet chose, which may be a canary or a
+    fallback. Models with their own replicas have one version for as long as this gateway runs."""
+    version = route.version if adapter is None else adapter.partition("@")[2]
+    return {} if version is None else {VERSION_HEADER: version}
 
 
 async def _decode_stream(

@@ -44,6 +44,22 @@ class Route:
             return name.partition("@")[0]
         return name
 
+    @property
+    def version(self) -> str | None:
+        """The 12 digits of the version that is served now, canaries aside; None if the backend does not say."""
+        settings = self.model.settings
+        if self.adapter is None:
+            return next(iter(settings.versions), None)
+        if self.adapter in settings.merged_versions:
+            return settings.merged_versions[self.adapter]
+        if self.team:
+            return self.adapter.partition("@")[2]
+
+        entry = self.model.catalog and self.model.catalog.get_entry(self.adapter)
+        if entry is None or entry.current is None:
+            return None
+        return entry.current.ref.partition("@")[2]
+
     def is_allowed(self, key: ApiKey | None) -> bool:
         """Whether `key` may use this route. A fine-tuned model is for its team's keys that may use its base model."""
         if self.team and self.team != get_team(key):
@@ -77,9 +93,9 @@ class ModelRouter:
 
         hint = did_you_mean(name, names)
         unversioned = names.get(name.rpartition("@")[0])
-        if unversioned is not None and unversioned.model.settings.versions:
+        if unversioned is not None and unversioned.adapter is None and unversioned.version is not None:
             model = unversioned.model
-            hint = f"the version that is served is `{model.name}@{model.settings.versions[0]}`"
+            hint = f"the version that is served is `{model.name}@{unversioned.version}`"
 
         message = f"unknown model `{name}`; available: {_format_names(names)}"
         if hint:
@@ -154,7 +170,7 @@ class ModelRouter:
         if name in self._by_name:
             return Route(self._by_name[name])
 
-        # `BASE@VERSION`, of an embedder or a reranker.
+        # `BASE@VERSION` or `BASE@STAGE`.
         base, _, version = name.rpartition("@")
         if base in self._by_name and version in self._by_name[base].settings.versions:
             return Route(self._by_name[base])

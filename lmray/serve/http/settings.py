@@ -43,3 +43,5 @@ class GatewaySettings:
     """The pooling of an embedder or a reranker; None for a language model."""
     versions: tuple[str, ...] = ()
     """What may follow `@` in its name: the version that is served, and the stage from which that was taken."""
+    merged_versions: Mapping[str, str] = field(default_factory=dict)
+    """The version of each merged model, by its name."""

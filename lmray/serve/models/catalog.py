@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -77,6 +78,7 @@ class AdapterCatalog:
         """Names that are served, sorted."""
         self.aliases: dict[str, tuple[str, str]] = {}
         """`NAME@STAGE` -> name and stage, for adapters (merged or not) served from a stage, and for canary stages."""
+        self._refreshing = threading.Lock()
         self._polled_s = float("-inf")
         self._polling: asyncio.Future[None] | None = None
 
@@ -144,6 +146,10 @@ class AdapterCatalog:
 
     def refresh(self) -> None:
         """Updates the index. Raises OSError if the store cannot be listed."""
+        with self._refreshing:  # or a slow refresh would bring back the versions from before a promotion
+            self._refresh()
+
+    def _refresh(self) -> None:
         store: KeyListing = self._store
         if self._only is None:
             store = self._store.snapshot("artifacts")

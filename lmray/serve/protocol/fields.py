@@ -14,6 +14,7 @@ from typing import Any
 from lmray.serve.protocol.failures import RequestError
 
 IGNORED_HEADER = "x-lmray-ignored"
+VERSION_HEADER = "x-lmray-version"
 MAX_LISTED_FIELDS = 20
 """Maximum number of fields in that header."""
 MAX_NAME = 60

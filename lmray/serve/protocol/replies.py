@@ -45,8 +45,9 @@ class ModelCard(ResponseModel):
     supports_images: bool = False
     """Present if messages to it may have `image_url` parts."""
     task: Literal["embed", "rerank"] | None = None
-    """Present for an embedder or a reranker, as is `version`."""
+    """Present for an embedder or a reranker."""
     version: str | None = None
+    """The first 12 digits of the served artifact's version, or else of the digest of the weights."""
 
 
 class ModelList(ResponseModel):

@@ -6,10 +6,19 @@ from typing import Any
 
 from lmray.engines._native.loading import load_model_for_engine
 from lmray.engines.base import Engine, EngineConfig, Placement
+from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.load import get_stop_token_ids, load_tokenizer
 from lmray.models.precision import resolve_dtype
 from lmray.resources.cuda import select_device
 from lmray.serve.plan import ServePlan, check_out, check_out_engine
+
+
+def download_model(plan: ServePlan, config: EngineConfig) -> None:
+    """Brings the files that `start_engine` loads to this node. Raises as `check_out` and `fetch_weights`."""
+    folder = check_out(plan)
+    if config.loads_job_model:
+        fetch_weights(folder)
+    check_out_engine(plan, config)
 
 
 def start_engine(

@@ -13,10 +13,10 @@ from ray.serve.schema import ApplicationStatus
 
 from lmray.on_ray import private
 from lmray.on_ray.serve import applications, capacity, claims, endpoint, instance, preflight
-from lmray.on_ray.serve_state import GATEWAY, MODELS_KEY
+from lmray.on_ray.serve_state import ENGINE, GATEWAY, MODELS_KEY
 from lmray.scheduling.queue import Cluster, NodeSpec
-from lmray.serve.fleet import merged
-from tests.unit.serve.deployments import serving_of
+from lmray.serve.fleet import stages
+from tests.unit.serve.deployments import promote, serving_of
 
 
 @dataclass
@@ -24,6 +24,7 @@ class FakeApplication:
     what: str
     status: ApplicationStatus = ApplicationStatus.RUNNING
     route_prefix: str | None = None
+    replicas: Any = ()
 
     @property
     def message(self) -> str:
@@ -32,12 +33,15 @@ class FakeApplication:
     @property
     def deployments(self) -> dict[str, Any]:
         is_pending = self.status == ApplicationStatus.DEPLOYING
-        return {"engine": SimpleNamespace(message=f"no capacity for {self.what}" if is_pending else "")}
+        message = f"no capacity for {self.what}" if is_pending else ""
+        states = {"RUNNING": int(self.status == ApplicationStatus.RUNNING)}
+        return {"engine": SimpleNamespace(message=message, replica_states=states)}
 
     def to_details(self) -> dict[str, Any]:
         gateway = {GATEWAY: {"deployment_config": {"user_config": {MODELS_KEY: {}}}}}
         facts = {"status": self.status.value, "route_prefix": self.route_prefix, "source": "imperative"}
-        return facts | {"deployments": gateway if self.what.startswith("gateway") else {}}
+        engine = {ENGINE: {"target_num_replicas": 1, "replicas": self.replicas}}
+        return facts | {"deployments": gateway if self.what.startswith("gateway") else engine}
 
 
 class FakeCluster:
@@ -128,7 +132,7 @@ def cluster(monkeypatch) -> FakeCluster:
             monkeypatch.setattr(private, name, getattr(fake, name))
     for module in (applications, instance):
         monkeypatch.setattr(module, "ray_serve", fake)
-    for module in (applications, instance, endpoint, claims):
+    for module in (applications, instance, preflight, claims):
         monkeypatch.setattr(module, "POLL_S", 0.001)
 
     def get_context() -> Any:
@@ -151,8 +155,9 @@ def cluster(monkeypatch) -> FakeCluster:
         (preflight, "prepare_models"): prepare,
         (preflight, "check_access"): lambda job, is_running: None,
         (preflight, "sys"): SimpleNamespace(modules={"torch": None}),
-        (merged, "POLL_INTERVAL_S"): 0.001,
-        (merged, "find_merged_source"): lambda served, plan: f"{served.artifact}@1",
+        (preflight, "plan_promotion"): promote,
+        (stages, "POLL_INTERVAL_S"): 0.001,
+        (stages, "read_source"): lambda followed, location: f"{followed.name}@1",
         (applications, "has_spare_capacity"): lambda request: True,
         (applications, "compute_engine_version"): describe_engine,
         (applications, "build_engine_application"): lambda one, **_: describe_engine(one.job, one.plan, one.num_cpus),

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import json
+import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from urllib.parse import urlencode
 
 import pytest
 
@@ -12,7 +15,7 @@ from lmray.cli import main
 from lmray.errors import ArtifactError
 from lmray.on_ray.cluster_state import JOBS_PATH
 from lmray.on_ray.serve import remote
-from lmray.on_ray.serve_state import SERVE_PATH
+from lmray.on_ray.serve_state import LOGS_PATH, SERVE_PATH, STAGES_KEY, VERSIONS_KEY, get_driver_file
 from tests.on_ray.test_serve_state import application, deployment, details, endpoint, submission
 
 CONFIGS = Path(__file__).parents[3] / "configs"
@@ -46,13 +49,110 @@ def test_list_and_status_are_tables(dashboard, capsys):
         "kube running http://127.0.0.1:8000 - -",
         "old running http://127.0.0.1:8000/old old-1 a",
     ]
-    assert run(capsys, "status", "old")[-2:] == ["(gateways) healthy 1 2 2", "a healthy 1 0 4"]
+    assert run(capsys, "status", "old")[-2:] == ["(gateways) - healthy 1 2 2 -", "a - healthy 1 0 4 -"]
+
+
+def add_file(dashboard: dict[str, Any], content: Any, *, lines: int = -1, **query: str) -> None:
+    text = content if isinstance(content, str) else json.dumps(content)
+    dashboard[f"{LOGS_PATH}?{urlencode(query | {'lines': lines})}"] = text
+
+
+def report(dashboard: dict[str, Any], **fields: Any) -> None:
+    """As the driver of `old`."""
+    [job] = dashboard[JOBS_PATH]
+    job |= {"driver_node_id": "head", "start_time": time.time() * 1000}
+    dashboard[JOBS_PATH + "old-1"] = job
+    fields = {"time": time.time(), "phase": None, "model": None, "errors": {}} | fields
+    add_file(dashboard, fields, node_id="head", filename=get_driver_file("old"))
+
+
+def get_deployment(dashboard: dict[str, Any], application: str) -> dict[str, Any]:
+    [found] = dashboard[SERVE_PATH]["applications"][application]["deployments"].values()
+    return found
+
+
+def test_status_has_versions_the_phase_and_whole_errors(dashboard, capsys):
+    gateways = get_deployment(dashboard, "old")
+    gateways["deployment_config"]["user_config"][VERSIONS_KEY] = {"a": "0123456789ab"}
+    gateways["replicas"][0] |= {"node_id": "n", "replica_id": "g"}
+    add_file(
+        dashboard, {"faq": {"version": "ba98", "message": "too large"}}, node_id="n", filename="lmray-gateway-g.json"
+    )
+    get_deployment(dashboard, "old:a")["message"] = "Error:\nno version `x`\n  allowed: production"
+    report(dashboard, phase="downloading", model="a", errors={"a": "keeps a@01"})
+    lines = run(capsys, "status", "old")
+    assert {"status deploying", "phase a: downloading", "a 0123456789ab healthy 1 0 4 downloading", "faq ba98"} < {
+        *lines
+    }
+    assert lines[-8:] == [
+        "a:",
+        "Error:",
+        "no version `x`",
+        "allowed: production",
+        "keeps a@01",
+        "",
+        "faq:",
+        "too large",
+    ]
+
+    report(dashboard, phase="loading", time=time.time() - 3600)
+    status = json.loads("".join(run(capsys, "status", "old", "--json")))
+    assert (status["phase"], status["models"]["a"]["version"]) == (None, "0123456789ab"), "an earlier job's report"
+
+
+def test_status_without_a_driver_has_the_phase_and_says_that_a_serve_config_follows_nothing(dashboard, capsys):
+    dashboard[JOBS_PATH] = []
+    dashboard[SERVE_PATH]["applications"]["old"]["source"] = "declarative"
+    get_deployment(dashboard, "old")["deployment_config"]["user_config"][STAGES_KEY] = {"a": "a@production"}
+    get_deployment(dashboard, "old:a")["replicas"].append({"state": "STARTING"})
+    lines = run(capsys, "status", "old")
+    assert "phase a: waiting for a node" in lines and "no promotion of a@production" in lines[-1]
+
+
+def test_update_logs_each_phase_while_it_waits(dashboard, capsys, caplog, monkeypatch):
+    phases = ["loading", "downloading", "downloading"]
+
+    def read_status() -> str:
+        if not phases:
+            return "succeeded"
+        report(dashboard, phase=phases.pop(), model="a")
+        return "running"
+
+    control = SimpleNamespace(status=read_status, logs=lambda: '{"error": null}')
+    monkeypatch.setattr(remote, "_submit_control_job", lambda *_: control)
+    for name in ("POLL_S", "PHASE_INTERVAL_S"):
+        monkeypatch.setattr(remote, name, 0.0)
+    run(capsys, "update", CONFIGS / "serve" / "demo.yaml", "name=old")
+    assert caplog.messages[-2:] == ["old: a: downloading", "old: a: loading"] and len(caplog.messages) == 3
+
+
+def test_logs_are_those_of_the_driver_the_gateways_and_live_and_dead_engines(dashboard, capsys):
+    def place(id: str, state: str = "RUNNING") -> dict[str, str]:
+        return {"state": state, "node_id": "n", "replica_id": id, "actor_id": id, "log_file_path": f"/serve/{id}.log"}
+
+    get_deployment(dashboard, "old")["replicas"] = [place("g")]
+    get_deployment(dashboard, "kube")["replicas"] = [place("theirs")]
+    engines = get_deployment(dashboard, "old:a")
+    engines |= {"replicas": [place("e"), {"state": "STARTING"}], "recent_dead_replicas": [place("d", "STOPPED")]}
+    add_file(dashboard, "serving", lines=5, submission_id="old-1")
+    add_file(dashboard, ":job_id:01\nwarning", lines=5, actor_id="g", suffix="err")
+    add_file(dashboard, "warning\nrequest=1", lines=5, node_id="n", filename="serve/g.log")
+    add_file(dashboard, "vLLM says", lines=5, node_id="n", filename="lmray-engine-e.log")
+    logs = json.loads("".join(run(capsys, "logs", "old", "--lines", 5, "--json")))["logs"]
+    assert [(log["role"], log["state"], log["text"]) for log in logs] == [
+        ("driver", "running", "serving"),
+        ("gateway", "running", "warning\nrequest=1"),
+        ("engine", "stopped", None),
+        ("engine", "running", "vLLM says"),
+    ]
+    assert run(capsys, "logs", "old", "--lines", 5)[-2:] == ["==> engine (running): old:a engine e <==", "vLLM says"]
 
 
 @pytest.mark.parametrize(
     ("words", "found"),
     [
         (("status", "olt"), "allowed: kube, old hint: did you mean `old`?"),
+        (("logs", "olt"), "did you mean `old`?"),
         (("stop", "kube"), "is deployed by a Serve config"),
         (("update", CONFIGS / "serve" / "demo.yaml"), "`lmray submit CONFIG` starts an endpoint"),
         (("update", CONFIGS / "train" / "demo.yaml"), "is a job of kind `train`"),

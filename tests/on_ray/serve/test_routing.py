@@ -126,6 +126,38 @@ def test_pending_load_is_counted_until_first_token_or_end():
     assert not pending_loads.COUNTS
 
 
+def collect(replicas: RoutedReplicas) -> list[TokenEvent]:
+    async def ask() -> list[TokenEvent]:
+        return [event async for event in replicas.stream(ADAPTED)]
+
+    return asyncio.run(ask())
+
+
+def test_tokens_of_another_version_than_the_gateways_are_refused():
+    events = [TokenEvent("r", 1, version="m@1"), TokenEvent("r", 2)]
+    assert collect(RoutedReplicas(FakeHandle([events]), version="m@1")) == events  # type: ignore[arg-type]
+    with pytest.raises(RemoteError, match="another version"):
+        collect(RoutedReplicas(FakeHandle([events]), version="m@2"))  # type: ignore[arg-type]
+
+
+def test_request_waits_for_a_starting_replica_but_not_for_one_that_failed_to_start(monkeypatch):
+    failed = "A replica failed to start with exception. Retrying."
+    states = [({"STARTING": 1}, failed), ({"RUNNING": 1, "STARTING": 1}, failed), ({"STARTING": 1}, "")]
+
+    def read_status() -> SimpleNamespace:
+        replica_states, message = states.pop()
+        deployments = {"engine": SimpleNamespace(replica_states=replica_states, message=message)}
+        return SimpleNamespace(applications={"app": SimpleNamespace(deployments=deployments)})
+
+    monkeypatch.setattr("lmray.serve.fleet.startup.CHECK_INTERVAL_S", 0.001)
+    monkeypatch.setattr("ray.serve.status", read_status)
+    handle = FakeHandle([asyncio.Event()])
+    handle.app_name, handle.deployment_name = "app", "engine"
+    with pytest.raises(RemoteError, match="replicas failed to start"):
+        collect(RoutedReplicas(handle))  # type: ignore[arg-type]
+    assert states == []
+
+
 def test_unrouted_call_raises_ray_serves_error():
     """Even if canceling it raises the same error again."""
     handle = FakeHandle([BackPressureError(9, 8)])

@@ -11,16 +11,19 @@ from ray.serve.exceptions import RayServeException
 from ray.serve.schema import ApplicationStatus
 
 import lmray
+from lmray.artifacts.leases import list_served_versions
 from lmray.audit.log import AuditLog
 from lmray.errors import ArtifactError, CapacityError, ConfigError, RemoteError
 from lmray.job import ServeJob
 from lmray.launcher.supervised import SupervisedProcess
-from lmray.on_ray.serve import applications, endpoint
+from lmray.launcher.tracker import reporting_to
+from lmray.on_ray.serve import applications, endpoint, phases
 from lmray.on_ray.serve.endpoint import Service
-from lmray.serve.fleet import merged
+from lmray.serve.fleet import stages
 from lmray.storage.store import open_store
-from tests.on_ray.serve.fake_cluster import FakeApplication
-from tests.unit.serve.deployments import merged_version, merging_job, with_models
+from lmray.testing.waiting import wait_until
+from tests.on_ray.serve.fake_cluster import FakeApplication, FakeCluster
+from tests.unit.serve.deployments import merging_job, with_models
 
 FAILS, PENDING = ApplicationStatus.DEPLOY_FAILED, ApplicationStatus.DEPLOYING
 OTHER_GATEWAY = {"http.limits.max_messages": 32}
@@ -115,13 +118,69 @@ def test_stop_does_not_wait_for_a_promotion_without_capacity(monkeypatch, cluste
     service = start(job)
     cluster.fates["fn@2:4"] = PENDING
     cluster.deploying.clear()
-    monkeypatch.setattr(merged, "plan_merged_model", lambda served, plan: merged_version("fn@2"))
-    monkeypatch.setattr(merged, "find_merged_source", lambda served, plan: "fn@2")
+    monkeypatch.setattr(stages, "read_source", lambda followed, location: "fn@2")
     assert cluster.deploying.wait(60)
     stopping = threading.Thread(target=service.stop, daemon=True)
     stopping.start()
     stopping.join(timeout=60)
     assert not stopping.is_alive() and not cluster.applications
+
+
+def test_versions_are_held_from_before_they_start_until_they_are_gone(cluster, start, job, monkeypatch):
+    def serving(version: int) -> ServeJob:
+        return with_models(job, m=f"artifact:m@{version}")
+
+    def run_many(targets, **options):
+        held.append(sorted(list_served_versions(store)))
+        FakeCluster.run_many(cluster, targets, **options)
+
+    store, held = open_store(job.storage), []
+    monkeypatch.setattr(cluster, "run_many", run_many)
+    service = start(serving(1))
+    cluster.fates["artifact:m@2:8"] = FAILS
+    with pytest.raises(RemoteError):
+        service.update(serving(2))
+    assert held == [["m@1"], ["m@1"], ["m@1", "m@2"]] and list_served_versions(store) == {"m@1": ["endpoint"]}
+    service.update(serving(3))
+    assert list(list_served_versions(store)) == ["m@3"]
+    cluster.switch_driver(kills=True)
+    start(serving(3)).stop()
+    assert list_served_versions(store) == {}, "also the lease of the driver that was killed"
+
+
+def test_restarted_driver_applies_the_promotion_that_it_missed(cluster, start, job, monkeypatch):
+    first = start(job)
+    first._stopping.set()
+    first._stages._thread.join(60)
+    cluster.switch_driver(kills=True)
+    monkeypatch.setattr(stages, "read_source", lambda followed, location: "fn@2")
+    start(job, clears=False)
+    wait_until(lambda: len(cluster.done) == 3, "the promotion")
+    assert cluster.done == ["fn@2:4", "gateway@64", "delete fn@1:4"]
+
+
+def test_each_phase_is_reported_once_to_the_log_and_the_record(cluster, start, job, monkeypatch, caplog):
+    placed = {"state": "STARTING", "node_id": "n", "actor_id": "a"}
+    steps = iter([({"state": "STARTING"}, None), (placed, None), *[(placed, "downloading")] * 2, (placed, "loading")])
+
+    def read_details() -> Any:
+        for application in cluster.applications.values():
+            if application.status == PENDING:
+                replica, phase = next(steps, (None, None))
+                application.replicas = [replica] if replica else []
+                application.status = PENDING if replica else ApplicationStatus.RUNNING
+                phases.write_replica_phase("endpoint", "a", phase)
+        return cluster.read_serve_details()
+
+    monkeypatch.setattr(applications, "PHASE_INTERVAL_S", 0.0)
+    monkeypatch.setattr(applications.private, "read_serve_details", read_details)
+    cluster.fates["tiny:8"] = PENDING
+    events: list[Any] = []
+    with reporting_to(events.append):
+        start(job.changed({"adapters": []}))
+    expected = ["preparing", *(f"base: {one}" for one in ("waiting for a node", "starting", "downloading", "loading"))]
+    assert [event.what for event in events] == [*expected, "serving"]
+    assert caplog.messages == [f"endpoint: {phase}" for phase in expected]
 
 
 def test_start_update_rollback_and_stop_are_audited(cluster, start, job):

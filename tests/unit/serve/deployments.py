@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from types import SimpleNamespace
 from typing import Any
 
@@ -18,26 +19,40 @@ class FakeDeployments:
         self.fails: set[str] = set()
         self.running: dict[str, str] = {}
         self.saved: EndpointState | None = None
+        self._revision = ""
         self.is_full = False
+        self.num_spare = 0
+        """Replicas that fit although it `is_full`."""
+        self.num_replicas: dict[str, int] = {}
         self.records_waits = False
 
     def put(self, serving: EndpointState, group: ReplicaGroup | None) -> bool:
         num_lost = serving.num_lost[group and group.name]
         what = describe(serving, group) + f", lost {num_lost}" * bool(num_lost)
-        if self.running.get(name_of(group)) == what:
+        if group is not None and group.job.autoscaling.max_replicas > 1:
+            what += f" x{group.job.autoscaling.max_replicas}"
+        is_same_gateway = self._revision == serving.revision
+        if self.running.get(name_of(group)) == what and (group is not None or is_same_gateway):
             return False
+        if group is None:
+            self._revision = serving.revision
         self.running[name_of(group)] = what
-        self.done.append(what)
+        self.done.append(
+            what + f", starting with {group.initial_replicas}" if group and group.initial_replicas else what
+        )
         return True
 
-    def await_running(self, serving: EndpointState, group: ReplicaGroup | None) -> None:
+    def await_running(self, serving: EndpointState, group: ReplicaGroup | None, *, first_only: bool = False) -> None:
         what = describe(serving, group)
-        self.done += [f"await {what}"] * self.records_waits
+        self.done += [f"await one {what}" if first_only else f"await {what}"] * self.records_waits
         if what in self.fails:
             raise RemoteError(f"endpoint `{serving.job.name}`", f"did not start: {what} is broken")
 
-    def has_capacity(self, group: ReplicaGroup) -> bool:
-        return not self.is_full
+    def has_capacity(self, group: ReplicaGroup, num_replicas: int | None = None) -> bool:
+        return not self.is_full or (num_replicas or group.job.autoscaling.min_replicas) <= self.num_spare
+
+    def count_replicas(self, group: ReplicaGroup) -> int:
+        return self.num_replicas.get(group.plan.source, 1) if name_of(group) in self.running else 0
 
     def list_obsolete(self, serving: EndpointState) -> list[str]:
         return sorted(self.running.keys() - set(map(name_of, [*serving.list_groups(), None])))
@@ -51,7 +66,9 @@ class FakeDeployments:
 
 
 def name_of(group: ReplicaGroup | None) -> str:
-    return "gateway" if group is None else f"{group.name} on {group.base.source}"
+    if group is None:
+        return "gateway"
+    return f"{group.name if group.plan is group.base else group.plan.source} on {group.base.source}"
 
 
 def describe(serving: EndpointState, group: ReplicaGroup | None) -> str:
@@ -64,12 +81,24 @@ def serving_of(job: ServeJob) -> EndpointState:
     for key, one in job.split().items():
         merged = {served.artifact: merged_version(f"{served.artifact}@1") for served in one.adapters if served.merged}
         facts = {"source": one.model.source, "digest": f"weights of {one.model.source}", "merged": merged}
+        facts |= {"draft": None, "stage": ""}
         plans[key] = SimpleNamespace(model_name=key or "base", endpoint=job.name, store=job.storage, **facts)
     return EndpointState(job, plans, dict.fromkeys(plans, 4))
 
 
 def merged_version(source: str) -> Any:
-    return SimpleNamespace(source=source)
+    return SimpleNamespace(source=source, stage="")
+
+
+def promote(job: ServeJob, running: Any, name: str, source: str) -> Any:
+    """Stands in for `plan_promotion`."""
+    plans = copy.deepcopy(running)
+    for plan in plans.values():
+        if name == plan.model_name:
+            plan.source = source
+        elif name in plan.merged:
+            plan.merged[name] = merged_version(source)
+    return plans
 
 
 def merging_job(storage: str) -> ServeJob:

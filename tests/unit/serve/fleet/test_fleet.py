@@ -366,3 +366,29 @@ def test_corrupt_canary_record_is_reported(small):
     small.store.put("endpoints/endpoint/canaries.json", b"[1]")
     with pytest.raises(ArtifactError, match=r"canaries\.json: is corrupt"):
         Canaries(small.store, "endpoint")
+
+
+@pytest.mark.parametrize("is_concurrent", [False, True])
+def test_completions_of_one_response_have_one_version_despite_a_promotion(small, is_concurrent):
+    first = small.keep("fn", stage="production")
+    replicas, group = FakeReplicas(), RequestGroup()
+    fleet = make(small, replicas)
+
+    async def complete(name: str) -> list[int | None]:
+        request = Request(name, (1,), SamplingParams(max_tokens=4), "fn")
+        return [event.token_id async for event in fleet.stream(request, group)]
+
+    async def answer_late(request: Request):
+        """The other completion, which was sent before the promotion, has its first token meanwhile."""
+        group.version = first.ref
+        async for event in FakeReplicas.stream(replicas, request):
+            yield event
+
+    if is_concurrent:
+        replicas.stream = answer_late
+    else:
+        asyncio.run(complete("early"))
+    second = small.keep("fn", "2", stage="production")
+    fleet.catalog.refresh()
+    assert asyncio.run(complete("late")) == [0, 1] and group.version == first.ref
+    assert [request.adapter for request in replicas.requests] == [second.ref if is_concurrent else first.ref, first.ref]

@@ -7,9 +7,10 @@ import pytest
 from lmray.errors import RemoteError
 from lmray.job import ServeJob
 from lmray.serve.fleet.rolling_update import RollingUpdater
-from tests.unit.serve.deployments import FakeDeployments, merged_version, merging_job, serving_of, started, with_models
+from tests.unit.serve.deployments import FakeDeployments, merging_job, promote, serving_of, started, with_models
 
 OTHER_GATEWAY = {"http.limits.max_messages": 32}
+FOUR_REPLICAS = {"autoscaling.min_replicas": 2, "autoscaling.max_replicas": 4}
 
 
 @pytest.fixture
@@ -20,6 +21,11 @@ def job(tmp_path) -> ServeJob:
 @pytest.fixture
 def deployments() -> FakeDeployments:
     return FakeDeployments()
+
+
+def move(rollout: RollingUpdater, name: str, source: str) -> None:
+    serving = rollout.serving
+    rollout.replace(serving, name, promote(serving.job, serving.plans, name, source))
 
 
 def test_all_groups_start_at_once(deployments, job):
@@ -51,6 +57,32 @@ def test_other_weights_start_before_the_old_ones_stop_if_they_fit(deployments, j
     assert deployments.done == order
 
 
+@pytest.mark.parametrize(
+    ("num_spare", "order"),
+    [
+        (0, ["b2 x4", "b1 x3", "await one b2", "gateway@64", "await gateway@64", "remove b on b1", "await b2"]),
+        (1, ["b2 x4", "await one b2", "gateway@64", "await gateway@64", "remove b on b1", "await b2"]),
+        (3, ["b2 x4, starting with 3", "await b2", "gateway@64", "await gateway@64", "remove b on b1"]),
+    ],
+)
+def test_gateways_move_only_to_a_running_replica_and_to_as_many_as_fit(deployments, job, num_spare, order):
+    rollout = started(with_models(job, b="b1").changed(FOUR_REPLICAS), deployments)
+    deployments.is_full, deployments.records_waits = True, True
+    deployments.num_spare = num_spare
+    deployments.num_replicas["b1"] = 4
+    move(rollout, "b", "b2")
+    assert deployments.done == order
+
+
+def test_version_that_does_not_start_on_a_full_cluster_gives_the_spared_replica_back(deployments, job):
+    rollout = started(with_models(job, b="b1").changed(FOUR_REPLICAS), deployments)
+    deployments.is_full, deployments.fails = True, {"b2"}
+    deployments.num_replicas["b1"] = 4
+    with pytest.raises(RemoteError, match=r"b2 is broken$"):
+        move(rollout, "b", "b2")
+    assert deployments.done == ["b2 x4", "b1 x3", "b1 x4", "remove b on b2"]
+
+
 def test_weights_that_do_not_start_touch_nothing_that_serves(deployments, job):
     rollout = started(with_models(job, a="a1", b="b1"), deployments)
     deployments.fails = {"b2"}
@@ -61,15 +93,15 @@ def test_weights_that_do_not_start_touch_nothing_that_serves(deployments, job):
 
 def test_failed_update_rolls_everything_back(deployments, job):
     rollout = started(job, deployments)
+    move(rollout, "fn", "fn@2")
     running = rollout.serving
-    rollout.replace(running, "fn", merged_version("fn@2"))
     deployments.done.clear()
     deployments.fails, deployments.is_full = {"other@1"}, True
     other = job.changed({**OTHER_GATEWAY, "adapters": [{"artifact": "other", "merged": True}]})
     with pytest.raises(RemoteError, match=r"other@1 is broken$"):
         rollout.update(serving_of(other))
-    went = ["other@1", "gateway@32", "remove fn on tiny"]
-    back = ["fn@2", "gateway@64", "remove other on tiny"]
+    went = ["other@1", "gateway@32", "remove fn@2 on tiny"]
+    back = ["fn@2", "gateway@64", "remove other@1 on tiny"]
     assert deployments.done == went + back, "what was promoted comes back"
     assert rollout.serving is running is deployments.saved
 
@@ -90,7 +122,7 @@ def test_no_rollback_while_the_endpoint_stops(deployments, job):
     deployments.fails = {"gateway@32"}
     with pytest.raises(RemoteError, match=r"gateway@32 is broken$"):
         rollout.update(serving_of(job.changed(OTHER_GATEWAY)))
-    rollout.replace(rollout.serving, "fn", merged_version("fn@2"))
+    move(rollout, "fn", "fn@2")
     assert deployments.done == ["gateway@32"]
 
 
@@ -99,7 +131,7 @@ def test_merged_model_is_not_replaced_after_the_endpoint_changed(deployments, jo
     before = rollout.serving
     rollout.update(serving_of(job.changed(OTHER_GATEWAY)))
     deployments.done.clear()
-    rollout.replace(before, "fn", merged_version("fn@2"))
+    rollout.replace(before, "fn", promote(job, before.plans, "fn", "fn@2"))
     assert deployments.done == []
 
 

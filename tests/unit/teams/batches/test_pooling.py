@@ -122,7 +122,7 @@ def test_keys_and_rate_limits_apply(endpoint):
     assert endpoint.call("POST", EMBED, "poor", json=body).status_code == 429
 
 
-def test_version_is_named_and_pinned_until_the_source_changes(endpoint, job, tmp_path):
+def test_version_is_named_and_changed_by_no_other_update(endpoint, job, tmp_path):
     registry, plans = Artifacts(open_store(job.storage)), prepare_models(job, is_running=True)
     first = endpoint.client().embeddings.create(model="encoder", input="card")
     assert registry.find("encoder@production").ref.startswith(first.model)

@@ -1,0 +1,90 @@
+"""The logs of an endpoint's processes, from the dashboard's responses. Imports no Ray."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any
+from urllib.parse import urlencode
+
+from lmray.on_ray.cluster_state import Fetch
+from lmray.on_ray.serve_state import ENGINE_LOG_FILE, GATEWAY, LOGS_PATH, Details
+
+NUM_STOPPED = 2
+"""Stopped replicas of each deployment whose logs are shown: the last ones, which may have failed to start."""
+NUM_FETCHERS = 8
+
+
+@dataclass(frozen=True)
+class ProcessLog:
+    """The end of one process's log."""
+
+    role: str
+    """`driver`, `gateway` or `engine`."""
+    source: str
+    """The driver's job, or the replica's application, deployment and id."""
+    state: str
+    """Ray Serve's, in lower case, such as `starting`, `running` or `stopped`."""
+    text: str | None
+    """None if it cannot be read, as when its node is gone."""
+
+
+def read_logs(name: str, details: Details, driver: str | None, fetch: Fetch, *, num_lines: int) -> list[ProcessLog]:
+    """The last `num_lines` of each log file of the endpoint `name`: its driver's, its gateways', and its engines',
+    including those that an update is starting or draining."""
+
+    def read_replica(place: tuple[str, str, Mapping[str, Any]]) -> ProcessLog:
+        application, deployment, replica = place
+        role = GATEWAY if deployment == GATEWAY else "engine"
+        text = _read_files(_list_files(replica, role), fetch, num_lines)
+        return ProcessLog(role, f"{application} {deployment} {replica['replica_id']}", replica["state"].lower(), text)
+
+    logs = []
+    if driver is not None:
+        logs.append(ProcessLog("driver", driver, "running", _read_files([{"submission_id": driver}], fetch, num_lines)))
+    with ThreadPoolExecutor(NUM_FETCHERS) as pool:
+        replicas = list(pool.map(read_replica, _list_replicas(name, details)))
+    return logs + sorted(replicas, key=lambda log: log.role != GATEWAY)
+
+
+def _list_replicas(name: str, details: Details) -> Iterator[tuple[str, str, Mapping[str, Any]]]:
+    """Application, deployment and details of each replica that has had a node."""
+    for application, deployed in details.get("applications", {}).items():
+        if application.partition(":")[0] != name:
+            continue
+        for deployment, state in deployed["deployments"].items():
+            stopped = state.get("recent_dead_replicas", [])[-NUM_STOPPED:]
+            for replica in (*stopped, *state["replicas"]):
+                if replica.get("node_id"):
+                    yield application, deployment, replica
+
+
+def _list_files(replica: Mapping[str, Any], role: str) -> list[dict[str, str]]:
+    """The queries for a replica's files: its output, Ray Serve's log, and that of a server such as vLLM."""
+    node = {"node_id": replica["node_id"]}
+    files = [{"actor_id": replica["actor_id"], "suffix": suffix} for suffix in ("out", "err")]
+    if replica.get("log_file_path"):
+        files.append(node | {"filename": replica["log_file_path"].lstrip("/")})
+    if role != GATEWAY:
+        files.append(node | {"filename": ENGINE_LOG_FILE.format(replica["actor_id"])})
+    return files
+
+
+def _read_files(queries: Iterable[Mapping[str, str]], fetch: Fetch, num_lines: int) -> str | None:
+    """The files' ends, one after the other. Ray Serve logs to two files, so lines of an earlier file are left out."""
+    lines: list[str] = []
+    is_readable = False
+    for query in queries:
+        text = fetch(f"{LOGS_PATH}?{urlencode({**query, 'lines': num_lines})}")
+        if not isinstance(text, str):
+            continue
+        is_readable = True
+        earlier = set(lines)
+        lines += [line for line in text.splitlines() if line not in earlier and not _is_marker(line)]
+    return "\n".join(lines) if is_readable else None
+
+
+def _is_marker(line: str) -> bool:
+    """Whether Ray wrote the line for its log monitor."""
+    return line.startswith((":job_id:", ":actor_name:", ":task_name:", ":task_attempt_"))
