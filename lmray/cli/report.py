@@ -9,20 +9,18 @@ import typer
 
 from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import AsJson, clean_stdout, emit, format_table, print_stderr
-from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
     from lmray.train.reporting.compare import RunComparison
 
 Runs = Annotated[list[str], typer.Argument(metavar="RUN ...", help="Training runs, by name or folder.")]
-Out = Annotated[Path | None, typer.Option(help="HTML file for the comparison of several runs.")]
+Out = Annotated[Path | None, typer.Option(help="HTML file for the comparison of several runs, or for a copy of one run's report.")]
 
 
 def report(runs: Runs, out: Out = None, store: StoreOption = None, as_json: AsJson = False) -> None:
     """Write the report of a run, or compare several runs. Runs may be in progress or stopped."""
-    if len(runs) == 1 and out is not None:
-        raise ConfigError("--out", "needs two or more runs", hint="a single run's report is written to its folder")
     with clean_stdout(as_json):
+        from lmray.storage.files import write_atomic
         from lmray.train.record import read_record
         from lmray.train.reporting.compare import RunComparison, write_comparison
         from lmray.train.reporting.report import write_report
@@ -31,7 +29,10 @@ def report(runs: Runs, out: Out = None, store: StoreOption = None, as_json: AsJs
         comparison = RunComparison([read_record(folder) for folder in folders])
         written = out
         if len(runs) == 1:
-            written = write_report(folders[0])
+            page = write_report(folders[0])
+            written = out or page
+            if out is not None:
+                write_atomic(out, page.read_bytes())
         elif out is not None:
             write_comparison(comparison, out)
     if written is not None:

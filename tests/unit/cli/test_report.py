@@ -73,8 +73,12 @@ def test_runs_with_same_name_are_labeled_by_folder(cli, runs, tmp_path):
     assert value["differences"] == {}
 
 
-def test_invalid_input_is_reported(cli, runs, tmp_path):
+def test_invalid_input_is_reported(cli, runs):
     result = cli("report", "nothing")
     assert result.code == 2 and "not a training run" in result.err and "name in the store" in result.err
-    result = cli("report", "slow", "--out", tmp_path / "x.html")
-    assert result.code == 2 and "two or more" in result.err
+
+
+def test_the_report_of_one_run_is_copied(cli, runs, tmp_path):
+    result = cli("report", "slow", "--out", tmp_path / "x.html", "--json")
+    assert json.loads(result.out)["report"] == str(tmp_path / "x.html")
+    assert (tmp_path / "x.html").read_bytes() == (run_folder(runs[1]) / "report.html").read_bytes()
