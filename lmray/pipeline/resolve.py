@@ -8,10 +8,11 @@ from typing import Any, TypeVar
 
 from lmray.config import Config, Document, decode, dump, dump_for_run_key
 from lmray.config.paths import entry_file, glob_files, list_paths
+from lmray.config.uploaded import find_uploaded_root
 from lmray.context import Result
 from lmray.job import Job, PipelineJob
 from lmray.job.graph import REFERENCE, find_references
-from lmray.storage.files import sha256_json
+from lmray.storage.files import sha256_file, sha256_json
 from lmray.storage.store import run_folder
 
 C = TypeVar("C", bound=Config)
@@ -65,15 +66,24 @@ def compute_step_key(config: Config, dependency_keys: Mapping[str, str]) -> str:
 
 
 def _file_stamps(config: Config) -> list[tuple[str, int, int]]:
-    """Name, size and modification time of every file that `config` names. Cheap; if a stamp changes spuriously, the
-    step's own run still compares the data by digest."""
+    """Name, size and version of every file that `config` names. Cheap; if a stamp changes spuriously, the step's own
+    run still compares the data by digest."""
     stamps = []
     for _, text, annotation in list_paths(config):
         path = Path(entry_file(text) or text).expanduser()
         if not annotation.is_output and not text.startswith("${"):
             files = path.rglob("*") if path.is_dir() else [path, *glob_files(path)]
-            stamps += [(file.name, (stat := file.stat()).st_size, stat.st_mtime_ns) for file in files if file.is_file()]
+            is_uploaded = find_uploaded_root(path) is not None
+            stamps += [_stamp(file, by_content=is_uploaded) for file in files if file.is_file()]
     return sorted(stamps)
+
+
+def _stamp(file: Path, *, by_content: bool) -> tuple[str, int, int]:
+    """The version is the modification time. An uploaded file gets a new one on each cluster, and is small: its content
+    stands in, so that a resumed pipeline does not repeat its finished steps."""
+    stat = file.stat()
+    version = int(sha256_file(file), 16) if by_content else stat.st_mtime_ns
+    return file.name, stat.st_size, version
 
 
 def export_folder(job: PipelineJob, name: str) -> Path:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from lmray.errors import ArtifactError
 from lmray.job import decode_job, load
 from lmray.launcher.job_files import INPUTS_FOLDER, list_input_keys, restore_job_files, save_job
 from lmray.launcher.state import JobRecord
+from lmray.pipeline.resolve import compute_step_key
 from lmray.storage.file_store import FileStore
 
 RECORD = JobRecord("job", 1.0)
@@ -97,3 +99,12 @@ def test_a_local_job_keeps_its_folder_and_no_data(store, tmp_path, monkeypatch, 
     save_job(store, RECORD, make_job("rows.jsonl" if is_relative else str(tmp_path / "rows.jsonl")))
     restored = restore_job_files(store, RECORD, tmp_path / "next")
     assert not restored.files and restored.folder == (str(tmp_path) if is_relative else ".")
+
+
+def test_a_pipelines_step_keeps_its_key_when_its_data_is_uploaded_again(uploaded):
+    write(uploaded, "rows.jsonl")
+    key = compute_step_key(make_job("rows.jsonl"), {})
+    os.utime("rows.jsonl", (1, 1))
+    assert compute_step_key(make_job("rows.jsonl"), {}) == key
+    (uploaded / "rows.jsonl").write_text("CONTENT OF ROWS.JSONL")
+    assert compute_step_key(make_job("rows.jsonl"), {}) != key
