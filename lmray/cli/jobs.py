@@ -1,69 +1,80 @@
-"""`lmray jobs`: the jobs of a store and of a cluster."""
+"""`lmray jobs`: the jobs of a store and of a cluster.
+
+A machine that has only the cluster's address cannot read the store. A command that needs it runs on the cluster then.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import os
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from lmray.cli.artifacts import StoreOption
-from lmray.cli.output import Address, AsJson, emit, format_table, print_stderr
+from lmray.cli.output import CLIENT, Address, AsJson, emit, format_table, print_stderr
+from lmray.cli.remote import run_on_cluster
 from lmray.cli.run import print_result_and_exit
-from lmray.cli.submit import print_logs
+from lmray.cli.submit import print_logs, print_submitted
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.units import human_seconds
 
 if TYPE_CHECKING:
     from lmray.launcher.state import JobRecord
     from lmray.on_ray.jobs.submission import Run
+    from lmray.storage.store import Store
 
-COLUMNS = ("id", "status", "kind", "name", "started", "seconds", "loss", "left", "doing")
+COLUMNS = ("id", "state", "kind", "name", "started", "seconds", "loss", "left", "doing")
 MAX_RECORDS = 200
 """How many of the store's latest records a list reads."""
 MAX_FINISHED = 20
 """How many records of the cluster's finished jobs it reads."""
-app = typer.Typer(help="List jobs; follow or stop submitted ones.", no_args_is_help=True)
-Id = Annotated[str, typer.Argument(metavar="ID", help="ID of a job, or a unique prefix of it.")]
+ID_HELP = "ID of a job, a unique prefix of it, or its name: the active job of that name, else the latest."
+app = typer.Typer(help="List jobs; follow, stop or resume them.", no_args_is_help=True)
+Id = Annotated[str, typer.Argument(metavar="ID", help=ID_HELP)]
 
 
 @app.command("list")
 def list_(
     address: Address = None,
     store: StoreOption = None,
-    everything: Annotated[bool, typer.Option("--all", help=f"Not only the store's latest {MAX_RECORDS}.")] = False,
+    everything: Annotated[
+        bool,
+        typer.Option("--all", help=f"Not only the store's latest {MAX_RECORDS}; also the jobs that carry a command."),
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """List the jobs of the store and of the cluster, oldest first, with their progress or the reason they wait.
 
-    With --address alone, only that cluster's for as long as it responds."""
-    from lmray.launcher.listing import merge_jobs, read_stored_jobs
+    With --address alone, the store is that cluster's for as long as it responds."""
+    from lmray.launcher.listing import is_control_job, merge_jobs, read_stored_jobs
     from lmray.on_ray.jobs.submission import fetch_records, list_jobs
-    from lmray.storage.store import open_store
 
     infos = []
     published = {}
     failure = None
     try:
+        if _needs_cluster_store(address, store):
+            run_on_cluster(_make_arguments("list", {"--all": everything, "--json": as_json}), address)
         infos = list_jobs(address)
-        finished = [info for info in infos if info.status.is_terminal()][-MAX_FINISHED:]
-        published = fetch_records([info for info in infos if not info.status.is_terminal()] + finished, address)
+        active = [info for info in infos if not info.status.is_terminal() and not is_control_job(info)]
+        finished = [info for info in infos if info.status.is_terminal() and not is_control_job(info)]
+        published = fetch_records(active + finished[-MAX_FINISHED:], address)
     except RemoteError as error:
         failure = error
+
     stored = []
-    if failure is not None or address is None or store is not None:
-        with _noting_store_errors():
-            stored, num_older = read_stored_jobs(
-                open_store(store, retry=None), limit=None if everything else MAX_RECORDS
-            )
-            if num_older:
-                print_stderr(f"note: --all also lists the store's {num_older:,} older job(s)")
+    with _noting_store_errors():
+        stored, num_older = read_stored_jobs(_open_store(store), limit=None if everything else MAX_RECORDS)
+        if num_older:
+            print_stderr(f"note: --all also lists the store's {num_older:,} older job(s)")
     if failure is not None and not stored:
         raise failure
     if failure is not None:
         print_stderr(f"note: only the store's jobs are listed: {str(failure).splitlines()[0]}")
-    rows = merge_jobs(infos, published, stored)
+
+    rows = merge_jobs(infos, published, stored, shows_control_jobs=everything)
     emit({"jobs": rows}, format_table(COLUMNS, [_format_row(row) for row in rows]), as_json=as_json)
 
 
@@ -71,52 +82,239 @@ def list_(
 def status(id: Id, address: Address = None, store: StoreOption = None, as_json: AsJson = False) -> None:
     """Show a job's progress, or why it is not running: its place in the queue, and its attempts with their causes."""
     from lmray.launcher.listing import merge_jobs
-    from lmray.on_ray.jobs.submission import find
+    from lmray.launcher.state import JobRecord
 
+    job = _find_job(id, address, store, _make_arguments("status", {"--json": as_json}, id))
     row: dict[str, Any]
-    try:
-        run = find(id, address)
-    except (ConfigError, RemoteError):
-        if (record := _find_stored(store, id)) is None:
-            raise
-        row = merge_jobs([], {}, [record])[0] | {"message": ""}
+    if isinstance(job, JobRecord):
+        row = merge_jobs([], {}, [job])[0] | {"message": ""}
     else:
-        info = run.info()
-        record = run.read_record() or _find_stored(store, run.id, since=(info.start_time or 0) / 1000)
-        row = merge_jobs([info], {run.id: record} if record else {}, [])[0] | {"message": info.message or ""}
-    lines = [f"{key:<8} {value}" for key, value in row.items() if value is not None and key != "attempts"]
-    lines += [_format_attempt(number, attempt) for number, attempt in enumerate(row["attempts"], 1)]
-    emit(row, "\n".join(lines), as_json=as_json)
+        info = job.info()
+        record = job.read_record()
+        published = {} if record is None else {job.id: record}
+        stored = _find_stored(store, job.id, since=(info.start_time or 0) / 1000)
+        (row,) = merge_jobs([info], published, [] if stored is None else [stored], shows_control_jobs=True)
+        row["message"] = info.message or ""
+    emit(row, _format_status(row), as_json=as_json)
 
 
 @app.command()
 def logs(
     id: Id,
     address: Address = None,
+    store: StoreOption = None,
     follow: Annotated[bool, typer.Option("--follow", help="Stream new lines until the job ends.")] = False,
 ) -> None:
-    """Print a job's logs."""
-    run = _find_submitted(id, address)
-    if follow:
-        print_logs(run)
+    """Print a job's logs: from the cluster, or else the beginning and the end that the store keeps."""
+    from lmray.launcher.job_files import read_log
+    from lmray.launcher.state import JobRecord
+
+    arguments = _make_arguments("logs", {"--follow": follow}, id)
+    job = _find_job(id, address, store, arguments)
+    if not isinstance(job, JobRecord):
+        info = job.info()
+        text = _fetch_logs(job)
+        if follow and (text or not info.status.is_terminal()):
+            print_logs(job)
+            return
+        if text or not info.status.is_terminal():
+            typer.echo(text, nl=False)
+            return
+
+        # With Redis, Ray's entry outlives the head that had the log.
+        if _needs_cluster_store(address, store):
+            run_on_cluster(arguments, address)
+        stored = _find_stored(store, job.id, since=(info.start_time or 0) / 1000)
+        if stored is None:
+            raise ConfigError(f"job `{job.id}`", "has no log on the cluster, and no record in the store")
+        job = stored
+
+    text = read_log(_open_store(store), job)
+    if text is None:
+        found = "has no log in the store: it has printed nothing yet, or an earlier release ran it"
+        raise ConfigError(f"job `{job.id}`", found, hint=f"`lmray jobs status {job.id}` shows its state")
+    typer.echo(text, nl=False, err=follow)
+    if not job.has_ended:
+        print_stderr(f"note: the job is {job.state} on {job.host}; this is the store's copy of its log so far")
+
+
+@app.command()
+def stop(id: Id, address: Address = None, store: StoreOption = None, as_json: AsJson = False) -> None:
+    """Stop a job gracefully, with a checkpoint, and wait until it ends. A lost job is no longer resumed."""
+    from lmray.launcher.state import JobRecord
+
+    arguments = _make_arguments("stop", {"--json": as_json}, id)
+    job = _find_job(id, address, store, arguments)
+    if isinstance(job, JobRecord):
+        final_status = _stop_stored(job, store)
+    elif job.stop():
+        final_status = job.wait()
     else:
-        typer.echo(run.logs(), nl=False)
+        # Ray lists a lost job as failed, and only the store can keep it from being resumed.
+        final_status = job.wait()
+        if final_status == "failed" and _needs_cluster_store(address, store):
+            run_on_cluster(arguments, address)
+        stored = _find_stored(store, job.id, since=(job.info().start_time or 0) / 1000)
+        if final_status == "failed" and stored is not None:
+            final_status = _stop_stored(stored, store, is_gone=True)
+        else:
+            print_stderr(f"job {job.id} has already ended")
+    emit({"id": job.id, "status": final_status}, final_status, as_json=as_json)
 
 
 @app.command()
-def stop(id: Id, address: Address = None, as_json: AsJson = False) -> None:
-    """Stop a job gracefully, with a checkpoint, and wait until it ends."""
-    run = _find_submitted(id, address)
-    if not run.stop():
-        print_stderr(f"run {run.id} has already ended")
-    final_status = run.wait()
-    emit({"id": run.id, "status": final_status}, final_status, as_json=as_json)
-
-
-@app.command()
-def wait(id: Id, address: Address = None, as_json: AsJson = False) -> None:
+def wait(id: Id, address: Address = None, store: StoreOption = None, as_json: AsJson = False) -> None:
     """Wait until a job ends, print its result and exit with its exit code."""
-    print_result_and_exit(_find_submitted(id, address).result(), as_json=as_json)
+    from lmray.context import Result
+    from lmray.launcher.state import JobRecord, explain
+
+    job = _find_job(id, address, store, _make_arguments("wait", {"--json": as_json}, id))
+    if not isinstance(job, JobRecord):
+        print_result_and_exit(job.result(), as_json=as_json)
+    if not job.has_ended:
+        raise _make_elsewhere_error(job)
+    if job.state in ("failed", "lost"):
+        raise RemoteError(f"job `{job.id}`", explain(job), hint=f"`lmray jobs logs {job.id}` shows its output")
+    print_result_and_exit(Result(**job.outcome) if job.outcome else Result(job.state, run=""), as_json=as_json)
+
+
+@app.command()
+def resume(
+    id: Annotated[str | None, typer.Argument(metavar="ID", help=ID_HELP)] = None,
+    lost: Annotated[bool, typer.Option("--lost", help="All lost jobs, in the order of their queue.")] = False,
+    stopped: Annotated[bool, typer.Option("--stopped", help="Resume ID even if it was stopped on purpose.")] = False,
+    address: Address = None,
+    store: StoreOption = None,
+    as_json: AsJson = False,
+) -> None:
+    """Submit a lost or failed job again, from the store. It resumes from its last checkpoint, an endpoint as it was
+    last updated.
+
+    No job is resumed twice, or while it runs elsewhere; finding that out can take three minutes."""
+    from lmray.on_ray.jobs.resume import resume_job
+
+    if (id is None) != lost or (lost and stopped):
+        allowed = "`lmray jobs resume ID [--stopped]` or `lmray jobs resume --lost`"
+        raise ConfigError("jobs resume", "needs either one job or --lost", allowed=allowed)
+    if _needs_cluster_store(address, store):
+        flags = {"--lost": lost, "--stopped": stopped, "--json": as_json}
+        run_on_cluster(_make_arguments("resume", flags, id), address)
+
+    if id is None:
+        _resume_lost(_open_store(store), address, as_json=as_json)
+        return
+    run = resume_job(id, _open_store(store), address, allows_stopped=stopped)
+    print_submitted(run, address)
+    emit({"id": run.id, "status": run.status()}, run.id, as_json=as_json)
+
+
+def _resume_lost(store: Store, address: str | None, *, as_json: bool) -> None:
+    from lmray.on_ray.jobs.resume import resume_lost_jobs
+
+    resumed = []
+    failed = []
+    for outcome in resume_lost_jobs(store, address):
+        record = outcome.record
+        if outcome.run is not None:
+            resumed.append({"id": outcome.run.id, "kind": record.kind, "name": record.name, "resumes": record.id})
+        else:
+            print_stderr(f"error: {record.id} is not resumed: {outcome.error}")
+            failed.append({"id": record.id, "kind": record.kind, "name": record.name, "error": str(outcome.error)})
+
+    table = format_table(("id", "kind", "name", "resumes"), [list(row.values()) for row in resumed])
+    emit({"resumed": resumed, "failed": failed}, table if resumed else "no job was resumed", as_json=as_json)
+    if failed:
+        raise typer.Exit(1)
+
+
+def _needs_cluster_store(address: str | None, store: str | None) -> bool:
+    """Whether the user names a cluster and no store. By the environment, that is a dashboard and no LMRAY_STORE."""
+    if store is not None or CLIENT.get() is not None:
+        return False
+    if address is not None:
+        return True
+    configured = os.environ.get("RAY_API_SERVER_ADDRESS") or os.environ.get("RAY_ADDRESS", "")
+    return "://" in configured and not os.environ.get("LMRAY_STORE")
+
+
+def _make_arguments(command: str, flags: dict[str, bool], id: str | None = None) -> list[str]:
+    """The command line that does the same on the cluster."""
+    arguments = ["jobs", command, *(flag for flag, is_set in flags.items() if is_set)]
+    if id is not None:
+        arguments += ["--", id]
+    return arguments
+
+
+def _find_job(id: str, address: str | None, store: str | None, arguments: Sequence[str]) -> Run | JobRecord:
+    """The cluster's submission that `id` means, or else the store's record. If that takes the cluster's store, runs
+    `arguments` there and exits."""
+    from lmray.on_ray.jobs.submission import find
+
+    try:
+        run = find(id, address)
+    except (ConfigError, RemoteError) as error:
+        if isinstance(error, ConfigError) and _needs_cluster_store(address, store):
+            run_on_cluster(arguments, address)
+        if (record := _find_stored(store, id)) is None:
+            raise
+        return record
+
+    if run.id == id or not run.id.startswith(id) or (run.info().metadata or {}).get("lmray.name") == id:
+        return run
+
+    # Only a prefix has matched. It may be the id or the name of a job that this cluster has never had.
+    if _needs_cluster_store(address, store):
+        run_on_cluster(arguments, address)
+    try:
+        record = _find_stored(store, id)
+    except ConfigError:  # the store has more jobs with this prefix
+        return run
+    if record is not None and id in (record.id, record.name) and record.id != run.id:
+        return record
+    return run
+
+
+def _fetch_logs(run: Run) -> str:
+    """Empty if the job has ended, and its node is gone."""
+    try:
+        return run.logs()
+    except RemoteError:
+        if not run.info().status.is_terminal():
+            raise
+        return ""
+
+
+def _stop_stored(record: JobRecord, store: str | None, *, is_gone: bool = False) -> str:
+    """Returns the final state of a job that the cluster does not run. `is_gone`: Ray has seen its process end."""
+    from lmray.launcher.resumption import give_up
+
+    if not (record.has_ended or is_gone):
+        raise _make_elsewhere_error(record)
+    if record.resumed_as:
+        hint = f"`lmray jobs stop {record.resumed_as}` stops that"
+        raise ConfigError(f"job `{record.id}`", f"was resumed as {record.resumed_as}", hint=hint)
+    if record.has_ended and record.state != "lost":
+        print_stderr(f"job {record.id} has already ended")
+        return record.state
+    if not give_up(_open_store(store), record):
+        hint = f"`lmray jobs status {record.id}` shows its state"
+        raise ConfigError(f"job `{record.id}`", "has changed meanwhile, and is not stopped", hint=hint)
+    return "stopped"
+
+
+def _make_elsewhere_error(record: JobRecord) -> ConfigError:
+    found = f"is {record.state} on {record.host}, as far as the store knows, and not on a cluster that responds here"
+    if record.origin in ("local", "pipeline", ""):
+        hint = f"`kill {record.pid}` on {record.host} stops it"
+    else:
+        hint = "name its cluster with --address; if that is gone, the job counts as lost within three minutes"
+    return ConfigError(f"job `{record.id}`", found, hint=hint)
+
+
+def _open_store(location: str | None) -> Store:
+    from lmray.storage.store import open_store
+
+    return open_store(location, retry=None)
 
 
 @contextmanager
@@ -130,32 +328,39 @@ def _noting_store_errors() -> Iterator[None]:
 
 def _find_stored(store: str | None, id: str, *, since: float | None = None) -> JobRecord | None:
     from lmray.launcher.listing import find_stored_job
-    from lmray.storage.store import open_store
 
     with _noting_store_errors():
-        return find_stored_job(open_store(store, retry=None), id, since=since)
+        return find_stored_job(_open_store(store), id, since=since)
     return None
-
-
-def _find_submitted(id: str, address: str | None) -> Run:
-    """Raises with the job's process if only the default store knows it."""
-    from lmray.on_ray.jobs.submission import find
-
-    try:
-        return find(id, address)
-    except ConfigError:
-        if (record := _find_stored(None, id)) is None:
-            raise
-        hint = f"`lmray jobs status {record.id}` shows its state"
-        hint += "" if record.has_ended else f"; `kill {record.pid}` on {record.host} stops it"
-        raise ConfigError(f"run `{id}`", "was not submitted to this cluster", hint=hint) from None
 
 
 def _format_row(row: dict[str, Any]) -> list[object]:
     left = "-" if row["left_s"] is None else human_seconds(row["left_s"])
-    phase = f"{row['doing']} {row['step']}/{row['steps'] or '?'}" if row["doing"] else "-"
-    cells = row | {"status": row["state"], "left": left, "doing": row["waits"] or phase}
+    doing = "-"
+    if row["resumed_as"]:
+        doing = f"resumed as {row['resumed_as']}"
+    elif row["waits"]:
+        doing = row["waits"]
+    elif row["doing"]:
+        doing = f"{row['doing']} {row['step']}/{row['steps'] or '?'}"
+    cells = row | {"left": left, "doing": doing}
     return ["-" if cells[key] is None else cells[key] for key in COLUMNS]
+
+
+def _format_status(row: dict[str, Any]) -> str:
+    """Has one word for the state. Ray's status and message would add others, so the message is shown only where
+    nothing else explains a failure."""
+    hidden = {"status", "attempts", "resumed_as"}
+    has_error = row["why"] is not None and not row["why"].endswith("see its result")
+    if row["state"] != "failed" or has_error:
+        hidden.add("message")
+    if row["waits"]:
+        hidden.add("why")
+
+    facts = {"id": row["id"], "state": row["state"]} | row
+    lines = [f"{key:<8} {value}" for key, value in facts.items() if value not in (None, "") and key not in hidden]
+    lines += [_format_attempt(number, attempt) for number, attempt in enumerate(row["attempts"], 1)]
+    return "\n".join(lines)
 
 
 def _format_attempt(number: int, attempt: dict[str, Any]) -> str:

@@ -42,12 +42,14 @@ def run(
     if current is None:
         run_supervised(run_job_file, arguments, _read_job_tree(*arguments[:2]), as_json=as_json)
         return
-    from lmray.launcher.tracker import JobTracker
     from lmray.on_ray.jobs.queue import publish_record, wait_in_queue
+    from lmray.on_ray.jobs.tracking import keep_job_files, raise_if_stopping, track_submission
 
-    with JobTracker(current.id, retries=current.retries) as tracker:
+    with track_submission(current, restart=restart) as tracker:
         publish_record(current, tracker)
+        keep_job_files(tracker, *arguments[:2])
         wait_in_queue(current, *arguments[:2], tracker)
+        raise_if_stopping(tracker)
         exit_info = supervise_command(run_job_file, arguments, tracker, as_json=as_json, is_submitted=True)
         raise_if_died(exit_info, tracker, current)
     _exit_like_driver(exit_info, tracker, as_json=as_json)
@@ -56,10 +58,8 @@ def run(
 def run_job_file(config: str, overrides: Sequence[str], restart: bool, as_json: bool) -> NoReturn:
     """What the driver of `lmray run` does."""
     from lmray.job import load
-    from lmray.launcher.supervised import SupervisedProcess
 
     read_job = partial(load, config, *overrides)
-    restart = restart and not SupervisedProcess.is_restarted()
     with clean_stdout(as_json):
         result = run_to_completion(read_job(), reload_job=read_job, restart=restart)
     print_result_and_exit(result, as_json=as_json)
@@ -108,6 +108,7 @@ def run_supervised(
         work(*arguments)
         return
     with JobTracker() as tracker:
+        tracker.log_messages()
         exit_info = supervise_command(work, arguments, tracker if is_one_job else None, as_json=as_json)
         raise_if_died(exit_info, tracker)
     _exit_like_driver(exit_info, tracker, as_json=as_json)
@@ -176,7 +177,7 @@ def _exit_like_driver(exit_info: ExitInfo, tracker: JobTracker, *, as_json: bool
         "run": exit_info.started.folder if exit_info.started else "",
     }
     if "error" in outcome:
-        raise RemoteError(f"run `{tracker.record.name}`", outcome["error"])
+        raise RemoteError(f"job `{tracker.record.name}`", outcome["error"])
     print_result_and_exit(Result(**outcome), as_json=as_json)
 
 

@@ -24,6 +24,9 @@ def submit(
     retries: Annotated[
         int | None, typer.Option(min=0, help="Maximum restarts after the job's driver dies unexpectedly. Default: 3.")
     ] = None,
+    upload: Annotated[
+        bool, typer.Option("--upload", help="Send the job's local data files and folders along, up to 90 MiB.")
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Submit a job to a cluster through the Ray Jobs API. A job that is already running is not started twice."""
@@ -34,17 +37,25 @@ def submit(
 
     options: dict[str, Any] = {"restart": True} if restart else {}
     options |= {} if retries is None else {"retries": retries}
+    if upload:
+        options["upload"] = True
     if "://" in (job.storage or ""):
         needs = f"the cluster needs credentials for {job.storage} in its own environment"
         print_stderr(f"note: {needs}; none are sent from here")
     run = submit_job(job, address=address, **options)
-    print_stderr(f"run {run.id}: `lmray jobs logs {run.id} --follow` shows it, `lmray jobs stop {run.id}` stops it")
+    print_submitted(run, address)
     if follow:
         print_logs(run)
     if wait or follow:
         print_result_and_exit(run.result(), as_json=as_json)
     else:
         emit({"id": run.id, "status": run.status()}, run.id, as_json=as_json)
+
+
+def print_submitted(run: Run, address: str | None) -> None:
+    option = "" if address is None else f" --address {address}"
+    shows = f"`lmray jobs logs {run.id} --follow{option}` shows it"
+    print_stderr(f"job {run.id}: {shows}, `lmray jobs stop {run.id}{option}` stops it")
 
 
 def print_logs(run: Run) -> None:

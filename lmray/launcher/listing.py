@@ -3,95 +3,134 @@
 from __future__ import annotations
 
 import heapq
-import re
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from operator import itemgetter
-from typing import Any
+from typing import Any, TypeVar
 
 from lmray.errors import ConfigError
-from lmray.launcher.records import list_record_keys, read_records
+from lmray.launcher.records import list_record_keys, mark_lost, read_records, select_record_keys
+from lmray.launcher.resumption import select_lost
 from lmray.launcher.state import JobRecord, explain
-from lmray.metrics.progress_state import ProgressState
-from lmray.runs.listing import RUNS_FOLDER, list_run_names, list_runs
 from lmray.scheduling.queue import parse_request
-from lmray.storage.store import Store, read_all
+from lmray.storage.store import Store
 
+T = TypeVar("T")
 CLOCK_SKEW_S = 60.0
+PAGE_SIZE = 200
+"""How many records a lookup reads at a time."""
+MAX_NAMED = 20
+"""How many ids an error lists."""
 STATUSES = {"waiting": "running", "stopping": "running", "lost": "failed"}
 """A record's state -> Ray's word for it, where that differs."""
 
 
 def read_stored_jobs(store: Store, *, limit: int | None) -> tuple[list[JobRecord], int]:
-    """The latest `limit` records with the unfinished runs that have none, and the number of older records."""
+    """The latest `limit` records, and the number of older ones, which are not read."""
     keys = list_record_keys(store)
     num_older = max(0, len(keys) - limit) if limit else 0
-    records = read_records(store, keys[num_older:])
-    return [*_list_unrecorded_runs(store, {record.name for record in records}), *records], num_older
+    return read_records(store, keys[num_older:]), num_older
 
 
-def _list_unrecorded_runs(store: Store, recorded: set[str]) -> list[JobRecord]:
-    """Stand-ins for what an earlier release left unfinished, under the runs' names. `--restart` archives as NAME.N."""
-    names = list_run_names(store)
-    archived = {name for name in names if (match := re.fullmatch(r"(.+)\.\d+", name)) and match[1] in names}
-    results = {f"{RUNS_FOLDER}/{name}/result.json": name for name in set(names) - recorded - archived}
-    unfinished = [results[key] for key in sorted(results.keys() - read_all(store, results).keys())]
-    if not unfinished:
-        return []
-
-    records = []
-    for run in list_runs(store, unfinished):
-        if run.kind and run.state in ("running", "unfinished"):
-            record = JobRecord(
-                run.name,
-                created_at=run.time,
-                updated_at=run.time,
-                kind=run.kind,
-                name=run.name,
-                state="running" if run.state == "running" else "stopped",
-                progress=None if run.step is None else ProgressState("step", run.step, None),
-                loss=run.loss,
-            )
-            records.append(record)
-    return records
+def list_resumable(store: Store) -> list[JobRecord]:
+    """The jobs that `lmray jobs resume --lost` would bring back, whose records and files must stay. Reads all records.
+    Other records are to be removed oldest first: it is a later record that says that a lost job has been taken over."""
+    return select_lost(read_records(store, list_record_keys(store)))
 
 
 def find_stored_job(store: Store, id: str, *, since: float | None = None) -> JobRecord | None:
-    """The latest record of the job `id`, or of the only one with that prefix. Raises ConfigError for several.
-    `since`: when Ray started it, which rules out a job of this id on an earlier cluster."""
-    records = read_records(store, list_record_keys(store, id))
-    latest = {
-        record.id: record for record in records or _list_unrecorded_runs(store, set()) if record.id.startswith(id)
-    }
+    """The latest record of the job with this id or name, or of the only one whose id has that prefix. Raises
+    ConfigError for several. `since`: when Ray started the job of this id, which rules out an earlier cluster's."""
+    keys = list_record_keys(store)
+    exact_keys = select_record_keys(keys, id, is_exact=True)
+    record = next((one for one in reversed(read_records(store, exact_keys[-PAGE_SIZE:])) if one.id == id), None)
     if since is not None:
-        return latest[id] if id in latest and latest[id].created_at >= since - CLOCK_SKEW_S else None
-    if id not in latest and len(latest) > 1:
-        raise ConfigError(f"run `{id}`", f"matches {len(latest)} runs", allowed=", ".join(latest))
-    return latest.get(id) or next(iter(latest.values()), None)
+        is_current = record is not None and record.created_at >= since - CLOCK_SKEW_S
+        return record if is_current else None
+    if record is not None:
+        return record
+
+    # A name is not part of the key. Most lookups end on the newest page.
+    for end in range(len(keys), 0, -PAGE_SIZE):
+        page = read_records(store, keys[max(0, end - PAGE_SIZE) : end])
+        named = [one for one in page if one.name == id]
+        if named:
+            return choose_by_name(id, {one.id: one for one in named}, [one.id for one in named if not one.has_ended])
+
+    prefixed = read_records(store, select_record_keys(keys, id)[-PAGE_SIZE:])
+    latest = {one.id: one for one in prefixed if one.id.startswith(id)}
+    if len(latest) > 1:
+        raise make_ambiguity_error(id, list(latest))
+    return next(iter(latest.values()), None)
+
+
+def choose_by_name(name: str, jobs: Mapping[str, T], active_ids: Sequence[str]) -> T:
+    """The job that `name` means among `jobs`, which have that name and are in order: the active one, or else the
+    latest. Raises ConfigError if several are active."""
+    if len(active_ids) > 1:
+        hint = "give the id of one"
+        raise ConfigError(
+            f"job `{name}`", f"matches {len(active_ids)} active jobs", allowed=", ".join(active_ids), hint=hint
+        )
+    if active_ids:
+        return jobs[active_ids[0]]
+    return list(jobs.values())[-1]
+
+
+def make_ambiguity_error(prefix: str, ids: Sequence[str]) -> ConfigError:
+    return ConfigError(f"job `{prefix}`", f"matches {len(ids)} jobs", allowed=", ".join(ids[-MAX_NAMED:]))
+
+
+def is_same_job(record: JobRecord, info: Any) -> bool:
+    """Whether Ray's entry `info` is that of `record`. An earlier cluster may have had a job of the same id."""
+    return info.submission_id == record.id and record.created_at >= (info.start_time or 0) / 1000 - CLOCK_SKEW_S
+
+
+def is_control_job(info: Any) -> bool:
+    """Whether Ray's entry is a short job that carries a command, such as `lmray endpoints update`, to the cluster."""
+    kind = (info.metadata or {}).get("lmray.kind", "")
+    return kind == "command" or kind.startswith("endpoints ")
 
 
 def merge_jobs(
-    infos: Sequence[Any], published: Mapping[str, JobRecord], stored: Sequence[JobRecord]
+    infos: Sequence[Any],
+    published: Mapping[str, JobRecord],
+    stored: Sequence[JobRecord],
+    *,
+    shows_control_jobs: bool = False,
 ) -> list[dict[str, Any]]:
     """Rows in the order of their start. `infos`: Ray's `JobDetails`. `published`: their records, from the cluster."""
-    by_id = {info.submission_id: info for info in infos}
-    records = {}
+    by_id = {info.submission_id: info for info in infos if shows_control_jobs or not is_control_job(info)}
+    latest = {record.id: record for record in stored}
+    records = dict(published)
     others = []
-    active_names = {(info.metadata or {}).get("lmray.name") for info in infos if not info.status.is_terminal()}
     for record in stored:
         info = by_id.get(record.id)
-        if info is not None and record.created_at >= (info.start_time or 0) / 1000 - CLOCK_SKEW_S:
-            records[record.id] = record
-        elif record.pid or record.name not in active_names:  # else it stands in for that submission
+        if info is None or not is_same_job(record, info) or record is not latest[record.id]:
             others.append((record.created_at, _make_row(record, None)))
-    records |= published
+        elif record.id not in published or record.resumed_as or record.state == "stopped":
+            records[record.id] = record  # the cluster's copy is fresher, but lacks what was written after the job's end
     rows = [((info.start_time or 0) / 1000, _make_row(records.get(id), info)) for id, info in by_id.items()]
     return [row for _, row in heapq.merge(rows, sorted(others, key=itemgetter(0)), key=itemgetter(0))]
 
 
+def _combine(record: JobRecord, info: Any) -> JobRecord:
+    """The record with the state that Ray's entry implies. Ray knows best whether a submission has ended, and the record
+    knows how."""
+    status = info.status.value.lower()
+    if not info.status.is_terminal():
+        return replace(record, state="running") if record.has_ended else record
+
+    ended = mark_lost(record)
+    if status == "failed" and ended.state in ("lost", "stopped"):  # to Ray, any exit code but 0 is a failure
+        return ended
+    return replace(ended, state=status)
+
+
 def _make_row(record: JobRecord | None, info: Any | None) -> dict[str, Any]:
-    """A job's row in the list, with None where a value is unknown. Ray knows best whether a submission has ended."""
+    """A job's row in the list, with None where a value is unknown. `state` is the word that people read. `status` is
+    Ray's coarser one, which released programs read."""
     if info is None:
         assert record is not None
         status = STATUSES.get(record.state, record.state)
@@ -102,14 +141,16 @@ def _make_row(record: JobRecord | None, info: Any | None) -> dict[str, Any]:
     else:
         status = info.status.value.lower()
         metadata = info.metadata or {}
-        is_current = record is not None and not record.has_ended and not info.status.is_terminal()
-        state = record.state if record is not None and is_current else status
         started = (info.start_time or 0) / 1000
         ended = info.end_time and info.end_time / 1000
-    record = record or JobRecord(info.submission_id, started)  # type: ignore[union-attr]  # one of them is given
+        if record is None:
+            record = JobRecord(info.submission_id, started)
+            state = status
+        else:
+            record = _combine(record, info)
+            state = record.state
     is_active = status in ("pending", "running")
     progress = record.progress
-    was_cut_short = status == "stopped" and record.state == "lost"  # Ray killed it before it recorded its stop
     request = parse_request(record.resources or metadata)
     return {
         "id": record.id,
@@ -122,11 +163,12 @@ def _make_row(record: JobRecord | None, info: Any | None) -> dict[str, Any]:
         "seconds": round((ended or time.time()) - started) if started else 0,
         "state": state,
         "waits": record.wait_reason if state == "waiting" else None,
-        "why": (explain(record) if is_active or (record.has_ended and not was_cut_short) else "") or None,
+        "why": explain(record) or None,
         "doing": progress and progress.what,
         "step": progress and progress.done,
         "steps": progress and progress.total,
         "loss": None if record.loss is None else round(record.loss, 4),
         "left_s": round(progress.left_s, 1) if progress and progress.left_s is not None and is_active else None,
         "attempts": [asdict(attempt) for attempt in record.attempts],
+        "resumed_as": record.resumed_as or None,
     }

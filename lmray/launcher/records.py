@@ -56,14 +56,22 @@ def _build(cls: type[T], tree: Mapping[str, Any]) -> T:
 
 
 def save_record(record: JobRecord, location: str, *, creates_store: bool) -> bool:
-    """One attempt. Without `creates_store`, returns False until a store's folder exists: refused jobs leave none."""
+    """One attempt. Returns False if `open_record_store` opens none."""
+    store = open_record_store(location, creates_store=creates_store)
+    if store is None:
+        return False
+    store.put(get_record_key(record), encode_record(record))
+    return True
+
+
+def open_record_store(location: str, *, creates_store: bool) -> Store | None:
+    """Without `creates_store`, returns None until a store's folder exists: refused jobs leave none."""
     from lmray.storage.store import open_store
 
     store = open_store(location, retry=None)
     if not creates_store and "://" not in store.location and not store.root.is_dir():
-        return False
-    store.put(get_record_key(record), encode_record(record))
-    return True
+        return None
+    return store
 
 
 def get_record_name(record: JobRecord) -> str:
@@ -78,7 +86,13 @@ def get_record_key(record: JobRecord) -> str:
 
 def list_record_keys(store: Store, id_prefix: str = "") -> list[str]:
     """Oldest first."""
-    return [key for key in store.list(FOLDER) if key.partition("-")[2].startswith(_to_key_part(id_prefix))]
+    return select_record_keys(store.list(FOLDER), id_prefix)
+
+
+def select_record_keys(keys: Sequence[str], id_prefix: str, *, is_exact: bool = False) -> list[str]:
+    """Those of `keys` that may be of a job whose id has this prefix, or is exactly that."""
+    start = _to_key_part(id_prefix) + (".json" if is_exact else "")
+    return [key for key in keys if key.partition("-")[2].startswith(start)]
 
 
 def read_records(store: Store, keys: Sequence[str]) -> list[JobRecord]:
@@ -90,12 +104,35 @@ def read_records(store: Store, keys: Sequence[str]) -> list[JobRecord]:
         if (record := decode_record(content)) is None:
             logger.warning(f"{store.location}/{key} is not a job record, and is left out")
         else:
-            records.append(record if _is_alive(record) else transition(record, Ended(is_lost=True), record.updated_at))
+            records.append(record if _is_alive(record) else mark_lost(record))
     return records
 
 
+def mark_lost(record: JobRecord) -> JobRecord:
+    """The record as it stands once its process is known to be gone."""
+    return transition(record, Ended(is_lost=True), record.updated_at)
+
+
+def replace_record(store: Store, record: JobRecord, changed: JobRecord) -> bool:
+    """Writes `changed` in place of `record`, whose process is gone. Returns False if anybody has written it since it
+    was read: that process after all, or another caller."""
+    key = get_record_key(record)
+    content = store.get(key)
+    stored = decode_record(content)
+    if stored is None or (stored.updated_at, stored.resumed_at) != (record.updated_at, record.resumed_at):
+        return False
+    if stored.has_ended and stored.state != record.state:
+        return False
+    return store.compare_and_swap(key, content, encode_record(changed))
+
+
+def is_on_this_machine(record: JobRecord) -> bool:
+    """Whether this process can see if the job's process exists."""
+    return (record.host, record.pid_namespace) == (socket.gethostname(), _get_pid_namespace())
+
+
 def _is_alive(record: JobRecord) -> bool:
-    if (record.host, record.pid_namespace) == (socket.gethostname(), _get_pid_namespace()):
+    if is_on_this_machine(record):
         try:
             os.kill(record.pid, 0)
         except ProcessLookupError:

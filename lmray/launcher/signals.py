@@ -2,13 +2,52 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
 from typing import Any
 
 _signals: list[int] = []
+_is_sigterm_watched = False
+
+
+def enable_stop_signals() -> None:
+    """Lets SIGTERM and SIGINT reach this process, whatever it has inherited."""
+    if not _is_sigterm_watched:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # a local Ray's processes inherit it blocked
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # as in a shell's background job
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def watch_sigterm(on_sigterm: Callable[[int], None]) -> None:
+    """From now on, calls `on_sigterm` in a thread with the process id of each SIGTERM's sender, and then interrupts the
+    main thread as Ctrl-C does. Call it in the main thread, before any other starts: a handler cannot learn the sender,
+    and waiting for a signal works only if all threads block it."""
+    global _is_sigterm_watched
+    _is_sigterm_watched = True
+    enable_stop_signals()
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # Ray blocks it
+    main_thread = threading.get_ident()
+
+    def watch() -> None:
+        while True:
+            on_sigterm(signal.sigwaitinfo({signal.SIGTERM}).si_pid)
+            signal.pthread_kill(main_thread, signal.SIGINT)
+
+    threading.Thread(target=watch, name="lmray-sigterm", daemon=True).start()
+
+
+def find_session_starter() -> int:
+    """The id of the process that started this one's session; 0 if that cannot be told."""
+    try:
+        status = Path(f"/proc/{os.getsid(0)}/stat").read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return 0
+    return int(status.rpartition(")")[2].split()[1])  # after the command's name come the state and the parent
 
 
 def treat_sigterm_as_interrupt() -> AbstractContextManager[None]:

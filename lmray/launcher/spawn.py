@@ -66,6 +66,8 @@ def call_in_named_subprocess(
     `tracker`: the job whose driver the child is."""
 
     def log(line: LogLine) -> None:
+        if tracker is not None:
+            tracker.log.add(line.text)
         replace(line, text="\n".join(f"{name}: {text}" for text in line.text.splitlines() or [""])).log()
 
     return _call_capturing_output(log, Call(function, arguments, environment), tracker)

@@ -15,6 +15,9 @@ from lmray.metrics.progress_state import ProgressState
 
 State = Literal["waiting", "running", "stopping", "succeeded", "failed", "stopped", "lost"]
 FINAL_STATES = ("succeeded", "failed", "stopped", "lost")
+Origin = Literal["", "local", "submission", "pipeline", "managed"]
+"""What started a job, and so who brings it back: its own command (`local`), `lmray jobs resume` (`submission`), its
+`pipeline`, or what has `managed` it, such as the team service or KubeRay. Empty in the record of an earlier release."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +38,8 @@ class DriverAttempt:
 
 @dataclass(frozen=True)
 class JobRecord:
-    """All that is known of a job. Only the process `pid` writes it. Times are seconds since the epoch."""
+    """All that is known of a job. Only the process `pid` writes it, for as long as it lives. Times are seconds since
+    the epoch."""
 
     id: str
     """The job's id, which is that of its Ray submission if it has one."""
@@ -60,6 +64,22 @@ class JobRecord:
     """The last loss that was reported; a later `progress` may have none."""
     outcome: Mapping[str, Any] | None = None
     """The job's result, as `lmray run --json` prints it."""
+    origin: Origin = ""
+    submitted_at: float = 0.0
+    """When Ray took the submission, which decides its place in the queue; 0 if that is unknown."""
+    has_job_file: bool = False
+    """Whether the store has all that is needed to run the job again; see `lmray.launcher.job_files`."""
+    restart: bool = False
+    """Whether the job was started with `--restart`."""
+    has_archived: bool = False
+    """Whether `--restart` has done its work. The run that exists now is this job's own, and is resumed."""
+    is_interrupted: bool = False
+    """Whether the job was told to stop because its machine or cluster shuts down."""
+    resumes: str = ""
+    """`TIME-ID` of the record that this job resumes, if any."""
+    resumed_as: str = ""
+    """The id under which the job is submitted again. Written before that happens, as a claim."""
+    resumed_at: float = 0.0
 
     @property
     def has_ended(self) -> bool:
@@ -113,6 +133,27 @@ class Described:
     resources: Mapping[str, str]
     storage: str
     """The location of the store that keeps the record."""
+
+
+@dataclass(frozen=True)
+class Resolved:
+    """The job file is decoded. The first such event counts, or an endpoint's last update: a restarted driver reports
+    the job that it was started with again."""
+
+    job_files: JobFiles
+    is_update: bool = False
+
+
+@dataclass(frozen=True)
+class JobFileSaved:
+    """The store has the job's files."""
+
+
+@dataclass(frozen=True)
+class Archived:
+    """The driver has archived the earlier run, if there was one; or it has moved that back."""
+
+    is_undone: bool = False
 
 
 @dataclass(frozen=True)
@@ -176,6 +217,11 @@ class StopRequested:
 
 
 @dataclass(frozen=True)
+class Interrupted:
+    """Like `StopRequested`, but nobody wants the job to end: its machine or cluster shuts down. It ends as `lost`."""
+
+
+@dataclass(frozen=True)
 class Ended:
     """The supervisor is done with the job."""
 
@@ -185,6 +231,9 @@ class Ended:
 
 Event = (
     Described
+    | Resolved
+    | JobFileSaved
+    | Archived
     | Waiting
     | Launched
     | Started
@@ -194,6 +243,7 @@ Event = (
     | Returned
     | Exited
     | StopRequested
+    | Interrupted
     | Ended
 )
 
@@ -207,6 +257,10 @@ def transition(record: JobRecord, event: Event, now: float) -> JobRecord:
     match event:
         case Described():
             return replace(record, kind=event.kind, name=event.name, owner=event.owner, resources=event.resources)
+        case JobFileSaved():
+            return replace(record, has_job_file=True)
+        case Archived():
+            return replace(record, has_archived=not event.is_undone)
         case Waiting():
             return _set_wait_reason(record, event.reason)
         case Launched() if record.may_launch and event.attempt == len(record.attempts):
@@ -229,6 +283,8 @@ def transition(record: JobRecord, event: Event, now: float) -> JobRecord:
             return _change_attempt(running, ended_at=now, cause=event.cause)
         case StopRequested():
             return replace(record, state="stopping", wait_reason="")
+        case Interrupted() if record.state != "stopping":  # a stop that was asked for first still holds
+            return replace(record, state="stopping", wait_reason="", is_interrupted=True)
         case Ended():
             state = _choose_final_state(record, is_lost=event.is_lost)
             ended = _change_attempt(record, ended_at=now)
@@ -252,14 +308,17 @@ def _change_attempt(record: JobRecord, **changes: Any) -> JobRecord:
 
 
 def _choose_final_state(record: JobRecord, *, is_lost: bool) -> State:
-    # A result comes first: it holds even if a stop was requested, or the supervisor vanished afterwards.
-    if record.outcome is not None:
-        status = record.outcome["status"]
-        return "succeeded" if status == "already-done" else status
+    status = (record.outcome or {}).get("status")
+    if status in ("succeeded", "already-done"):  # even if a stop was requested, or the supervisor vanished afterwards
+        return "succeeded"
+    if record.is_interrupted:  # an error too is then the shutdown's doing
+        return "lost"
+    if status is not None:
+        return status
+    if record.state == "stopping":  # also if the supervisor has vanished: Ray kills a job that stops too slowly
+        return "stopped"
     if is_lost:
         return "lost"
-    if record.state == "stopping":
-        return "stopped"
 
     last_driver_died = bool(record.attempts and record.attempts[-1].cause)
     return "failed" if last_driver_died else "succeeded"
@@ -273,7 +332,7 @@ def explain(record: JobRecord) -> str:
         error = (record.outcome or {}).get("error")
         parts.append(f"failed: {error or 'see its result'}")
     elif record.state == "lost":
-        parts.append(f"lost its process {record.pid} on {record.host}; the same command resumes it")
+        parts.append(_describe_loss(record))
     elif record.state == "stopping":
         parts.append("is stopping")
     elif record.wait_reason:
@@ -281,7 +340,21 @@ def explain(record: JobRecord) -> str:
 
     if len(record.attempts) > 1:
         parts.append(_describe_restarts(record.attempts))
+    if record.resumed_as:
+        parts.append(f"was resumed as {record.resumed_as}")
     return "; it ".join(parts)
+
+
+def _describe_loss(record: JobRecord) -> str:
+    loss = f"lost its process {record.pid} on {record.host}"
+    if record.is_interrupted:
+        loss = f"was interrupted by a shutdown on {record.host}"
+
+    if record.resumed_as or record.origin in ("pipeline", "managed"):
+        return loss
+    if record.origin == "submission" and record.has_job_file:
+        return f"{loss}; `lmray jobs resume {record.id}` resumes it"
+    return f"{loss}; the same command resumes it"
 
 
 def _describe_restarts(attempts: tuple[DriverAttempt, ...]) -> str:

@@ -15,7 +15,7 @@ import signal
 import threading
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -26,7 +26,7 @@ from lmray.errors import LmrayError
 from lmray.launcher.failures import is_retryable
 from lmray.launcher.state import Event, Started
 from lmray.launcher.supervisor import EXIT_RETRY, ChildOutcome, LogLine, RetryableError
-from lmray.launcher.tracker import reporting_to
+from lmray.launcher.tracker import format_message, observing_messages, reporting_to
 from lmray.logs import ROOT, get_logger
 
 logger = get_logger(__name__)
@@ -47,6 +47,8 @@ class SupervisedProcess:
         self.stop_requested = False
         self.saves_on_stop = False
         """True once there is progress to save: a signal then sets `stop_requested` instead of interrupting."""
+        self.has_archived = False
+        """Whether an earlier driver of this job has archived the earlier run, as `--restart` asks."""
 
         _die_with_parent(parent)
         self._install_signal_handlers()
@@ -100,6 +102,12 @@ class SupervisedProcess:
         with self._lock:
             self._connection.send(message)
 
+    def copy_message(self, line: logging.LogRecord) -> bool:
+        """Sends the parent a message that this process prints, for the job's stored log."""
+        with suppress(OSError):
+            self.send(LogLine(format_message(line), is_printed=True))
+        return True
+
     @contextmanager
     def restart_on_error(self, started: Started) -> Iterator[None]:
         """Has the supervisor restart this process if it dies in the block, or the block raises a retryable error."""
@@ -138,10 +146,14 @@ def main(link: Connection, parent: str, attempt: str, scratch: str, is_driver: s
     )
 
     try:
-        function, arguments = link.recv()  # unpickling imports their modules
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # a submission's supervisor has it blocked
+        function, arguments, child.has_archived = link.recv()  # unpickling imports their modules
         child.finish_imports()
-        reporting = reporting_to(child.send) if is_driver == "True" else nullcontext()
-        with reporting:
+        with ExitStack() as stack:
+            if is_driver == "True":
+                stack.enter_context(reporting_to(child.send))
+                if forwards_logs != "True":
+                    stack.enter_context(observing_messages(child.copy_message))
             outcome = ChildOutcome(function(*arguments))
     except KeyboardInterrupt:
         outcome = ChildOutcome(error=KeyboardInterrupt())

@@ -67,6 +67,8 @@ class LogLine:
     text: str
     level: int = logging.INFO
     logger_name: str = __name__
+    is_printed: bool = False
+    """Whether the child has printed it itself, so that it is only for the job's stored log."""
 
     def log(self) -> None:
         get_logger(self.logger_name).log(self.level, self.text.rstrip("\n"))
@@ -180,7 +182,7 @@ def supervise(
                 with child_end:  # closes the parent's copy, or the pipe would stay open after the child's exit
                     child = _spawn(call, child_end, attempt=attempt, scratch=scratch, is_driver=is_driver)
                 on_start(child)
-                _send_call(connection, call)
+                _send_call(connection, call, has_archived=tracker.record.has_archived)
 
                 has_missed_signal = bool(signals)  # it may have come before there was a child to receive it
                 forwards_first = has_missed_signal or not call.is_signaled_directly
@@ -197,11 +199,11 @@ def _spawn(call: Call, link: Connection, *, attempt: int, scratch: str, is_drive
     return subprocess.Popen(command, env=variables, pass_fds=[link.fileno()], stdout=call.output, stderr=call.output)
 
 
-def _send_call(connection: Connection, call: Call) -> None:
+def _send_call(connection: Connection, call: Call, *, has_archived: bool) -> None:
     """Sends a new child the two messages that it waits for: the import path, then the function with its arguments."""
     with suppress(OSError):  # the child has already exited, which the monitor finds out
         connection.send(sys.path)
-        connection.send((call.function, call.arguments))
+        connection.send((call.function, call.arguments, has_archived))
 
 
 class _Monitor:
@@ -262,7 +264,9 @@ class _Monitor:
         except (EOFError, OSError):
             return False
 
-        if isinstance(message, LogLine):
+        if isinstance(message, LogLine) and message.is_printed:
+            self._tracker.log.add(message.text)
+        elif isinstance(message, LogLine):
             self._log(message)
         elif isinstance(message, ChildOutcome):
             self._exit_info.outcome = message

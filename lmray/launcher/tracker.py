@@ -1,7 +1,9 @@
-"""Keeps the record of a job: applies its events, and writes it from threads, so that no outage holds up the job."""
+"""Keeps the record of a job: applies its events, and writes it, the job's files and its log from threads, so that no
+outage holds up the job."""
 
 from __future__ import annotations
 
+import logging
 import secrets
 import threading
 import time
@@ -9,23 +11,42 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.errors import LmrayError
 from lmray.launcher.failures import describe_failure
-from lmray.launcher.records import HEARTBEAT_S, make_record, save_record
-from lmray.launcher.state import Described, Ended, Event, JobRecord, Returned, StopRequested, transition
-from lmray.logs import get_logger
+from lmray.launcher.job_files import save_job_files, save_log
+from lmray.launcher.job_log import JobLog, find_log_file, read_log_file, redact
+from lmray.launcher.records import HEARTBEAT_S, make_record, open_record_store, save_record
+from lmray.launcher.state import (
+    Described,
+    Ended,
+    Event,
+    JobFiles,
+    JobFileSaved,
+    JobRecord,
+    Origin,
+    Resolved,
+    Returned,
+    StopRequested,
+    transition,
+)
+from lmray.logs import ROOT, get_logger
 from lmray.metrics.polling import polling
-from lmray.metrics.progress_state import PROGRESS_LISTENER
+from lmray.metrics.progress_state import PROGRESS_LISTENER, ProgressState
 from lmray.storage.retry import StoreUnavailableError
+
+if TYPE_CHECKING:
+    from lmray.job import Job
+    from lmray.storage.store import Store
 
 POLL_S = 0.25
 RETRY_S = 2.0
 STORE_INTERVAL_S = 10.0
-"""Interval at which mere progress is written to the store. Any other change is written at once."""
+"""Interval at which the log and mere progress are written to the store. Any other change is written at once."""
 FINAL_WRITE_S = 30.0
 """How long a job that has ended waits for a bucket to take its last record."""
+FAILURES_BEFORE_WARNING = 6
 logger = get_logger(__name__)
 Reporter = Callable[[Event], None]
 _REPORTER = ContextVar[Reporter | None]("lmray_job_reporter", default=None)
@@ -33,20 +54,37 @@ _REPORTER = ContextVar[Reporter | None]("lmray_job_reporter", default=None)
 
 class JobTracker:
     """The record of one job. Within its `with` block it is written to the store that `Described` names; the block's end
-    ends the job. `submission_id`, `retries`: those of a Ray submission. Thread-safe."""
+    ends the job. `submission_id`, `retries`: those of a Ray submission. The `origin` is by default `local`, and
+    `managed` for a submission. Thread-safe."""
 
-    def __init__(self, submission_id: str | None = None, *, retries: int = 0):
-        self.record = make_record(submission_id or f"run-{secrets.token_hex(4)}", retries=retries)
+    def __init__(self, submission_id: str | None = None, *, retries: int = 0, origin: Origin = ""):
         self._is_submitted = submission_id is not None
+        if not origin:
+            origin = "managed" if self._is_submitted else "local"
+        record = make_record(submission_id or f"run-{secrets.token_hex(4)}", retries=retries)
+        self.record = replace(record, origin=origin)
+        self.log_file = find_log_file(submission_id) if submission_id else None
+        """Ray's log of the submission, which has all output."""
+        self.log = JobLog()
+        """The log of a job without such a file."""
+        self.job_files: JobFiles | None = None
         self._storage = ""
+        self._logs_progress = False
         self._lock = threading.RLock()
         self._writers = ExitStack()
+        self._files_writer = ExitStack()
 
     def apply(self, event: Event) -> None:
         with self._lock:
             self.record = transition(self.record, event, time.time())
             if isinstance(event, Described):
                 self._storage = self._storage or event.storage
+            elif isinstance(event, Resolved) and self.job_files is None:
+                self.job_files = event.job_files
+            elif isinstance(event, Resolved) and event.is_update and self.job_files is not None:
+                self.job_files = replace(event.job_files, runtime_env=self.job_files.runtime_env)
+            elif isinstance(event, ProgressState) and self._logs_progress:
+                self.log.add_progress(event)
 
     __call__ = apply
 
@@ -61,18 +99,101 @@ class JobTracker:
         """Like `follow`, until the job has ended."""
         self._writers.enter_context(self.follow(write, interval_s=interval_s))
 
+    def log_messages(self) -> None:
+        """Adds this process's messages and the job's progress to the log, until the job has ended."""
+
+        def add(line: logging.LogRecord) -> bool:
+            if _REPORTER.get() in (None, self):  # else it is from a thread that runs another job
+                self.log.add(format_message(line))
+            return True
+
+        self._logs_progress = True
+        self._writers.enter_context(observing_messages(add))
+
+    def read_log(self) -> str:
+        """The log so far, without secrets."""
+        text = self.log.read() if self.log_file is None else read_log_file(self.log_file)
+        # The command prints its error or its result only after the job has ended.
+        outcome = self.record.outcome or {}
+        if "error" in outcome and outcome["error"] not in text:
+            text += f"error: {outcome['error']}\n"
+        elif outcome and "error" not in outcome and self.log_file is None:
+            text += f"{outcome['status']}\n"
+        return redact(text)
+
+    def open_store(self) -> Store | None:
+        """The job's store; None while that is unknown, or must not be created."""
+        if not self._storage:
+            return None
+        return open_record_store(self._storage, creates_store=self._is_submitted)
+
     def __enter__(self) -> JobTracker:
         self.copy_to(self._save, interval_s=STORE_INTERVAL_S)
+        # A thread of its own: large inputs must not hold up the record's heartbeat.
+        files = _FilesWriter(self)
+        self._files_writer.enter_context(
+            polling(files.poll, interval_s=POLL_S, name="lmray-job-files", wait_s=FINAL_WRITE_S)
+        )
+        self._files_writer.callback(files.hurry)
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if error is not None:
             report_error(error, self.apply)
+        self._files_writer.close()  # first, so that whoever sees the job ended finds its whole log
         self.apply(Ended())
         self._writers.close()
 
     def _save(self, record: JobRecord) -> bool:
         return bool(self._storage) and save_record(record, self._storage, creates_store=self._is_submitted)
+
+
+class _FilesWriter:
+    """Writes a job's files when they are new, and its log every STORE_INTERVAL_S. A write that fails is tried again."""
+
+    def __init__(self, tracker: JobTracker):
+        self._tracker = tracker
+        self._saved_files: JobFiles | None = None
+        self._saved_log = ""
+        self._due = 0.0
+        self._is_ending = False
+        self._num_failures = 0
+
+    def hurry(self) -> None:
+        """Makes the next poll write all that is new."""
+        self._is_ending = True
+
+    def poll(self) -> None:
+        has_new_files = self._tracker.job_files is not self._saved_files and not self._num_failures
+        if not (has_new_files or self._is_ending or time.monotonic() >= self._due):
+            return
+
+        try:
+            store = self._tracker.open_store()
+            if store is None:
+                return
+            self._save_log(store)
+            self._save_files(store)
+        except Exception as error:  # as for the record, the job itself decides whether it can go on
+            self._num_failures += 1
+            if self._num_failures == FAILURES_BEFORE_WARNING:
+                logger.warning(f"the job's files and log cannot be stored, so it may not be resumable: {error}")
+        else:
+            self._num_failures = 0
+        self._due = time.monotonic() + STORE_INTERVAL_S
+
+    def _save_log(self, store: Store) -> None:
+        text = self._tracker.read_log()
+        if text != self._saved_log:
+            save_log(store, self._tracker.record, text)
+            self._saved_log = text
+
+    def _save_files(self, store: Store) -> None:
+        job_files = self._tracker.job_files
+        if job_files is not None and job_files is not self._saved_files:
+            save_job_files(store, self._tracker.record, job_files)
+            self._saved_files = job_files
+            self._tracker.apply(JobFileSaved())
 
 
 class _Writer:
@@ -142,6 +263,7 @@ def track_unless_supervised() -> Iterator[Reporter]:
         yield reporter
         return
     with JobTracker() as tracker, reporting_to(tracker):
+        tracker.log_messages()
         yield tracker
 
 
@@ -161,6 +283,40 @@ def describe_job(kind: str, name: str, request: Any, storage: str | None) -> Des
     from lmray.config.places import store_place
 
     return Described(kind, name, get_default_actor(), request.to_metadata(), storage or store_place())
+
+
+def report_job(job: Job, report: Reporter, *, is_update: bool = False) -> None:
+    """Tells the job's record what `job` is, and has it kept beside the record. `is_update`: `job` is what an endpoint
+    has been updated to, and replaces the one that it was started with."""
+    from lmray.launcher.input_files import collect_job_files
+
+    report(describe_job(job.kind, job.name, job.request_resources(), job.storage))
+    try:
+        job_files = collect_job_files(job)
+    except (LmrayError, OSError, ValueError) as error:  # no reason not to run it
+        logger.warning(f"the job's files cannot be stored, so `lmray jobs resume` will not have them: {error}")
+    else:
+        report(Resolved(job_files, is_update))
+
+
+@contextmanager
+def observing_messages(observe: Callable[[logging.LogRecord], bool]) -> Iterator[None]:
+    """Calls `observe`, which returns True, with each message of this process within the block."""
+    # A filter, since a further handler would count as the program's own, and silence the default one.
+    handlers = logging.getLogger(ROOT).handlers[:1]
+    for handler in handlers:
+        handler.addFilter(observe)
+    try:
+        yield
+    finally:
+        for handler in handlers:
+            handler.removeFilter(observe)
+
+
+def format_message(line: logging.LogRecord) -> str:
+    """The message as the command line prints it."""
+    prefix = "warning: " if line.levelno == logging.WARNING else ""
+    return prefix + logging.Formatter().format(line)
 
 
 def report_error(error: BaseException, report: Reporter) -> None:

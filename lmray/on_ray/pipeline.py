@@ -63,7 +63,8 @@ def _run_step(
         if record.progress is not None:
             report(replace(record.progress, what=f"{name}: {record.progress.what}"))
 
-    with JobTracker() as tracker, machine.assign_gpus(job) if machine else nullcontext({}) as variables:
+    gpus = machine.assign_gpus(job) if machine else nullcontext({})
+    with JobTracker(origin="pipeline") as tracker, gpus as variables:
         tracker.copy_to(pass_on, interval_s=1.0)
         return call_in_named_subprocess(name, partial(run, restart=restart), job, tracker=tracker, **variables)
 

@@ -12,9 +12,9 @@ from lmray.data.parallel import use_pool
 from lmray.job import Job
 from lmray.launcher.failures import unwrap_errors
 from lmray.launcher.signals import treat_sigterm_as_interrupt
-from lmray.launcher.state import Returned
+from lmray.launcher.state import Archived, Returned
 from lmray.launcher.supervised import SupervisedProcess
-from lmray.launcher.tracker import describe_job, track_unless_supervised
+from lmray.launcher.tracker import Reporter, report_job, track_unless_supervised
 from lmray.logs import get_logger
 from lmray.runner.kinds import JOB_KINDS, Launcher, open_data_pool
 from lmray.runner.select import load_launcher
@@ -43,14 +43,14 @@ def run(
 
     # `report` passes events to whoever keeps the job's record: the supervisor, or else this process.
     with track_unless_supervised() as report, unwrap_errors(), treat_sigterm_as_interrupt():
-        report(describe_job(job.kind, job.name, job.request_resources(), job.storage))
+        report_job(job, report)
 
         if job.kind == "serve":
             launch = load_launcher(job)
             reload_job = reload_job or again or (lambda: job)
             result = launch(job, reload_job=reload_job)
         else:
-            with _prepare_launch(job, restart=restart or anew) as launch:
+            with _prepare_launch(job, report, restart=restart or anew) as launch:
                 result = launch(job, progress=progress)
 
         report(Returned(result.to_json()))
@@ -72,19 +72,24 @@ def _warn_of_idle_gpus(job: Job) -> None:
 
 
 @contextmanager
-def _prepare_launch(job: Job, *, restart: bool) -> Iterator[Launcher]:
+def _prepare_launch(job: Job, report: Reporter, *, restart: bool) -> Iterator[Launcher]:
     """Yields the launcher, the function that runs `job` here or on Ray. With `restart`, archives the earlier run."""
     kind = JOB_KINDS[job.kind]
+    process = SupervisedProcess.current
+    if process is not None and process.has_archived:  # this driver replaces one that died, and resumes its run
+        restart = False
     earlier_outputs = kind.list_outputs(job) if restart else ()
 
     # The job runs inside this block: if it fails before it has written anything, the earlier run is moved back.
-    with archive_runs(earlier_outputs) as archived:
+    with archive_runs(earlier_outputs, on_undone=lambda: report(Archived(is_undone=True))) as archived:
+        if restart:
+            report(Archived())
         for folder, archive in archived.items():
             logger.info(f"archived {folder} as {archive.name}")
 
         launch = load_launcher(job)  # imports the launcher's module, and with it torch or Ray
-        if SupervisedProcess.current is not None:
-            SupervisedProcess.current.finish_imports()
+        if process is not None:
+            process.finish_imports()
         if kind.runs_jobs:
             # A pipeline runs its steps through `run`, which it cannot import: this package is a layer above it.
             launch = partial(launch, run=run)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
@@ -13,9 +13,12 @@ RESTART_HINT = "`--restart` archives the earlier run and starts from scratch; or
 
 
 @contextmanager
-def archive_runs(runs: Sequence[Path | RunStorage]) -> Iterator[dict[Path, Path]]:
+def archive_runs(
+    runs: Sequence[Path | RunStorage], *, on_undone: Callable[[], None] = lambda: None
+) -> Iterator[dict[Path, Path]]:
     """Renames each existing run to `NAME.1`, or the first free number, and yields `{old folder: new folder}`. Moves it
-    back if the block fails before recreating it. Raises CapacityError if a run is in use."""
+    back if the block fails before recreating it, and calls `on_undone` if all are moved back. Raises CapacityError if a
+    run is in use."""
     moved: list[tuple[RunStorage, RunStorage]] = []
     storages = [FolderRunStorage(run) if isinstance(run, Path) else run for run in runs]
     try:
@@ -25,9 +28,11 @@ def archive_runs(runs: Sequence[Path | RunStorage]) -> Iterator[dict[Path, Path]
                     moved.append((storage, _archive(storage)))
         yield {storage.folder: archived.folder for storage, archived in moved}
     except BaseException:
-        for storage, archived in moved:
-            if not storage.exists():
-                archived.rename(storage.folder.name)
+        untouched = [(storage, archived) for storage, archived in moved if not storage.exists()]
+        for storage, archived in untouched:
+            archived.rename(storage.folder.name)
+        if moved and len(untouched) == len(moved):
+            on_undone()
         raise
 
 

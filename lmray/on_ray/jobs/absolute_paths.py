@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -12,10 +13,13 @@ from lmray.job import Job
 HINT = "the job runs elsewhere: give the absolute path of a place that every node sees, or a source like `pypi:PACKAGE`"
 
 
-def make_paths_absolute(job: Job, *, folder: Path) -> Any:
-    """`job` with relative paths resolved against `folder`. Raises ConfigError for one that does not exist."""
+def make_paths_absolute(job: Job, *, folder: Path, keep: Collection[str] = ()) -> Any:
+    """`job` with relative paths resolved against `folder`, but for the dotted keys in `keep`. Raises ConfigError for
+    one that does not exist."""
     changes = {}
     for key, text, annotation in list_paths(job):
+        if key in keep:
+            continue
         if text.startswith("~"):
             changes[key] = str(Path(text).expanduser())
         elif is_relative(text) and (annotation.is_output or exists_in(folder, text)):

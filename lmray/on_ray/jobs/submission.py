@@ -1,6 +1,6 @@
 """Submits jobs through the Ray Jobs API, and follows, awaits and stops them.
 
-A run's id derives from the job's name and content: submitting a pending or running job returns the existing run, and a
+A job's id derives from its name and content: submitting a pending or running job returns the existing submission, and a
 finished one is resubmitted under the next number and resumes from its last checkpoint.
 """
 
@@ -11,7 +11,7 @@ import json
 import re
 import tempfile
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -19,7 +19,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import yaml
 from ray.job_submission import JobDetails, JobSubmissionClient, JobType
 
 import lmray
@@ -28,11 +27,15 @@ from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, did_you_mean
 from lmray.job import Job, ServeJob
+from lmray.launcher.input_files import format_job
+from lmray.launcher.job_files import JOB_FILE
+from lmray.launcher.listing import MAX_NAMED, choose_by_name, is_control_job, make_ambiguity_error
 from lmray.launcher.state import JobRecord
 from lmray.logs import get_logger
 from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, NODES_PATH, fetch_record, is_autoscaled, parse_nodes
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, query_jobs, start_job
+from lmray.on_ray.jobs.data_upload import copy_uploads, plan_upload
 from lmray.on_ray.jobs.queue import DEFAULT_RETRIES, RETRIES_KEY, check_fits
 from lmray.on_ray.serve_state import SERVE_PATH, check_address, list_drivers, make_running_error
 from lmray.on_ray.uploads import make_job_environment
@@ -47,6 +50,8 @@ POLL_S = 1.0
 ENDED = ("succeeded", "failed", "stopped")
 MAX_MISSED_POLLS = 10
 MAX_CONCURRENT_REQUESTS = 8
+MAX_UNNAMED = 20
+"""How many of the latest plain submissions a lookup by name asks for theirs."""
 logger = get_logger(__name__)
 VERSIONS_PATH = "/api/v0/cluster_metadata"
 STATUS_PATH = "/api/cluster_status"
@@ -64,7 +69,7 @@ class Run:
 
     def info(self) -> JobDetails:
         """The cluster's record: status, message, metadata, times. Raises RemoteError."""
-        with convert_api_errors(f"run `{self.id}`"):
+        with convert_api_errors(f"job `{self.id}`"):
             return self.client.get_job_info(self.id)
 
     def status(self) -> str:
@@ -77,7 +82,7 @@ class Run:
 
     def logs(self) -> str:
         """Its stdout and stderr so far."""
-        with convert_api_errors(f"run `{self.id}`"):
+        with convert_api_errors(f"job `{self.id}`"):
             return self.client.get_job_logs(self.id)
 
     def follow(self) -> Iterator[str]:
@@ -86,7 +91,7 @@ class Run:
         chunks = self.client.tail_job_logs(self.id)
         try:
             while True:
-                with convert_api_errors(f"run `{self.id}`"):
+                with convert_api_errors(f"job `{self.id}`"):
                     try:
                         chunk = loop.run_until_complete(anext(chunks))
                     except StopAsyncIteration:
@@ -123,26 +128,37 @@ class Run:
         details = printed.get("details", {})  # of an evaluation or a pipeline
         found = printed.get("error") or "; ".join(details.get("worse") or details.get("failed") or ())
         found = found or f"{status} without a result: {(self.info().message or 'no message').strip()[-2000:]}"
-        raise RemoteError(f"run `{self.id}`", str(found), hint=f"`lmray jobs logs {self.id}` shows its output")
+        raise RemoteError(f"job `{self.id}`", str(found), hint=f"`lmray jobs logs {self.id}` shows its output")
 
     def stop(self) -> bool:
         """Asks it to save and exit (SIGTERM; killed after `STOP_WAIT_S`). Returns at once whether it was running."""
-        with convert_api_errors(f"run `{self.id}`"):
+        with convert_api_errors(f"job `{self.id}`"):
             return self.client.stop_job(self.id)
 
 
 def submit(
-    job: Job, *, address: str | None = None, restart: bool = False, retries: int = DEFAULT_RETRIES, anew: bool = False
+    job: Job,
+    *,
+    address: str | None = None,
+    restart: bool = False,
+    retries: int = DEFAULT_RETRIES,
+    upload: bool = False,
+    anew: bool = False,
 ) -> Run:
-    """Queues `job` on the cluster at `address`, or returns its active run. `restart` (formerly `anew`): archive an
-    earlier run of this name and start from scratch. `retries`: restarts of a driver that dies, as when killed.
+    """Queues `job` on the cluster at `address`, or returns its active submission. `restart` (formerly `anew`): archive
+    an earlier run of this name and start from scratch. `retries`: restarts of a driver that dies, as when killed.
+    `upload`: send the job's local data files along, up to 90 MiB.
 
-    Uploads the resolved job, its plug-ins and lmray, never data or environment variables. Raises RemoteError for an
+    Uploads the resolved job, its plug-ins and lmray, never models or environment variables. Raises RemoteError for an
     unreachable or outdated cluster, CapacityError if the job can never fit, ConfigError for a missing relative path."""
-    job = make_paths_absolute(job, folder=Path.cwd())
+    uploads = {}
+    if upload:
+        job, uploads = plan_upload(job)
+    else:
+        job = make_paths_absolute(job, folder=Path.cwd())
     client = connect(address)
     stem = submission_stem(job)
-    earlier = _index_by_number(client, stem)
+    earlier = index_by_number(_list_submissions(client), stem)
     last = max(earlier, default=0)
     if last and not earlier[last].status.is_terminal():
         return Run(str(earlier[last].submission_id), client)
@@ -153,8 +169,8 @@ def submit(
     command = f"{ENTRYPOINT} --restart" if restart or anew else ENTRYPOINT
     metadata = _make_metadata(job, retries)
     with tempfile.TemporaryDirectory() as folder:
-        text = yaml.safe_dump(dump(job), allow_unicode=True, sort_keys=False)
-        (Path(folder) / "job.yaml").write_text(text, encoding="utf-8")
+        (Path(folder) / JOB_FILE).write_text(format_job(job), encoding="utf-8")
+        copy_uploads(uploads, Path(folder))
         variables = JOB_VARIABLES | {ACTOR_VARIABLE: get_default_actor()}
         environment = {
             "working_dir": folder,
@@ -165,8 +181,8 @@ def submit(
             with convert_api_errors(client.get_address()):
                 start_job(client, entrypoint=command, submission_id=run_id, runtime_env=environment, metadata=metadata)
         except RemoteError:
-            if last + 1 not in _index_by_number(client, stem):
-                raise  # else the same job was submitted concurrently, and that run is this one
+            if last + 1 not in index_by_number(_list_submissions(client), stem):
+                raise  # else the same job was submitted concurrently, and that submission is this one
     return Run(run_id, client)
 
 
@@ -192,15 +208,40 @@ def _fetch_record(client: JobSubmissionClient, job: JobDetails) -> JobRecord | N
 
 
 def find(id: str, address: str | None = None) -> Run:
-    """The run `id`, or the only one with that prefix. Raises ConfigError listing the known runs."""
+    """The job with this id; else the active or the latest one of this name; else the only one whose id has this prefix.
+    Raises ConfigError listing the known jobs."""
     client = connect(address)
-    ids = [str(info.submission_id) for info in _list_submissions(client)]
-    matches = [id] if id in ids else [candidate for candidate in ids if candidate.startswith(id)]
-    if len(matches) != 1:
-        found = f"matches {len(matches)} runs" if matches else f"is not known to {client.get_address()}"
-        allowed = ", ".join(matches or ids) or "none yet"
-        raise ConfigError(f"run `{id}`", found, allowed=allowed, hint=did_you_mean(id, ids))
+    infos = {str(info.submission_id): info for info in _list_submissions(client)}
+    if id in infos:
+        return Run(id, client)
+
+    names = _fetch_names(client, [info for info in infos.values() if not is_control_job(info)])
+    named = {job_id: Run(job_id, client) for job_id, name in names.items() if name == id}
+    if named:
+        return choose_by_name(id, named, [job_id for job_id in named if not infos[job_id].status.is_terminal()])
+
+    matches = [job_id for job_id in infos if job_id.startswith(id)]
+    if len(matches) > 1:
+        raise make_ambiguity_error(id, matches)
+    if not matches:
+        allowed = ", ".join(list(names)[-MAX_NAMED:]) or "none yet"
+        hint = did_you_mean(id, [*names, *filter(None, names.values())])
+        raise ConfigError(f"job `{id}`", f"is not known to {client.get_address()}", allowed=allowed, hint=hint)
     return Run(matches[0], client)
+
+
+def _fetch_names(client: JobSubmissionClient, infos: Sequence[JobDetails]) -> dict[str, str]:
+    """Id -> name of the jobs, in order; empty if it is unknown. Only its record has that of a plain submission."""
+    names = {str(info.submission_id): (info.metadata or {}).get("lmray.name", "") for info in infos}
+    unnamed = [
+        info for info in infos if not names[str(info.submission_id)] and LMRAY_ENTRYPOINT.search(info.entrypoint)
+    ]
+    active = [info for info in unnamed[:-MAX_UNNAMED] if not info.status.is_terminal()]
+    with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as pool:
+        for record in pool.map(partial(_fetch_record, client), active + unnamed[-MAX_UNNAMED:]):
+            if record is not None:
+                names[record.id] = record.name
+    return names
 
 
 def submission_stem(job: Job) -> str:
@@ -230,9 +271,10 @@ def _list_submissions(client: JobSubmissionClient) -> list[JobDetails]:
     return sorted(submissions, key=lambda info: (info.start_time or 0, str(info.submission_id)))
 
 
-def _index_by_number(client: JobSubmissionClient, stem: str) -> dict[int, JobDetails]:
+def index_by_number(infos: Iterable[JobDetails], stem: str) -> dict[int, JobDetails]:
+    """The submissions `STEM`, `STEM-2` and so on, by their number."""
     pattern = re.compile(re.escape(stem) + r"(?:-(\d+))?")
-    matches = ((pattern.fullmatch(str(info.submission_id)), info) for info in _list_submissions(client))
+    matches = ((pattern.fullmatch(str(info.submission_id)), info) for info in infos)
     return {int(match[1] or 1): info for match, info in matches if match}
 
 

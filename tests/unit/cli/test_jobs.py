@@ -8,14 +8,19 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+import typer
 from ray.job_submission import JobStatus
 
+import lmray.cli.jobs
 import lmray.on_ray.jobs.submission
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError
+from lmray.launcher.job_files import save_log
+from lmray.launcher.listing import list_resumable
 from lmray.launcher.records import make_record, save_record
 from lmray.launcher.state import DriverAttempt, JobRecord
 from lmray.metrics.progress_state import ProgressState
+from lmray.storage.file_store import FileStore
 
 
 def record(id="run-1", status="RUNNING", **fields):
@@ -72,7 +77,7 @@ def cluster(monkeypatch, tmp_path):
     def find(id, address=None):
         found.addresses.append(address)
         if not found.run.id.startswith(id):
-            raise ConfigError(f"run `{id}`", "is not known")
+            raise ConfigError(f"job `{id}`", "is not known")
         return found.run
 
     listed = [record(), record("other", "SUCCEEDED", metadata=None, start_time=None, end_time=None)]
@@ -118,14 +123,14 @@ def test_submit_follow_streams_logs_to_stderr(cli, cluster, train_file):
 
 
 def test_wait_reports_remote_failure(cli, cluster):
-    cluster.run = FakeRun(outcome=RemoteError("run `run-1`", "data.jsonl:3: bad row"))
+    cluster.run = FakeRun(outcome=RemoteError("job `run-1`", "data.jsonl:3: bad row"))
     result = cli("jobs", "wait", "run")
-    assert result.code == 1 and result.err == "error: run `run-1`: data.jsonl:3: bad row\n"
+    assert result.code == 1 and result.err == "error: job `run-1`: data.jsonl:3: bad row\n"
 
 
 def test_list_shows_every_run(cli, cluster):
     lines = cli("jobs", "list").out.splitlines()
-    assert lines[0].split() == ["id", "status", "kind", "name", "started", "seconds", "loss", "left", "doing"]
+    assert lines[0].split() == ["id", "state", "kind", "name", "started", "seconds", "loss", "left", "doing"]
     assert "関数" in lines[1] and lines[1].split()[-4:] == ["65", "-", "-", "-"]
     assert lines[2].split() == ["other", "succeeded", "-", "-", "-", "0", "-", "-", "-"]
     assert [row["id"] for row in json.loads(cli("jobs", "list", "--json").out)["jobs"]] == ["run-1", "other"]
@@ -167,7 +172,8 @@ def test_status_logs_stop(cli, cluster):
     assert json.loads(cli("jobs", "status", "run", "--json").out)["status"] == "running"
     assert "waits" not in cli("jobs", "status", "run").out
     cluster.statuses = {"run-1": JobRecord("run-1", 0.0, state="waiting", wait_reason="waits for 2 GPUs; next in line")}
-    assert "state    waiting\nwaits    waits for 2 GPUs; next in line" in cli("jobs", "status", "run").out
+    shown = cli("jobs", "status", "run").out
+    assert "state    waiting\n" in shown and shown.count("waits for 2 GPUs") == 1 and "running" not in shown
     assert cli("jobs", "logs", "run").out == "line 1\nline 2\n"
     assert cli("jobs", "logs", "run", "--follow").err == "line 1\nline 2\n"
     assert cli("jobs", "stop", "run").out == "stopped\n" and cluster.run.stopped
@@ -177,7 +183,7 @@ def test_status_logs_stop(cli, cluster):
 
 def test_unknown_run_is_rejected(cli, cluster):
     result = cli("jobs", "status", "nope")
-    assert result.code == 2 and "run `nope`: is not known" in result.err
+    assert result.code == 2 and "job `nope`: is not known" in result.err
 
 
 @pytest.fixture
@@ -194,6 +200,7 @@ def store(monkeypatch, tmp_path):
     def add(id, **fields):
         record = replace(make_record(id), **{"updated_at": time.time(), "kind": "train", "name": id, **fields})
         save_record(record, str(tmp_path / "store"), creates_store=True)
+        return record
 
     return add
 
@@ -205,9 +212,6 @@ def test_jobs_are_listed_from_the_store_alone(cli, store, tmp_path):
     store("silent", host="other", updated_at=time.time() - 1000)
     store("killed", pid=2**22 + 1)
     (tmp_path / "store" / "jobs" / "0-broken.json").write_text("{")
-    for name in ("earlier", "earlier.1"):  # an earlier release's run, and an archived one
-        (tmp_path / "store" / "runs" / name).mkdir(parents=True)
-        (tmp_path / "store" / "runs" / name / "job.yaml").write_text("kind: train")
     result = cli("jobs", "list", "--json")
     states = {row["id"]: row["state"] for row in json.loads(result.out)["jobs"]}
     assert states == {
@@ -215,7 +219,6 @@ def test_jobs_are_listed_from_the_store_alone(cli, store, tmp_path):
         "queued": "waiting",
         "silent": "lost",
         "killed": "lost",
-        "earlier": "stopped",
     }
     assert result.code == 0 and "no Jobs API responds" in result.err and "0-broken.json" in result.err
 
@@ -227,7 +230,7 @@ def test_status_explains_the_attempts(cli, store):
     assert "why      was restarted from step 40 after attempt 1 ended by SIGKILL" in out
     assert out.endswith("attempt  1: ended by SIGKILL\nattempt  2, from step 40: is running\n")
     store("tuned-2")
-    assert "matches 2 runs" in cli("jobs", "status", "tuned").err
+    assert "matches 2 jobs" in cli("jobs", "status", "tuned").err
 
 
 def test_record_of_an_earlier_cluster_is_another_job(cli, cluster, tmp_path):
@@ -235,5 +238,68 @@ def test_record_of_an_earlier_cluster_is_another_job(cli, cluster, tmp_path):
     save_record(old, str(tmp_path / "store"), creates_store=True)
     rows = json.loads(cli("jobs", "list", "--json").out)["jobs"]
     assert [row["status"] for row in rows if row["id"] == "run-1"] == ["failed", "running"]
-    assert len(json.loads(cli("jobs", "list", "--json", "--address", "http://there").out)["jobs"]) == 2
     assert json.loads(cli("jobs", "status", "run-1", "--json").out)["why"] is None
+
+
+LOST = {"state": "lost", "origin": "submission", "has_job_file": True}
+
+
+def test_logs_come_from_the_store_without_a_cluster(cli, store, tmp_path):
+    save_log(FileStore(tmp_path / "store"), store("a-1", name="tuned", **LOST), "first\n")
+    save_log(FileStore(tmp_path / "store"), store("b-1", name="tuned", **LOST), "second\n")
+    assert cli("jobs", "logs", "a-1").out == "first\n"
+    assert cli("jobs", "logs", "tuned").out == "second\n", "a name means the latest job"
+    store("old", state="succeeded")
+    assert "has no log" in cli("jobs", "logs", "old").err
+
+
+def test_a_lost_job_has_one_word_and_a_hint(cli, store):
+    store("gone", **LOST)
+    shown = cli("jobs", "status", "gone").out
+    assert "state    lost" in shown and "failed" not in shown and "`lmray jobs resume gone`" in shown
+    assert json.loads(cli("jobs", "status", "gone", "--json").out)["status"] == "failed"
+
+
+def test_stopping_a_lost_job_keeps_it_from_being_resumed(cli, store, tmp_path):
+    store("gone", **LOST)
+    store("elsewhere", host="other", origin="submission")
+    assert len(list_resumable(FileStore(tmp_path / "store"))) == 1
+    assert cli("jobs", "stop", "gone").out == "stopped\n"
+    assert list_resumable(FileStore(tmp_path / "store")) == []
+    assert cli("jobs", "stop", "elsewhere").code == 2
+
+
+def test_a_name_in_the_store_beats_a_prefix_on_the_cluster(cli, cluster, tmp_path):
+    lost = replace(make_record("abc"), name="run", **LOST)
+    save_record(lost, str(tmp_path / "store"), creates_store=True)
+    assert json.loads(cli("jobs", "stop", "run", "--json").out) == {"id": "abc", "status": "stopped"}
+    assert not cluster.run.stopped
+
+
+@pytest.mark.parametrize(
+    ("words", "sent"),
+    [
+        (["list", "--json"], ["list", "--json"]),
+        (["logs", "gone"], ["logs", "--", "gone"]),
+        (["status", "gone"], ["status", "--", "gone"]),
+        (["resume", "--lost"], ["resume", "--lost"]),
+        (["resume", "gone", "--stopped"], ["resume", "--stopped", "--", "gone"]),
+        (["logs", "run-1"], None),
+        (["list", "--store", "/nowhere"], None),
+    ],
+)
+def test_an_address_alone_means_the_clusters_store(cli, cluster, monkeypatch, words, sent):
+    calls = []
+
+    def run_on_cluster(arguments, address):
+        calls.append((arguments, address))
+        raise typer.Exit
+
+    monkeypatch.setattr(lmray.cli.jobs, "run_on_cluster", run_on_cluster)
+    assert cli("jobs", *words, "--address", "http://there").code == 0
+    assert calls == ([] if sent is None else [(["jobs", *sent], "http://there")])
+
+
+@pytest.mark.parametrize("words", [[], ["a", "--lost"], ["--lost", "--stopped"]])
+def test_resume_takes_one_job_or_all_lost(cli, store, words):
+    assert cli("jobs", "resume", *words).code == 2

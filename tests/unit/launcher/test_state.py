@@ -12,6 +12,7 @@ from lmray.launcher.state import (
     Described,
     Ended,
     Exited,
+    Interrupted,
     JobRecord,
     Launched,
     Resumed,
@@ -36,7 +37,7 @@ EVENTS = st.one_of(
     st.builds(Exited, NUMBERS, st.sampled_from(["", DIED])),
     st.sampled_from([Saved(), Resumed(7), Started("n", "f", RETRIES), ProgressState("step", 1, 2, loss=1.0)]),
     st.sampled_from([Waiting("waits"), Waiting(""), Described("train", "n", "me", {}, "s")]),
-    st.sampled_from([StopRequested(), Ended(), Ended(is_lost=True), Returned(SUCCESS), *[Saved()] * 4]),
+    st.sampled_from([StopRequested(), Interrupted(), Ended(), Ended(is_lost=True), Returned(SUCCESS), *[Saved()] * 4]),
 )
 
 
@@ -65,7 +66,7 @@ def test_a_job_runs_once_at_a_time_ends_once_and_keeps_its_result(events):
         if len(record.attempts) > count:
             assert not (was_stopped or has_returned) and num_deaths <= RETRIES
             assert count == 0 or before.attempts[-1].cause, "only a driver that died is followed by another"
-        was_stopped |= isinstance(event, StopRequested)
+        was_stopped |= isinstance(event, StopRequested | Interrupted)
         has_returned |= isinstance(event, Returned)
         num_deaths = 0 if isinstance(event, Saved) and before.has_driver else num_deaths
         num_deaths += before.has_driver and not record.has_driver
@@ -92,3 +93,19 @@ def test_explanations():
     assert explain(waiting) == "waits for 2 GPUs; it was restarted after attempt 1 ended by SIGKILL"
     assert apply(StopRequested(), Ended(), record=waiting).state == "stopped"
     assert explain(apply(Returned({"status": "failed", "error": "bad row"}), Ended())) == "failed: bad row"
+
+
+def test_only_a_stop_that_was_asked_for_ends_as_stopped():
+    stopped = Returned({"status": "stopped", "run": ""})
+    failed = Returned({"status": "failed", "run": "", "error": "the cluster is gone"})
+    endings = [
+        ("stopped", StopRequested(), stopped, Ended()),
+        ("stopped", StopRequested(), Ended(is_lost=True)),  # Ray killed it while it saved
+        ("stopped", StopRequested(), Interrupted(), stopped, Ended()),
+        ("lost", Interrupted(), StopRequested(), stopped, Ended()),
+        ("lost", Interrupted(), Ended(is_lost=True)),
+        ("lost", failed, Interrupted(), Ended()),
+        ("succeeded", Interrupted(), Returned(SUCCESS), Ended()),
+    ]
+    for state, *events in endings:
+        assert apply(Launched(0), *events).state == state, events

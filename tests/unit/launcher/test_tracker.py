@@ -8,9 +8,11 @@ import pytest
 
 from lmray.errors import DataError
 from lmray.launcher import tracker as module
+from lmray.launcher.job_files import read_log, restore_job_files
 from lmray.launcher.listing import read_stored_jobs
-from lmray.launcher.state import Returned, Waiting
-from lmray.launcher.tracker import JobTracker, describe_job
+from lmray.launcher.state import JobFiles, Resolved, Returned, Waiting
+from lmray.launcher.tracker import JobTracker, describe_job, track_unless_supervised
+from lmray.logs import get_logger
 from lmray.scheduling.queue import ResourceRequest
 from lmray.storage.file_store import FileStore
 from lmray.storage.store import open_store
@@ -84,3 +86,30 @@ def test_job_that_ends_in_an_outage_waits_for_its_bucket(bucket, bucket_server, 
         bucket_server.down = 503
         tracker.apply(DONE)
     assert read_states(bucket) == ["succeeded"]
+
+
+def test_a_local_job_keeps_its_messages_and_its_error_without_secrets(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("HF_TOKEN", "hunter2-hunter2")
+    with pytest.raises(DataError), track_unless_supervised() as report:
+        report(describe(tmp_path))
+        get_logger("lmray.example").warning("refused %s", "hunter2-hunter2")
+        raise DataError("rows.jsonl:3", "bad row")
+    get_logger("lmray.example").warning("later")
+
+    store = FileStore(tmp_path)
+    (record,), _ = read_stored_jobs(store, limit=None)
+    assert read_log(store, record) == "warning: refused [redacted]\nerror: rows.jsonl:3: bad row\n"
+    assert "warning: refused" in capsys.readouterr().err, "it is still printed"
+
+
+def test_an_endpoint_is_kept_as_last_updated(tmp_path):
+    with JobTracker("submitted") as tracker:
+        tracker.apply(describe(tmp_path))
+        tracker.apply(Resolved(JobFiles("first", runtime_env={"pip": ["own"]})))
+        tracker.apply(Resolved(JobFiles("updated"), is_update=True))
+        tracker.apply(Resolved(JobFiles("first")))  # from a restarted driver
+
+    store = FileStore(tmp_path)
+    (record,), _ = read_stored_jobs(store, limit=None)
+    restored = restore_job_files(store, record, tmp_path / "next")
+    assert record.has_job_file and (restored.text, restored.runtime_env) == ("updated", {"pip": ["own"]})

@@ -1,0 +1,131 @@
+"""A job's log as the store keeps it: its beginning and its end, without secrets."""
+
+from __future__ import annotations
+
+import os
+import re
+import threading
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from lmray.metrics.progress_state import ProgressState
+
+HEAD_BYTES = 64 * 2**10
+"""What is kept of a long log's beginning, which has the plan."""
+TAIL_BYTES = 448 * 2**10
+GAP = b"[... lines are left out here ...]\n"
+PROGRESS_INTERVAL_S = 10.0
+REDACTED = "[redacted]"
+MIN_SECRET_CHARS = 8
+"""A shorter value, such as `1` or `token`, is a setting."""
+MAX_SECRET_FILE_BYTES = 4096
+SECRET_VARIABLE = re.compile(r"(^|_)(API)?(KEY|TOKEN|SECRET|PASSWORD|PASSWD|CREDENTIALS?|PAT)($|_)", re.IGNORECASE)
+SECRET_PATTERNS = (
+    re.compile(r"(://[^\s/:@]{0,200}:)[^\s/@]+(?=@)"),  # the password of a URL
+    re.compile(r"([?&][\w-]{0,40}(?:token|key|signature|sig|secret|password|credential)=)[^\s&\"']+", re.IGNORECASE),
+    re.compile(r"(\bBearer\s+)[\w.~+/=-]{8,}"),
+    re.compile(r"\b()(?:hf_[A-Za-z0-9]{30,}|lmray_[0-9a-f]{32,}|sk-[\w-]{20,})"),
+)
+"""Each matches a secret, behind a first group that stays."""
+
+
+class JobLog:
+    """The lines of a job that has no log file. Its memory is bounded. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._head = bytearray()
+        self._tail = bytearray()
+        self._has_gap = False
+        self._lock = threading.Lock()
+        self._started = time.monotonic()
+        self._progress_due = 0.0
+        self._last_progress: tuple[str, int] | None = None
+
+    def add(self, text: str) -> None:
+        line = text.rstrip("\n").encode(errors="replace") + b"\n"
+        with self._lock:
+            if not self._tail and len(self._head) + len(line) <= HEAD_BYTES:
+                self._head += line
+                return
+            self._tail += line
+            if len(self._tail) > TAIL_BYTES:
+                del self._tail[:-TAIL_BYTES]
+                self._has_gap = True
+
+    def add_progress(self, state: ProgressState) -> None:
+        """Adds a line every PROGRESS_INTERVAL_S, and one when a task is complete."""
+        now = time.monotonic()
+        is_due = now >= self._progress_due or state.done == state.total
+        if is_due and (state.what, state.done) != self._last_progress:
+            self._progress_due = now + PROGRESS_INTERVAL_S
+            self._last_progress = (state.what, state.done)
+            self.add(state.format_line(now - self._started))
+
+    def read(self) -> str:
+        with self._lock:
+            if self._has_gap:
+                return _join_ends(bytes(self._head), bytes(self._tail))
+            return (self._head + self._tail).decode(errors="replace")
+
+
+def find_log_file(submission_id: str) -> Path | None:
+    """The file into which Ray writes the output of this submission."""
+    # It is stderr of this process or, if that is redirected, of the session's leader.
+    for pid in (os.getpid(), os.getsid(0)):
+        with suppress(OSError):
+            path = Path(f"/proc/{pid}/fd/2").readlink()
+            if path.name.endswith(f"-{submission_id}.log"):
+                return path
+    return None
+
+
+def read_log_file(path: Path) -> str:
+    """The beginning and the end of the file, however long it is."""
+    with open(path, "rb") as file:
+        size = os.fstat(file.fileno()).st_size
+        if size <= HEAD_BYTES + TAIL_BYTES:
+            return file.read(size).decode(errors="replace")
+        head = file.read(HEAD_BYTES)
+        file.seek(size - TAIL_BYTES)
+        return _join_ends(head, file.read(TAIL_BYTES))
+
+
+def _join_ends(head: bytes, tail: bytes) -> str:
+    """Keeps whole lines only: a secret that is cut would not be recognized."""
+    whole_head = head[: head.rfind(b"\n") + 1]
+    whole_tail = tail.partition(b"\n")[2]
+    return (whole_head + GAP + whole_tail).decode(errors="replace")
+
+
+def redact(text: str, variables: Mapping[str, str] = os.environ) -> str:
+    """`text` without the secrets among the environment's `variables`, and without what looks like a credential."""
+    for secret in sorted(_list_secrets(variables), key=len, reverse=True):
+        text = text.replace(secret, REDACTED)
+    for pattern in SECRET_PATTERNS:
+        text = pattern.sub(rf"\1{REDACTED}", text)
+    return text
+
+
+def is_secret_variable(name: str, value: str) -> bool:
+    """Whether an environment variable holds a secret. One that names a secret's file does not."""
+    is_named_so = SECRET_VARIABLE.search(name) is not None and not _names_file(name)
+    return is_named_so or redact(value, {}) != value
+
+
+def _names_file(name: str) -> bool:
+    return name.endswith(("_PATH", "_FILE"))
+
+
+def _list_secrets(variables: Mapping[str, str]) -> list[str]:
+    secrets = []
+    for name, value in list(variables.items()):
+        if SECRET_VARIABLE.search(name) is None:
+            continue
+        if not _names_file(name):
+            secrets.append(value)
+        elif os.path.isfile(value):
+            with suppress(OSError), open(value, "rb") as file:
+                secrets.append(file.read(MAX_SECRET_FILE_BYTES).decode(errors="replace").strip())
+    return [secret for secret in secrets if len(secret) >= MIN_SECRET_CHARS]

@@ -1,0 +1,95 @@
+"""Which jobs may be resumed, and in which order. Decides from records and from Ray's entries; starts nothing."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from lmray.launcher.records import get_record_name, list_record_keys, mark_lost, read_records, replace_record
+from lmray.launcher.state import JobRecord
+from lmray.storage.store import Store
+
+SUBMITTED_ID = re.compile(r"(?P<stem>.*-[0-9a-f]{10})(-(?P<number>\d+))?")
+"""The id that `lmray submit` gives a job."""
+NUMBERED_ID = re.compile(r"(?P<stem>.*)-(?P<number>\d+)")
+
+
+def get_work(kind: str, name: str) -> tuple[bool, str]:
+    """What two jobs share if one continues the other: their run, or their endpoint, which may have a run's name."""
+    return kind == "serve", name
+
+
+def find_successor(record: JobRecord, others: Iterable[JobRecord]) -> JobRecord | None:
+    """The job that has taken over the work of `record`: one that resumed it, or one of its name that was started after
+    it had ended, or is active. A job of its name that waited behind it is none."""
+    name = get_record_name(record)
+    work = get_work(record.kind, record.name)
+    for other in others:
+        if get_work(other.kind, other.name) != work or get_record_name(other) == name:
+            continue
+        if other.state == "lost" and other.origin == "submission" and not other.has_job_file:
+            continue  # lost within its first seconds, so `record` is all that is left of the job
+        if other.resumes == name:
+            return other
+        if not other.resumes and (other.created_at > record.updated_at or not other.has_ended):
+            return other
+    return None
+
+
+def select_lost(records: Sequence[JobRecord]) -> list[JobRecord]:
+    """The jobs that `lmray jobs resume --lost` brings back, in order. `records`: all of a store."""
+    by_name = defaultdict(list)
+    for record in records:
+        by_name[record.name].append(record)
+
+    lost = [one for one in records if one.state == "lost" and one.origin == "submission" and one.has_job_file]
+    orphans = [record for record in lost if find_successor(record, by_name[record.name]) is None]
+    return sorted(orphans, key=_get_queue_position)
+
+
+def _get_queue_position(record: JobRecord) -> tuple[bool, float]:
+    """The jobs that had left the queue come first: they may have passed earlier ones."""
+    was_waiting = not record.attempts
+    return was_waiting, record.submitted_at or record.created_at
+
+
+def explain_refusal(record: JobRecord) -> tuple[str, str] | None:
+    """Why the job cannot be resumed whatever other jobs there are, and a hint; None if it can."""
+    if record.origin == "pipeline":
+        pipeline = record.name.rpartition(".")[0]
+        return "is a step of a pipeline", f"`lmray jobs resume {pipeline}` resumes the pipeline, and with it the step"
+    if record.origin == "managed":
+        return "is managed by the fine-tuning API or by KubeRay", "whichever started it submits it again by itself"
+    if not record.has_ended:
+        return f"is {record.state} on {record.host}", f"`lmray jobs status {record.id}` shows its progress"
+    if record.state == "succeeded":
+        return "has succeeded", "`lmray submit CONFIG --restart` runs it again from scratch"
+    if not record.has_job_file:
+        return "has no job file in the store", "submit its job file again; it resumes from its last checkpoint"
+    return None
+
+
+def split_id(record: JobRecord) -> tuple[str, int]:
+    """The stem and the number of the job's id. Its successor has the next number, as after `lmray submit`, which
+    therefore finds it running."""
+    match = SUBMITTED_ID.fullmatch(record.id)
+    if match is None and record.resumes:
+        match = NUMBERED_ID.fullmatch(record.id)
+    if match is None:
+        return record.id, 1
+    return match["stem"], int(match["number"] or 1)
+
+
+def give_up(store: Store, record: JobRecord) -> bool:
+    """Records a lost job as stopped, so that `--lost` leaves it alone. Returns False if its record has changed."""
+    return replace_record(store, record, replace(mark_lost(record), state="stopped", is_interrupted=False))
+
+
+def give_up_endpoint(store: Store, name: str) -> None:
+    """Records that the endpoint `name`, which has no driver, is stopped on purpose."""
+    for record in read_records(store, list_record_keys(store)):
+        is_open = record.state == "lost" or not record.has_ended
+        if is_open and get_work(record.kind, record.name) == get_work("serve", name):
+            give_up(store, record)

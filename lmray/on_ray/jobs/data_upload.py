@@ -1,0 +1,93 @@
+"""`lmray submit --upload`: sends a job's local data along, in the submission's working directory."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from lmray.config.paths import entry_file, list_paths
+from lmray.errors import ConfigError
+from lmray.job import Job
+from lmray.launcher.input_files import is_local_path, is_secret_field, list_source_files
+from lmray.logs import get_logger
+from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
+from lmray.storage.files import sha256_file, sha256_json
+from lmray.units import human_bytes
+
+MAX_UPLOAD_BYTES = 90 * 2**20
+"""Ray's dashboard takes 100 MiB in a request, and does not compress."""
+ZIP_ENTRY_BYTES = 256
+"""What a file's name and headers add to that request, roughly."""
+FOLDER = "uploads"
+MACHINE_FIELDS = ("programs",)
+"""Fields that name something of the node that the job runs on."""
+logger = get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class _Source:
+    """The value of one field, split into a folder and the rest, and the files that it names below that folder."""
+
+    folder: Path
+    rest: str
+    files: list[Path]
+
+
+def plan_upload(job: Job) -> tuple[Any, dict[str, Path]]:
+    """`job` with its local data named by paths in the working directory, and the file for each such path. The paths
+    hold a digest of the content, so that the same job with other data is another job. Models and files with secrets
+    stay where they are, under absolute paths. Raises ConfigError above MAX_UPLOAD_BYTES, and for a missing file."""
+    sources = {}
+    for key, text, annotation in list_paths(job):
+        if not is_local_path(text):
+            continue
+        is_data = not (annotation.is_output or annotation.or_name or is_secret_field(key))
+        if is_data and key.rpartition(".")[2] not in MACHINE_FIELDS and (source := _find_source(text)).files:
+            sources[key] = source
+        elif annotation.is_output or Path(text).expanduser().exists():
+            logger.info(f"note: {key} is not uploaded; the cluster needs {Path(text).expanduser().absolute()}")
+    _check_size(job, sources)
+
+    changes = {}
+    uploads = {}
+    for key, source in sources.items():
+        files = {file.relative_to(source.folder).as_posix(): file for file in source.files}
+        digest = sha256_json({place: sha256_file(file) for place, file in files.items()})
+        folder = f"{FOLDER}/{digest[:16]}"
+        changes[key] = f"{folder}/{source.rest}"
+        uploads |= {f"{folder}/{place}": file for place, file in files.items()}
+    moved = job.changed(changes) if changes else job
+    return make_paths_absolute(moved, folder=Path.cwd(), keep=changes), uploads
+
+
+def _find_source(text: str) -> _Source:
+    path_text = entry_file(text) or text
+    path = Path(os.path.abspath(Path(path_text).expanduser()))
+    folder = path.parent
+    while not folder.is_dir():  # a pattern starts in the folder before its wildcards
+        folder = folder.parent
+
+    entry_name = text.removeprefix(path_text)
+    files = [Path(os.path.abspath(file)) for file in list_source_files(f"{path}{entry_name}", folder)]
+    inside = [file for file in files if file.is_relative_to(folder)]
+    return _Source(folder, path.relative_to(folder).as_posix() + entry_name, inside)
+
+
+def _check_size(job: Job, sources: dict[str, _Source]) -> None:
+    files = {file for source in sources.values() for file in source.files}
+    num_bytes = sum(file.stat().st_size + ZIP_ENTRY_BYTES for file in files)
+    if num_bytes > MAX_UPLOAD_BYTES:
+        largest = max(sources, key=lambda key: sum(file.stat().st_size for file in sources[key].files))
+        found = f"--upload would send {human_bytes(num_bytes)} in {len(files):,} file(s), most of it for {largest}"
+        hint = "compress the data (`.gz`, `.zst`, `.parquet`), or put it on a shared folder or in a bucket"
+        hint += " and submit without --upload"
+        raise ConfigError(f"job `{job.name}`", found, allowed=f"at most {human_bytes(MAX_UPLOAD_BYTES)}", hint=hint)
+
+
+def copy_uploads(uploads: dict[str, Path], working_dir: Path) -> None:
+    for place, file in uploads.items():
+        (working_dir / place).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(file, working_dir / place)

@@ -1,0 +1,296 @@
+"""Submits jobs again from what the store keeps of them; each resumes from its last checkpoint.
+
+Three things keep a job from being resumed twice. Its record is claimed by a compare-and-swap before anything is
+submitted. The new submission's id follows from the old one, and Ray takes an id once. And from the moment that the new
+job has a record, that names the old one.
+"""
+
+from __future__ import annotations
+
+import shlex
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import lmray
+from lmray.audit.log import ACTOR_VARIABLE
+from lmray.errors import ConfigError, LmrayError, RemoteError
+from lmray.launcher.job_files import JOB_FILE, restore_job_files
+from lmray.launcher.listing import find_stored_job, is_control_job, is_same_job
+from lmray.launcher.records import (
+    HEARTBEAT_S,
+    LOST_AFTER_S,
+    get_record_key,
+    get_record_name,
+    is_on_this_machine,
+    list_record_keys,
+    mark_lost,
+    read_records,
+    replace_record,
+)
+from lmray.launcher.resumption import explain_refusal, find_successor, get_work, select_lost, split_id
+from lmray.launcher.state import JobFiles, JobRecord
+from lmray.logs import get_logger
+from lmray.on_ray.environment import make_package_environment
+from lmray.on_ray.jobs.client import connect, convert_api_errors, start_job
+from lmray.on_ray.jobs.queue import RETRIES_KEY
+from lmray.on_ray.jobs.submission import ENTRYPOINT, JOB_VARIABLES, Run, index_by_number, list_jobs
+from lmray.on_ray.jobs.tracking import RESUMES_KEY
+from lmray.storage.store import Store
+
+POLL_S = 5.0
+MAX_CONFLICTS = 5
+logger = get_logger(__name__)
+
+
+class NotResumableError(ConfigError):
+    """A job is not resumed because it needs no resuming, or is not this command's to resume."""
+
+
+@dataclass(frozen=True)
+class Resumption:
+    """What became of a lost job: the submission that resumes it, or the error."""
+
+    record: JobRecord
+    run: Run | None = None
+    error: LmrayError | None = None
+
+
+def resume_job(id: str, store: Store, address: str | None = None, *, allows_stopped: bool = True) -> Run:
+    """Submits the job with this id or name again, or returns the active submission that already resumes it. Blocks for
+    up to LOST_AFTER_S if the job may still run elsewhere. Raises ConfigError if it cannot be resumed, RemoteError for
+    an unreachable cluster, and ArtifactError if its files are damaged."""
+    record = find_stored_job(store, id)
+    if record is None:
+        hint = "`lmray jobs list --all` shows its jobs; `--store` names another"
+        raise ConfigError(f"job `{id}`", f"is not in the store {store.location}", hint=hint)
+
+    view = _View(store, address, name=record.name)
+    view.await_verdicts(only=get_record_key(record))
+    return _resume(view, get_record_key(record), allows_stopped=allows_stopped)
+
+
+def resume_lost_jobs(store: Store, address: str | None = None) -> Iterator[Resumption]:
+    """Submits every lost job of `store` again, in the order of the queue. Blocks for up to LOST_AFTER_S if some may
+    still run elsewhere. One job's failure does not hold up the others. Raises RemoteError without a cluster."""
+    view = _View(store, address)
+    view.await_verdicts()
+    for record in select_lost(view.list_records()):
+        try:
+            run = _resume(view, get_record_key(record), allows_stopped=False)
+        except NotResumableError as reason:
+            logger.info(f"note: {str(reason).splitlines()[0]}")
+        except LmrayError as error:
+            yield Resumption(record, error=error)
+        else:
+            yield Resumption(record, run)
+
+
+class _View:
+    """The jobs of a store, corrected by what the cluster knows. With a `name`, only those of that name."""
+
+    def __init__(self, store: Store, address: str | None, *, name: str | None = None):
+        self.store = store
+        self.address = address
+        self.infos: list[Any] = []
+        """Ray's entries."""
+        self.stored: dict[str, JobRecord] = {}
+        """The records as they were read, by key."""
+        self._name = name
+        self._settled: set[str] = set()
+        """The keys that need not be read again."""
+        self._silent: dict[str, float] = {}
+        """Key -> `updated_at` of a record that this process has seen unchanged for LOST_AFTER_S."""
+        self.refresh()
+
+    def refresh(self) -> None:
+        # The cluster first: a submission that it lists as ended has written its last record by then.
+        self.infos = list_jobs(self.address)
+        keys = [key for key in list_record_keys(self.store) if key not in self._settled]
+        self._settled.update(keys)
+        for record in read_records(self.store, keys):
+            key = get_record_key(record)
+            if self._name in (None, record.name):
+                self.stored[key] = record
+                # Only the job that was asked for by name is claimed if it has ended otherwise.
+                if self._name is not None or record.state == "lost" or not record.has_ended:
+                    self._settled.discard(key)
+
+    def list_records(self) -> list[JobRecord]:
+        return [self.get_record(key) for key in self.stored]
+
+    def get_record(self, key: str) -> JobRecord:
+        record = self.stored[key]
+        if record.has_ended and record.state != "lost":
+            return record
+
+        info = self._find_info(record)
+        if info is None:
+            is_silent = self._silent.get(key) == record.updated_at
+            return mark_lost(record) if is_silent else record
+
+        status = info.status.value.lower()
+        if status in ("stopped", "succeeded"):  # and it could not write that
+            return replace(mark_lost(record), state=status)
+        if status == "failed":
+            return mark_lost(record)
+        return replace(record, state="running") if record.has_ended else record
+
+    def _find_info(self, record: JobRecord) -> Any | None:
+        return next((info for info in self.infos if is_same_job(record, info)), None)
+
+    def await_verdicts(self, *, only: str | None = None) -> None:
+        """Blocks until each unfinished submission has shown a sign of life, or is lost. Right after a head's restart,
+        the records of its jobs look like those of jobs on another cluster."""
+        doubted = {key: record.updated_at for key, record in self.stored.items() if only in (None, key)}
+        deadline = time.monotonic() + LOST_AFTER_S
+        has_told = False
+        while True:
+            doubted = {key: seen_at for key, seen_at in doubted.items() if self._is_in_doubt(key, seen_at)}
+            if not doubted:
+                return
+            if time.monotonic() >= deadline:  # its machine's clock was ahead of this one's
+                self._silent |= doubted
+                return
+
+            if not has_told:
+                limits = f"a running job does within {HEARTBEAT_S:.0f} s, and is lost after {LOST_AFTER_S:.0f} s"
+                logger.info(f"waiting for {len(doubted)} job(s) to write their records: {limits}")
+                has_told = True
+            time.sleep(POLL_S)
+            self.refresh()
+
+    def _is_in_doubt(self, key: str, seen_at: float) -> bool:
+        record = self.get_record(key)
+        if record.has_ended or record.origin != "submission" or record.updated_at != seen_at:
+            return False
+        # Neither is enough alone: a process id is used again after a reboot, and with Redis, Ray's entries survive.
+        is_seen_running = is_on_this_machine(record) and not self.stored[key].has_ended
+        return not (is_seen_running and self._find_info(record) is not None)
+
+
+def _resume(view: _View, key: str, *, allows_stopped: bool) -> Run:
+    client = connect(view.address)
+    num_conflicts = 0
+    while num_conflicts < MAX_CONFLICTS:
+        record = view.get_record(key)
+        own = [info for info in view.infos if (info.metadata or {}).get(RESUMES_KEY) == get_record_name(record)]
+        for info in own:
+            if not info.status.is_terminal():
+                return Run(info.submission_id, client)
+        _check_resumable(view, record, own, allows_stopped=allows_stopped)
+
+        # Another resume has claimed it, and may be submitting it right now: here, or to another cluster.
+        has_failed_here = any(info.submission_id == record.resumed_as for info in own)
+        is_claimed = abs(time.time() - record.resumed_at) < LOST_AFTER_S and not has_failed_here
+        if is_claimed:
+            logger.info(f"{record.id}: waiting for another command that is resuming it")
+            time.sleep(POLL_S)
+        elif (run := _claim_and_submit(view, record, client)) is not None:
+            return run
+        else:
+            num_conflicts += 1
+        view.refresh()
+
+    record = view.get_record(key)
+    hint = f"`lmray jobs status {record.id}` shows its state"
+    raise NotResumableError(f"job `{record.id}`", "its record keeps changing, or has been removed", hint=hint)
+
+
+def _check_resumable(view: _View, record: JobRecord, own: Sequence[Any], *, allows_stopped: bool) -> None:
+    """`own`: the cluster's ended submissions that resumed `record`."""
+    where = f"job `{record.id}`"
+    if (refusal := explain_refusal(record)) is not None:
+        raise NotResumableError(where, refusal[0], hint=refusal[1])
+    if record.state == "stopped" and not allows_stopped:
+        hint = f"`lmray jobs resume {record.id} --stopped` resumes it all the same"
+        raise NotResumableError(where, "was stopped on purpose", hint=hint)
+
+    successor = find_successor(record, view.list_records())
+    successor_ids = [] if successor is None else [successor.id]
+    # These have no record: they were stopped before they wrote one, or are yet to write it.
+    successor_ids += [info.submission_id for info in own if info.status.value != "FAILED"]
+    for info in view.infos:
+        metadata = info.metadata or {}
+        work = get_work(metadata.get("lmray.kind", ""), metadata.get("lmray.name", ""))
+        is_users = RESUMES_KEY not in metadata and not is_control_job(info)
+        if is_users and not info.status.is_terminal() and work == get_work(record.kind, record.name):
+            successor_ids.append(info.submission_id)
+    if successor_ids:
+        hint = f"`lmray jobs status {record.name}` shows the latest job of its name"
+        raise NotResumableError(where, f"was started again, as {successor_ids[0]}", hint=hint)
+
+
+def _claim_and_submit(view: _View, record: JobRecord, client: Any) -> Run | None:
+    """None if another process has written the record first."""
+    stem, number = split_id(record)
+    run_id = f"{stem}-{max(number, *index_by_number(view.infos, stem), 0) + 1}"
+    metadata = {
+        "lmray.kind": record.kind,
+        "lmray.name": record.name,
+        "lmray.version": lmray.__version__,
+        RETRIES_KEY: str(record.retries),
+        RESUMES_KEY: get_record_name(record),
+        **record.resources,
+    }
+
+    with tempfile.TemporaryDirectory() as folder:
+        job_files = restore_job_files(view.store, record, Path(folder))
+        entrypoint = _make_entrypoint(record, job_files)
+        environment = _make_environment(record, job_files, Path(folder), view.store)
+
+        claimed = replace(record, resumed_as=run_id, resumed_at=time.time())
+        if not replace_record(view.store, view.stored[get_record_key(record)], claimed):
+            return None
+        try:
+            with convert_api_errors(client.get_address()):
+                start_job(
+                    client, entrypoint=entrypoint, submission_id=run_id, runtime_env=environment, metadata=metadata
+                )
+        except RemoteError:
+            if not _release_unless_submitted(view, record, claimed):
+                raise
+    return Run(run_id, client)
+
+
+def _release_unless_submitted(view: _View, record: JobRecord, claimed: JobRecord) -> bool:
+    """Returns whether the cluster has the submission in spite of an error. If it cannot say, the claim expires."""
+    with suppress(RemoteError):
+        for info in list_jobs(view.address):
+            if info.submission_id == claimed.resumed_as:
+                return True
+        replace_record(view.store, claimed, replace(record, resumed_as="", resumed_at=0.0))
+    return False
+
+
+def _make_entrypoint(record: JobRecord, job_files: JobFiles) -> str:
+    command = ENTRYPOINT
+    if job_files.folder != ".":
+        command = f'JOB="$PWD/{JOB_FILE}" && cd {shlex.quote(job_files.folder)} && '
+        command += ENTRYPOINT.replace(JOB_FILE, '"$JOB"')
+    if record.restart and not record.has_archived:  # it never left the queue
+        command += " --restart"
+    return command
+
+
+def _make_environment(record: JobRecord, job_files: JobFiles, folder: Path, store: Store) -> dict[str, Any]:
+    packages = dict(job_files.runtime_env)
+    stored_variables = packages.pop("env_vars", {})
+    withheld = [name for name, value in (packages | stored_variables).items() if value is None]
+    if withheld:
+        names = ", ".join(withheld)
+        logger.warning(f"{record.id}: the store keeps no secrets, so it resumes without its own {names}")
+
+    variables = JOB_VARIABLES | {name: value for name, value in stored_variables.items() if value is not None}
+    variables[ACTOR_VARIABLE] = record.owner
+    variables["LMRAY_STORE"] = store.location  # its checkpoints are there, whatever this cluster's default is
+
+    environment = {name: value for name, value in packages.items() if value is not None}
+    environment |= make_package_environment()
+    environment["working_dir"] = str(folder)
+    environment["env_vars"] = variables
+    return environment

@@ -1,0 +1,122 @@
+"""What the supervisor of a submitted `lmray run` records so that the job can be resumed: its files, its place in the
+queue, and whether a stop was meant. Imports neither Ray nor the job types."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from lmray.errors import ConfigError
+from lmray.launcher.job_log import is_secret_variable, redact
+from lmray.launcher.signals import find_session_starter, watch_sigterm
+from lmray.launcher.spawn import call_in_subprocess
+from lmray.launcher.state import Event, Interrupted, Resolved, StopRequested
+from lmray.launcher.tracker import JobTracker, report_job
+from lmray.logs import get_logger
+from lmray.on_ray.jobs.queue import Submission
+from lmray.on_ray.private import JOB_CONFIG_VARIABLE
+from lmray.storage.files import is_process_running
+
+RESUMES_KEY = "lmray.resumes"
+"""The key of a submission's metadata that has `TIME-ID` of the record that it resumes."""
+MANAGER_KEY = "lmray.managed_by"
+"""The key of a submission's metadata that names what submits it again after a failure, such as KubeRay."""
+PACKAGE_KEYS = ("pip", "uv", "conda")
+"""The fields of a runtime environment that install packages."""
+LOG_TIME = re.compile(rb"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3}")
+logger = get_logger(__name__)
+
+
+@contextmanager
+def track_submission(current: Submission, *, restart: bool) -> Iterator[JobTracker]:
+    """The tracker of the job that this process supervises. Call it before any thread starts."""
+    origin = "managed" if MANAGER_KEY in current.metadata else "submission"
+    tracker = JobTracker(current.id, retries=current.retries, origin=origin)
+    tracker.record = replace(
+        tracker.record,
+        restart=restart,
+        resumes=current.metadata.get(RESUMES_KEY, ""),
+        submitted_at=read_submission_time(tracker.log_file),
+    )
+
+    # Every stop through the Jobs API is a signal from Ray's actor for this job, which has started this session. A shell
+    # in between may pass it on. Anybody else's signal, such as that of systemd, is a shutdown.
+    actor = find_session_starter()
+    stoppers = {actor, os.getppid()} - {0, 1}
+    watch_sigterm(lambda sender: tracker.apply(StopRequested() if sender in stoppers else Interrupted()))
+
+    with tracker:
+        try:
+            yield tracker
+        finally:
+            if actor and not is_process_running(actor):  # Ray is being torn down, and the driver has failed of that
+                tracker.apply(Interrupted())
+
+
+def read_submission_time(log: Path | None) -> float:
+    """When Ray took the submission, from the line that it then wrote into `log`; 0 if there is none. The supervisors of
+    jobs that are submitted together start in any order."""
+    if log is None:
+        return 0.0
+    with suppress(OSError, ValueError), open(log, "rb") as file:
+        if match := LOG_TIME.match(file.read(32)):
+            return datetime.strptime(match[0].decode(), "%Y-%m-%d %H:%M:%S,%f").timestamp()
+    return 0.0
+
+
+def keep_job_files(tracker: JobTracker, config: str, overrides: Sequence[str]) -> None:
+    """Has the job in the file `config` stored before it waits in the queue. Raises KeyboardInterrupt if it is stopped
+    meanwhile."""
+    if Path(config).exists() and not Path(config).is_file():  # a pipe can be read once, by the driver
+        return
+
+    try:
+        # A subprocess gives back the memory of the job's types and plug-ins.
+        events = call_in_subprocess(_resolve_job, config, tuple(overrides))
+    except Exception as error:  # the driver tries again
+        logger.warning(f"the job's files are stored only once it starts: {error}")
+        events = []
+
+    for event in events:
+        if isinstance(event, Resolved):
+            runtime_env = json.loads(os.environ[JOB_CONFIG_VARIABLE]).get("runtime_env") or {}
+            event = Resolved(replace(event.job_files, runtime_env=select_runtime_env(runtime_env)))
+        tracker.apply(event)
+    raise_if_stopping(tracker)
+
+
+def raise_if_stopping(tracker: JobTracker) -> None:
+    """Raises KeyboardInterrupt after a stop whose signal met a subprocess that had just finished."""
+    if tracker.record.state == "stopping":
+        raise KeyboardInterrupt
+
+
+def _resolve_job(config: str, overrides: Sequence[str]) -> list[Event]:
+    """The events that describe the job; none if it is invalid, which its driver reports."""
+    from lmray.job import load  # noqa: PLC0415  # only in the subprocess
+
+    events: list[Event] = []
+    with suppress(ConfigError):
+        report_job(load(config, *overrides), events.append)
+    return events
+
+
+def select_runtime_env(runtime_env: Mapping[str, Any]) -> dict[str, Any]:
+    """The packages and variables of a submission's runtime environment, for the store. A secret's value is None."""
+    selected: dict[str, Any] = {}
+    for key in PACKAGE_KEYS:
+        if runtime_env.get(key):
+            text = json.dumps(runtime_env[key])
+            selected[key] = runtime_env[key] if redact(text) == text else None
+
+    variables = selected["env_vars"] = {}
+    for name, value in (runtime_env.get("env_vars") or {}).items():
+        variables[name] = None if is_secret_variable(name, value) else value
+    return selected

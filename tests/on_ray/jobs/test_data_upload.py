@@ -1,0 +1,62 @@
+"""What `lmray submit --upload` sends, and how the job names it."""
+
+from __future__ import annotations
+
+import pytest
+
+from lmray.errors import ConfigError
+from lmray.launcher.input_files import list_source_files
+from lmray.on_ray.jobs import data_upload
+from lmray.on_ray.jobs.data_upload import copy_uploads, plan_upload
+from lmray.on_ray.jobs.submission import submission_stem
+from tests.unit.launcher.test_job_files import make_job, write
+
+
+@pytest.fixture
+def laptop(tmp_path, monkeypatch):
+    (folder := tmp_path / "laptop [1]" / "project").mkdir(parents=True)
+    monkeypatch.chdir(folder)
+    return folder
+
+
+def test_each_kind_of_source_finds_its_files_in_the_upload(laptop, tmp_path):
+    write(laptop, "rows.jsonl", "../up.jsonl", "more/a.csv", "more/app.key", "p/x/1.json", "p/x/1.txt", "lf/own.json")
+    (laptop / "lf" / "dataset_info.json").write_text('{"own": {"file_name": "own.json"}}')
+    expected = {
+        "rows.jsonl": ["rows.jsonl"],
+        "../up.jsonl": ["up.jsonl"],
+        str(laptop / "more"): ["a.csv"],
+        "p/*/*.json": ["1.json"],
+        "lf/dataset_info.json:own": ["dataset_info.json", "own.json"],
+    }
+    job, uploads = plan_upload(make_job(*expected, "hf:owner/rows", "/only/on/the/cluster.jsonl"))
+    copy_uploads(uploads, cluster := tmp_path / "cluster")
+
+    *local, hub, remote = [one.source for one in job.data.train]
+    assert [[file.name for file in list_source_files(text, cluster)] for text in local] == list(expected.values())
+    assert (hub, remote) == ("hf:owner/rows", "/only/on/the/cluster.jsonl")
+    assert len(uploads) == 6 and not any("laptop" in text for text in local)
+
+
+def test_other_data_is_another_job(laptop):
+    write(laptop, "rows.jsonl")
+    first, again = (submission_stem(plan_upload(make_job("rows.jsonl"))[0]) for _ in range(2))
+    (laptop / "rows.jsonl").write_text("other rows")
+    assert first == again != submission_stem(plan_upload(make_job("rows.jsonl"))[0])
+
+
+def test_a_model_stays_and_a_note_says_so(laptop, capsys):
+    write(laptop, "rows.jsonl", "model/config.json")
+    job, uploads = plan_upload(make_job("rows.jsonl", model={"source": "model"}))
+    assert job.model.source == str(laptop / "model") and len(uploads) == 1
+    assert "model.source is not uploaded" in capsys.readouterr().err
+
+
+def test_too_much_or_missing_data_is_refused(laptop, monkeypatch):
+    monkeypatch.setattr(data_upload, "MAX_UPLOAD_BYTES", 1024)
+    (laptop / "rows.jsonl").write_bytes(b"x" * 2048)
+    with pytest.raises(ConfigError, match=r"data\.train\.0\.source") as caught:
+        plan_upload(make_job("rows.jsonl"))
+    assert "1.0 KiB" in str(caught.value)
+    with pytest.raises(ConfigError, match="does not exist"):
+        plan_upload(make_job("gone.jsonl"))

@@ -1,0 +1,234 @@
+"""`lmray jobs resume`, with a real store, and fakes for the cluster and the clock."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from ray.job_submission import JobStatus
+
+from lmray.errors import ConfigError, RemoteError
+from lmray.launcher.job_files import INPUTS_FOLDER, save_job_files
+from lmray.launcher.listing import find_stored_job, list_resumable
+from lmray.launcher.records import LOST_AFTER_S, encode_record, get_record_key, get_record_name
+from lmray.launcher.resumption import give_up_endpoint
+from lmray.launcher.state import DriverAttempt, JobFiles, JobRecord
+from lmray.on_ray.jobs import resume
+from lmray.on_ray.jobs.resume import resume_job, resume_lost_jobs
+from lmray.scheduling.queue import ResourceRequest, parse_request
+from lmray.storage.file_store import FileStore
+
+LONG_AGO = 1.7e9
+
+
+class World:
+    """A store, a cluster, and a clock that moves only when the command sleeps."""
+
+    def __init__(self, folder: Path):
+        self.store = FileStore(folder)
+        self.infos = []
+        self.submitted = []
+        self.slept_s = 0.0
+        self.on_sleep = lambda: None
+        self.on_submit = lambda: None
+
+    def add(self, id, job_files=None, **fields):
+        """A submission that was lost long ago, unless `fields` say otherwise."""
+        moment = LONG_AGO + len(self.store.list("jobs"))
+        record = JobRecord(id, moment, LONG_AGO + 100, host="old-head", kind="train", name=id, owner="ana")
+        record = replace(record, **{"origin": "submission", "has_job_file": True, **fields})
+        save_job_files(self.store, record, job_files or JobFiles(f"name: {record.name}"))
+        return self.write(record)
+
+    def write(self, record):
+        self.store.put(get_record_key(record), encode_record(record))
+        return record
+
+    def add_info(self, id, status, metadata=None):
+        entry = SimpleNamespace(
+            submission_id=id, status=JobStatus(status), metadata=metadata, start_time=LONG_AGO * 1e3
+        )
+        self.infos.append(entry)
+
+    def start_job(self, client, *, entrypoint, submission_id, runtime_env, metadata):
+        self.on_submit()
+        assert submission_id not in [info.submission_id for info in self.infos]
+        folder = Path(runtime_env["working_dir"])
+        files = {str(file.relative_to(folder)): file.read_text() for file in folder.rglob("*") if file.is_file()}
+        self.add_info(submission_id, "PENDING", metadata)
+        self.submitted.append(
+            SimpleNamespace(id=submission_id, command=entrypoint, files=files, env=runtime_env, metadata=metadata)
+        )
+
+    def time(self):
+        return time.time() + self.slept_s
+
+    monotonic = time
+
+    def sleep(self, seconds):
+        self.slept_s += seconds
+        self.on_sleep()
+
+    def resume_lost(self):
+        """The ids that this call has submitted."""
+        num_before = len(self.submitted)
+        self.outcomes = list(resume_lost_jobs(self.store))
+        return [job.id for job in self.submitted[num_before:]]
+
+
+@pytest.fixture
+def world(tmp_path, monkeypatch):
+    world = World(tmp_path)
+    monkeypatch.setattr(resume, "connect", lambda address: SimpleNamespace(get_address=lambda: "http://there"))
+    monkeypatch.setattr(resume, "list_jobs", lambda address: list(world.infos))
+    monkeypatch.setattr(resume, "start_job", world.start_job)
+    monkeypatch.setattr(resume, "time", world)
+    return world
+
+
+def test_lost_jobs_come_back_in_their_order_and_once(world):
+    world.add("second", state="waiting", submitted_at=2.0)
+    world.add("first", state="waiting", submitted_at=1.0)
+    world.add("running", submitted_at=3.0, attempts=(DriverAttempt(1.0),))
+    assert world.resume_lost() == ["running-2", "first-2", "second-2"]
+    assert world.resume_lost() == [] and world.slept_s == 0
+    assert find_stored_job(world.store, "first").resumed_as == "first-2"
+
+
+def test_a_job_comes_back_as_it_was_submitted(world, capsys):
+    request = ResourceRequest(2, 2, 4)
+    runtime_env = {"pip": {"packages": ["own"]}, "env_vars": {"MODE": "fast", "HF_TOKEN": None}}
+    job_files = JobFiles("kind: train", {"data/rows.jsonl": b"rows"}, "sub folder", runtime_env)
+    world.add("tuned-0123456789-2", job_files, resources=request.to_metadata(), retries=7)
+    world.resume_lost()
+
+    (job,) = world.submitted
+    assert job.id == "tuned-0123456789-3", "where `lmray submit` looks for it"
+    assert job.files == {"job.yaml": "kind: train", "data/rows.jsonl": "rows"} and "cd 'sub folder' &&" in job.command
+    assert parse_request(job.metadata) == request and job.metadata["lmray.retries"] == "7"
+    assert job.env["pip"] == runtime_env["pip"] and job.env["env_vars"]["MODE"] == "fast"
+    assert {"ana", world.store.location} <= set(job.env["env_vars"].values())
+    assert "HF_TOKEN" not in job.env["env_vars"] and "HF_TOKEN" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("has_archived", [False, True])
+def test_restart_archives_once(world, has_archived):
+    world.add("again", restart=True, has_archived=has_archived)
+    world.resume_lost()
+    assert ("--restart" in world.submitted[0].command) != has_archived
+
+
+def test_what_is_not_lost_or_not_ours_stays(world):
+    world.add("stopped", state="stopped")
+    world.add("killed-while-stopping", state="stopping")
+    world.add("failed", state="failed")
+    world.add("done", outcome={"status": "succeeded"})
+    world.add("team", origin="managed")
+    world.add("release.train", origin="pipeline")
+    world.add("local", origin="local")
+    world.add("released", origin="", has_job_file=False)
+    world.add("stopped-by-ray")
+    world.add_info("stopped-by-ray", "STOPPED")
+    world.add("endpoint", kind="serve")
+    give_up_endpoint(world.store, "endpoint")
+    world.add("shut-down", state="stopping", is_interrupted=True)
+    assert world.resume_lost() == ["shut-down-2"]
+
+    for id in ("done", "team", "release.train", "released", "unknown"):
+        with pytest.raises(ConfigError):
+            resume_job(id, world.store)
+    with pytest.raises(ConfigError, match="--stopped"):
+        resume_job("stopped", world.store, allows_stopped=False)
+    assert [resume_job(id, world.store).id for id in ("stopped", "failed", "failed")] == [
+        "stopped-2",
+        *["failed-2"] * 2,
+    ]
+    assert len(world.submitted) == 3
+
+
+def test_a_job_that_a_user_has_submitted_again_stays(world):
+    world.add("a", name="ended")
+    world.add("b", name="ended", created_at=LONG_AGO + 500, state="succeeded")
+    world.add("c", name="pending")
+    world.add_info("d", "PENDING", {"lmray.kind": "train", "lmray.name": "pending"})
+    world.add("e", name="queued-behind")
+    world.add("f", name="queued-behind")
+    world.add("g", name="pending", kind="serve")
+    assert world.resume_lost() == ["e-2", "f-2", "g-2"]
+    with pytest.raises(ConfigError, match="as b"):
+        resume_job("a", world.store)
+
+
+def test_after_two_losses_only_the_latest_comes_back(world):
+    first = world.add("job", resumed_as="job-2", resumed_at=LONG_AGO + 200)
+    second = world.add("job-2", name="job", resumes=get_record_name(first), has_job_file=False)
+    assert [record.id for record in list_resumable(world.store)] == ["job"], "the second had no time to store its files"
+    world.write(replace(second, has_job_file=True))
+    assert world.resume_lost() == ["job-3"]
+
+
+def test_young_records_are_watched_until_they_are_written_or_lost(world):
+    world.add("dead", updated_at=time.time())
+    alive = world.add("on-another-cluster", updated_at=time.time())
+    world.add("known-to-have-died", updated_at=time.time())
+    world.add_info("known-to-have-died", "FAILED")
+    world.on_sleep = lambda: world.write(replace(alive, updated_at=world.time()))
+    assert world.resume_lost() == ["dead-2", "known-to-have-died-2"]
+    assert LOST_AFTER_S - resume.POLL_S <= world.slept_s <= LOST_AFTER_S + resume.POLL_S
+
+
+def test_a_silent_job_that_this_cluster_runs_stays(world):
+    world.add("cut-off")
+    world.add_info("cut-off", "RUNNING")
+    assert world.resume_lost() == []
+
+
+def test_two_resumes_at_once_submit_once(world, monkeypatch):
+    world.add("a")
+    world.add("b")
+    restore = resume.restore_job_files
+
+    def let_the_other_win(*given):
+        monkeypatch.setattr(resume, "restore_job_files", restore)
+        list(resume_lost_jobs(world.store))
+        world.infos.clear()  # it has submitted them to another cluster, where they start
+        for id in ("a", "b"):
+            old = find_stored_job(world.store, id)
+            world.add(f"{id}-2", name=id, resumes=get_record_name(old), updated_at=time.time())
+        return restore(*given)
+
+    monkeypatch.setattr(resume, "restore_job_files", let_the_other_win)
+    assert world.resume_lost() == ["a-2", "b-2"] and world.outcomes == []
+
+
+def test_a_resume_that_died_after_its_claim_is_taken_over(world):
+    world.add("a")
+
+    def die():
+        raise KeyboardInterrupt
+
+    world.on_submit = die
+    with pytest.raises(KeyboardInterrupt):
+        world.resume_lost()
+    world.on_submit = lambda: None
+    assert world.resume_lost() == ["a-2"] and world.slept_s >= LOST_AFTER_S - resume.POLL_S
+
+
+def test_a_failure_holds_up_neither_the_others_nor_the_next_try(world):
+    world.add("damaged", JobFiles("kind: train", {"rows.jsonl": b"rows"}))
+    world.store.remove(f"{INPUTS_FOLDER}/")
+    world.add("refused")
+    world.add("fine")
+    replies = [RemoteError("http://there", "is busy")]
+
+    def refuse_once():
+        if replies:
+            raise replies.pop()
+
+    world.on_submit = refuse_once
+    assert world.resume_lost() == ["fine-2"]
+    assert [outcome.record.id for outcome in world.outcomes if outcome.error] == ["damaged", "refused"]
+    assert world.resume_lost() == ["refused-2"] and world.slept_s == 0

@@ -1,0 +1,37 @@
+"""`--restart` archives once: not never, if the first driver dies early, and not again in each of its successors."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from types import SimpleNamespace
+
+import pytest
+
+from lmray.context import Result
+from lmray.errors import DataError
+from lmray.launcher.supervised import SupervisedProcess
+from lmray.launcher.tracker import JobTracker, reporting_to
+from lmray.runner import run as runner
+from tests.unit.launcher.test_job_files import make_job
+
+
+@pytest.mark.parametrize(
+    ("has_archived", "fails", "runs", "is_recorded"),
+    [(False, False, ["n.1"], True), (True, False, ["n"], False), (False, True, ["n"], False)],
+)
+def test_a_later_driver_archives_unless_one_has(tmp_path, monkeypatch, has_archived, fails, runs, is_recorded):
+    def launch(job, progress):
+        if fails:
+            raise DataError("rows.jsonl", "is missing")
+        return Result("succeeded", "")
+
+    (tmp_path / "runs" / "n").mkdir(parents=True)
+    (tmp_path / "runs" / "n" / "job.yaml").write_text("kind: train")
+    process = SimpleNamespace(attempt=1, has_archived=has_archived, finish_imports=lambda: None)
+    monkeypatch.setattr(SupervisedProcess, "current", process)
+    monkeypatch.setattr(runner, "load_launcher", lambda job: launch)
+    tracker = JobTracker()
+    with reporting_to(tracker), suppress(DataError):
+        runner.run(make_job("hf:owner/rows", storage=str(tmp_path)), restart=True)
+    assert [folder.name for folder in (tmp_path / "runs").iterdir() if folder.is_dir()] == runs
+    assert tracker.record.has_archived == is_recorded
