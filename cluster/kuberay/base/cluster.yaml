@@ -46,6 +46,18 @@ spec:
               # Endpoints of a RayService let go of clients that read nothing for a minute.
               - {name: RAY_SERVE_HTTP_PROXY_CALLBACK_IMPORT_PATH, value: lmray.on_ray.serve.proxy.build_middlewares}
               - {name: LMRAY_SEND_TIMEOUT_S, value: "60"}
+            lifecycle:
+              # Brings back the endpoints and the jobs of an earlier head, as soon as the Jobs API answers. In the
+              # background, since the pod cannot become ready while a hook runs; the output goes to the pod's log.
+              postStart:
+                exec:
+                  command:
+                    - bash
+                    - -c
+                    - >-
+                      for try in {1..60}; do
+                      lmray jobs resume --lost --address http://127.0.0.1:8265 --store "$LMRAY_STORE" && break;
+                      sleep 5; done > /proc/1/fd/1 2>&1 < /dev/null &
             resources:  # the driver of every job runs here and takes up to 2 GiB
               requests: {cpu: "2", memory: 8Gi, ephemeral-storage: 10Gi}
               limits: {cpu: "2", memory: 8Gi}

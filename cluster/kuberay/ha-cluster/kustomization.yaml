@@ -1,5 +1,5 @@
 # A cluster with GCS fault tolerance, after ../redis: kubectl apply -k cluster/kuberay/ha-cluster
-# Workers and Serve applications outlast the head. Drivers do not: submit their jobs again, and runs resume.
+# Workers and Serve applications outlast the head. Drivers do not: the new head resumes their jobs.
 namespace: lmray
 resources: [../gpu, budget.yaml]  # or ../cpu, ../gpu-8x
 patches:

@@ -14,3 +14,5 @@ patches:  # which itself stays as it is: kustomize leaves out what has this mark
   - target: {kind: RayCluster}
     patch: |-
       - {op: add, path: /metadata/annotations, value: {config.kubernetes.io/local-config: "true"}}
+      # The store's lost jobs belong on the long-lived cluster, not on this one.
+      - {op: remove, path: /spec/headGroupSpec/template/spec/containers/0/lifecycle}

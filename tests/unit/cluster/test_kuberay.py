@@ -202,3 +202,16 @@ def test_the_job_and_the_endpoint_name_files_that_the_image_has():
     changes = [f"{key}={value}" for key, value in endpoint["args"].items() if key != "job"]
     for path, overrides in ((job.split()[4], []), (endpoint["args"]["job"], changes)):
         lmray.load(ROOT / Path(path).relative_to("/opt/lmray"), *overrides)
+
+
+@pytest.mark.parametrize("folder", WITH_RAY)
+def test_only_a_long_lived_head_resumes_lost_jobs(folder):
+    manifests = composed(KUBERAY / folder)
+    (cluster,) = clusters(manifests)
+    (head,) = cluster["headGroupSpec"]["template"]["spec"]["containers"]
+    if not any(one["kind"] == "RayCluster" for one in manifests):
+        assert "lifecycle" not in head
+        return
+    script = head["lifecycle"]["postStart"]["exec"]["command"][-1]
+    assert "lmray jobs resume --lost" in script and script.endswith("&"), "a hook that waits keeps the pod unready"
+    subprocess.run(["bash", "-n", "-c", script], check=True)

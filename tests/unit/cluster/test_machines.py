@@ -160,3 +160,11 @@ def run_build_steps(root, arguments, *, cuda, vllm_cuda):
     defaults = dict(re.findall(r"^ARG (\w+)=(.*)", text, re.MULTILINE))
     environment = {"PATH": f"{root / 'bin'}{os.pathsep}{os.defpath}", **defaults, **arguments}
     return subprocess.run(["sh", "-c", script], env=environment, capture_output=True, text=True, check=False)
+
+
+def test_the_service_resumes_the_lost_jobs_of_its_store():
+    text = UNIT.read_text(encoding="utf-8").replace("\\\n", " ")
+    (store,) = re.findall(r"LMRAY_STORE=(\S+)", text)
+    (limit_s, script), *_ = re.findall(r"^ExecStartPost=-\S+timeout (\d+) .*?'(.*)'", text, re.MULTILINE)
+    assert "lmray jobs resume --lost" in script and f"--store {store} " in script
+    assert int(limit_s) < int(re.findall(r"TimeoutStartSec=(\d+)", text)[0]), "systemd would end Ray with it"
