@@ -31,6 +31,8 @@ from lmray.scheduling.queue import ResourceRequest, to_request
 
 logger = get_logger(__name__)
 PROBE_TIMEOUT_S = 60.0
+PROBE_ATTEMPTS = 3
+"""A probe starts a process that imports torch, which can take minutes on a busy node."""
 
 
 def survey_machines(resources: Resources, *, speed_in: str | None = None) -> tuple[Machine, ...]:
@@ -76,7 +78,8 @@ def probe_machines(
     if nodes and not machines:
         names = ", ".join(node["NodeManagerAddress"] for node in nodes)
         hint = "the cluster may be overloaded; `ray status` shows it"
-        raise RemoteError(f"node {names}", f"did not respond in {PROBE_TIMEOUT_S:.0f} s", hint=hint)
+        found = f"did not respond in {PROBE_ATTEMPTS} attempts of {PROBE_TIMEOUT_S:.0f} s"
+        raise RemoteError(f"node {names}", found, hint=hint)
     for machine in machines:
         _check_gpus(machine, on_gpu=on_gpu)
     return tuple(sorted(machines, key=lambda machine: machine.name))
@@ -89,13 +92,29 @@ def _probe_nodes(nodes: Sequence[dict], speed_in: str | None, on_gpu: bool) -> l
     # No GPU is requested, since all may be taken; a cluster may hide the GPUs from such tasks.
     runtime_env = {"env_vars": {KEEP_GPUS_VISIBLE_VARIABLE: "1"}}
     options: Any = {"num_cpus": 0} | ({"runtime_env": runtime_env} if on_gpu else {})
-    pins = [NodeAffinitySchedulingStrategy(node["NodeID"], soft=False) for node in nodes]
-    probes = [_probe.options(**options, scheduling_strategy=pin).remote(speed_in, on_gpu) for pin in pins]
-    _, pending = ray.wait(probes, num_returns=len(probes), timeout=PROBE_TIMEOUT_S)
-    for node, probe in zip(nodes, probes, strict=True):
-        if probe in pending:
-            logger.warning(f"node {node['NodeManagerAddress']} did not respond and is left out of the plan")
-    return [None if probe in pending else _get_probe_result(probe) for probe in probes]
+
+    def start_probe(node: dict) -> ray.ObjectRef:
+        pin = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
+        return _probe.options(**options, scheduling_strategy=pin).remote(speed_in, on_gpu)
+
+    machines: list[Machine | None] = [None] * len(nodes)
+    running: dict[int, ray.ObjectRef] = {}
+    for attempt in range(1, PROBE_ATTEMPTS + 1):
+        # A probe that failed is repeated. A slow one gets more time instead: another would only add to the load.
+        for index, node in enumerate(nodes):
+            if machines[index] is None and index not in running:
+                running[index] = start_probe(node)
+        if not running:
+            break
+
+        ready, _ = ray.wait(list(running.values()), num_returns=len(running), timeout=PROBE_TIMEOUT_S)
+        for index, probe in list(running.items()):
+            if probe in ready:
+                machines[index] = _get_probe_result(running.pop(index))
+            else:
+                outcome = "it is left out of the plan" if attempt == PROBE_ATTEMPTS else "waiting for it again"
+                logger.warning(f"node {nodes[index]['NodeManagerAddress']} did not respond; {outcome}")
+    return machines
 
 
 def _get_probe_result(probe: ray.ObjectRef) -> Machine | None:

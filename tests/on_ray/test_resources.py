@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import ray
@@ -30,6 +31,25 @@ def test_unresponsive_node_is_named(ray_cluster, monkeypatch):
     monkeypatch.setattr(resources, "_is_this_node", lambda node: False)
     with pytest.raises(RemoteError, match=r"node .* did not respond"):
         probe_machines(on_gpu=False)
+
+
+def test_probe_that_is_slow_or_fails_gets_another_attempt(monkeypatch):
+    probes, waits = [], []
+
+    def start(*arguments):
+        probes.append(len(probes))
+        return probes[-1]
+
+    def wait(running, **options):
+        waits.append(running)
+        return ([], running) if len(waits) == 1 else (running, [])
+
+    monkeypatch.setattr(resources, "_is_this_node", lambda node: False)
+    monkeypatch.setattr(resources, "_probe", SimpleNamespace(options=lambda **_: SimpleNamespace(remote=start)))
+    monkeypatch.setattr(resources, "_get_probe_result", [None, "machine"].__getitem__)
+    monkeypatch.setattr(ray, "wait", wait)
+    assert resources._probe_nodes([{"NodeID": "1" * 56, "NodeManagerAddress": "busy"}], None, False) == ["machine"]
+    assert waits == [[0], [0], [1]], "a slow probe is awaited again, a failed one repeated"
 
 
 @pytest.mark.slow
