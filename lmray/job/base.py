@@ -8,9 +8,10 @@ default, so that adding a field does not change the keys of existing runs.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, field_validator, model_serializer, model_validator
 
 from lmray.components import ENGINES, TASKS
 from lmray.config import Component, Config, Document, HoldsPath, Name, OmitDefaultFromRunKey, decode, dump, set_value
@@ -118,6 +119,17 @@ class Job(Config):
     """The run's name: the same job under the same name resumes."""
     storage: Annotated[str | None, HoldsPath(is_output=True)] = None
     """Folder or bucket URL for runs and artifacts. Empty: `$LMRAY_STORE`, else `~/.lmray/store`."""
+    priority: int = 0
+    """Among the jobs that wait on a cluster, a higher number starts first. No running job is stopped for it. Only the
+    submitted job's counts, not that of a sweep's `job` or of a pipeline's step."""
+
+    @model_serializer(mode="wrap")
+    def _omit_default_priority(self, handler) -> Any:
+        """A submission's id is a hash of the dump, and must stay what it was before jobs had this field."""
+        tree = handler(self)
+        if not self.priority:
+            tree.pop("priority", None)
+        return tree
 
     def changed(self, values: dict[str, Any]) -> Any:
         """A copy of this job with dotted keys set to other values, validated again. Raises ConfigError. Imports the
@@ -135,8 +147,8 @@ class Job(Config):
         """What the job takes of a cluster, for its place in the queue."""
         resources = getattr(self, "resources", None)
         if resources is None:  # not every kind has this section
-            return ResourceRequest()
-        return to_request(resources)
+            return ResourceRequest(priority=self.priority)
+        return replace(to_request(resources), priority=self.priority)
 
     def list_plugins(self) -> list[Plugin]:
         """The plug-ins that this job uses."""

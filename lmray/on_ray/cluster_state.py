@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping
+from itertools import takewhile
 from typing import Any
 from urllib.parse import urlencode
 
@@ -11,13 +12,17 @@ from lmray.launcher.records import decode_record
 from lmray.launcher.state import JobRecord
 from lmray.scheduling.queue import NodeSpec, ResourceRequest, parse_request
 
+TERMINAL_STATUSES = ("SUCCEEDED", "FAILED", "STOPPED")
 JOBS_PATH = "/api/jobs/"
 NODES_PATH = "/api/v0/nodes?detail=true&limit=10000&filter_keys=state&filter_predicates=%3D&filter_values=ALIVE"
 """The query for a cluster's live nodes. Without limit and filter Ray returns 100 nodes in arbitrary order, of which
 most may be dead."""
+UNFINISHED_JOBS_PATH = "/api/v0/jobs?detail=true&limit=10000" + "".join(
+    f"&filter_keys=status&filter_predicates=%21%3D&filter_values={status}" for status in TERMINAL_STATUSES
+)
+"""The query for the jobs of JOBS_PATH that have not ended, so that a poll does not download the cluster's history."""
 ACCELERATOR_PREFIX = "accelerator_type:"
 """Prefix of the resource that marks a node's GPU type."""
-TERMINAL_STATUSES = ("SUCCEEDED", "FAILED", "STOPPED")
 LMRAY_ENTRYPOINT = re.compile(r"\blmray\b|\bjobs/run\.py\b")
 PUBLISH_TIMEOUT_MS = 60_000
 """Time for a plain `ray job submit` to publish its resource request."""
@@ -29,8 +34,13 @@ Fetch = Callable[[str], Any]
 """GETs a path of the dashboard."""
 
 
+def get_rows(response: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """The list in a response of Ray's state API, whose paths begin with `/api/v0`."""
+    return response["data"]["result"]["result"]
+
+
 def parse_nodes(response: Mapping[str, Any]) -> tuple[NodeSpec, ...]:
-    alive = [node for node in response["data"]["result"]["result"] if node["state"] == "ALIVE"]
+    alive = [node for node in get_rows(response) if node["state"] == "ALIVE"]
     return tuple(to_node_spec(node["resources_total"], node.get("labels")) for node in alive)
 
 
@@ -81,19 +91,28 @@ def add_published_metadata(
     return [complete(job) for job in jobs]
 
 
+def list_unfinished(records: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """The unfinished submissions in a response to JOBS_PATH, oldest first."""
+    jobs = [record for record in records if record["submission_id"] and record["status"] not in TERMINAL_STATUSES]
+    return sorted(jobs, key=lambda job: (job["start_time"] or 0, job["submission_id"]))
+
+
 def list_requests_ahead(
     submission_id: str, records: Iterable[Mapping[str, Any]], *, now_ms: float
 ) -> list[ResourceRequest | None]:
-    """Requests of the unfinished submissions ahead of `submission_id`, oldest first, from a response to JOBS_PATH.
-    None for an lmray job that has yet to publish its request; other programs' jobs request nothing."""
-    jobs = {record["submission_id"]: record for record in records if record["submission_id"]}
-    since = {id: (record["start_time"] or 0, id) for id, record in jobs.items()}
-    submitted = since.get(submission_id, (now_ms, submission_id))
-    earlier = [id for id in sorted(jobs, key=since.__getitem__) if since[id] < submitted]
-    return [_read_request(jobs[id], now_ms) for id in earlier if jobs[id]["status"] not in TERMINAL_STATUSES]
+    """`read_request` of the unfinished submissions before `submission_id`, oldest first."""
+    earlier = takewhile(lambda job: job["submission_id"] != submission_id, list_unfinished(records))
+    return [read_request(job, now_ms) for job in earlier]
 
 
-def _read_request(record: Mapping[str, Any], now_ms: float) -> ResourceRequest | None:
+def read_request(record: Mapping[str, Any], now_ms: float) -> ResourceRequest | None:
+    """A submission's request. None for an lmray job that has yet to publish it; other programs' jobs request
+    nothing."""
+    request = parse_request(record["metadata"])
+    if request is not None:
+        return request
+
     is_new = now_ms - (record["start_time"] or 0) < PUBLISH_TIMEOUT_MS
-    will_publish = is_new and LMRAY_ENTRYPOINT.search(record["entrypoint"] or "")
-    return parse_request(record["metadata"]) or (None if will_publish else ResourceRequest())
+    if is_new and LMRAY_ENTRYPOINT.search(record["entrypoint"] or ""):
+        return None
+    return ResourceRequest()

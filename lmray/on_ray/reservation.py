@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -17,16 +17,43 @@ from ray.util.placement_group import placement_group, remove_placement_group
 from lmray.errors import CapacityError, RemoteError
 from lmray.launcher.resources import resolve_resources
 from lmray.launcher.supervised import SupervisedProcess
+from lmray.logs import get_logger
 from lmray.metrics.polling import polling
-from lmray.on_ray.cluster import read_cluster, read_cluster_resources
+from lmray.on_ray import private
+from lmray.on_ray.cluster import get_job_api, read_cluster, read_cluster_resources
 from lmray.on_ray.jobs.queue import WaitLog, check_fits, check_node_timeout
 from lmray.on_ray.placement import count_workers, to_bundle
+from lmray.on_ray.queue_state import READ_ERRORS, QueueReader, make_fetch
 from lmray.runs.storage import RunStorage
+from lmray.scheduling.admission import list_endpoints
+from lmray.scheduling.endpoints import Blockage, Capacity
 from lmray.scheduling.queue import PLACED_MESSAGE, WAIT_PREFIX, Cluster, ResourceRequest, to_request
 
 POLL_S = 1
 QUIET_S = 3.0
 """A shorter wait is not reported."""
+ENDPOINTS_POLL_S = 10.0
+logger = get_logger(__name__)
+
+
+class _BlockedError(Exception):
+    """The workers that were to be reserved cannot fit beside the cluster's endpoints."""
+
+
+def read_capacity() -> Capacity:
+    """The connected cluster and its endpoints, as the queue sees them: a job must not ask Ray for more than the queue
+    has reckoned with. A cluster without a dashboard has no queue, and counts as having no endpoints."""
+    cluster = read_cluster()
+    api = get_job_api()
+    if api is None:
+        return Capacity(cluster)
+
+    try:
+        state = QueueReader(make_fetch(api.url, private.get_auth_headers()), cluster).read()
+    except READ_ERRORS as error:
+        logger.warning(f"the cluster did not say what its endpoints hold: {error}")
+        return Capacity(cluster)
+    return Capacity(cluster, list_endpoints(state))
 
 
 def resolve_on_cluster(job: Any) -> Any:
@@ -46,11 +73,29 @@ def resolve_on_cluster(job: Any) -> Any:
 def reserve_workers(job: Any, storage: RunStorage, *, should_stop: Callable[[], bool] = lambda: False) -> Iterator[Any]:
     """Reserves the job's minimum number of workers, and yields the job with its resources resolved."""
     hold = partial(reserve, check=lambda: resolve_on_cluster(job), storage=storage, should_stop=should_stop)
-    if job.resources.cpus_per_worker is None:  # the default depends on nodes that may have to be added first
+    if job.resources.cpus_per_worker is not None:
         with hold(to_request(job.resources)):
-            job = resolve_on_cluster(job)
-    with hold(to_request(job.resources)):
-        yield resolve_on_cluster(job)
+            yield resolve_on_cluster(job)
+        return
+
+    with ExitStack() as stack:
+        while True:
+            with hold(to_request(job.resources)):  # the default depends on nodes that may have to be added first
+                resolved = _choose_cores(job)
+            with suppress(_BlockedError):  # an endpoint has come or grown since, so the cores are shared out again
+                stack.enter_context(hold(to_request(resolved.resources), can_shrink=True))
+                break
+        yield resolve_on_cluster(resolved)
+
+
+def _choose_cores(job: Any) -> Any:
+    """`job`, which has no `cpus_per_worker`, with its workers' share of the cores that the endpoints leave."""
+    max_cores = resolve_on_cluster(job).resources.cpus_per_worker
+    cores = read_capacity().share_cores(to_request(job.resources), max_cores)
+    if cores < max_cores:
+        logger.info(f"note: beside the cluster's endpoints, each worker gets {cores} core(s) instead of {max_cores}")
+    resources = job.resources.model_copy(update={"cpus_per_worker": cores})
+    return job.model_copy(update={"resources": resources})
 
 
 @contextmanager
@@ -61,12 +106,13 @@ def reserve(
     bundles: Sequence[Mapping[str, float]] = (),
     storage: RunStorage | None = None,
     should_stop: Callable[[], bool] = lambda: False,
+    can_shrink: bool = False,
 ) -> Iterator[None]:
     """Waits until the minimum workers, or a federation's `bundles`, are placed, and holds them within the block.
 
     `check` raises if the current nodes are too small; it is called if no others can be added. Also raises CapacityError
     if the autoscaler's node types are too small, no node arrives in time, or the run in `storage` is already active;
-    RemoteError on `should_stop`."""
+    RemoteError on `should_stop`. `can_shrink`: raise _BlockedError instead of waiting for an endpoint to end."""
     _check_capacity(request, read_cluster(), check)
     requested = [{name: amount for name, amount in bundle.items() if amount} for bundle in bundles]
     requested = requested or [to_bundle(request)] * request.workers
@@ -75,6 +121,8 @@ def reserve(
     try:
         started = had_nodes = time.monotonic()
         wait = WaitLog(PLACED_MESSAGE)
+        blockage = None
+        endpoints_due = started
         while not group.wait(POLL_S):
             if should_stop():
                 raise RemoteError("resources", "the job was stopped while it waited for them")
@@ -89,8 +137,17 @@ def reserve(
                         pass
             had_nodes = now if has_nodes(request, cluster) else had_nodes
             check_node_timeout(request, cluster, waited_s=now - had_nodes)
-            reason = f"{WAIT_PREFIX}capacity for {len(bundles)} sites" if bundles else describe_wait(request, cluster)
-            wait.set(reason)
+            if bundles:
+                wait.set(f"{WAIT_PREFIX}capacity for {len(bundles)} sites")
+                continue
+
+            if now >= endpoints_due:
+                blockage = _find_blockage(request)
+                endpoints_due = time.monotonic() + ENDPOINTS_POLL_S
+            if blockage is not None and can_shrink:
+                wait.set("")
+                raise _BlockedError
+            wait.set(str(blockage or describe_wait(request, cluster)))
         wait.set("")
         yield
     finally:
@@ -108,7 +165,7 @@ def report_waiting(request: ResourceRequest, *, every_s: float = 5.0) -> Iterato
         with suppress(Exception):  # the cluster is gone, which the job itself reports
             num_short = num_short + 1 if count_workers(request) < request.workers else 0
             if num_short == 2:  # once may be lag in Ray's view of resources
-                wait.set(describe_wait(request, read_cluster()))
+                wait.set(str(_find_blockage(request) or describe_wait(request, read_cluster())))
             elif not num_short:
                 wait.set("")
 
@@ -125,6 +182,12 @@ def describe_wait(request: ResourceRequest, cluster: Cluster) -> str:
     missing = "the autoscaler is asked for nodes" if cluster.is_autoscaled else "nodes are missing"
     cause = "other jobs use the nodes that fit" if has_nodes(request, cluster) else missing
     return f"{WAIT_PREFIX}{request.describe()}: {cause}"
+
+
+def _find_blockage(request: ResourceRequest) -> Blockage | None:
+    if request.parts:  # an endpoint that starts would find itself in its way
+        return None
+    return read_capacity().find_blockage(request)
 
 
 def _check_capacity(request: ResourceRequest, cluster: Cluster, check: Callable[[], object]) -> None:

@@ -100,7 +100,8 @@ class Resources(RenamedFields):
     """GPUs per worker. A worker computes on one GPU; a `vllm` replica splits its model across all of its GPUs. A
     fraction such as 0.5 lets single-worker runs, such as sweep trials, and `vllm` replicas share a GPU."""
     cpus_per_worker: Annotated[int, Field(ge=1)] | None = None
-    """CPU cores that each worker reserves and uses. Default: the smallest node's cores, split evenly."""
+    """CPU cores that each worker reserves and uses. Default: the smallest node's cores, split evenly, or as many of
+    them as the cluster's endpoints leave."""
     memory_per_worker_gib: Annotated[Annotated[float, Field(gt=0)] | None, OmitDefaultFromRunKey()] = None
     """Host memory that Ray reserves per worker, in GiB. It affects placement and is not a limit."""
     accelerator_type: Annotated[Annotated[str, Field(pattern=r"^[\w.-]+$")] | None, OmitDefaultFromRunKey()] = None

@@ -1,6 +1,6 @@
-"""The FIFO job queue: a job starts once it fits beside all unfinished jobs submitted before it.
+"""What the job queue reckons with: resource requests, nodes, and the simulated placement of the one on the other.
 
-The decision needs only the list of jobs and nodes, so no state is stored and a dead job drops out by itself.
+`lmray.scheduling.admission` decides with them whose turn it is.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ has nothing to do with the `Placement` of that name."""
 _METADATA_KEYS = {"workers": "workers", "max_workers": "most", "cpus": "cpus", "gpus": "gpus", "parts": "parts"}
 """The fields of a request that have a metadata key of their own, with that key. The others share the key `hardware`.
 Job records store the keys and other releases read them, so a key stays when its field is renamed."""
+PRIORITY_KEY = PREFIX + "priority"
+"""Always written, so a request without it is of a release whose jobs wait first in, first out."""
 
 WAIT_PREFIX = "waits for "
 """The start of a waiting job's log line."""
@@ -28,6 +30,8 @@ DEQUEUED_MESSAGE = "its turn has come"
 PLACED_MESSAGE = "its resources are available"
 """The log line of a job whose workers Ray has placed."""
 
+_EPSILON = 1e-6
+"""Makes up for rounding with fractional GPUs: 0.3 / 0.1 is 2.9999999999999996."""
 MAX_ADDED_NODES = 256
 """Cap on an autoscaler's nodes of one type; KubeRay's own limit may be two billion."""
 Placement = Literal["auto", "shared", "reserved"]
@@ -54,6 +58,8 @@ class ResourceRequest:
     memory_bytes: int = 0
     accelerator_type: str | None = None
     label_selector: Mapping[str, str] = field(default_factory=dict, hash=False)
+    priority: int = 0
+    """Among waiting jobs, the one with the higher priority starts first."""
 
     @property
     def size(self) -> tuple[float, float]:
@@ -67,6 +73,7 @@ class ResourceRequest:
         for name, key in _METADATA_KEYS.items():
             value = getattr(self, name)
             metadata[PREFIX + key] = SHARED if value is None else str(value)
+        metadata[PRIORITY_KEY] = str(self.priority)
 
         hardware = [self.memory_bytes, self.accelerator_type, dict(self.label_selector)]
         if any(hardware):
@@ -90,13 +97,12 @@ class ResourceRequest:
             limits.append(node.gpus / self.gpus)
         if self.memory_bytes:
             limits.append(node.memory_bytes / self.memory_bytes)
-        # The epsilon makes up for rounding with fractional GPUs: 0.3 / 0.1 is 2.9999999999999996.
-        return int(min(limits) + 1e-6)
+        return int(min(limits) + _EPSILON)
 
     def describe(self, cpus: float | None = 1) -> str:
         """The minimum request in words, such as `2 workers with 4 CPUs and 1 GPU each`. `cpus` is a worker's share of
         cores if the request names none; None if that is unknown."""
-        size = _describe_size(self.cpus or cpus, self.gpus, self.accelerator_type)
+        size = describe_size(self.cpus or cpus, self.gpus, self.accelerator_type)
         if self.memory_bytes:
             size += f" and {self.memory_bytes / 2**30:g} GiB"
 
@@ -137,7 +143,13 @@ def parse_request(metadata: Mapping[str, str] | None) -> ResourceRequest | None:
     try:
         memory, accelerator, selector = json.loads(metadata.get(PREFIX + "hardware", "[0, null, {}]"))
         labels = {key: str(condition) for key, condition in dict(selector).items()}
-        return ResourceRequest(**counts, memory_bytes=int(memory), accelerator_type=accelerator, label_selector=labels)
+        return ResourceRequest(
+            **counts,
+            memory_bytes=int(memory),
+            accelerator_type=accelerator,
+            label_selector=labels,
+            priority=int(metadata.get(PRIORITY_KEY, "0")),
+        )
     except (TypeError, ValueError):
         return None
 
@@ -216,12 +228,13 @@ class WaitReason:
 def find_wait_reason(
     request: ResourceRequest, ahead: Sequence[ResourceRequest | None], cluster: Cluster
 ) -> WaitReason | None:
-    """Why the job with `request` must wait; None if it may start. `ahead` has the requests of the earlier unfinished
-    jobs, oldest first, with None for a job that has yet to publish its request."""
+    """Why `request` must wait if all go first in, first out; None if it may start. `ahead` has the earlier requests,
+    oldest first, with None for one that has yet to be published. Jobs of releases without priorities decide by this
+    rule, and the queue relies on knowing what they will do."""
     # Replay the queue on an empty cluster: an earlier job that fits counts as running, any other as waiting. One that
     # fits but stands behind a waiting one is counted as running too. That can only make the reported position too
     # low, since one waiting job is enough to hold this one back.
-    free = _FreeResources(cluster.list_possible_nodes())
+    free = FreeResources(cluster.list_possible_nodes())
     num_waiting = 0
     for earlier in ahead:
         if earlier is None or not free.take(earlier):
@@ -233,7 +246,7 @@ def find_wait_reason(
             return None
         if cluster.has_unknown_node_types:  # it starts anyway, since only its request makes the autoscaler act
             return None
-    return WaitReason(_describe_shortage(request, free), num_waiting)
+    return WaitReason(describe_shortage(request, free), num_waiting)
 
 
 def shares_machine(placement: Placement, request: ResourceRequest, cluster: Cluster) -> bool:
@@ -254,7 +267,7 @@ def shares_machine(placement: Placement, request: ResourceRequest, cluster: Clus
 def explain_misfit(request: ResourceRequest, cluster: Cluster) -> str | None:
     """The reason why `request` can never fit; None if it can."""
     nodes = cluster.list_possible_nodes()
-    if cluster.has_unknown_node_types or _FreeResources(nodes).take(request):
+    if cluster.has_unknown_node_types or FreeResources(nodes).take(request):
         return None
     return f"{request.describe(count_cores(request, nodes))} can never run on this cluster"
 
@@ -269,7 +282,7 @@ def describe_capacity(cluster: Cluster) -> str:
     shown = []
     for size in sorted(set(sizes), reverse=True)[:3]:
         gpus, cpus, accelerator_type = size
-        shown.append(f"{sizes.count(size)} with {_describe_size(cpus, gpus, accelerator_type)}")
+        shown.append(f"{sizes.count(size)} with {describe_size(cpus, gpus, accelerator_type)}")
 
     text = f"{len(nodes)} node(s), the largest: {', '.join(shown)}"
     if cluster.node_types:
@@ -277,23 +290,26 @@ def describe_capacity(cluster: Cluster) -> str:
     return text
 
 
-class _FreeResources:
+class FreeResources:
     """The nodes' remaining resources as jobs are placed. This is a simulation: nothing is reserved on Ray."""
 
     def __init__(self, nodes: Sequence[NodeSpec]):
         self.nodes = nodes
         """The nodes with their total resources."""
-        self._free = list(nodes)
+        self.left = list(nodes)
+        """The nodes with what has not been taken."""
 
     def take(self, request: ResourceRequest) -> bool:
         """Places as many workers as fit, up to the maximum. Returns False, and takes nothing, if the minimum does not
         fit."""
         cpus = count_cores(request, self.nodes)
-        free = list(self._free)
+        free = list(self.left)
         selected = [index for index, node in enumerate(free) if request.selects(node)]
 
         def fits(node: NodeSpec) -> bool:
-            return node.gpus >= request.gpus and node.cpus >= cpus and node.memory_bytes >= request.memory_bytes
+            has_gpus = node.gpus + _EPSILON >= request.gpus
+            has_cpus = node.cpus + _EPSILON >= cpus
+            return has_gpus and has_cpus and node.memory_bytes >= request.memory_bytes
 
         num_placed = 0
         # A request that names no maximum has 0 there.
@@ -314,7 +330,7 @@ class _FreeResources:
 
         if num_placed < request.workers:
             return False
-        self._free = free
+        self.left = free
         return True
 
 
@@ -344,7 +360,7 @@ def _count_sharing_workers(request: ResourceRequest, node: NodeSpec, num_nodes: 
     return math.ceil(request.max_workers / num_nodes)
 
 
-def _describe_shortage(request: ResourceRequest, free: _FreeResources) -> str:
+def describe_shortage(request: ResourceRequest, free: FreeResources) -> str:
     """What the job waits for, such as `2 GPUs`: GPUs if they alone do not fit, else memory, else cores."""
     cpus = count_cores(request, free.nodes)
     without_cpus = replace(request, cpus=0, max_workers=request.workers)
@@ -358,7 +374,7 @@ def _describe_shortage(request: ResourceRequest, free: _FreeResources) -> str:
     return _format_count(request.workers * cpus, "CPU")
 
 
-def _describe_size(cpus: float | None, gpus: float, accelerator_type: str | None) -> str:
+def describe_size(cpus: float | None, gpus: float, accelerator_type: str | None) -> str:
     """A worker's or a node's size in words, such as `8 CPUs and 2 A100 GPUs`."""
     text = "an even share of the CPUs" if cpus is None else _format_count(cpus, "CPU")
     if gpus:

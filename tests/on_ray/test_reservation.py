@@ -21,6 +21,7 @@ from lmray.on_ray.train.driver import _scaling, train
 from lmray.on_ray.train.rendezvous import find_interface
 from lmray.on_ray.tune.trainable import request_resources
 from lmray.runs.storage import open_run_storage
+from lmray.scheduling.endpoints import Capacity, Endpoint, Replica
 from lmray.scheduling.queue import PLACED_MESSAGE, Cluster, NodeSpec, ResourceRequest, to_request
 from lmray.testing.jobs import tiny_job
 from lmray.testing.waiting import wait_until
@@ -90,6 +91,24 @@ def test_job_waits_for_busy_cores_and_logs_it(ray_cluster, messages):
         ["CREATED"],
     ]
     assert get_own_groups() == {}
+
+
+def test_job_without_cores_shrinks_to_what_an_endpoint_leaves(ray_cluster, messages, monkeypatch, tmp_path):
+    cluster = Cluster((NodeSpec(4),))
+    chat = Endpoint("chat", (Replica(ResourceRequest(1, 1, 1)),))
+    views = [Capacity(cluster)]  # the endpoint comes just after the job has chosen its size
+    monkeypatch.setattr(reservation, "read_capacity", lambda: views.pop() if views else Capacity(cluster, [chat]))
+    job = tiny_job(tmp_path, tmp_path, tmp_path, resources={"cpus_per_worker": None})
+    with held_cores(1):
+        with reserve_workers(job, open_run_storage(job)) as resolved:
+            assert resolved.resources.cpus_per_worker == 3
+
+        with (
+            pytest.raises(RemoteError, match="stopped"),
+            reserve(ResourceRequest(1, 1, 4), check=lambda: None, should_stop=lambda: bool(messages)),
+        ):
+            pass
+    assert "`chat` holds 1 CPU" in messages[0] and get_own_groups() == {}
 
 
 def test_ended_wait_leaves_no_placement_group(ray_cluster, messages, monkeypatch, tiny_model, tiny_data, tmp_path):

@@ -111,7 +111,7 @@ def test_a_resource_request_keeps_its_stored_keys():
     request = ResourceRequest(workers=1, max_workers=4, cpus=2)
     stored = {"lmray.workers": "1", "lmray.most": "4", "lmray.cpus": "2", "lmray.gpus": "0", "lmray.parts": "0"}
 
-    assert request.to_metadata() == stored
+    assert request.to_metadata().items() >= stored.items()
     assert parse_request(stored) == request
 
 

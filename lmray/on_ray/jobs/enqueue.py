@@ -41,7 +41,7 @@ def join_queue(metadata: Mapping[str, str], config: str, overrides: tuple[str, .
     job = read_description(metadata, config, overrides)
     request = parse_request(job.resources) or ResourceRequest()
     entry = QueueEntry(request, f"http://{address}", private.get_auth_headers(), read_autoscaler(gcs), job)
-    if metadata.get("lmray.kind") != "serve":
+    if job.kind != "serve":
         return entry
     from lmray.on_ray.driver_log import NAMESPACE
     from lmray.on_ray.serve_state import RECORD_KEY

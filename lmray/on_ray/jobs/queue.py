@@ -1,7 +1,8 @@
 """The supervisor's part in a Ray submission: it publishes the job's record, and waits in the queue.
 
-No process holds the queue. Each waiting job polls the cluster's lists of jobs and nodes, and decides for itself, with
-`lmray.scheduling.queue`, whether its turn has come.
+No process holds the queue. Each waiting job polls the cluster's jobs, nodes and endpoints, and decides for itself, with
+`lmray.scheduling.admission`, whether its turn has come. A job that starts leaves a marker beside its log, by which the
+others tell it from a waiting one.
 
 This module imports neither Ray nor torch and reserves nothing, since twenty supervisors may wait on a small head node
 without cores.
@@ -9,11 +10,11 @@ without cores.
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
 import signal
 import time
-import urllib.request
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -30,26 +31,21 @@ from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.supervisor import OOM_KILL_HINT, ExitInfo
 from lmray.launcher.tracker import JobTracker, Reporter, get_reporter
 from lmray.logs import get_logger
-from lmray.on_ray.cluster_state import (
-    JOBS_PATH,
-    LOG_FILE,
-    NODES_PATH,
-    RECORD_FILE,
-    add_published_metadata,
-    list_requests_ahead,
-    parse_nodes,
-)
+from lmray.on_ray.cluster_state import LOG_FILE, RECORD_FILE
 from lmray.on_ray.jobs.enqueue import QueueEntry, join_queue
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
+from lmray.on_ray.queue_state import READ_ERRORS, STARTED_FILE, QueueReader, make_fetch
+from lmray.on_ray.queue_state import RESPONSE_TIMEOUT_S as RESPONSE_TIMEOUT_S
+from lmray.scheduling.admission import NO_NODES_PREFIX, QueuedJob, QueueState, find_wait
 from lmray.scheduling.queue import (
     DEQUEUED_MESSAGE,
     SHARED_VARIABLE,
     WAIT_PREFIX,
     Cluster,
     ResourceRequest,
+    WaitReason,
     describe_capacity,
     explain_misfit,
-    find_wait_reason,
     parse_request,
 )
 from lmray.storage.files import write_atomic
@@ -63,15 +59,11 @@ DEFAULT_RETRIES = 3
 FIRST_PAUSE_S = 1.0
 """The pause between polls of the job that is next in line. Each waiting job ahead adds as much, up to MAX_PAUSE_S."""
 MAX_PAUSE_S = 10.0
-RESPONSE_TIMEOUT_S = 30.0
 PAUSE_PER_RESPONSE_TIME = 20
 """A cluster with a long history responds slowly: pause at least this many times its response time."""
 NODE_TIMEOUT_S = 1800.0
 """How long a job waits for nodes that the cluster lacks. For busy nodes it waits without limit."""
 PUBLISH_INTERVAL_S = 1.0
-
-_DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-"""Opens URLs without the environment's proxies, which cannot reach the cluster's nodes."""
 
 
 @dataclass(frozen=True)
@@ -113,15 +105,37 @@ def get_current_submission() -> Submission | None:
 def publish_record(current: Submission, tracker: JobTracker) -> None:
     """Keeps a copy of the record beside the submission's log. From there the dashboard serves it to the other jobs and
     to clients, which may not see this job's store."""
+    folder = _find_log_folder(current)
+    if folder is not None:
+        path = folder / RECORD_FILE.format(current.id)
+        tracker.copy_to(partial(_write_record, path), interval_s=PUBLISH_INTERVAL_S)
+
+
+def _find_log_folder(current: Submission) -> Path | None:
     # The log's path is found through stderr: that of this process or, if it is redirected, that of the session's
     # leader. Ray starts a session whose output is the log.
     for pid in (os.getpid(), os.getsid(0)):
         with suppress(OSError):
             log = Path(f"/proc/{pid}/fd/2").readlink()
             if log.name == LOG_FILE.format(current.id):
-                path = log.with_name(RECORD_FILE.format(current.id))
-                tracker.copy_to(partial(_write_record, path), interval_s=PUBLISH_INTERVAL_S)
-                return
+                return log.parent
+    return None
+
+
+def _mark_started(current: Submission, has_started: bool) -> None:
+    """Creates or removes the file that tells the other jobs that this one has left the queue."""
+    folder = _find_log_folder(current)
+    if folder is None:
+        return
+
+    path = folder / STARTED_FILE.format(current.id)
+    try:
+        if has_started:
+            path.touch()
+        else:
+            path.unlink(missing_ok=True)
+    except OSError as error:  # Ray still gives no resource to two jobs
+        logger.warning(f"the other jobs in the queue cannot be told whether this one runs: {error}")
 
 
 def _write_record(path: Path, record: JobRecord) -> None:
@@ -132,6 +146,9 @@ def wait_in_queue(current: Submission, config: str, overrides: Sequence[str], re
     """Blocks until the job in the file `config` may start, then prepares this process for starting its driver. Raises
     CapacityError if the job can never fit, and KeyboardInterrupt if it is stopped."""
     _enable_stop_signals()
+    mark_started = partial(_mark_started, current)
+    mark_started(False)  # a killed submission may have had this id
+    atexit.register(mark_started, False)  # every poll lists the markers, so none should outlive its job
 
     with treat_sigterm_as_interrupt():
         try:
@@ -141,15 +158,21 @@ def wait_in_queue(current: Submission, config: str, overrides: Sequence[str], re
             logger.warning(f"starting without waiting in the queue: {error}")
         else:
             if entry.description is not None:
-                report(entry.description)  # the jobs behind this one may have only the record to learn its request
+                report(entry.description)  # the other jobs may have only the record to learn its request
             if not entry.holds_resources:  # an endpoint that runs already has its resources
-                metadata_cache: dict[str, Any] = {}
-                poll = partial(_poll, current.id, entry, metadata_cache)
-                await_turn(QueuePosition(entry.request, poll), report=report)
+                await_turn(_take_position(current, entry, mark_started), report=report)
+    mark_started(True)
 
     if SHARED_VARIABLE in os.environ:  # the job shares its machine with an endpoint, and reserves nothing on Ray
         _leave_cluster(parse_request(current.metadata) or ResourceRequest())
     signal.signal(signal.SIGUSR1, _forward_signal)
+
+
+def _take_position(current: Submission, entry: QueueEntry, mark_started: Callable[[bool], None]) -> QueuePosition:
+    name = entry.description.name if entry.description else ""
+    job = QueuedJob(current.id, entry.request, name, is_shared=SHARED_VARIABLE in os.environ)
+    reader = QueueReader(make_fetch(entry.url, entry.headers), entry.autoscaler)
+    return QueuePosition(job, reader.read, mark_started)
 
 
 def _enable_stop_signals() -> None:
@@ -167,40 +190,65 @@ def _leave_cluster(request: ResourceRequest) -> None:
 
 
 class QueuePosition:
-    """A job's position in the queue. `poll` returns the requests ahead of it, and the cluster. Nodes that an autoscaler
-    may add count as present: the driver requests them after preparing the job."""
+    """The position of `job` in the queue, whose state `poll` reads. `mark_started` tells the other jobs whether it has
+    started. Nodes that an autoscaler may add count as present: the driver requests them after preparing the job."""
 
-    def __init__(self, request: ResourceRequest, poll: Callable[[], tuple[Sequence[ResourceRequest | None], Cluster]]):
-        self._request = request
+    def __init__(self, job: QueuedJob, poll: Callable[[], QueueState], mark_started: Callable[[bool], None]):
+        self._job = job
+        self._request = job.request or ResourceRequest()
         self._poll = poll
+        self._mark_started = mark_started
         self._num_polls = 0
         self._missing_nodes_s = 0.0
+        self._last_response_s = 0.0
 
     def check(self) -> tuple[str, float] | None:
-        """Polls the cluster once. Returns why the job must wait and the seconds until the next poll, or None if it may
-        start. Raises CapacityError if it never can."""
+        """Returns why the job must wait and the seconds until the next check, or None if it may start, and is then
+        marked as started. Raises CapacityError if it never can."""
+        wait = self._decide()
+        if wait is not None:
+            return wait
+
+        # Since the poll, a job may have come that goes first, and has taken this one for waiting. So each job marks
+        # itself and then looks again: of two that do so, at least one sees the other's mark. If both step back, each
+        # now knows the other, and their order decides.
+        self._mark_started(True)
+        wait = self._decide()
+        if wait is not None:
+            self._mark_started(False)
+        return wait
+
+    def _decide(self) -> tuple[str, float] | None:
+        """Polls the cluster once, and returns and raises like `check`."""
         started = time.monotonic()
         try:
-            ahead, cluster = self._poll()
-        except (OSError, ValueError, LookupError) as error:  # no response, no JSON, or JSON of another shape
+            state = self._poll()
+        except READ_ERRORS as error:
             return f"{WAIT_PREFIX}the cluster to list its jobs: {error}", MAX_PAUSE_S
 
+        # One slow response says little: the dashboard loads Ray Serve when it is first asked about it.
+        response_s = time.monotonic() - started
+        min_pause_s = min(response_s, self._last_response_s) * PAUSE_PER_RESPONSE_TIME
+        self._last_response_s = response_s
+
         # A cluster that is too small fails the job at once only at the first poll. Later, a node may come back.
+        cluster = state.get_cluster(self._job)
         if not self._num_polls:
             check_fits(self._request, cluster)
         self._num_polls += 1
         if explain_misfit(self._request, cluster) is not None:
             check_node_timeout(self._request, cluster, waited_s=self._missing_nodes_s)
             self._missing_nodes_s += MAX_PAUSE_S
-            return f"{WAIT_PREFIX}nodes for {self._request.describe()}", MAX_PAUSE_S
+            return f"{NO_NODES_PREFIX}{self._request.describe()}", MAX_PAUSE_S
 
-        reason = find_wait_reason(self._request, ahead, cluster)
+        reason = find_wait(self._job, state)
         if reason is None:
             return None
 
-        pause_s = min(FIRST_PAUSE_S * (1 + reason.num_ahead), MAX_PAUSE_S)
-        response_s = time.monotonic() - started
-        return str(reason), max(pause_s, response_s * PAUSE_PER_RESPONSE_TIME)
+        pause_s = MAX_PAUSE_S
+        if isinstance(reason, WaitReason):
+            pause_s = min(FIRST_PAUSE_S * (1 + reason.num_ahead), MAX_PAUSE_S)
+        return str(reason), max(pause_s, min_pause_s)
 
 
 class WaitLog:
@@ -253,30 +301,6 @@ def check_node_timeout(request: ResourceRequest, cluster: Cluster, *, waited_s: 
         found = f"no nodes arrived within {human_seconds(NODE_TIMEOUT_S)} for {request.describe()}"
         hint = "`ray status` shows what the autoscaler tried; it starts only node types that declare what is requested"
         raise CapacityError("resources", found, allowed=describe_capacity(cluster), hint=hint)
-
-
-def _poll(
-    submission_id: str, entry: QueueEntry, metadata_cache: dict[str, Any]
-) -> tuple[Sequence[ResourceRequest | None], Cluster]:
-    """Asks Ray's dashboard for the requests of the jobs ahead of `submission_id`, and for the cluster's nodes."""
-
-    def fetch(path: str) -> Any:
-        request = urllib.request.Request(entry.url + path, headers=dict(entry.headers))
-        with _DIRECT.open(request, timeout=RESPONSE_TIMEOUT_S) as response:
-            return json.load(response)
-
-    nodes = parse_nodes(fetch(NODES_PATH))
-    cluster = Cluster(nodes, entry.autoscaler.node_types, entry.autoscaler.is_autoscaled)
-    jobs = add_published_metadata(fetch(JOBS_PATH), fetch, metadata_cache)
-
-    if SHARED_VARIABLE in os.environ:
-        # Such jobs run beside the endpoints, so they do not wait for those. They take turns on one machine, for which
-        # the largest node stands.
-        jobs = [job for job in jobs if (job["metadata"] or {}).get("lmray.kind") != "serve"]
-        by_size = sorted(nodes, key=lambda node: (node.gpus, node.cpus))
-        cluster = Cluster(tuple(by_size[-1:]))
-
-    return list_requests_ahead(submission_id, jobs, now_ms=time.time() * 1000), cluster
 
 
 def _forward_signal(number: int, frame: Any) -> None:

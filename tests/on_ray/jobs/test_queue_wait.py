@@ -6,7 +6,6 @@ import json
 import signal
 import subprocess
 import sys
-from io import StringIO
 from multiprocessing import Pipe
 from types import SimpleNamespace
 
@@ -18,38 +17,38 @@ from lmray.launcher.records import encode_record
 from lmray.launcher.state import JobRecord, Waiting
 from lmray.launcher.supervisor import ChildOutcome, _Monitor
 from lmray.launcher.tracker import JobTracker
-from lmray.on_ray.cluster_state import (
-    JOBS_PATH,
-    NODES_PATH,
-    add_published_metadata,
-    is_autoscaled,
-    list_requests_ahead,
-    parse_nodes,
-)
+from lmray.on_ray.cluster_state import add_published_metadata, is_autoscaled, list_requests_ahead, parse_nodes
 from lmray.on_ray.jobs import queue
 from lmray.on_ray.jobs.queue import MAX_PAUSE_S, NODE_TIMEOUT_S, QueuePosition, await_turn, get_current_submission
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
-from lmray.scheduling.queue import SHARED_VARIABLE, Cluster, NodeSpec, ResourceRequest, shares_machine
+from lmray.scheduling.admission import QueuedJob, QueueState
+from lmray.scheduling.endpoints import Endpoint, Replica
+from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, shares_machine
 
 ONE, TWO = ResourceRequest(1, 1, 1), ResourceRequest(1, 1, 2)
 CLUSTER = Cluster((NodeSpec(2),))
 
 
+def to_state(ahead, cluster=CLUSTER, endpoints=()):
+    return QueueState(tuple(QueuedJob(str(index), one) for index, one in enumerate(ahead)), cluster, endpoints)
+
+
 @pytest.fixture
 def wait(caplog):
-    """Waits in the queue; returns the messages and the pauses. A poll gives the requests ahead, or raises."""
+    """Waits in the queue; returns the messages and the pauses. A poll gives the requests ahead, or raises. The last
+    one is given twice, since a job looks again before it starts."""
 
     def run(request, *polls):
-        pauses, remaining = [], iter(polls)
+        pauses, remaining = [], iter([*polls, polls[-1]])
         caplog.clear()
 
         def poll():
             reply = next(remaining)
             if isinstance(reply, Exception):
                 raise reply
-            return reply if isinstance(reply, tuple) else (reply, CLUSTER)
+            return to_state(*reply) if isinstance(reply, tuple) else to_state(reply)
 
-        await_turn(QueuePosition(request, poll), sleep=pauses.append)
+        await_turn(QueuePosition(QueuedJob("own", request), poll, bool), sleep=pauses.append)
         assert next(remaining, None) is None, "no more polls than needed"
         return list(caplog.messages), pauses
 
@@ -112,19 +111,37 @@ def test_jobs_ahead_are_earlier_and_unfinished():
     assert list_requests_ahead("a", records, now_ms=100) == []
 
 
-def test_job_that_shares_a_machine_waits_for_jobs_but_not_for_endpoints(monkeypatch):
-    endpoint = record("endpoint", needs=ResourceRequest(1, 1, 2))
-    endpoint["metadata"]["lmray.kind"] = "serve"
-    nodes = [{"state": "ALIVE", "resources_total": {"CPU": cpus}} for cpus in (2, 0)]
-    responses = {
-        JOBS_PATH: [endpoint, record("a", 1), record("b", 2)],
-        NODES_PATH: {"data": {"result": {"result": nodes}}},
-    }
-    monkeypatch.setattr(queue._DIRECT, "open", lambda request, **_: StringIO(json.dumps(responses[request.selector])))
-    entry = queue.QueueEntry(ONE, "http://there", autoscaler=Cluster((), is_autoscaled=True))
-    assert len(queue._poll("b", entry, {})[0]) == 2
-    monkeypatch.setenv(SHARED_VARIABLE, "1")
-    assert queue._poll("b", entry, {}) == ([ONE], Cluster((NodeSpec(2),)))
+def test_job_beside_an_endpoint_is_told_so_and_waits_without_limit(wait):
+    blocked = ([], CLUSTER, (Endpoint("chat", (Replica(ONE),)),))
+    (message, end), _ = wait(TWO, *[blocked] * (int(NODE_TIMEOUT_S / MAX_PAUSE_S) + 2), [])
+    assert "1 worker with 2 CPUs" in message and "`chat` holds 1 CPU" in message and end == "its turn has come"
+
+
+def test_job_that_cannot_look_again_takes_its_mark_back():
+    marks, states = [], [to_state([])]
+    position = QueuePosition(QueuedJob("own", ONE), states.pop, marks.append)
+    assert position.check() is not None and marks == [True, False]
+
+
+def test_marker_shows_that_a_job_has_left_the_queue_even_if_it_could_not_join(monkeypatch, tmp_path):
+    marker, at_exit = tmp_path / "job-started-x", []
+    marker.touch()  # of a killed submission with this id
+
+    def join(*given):
+        assert not marker.exists()
+        at_exit.insert(0, None)
+        raise OSError("no GCS")
+
+    monkeypatch.setattr(queue, "_find_log_folder", lambda current: tmp_path)
+    monkeypatch.setattr(queue, "call_in_subprocess", join)
+    monkeypatch.setattr(queue.signal, "signal", lambda *given: signal.SIG_DFL)
+    monkeypatch.setattr(queue.atexit, "register", lambda *call: at_exit.append(call))
+    queue.wait_in_queue(queue.Submission("x", {}), "job.yaml", (), print)
+    assert marker.exists()
+
+    _, (remove, argument) = at_exit
+    remove(argument)
+    assert not marker.exists()
 
 
 def test_only_a_single_machine_without_gpus_to_share_out_is_shared_by_default():
@@ -162,8 +179,9 @@ def test_published_records_complete_plain_jobs_and_updated_endpoints():
 
 
 def test_wait_reaches_the_record():
-    events, polls = [], iter([[TWO], []])
-    await_turn(QueuePosition(ONE, lambda: (next(polls), CLUSTER)), report=events.append, sleep=abs)
+    events, polls = [], iter([[TWO], [], []])
+    position = QueuePosition(QueuedJob("own", ONE), lambda: to_state(next(polls)), bool)
+    await_turn(position, report=events.append, sleep=abs)
     assert events == [Waiting("waits for 1 CPU; next in line"), Waiting("")]
 
 
@@ -219,7 +237,7 @@ assert not {{"ray", "torch", "transformers", "pydantic"}} & set(sys.modules), "i
 def join(*given):
     {join}
 queue.call_in_subprocess = join
-queue._poll = lambda *_: ([], Cluster((NodeSpec(2),)))
+queue.QueueReader.read = lambda reader: queue.QueueState((), Cluster((NodeSpec(2),)))
 current = queue.Submission("x", {{"lmray.retries": "2"}})
 tracker = JobTracker(current.id, retries=current.retries)
 queue.wait_in_queue(current, "job.yaml", (), tracker)

@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import lmray.scheduling.queue
+from lmray.config import dump
 from lmray.job import PipelineJob, ServeJob, load
 from lmray.resources.capacity import choose_cpus_per_worker
 from lmray.scheduling.queue import (
@@ -235,3 +236,12 @@ def test_endpoint_with_several_models_requests_the_largest_replicas_that_always_
     assert request({}, {"autoscaling": {"min_replicas": 2, "max_replicas": 3}}) == (3, 0, 4)
     assert request({}, gpu, gpu, gpu | idle) == (2, 1, 4)
     assert request(idle, gpu | idle, gpu | idle) == (1, 1, 3)
+
+
+def test_priority_reaches_the_queue_and_its_default_is_not_dumped():
+    job = load("configs/train/demo.yaml")
+    assert "priority" not in dump(job), "the id of a submission is a hash of this"
+    for priority in (-2, 5):
+        changed = job.changed({"priority": priority})
+        assert dump(changed) == dump(job) | {"priority": priority}
+        assert parse_request(changed.request_resources().to_metadata()).priority == priority

@@ -1,0 +1,201 @@
+"""Reads the state of the job queue from Ray's dashboard: unfinished jobs, which of them have started, nodes and
+endpoints. The number of requests grows with neither the cluster's history nor the length of the queue. Imports no Ray.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+import urllib.request
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from http.client import HTTPException
+from typing import Any
+from urllib.parse import urlencode
+
+from lmray.on_ray.cluster_state import (
+    LMRAY_ENTRYPOINT,
+    NODES_PATH,
+    UNFINISHED_JOBS_PATH,
+    Fetch,
+    add_published_metadata,
+    fetch_record,
+    get_rows,
+    list_unfinished,
+    parse_nodes,
+    read_request,
+)
+from lmray.scheduling.admission import QueuedJob, QueueState
+from lmray.scheduling.endpoints import Endpoint, Replica
+from lmray.scheduling.queue import PRIORITY_KEY, SHARED_VARIABLE, Cluster, ResourceRequest, parse_request
+
+STARTED_FILE = "job-started-{}"
+"""An empty file beside the log of a submission that has left the queue, by its id. One listing shows all of a node."""
+GROUPS_PATH = (
+    "/api/v0/placement_groups?detail=true&limit=10000&filter_keys=state&filter_predicates=%3D&filter_values=CREATED"
+)
+# As in `lmray.on_ray.serve_state`, which imports more than a waiting job should.
+SERVE_PATH = "/api/serve/applications/"
+MODELS_KEY = "lmray.models"
+RESPONSE_TIMEOUT_S = 30.0
+READ_ERRORS = (OSError, HTTPException, ValueError, LookupError, TypeError)
+"""What a read raises if there is no response, no JSON, or JSON of another shape."""
+
+_DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+"""Opens URLs without the environment's proxies, which cannot reach the cluster's nodes."""
+
+
+def make_fetch(url: str, headers: Mapping[str, str]) -> Fetch:
+    """The function that GETs a path of the dashboard at `url` as JSON."""
+
+    def fetch(path: str) -> Any:
+        request = urllib.request.Request(url + path, headers=dict(headers))
+        with _DIRECT.open(request, timeout=RESPONSE_TIMEOUT_S) as response:
+            return json.load(response)
+
+    return fetch
+
+
+class QueueReader:
+    """Reads the queue again and again, and keeps what cannot change. Of `autoscaler` the nodes are not used."""
+
+    def __init__(self, fetch: Fetch, autoscaler: Cluster):
+        self._fetch = fetch
+        self._autoscaler = autoscaler
+        self._metadata: dict[str, Any] = {}
+        self._started_fifo_jobs = set[str]()
+        self._deployed: tuple[Endpoint, ...] = ()
+
+    def read(self) -> QueueState:
+        """Raises one of READ_ERRORS rather than take a started job for a waiting one."""
+        nodes = self._fetch(NODES_PATH)
+        cluster = replace(self._autoscaler, nodes=parse_nodes(nodes))
+        live_node_ids = {node["node_id"] for node in get_rows(nodes) if node["state"] == "ALIVE"}
+
+        submissions = list_unfinished(get_rows(self._fetch(UNFINISHED_JOBS_PATH)))
+        submissions = add_published_metadata(submissions, self._fetch, self._metadata)
+        markers = self._list_markers({job["driver_node_id"] for job in submissions} & live_node_ids)
+        jobs = tuple(self._to_job(submission, markers) for submission in submissions)
+
+        # Jobs must start while Ray Serve's controller is down. The endpoints' jobs then stand in for what it knows.
+        with suppress(*READ_ERRORS):
+            self._deployed = self._read_deployed()
+        return QueueState(jobs, cluster, self._deployed)
+
+    def _list_markers(self, node_ids: Iterable[str]) -> set[str]:
+        names = set[str]()
+        for node_id in node_ids:
+            query = urlencode({"node_id": node_id, "glob": STARTED_FILE.format("*")})
+            by_category = self._fetch(f"/api/v0/logs?{query}")["data"]["result"]
+            names.update(*by_category.values())
+        return names
+
+    def _to_job(self, submission: Mapping[str, Any], markers: set[str]) -> QueuedJob:
+        id = submission["submission_id"]
+        metadata = submission["metadata"]
+        request = read_request(submission, time.time() * 1000)
+        is_published = parse_request(metadata) is not None
+        is_fifo = is_published and PRIORITY_KEY not in metadata
+
+        has_started = STARTED_FILE.format(id) in markers
+        if is_fifo and request is not None and request.workers:
+            has_started = self._has_driver(submission)
+        if has_started and not is_published and LMRAY_ENTRYPOINT.search(submission["entrypoint"] or ""):
+            request = None  # it holds something, and its record will say what
+
+        variables = (submission["runtime_env"] or {}).get("env_vars") or {}
+        name = metadata.get("lmray.name", "")
+        return QueuedJob(id, request, name, has_started, is_fifo=is_fifo, is_shared=SHARED_VARIABLE in variables)
+
+    def _has_driver(self, submission: Mapping[str, Any]) -> bool:
+        """Whether the record of a job that leaves no marker shows that it has started."""
+        id = submission["submission_id"]
+        if id not in self._started_fifo_jobs:
+            record = fetch_record(id, submission["driver_node_id"], self._fetch)
+            if record is not None and record.attempts:
+                self._started_fifo_jobs.add(id)
+        return id in self._started_fifo_jobs
+
+    def _read_deployed(self) -> tuple[Endpoint, ...]:
+        details = self._fetch(SERVE_PATH)
+        if not details.get("applications"):
+            return ()
+        return parse_endpoints(details, get_rows(self._fetch(GROUPS_PATH)))
+
+
+def parse_endpoints(details: Mapping[str, Any], groups: Sequence[Mapping[str, Any]] = ()) -> tuple[Endpoint, ...]:
+    """What Ray Serve's applications hold for good, from a response to SERVE_PATH and the rows of one to GROUPS_PATH."""
+    bundles = {group["name"]: group["bundles"] for group in groups}
+    deployments = defaultdict[str, list[Mapping[str, Any]]](list)
+    for name, application in _list_lasting_applications(details["applications"]):
+        deployments[name] += application["deployments"].values()
+
+    endpoints = []
+    for name, own in sorted(deployments.items()):
+        reserving = [deployment for deployment in own if any(_read_replica_request(deployment).size)]
+        replicas = [replica for deployment in reserving for replica in _list_min_replicas(deployment, bundles)]
+        spare = max(map(_read_replica_request, reserving), key=lambda request: request.size, default=None)
+        endpoints.append(Endpoint(name, tuple(replicas), spare))
+    return tuple(endpoints)
+
+
+def _list_lasting_applications(applications: Mapping[str, Any]) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """The applications that are to stay, each with the name of its endpoint. A model's application is called
+    `ENDPOINT:...`; during an update there are two of them, and the one that the gateways use counts."""
+    applications = {name: one for name, one in applications.items() if one["status"] != "DELETING"}
+    for name, application in applications.items():
+        endpoint = name.partition(":")[0]
+        is_model = name != endpoint and application["route_prefix"] is None
+        if not is_model:
+            yield name, application
+        elif endpoint in applications and name in _list_model_applications(applications[endpoint]):
+            yield endpoint, application
+
+
+def _list_model_applications(gateways: Mapping[str, Any]) -> list[str]:
+    """The names of the applications to which an endpoint's own application sends requests."""
+    names = []
+    for deployment in gateways["deployments"].values():
+        user_config = deployment["deployment_config"].get("user_config")
+        if isinstance(user_config, Mapping):
+            names += [place[0] for place in user_config.get(MODELS_KEY, {}).values()]
+    return names
+
+
+def _list_min_replicas(deployment: Mapping[str, Any], bundles: Mapping[str, Any]) -> list[Replica]:
+    """The replicas that a deployment keeps when it is idle: its oldest, and any that it lacks. `bundles` has those of
+    each placement group; a replica that spans nodes has one of its own name."""
+    scaling = deployment["deployment_config"].get("autoscaling_config") or {}
+    count = scaling.get("min_replicas", deployment["target_num_replicas"])
+    request = _read_replica_request(deployment)
+
+    placed = [one for one in deployment["replicas"] if one["state"] != "STOPPING" and one.get("node_id")]
+    oldest = sorted(placed, key=lambda one: one["start_time_s"])[:count]
+    replicas = []
+    for one in oldest:
+        own_bundles = bundles.get(one.get("actor_name"))
+        if own_bundles:
+            replicas += [Replica(_to_request(part["unit_resources"]), part["node_id"]) for part in own_bundles]
+        else:
+            replicas.append(Replica(request, one["node_id"]))
+    return replicas + [Replica(request)] * (count - len(oldest))
+
+
+def _read_replica_request(deployment: Mapping[str, Any]) -> ResourceRequest:
+    options = deployment["deployment_config"].get("ray_actor_options") or {}
+    request = _to_request(deployment["required_resources"])
+    selector = options.get("label_selector") or {}
+    return replace(request, accelerator_type=options.get("accelerator_type"), label_selector=selector)
+
+
+def _to_request(resources: Mapping[str, Any]) -> ResourceRequest:
+    """One worker that holds these resources of Ray's."""
+    return ResourceRequest(
+        workers=1,
+        max_workers=1,
+        cpus=resources.get("CPU", 0),
+        gpus=resources.get("GPU", 0),
+        memory_bytes=int(resources.get("memory", 0)),
+    )

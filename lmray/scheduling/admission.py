@@ -1,0 +1,222 @@
+"""Whose turn it is in the job queue.
+
+Endpoints keep their minimum replicas, and started jobs what they have. The waiting jobs stand in line by priority, then
+by age. One may start if it fits beside all those ahead of it, so small jobs cannot starve a large one. A job that
+cannot fit until an endpoint ends or a node comes is not in the line.
+
+Every job decides for itself, from the cluster's lists. They all find the same line, and a job waits only for started
+ones and for those ahead of it, so no two wait for each other. A dead job drops out by itself.
+
+Jobs of releases without priorities may be in the queue too. They do not say whether they have started, and wait for
+every older job, so their decision is repeated here, and priorities reorder no jobs across one of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from lmray.scheduling.endpoints import BLOCKED_PREFIX, Blockage, Capacity, Endpoint
+from lmray.scheduling.queue import (
+    WAIT_PREFIX,
+    Cluster,
+    FreeResources,
+    ResourceRequest,
+    WaitReason,
+    count_cores,
+    describe_shortage,
+    find_wait_reason,
+)
+
+NO_NODES_PREFIX = f"{WAIT_PREFIX}nodes for "
+"""The start of the wait reason of a job whose nodes the cluster has lost."""
+
+
+@dataclass(frozen=True)
+class QueuedJob:
+    """An unfinished submission."""
+
+    id: str
+    request: ResourceRequest | None
+    """None while it has yet to publish it."""
+    name: str = ""
+    has_started: bool = False
+    is_fifo: bool = False
+    """Whether it is of a release without priorities, and decides by `find_wait_reason`."""
+    is_shared: bool = False
+    """Whether it runs beside the endpoints without reserving anything; see `SHARED_VARIABLE`."""
+
+    @property
+    def is_endpoint(self) -> bool:
+        return self.request is not None and self.request.parts > 0
+
+
+@dataclass(frozen=True)
+class QueueState:
+    """All that a job needs to know for its decision."""
+
+    jobs: tuple[QueuedJob, ...]
+    """Oldest first."""
+    cluster: Cluster
+    deployed: tuple[Endpoint, ...] = ()
+    """The endpoints that Ray Serve has, with or without a job."""
+
+    def get_cluster(self, job: QueuedJob) -> Cluster:
+        """Where `job` can run. Shared jobs take turns on one machine, for which the largest node stands."""
+        if not job.is_shared:
+            return self.cluster
+        by_size = sorted(self.cluster.nodes, key=lambda node: (node.gpus, node.cpus))
+        return Cluster(tuple(by_size[-1:]))
+
+    def with_job(self, job: QueuedJob) -> QueueState:
+        """This state with `job` in place of the one with its id, or else as the newest."""
+        jobs = {other.id: other for other in self.jobs}
+        jobs[job.id] = job
+        return replace(self, jobs=tuple(jobs.values()))
+
+
+def find_wait(job: QueuedJob, state: QueueState) -> WaitReason | Blockage | None:
+    """Why the waiting `job` must go on waiting; None if it may start. It counts as given, whatever `state` has of it:
+    a job knows its request before the others do."""
+    request = job.request
+    if request is None or not request.workers or _is_deployed(job, state):
+        return None
+
+    state = _infer_starts(state.with_job(job))
+    waits = _simulate(state, job)
+    if job.id not in waits:
+        capacity = _make_capacity(state, job)
+        return capacity.find_blockage(_resolve_cores(job, capacity)) or WaitReason("nodes", 0)
+    if waits[job.id] is not None:
+        return waits[job.id]
+
+    # Those ahead fit too, and will start at their next poll. This job need not wait for that, unless it would be in
+    # their way by being placed first, as when it is elastic or an endpoint.
+    line = list(waits)
+    ahead = line[: line.index(job.id)]
+    if ahead:
+        waits_after = _simulate(state.with_job(replace(job, has_started=True)), job)
+        if any(id not in waits_after or waits_after[id] is not None for id in ahead):
+            return WaitReason("its turn", len(ahead))
+    return None
+
+
+def is_skipped(wait_reason: str) -> bool:
+    """Whether a job that waits for this reason is not in the line."""
+    return wait_reason.startswith((BLOCKED_PREFIX, NO_NODES_PREFIX))
+
+
+def list_endpoints(state: QueueState) -> tuple[Endpoint, ...]:
+    """The deployed endpoints, and those whose job has left the queue and is about to deploy them."""
+    nodes = state.cluster.list_possible_nodes()
+    endpoints = {endpoint.name: endpoint for endpoint in state.deployed}
+    for job in _infer_starts(state).jobs:
+        if job.request is not None and job.is_endpoint and job.has_started:
+            name = job.name or job.id
+            if name not in endpoints:
+                endpoints[name] = Endpoint.from_request(name, job.request, nodes)
+    return tuple(endpoints.values())
+
+
+def _is_deployed(job: QueuedJob, state: QueueState) -> bool:
+    """Whether `job` is that of an endpoint which has its resources."""
+    return job.is_endpoint and any(endpoint.name == job.name for endpoint in state.deployed)
+
+
+def _infer_starts(state: QueueState) -> QueueState:
+    """`state` in which the jobs that do not say that they have started count as started if they must have."""
+    jobs = []
+    for index, job in enumerate(state.jobs):
+        if not job.has_started:
+            has_left_queue = job.is_fifo and _passes_fifo_rule(job, state.jobs[:index], state)
+            job = replace(job, has_started=has_left_queue or _is_deployed(job, state))
+        jobs.append(job)
+    return replace(state, jobs=tuple(jobs))
+
+
+def _passes_fifo_rule(job: QueuedJob, older: Sequence[QueuedJob], state: QueueState) -> bool:
+    """Whether `job`, of a release without priorities, decides to start while the `older` ones are unfinished."""
+    if job.is_shared:
+        older = [other for other in older if not other.is_endpoint]
+    requests = [other.request for other in older]
+    return job.request is not None and find_wait_reason(job.request, requests, state.get_cluster(job)) is None
+
+
+def _make_capacity(state: QueueState, job: QueuedJob) -> Capacity:
+    """What `job` could have if there were no other jobs."""
+    if job.is_shared:
+        return Capacity(state.get_cluster(job))
+    return Capacity(state.cluster, list_endpoints(state))
+
+
+def _resolve_cores(job: QueuedJob, capacity: Capacity) -> ResourceRequest:
+    """The request of `job` with the cores that its driver will ask Ray for; with one if it cannot fit at all."""
+    request = job.request or ResourceRequest()
+    if request.cpus is not None:
+        return request
+
+    # Replicas, and the jobs of older releases, take their share of whole nodes, whatever else runs there.
+    cores = count_cores(request, capacity.nodes)
+    if job.is_endpoint or job.is_fifo:
+        return replace(request, cpus=cores)
+    if not capacity.can_fit(request):
+        return replace(request, cpus=1)
+    return replace(request, cpus=capacity.share_cores(request, cores))
+
+
+def _line_up(state: QueueState) -> list[QueuedJob]:
+    """The waiting jobs that will get their turn, in that order."""
+    reserved = Capacity(state.cluster, list_endpoints(state))
+    permanent: list[QueuedJob] = []  # the jobs so far that do not end by themselves
+    line: list[QueuedJob] = []
+    movable: list[QueuedJob] = []  # the jobs since the last one whose place is fixed
+
+    for job in state.jobs:
+        if job.has_started:
+            if job.is_endpoint:
+                permanent.append(job)
+            continue
+        if job.request is not None and not job.request.workers:  # it needs nothing, so nobody waits for it
+            continue
+
+        capacity = Capacity(state.get_cluster(job)) if job.is_shared else reserved
+        waits_for_good = job.is_fifo and not _passes_fifo_rule(job, permanent, state)
+        if waits_for_good or not capacity.can_fit(_resolve_cores(job, capacity)):
+            permanent.append(job)
+        elif job.is_fifo or job.request is None:  # it waits for all older jobs, or its priority is not known yet
+            line += [*_sort_by_priority(movable), job]
+            movable = []
+        else:
+            movable.append(job)
+    return line + _sort_by_priority(movable)
+
+
+def _sort_by_priority(jobs: Sequence[QueuedJob]) -> list[QueuedJob]:
+    """Highest first. Jobs of one priority keep their order."""
+    return sorted(jobs, key=lambda job: -job.request.priority if job.request else 0)
+
+
+def _simulate(state: QueueState, viewer: QueuedJob) -> dict[str, WaitReason | None]:
+    """Places the started jobs, and then the waiting ones, on what `viewer` can have. Returns each waiting job's reason
+    to wait by its id, in the order of the line."""
+    capacity = _make_capacity(state, viewer)
+    free = FreeResources(capacity.left)
+    started = [job for job in state.jobs if job.has_started and not job.is_endpoint]
+    line = [job for job in _line_up(state) if not (job.is_endpoint and viewer.is_shared)]
+
+    waits: dict[str, WaitReason | None] = {}
+    num_lacking = 0
+    for job in (*started, *line):
+        request = _resolve_cores(job, capacity)
+        if not capacity.can_fit(request):  # a started job that has lost its nodes, or one that runs elsewhere
+            continue
+
+        # A started job that does not fit waits in Ray, so it holds the others back like a waiting one.
+        fits = job.request is not None and free.take(request)
+        if not job.has_started:
+            # With unknown node types a job starts even if it does not fit: only its request makes the autoscaler act.
+            may_start = num_lacking == 0 and (fits or capacity.cluster.has_unknown_node_types)
+            waits[job.id] = None if may_start else WaitReason(describe_shortage(request, free), num_lacking)
+        if not fits:
+            num_lacking += 1
+    return waits

@@ -1,0 +1,155 @@
+"""What is left of a cluster beside its endpoints. They do not end, so no job can wait for their minimum replicas.
+
+The queue and a job's driver both size the job's workers here, so that Ray is asked for what the queue has counted.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+
+from lmray.scheduling.queue import (
+    WAIT_PREFIX,
+    Cluster,
+    FreeResources,
+    NodeSpec,
+    ResourceRequest,
+    count_cores,
+    describe_size,
+)
+
+NODE_ID_LABEL = "ray.io/node-id"
+"""The label that Ray gives every node."""
+BLOCKED_PREFIX = f"{WAIT_PREFIX}room beside endpoints: "
+"""The start of the wait reason of a job that cannot fit beside the endpoints."""
+
+
+@dataclass(frozen=True)
+class Replica:
+    """What a replica or a gateway holds on one node."""
+
+    request: ResourceRequest
+    """One worker with a number of cores. That may be a fraction, in an application that is not lmray's."""
+    node_id: str | None = None
+    """Where it runs; None while it waits for a node."""
+
+
+@dataclass(frozen=True)
+class Endpoint:
+    """An endpoint, or another Ray Serve application, and what it holds for as long as it exists."""
+
+    name: str
+    replicas: tuple[Replica, ...] = ()
+    """Its minimum replicas. Those above the minimum, and the spare one of a rolling update, go away by themselves."""
+    spare: ResourceRequest | None = None
+    """The size of the replica that it adds for a rolling update, or when it wakes from zero."""
+
+    @classmethod
+    def from_request(cls, name: str, request: ResourceRequest, nodes: Sequence[NodeSpec]) -> Endpoint:
+        """The endpoint that a job with `request` is about to deploy on `nodes`."""
+        one = replace(request, workers=1, max_workers=1, cpus=count_cores(request, nodes))
+        return cls(name, (Replica(one),) * request.workers, spare=one)
+
+    def describe(self) -> str:
+        """A phrase such as "`chat` holds 8 CPUs and 1 GPU"."""
+        requests = [replica.request for replica in self.replicas]
+        cpus = sum(request.cpus or 0 for request in requests)
+        gpus = sum(request.gpus for request in requests)
+        memory_bytes = sum(request.memory_bytes for request in requests)
+
+        text = f"`{self.name}` holds {describe_size(cpus, gpus, None)}"
+        if memory_bytes:
+            text += f" and {memory_bytes / 2**30:g} GiB"
+        return text
+
+
+@dataclass(frozen=True)
+class Blockage:
+    """The wait reason of a job that fits the cluster, but not beside these endpoints."""
+
+    request: ResourceRequest
+    endpoints: tuple[Endpoint, ...]
+
+    def __str__(self) -> str:
+        holders = ", ".join(endpoint.describe() for endpoint in self.endpoints)
+        hint = "stop an endpoint, add a node, or lower `resources`"
+        return f"{BLOCKED_PREFIX}it needs {self.request.describe()}, and {holders}; {hint}"
+
+
+class Capacity:
+    """What jobs can have of `cluster`, with all nodes that it may get, once the `endpoints` have theirs."""
+
+    def __init__(self, cluster: Cluster, endpoints: Sequence[Endpoint] = ()):
+        self.cluster = cluster
+        self.nodes = cluster.list_possible_nodes()
+        """The nodes with their total resources."""
+        self._holders = tuple(endpoint for endpoint in endpoints if endpoint.replicas)
+
+        replicas = [replica for endpoint in endpoints for replica in endpoint.replicas]
+        self.left = _subtract(self.nodes, replicas)
+        """The nodes with what the minimum replicas leave."""
+
+        spares = [Replica(endpoint.spare) for endpoint in endpoints if endpoint.spare is not None]
+        self._left_beside_spares = _subtract(self.left, spares)
+
+    def can_fit(self, request: ResourceRequest) -> bool:
+        """Whether the minimum workers fit once all other jobs have ended; with one core each if `cpus` is None."""
+        if self.cluster.has_unknown_node_types:
+            return True
+        # By the placement that the queue simulates: a job that passed here but not there would block it for good.
+        fewest = replace(request, cpus=request.cpus or 1, max_workers=request.workers)
+        return FreeResources(self.left).take(fewest)
+
+    def find_blockage(self, request: ResourceRequest) -> Blockage | None:
+        """None unless it is because of the endpoints that `request` cannot fit."""
+        if self.can_fit(request) or _count_workers(request, self.nodes) < request.workers:
+            return None
+        return Blockage(request, self._holders)
+
+    def share_cores(self, request: ResourceRequest, max_cores: int) -> int:
+        """Cores per worker of a job that names none, and would get `max_cores` on a cluster without endpoints."""
+        if self._left_beside_spares == self.nodes:
+            return max_cores
+
+        num_fitting = _count_workers(replace(request, cpus=1), self.left)
+        if num_fitting < request.workers:  # fewer cores would not help
+            return max_cores
+
+        # More workers are worth more than more cores for each.
+        num_workers = min(num_fitting, max(request.workers, request.max_workers))
+        cores = _find_most_cores(request, num_workers, self.left, max_cores)
+
+        # Without room for a spare replica, an endpoint's requests wait during an update. A job that did not ask for the
+        # cores leaves that room, unless it would lose more than half of them.
+        cores_beside_spares = _find_most_cores(request, num_workers, self._left_beside_spares, max_cores)
+        return cores_beside_spares if 2 * cores_beside_spares >= cores else cores
+
+
+def _subtract(nodes: Sequence[NodeSpec], replicas: Iterable[Replica]) -> tuple[NodeSpec, ...]:
+    """`nodes` without what `replicas` hold. One that fits nowhere holds nothing."""
+    free = FreeResources(nodes)
+
+    # Ray Serve spreads replicas where the simulation would pack them, so one that runs counts on its own node.
+    unplaced = []
+    for replica in replicas:
+        pinned = replace(replica.request, label_selector={NODE_ID_LABEL: replica.node_id or ""})
+        if replica.node_id is None or not free.take(pinned):
+            unplaced.append(replica.request)
+
+    for request in sorted(unplaced, key=lambda request: request.size, reverse=True):
+        free.take(request)
+    return tuple(free.left)
+
+
+def _count_workers(request: ResourceRequest, nodes: Sequence[NodeSpec]) -> int:
+    return sum(request.count_workers(node) for node in nodes)
+
+
+def _find_most_cores(request: ResourceRequest, num_workers: int, nodes: Sequence[NodeSpec], max_cores: int) -> int:
+    """The most cores each, up to `max_cores`, with which `num_workers` fit on `nodes`; 0 if they do not fit."""
+
+    def is_too_many(cores: int) -> bool:
+        return _count_workers(replace(request, cpus=cores), nodes) < num_workers
+
+    return bisect_left(range(1, max_cores + 1), True, key=is_too_many)
