@@ -1,4 +1,7 @@
-"""Keeps the cluster's queue in line with the records of unfinished work. Schedules nothing itself.
+"""Keeps the cluster's queue in line with the records of unfinished work.
+
+A submission holds two processes on the head while it waits, so only the next few records of each team are submitted.
+The others are held back, and join the end of the queue as those start. That also makes the teams take turns.
 
 A record says what should run, and its job writes the outcome into it. Each attempt has its own submission id, so any
 number of gateways may act at once, and any may be killed between two steps. All I/O blocks.
@@ -9,26 +12,33 @@ from __future__ import annotations
 import json
 import shutil
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 from itertools import chain, takewhile
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Generic, Literal, Self, TypeVar
 
 from lmray.artifacts.stages import decode_document
 from lmray.errors import CheckpointError, LmrayError
 from lmray.logs import get_logger
 from lmray.runs.listing import RUNS_FOLDER
+from lmray.scheduling.queue import WAIT_PREFIX
 from lmray.serve.protocol.failures import RequestError
 from lmray.storage.files import sha256_json
 from lmray.storage.store import Store, open_store
 from lmray.teams.files import make_quota_error
-from lmray.teams.queue import JobQueue, Submission
+from lmray.teams.queue import JobQueue, Progress, Submission
 from lmray.teams.records import Record, Records, get_team_folder
 
 logger = get_logger(__name__)
 MAX_LOST_ATTEMPTS = 3
 """Attempts that may end without an outcome, as when their node dies, before the work fails."""
+MAX_WAITING = 2
+"""Submissions of one team and one class of records that wait on the cluster at a time."""
+HELD_BACK = f"{WAIT_PREFIX}the team's earlier jobs to start"
+"""The `why` of a record that is not submitted yet. It has no position, which would have to be rewritten in all."""
 KEY_LIFETIME_S = 24 * 3600
 """The time for which an `Idempotency-Key` finds finished work."""
 RETRY_WINDOW_S = 3600
@@ -78,6 +88,11 @@ class QueuedRecord(Record):
     def will_run(self) -> bool:
         """Whether it goes on to its result without another request."""
         return not (self.is_finished or self.paused)
+
+    @property
+    def is_held_back(self) -> bool:
+        """Whether it waits to be submitted."""
+        return self.why == HELD_BACK and not (self.is_finished or self.paused or self.stopping)
 
     @property
     def run_name(self) -> str:
@@ -185,31 +200,99 @@ class Dispatcher(Generic[Q]):
                 self.records.update(team, record.id, lambda one: one.forget_rows(self._store, self.records.endpoint))
 
     def reconcile_all(self) -> None:
-        """Reconciles the records in the order of their creation. Raises the first error after trying all."""
+        """Stops what is to be stopped, and submits what is next in each team, in the order of the records' creation.
+        Raises the first error after trying all."""
         errors = []
+        unsubmitted: list[Q] = []
+        submitted = defaultdict[tuple[str, bool], list[Q]](list)
         for record in self._load(self._read()[1]):
             try:
-                self.reconcile(record.team, record.id)
+                record, state = self._follow(record)
+            except (LmrayError, OSError) as error:
+                errors.append(error)
+                state = "submitted"  # it may be
+            if state == "submitted":
+                submitted[_get_line(record)].append(record)
+            elif state == "unsubmitted":
+                unsubmitted.append(record)
+
+        @cache
+        def get_progress(id: str) -> Progress:
+            return self._queue.get_progress(id)
+
+        for record in unsubmitted:
+            line = submitted[_get_line(record)]
+            try:
+                if self._has_room(record, line, get_progress):
+                    line.append(record)
+                    self._submit(record)
+                elif not record.is_held_back:
+                    self._set_held_back(record, True)
             except (LmrayError, OSError) as error:
                 errors.append(error)
         if errors:
             raise errors[0]
 
     def reconcile(self, team: str, id: str) -> None:
-        """Submits or stops the record's current attempt, as the record demands."""
-        record = self.records.get(team, id)
+        """Submits or stops the record's current attempt, as the record demands, however many of its team wait."""
+        record, state = self._follow(self.records.get(team, id))
+        if state == "unsubmitted":
+            self._submit(record)
+
+    def _follow(self, record: Q) -> tuple[Q, Literal["submitted", "unsubmitted", "idle"]]:
+        """Stops the record's attempt if it demands that, and moves on from one that has ended. Returns the record as it
+        is then, and the state of its current attempt, which is `idle` if it is not to run."""
         while record.stopping or not (record.is_finished or record.paused):
+            if record.is_held_back:  # there may be thousands, and the cluster knows none of them
+                return record, "unsubmitted"
+
             state = self._queue.get_state(record.submission_id)
             if state == "active":
                 if record.stopping:
                     self._queue.stop(record.submission_id)
-                return
+                return record, "submitted"
             if state == "unknown" and not record.stopping:
-                self._queue.submit(record.to_submission(self._store.location, self.records.endpoint))
-                return
-            record = self.records.update(team, id, _make_next_attempt(record.attempt, was_stopped=state == "stopped"))
+                return record, "unsubmitted"
+            change = _make_next_attempt(record.attempt, was_stopped=state == "stopped")
+            record = self.records.update(record.team, record.id, change)
+
         if record.is_finished:
-            self._remove(id)
+            self._remove(record.id)
+        return record, "idle"
+
+    def _has_room(self, record: Q, line: Sequence[Q], get_progress: Callable[[str], Progress]) -> bool:
+        """Whether `record` may be submitted beside the submitted records of its `line`."""
+        if len(line) < MAX_WAITING:
+            return True
+        if sum(get_progress(other.submission_id) == "waiting" for other in line) >= MAX_WAITING:
+            return False
+
+        # A job that cannot fit holds back only those that ask for the same, which could not fit either.
+        skipped = [self._to_submission(other) for other in line if get_progress(other.submission_id) == "skipped"]
+        own = self._to_submission(record)
+        return not any((other.request, other.placement) == (own.request, own.placement) for other in skipped)
+
+    def _submit(self, record: Q) -> None:
+        # In this order, a gateway that is killed in between leaves no submission that nobody follows.
+        if record.is_held_back:
+            self._set_held_back(record, False)
+
+        current = self.records.get(record.team, record.id)  # it may have been cancelled while the others were followed
+        if current.attempt == record.attempt and not (current.stopping or current.is_finished or current.paused):
+            self._queue.submit(self._to_submission(current))
+
+    def _set_held_back(self, record: Q, is_held_back: bool) -> None:
+        why = HELD_BACK if is_held_back else ""
+
+        def change(current: Q) -> Q:
+            if current.attempt != record.attempt or current.why != record.why or current.is_finished:
+                return current  # another gateway, or its job, was faster
+            return current.replace(why=why)
+
+        self.records.update(record.team, record.id, change)
+
+    def _to_submission(self, record: Q) -> Submission:
+        return record.to_submission(self._store.location, self.records.endpoint)
 
     def _find_earlier(self, record: Q, repeat: Repeat, active: Sequence[Q]) -> Q | None:
         since = time.time() - (KEY_LIFETIME_S if repeat.key else RETRY_WINDOW_S)
@@ -249,6 +332,12 @@ class Dispatcher(Generic[Q]):
             others = [entry for entry in entries if entry["id"] != id]
             if len(others) == len(entries) or self._write(stored, others):
                 return
+
+
+def _get_line(record: QueuedRecord) -> tuple[str, bool]:
+    """The key of the records among which `record` waits to be submitted. Work that only has to deliver what it has,
+    like a cancelled batch, needs no resources, and does not wait for work that does."""
+    return record.team, record.will_run
 
 
 def _make_next_attempt(ended: int, *, was_stopped: bool) -> Callable[[Q], Q]:

@@ -10,6 +10,9 @@ from lmray.scheduling.queue import Placement, ResourceRequest
 SubmissionState = Literal["unknown", "active", "stopped", "ended"]
 """`unknown`: never submitted, or not since the cluster's restart. `active`: waiting or running. `ended`: by itself,
 with or without success."""
+Progress = Literal["waiting", "skipped", "started"]
+"""How far an active submission is. `waiting`: being checked, or in line. `skipped`: it cannot fit until an endpoint
+ends or a node comes, and the queue passes it over."""
 
 
 @dataclass(frozen=True)
@@ -38,6 +41,10 @@ class JobQueue(Protocol):
         ...
 
     def get_state(self, id: str) -> SubmissionState: ...
+
+    def get_progress(self, id: str) -> Progress:
+        """`waiting` if it is not known."""
+        ...
 
     def stop(self, id: str) -> None:
         """Sends SIGTERM to all processes of an active submission, once however often it is called."""

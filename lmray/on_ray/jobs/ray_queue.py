@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 import ray
@@ -16,12 +16,14 @@ from lmray.config.places import DATA_CACHE_VARIABLE
 from lmray.errors import RemoteError
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
+from lmray.on_ray.cluster_state import fetch_record
 from lmray.on_ray.environment import make_package_environment
-from lmray.on_ray.jobs.client import RESPONSE_TIMEOUT_S, connect, convert_api_errors
+from lmray.on_ray.jobs.client import RESPONSE_TIMEOUT_S, connect, convert_api_errors, query_dashboard
 from lmray.on_ray.jobs.submission import JOB_VARIABLES
 from lmray.on_ray.placement import list_live_nodes
+from lmray.scheduling.admission import is_skipped
 from lmray.scheduling.queue import SHARED_VARIABLE, shares_machine
-from lmray.teams.queue import Submission, SubmissionState
+from lmray.teams.queue import Progress, Submission, SubmissionState
 
 STATES: dict[str, SubmissionState] = {"STOPPED": "stopped", "SUCCEEDED": "ended", "FAILED": "ended"}
 
@@ -56,6 +58,18 @@ class RayQueue:
                 return "unknown"
             response.raise_for_status()
             return STATES.get(response.json()["status"], "active")
+
+    def get_progress(self, id: str) -> Progress:
+        fetch = partial(query_dashboard, self._client)
+        with convert_api_errors(self._client.get_address()):
+            job = fetch(f"/api/jobs/{id}") or {}
+            record = fetch_record(id, job.get("driver_node_id"), fetch)
+
+        if record is None:
+            return "waiting"
+        if record.attempts:
+            return "started"
+        return "skipped" if is_skipped(record.wait_reason) else "waiting"
 
     def get_address(self) -> str:
         return self._client.get_address()

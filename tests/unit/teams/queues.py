@@ -23,16 +23,18 @@ from lmray.teams.fine_tuning.record import PROGRAM, FineTuningRecord
 from lmray.teams.programs.attempt import BaseAttempt
 from lmray.teams.programs.fine_tune import fine_tune
 from lmray.teams.programs.validate import validate
-from lmray.teams.queue import Submission, SubmissionState
+from lmray.teams.queue import Progress, Submission, SubmissionState
 from lmray.train.program import train
 
 
 class FakeQueue:
-    """Records submissions, and runs none. A test sets their `states`."""
+    """Records submissions, and runs none. A test sets their `states`, and the `progress` of those that have not
+    started at once."""
 
     def __init__(self) -> None:
         self.submissions: dict[str, Submission] = {}
         self.states: dict[str, SubmissionState] = {}
+        self.progress: dict[str, Progress] = {}
         self.stops: set[str] = set()
 
     def submit(self, submission: Submission) -> None:
@@ -41,6 +43,9 @@ class FakeQueue:
 
     def get_state(self, id: str) -> SubmissionState:
         return self.states.get(id, "unknown")
+
+    def get_progress(self, id: str) -> Progress:
+        return self.progress.get(id, "started")
 
     def stop(self, id: str) -> None:
         self.stops.add(id)

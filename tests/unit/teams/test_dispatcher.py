@@ -11,7 +11,7 @@ from lmray.errors import RemoteError
 from lmray.scheduling.queue import ResourceRequest
 from lmray.serve.protocol.failures import HttpError, RequestError
 from lmray.storage.store import open_store
-from lmray.teams.dispatcher import MAX_LOST_ATTEMPTS, Dispatcher, QueuedRecord, Repeat
+from lmray.teams.dispatcher import HELD_BACK, MAX_LOST_ATTEMPTS, MAX_WAITING, Dispatcher, QueuedRecord, Repeat
 from lmray.teams.queue import Submission
 from lmray.teams.records import Records
 from tests.unit.teams.queues import FakeQueue
@@ -22,16 +22,22 @@ class Chore(QueuedRecord):
     prefix: ClassVar[str] = "chore-"
     label: ClassVar[str] = "chore"
     outcome: str = ""
+    cpus: int = 1
+    only_delivers: bool = False
 
     @property
     def is_finished(self) -> bool:
         return bool(self.outcome)
 
+    @property
+    def will_run(self) -> bool:
+        return super().will_run and not self.only_delivers
+
     def fail(self, message):
         return self.replace(outcome=message)
 
     def to_submission(self, store_location, endpoint):
-        return Submission(self.submission_id, (), "train", self.id, ResourceRequest())
+        return Submission(self.submission_id, (), "train", self.id, ResourceRequest(1, 1, self.cpus))
 
 
 def chore(fingerprint: str = "", team: str = "a") -> Chore:
@@ -152,3 +158,72 @@ def test_outage_and_a_corrupt_record_hold_up_nothing_else(monkeypatch):
         gateway(queue).reconcile_all()
     assert [*queue.submissions] == [fine.id]
     assert [record.id for record in gateway().records.iterate("a")] == [fine.id, refused.id]
+
+
+class BusyQueue(FakeQueue):
+    """Nothing starts until a test says so."""
+
+    def submit(self, submission):
+        super().submit(submission)
+        self.progress.setdefault(submission.id, "waiting")
+
+
+def admit(count: int, team: str = "a", **fields) -> list[Chore]:
+    return [gateway().admit(chore(team=team).replace(**fields)) for _ in range(count)]
+
+
+def get_ids(records) -> list[str]:
+    return [record.id for record in records]
+
+
+def test_teams_take_turns_and_only_their_next_few_wait_on_the_cluster():
+    queue, many, few = BusyQueue(), admit(6), admit(3, "b")
+    for _ in range(2):
+        gateway(queue).reconcile_all()
+    assert [*queue.submissions] == get_ids(many[:MAX_WAITING] + few[:MAX_WAITING])
+    assert gateway().records.get("a", many[-1].id).why == HELD_BACK
+
+    while waiting := [id for id, progress in queue.progress.items() if progress == "waiting"]:
+        assert len(waiting) <= 2 * MAX_WAITING
+        queue.progress[waiting[0]] = "started"
+        gateway(queue).reconcile_all()
+    assert [*queue.submissions] == get_ids(many[:2] + few[:2] + many[2:4] + few[2:] + many[4:])
+    assert {record.why for record in gateway().list_active()} == {""}
+
+
+def test_held_back_work_costs_the_cluster_no_request(monkeypatch):
+    queue, records, asked = BusyQueue(), admit(8), []
+    gateway(queue).reconcile_all()
+    monkeypatch.setattr(queue, "get_state", lambda id: asked.append(id) or "active")
+    monkeypatch.setattr(queue, "get_progress", lambda id: asked.append(id) or "waiting")
+    gateway(queue).reconcile_all()
+    assert asked == get_ids(records[:MAX_WAITING]) * 2
+
+
+def test_held_back_work_is_cancelled_or_paused_without_a_process():
+    queue = BusyQueue()
+    *submitted, cancelled, paused, delivering = admit(MAX_WAITING + 3)
+    gateway(queue).reconcile_all()
+    change(cancelled, stopping=True, outcome="cancelled")
+    change(paused, stopping=True, paused=True)
+    change(delivering, stopping=True, only_delivers=True)  # like a cancelled batch, which still writes its files
+    gateway(queue).reconcile_all()
+    assert [*queue.submissions] == [*get_ids(submitted), f"{delivering.id}-2"]
+    assert cancelled.id not in get_ids(gateway().list_active())
+
+    change(paused, paused=False)
+    queue.progress[submitted[0].id] = "started"
+    gateway(queue).reconcile_all()
+    assert f"{paused.id}-2" in queue.submissions
+
+
+def test_work_that_cannot_fit_holds_back_only_work_of_its_size():
+    queue, large, small = BusyQueue(), admit(MAX_WAITING + 2, cpus=8), admit(MAX_WAITING + 1)
+    gateway(queue).reconcile_all()
+    queue.progress = dict.fromkeys(queue.progress, "skipped")
+    gateway(queue).reconcile_all()
+    assert [*queue.submissions] == get_ids(large[:MAX_WAITING] + small[:MAX_WAITING])
+
+    queue.progress = dict.fromkeys(queue.progress, "started")  # the endpoint was stopped
+    gateway(queue).reconcile_all()
+    assert [*queue.submissions][-2:] == get_ids(large[MAX_WAITING:])
