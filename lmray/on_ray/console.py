@@ -7,22 +7,28 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
 from fastapi import FastAPI
 
 from lmray.errors import DataError, LmrayError
-from lmray.launcher.listing import merge_jobs, read_stored_jobs
+from lmray.launcher import job_files
+from lmray.launcher.job_log import redact
+from lmray.launcher.listing import is_control_job, is_same_job
+from lmray.launcher.records import FOLDER, read_records
+from lmray.launcher.state import JobRecord
 from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
 from lmray.on_ray.serve_state import SERVE_PATH, list_endpoints
-from lmray.runs.storage import pull_named_run
 from lmray.serve.http.audit import add_audit
 from lmray.storage.store import Store
+from lmray.teams.console.job_rows import RecordFollower, make_rows
 from lmray.teams.console.routes import STANDALONE_ENDPOINT, make_store_app
 
-MAX_RECORDS = 100
+MAX_LOG_CHARS = 200_000
 Address = Callable[[], str | None]
 """Returns the address of the cluster's dashboard; None if there is no cluster."""
 
@@ -39,6 +45,7 @@ class RayCluster:
 
     def __init__(self, get_address: Address):
         self._get_address = get_address
+        self._followers: dict[str, RecordFollower] = {}
 
     def describe_endpoints(self) -> dict[str, Any]:
         if (address := self._get_address()) is None:
@@ -49,7 +56,6 @@ class RayCluster:
             return {"data": [], "error": str(error)}
 
     def describe(self, store: Store) -> dict[str, Any]:
-        stored, num_older = read_stored_jobs(store, limit=MAX_RECORDS)
         infos = []
         published = {}
         facts = {"resources": [], "dashboard": None, "error": None}
@@ -62,9 +68,41 @@ class RayCluster:
                 facts |= _read_resources(address)
         except LmrayError as error:
             facts["error"] = str(error)
-        submitted = {info.submission_id for info in infos}
-        jobs = [row | {"is_submitted": row["id"] in submitted} for row in merge_jobs(infos, published, stored)]
-        return facts | {"jobs": jobs, "num_older": num_older, "grafana": os.environ.get("RAY_GRAFANA_IFRAME_HOST")}
+
+        # After the cluster: a submission that it lists as ended has written its last record by then.
+        stored = self._followers.setdefault(store.location, RecordFollower(store)).read()
+        return facts | {
+            "jobs": make_rows(stored, infos, published),
+            "num_older": stored.num_older,
+            "num_unread": stored.num_unread,
+            "grafana": os.environ.get("RAY_GRAFANA_IFRAME_HOST"),
+        }
+
+    def read_log(self, id: str, record_name: str | None, store: Store) -> dict[str, Any]:
+        record = None
+        if record_name is not None:
+            record = next(iter(read_records(store, [f"{FOLDER}/{record_name}.json"])), None)
+
+        text = self._fetch_log(id, record)
+        source = "cluster"
+        if not text and record is not None:
+            text = job_files.read_log(store, record)
+            source = "store"
+        if not text:
+            return {"log": None, "source": None, "is_cut": False}
+        return {"log": redact(text)[-MAX_LOG_CHARS:], "source": source, "is_cut": len(text) > MAX_LOG_CHARS}
+
+    def _fetch_log(self, id: str, record: JobRecord | None) -> str | None:
+        """None unless the cluster has this very job. The log of a command may hold a new key, and is never shown."""
+        with suppress(LmrayError):
+            if (address := self._get_address()) is not None:
+                from lmray.on_ray.jobs.submission import find
+
+                run = find(id, address)
+                info = run.info()
+                if run.id == id and not is_control_job(info) and (record is None or is_same_job(record, info)):
+                    return run.logs()
+        return None
 
     def _require_address(self) -> str:
         if (address := self._get_address()) is None:
@@ -78,16 +116,9 @@ class RayCluster:
         return run.id
 
     def resume(self, id: str, store: Store) -> str:
-        """Submits the job file that the run has stored."""
-        from lmray.job import load
-        from lmray.on_ray.jobs.submission import submit
+        from lmray.on_ray.jobs.resume import resume_job
 
-        name = next((job["name"] for job in self.describe(store)["jobs"] if job["id"] == id), "")
-        storage = pull_named_run(name, store.location) if name else None
-        if storage is None or not (storage.folder / "job.yaml").is_file():
-            raise DataError(f"job `{id}`", "has no run in this store to resume", hint="submit its job file again")
-        job = load(storage.folder / "job.yaml").changed({"storage": store.location})
-        return submit(job, address=self._require_address()).id
+        return resume_job(id, store, self._require_address()).id
 
 
 def _read_endpoints(address: str) -> list[dict[str, Any]]:
@@ -96,7 +127,8 @@ def _read_endpoints(address: str) -> list[dict[str, Any]]:
     client = connect(address)
     details = query_dashboard(client, SERVE_PATH) or {}
     host = urlsplit(client.get_address()).hostname or ""
-    return [asdict(endpoint) for endpoint in list_endpoints(details, query_jobs(client) or (), host=host)]
+    endpoints = list_endpoints(details, query_jobs(client) or (), host=host, fetch=partial(query_dashboard, client))
+    return [asdict(endpoint) for endpoint in endpoints]
 
 
 def _read_resources(address: str) -> dict[str, Any]:

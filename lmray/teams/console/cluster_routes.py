@@ -6,6 +6,7 @@ opens does not pay for them.
 
 from __future__ import annotations
 
+import re
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
@@ -17,6 +18,7 @@ from lmray.errors import DataError
 from lmray.runs.listing import RUNS_FOLDER
 from lmray.runs.storage import make_run_storage
 from lmray.serve.http.audit import audit, get_actor
+from lmray.serve.protocol.failures import RequestError
 from lmray.storage.store import Store, open_store
 from lmray.teams.console.store_routes import StoreRoutes, authorize_admin, call_store
 from lmray.teams.http.admin import TeamAdmin
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
     from lmray.sweep.overview import SweepFollower
 
 MAX_FOLLOWED_SWEEPS = 8
+RECORD_NAME = re.compile(r"\d{8}T\d{12}-[\w.\-]{0,100}", re.ASCII)
 
 
 class Cluster(Protocol):
@@ -38,12 +41,16 @@ class Cluster(Protocol):
         """Lists the cluster's endpoints in `data`. A failure to list them is in `error`."""
         ...
 
+    def read_log(self, id: str, record_name: str | None, store: Store) -> dict[str, Any]:
+        """The end of a job's `log`, and its `source`: the `cluster`, else the `store`. `record_name`: the row's."""
+        ...
+
     def stop(self, id: str) -> str:
         """Stops a job, and returns its full id."""
         ...
 
     def resume(self, id: str, store: Store) -> str:
-        """Submits the run of a job in `store` again, and returns the new job's id."""
+        """Submits a job of `store` again, and returns the new job's id."""
         ...
 
 
@@ -78,6 +85,12 @@ class ClusterRoutes:
         if self._team_admin is not None:
             team_jobs = await self._team_admin.describe_active()
         return await call_store(self._cluster.describe, self._store) | {"team_jobs": team_jobs}
+
+    async def get_log(self, http: Request, id: str, record: str | None = None) -> dict[str, Any]:
+        authorize_admin(http)
+        if record is not None and not RECORD_NAME.fullmatch(record):
+            raise RequestError("record", f"is `{record[:200]}`", allowed="the `record` of a job in the list")
+        return await call_store(self._cluster.read_log, id, record, self._store)
 
     async def act_on_job(self, http: Request, id: str, action: str) -> dict[str, Any]:
         """`stop` or `resume`; a team's job is paused, resumed or cancelled as its team would."""

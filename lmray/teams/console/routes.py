@@ -121,6 +121,7 @@ def add_cluster_routes(app: FastAPI, cluster: ClusterRoutes) -> None:
         ("GET", "/sweeps/{name}", cluster.get_sweep),
         ("POST", "/sweeps/{name}/trials/{id}/promote", cluster.promote_trial),
         ("GET", "/cluster", cluster.get_cluster),
+        ("GET", "/cluster/jobs/{id}/log", cluster.get_log),
         ("POST", "/cluster/jobs/{id}/{action}", cluster.act_on_job),
         ("GET", "/endpoints", cluster.list_endpoints),
     )

@@ -1,7 +1,7 @@
-// For operators: the queue and the cluster's resources; the endpoints, their usage, and the audit log.
+// For operators: the jobs with their logs and the cluster's resources; the endpoints, usage and the audit log.
 
 import { get, poll, post } from "./api.js";
-import { actionButton, badge, empty, failure, figures, fillOnChange, h, heading, table } from "./dom.js";
+import { actionButton, badge, code, empty, failure, figures, fill, fillOnChange, h, heading, table } from "./dom.js";
 import { count, duration, metric, when } from "./format.js";
 import { connectionNotice } from "./jobs.js";
 import { runAddress, stateBadge } from "./runs.js";
@@ -9,6 +9,8 @@ import { runAddress, stateBadge } from "./runs.js";
 const POLL_MS = 4000;
 const section = (title, head, rows) => rows.length > 0 && h("section.stack.tight", h("h2", title), table(head, rows));
 const isActive = (job) => ["pending", "running"].includes(job.status);
+const isEndpoint = (job) => job.kind === "serve";
+const logAddress = (job) => `#/cluster/${[job.id, job.record].filter(Boolean).map(encodeURIComponent).join("/")}`;
 
 function outsideLink(address, label) {
   return /^https?:\/\//.test(address ?? "") && h("a.button", { href: address, rel: "noreferrer" }, label);
@@ -26,27 +28,39 @@ async function live(read, render, signal, ms = POLL_MS) {
   return [notice, body];
 }
 
+/** What the job does or waits for, or why it ended. */
+function describeJob(job) {
+  if (job.error) return h("details", h("summary", job.error.split("\n").at(-1)), h("pre", job.error));
+  if (job.why) return `The job ${job.why}`;
+  if (!job.doing || job.status === "succeeded") return "–";
+  if (isEndpoint(job)) return job.doing;
+  return `${job.doing} ${count(job.step)} of ${job.steps === null ? "?" : count(job.steps)}`;
+}
+
 function jobRow(job, button) {
-  const list = { sweep: "sweeps", pipeline: "pipelines" }[job.kind], hasRun = !["-", "serve"].includes(job.kind);
-  const progress = job.doing && job.status !== "succeeded"
-    && `${job.doing} ${count(job.step)} of ${job.steps === null ? "?" : count(job.steps)}`;
-  const isTeams = /^(ftjob-|batch_)/.test(job.id), canResume = hasRun && ["stopped", "failed"].includes(job.status);
+  const list = { sweep: "sweeps", pipeline: "pipelines" }[job.kind];
+  const address = isEndpoint(job) ? isActive(job) && "#/endpoints" : job.kind !== "-" && runAddress(job.name, list);
+  const canStop = isActive(job) && job.is_submitted && !/^(ftjob-|batch_)/.test(job.id);
   return [
-    [hasRun ? h("a", { href: runAddress(job.name, list) }, job.name) : job.name, " ", h("code.quiet", job.id)],
-    stateBadge(job.state), job.owner ?? "–", job.needs ?? "–",
-    h("td.text", job.why ? `The job ${job.why}` : progress || "–",
-      job.left_s > 0 && h("small.quiet", ` · ${duration(job.left_s)} left`)),
-    h("td.end", !isTeams && (isActive(job) ? job.is_submitted && button(job, "stop", "Stop")
-      : canResume && button(job, "resume", "Resume"))),
+    h("td.nowrap", address ? h("a", { href: address }, job.name) : job.name, h("p", h("code.quiet", job.id))),
+    [isEndpoint(job) ? "endpoint" : job.kind, job.needs && h("p", h("small.quiet", job.needs))],
+    stateBadge(job.state),
+    h("td.nowrap", when(job.started_at), job.owner && h("p", h("small.quiet", `by ${job.owner}`))),
+    ...(isActive(job) ? [] : [h("td.nowrap", { title: `until ${when(job.ended_at)}` },
+      duration(job.ended_at - job.started_at))]),
+    h("td.text", describeJob(job), job.left_s > 0 && h("small.quiet", ` · ${duration(job.left_s)} left`)),
+    h("td.end.nowrap", h("a", { href: logAddress(job), "aria-label": `Log of ${job.id}` }, "Log"), " ",
+      canStop && button(job, "stop", isEndpoint(job) ? "Take offline" : "Stop"),
+      job.can_resume && button(job, "resume", "Resume")),
   ];
 }
 
 function clusterPanel(cluster, button) {
-  const active = cluster.jobs.filter(isActive), head = ["Job", "State", "Owner", "Needs", "Now", ""];
-  const ended = cluster.jobs.filter((job) => !isActive(job)).reverse();
-  const isLatest = (job) => job === cluster.jobs.findLast(({ name }) => name === job.name);
-  const usable = (job, action, label) =>
-    cluster.dashboard && (action !== "resume" || isLatest(job)) && button(job, action, label);
+  const active = cluster.jobs.filter(isActive), ended = cluster.jobs.filter((job) => !isActive(job)).reverse();
+  const awaitsResume = (job) => job.state === "lost" && job.can_resume;
+  const activeHead = ["Job", "Kind", "State", "Started", "Now", ""];
+  const endedHead = ["Job", "Kind", "State", "Started", "Took", "Why", ""];
+  const rows = (jobs) => jobs.map((job) => jobRow(job, (...action) => cluster.dashboard && button(...action)));
   const teamRows = cluster.team_jobs.map((job) => [
     h("code", job.id), job.team, badge(job.paused ? "paused" : job.status), job.why ? `The job ${job.why}` : "–",
     h("td.end", job.kind !== "batch" && button(job, ...(job.paused ? ["resume", "Resume"] : ["pause", "Stop"])), " ",
@@ -60,19 +74,39 @@ function clusterPanel(cluster, button) {
       ["Nodes", count(cluster.num_nodes)],
       ["Waiting", count(active.filter((job) => job.state === "waiting").length)]),
     h("div.actions", outsideLink(cluster.dashboard, "Ray's dashboard"), outsideLink(cluster.grafana, "Grafana")),
-    section("Running and waiting, in the queue's order", head, active.map((job) => jobRow(job, usable)))
-      || empty("Nothing is running", "Jobs appear here however they were started."),
+    cluster.num_unread > 0 && h("p.quiet", `Looking for lost jobs among ${count(cluster.num_unread)} older ones…`),
+    section("Lost, and not resumed yet", endedHead, rows(ended.filter(awaitsResume))),
+    section("Endpoints, which run until they are stopped", activeHead, rows(active.filter(isEndpoint))),
+    section("Running and waiting", activeHead, rows(active.filter((job) => !isEndpoint(job))))
+      || empty("No job is running", "Jobs appear here however they were started."),
     section("The teams' unfinished jobs", ["Job", "Team", "State", "Now", ""], teamRows),
-    section("Ended", head, ended.map((job) => jobRow(job, usable))),
+    section("Ended", endedHead, rows(ended.filter((job) => !awaitsResume(job)))),
     cluster.num_older > 0 && h("p.quiet", `\`lmray jobs list --all\` has ${count(cluster.num_older)} older ones.`),
   ];
 }
 
-export async function clusterView({ signal }) {
+async function logView([id, record], signal) {
+  const address = `api/cluster/jobs/${encodeURIComponent(id)}/log?${new URLSearchParams(record ? { record } : {})}`;
+  const body = h("div.stack"), errors = h("div");
+  async function refresh() {
+    const { log, source, is_cut: isCut } = await get(address, signal);
+    if (log === null) return fill(body, empty("No log", "The job has printed nothing yet, or its log was removed."));
+    const origin = source === "store" ? "The store's copy." : "From the cluster.";
+    const rest = isCut && [" This is its end; ", h("code", `lmray jobs logs ${id}`), " has more."];
+    return fill(body, h("p.quiet", origin, rest), code(log, "The job's log"));
+  }
+  await refresh();
+  const back = h("a.button", { href: "#/cluster" }, "All jobs");
+  return [heading(id, "The job's log", actionButton("button", "Refresh", refresh, errors), back), errors, body];
+}
+
+export async function clusterView({ path, signal }) {
+  if (path[0]) return logView(path, signal);
   const errors = h("div");
   const render = (cluster, refresh) => clusterPanel(cluster, (job, action, label) => {
     async function act() {
       if (action === "cancel" && !confirm(`Cancel ${job.id}? It cannot be resumed afterwards.`)) return;
+      if (action === "stop" && isEndpoint(job) && !confirm(`Take ${job.name} offline? Its clients fail.`)) return;
       await post(`api/cluster/jobs/${encodeURIComponent(job.id)}/${action}`, undefined, signal);
       await refresh();
     }
@@ -82,15 +116,24 @@ export async function clusterView({ signal }) {
     const cluster = await get("api/cluster", signal);
     return { ...cluster, jobs: cluster.jobs.map(({ seconds, ...job }) => job) };
   }
-  const subtitle = "A stopped job resumes from its last checkpoint.";
+  const subtitle = "A job resumes from its last checkpoint, an endpoint as it was last updated.";
   return [heading("Cluster", subtitle), errors, await live(read, render, signal)];
 }
 
-function replicaRows({ name, status, url, models }) {
-  return Object.entries(models).map(([model, { replicas, min_replicas: low, max_replicas: high, message }]) => [
-    [name, " ", h("code.quiet", url)], badge(status, status === "running" ? "good" : "warn"), model,
-    `${replicas} (${low} to ${high})`, message,
-  ]);
+/** A row for each model and adapter; one without a model for an endpoint that is still starting. */
+function endpointRows({ name, status, url, phase, models, adapters }) {
+  const first = () =>
+    [[name, url && h("p", h("code.quiet", url))], badge(status, status === "running" ? "good" : "warn")];
+  const version = (served) => (served.version ? h("code", served.version) : "–");
+  const rows = [
+    ...Object.entries(models).map(([model, served]) => [...first(), model, version(served),
+      h("td.nowrap", `${served.replicas} (${served.min_replicas} to ${served.max_replicas})`),
+      served.phase ?? "–", h("td.text", served.message)]),
+    ...Object.entries(adapters).map(([adapter, served]) =>
+      [...first(), adapter, version(served), "shared", "–", h("td.text", served.message)]),
+  ];
+  const isPhaseShown = !phase || Object.values(models).some((served) => served.phase);
+  return rows.length && isPhaseShown ? rows : [[...first(), "–", "–", "–", phase ?? "–", ""], ...rows];
 }
 
 function ownEndpoint({ load, latency, adapters, canaries }) {
@@ -122,12 +165,15 @@ function historyPanel({ usage, audit }) {
 export async function endpointsView({ session, signal }) {
   const render = ({ data, error }) => [
     error && failure("The cluster's endpoints cannot be listed", error),
-    section("Replicas", ["Endpoint", "State", "Model", "Replicas", ""], data.flatMap(replicaRows)),
+    section("What is served", ["Endpoint", "State", "Model", "Version", "Replicas", "Phase", ""],
+      data.flatMap(endpointRows)),
+    !error && !data.length && empty("No endpoints are running",
+      ["Write one with ", h("code", "lmray new serve"), ", and start it with ", h("code", "lmray submit"), "."]),
   ];
   const parts = await Promise.all([
     live(() => get("api/endpoints", signal), render, signal),
     session.has_models && live(() => get("api/endpoint", signal), ownEndpoint, signal),
     live(() => get("api/history", signal), historyPanel, signal, 15 * POLL_MS),
   ]);
-  return [heading("Endpoints", "Adapters, canaries and load are in each endpoint's own console."), parts];
+  return [heading("Endpoints", "Canaries and load are in each endpoint's own console."), parts];
 }

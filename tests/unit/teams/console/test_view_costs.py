@@ -26,6 +26,7 @@ from lmray.storage.listings import NewestKeys
 from lmray.storage.store import open_store
 from lmray.sweep import overview
 from lmray.teams import service
+from lmray.teams.console import job_rows
 from lmray.teams.console.routes import API
 from lmray.teams.files import FileRecord
 from lmray.teams.fine_tuned import FineTunedModel
@@ -56,6 +57,7 @@ VIEWS = {
     "ten curves": "/curves?" + "&".join(f"run=run-{number}" for number in range(10)),
     "a sweep": "/sweeps/search",
     "Model registry": "/registry",
+    "Cluster": "/cluster",
 }
 LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
 
@@ -159,6 +161,8 @@ def measure_polls(buckets: Buckets, size: int) -> dict[str, tuple[int, int]]:
     costs = {}
     for view, poll in polls.items():
         first = buckets.measure(poll)
+        while view == "Cluster" and poll().json()["num_unread"]:
+            continue
         costs[view] = buckets.measure(poll)
         print(f"{size:>6} {view:<28} first: {first}, later: {costs[view]}")
     return costs
@@ -167,6 +171,7 @@ def measure_polls(buckets: Buckets, size: int) -> dict[str, tuple[int, int]]:
 def test_a_poll_costs_no_more_in_a_larger_store(buckets, monkeypatch):
     monkeypatch.setattr(listings, "PAGE_KEYS", 100)
     monkeypatch.setattr(listings, "NUM_NEWEST", 110)
+    monkeypatch.setattr(job_rows, "NUM_CAUGHT_UP", 120)
     small = measure_polls(buckets, 130)
     large = measure_polls(buckets, 260)
     for view, (num_requests, num_keys) in small.items():  # it varies with the runs whose turn it is

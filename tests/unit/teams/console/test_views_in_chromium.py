@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import asdict
 
 import httpx
 import pytest
@@ -10,14 +11,18 @@ import pytest
 from lmray.artifacts.artifact import Artifacts
 from lmray.config import Document, decode, dump
 from lmray.job import SweepJob
+from lmray.launcher.job_files import save_log
 from lmray.launcher.state import Waiting
 from lmray.launcher.tracker import JobTracker, describe_job
 from lmray.on_ray.console import RayCluster, make_views_app
+from lmray.on_ray.serve_state import DeploymentStatus, EndpointStatus
 from lmray.storage.files import write_lock
 from lmray.storage.store import open_store, run_folder
+from lmray.teams.console.job_rows import RecordFollower, make_rows
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.listening import listening
 from tests.on_ray.tune.sweeps import InProcess
+from tests.support.job_records import make_info, save
 from tests.unit.serve.http.test_page_in_chromium import HOSTILE, browser, visiting  # noqa: F401
 from tests.unit.teams.console.endpoints import build_console_app, serving
 from tests.unit.teams.console.test_console_in_chromium import LAPTOP, check_view, expect, see
@@ -140,17 +145,42 @@ def test_operator_sees_the_queue_and_the_endpoint(browser, tiny_model, tiny_data
             check_both_widths(page, "endpoints")
 
 
-def test_only_the_latest_job_of_a_run_can_be_resumed(browser, tmp_path):  # noqa: F811
-    common = {"kind": "train", "doing": "step", "step": 3, "steps": 9, "is_submitted": True}
-    jobs = [
-        common | {"id": f"{name}-{number}", "name": name, "status": status, "state": status}
-        for name, statuses in {"a": ("stopped", "stopped"), "b": ("stopped", "succeeded")}.items()
-        for number, status in enumerate(statuses, 1)
+def test_operator_sees_causes_logs_and_what_can_be_resumed(browser, tmp_path):  # noqa: F811
+    store = open_store(str(tmp_path))
+    save(store, "chat-1", 0, kind="serve", name="chat", state="lost")
+    save(store, "tickets-1", 100, name="tickets", state="stopped")
+    failed = save(store, "tickets-2", 200, name="tickets", state="failed", outcome={"error": "no such file: a.csv"})
+    save_log(store, failed, f"step 1 of 9\n{HOSTILE}\n")
+    infos = [
+        make_info("plain", 300, "FAILED", message="Job entrypoint command failed\nNo module named 'typo'"),
+        make_info("embed-1", 400, "RUNNING", metadata={"lmray.kind": "serve", "lmray.name": "embed"}),
     ]
-    cluster = {"jobs": jobs, "team_jobs": [], "resources": [], "num_nodes": 1, "dashboard": "http://127.0.0.1:8265"}
-    app = make_views_app(open_store(str(tmp_path)), None)
-    with listening(app) as url, visiting(browser, url, **LAPTOP) as page:
+    cluster = {"team_jobs": [], "resources": [], "num_nodes": 1, "dashboard": "http://127.0.0.1:1"}
+    cluster["jobs"] = make_rows(RecordFollower(store).read(), infos, {})
+    model = DeploymentStatus("updating", 1, 1, 2, version="0123456789ab", phase="downloading")
+    endpoints = [
+        EndpointStatus("embed", "deploying", "http://127.0.0.1:1/embed", "embed-1", None, {"small": model}),
+        EndpointStatus("new", "starting", None, "new-1", None, {}, phase="waits for 8 GPUs"),
+    ]
+
+    with listening(make_views_app(store, None)) as url, visiting(browser, url, **LAPTOP) as page:
         page.route("**/api/cluster", lambda route: route.fulfill(json=cluster))
         page.get_by_role("link", name="Cluster").click()
-        expect(page.get_by_role("button", name="Resume")).to_have_attribute("data-key", "resume a-2")
-        expect(page.get_by_role("row", name="b-2")).not_to_contain_text("step 3")
+        buttons = page.get_by_role("button", name="Resume")
+        expect(buttons).to_have_count(2)
+        assert [button.get_attribute("data-key") for button in buttons.all()] == ["resume chat-1", "resume tickets-2"]
+        for text in ("no such file: a.csv", "No module named 'typo'", "Take offline"):
+            see(page, text)
+        check_both_widths(page, "jobs")
+
+        page.get_by_role("link", name="Log of tickets-2").click()
+        see(page, "step 1 of 9")
+        check_view(page, "log")
+
+        page.get_by_role("link", name="Endpoints").click()
+        see(page, "No endpoints are running")
+        page.route("**/api/endpoints", lambda route: route.fulfill(json={"data": [*map(asdict, endpoints)]}))
+        page.reload()
+        for text in ("0123456789ab", "downloading", "waits for 8 GPUs"):
+            see(page, text)
+        check_view(page, "served")
