@@ -1,0 +1,154 @@
+"""Which of the jobs' records, files and submissions `lmray gc` removes, and their removal from the store."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import PurePosixPath
+
+from lmray.launcher import job_files, records
+from lmray.launcher.records import get_record_key, get_record_name, read_records
+from lmray.launcher.resumption import SUBMITTED_ID, get_work, select_lost
+from lmray.launcher.state import JobRecord
+from lmray.storage.store import Store, read_all
+
+KEYS_PER_REMOVAL = 500
+_DIGEST = re.compile(r"[0-9a-f]{64}")
+
+
+@dataclass(frozen=True)
+class JobGarbage:
+    """What goes from a store's jobs, and what stays."""
+
+    records: Sequence[JobRecord]
+    """Oldest first."""
+    files: Mapping[str, int]
+    """Size in bytes, by key, of those records and their files, and of old files whose record is gone."""
+    inputs: Mapping[str, int]
+    """Likewise, of the uploaded inputs that no other job refers to."""
+    kept: Sequence[JobRecord]
+
+
+def list_needed(stored: Sequence[JobRecord]) -> list[JobRecord]:
+    """Of all records of a store, the jobs that run or wait, and those that `lmray jobs resume --lost` brings back."""
+    return [record for record in stored if not record.has_ended] + select_lost(stored)
+
+
+def choose_records(stored: Sequence[JobRecord], *, before: float, in_use: Collection[str]) -> list[JobRecord]:
+    """Of all records of a store, oldest first, those of the jobs that ended before `before` and are not needed.
+    `in_use`: the ids and names of further jobs that stay."""
+    needed = list_needed(stored)
+    spared = {get_record_name(record) for record in needed}
+    spared |= {record.resumes for record in needed}  # its successor may not have saved its own files yet
+
+    chosen = []
+    kept_work = set[tuple[bool, str]]()
+    for record in stored:
+        is_old = max(record.updated_at, record.resumed_at) < before
+        is_spared = get_record_name(record) in spared or record.id in in_use or record.name in in_use
+
+        # It is a later record that says that a lost job has been taken over, so none goes before an older one.
+        work = get_work(record.kind, record.name)
+        if is_old and not is_spared and work not in kept_work:
+            chosen.append(record)
+        elif record.name:
+            kept_work.add(work)
+    return chosen
+
+
+def plan_job_removal(store: Store, sizes: Mapping[str, int], *, before: float, in_use: Collection[str]) -> JobGarbage:
+    """`sizes`: of all keys of the store. `in_use`: see `choose_records`. A corrupt record stays, with its files."""
+    record_keys = sorted(key for key in sizes if key.startswith(f"{records.FOLDER}/"))
+    stored = read_records(store, record_keys)
+    chosen = choose_records(stored, before=before, in_use=in_use)
+    chosen_names = set(map(get_record_name, chosen))
+    files = {key: sizes[key] for key in map(get_record_key, chosen) if key in sizes}
+
+    folders = defaultdict[str, list[str]](list)
+    for key in sizes:
+        if key.startswith(f"{job_files.FOLDER}/"):
+            folders[key.split("/")[1]].append(key)
+    recorded = {PurePosixPath(key).stem for key in record_keys}
+    for name, keys in folders.items():
+        if name in chosen_names or (name not in recorded and all(_is_older(store, key, before) for key in keys)):
+            files |= {key: sizes[key] for key in keys}
+
+    inputs = [key for key in sizes if key.startswith(f"{job_files.INPUTS_FOLDER}/")]
+    unreferenced = _drop_referenced(store, inputs, [key for key in sizes if key not in files])
+    return JobGarbage(
+        records=chosen,
+        files=files,
+        inputs={key: sizes[key] for key in unreferenced if _is_older(store, key, before)},
+        kept=[record for record in stored if get_record_name(record) not in chosen_names],
+    )
+
+
+def remove_jobs(store: Store, garbage: JobGarbage) -> JobGarbage:
+    """Removes `garbage`, and returns it without what has come into use since it was planned. A kill leaves files
+    without a record, which the next collection takes."""
+    current = read_records(store, [get_record_key(record) for record in garbage.records])
+    planned = {get_record_name(record): record for record in garbage.records}
+    resumed_names = {record.name for record in current if record != planned[get_record_name(record)]}
+    removed = [record for record in garbage.records if record.name not in resumed_names]
+    spared = {name for name, record in planned.items() if record.name in resumed_names}
+    files = {key: size for key, size in garbage.files.items() if _get_owner(key) not in spared}
+
+    # The lost ones first, and oldest first, for the reason in `choose_records`: a bucket removes a batch in any order.
+    for record in removed:
+        if record.state == "lost":
+            store.remove(get_record_key(record))
+    _remove_keys(store, [get_record_key(record) for record in removed])
+    for name in sorted({_get_owner(key) for key in files if key.startswith(f"{job_files.FOLDER}/")}):
+        store.remove(f"{job_files.FOLDER}/{name}/")
+
+    # A job that has begun meanwhile does not upload again what it finds in the store.
+    inputs = _drop_referenced(store, garbage.inputs, store.list(job_files.FOLDER))
+    _remove_keys(store, inputs)
+    return JobGarbage(removed, files, {key: garbage.inputs[key] for key in inputs}, garbage.kept)
+
+
+def choose_submissions(ended_at: Mapping[str, float | None], *, before: float, needed: Collection[str]) -> list[str]:
+    """The submissions that ended before `before`. `ended_at`: of all that the cluster has, by id; None for one that has
+    not ended. `needed`: ids that stay, among them those of the remaining records."""
+    old = {id for id, ended in ended_at.items() if ended is not None and ended < before and id not in needed}
+
+    # A job's next submission gets the number after the cluster's highest, which must be no remaining job's.
+    kept_stems = {_split_id(id)[0] for id in (*needed, *(ended_at.keys() - old))}
+    highest = {_split_id(id)[0]: id for id in sorted(ended_at, key=_split_id)}
+    return sorted(old - {id for stem, id in highest.items() if stem in kept_stems})
+
+
+def _split_id(id: str) -> tuple[str, int]:
+    match = SUBMITTED_ID.fullmatch(id)
+    if match is None:
+        return id, 1
+    return match["stem"], int(match["number"] or 1)
+
+
+def _get_owner(key: str) -> str:
+    """`TIME-ID` of the job to which the key of a record or of a file beside it belongs."""
+    folder, name = key.split("/")[:2]
+    return name.removesuffix(".json") if folder == records.FOLDER else name
+
+
+def _drop_referenced(store: Store, inputs: Collection[str], keys: Iterable[str]) -> list[str]:
+    """The `inputs` that none of the manifests among `keys` names. A damaged one still counts with what it has."""
+    if not inputs:
+        return []
+    manifests = [key for key in keys if key.startswith(job_files.FOLDER) and key.endswith(job_files.MANIFEST_FILE)]
+    digests = set[str]()
+    for content in read_all(store, manifests).values():
+        digests.update(_DIGEST.findall(content.decode(errors="replace")))
+    return [key for key in inputs if key.rpartition("/")[2] not in digests]
+
+
+def _is_older(store: Store, key: str, before: float) -> bool:
+    stamp = store.stamp(key)
+    return stamp is not None and int(stamp[0]) / 1e9 < before
+
+
+def _remove_keys(store: Store, keys: Sequence[str]) -> None:
+    for start in range(0, len(keys), KEYS_PER_REMOVAL):
+        store.remove(*keys[start : start + KEYS_PER_REMOVAL])
