@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlencode
 
-from lmray.on_ray.cluster_state import Fetch
+from lmray.on_ray.cluster_state import LOG_FILE, Fetch
 from lmray.on_ray.serve_state import ENGINE_LOG_FILE, GATEWAY, LOGS_PATH, Details
 
 NUM_STOPPED = 2
@@ -30,9 +30,11 @@ class ProcessLog:
     """None if it cannot be read, as when its node is gone."""
 
 
-def read_logs(name: str, details: Details, driver: str | None, fetch: Fetch, *, num_lines: int) -> list[ProcessLog]:
+def read_logs(
+    name: str, details: Details, driver: Mapping[str, Any] | None, fetch: Fetch, *, num_lines: int
+) -> list[ProcessLog]:
     """The last `num_lines` of each log file of the endpoint `name`: its driver's, its gateways', and its engines',
-    including those that an update is starting or draining."""
+    including those that an update is starting or draining. `driver`: its job, from the list of jobs."""
 
     def read_replica(place: tuple[str, str, Mapping[str, Any]]) -> ProcessLog:
         application, deployment, replica = place
@@ -41,8 +43,10 @@ def read_logs(name: str, details: Details, driver: str | None, fetch: Fetch, *, 
         return ProcessLog(role, f"{application} {deployment} {replica['replica_id']}", replica["state"].lower(), text)
 
     logs = []
-    if driver is not None:
-        logs.append(ProcessLog("driver", driver, "running", _read_files([{"submission_id": driver}], fetch, num_lines)))
+    if driver is not None and driver.get("driver_node_id"):  # only a submission that has started has a log
+        id = driver["submission_id"]
+        file = {"node_id": driver["driver_node_id"], "filename": LOG_FILE.format(id)}
+        logs.append(ProcessLog("driver", id, "running", _read_files([file], fetch, num_lines)))
     with ThreadPoolExecutor(NUM_FETCHERS) as pool:
         replicas = list(pool.map(read_replica, _list_replicas(name, details)))
     return logs + sorted(replicas, key=lambda log: log.role != GATEWAY)

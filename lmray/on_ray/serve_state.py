@@ -38,8 +38,10 @@ GATEWAY_FILE = "lmray-gateway-{}.json"
 ENGINE_LOG_FILE = "lmray-engine-{}.log"
 """Likewise, by its actor's id, the output of the server that an engine replica runs, such as vLLM."""
 WAITING = "waiting for a node"
-"""The phase of a replica that Ray has not placed yet."""
+"""The phase of a replica whose process Ray has not started yet."""
 CLOCK_SKEW_S = 60.0
+_COLORS = re.compile(r"\x1b\[[\d;]*m")
+"""The terminal escapes in Ray's tracebacks."""
 RECORD_KEY = "endpoint/{}/record"
 """The key of an endpoint's record, which is in the cluster's key-value store from the first deployment until the
 endpoint is stopped."""
@@ -310,4 +312,5 @@ def _summarize(application: Mapping[str, Any], name: str) -> DeploymentStatus:
     num_running = sum(replica["state"] == "RUNNING" for replica in deployment["replicas"])
     bounds = scaling.get("min_replicas", target), scaling.get("max_replicas", target)
     phase = find_phase(deployment, lambda actor: "starting")
-    return DeploymentStatus(deployment["status"].lower(), num_running, *bounds, deployment["message"], phase=phase)
+    message = _COLORS.sub("", deployment["message"])
+    return DeploymentStatus(deployment["status"].lower(), num_running, *bounds, message, phase=phase)

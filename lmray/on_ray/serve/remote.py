@@ -52,7 +52,8 @@ def find_endpoint(name: str, address: str | None = None) -> EndpointStatus:
 def read_endpoint_logs(name: str, address: str | None = None, *, num_lines: int = 100) -> list[ProcessLog]:
     """The last `num_lines` of each log of the endpoint's driver, gateways and engines. Raises as `find_endpoint`."""
     client = connect(address)
-    driver = _find_endpoint(client, name).driver
+    id = _find_endpoint(client, name).driver
+    driver = None if id is None else query_dashboard(client, JOBS_PATH + id)
     return read_logs(name, _query(client, SERVE_PATH), driver, partial(query_dashboard, client), num_lines=num_lines)
 
 

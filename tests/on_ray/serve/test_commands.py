@@ -78,7 +78,7 @@ def test_status_has_versions_the_phase_and_whole_errors(dashboard, capsys):
     add_file(
         dashboard, {"faq": {"version": "ba98", "message": "too large"}}, node_id="n", filename="lmray-gateway-g.json"
     )
-    get_deployment(dashboard, "old:a")["message"] = "Error:\nno version `x`\n  allowed: production"
+    get_deployment(dashboard, "old:a")["message"] = "\x1b[36mError:\x1b[39m\nno version `x`\n  allowed: production"
     report(dashboard, phase="downloading", model="a", errors={"a": "keeps a@01"})
     lines = run(capsys, "status", "old")
     assert {"status deploying", "phase a: downloading", "a 0123456789ab healthy 1 0 4 downloading", "faq ba98"} < {
@@ -134,7 +134,8 @@ def test_logs_are_those_of_the_driver_the_gateways_and_live_and_dead_engines(das
     get_deployment(dashboard, "kube")["replicas"] = [place("theirs")]
     engines = get_deployment(dashboard, "old:a")
     engines |= {"replicas": [place("e"), {"state": "STARTING"}], "recent_dead_replicas": [place("d", "STOPPED")]}
-    add_file(dashboard, "serving", lines=5, submission_id="old-1")
+    report(dashboard)
+    add_file(dashboard, "serving", lines=5, node_id="head", filename="job-driver-old-1.log")
     add_file(dashboard, ":job_id:01\nwarning", lines=5, actor_id="g", suffix="err")
     add_file(dashboard, "warning\nrequest=1", lines=5, node_id="n", filename="serve/g.log")
     add_file(dashboard, "vLLM says", lines=5, node_id="n", filename="lmray-engine-e.log")
