@@ -25,6 +25,8 @@ HEARTBEAT_S = 30.0
 """An unfinished record is written at least this often."""
 LOST_AFTER_S = 180.0
 """A job counts as lost when its unfinished record has not been written for this long."""
+RESUMES_KEY = "lmray.resumes"
+"""The key of a submission's metadata that has `TIME-ID` of the record that it resumes."""
 logger = get_logger(__name__)
 
 

@@ -24,6 +24,7 @@ from lmray.launcher.listing import find_stored_job, is_control_job, is_same_job
 from lmray.launcher.records import (
     HEARTBEAT_S,
     LOST_AFTER_S,
+    RESUMES_KEY,
     get_record_key,
     get_record_name,
     is_on_this_machine,
@@ -39,7 +40,6 @@ from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.client import connect, convert_api_errors, start_job
 from lmray.on_ray.jobs.queue import RETRIES_KEY
 from lmray.on_ray.jobs.submission import ENTRYPOINT, JOB_VARIABLES, Run, index_by_number, list_jobs
-from lmray.on_ray.jobs.tracking import RESUMES_KEY
 from lmray.storage.store import Store
 
 POLL_S = 5.0

@@ -15,6 +15,7 @@ from typing import Any
 
 from lmray.errors import ConfigError
 from lmray.launcher.job_log import is_secret_variable, redact
+from lmray.launcher.records import RESUMES_KEY
 from lmray.launcher.signals import find_session_starter, watch_sigterm
 from lmray.launcher.spawn import call_in_subprocess
 from lmray.launcher.state import Event, Interrupted, Resolved, StopRequested
@@ -24,8 +25,6 @@ from lmray.on_ray.jobs.queue import Submission
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.storage.files import is_process_running
 
-RESUMES_KEY = "lmray.resumes"
-"""The key of a submission's metadata that has `TIME-ID` of the record that it resumes."""
 MANAGER_KEY = "lmray.managed_by"
 """The key of a submission's metadata that names what submits it again after a failure, such as KubeRay."""
 PACKAGE_KEYS = ("pip", "uv", "conda")
