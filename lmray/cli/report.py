@@ -14,7 +14,9 @@ if TYPE_CHECKING:
     from lmray.train.reporting.compare import RunComparison
 
 Runs = Annotated[list[str], typer.Argument(metavar="RUN ...", help="Training runs, by name or folder.")]
-Out = Annotated[Path | None, typer.Option(help="HTML file for the comparison of several runs, or for a copy of one run's report.")]
+Out = Annotated[
+    Path | None, typer.Option(help="HTML file for the comparison of several runs, or for a copy of one run's report.")
+]
 
 
 def report(runs: Runs, out: Out = None, store: StoreOption = None, as_json: AsJson = False) -> None:
