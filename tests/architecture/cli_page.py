@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import Any, Literal, get_args, get_origin
 
+import pytest
 import typer
 
 from lmray.cli.app import app
@@ -18,6 +19,11 @@ INTRO = """# Command line
 Every command with its arguments and options, as `--help` prints them. `python -m tests.architecture.generated` writes
 this page from the code. [Scripting](commands.md) has the exit codes and environment variables.
 """
+
+needs_argument_help = pytest.mark.skipif(
+    tuple(map(int, typer.__version__.split(".")[:2])) < (0, 26),
+    reason="under click 8.5, an older Typer loses the help of arguments; Flower allows no newer one",
+)
 
 
 def walk_commands(command: Any = None, path: str = "lmray") -> Iterator[tuple[str, Any]]:

@@ -21,6 +21,7 @@ from lmray.cli.app import app
 from lmray.errors import LmrayError
 from lmray.job import KINDS
 from lmray.train.planning.identity import PLACEMENT_FIELDS
+from tests.architecture.cli_page import needs_argument_help
 from tests.architecture.generated import render_pages
 from tests.architecture.source import ROOT, files, name_of
 from tests.plugins.fixtures import forget_plugins, write_page_modules
@@ -215,6 +216,7 @@ def test_python_on_a_page_parses_and_uses_public_names():
     assert not (found := broken(rule)), found
 
 
+@needs_argument_help
 def test_generated_pages_are_current():
     stale = [name_of(path) for path, text in render_pages().items() if path.read_text(encoding="utf-8") != text]
     assert stale == [], "hint: .venv/bin/python -m tests.architecture.generated"

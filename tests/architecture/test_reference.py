@@ -7,7 +7,7 @@ from importlib import import_module
 
 from lmray.config import Config
 from tests.architecture.advanced_fields import ADVANCED_FIELDS
-from tests.architecture.cli_page import list_parameters, walk_commands
+from tests.architecture.cli_page import list_parameters, needs_argument_help, walk_commands
 from tests.architecture.generated import FieldTable, read_table, read_tables, render_fields
 from tests.architecture.markup import render_table
 from tests.architecture.python_page import list_public_names
@@ -49,6 +49,7 @@ def test_advanced_fields_stand_in_a_second_table():
     assert "`missing_s`" in advanced and "`described`" not in advanced
 
 
+@needs_argument_help
 def test_every_command_and_option_has_help():
     commands = dict(walk_commands())
     assert "lmray artifacts promote" in commands
