@@ -38,7 +38,9 @@ from tests.unit.federate.conftest import MACHINE, LocalSites
 
 NAMES = ("north", "east", "south", "west")
 TOOLS = Path(sys.executable).parent
-TIMEOUT_S = 400.0
+TIMEOUT_S = 900.0
+"""Flower starts a process for every message, and a round of secure aggregation has several for each site."""
+pytestmark = pytest.mark.timeout(2 * TIMEOUT_S)
 
 
 def write_certificate(folder: Path) -> dict[str, str]:
