@@ -7,6 +7,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
+from lmray.config.uploaded import find_uploaded_root
 from lmray.errors import ArtifactError, CapacityError, ConfigError, RemoteError
 from lmray.job import ServeJob
 from lmray.logs import get_logger
@@ -25,8 +26,6 @@ from lmray.serve.keys import (
 )
 from lmray.storage.store import open_store
 
-UPLOAD_FOLDERS = frozenset({"working_dir_files", "py_modules_files"})
-"""The folders into which Ray unpacks what a job uploads, on each node."""
 logger = get_logger(__name__)
 
 
@@ -75,7 +74,7 @@ def _plan_stored_keys(job: ServeJob) -> StoredKeysPlan:
 def _check_not_uploaded(path: str | None, field: str, stored: StoredKeysPlan) -> None:
     """Raises ConfigError if the keys file is Ray's copy of the user's, which no edit reaches. That comes before any
     attempt to read it: the copy is missing if `.gitignore` lists the file."""
-    if path is None or UPLOAD_FOLDERS.isdisjoint(Path(path).expanduser().resolve().parts):
+    if path is None or find_uploaded_root(Path(path).expanduser()) is None:
         return
     found = f"{path} is in the copy that Ray has uploaded, so a key that you remove from your file would keep working"
     command = format_create_command(stored, is_admin=field == ADMIN_FIELD)
