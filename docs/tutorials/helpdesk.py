@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import cycle, islice
-from pathlib import Path
 
 import httpx
 from openai import OpenAI
 from tickets import NUM_EXPORTED, make_tickets
-
-
-def read_key(name: str) -> str:
-    return Path(name).read_text(encoding="utf-8").strip()
 
 
 def main() -> None:
@@ -24,7 +20,7 @@ def main() -> None:
     parser.add_argument("--users", type=int, default=1, help="how many to send at once")
     parser.add_argument("--score", action="store_true", help="tell the endpoint which answers were right")
     options = parser.parse_args()
-    client = OpenAI(base_url=f"{options.url}/v1", api_key=read_key("app.key"))
+    client = OpenAI(base_url=f"{options.url}/v1", api_key=os.environ["LMRAY_API_KEY"])
 
     def route(ticket: tuple[str, str]) -> bool:
         text, team = ticket
@@ -32,7 +28,7 @@ def main() -> None:
         response = client.chat.completions.create(model="router", messages=messages, max_tokens=8, temperature=0)
         is_right = response.choices[0].message.content == team
         if options.score:
-            headers = {"Authorization": f"Bearer {read_key('admin.key')}"}
+            headers = {"Authorization": f"Bearer {os.environ['ADMIN_KEY']}"}
             score = {"id": response.id, "score": float(is_right)}
             httpx.post(
                 f"{options.url}/admin/canaries/scores", json=score, headers=headers, timeout=60

@@ -20,6 +20,7 @@ from lmray.cli import (
     endpoints,
     evaluate,
     jobs,
+    keys,
     new,
     report,
     run,
@@ -60,6 +61,7 @@ app.command("run")(run.run)
 app.command("submit")(submit.submit)
 app.add_typer(jobs.app, name="jobs")
 app.add_typer(endpoints.app, name="endpoints")
+app.add_typer(add_address_to_group(keys.app), name="keys")
 app.add_typer(add_address_to_group(runs.app), name="runs")
 app.command("report")(add_address(report.report, Paths(fetched=("out",))))
 app.command("check")(check.check)

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from lmray.job.serve import ServeJob, SingleModelJob
+from lmray.serve.keys import count_keys, requires_key
 from lmray.serve.plan import ServePlan
 from lmray.units import human_bytes
 
@@ -30,13 +31,15 @@ def describe_model(job: SingleModelJob, plan: ServePlan) -> tuple[dict[str, Any]
 
 def describe_endpoint(job: ServeJob, plan: ServePlan) -> tuple[dict[str, Any], list[str]]:
     """The JSON value and the lines of what the base models share; `plan` is any of theirs."""
-    lines = [f"http       {job.http.host}:{job.http.port} is free, {len(plan.keys)} key(s)"]
+    num_keys = count_keys(plan.keys)
+    access = "" if requires_key(plan.keys) else ", and none is required"
+    lines = [f"http       {job.http.host}:{job.http.port} is free, {num_keys} key(s){access}"]
     if job.evaluations:
         schedules = (f"{entry.job.name} every {entry.every_hours:g} h" for entry in job.evaluations)
         lines.append(f"evaluates  {', '.join(schedules)}")
     if (tuning := plan.fine_tuning) is not None:
         lines.append(f"fine-tunes {', '.join(tuning.bases)}, from files of up to {human_bytes(tuning.max_file_bytes)}")
-    return {"evaluations": [entry.job.name for entry in job.evaluations], "keys": len(plan.keys)}, lines
+    return {"evaluations": [entry.job.name for entry in job.evaluations], "keys": num_keys}, lines
 
 
 def describe_total(job: ServeJob, checks: Mapping[str, Mapping[str, Any]]) -> tuple[dict[str, Any], list[str]]:

@@ -1,8 +1,8 @@
 """The tutorials, word for word: each page's files and commands in order, in a fresh clone with its own home and store.
 
 A `yaml` block is the file that its first line names. An `sh` block runs in the reader's terminal, which keeps its
-exported variables; one that ends with "until Ctrl-C" gets a second terminal. Ports and Ray's settings differ, so that
-the test can run beside others.
+exported variables and its folder; one that ends with "until Ctrl-C" gets a second terminal, in the clone. Ports and
+Ray's settings differ, so that the test can run beside others.
 
 A tiny model stands in for the pages' own, and learns nothing. With `--full-size`, theirs runs, and must reach their
 figures."""
@@ -24,11 +24,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import httpx
 import psutil
 import pytest
 from huggingface_hub.constants import HF_HUB_CACHE
 
+from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_model_folder
 from lmray.testing.waiting import wait_until
 from tests.architecture.source import ROOT, files
@@ -52,6 +52,7 @@ class Reader:
     env: dict[str, str]
     has_real_model: bool
     ports: dict[str, int] = field(default_factory=choose_ports)
+    endpoint_port: int = field(default_factory=free_port)
     outputs: dict[str, str] = field(default_factory=dict)
     """By the block that printed them."""
     started: list[psutil.Popen] = field(default_factory=list)
@@ -61,17 +62,19 @@ class Reader:
         return Path(self.env["HOME"], ".lmray", "store")
 
     @property
-    def url(self) -> str:
-        """Of the page's one server: Ray's dashboard, or the endpoint."""
-        return f"http://127.0.0.1:{self.ports['dashboard-port']}"
+    def folder(self) -> Path:
+        """The working directory of the reader's terminal."""
+        saved = self.clone.with_name("folder")
+        return Path(saved.read_text(encoding="utf-8").strip()) if saved.exists() else self.clone
 
     def follow(self, name: str) -> None:
         page, heading, _ = (ROOT / "docs" / "tutorials" / name).read_text(encoding="utf-8").partition(ON_GPUS)
         assert heading
         for language, block in FENCE.findall(page):
-            text = re.sub(r"(?<=:)(8265|8000)\b|(?<=port: )8000\b", str(self.ports["dashboard-port"]), block)
+            text = re.sub(r"(?<=:)8265\b", str(self.ports["dashboard-port"]), block)
+            text = re.sub(r"(?<=:)8000\b|(?<=port: )8000\b", str(self.endpoint_port), text)
             if language == "yaml":
-                (self.clone / text.partition("\n")[0].removeprefix("# ")).write_text(text, encoding="utf-8")
+                (self.folder / text.partition("\n")[0].removeprefix("# ")).write_text(text, encoding="utf-8")
             elif text.endswith("# until Ctrl-C\n"):
                 self.start_server(text)
             else:
@@ -80,7 +83,9 @@ class Reader:
     def run(self, block: str) -> str:
         variables, log, started = self.clone.with_name("variables"), self.clone.with_name("block.log"), time.monotonic()
         variables.touch()
-        code = self.start(f"source {variables}\n{block}export -p > {variables}", log).wait()
+        before = f"source {variables}; cd {self.folder}"
+        after = f"export -p > {variables}; pwd > {self.clone.with_name('folder')}"
+        code = self.start(f"{before}\n{block}{after}", log).wait()
         output = log.read_text(encoding="utf-8")
         print(f"{block}--- {time.monotonic() - started:.0f} s\n{output}\n", flush=True)
         assert code == 0, block
@@ -94,11 +99,7 @@ class Reader:
         def is_ready() -> bool:
             output = log.read_text(encoding="utf-8")
             assert process.poll() is None, output
-            if "ray start" in block:
-                return "Ray runtime started" in output
-            with suppress(httpx.TransportError):
-                return httpx.get(f"{self.url}/ready", trust_env=False).is_success
-            return False
+            return "Ray runtime started" in output
 
         wait_until(lambda: time.sleep(1) or is_ready(), block)
 
@@ -193,6 +194,8 @@ def test_an_endpoint_with_keys_a_canary_and_a_rollback(reader):
     assert canary["canary"]["score"] is not None, "the app's scores arrive"
     promoted, rolled_back = count_right(reader.saw("lmray artifacts rollback"))
     assert "artifact.rollback" in reader.saw("lmray audit")
+    assert "this key is revoked" in reader.saw("lmray keys revoke")
+    assert not reader.folder.is_relative_to(reader.clone)
 
     if reader.has_real_model:
         assert reader.saw("lmray chat").split()[-1] == "network"

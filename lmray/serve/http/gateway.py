@@ -104,7 +104,7 @@ def make_routed_app(
     app.state.keyring = gateway.auth.keyring
     app.state.router = router
     app.state.metrics = gateway.metrics
-    app.state.openapi = openapi_document(version=__version__, has_keys=bool(settings.keys))
+    app.state.openapi = openapi_document(version=__version__, has_keys=gateway.auth.has_keys)
 
     app.add_api_route("/health", _health, methods=["GET"])
     app.add_api_route("/openapi.json", _openapi, methods=["GET"])
@@ -119,6 +119,7 @@ def make_routed_app(
     app.add_api_route(ROUTES["rerank"], gateway.rerank, methods=["POST"])
 
     app.router.on_shutdown.append(flush_documents)
+    app.router.on_shutdown.append(gateway.auth.close)
     if settings.page:
         add_page(app, router, gateway.metrics, gateway.auth.require_metrics, has_console=has_console)
     add_error_handling(app, metrics=gateway.metrics, sends_request_id=settings.sends_request_id)
@@ -191,7 +192,7 @@ class _Gateway:
         except LmrayError as error:
             return JSONResponse(to_http_error(error).body, 503)
 
-        if self._settings.keys:  # this route asks for no key, so it must not reveal the names
+        if self.auth.has_keys:  # this route asks for no key, so it must not reveal the names
             return JSONResponse({"status": "ready"})
         return JSONResponse({"status": "ready", "models": list(names)})
 

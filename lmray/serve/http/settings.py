@@ -22,7 +22,8 @@ class GatewaySettings:
     max_length: int
     """The engine's maximum sequence length, prompt plus completion, in tokens."""
     keys: tuple[ApiKey, ...] = ()
-    """Accepted API keys. Empty: no key is required. Keys from `read_keys` are reloaded from their file."""
+    """Accepted API keys. Those from `read_keys` are reloaded from their file, and those from `check_access` also name
+    the endpoint's keys in the store. Without either, no key is required."""
     limits: HttpLimits = field(default_factory=HttpLimits)
     filters: tuple[TextFilter, ...] = ()
     aliases: Callable[[], Mapping[str, tuple[str, str]]] = dict

@@ -48,7 +48,7 @@ async def get_history(
 ) -> dict[str, Any]:
     """`recent`: from `follow_audit_log`, and the same for every request, so that each reads only the new entries."""
     authorize_admin(http)
-    teams = {(endpoint, key.name): key.team for key in get_auth(http).keyring.keys}
+    teams = {(endpoint, key.name): key.team for key in get_auth(http).list_keys()}
     return await call_store(_read_history, store, teams, recent or follow_audit_log(store))
 
 

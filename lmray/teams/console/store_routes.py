@@ -182,7 +182,7 @@ def authorize_admin(http: Request) -> None:
     """Raises HttpError: 401 without a valid key, 403 for a client's key."""
     auth = get_auth(http)
     if auth.find_admin(http) is None and auth.authenticate(http) is not None:
-        message = "the store's runs and models belong to all teams; they need a key from `http.admin_keys_file`"
+        message = "the store's runs and models belong to all teams; they need an admin key"
         raise HttpError(403, error_body(message, code="not_allowed"))
 
 

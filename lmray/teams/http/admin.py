@@ -20,11 +20,10 @@ from lmray.teams.service import Teams
 
 
 def add_team_admin_routes(gateway: GatewayParts, teams: Teams, jobs: FineTuningJobs) -> TeamAdmin:
-    """Adds them if the endpoint has admin keys. Returns their handlers either way, which the console uses too."""
+    """Adds them; they give a 404 until the endpoint has an admin key. Returns their handlers, for the console."""
     admin = TeamAdmin(teams, jobs)
-    if gateway.plans[0].admin_keys:
-        gateway.app.add_api_route("/admin/jobs", admin.list, methods=["GET"])
-        gateway.app.add_api_route("/admin/jobs/{id}/{action}", admin.act, methods=["POST"])
+    gateway.app.add_api_route("/admin/jobs", admin.list, methods=["GET"])
+    gateway.app.add_api_route("/admin/jobs/{id}/{action}", admin.act, methods=["POST"])
     return admin
 
 

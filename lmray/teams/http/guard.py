@@ -21,7 +21,10 @@ class LoopbackGuard:
         self._app = app
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        problem = find_foreign_header(Headers(scope=scope)) if scope["type"] == "http" and _is_guarded(scope) else None
+        problem = None
+        # An endpoint may get its first key while it runs.
+        if scope["type"] == "http" and _is_guarded(scope) and not scope["app"].state.auth.has_keys:
+            problem = find_foreign_header(Headers(scope=scope))
         if problem is None:
             await self._app(scope, receive, send)
             return

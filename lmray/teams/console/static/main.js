@@ -83,7 +83,7 @@ async function renderView(signal) {
   if (!section) return empty("There is no such page", "Choose one in the menu.");
   if (session[section.needs]) return section.view({ path, session, signal });
   return section.needs === "can_train"
-    ? empty("This key may not fine-tune", "It needs `training: true` in the endpoint's file of API keys.")
+    ? empty("This key may not fine-tune", "It needs `lmray keys create --training`, or `training: true` in its file.")
     : empty("This page needs an admin key", "It shows the work of all teams.");
 }
 

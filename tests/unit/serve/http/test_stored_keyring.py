@@ -79,6 +79,7 @@ def test_the_first_key_closes_every_running_gateway_and_its_revocation_opens_non
 def test_a_required_key_closes_an_endpoint_that_has_none(start, keys):
     client = start(plan(require_api_key=True))
     assert chat(client, None) == 401
+    assert "models" not in client.get("/ready").json()
 
     keys.add(make_key("a", requests_per_minute=1))
     keys.add(make_key("narrow", models=["other"]))
