@@ -64,5 +64,6 @@ def dump_for_run_key(config: Config) -> dict[str, Any]:
         name = str(place[-1])
         default = type(holder).model_fields[name].get_default(call_default_factory=True)
         if isinstance(mark, OmitFromRunKey) or value == default:
-            del plain[name if name in plain else STORED_KEYS[name]]
+            key = name if name in plain else STORED_KEYS.get(name, name)
+            plain.pop(key, None)  # a job's dump has no `priority` at its default
     return tree

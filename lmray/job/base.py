@@ -15,6 +15,7 @@ from pydantic import Field, field_validator, model_serializer, model_validator
 
 from lmray.components import ENGINES, TASKS
 from lmray.config import Component, Config, Document, HoldsPath, Name, OmitDefaultFromRunKey, decode, dump, set_value
+from lmray.config.annotations import OmitFromRunKey
 from lmray.config.plugins import Plugin, allow_plugins, find_plugins, get_plugin
 from lmray.engines.base import EngineConfig
 from lmray.models.spec import MODEL_PATH
@@ -119,7 +120,7 @@ class Job(Config):
     """The run's name: the same job under the same name resumes."""
     storage: Annotated[str | None, HoldsPath(is_output=True)] = None
     """Folder or bucket URL for runs and artifacts. Empty: `$LMRAY_STORE`, else `~/.lmray/store`."""
-    priority: int = 0
+    priority: Annotated[int, OmitFromRunKey()] = 0
     """Among the jobs that wait on a cluster, a higher number starts first. No running job is stopped for it. Only the
     submitted job's counts, not that of a sweep's `job` or of a pipeline's step."""
 

@@ -148,7 +148,7 @@ class FederateJob(Job):
         """All sites, in units of the largest."""
         largest = max(self.sites, key=lambda site: (site.gpus, site.cpus))
         count = max(1, math.ceil(sum(site.cpus for site in self.sites) / largest.cpus))
-        return ResourceRequest(count, count, max(1, int(largest.cpus)), largest.gpus)
+        return ResourceRequest(count, count, max(1, int(largest.cpus)), largest.gpus, priority=self.priority)
 
     @model_validator(mode="before")
     @classmethod

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Annotated, Any, Literal, cast
 
 from pydantic import Field, StringConstraints, ValidationError, field_validator, model_validator
@@ -143,7 +144,8 @@ class PipelineJob(Job):
     def request_resources(self) -> ResourceRequest:
         """A pipeline requests the resources of its largest step."""
         requests = [step.job.request_resources() for step in self.steps.values() if step.job is not None]
-        return max(requests, key=lambda request: request.size, default=ResourceRequest())
+        largest = max(requests, key=lambda request: request.size, default=ResourceRequest())
+        return replace(largest, priority=self.priority)
 
     @model_validator(mode="wrap")
     @classmethod

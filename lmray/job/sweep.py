@@ -103,7 +103,7 @@ class SweepJob(Job):
     def request_resources(self) -> ResourceRequest:
         """The sweep needs the workers of one trial to start, and takes at most those of `max_concurrent_trials`."""
         request = self.job.request_resources()
-        return replace(request, max_workers=request.max_workers * self.max_concurrent_trials)
+        return replace(request, max_workers=request.max_workers * self.max_concurrent_trials, priority=self.priority)
 
     @model_validator(mode="after")
     def _check(self):

@@ -17,11 +17,11 @@ from ray import tune
 
 from lmray.context import Result
 from lmray.job import EvaluateJob, Resources, SweepJob
-from lmray.on_ray.cluster import check_resources, connect_ray, joins_existing_cluster, read_cluster
+from lmray.on_ray.cluster import check_resources, connect_ray, joins_existing_cluster
 from lmray.on_ray.driver_log import relay_worker_logs
 from lmray.on_ray.metrics import SweepGauges
 from lmray.on_ray.placement import to_options
-from lmray.on_ray.reservation import report_waiting, reserve
+from lmray.on_ray.reservation import read_capacity, report_waiting, reserve
 from lmray.on_ray.resources import probe_machines
 from lmray.on_ray.tune import tuner
 from lmray.on_ray.tune.searchers import check_searcher, make_proposer
@@ -134,12 +134,15 @@ class TuneEngine:
         self._machines = machines
         self._program = program
 
-        # By default a trial gets so few cores that all concurrent trials fit on the smallest usable node.
+        # By default a trial gets so few cores that all concurrent trials fit on the smallest usable node, and
+        # beside the cluster's endpoints.
         resources = job.job.resources
-        nodes = read_cluster().nodes
+        capacity = read_capacity()
+        nodes = capacity.cluster.nodes
         request = to_request(resources)
         fewest_cpus = min((node.cpus for node in nodes if request.count_workers(node)), default=1.0)
-        self._cpus = resources.cpus_per_worker or max(1, int(fewest_cpus // job.max_concurrent_trials))
+        max_cpus = max(1, int(fewest_cpus // job.max_concurrent_trials))
+        self._cpus = resources.cpus_per_worker or capacity.share_cores(job.request_resources(), max_cpus)
 
         self.grid: tune.ResultGrid | None = None
         """Tune's result, as long as it agrees with the trial folders."""

@@ -65,7 +65,8 @@ def to_job_object(store: Store, record: FineTuningRecord) -> dict[str, Any]:
     }
     return {
         "object": "fine_tuning.job",
-        **record.model_dump(mode="json", include={"id", "created_at", "finished_at", "status", "error"}),
+        **record.model_dump(mode="json", include={"id", "created_at", "finished_at", "error"}),
+        "status": "queued" if record.is_held_back else record.status,
         **record.model_dump(mode="json", include={"result_files", "trained_tokens"}),
         **request.model_dump(include={"model", "training_file", "validation_file", "metadata"}),
         "organization_id": record.team,

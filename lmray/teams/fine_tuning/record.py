@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, ClassVar, Literal, Self
 
 from pydantic import BaseModel, Field
@@ -151,6 +152,7 @@ class FineTuningRecord(QueuedRecord):
     def to_submission(self, store_location: str, endpoint: str) -> Submission:
         arguments = self.make_arguments(PROGRAM, store_location, endpoint)
         request = to_request(Resources(**self.template.get("resources", {})))
+        request = replace(request, priority=int(self.template.get("priority", 0)))
         return Submission(
             self.submission_id,
             arguments,

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import lmray.scheduling.queue
-from lmray.config import dump
+from lmray.config import dump, dump_for_run_key
 from lmray.job import PipelineJob, ServeJob, load
 from lmray.resources.capacity import choose_cpus_per_worker
 from lmray.scheduling.queue import (
@@ -245,3 +245,15 @@ def test_priority_reaches_the_queue_and_its_default_is_not_dumped():
         changed = job.changed({"priority": priority})
         assert dump(changed) == dump(job) | {"priority": priority}
         assert parse_request(changed.request_resources().to_metadata()).priority == priority
+
+
+def test_every_kind_has_a_priority_that_is_no_part_of_its_run_key():
+    for kind in ("train", "evaluate", "generate", "sweep", "serve", "pipeline", "federate"):
+        job = load(f"configs/{kind}/demo.yaml")
+        urgent = job.changed({"priority": 3})
+        assert urgent.request_resources().priority == 3, kind
+        assert dump_for_run_key(urgent) == dump_for_run_key(job), kind
+
+    sweep = load("configs/sweep/demo.yaml")
+    inner = sweep.changed({"job.priority": 3})
+    assert inner.request_resources().priority == 0 and dump_for_run_key(inner) == dump_for_run_key(sweep)
