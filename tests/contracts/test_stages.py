@@ -20,9 +20,9 @@ from lmray.job import ServeJob
 from lmray.models.exporting.gguf_writer import write_gguf
 from lmray.models.loading.source import find_model
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup, RollingUpdater
+from lmray.serve.fleet.served_versions import ServedVersions
 from lmray.serve.fleet.stages import StageFollower
 from lmray.serve.http.build import ModelReplicas
-from lmray.serve.models.served_versions import ServedVersions
 from lmray.serve.prepare import prepare_models
 from lmray.storage.store import open_store
 from lmray.teams.app import build_endpoint_app

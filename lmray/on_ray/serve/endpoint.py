@@ -31,6 +31,7 @@ from lmray.on_ray.serve.applications import START_TIMEOUT_S as START_TIMEOUT_S
 from lmray.on_ray.serve.applications import ServeApplications, remove_endpoint
 from lmray.on_ray.serve.capacity import await_nodes, size_replicas
 from lmray.on_ray.serve.claims import Claim
+from lmray.on_ray.serve.instance import POLL_S as POLL_S
 from lmray.on_ray.serve.instance import (
     READY_TIMEOUT_S,
     STOP_TIMEOUT_S,

@@ -37,10 +37,10 @@ from lmray.on_ray.serve.followers import Followers
 from lmray.on_ray.serve.pending_loads import PendingLoad, add_pending_load, remove_pending_load
 from lmray.on_ray.serve.phases import find_log_folder, publish_file, write_replica_phase
 from lmray.on_ray.serve_state import ENGINE, ENGINE_LOG_FILE, GATEWAY, GATEWAY_FILE
+from lmray.serve.fleet.served_versions import ServedVersions
 from lmray.serve.fleet.startup import StartupWatch
 from lmray.serve.http.request_stats import ACCESS_LOG, FILTERS_LOG
 from lmray.serve.keys import FileKeys
-from lmray.serve.models.served_versions import ServedVersions
 from lmray.serve.plan import ServePlan, get_artifact_ref
 from lmray.serve.replica.coalesce import CoalescingBuffer
 from lmray.serve.replica.live import LiveEngine
