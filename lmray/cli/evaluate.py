@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
-from lmray.cli.output import AsJson, clean_stdout, emit, format_yaml, print_stderr
+from lmray.cli.output import CLIENT, AsJson, clean_stdout, emit, format_yaml, print_stderr
 from lmray.errors import ArtifactError, ConfigError, did_you_mean
 
 if TYPE_CHECKING:
@@ -78,7 +78,29 @@ def evaluate(
 
         arguments = (targets or (), tasks, data or (), model, mapping, split, by)
         arguments += (max_examples, max_new_tokens, name, by_prompt, engine, gpus)
+        if CLIENT.get() is not None:
+            _submit_evaluation(arguments, as_json)
         run_supervised(_run_evaluation, (arguments, as_json), {"kind": "evaluate"}, as_json=as_json)
+
+
+def _submit_evaluation(arguments: tuple[Any, ...], as_json: bool) -> NoReturn:
+    """With --address: the job is made here on the head, which sees the store, and then waits in the queue."""
+    from lmray.cli.run import print_result_and_exit
+    from lmray.cli.submit import print_logs, print_submitted
+    from lmray.config.paths import is_relative
+    from lmray.evaluate.command import EvaluateCommand, make_job
+    from lmray.on_ray.jobs.submission import submit
+
+    command = EvaluateCommand(*arguments)
+    with clean_stdout(as_json):
+        job = make_job(command)
+    if command.gpus is None and job.engine is not None and job.engine.spans_gpus:
+        raise ConfigError("--gpus", "is required for this engine on a cluster", hint="add `--gpus 1`")
+
+    run = submit(job, upload=any(map(is_relative, command.data)))
+    print_submitted(run, None)
+    print_logs(run)
+    print_result_and_exit(run.result(), as_json=as_json)
 
 
 def _run_evaluation(arguments: tuple[Any, ...], as_json: bool) -> None:

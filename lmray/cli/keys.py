@@ -11,7 +11,7 @@ import typer
 
 from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import AsJson, emit, format_table, print_stderr
-from lmray.cli.remote import StoreAddress, call_on_cluster
+from lmray.cli.remote import StoreAddress, call_on_cluster, check_cluster_path
 from lmray.errors import ConfigError, did_you_mean
 
 if TYPE_CHECKING:
@@ -186,9 +186,7 @@ def _add_key_on_cluster(key: StoredKey, endpoint: str, location: str | None, add
     if key.expires is not None:
         options.append(f"--expires={key.expires.isoformat()}")
     if location is not None:
-        if not location.startswith(("/", "~")) and "://" not in location:
-            found = f"`{location}` is relative, and with --address it is a path on the cluster"
-            raise ConfigError("--store", found, hint="give the absolute path of a place that the cluster's head sees")
+        check_cluster_path("--store", location)
         options.append(f"--store={location}")
     return json.loads(call_on_cluster(["keys", "create", *options, "--json", "--", key.name], address))
 

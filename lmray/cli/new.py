@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from lmray.cli.output import clean_stdout, print_stderr
+from lmray.cli.output import CLIENT, clean_stdout, print_stderr
+from lmray.cli.remote import add_address
 from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -108,6 +109,7 @@ def _scaffold_training(
 
 
 @app.command()
+@add_address
 def serve(
     artifacts: Annotated[
         list[str] | None,
@@ -124,7 +126,12 @@ def serve(
     with clean_stdout(True):
         from lmray.serve.scaffold import scaffold_serve_job
 
-        scaffold = scaffold_serve_job(artifacts or (), name=name)
+        if CLIENT.get() is None:
+            scaffold = scaffold_serve_job(artifacts or (), name=name)
+        else:
+            from lmray.on_ray.jobs.command import has_gpus
+
+            scaffold = scaffold_serve_job(artifacts or (), name=name, has_gpus=has_gpus())
     _print_scaffold(scaffold, "serve.yaml")
 
 
@@ -209,9 +216,12 @@ def from_config(
 def _print_scaffold(scaffold: Scaffold, default_file: str) -> None:
     for line in scaffold.findings:
         print_stderr(line)
-    file = find_stdout_file()
-    first = "" if file else f"write this to a file with `> {default_file}`, then "
-    print_stderr(f"next       {first}lmray check {file or default_file}, then lmray run {file or default_file}")
+    if CLIENT.get() is None:
+        file = find_stdout_file()
+        first = "" if file else f"write this to a file with `> {default_file}`, then "
+        print_stderr(f"next       {first}lmray check {file or default_file}, then lmray run {file or default_file}")
+    else:
+        print_stderr(f"next       with this in {default_file}: lmray submit {default_file}, with the same --address")
     print(scaffold.text, end="", flush=True)
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import base64
 import functools
-import glob
 import inspect
 import json
 import os
@@ -30,7 +29,6 @@ CONFIRMED_VARIABLE = "LMRAY_CONFIRMED"
 """The question that the client's user has answered with yes."""
 OUTPUTS_VARIABLE = "LMRAY_OUTPUTS"
 """The files that the client expects back, as a JSON list of names."""
-MAX_SENT_BYTES = 100 * 2**20
 StoreAddress = Annotated[
     str | None,
     typer.Option(
@@ -50,7 +48,7 @@ class Paths:
     fetched: tuple[str, ...] = ()
     """Outputs, which are written on this machine."""
     on_cluster: tuple[str, ...] = ()
-    """Too large to travel, so they must be absolute: a relative one would lie in a temporary folder of Ray's."""
+    """Too large to travel, so they are paths on the cluster."""
 
 
 @dataclass
@@ -150,21 +148,16 @@ def _place_files(values: Mapping[str, Any], paths: Paths, transfer: Transfer) ->
     """The command's values as the cluster needs them. Adds the files that travel to `transfer`."""
     placed = dict(values)
     for name in ("store", *paths.on_cluster):
-        text = str(values.get(name) or "/")
-        if not text.startswith(("/", "~")) and "://" not in text:
-            found = f"`{text}` is relative, and with --address it is a path on the cluster"
-            raise ConfigError(name, found, hint="give the absolute path of a place that the cluster's head sees")
+        if values.get(name) is not None:
+            check_cluster_path(name, str(values[name]))
 
     for name in paths.sent:
         if isinstance(values[name], list | tuple):
             placed[name] = [_add_input(str(value), transfer) for value in values[name]]
         elif values[name] is not None:
             placed[name] = _add_input(str(values[name]), transfer)
-    num_bytes = sum(path.stat().st_size for path in transfer.inputs.values())
-    if num_bytes > MAX_SENT_BYTES:
-        hint = "put them where the cluster sees them, and give that absolute path or URL"
-        allowed = f"at most {human_bytes(MAX_SENT_BYTES)}"
-        raise ConfigError("--address", f"would send {human_bytes(num_bytes)} of files", allowed=allowed, hint=hint)
+    if transfer.inputs:
+        _check_size(transfer)
 
     for name in paths.fetched:
         if values[name] is not None:
@@ -174,19 +167,36 @@ def _place_files(values: Mapping[str, Any], paths: Paths, transfer: Transfer) ->
     return placed
 
 
+def check_cluster_path(where: str, text: str) -> None:
+    """Raises ConfigError for a relative path, which on the cluster would lie in a temporary folder of Ray's."""
+    if not text.startswith(("/", "~")) and "://" not in text:
+        found = f"`{text}` is relative, and with --address it is a path on the cluster"
+        raise ConfigError(where, found, hint="give the absolute path of a place that the cluster's head sees")
+
+
+def _check_size(transfer: Transfer) -> None:
+    from lmray.on_ray.jobs.data_upload import MAX_UPLOAD_BYTES
+
+    num_bytes = sum(path.stat().st_size for path in transfer.inputs.values())
+    if num_bytes > MAX_UPLOAD_BYTES:
+        hint = "put them where the cluster sees them, and give that absolute path or URL"
+        allowed = f"at most {human_bytes(MAX_UPLOAD_BYTES)}"
+        raise ConfigError("--address", f"would send {human_bytes(num_bytes)} of files", allowed=allowed, hint=hint)
+
+
 def _add_input(text: str, transfer: Transfer) -> str:
     """Adds the files of a relative path, folder or glob to `transfer`, and returns what names them on the cluster.
     Any other text, such as a URL, stays as it is."""
-    if os.path.isabs(text):
-        return text
-    matches = [text] if os.path.exists(text) else glob.glob(text, recursive=True)
-    if not matches:
-        return text
+    from lmray.launcher.input_files import is_local_path, list_source_files
 
-    for match in map(Path, matches):
-        files = [path for path in match.rglob("*") if path.is_file()] if match.is_dir() else [match]
-        for file in files:
-            transfer.inputs[_to_inner_name(str(file))] = file
+    if text.startswith(("/", "~")) or not is_local_path(text):
+        return text
+    files = list_source_files(text, Path.cwd())
+    if not files:
+        raise ConfigError("--address", f"`{text}` names no file in {Path.cwd()}", hint="a cluster's path is absolute")
+
+    for file in files:
+        transfer.inputs[_to_inner_name(os.path.relpath(file))] = file
     return _to_inner_name(text)
 
 

@@ -60,9 +60,12 @@ PORTS = range(8000, 8100)
 STAGE = "production"
 
 
-def scaffold_serve_job(names: Sequence[str], *, name: str) -> Scaffold:
+def scaffold_serve_job(names: Sequence[str], *, name: str, has_gpus: bool | None = None) -> Scaffold:
     """A job that serves the artifacts `names` (`NAME`, `NAME@STAGE`), or else all that share the newest one's model.
-    Raises ArtifactError if there are none, or if the named ones belong to different models."""
+    `has_gpus`: whether a replica can get one; by default, whether this machine has one. Raises ArtifactError if there
+    are no artifacts, or if the named ones belong to different models."""
+    if has_gpus is None:
+        has_gpus = torch.cuda.device_count() > 0
     registry = Artifacts(open_store())
     artifacts = _find_artifacts(registry, names)
     main = next(iter(artifacts)) if names else max(artifacts, key=lambda ref: artifacts[ref].created)
@@ -74,7 +77,7 @@ def scaffold_serve_job(names: Sequence[str], *, name: str) -> Scaffold:
         raise ArtifactError(f"artifact `{skipped[0]}`", f"belongs to another model than `{main}`", hint=hint)
     if artifacts[main].kind == "adapter":
         model |= ChatSettings.from_record(artifacts[main].base).to_record()
-    values = {"name": name, "model": model, "port": _find_free_port(), "max_length": MAX_LENGTH}
+    values = {"name": name, "model": model, "port": _find_free_port(), "max_length": MAX_LENGTH, "has_gpus": has_gpus}
     if artifacts[main].kind == "model" and find_pooling_task(registry.checkout(artifacts[main])):
         notes = f"model      {model['source']}", *(f"skipped    {ref}: belongs to another model" for ref in skipped)
         return Scaffold(_render(values, [], "pooling"), notes)
@@ -85,7 +88,7 @@ def scaffold_serve_job(names: Sequence[str], *, name: str) -> Scaffold:
     def list_entries(engine: str) -> list[dict[str, Any]]:
         return [_adapter_entry(registry, ref, artifacts[ref], _decode(values, engine), loaded) for ref in refs]
 
-    if torch.cuda.device_count():
+    if has_gpus:
         unmerged = [ref for ref, entry in zip(refs, list_entries("native"), strict=True) if "merged" not in entry]
         folders = {ref.name: registry.checkout(artifacts[ref]) for ref in unmerged}
         engine, reason = choose_gpu_engine(lambda: _decode(values, "vllm").engine.check(loaded, folders))
@@ -160,7 +163,7 @@ def _find_free_port() -> int:
 def _render(values: Mapping[str, Any], adapters: Sequence[dict[str, Any]], engine: str) -> str:
     named = {f"adapter{number}": entry for number, entry in enumerate(adapters)}
     listed = [ADAPTERS, *(f"  - ${entry}\n" for entry in named)] if named else []
-    resources = GPU if torch.cuda.device_count() else ""
+    resources = GPU if values["has_gpus"] else ""
     return fill_template("".join([HEAD, *listed, ENGINES[engine], resources, TAIL]), **named, **values)
 
 

@@ -7,6 +7,7 @@ command's messages, then the id again with the reply as JSON.
 from __future__ import annotations
 
 import json
+import os
 import secrets
 import shlex
 import time
@@ -17,8 +18,11 @@ from typing import Any
 
 from lmray.audit.log import ACTOR_VARIABLE, get_default_actor
 from lmray.errors import RemoteError
+from lmray.on_ray import private
+from lmray.on_ray.autoscaler import read_autoscaler
+from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
 from lmray.on_ray.environment import make_package_environment
-from lmray.on_ray.jobs.client import connect, convert_api_errors, start_job
+from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
 from lmray.on_ray.jobs.submission import ENDED, Run
 from lmray.scheduling.queue import ResourceRequest
 
@@ -61,6 +65,15 @@ def execute_command(
     with suppress(RemoteError), convert_api_errors(client.get_address()):
         client.delete_job(run.id)
     return reply
+
+
+def has_gpus() -> bool:
+    """In such a command: whether its cluster has a node with a GPU, or may get one. The head seldom has any."""
+    autoscaler = read_autoscaler(private.connect_gcs(os.environ["RAY_ADDRESS"]))
+    nodes = [node_type for node_type, _ in autoscaler.node_types]
+    if (response := query_dashboard(connect(), NODES_PATH)) is not None:
+        nodes += parse_nodes(response)
+    return any(node.gpus for node in nodes)
 
 
 def _await_reply(run: Run, show: Callable[[str], None]) -> dict[str, Any]:

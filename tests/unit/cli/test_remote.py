@@ -6,12 +6,15 @@ import json
 import sys
 from contextlib import chdir
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+import yaml
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.audit.log import AuditLog, record
-from lmray.cli import on_cluster, remote
+from lmray.cli import on_cluster
+from lmray.context import Result
 from lmray.on_ray.jobs import command
 from lmray.storage.store import open_store
 from tests.architecture.cli_page import walk_commands
@@ -57,7 +60,7 @@ def cluster(tmp_path, monkeypatch):
 def test_every_command_that_opens_a_store_takes_an_address():
     flags = {path: {flag for one in found.params for flag in one.opts} for path, found in walk_commands()}
     needs_store = [path for path in flags if "--store" in flags[path] and path != "lmray chat"]
-    missing = [path for path in [*needs_store, "lmray evaluate"] if "--address" not in flags[path]]
+    missing = [path for path in [*needs_store, "lmray evaluate", "lmray new serve"] if "--address" not in flags[path]]
     assert len(needs_store) > 15
     assert missing == []
 
@@ -160,7 +163,7 @@ def test_relative_inputs_are_sent_and_outputs_come_back(cli, cluster, monkeypatc
 
 
 def test_too_large_inputs_are_refused(cli, cluster, monkeypatch):
-    monkeypatch.setattr(remote, "MAX_SENT_BYTES", 10)
+    monkeypatch.setattr("lmray.on_ray.jobs.data_upload.MAX_UPLOAD_BYTES", 10)
     Path("a.csv").write_text("x" * 11)
 
     refused = cli("evaluate", "base", "--data", "a.csv", "--address", URL)
@@ -168,6 +171,37 @@ def test_too_large_inputs_are_refused(cli, cluster, monkeypatch):
     assert refused.code == 2
     assert "absolute path" in refused.err
     assert cluster.calls == []
+
+
+def test_an_evaluation_is_submitted_with_the_data_that_was_sent(cli, cluster, monkeypatch, tiny_model):
+    Path("new.csv").write_text("prompt,completion\na,b\n")
+    submitted = []
+
+    def submit(job, *, upload):
+        submitted.append((upload, Path(job.data.train[0].source).read_text()))
+        result = Result("succeeded", run="", metrics={"eval.loss": 2.0})
+        return SimpleNamespace(id="evaluate-1", follow=lambda: ["step 1\n"], result=lambda: result)
+
+    monkeypatch.setattr("lmray.on_ray.jobs.submission.submit", submit)
+    words = ["evaluate", "base", "--model", tiny_model, "--data", "new.csv", "--tasks", "accuracy", "--address", URL]
+
+    assert json.loads(cli(*words, "--json").out)["metrics"] == {"eval.loss": 2.0}
+    assert submitted == [(True, "prompt,completion\na,b\n")]
+    assert "--gpus" in cli(*words, "--engine", "vllm").err, "the head's GPUs say nothing about a worker's"
+    assert len(submitted) == 1
+
+
+@pytest.mark.parametrize("has_gpus", [False, True])
+def test_a_new_endpoint_gets_a_gpu_if_the_cluster_has_one(cli, cluster, monkeypatch, tiny_model, has_gpus):
+    monkeypatch.setattr("lmray.on_ray.jobs.command.has_gpus", lambda: has_gpus)
+    cli("artifacts", "add", tiny_model, "--name", "faq", "--address", URL)
+
+    written = cli("new", "serve", "--address", URL)
+
+    job = yaml.safe_load(written.out)
+    assert job["model"] == {"source": "artifact:faq"}
+    assert ("resources" in job) == has_gpus
+    assert "lmray submit" in written.err
 
 
 def test_every_prefix_of_a_log_gives_a_prefix_of_its_messages():
