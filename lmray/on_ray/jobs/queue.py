@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Any
 
 from lmray.errors import CapacityError, RemoteError
-from lmray.launcher.records import encode_record
-from lmray.launcher.signals import treat_sigterm_as_interrupt
+from lmray.launcher.records import RESUMES_KEY, encode_record
+from lmray.launcher.signals import enable_stop_signals, treat_sigterm_as_interrupt
 from lmray.launcher.spawn import call_in_subprocess
 from lmray.launcher.state import JobRecord, Waiting
 from lmray.launcher.supervised import SupervisedProcess
@@ -145,7 +145,7 @@ def _write_record(path: Path, record: JobRecord) -> None:
 def wait_in_queue(current: Submission, config: str, overrides: Sequence[str], report: Reporter) -> None:
     """Blocks until the job in the file `config` may start, then prepares this process for starting its driver. Raises
     CapacityError if the job can never fit, and KeyboardInterrupt if it is stopped."""
-    _enable_stop_signals()
+    enable_stop_signals()
     mark_started = partial(_mark_started, current)
     mark_started(False)  # a killed submission may have had this id
     atexit.register(mark_started, False)  # every poll lists the markers, so none should outlive its job
@@ -172,14 +172,7 @@ def _take_position(current: Submission, entry: QueueEntry, mark_started: Callabl
     name = entry.description.name if entry.description else ""
     job = QueuedJob(current.id, entry.request, name, is_shared=SHARED_VARIABLE in os.environ)
     reader = QueueReader(make_fetch(entry.url, entry.headers), entry.autoscaler)
-    return QueuePosition(job, reader.read, mark_started)
-
-
-def _enable_stop_signals() -> None:
-    """Lets SIGTERM and SIGINT reach this process, whatever it has inherited."""
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # the processes of a local Ray inherit it blocked
-    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # as in a shell's background job
-        signal.signal(signal.SIGINT, signal.default_int_handler)
+    return QueuePosition(job, reader.read, mark_started, has_fitted=RESUMES_KEY in current.metadata)
 
 
 def _leave_cluster(request: ResourceRequest) -> None:
@@ -193,12 +186,20 @@ class QueuePosition:
     """The position of `job` in the queue, whose state `poll` reads. `mark_started` tells the other jobs whether it has
     started. Nodes that an autoscaler may add count as present: the driver requests them after preparing the job."""
 
-    def __init__(self, job: QueuedJob, poll: Callable[[], QueueState], mark_started: Callable[[bool], None]):
+    def __init__(
+        self,
+        job: QueuedJob,
+        poll: Callable[[], QueueState],
+        mark_started: Callable[[bool], None],
+        *,
+        has_fitted: bool = False,
+    ):
         self._job = job
         self._request = job.request or ResourceRequest()
         self._poll = poll
         self._mark_started = mark_started
-        self._num_polls = 0
+        self._has_fitted = has_fitted
+        """True from the start for a resumed job: after a head's restart, its nodes may be yet to join."""
         self._missing_nodes_s = 0.0
         self._last_response_s = 0.0
 
@@ -233,9 +234,9 @@ class QueuePosition:
 
         # A cluster that is too small fails the job at once only at the first poll. Later, a node may come back.
         cluster = state.get_cluster(self._job)
-        if not self._num_polls:
+        if not self._has_fitted:
             check_fits(self._request, cluster)
-        self._num_polls += 1
+        self._has_fitted = True
         if explain_misfit(self._request, cluster) is not None:
             check_node_timeout(self._request, cluster, waited_s=self._missing_nodes_s)
             self._missing_nodes_s += MAX_PAUSE_S

@@ -14,6 +14,7 @@ from typing import Any
 
 from lmray.audit.log import record as record_action
 from lmray.errors import LmrayError, RemoteError
+from lmray.launcher.resumption import give_up_endpoint
 from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.serve.claims import Claim
 from lmray.on_ray.serve.mailbox import DriverCommand, encode_outcome, raise_outcome
@@ -74,7 +75,9 @@ def stop(command: DriverCommand) -> None:
     record = EndpointRecord.read(command.endpoint)
     if record.applications:
         import_module("lmray.on_ray.serve.applications").remove_endpoint(record)
-        record_action(open_store(record.store, retry=None), "endpoint.stop", record.name, actor=command.actor)
+        store = open_store(record.store, retry=None)
+        record_action(store, "endpoint.stop", record.name, actor=command.actor)
+        give_up_endpoint(store, record.name)  # its lost driver would be resumed, and start it again
     import_module("lmray.on_ray.serve.instance").leave_ray_serve(claim)
 
 

@@ -19,8 +19,9 @@ from lmray.context import Result
 from lmray.errors import ConfigError, LmrayError, RemoteError
 from lmray.job import Job, ServeJob, load
 from lmray.launcher.signals import handle_signals
+from lmray.launcher.state import StopRequested
 from lmray.launcher.supervised import SupervisedProcess
-from lmray.launcher.tracker import describe_job, get_reporter
+from lmray.launcher.tracker import get_reporter, report_job
 from lmray.logs import get_logger
 from lmray.metrics.polling import polling
 from lmray.on_ray.cluster import connect_ray, joins_existing_cluster
@@ -36,6 +37,7 @@ class _Orders:
 
     def __init__(self, endpoint: str):
         self._endpoint = endpoint
+        self._report = get_reporter()
         self.queue = SimpleQueue[int | DriverCommand]()
         self.stoppers: list[str | None] = []
         """The actors that have asked it to stop; None for a signal."""
@@ -51,6 +53,8 @@ class _Orders:
                 if command.action == "stop":
                     self.stoppers.append(command.actor)
                 self.queue.put(command)
+                if command.action == "stop":  # at once: if the head dies while it drains, it is not resumed
+                    self._report(StopRequested())
 
 
 def serve(job: ServeJob, *, reload_job: Callable[[], Job]) -> Result:
@@ -115,7 +119,7 @@ def _update(service: Any, read_job: Callable[[], Job], actor: str | None) -> Lmr
         logger.exception("%s: not updated; the previous job keeps running", service.name)
         found = f"was not updated: {type(error).__name__}: {error}"
         return RemoteError(f"endpoint `{service.name}`", found, hint="its driver's log has the traceback")
-    get_reporter()(describe_job(job.kind, job.name, job.request_resources(), job.storage))  # for the queue
+    report_job(job, get_reporter(), is_update=True)  # for the queue, and for `lmray jobs resume`
     logger.info("%s: updated", service.name)
     return None
 
