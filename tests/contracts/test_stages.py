@@ -33,7 +33,7 @@ from tests.unit.teams.endpoints import LocalReplica
 
 pytestmark = pytest.mark.integration
 ADAPTERS = ("adapter", "merged", "adapter as the model")
-KINDS = (*ADAPTERS, "full", "pruned", "embedder", "reranker")
+KINDS = (*ADAPTERS, "full", "pruned", "quantized", "embedder", "reranker")
 HEADER = "x-lmray-version"
 
 

@@ -31,7 +31,12 @@ def convert_gguf(gguf: Path, folder: Path) -> None:
         loaded = AutoModelForCausalLM.from_pretrained(
             gguf.parent, gguf_file=gguf.name, dtype=torch.bfloat16, use_kernels=False
         )
-        tokenizer = AutoTokenizer.from_pretrained(gguf.parent, gguf_file=gguf.name)
+        if all((gguf.parent / name).is_file() for name in ("tokenizer.json", "tokenizer_config.json")):
+            # As in an artifact. Given `gguf_file`, transformers takes this vocabulary too, but then has neither the
+            # special tokens nor the chat template.
+            tokenizer = AutoTokenizer.from_pretrained(gguf.parent)
+        else:
+            tokenizer = AutoTokenizer.from_pretrained(gguf.parent, gguf_file=gguf.name)
         config_fields = loaded.config.to_dict()
         config_fields.pop("quantization_config", None)
         config_fields.pop("_name_or_path", None)

@@ -228,7 +228,7 @@ def _from_path(path: Path) -> Path:
         return path
     if not path.is_file():
         raise ArtifactError(f"model `{path}`", "no such file")
-    return _convert_cached(path, f"gguf-2-{_hash_files([path])[path.name][:16]}")
+    return _convert_cached(path, f"gguf-3-{_hash_files([path])[path.name][:16]}")
 
 
 def _from_wheel(source: str) -> Path:
