@@ -13,6 +13,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import IO
 
 import httpx
 import psutil
@@ -29,6 +30,8 @@ LOG_BYTES = 2**20
 """Size of the log head that is searched for the first exception."""
 EXCEPTION = re.compile(rb"(?:^|[\])] )([\w.]+(?:Error|Exception): .+)", re.MULTILINE)
 """The last line of a traceback, possibly after a logger's prefix."""
+LOG_VARIABLE = "LMRAY_SERVER_LOG"
+"""An endpoint's replica names the log's file in it, for `lmray endpoints logs`."""
 EXIT_TIMEOUT_S = 30.0
 """Maximum wait for the process group to exit."""
 
@@ -42,7 +45,7 @@ class ServerProcess:
         """`folder` is removed after the process, however that ends."""
         self.name = name
         self.folder = folder
-        self._log = tempfile.TemporaryFile()  # noqa: SIM115 (closed with the process)
+        self._log = _open_log()
         flags = fcntl.fcntl(self._log, fcntl.F_GETFL)
         fcntl.fcntl(self._log, fcntl.F_SETFL, flags | os.O_APPEND)  # writes go to the end even after truncation
         self._process = subprocess.Popen(
@@ -114,6 +117,12 @@ class ServerProcess:
         """The first group of the first match in the log's head, if any."""
         match = None if self._log.closed else pattern.search(os.pread(self._log.fileno(), LOG_BYTES, 0))
         return match.group(1).decode(errors="replace") if match else ""
+
+
+def _open_log() -> IO[bytes]:
+    """An empty file, which the caller closes."""
+    path = os.environ.get(LOG_VARIABLE)
+    return open(path, "w+b") if path else tempfile.TemporaryFile()
 
 
 def find_free_port() -> int:
