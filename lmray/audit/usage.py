@@ -8,7 +8,7 @@ can be repeated, and of several records of one writer and day the largest counts
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass
 
 from lmray.audit.log import AuditLog, Entry
@@ -75,10 +75,13 @@ def close_abandoned_usage(store: Store, *, before_day: str) -> None:
         close_usage(store, entry)
 
 
-def read_usage(store: Store) -> dict[tuple[str, str, str, str], Usage]:
-    """The usage by day, endpoint, key and model, sorted."""
+def read_usage(
+    store: Store, read_log: Callable[[], Iterable[Entry]] | None = None
+) -> dict[tuple[str, str, str, str], Usage]:
+    """The usage by day, endpoint, key and model, sorted. `read_log`: reads a part of the audit log in place of all."""
+    read_log = read_log or AuditLog(store).read
     entries = _read_open(store, store.list(USAGE))  # first, or totals that are being closed would be in neither
-    entries += [entry for entry in AuditLog(store).read() if entry.action == USAGE_ACTION]
+    entries += [entry for entry in read_log() if entry.action == USAGE_ACTION]
     largest: dict[tuple[str, str, str], list[Usage]] = {}
     for entry in entries:
         if (usage := _parse(entry.details)) is None:

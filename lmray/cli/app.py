@@ -19,6 +19,7 @@ from lmray.cli import (
     doctor,
     endpoints,
     evaluate,
+    gc,
     jobs,
     keys,
     new,
@@ -74,6 +75,7 @@ app.add_typer(artifacts.app, name="artifacts")
 app.add_typer(add_address_to_group(audit.app), name="audit")
 app.command("chat")(chat.chat)
 app.command("ui")(ui.ui)
+app.command("gc")(gc.gc)
 app.command("doctor")(doctor.doctor)
 
 

@@ -17,6 +17,7 @@ from safetensors.torch import load_file
 
 from lmray.logs import get_logger
 from lmray.models.tensors import save_tensors
+from lmray.storage.cache_use import mark_in_use
 from lmray.units import human_bytes
 
 MIN_FREE_BYTES = 2 * 2**30
@@ -33,6 +34,9 @@ class TensorCache:
 
     folder: Path
     is_writable: bool = True
+
+    def __post_init__(self) -> None:
+        mark_in_use(self.folder)
 
     def get(self, key: str) -> dict[str, torch.Tensor] | None:
         """The tensors stored under `key`; None if the entry is missing or damaged."""

@@ -22,6 +22,7 @@ from typing import Any, Generic, Literal, Self, TypeVar
 
 from lmray.artifacts.stages import decode_document
 from lmray.errors import CheckpointError, LmrayError
+from lmray.launcher import job_files
 from lmray.logs import get_logger
 from lmray.runs.listing import RUNS_FOLDER
 from lmray.scheduling.queue import WAIT_PREFIX
@@ -109,7 +110,9 @@ class QueuedRecord(Record):
         """The keys, and the folders with a final `/`, that the work may have left in the store. Not among them are this
         record, its attempts' empty lock, and the files and models that it gave its team."""
         job_records = [key for key in store.list("jobs") if self.id in key]  # their errors quote rows
-        return [*job_records, self._get_cache_prefix(endpoint), f"{RUNS_FOLDER}/{self.run_name}/"]
+        names = store.scan(job_files.FOLDER).folders
+        files_and_logs = [f"{job_files.FOLDER}/{name}/" for name in names if self.id in name]  # so do their logs
+        return [*job_records, *files_and_logs, self._get_cache_prefix(endpoint), f"{RUNS_FOLDER}/{self.run_name}/"]
 
     def remove_leftovers(self, store: Store, endpoint: str, *, keep: Collection[str] = ()) -> None:
         """Removes them but for those in `keep`, with this machine's copies of a bucket's. The work must have ended."""

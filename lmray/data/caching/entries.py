@@ -21,6 +21,7 @@ from safetensors import SafetensorError, safe_open
 from lmray.config.places import data_cache_root
 from lmray.errors import ArtifactError, CapacityError, DataError
 from lmray.models.tensors import save_tensors
+from lmray.storage.cache_use import mark_in_use
 from lmray.storage.files import fsync, make_temporary_path, verify_manifest, write_manifest
 
 _T = TypeVar("_T")
@@ -35,6 +36,7 @@ def load_or_build(
     Raises CapacityError if the cache cannot be written.
     """
     folder = data_cache_root() / kind / key
+    mark_in_use(folder)
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with FileLock(folder.with_name(f".{key}.lock")):

@@ -22,6 +22,7 @@ from lmray.data.values import describe_type
 from lmray.errors import DataError
 from lmray.models.vision.image import Image, read_image
 from lmray.models.vision.processor import ImageProcessor
+from lmray.storage.cache_use import mark_in_use
 from lmray.storage.files import make_temporary_path
 
 STATS_FILE = "image_files.jsonl"
@@ -97,7 +98,9 @@ class ImageFiles:
         return existing
 
     def _store(self, image: Image) -> Image:
-        path = data_cache_root() / "embedded_images" / image.digest[:2] / image.digest
+        folder = data_cache_root() / "embedded_images"
+        mark_in_use(folder)
+        path = folder / image.digest[:2] / image.digest
         data = image.read_bytes()
         if str(path) not in self._stats and not (path.is_file() and path.read_bytes() == data):
             _write_file(path, data)

@@ -16,6 +16,7 @@ from lmray.config.places import data_cache_root
 from lmray.data.readers.encodings import get_file_type
 from lmray.data.readers.files import SUFFIXES, TABLES
 from lmray.errors import DataError
+from lmray.storage.cache_use import mark_in_use
 from lmray.storage.files import make_temporary_path
 
 _URL = re.compile(r"[a-z][a-z0-9+.-]*://", re.IGNORECASE)
@@ -67,6 +68,7 @@ def _download_cached(filesystem: Any, path: str, where: str) -> Path:
     name = filesystem.unstrip_protocol(path)
     digest = hashlib.sha256(f"{name} {sorted(version.items())}".encode()).hexdigest()
     file = data_cache_root() / "data" / f"{digest[:32]}{_get_suffix(path)}"
+    mark_in_use(file)
     file.parent.mkdir(parents=True, exist_ok=True)
     with FileLock(file.with_name(f".{file.name}.lock")):
         if not file.is_file():

@@ -27,6 +27,7 @@ from lmray.models.chat import DEFAULT_CHAT, ChatSettings
 from lmray.models.loading.hub_models import HubModel, download_model, list_shards
 from lmray.models.rope import RopeScaling
 from lmray.models.spec import ModelSpec
+from lmray.storage.cache_use import mark_in_use
 from lmray.storage.files import build_once, sha256_file, sha256_json, write_atomic
 from lmray.storage.store import open_store
 from lmray.storage.wheels import fetch_wheel
@@ -250,6 +251,7 @@ def _from_wheel(source: str) -> Path:
 
 def _convert_cached(gguf: Path, name: str) -> Path:
     folder = cache_root() / "models" / CONVERTED / name
+    mark_in_use(folder)
     folder.parent.mkdir(parents=True, exist_ok=True)
     with FileLock(folder.with_name(f".{name}.lock")):
         if not (folder / "config.json").is_file():
@@ -266,6 +268,7 @@ def _convert_cached(gguf: Path, name: str) -> Path:
 
 def _from_builtin(model: BuiltinModel) -> Path:
     folder = cache_root() / "models" / CONVERTED / model.name
+    mark_in_use(folder)
     folder.parent.mkdir(parents=True, exist_ok=True)
     with FileLock(folder.with_name(f".{model.name}.lock")):
         if not (folder / "config.json").is_file():

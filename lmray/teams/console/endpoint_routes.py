@@ -61,7 +61,7 @@ def _read_history(store: Store, teams: Mapping[tuple[str, str], str], recent: Re
     """`teams`: by endpoint and key, where they are known; any other key stands for itself."""
     since = time.strftime("%Y-%m-%d", time.gmtime(time.time() - NUM_DAYS * 86_400))
     totals = defaultdict(Counter)
-    for (day, endpoint, key, _), usage in read_usage(store).items():
+    for (day, endpoint, key, _), usage in read_usage(store, recent.read).items():
         if day >= since:
             team = teams.get((endpoint, key), f"key {key}" if key else LOCAL_TEAM)
             totals[endpoint, team].update({name: getattr(usage, name) for name in COUNTS})

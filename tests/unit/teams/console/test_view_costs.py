@@ -58,6 +58,7 @@ VIEWS = {
     "a sweep": "/sweeps/search",
     "Model registry": "/registry",
     "Cluster": "/cluster",
+    "usage and audit log": "/history",
 }
 LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
 

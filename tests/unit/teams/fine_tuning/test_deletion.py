@@ -10,6 +10,8 @@ import pytest
 
 from lmray.audit.log import AuditLog
 from lmray.config.places import DATA_CACHE_VARIABLE, cache_root
+from lmray.launcher.job_files import save_log
+from lmray.launcher.state import JobRecord
 from lmray.metrics.events import read_events
 from lmray.teams.batch_record import BatchRecord
 from lmray.teams.programs import fine_tune
@@ -56,6 +58,7 @@ def test_model_is_trained_on_stays_at_its_endpoint_and_is_deleted_with_its_rows(
             with pytest.raises(openai.NotFoundError):
                 other.client().models.delete(second.fine_tuned_model)
 
+        save_log(endpoint.app.state.teams.store, JobRecord(f"{first.id}-2", 0.0), f"a bad row: {MARKER}")
         assert len(find_marker(store)) > 2 and not find_marker(cache_root())
         client.files.delete(file)
         assert find_marker(store, cache_root()) == [] and not [*store.rglob("tokenised")]
