@@ -15,7 +15,7 @@ import typer
 
 from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import AsJson, Yes, confirm_removal, emit, format_table, print_stderr
-from lmray.cli.remote import StoreAddress, call_on_cluster
+from lmray.cli.remote import StoreAddress, call_on_cluster, check_cluster_path
 from lmray.errors import ConfigError
 from lmray.units import human_bytes
 
@@ -87,9 +87,7 @@ def _plan(location: str | None, before: float) -> Iterator[GarbageCollection]:
 def _collect_on_cluster(address: str, store: str | None, days: float, *, dry_run: bool, yes: bool) -> dict[str, Any]:
     arguments = ["gc", "--json", f"--older-than={days}"]
     if store is not None:
-        if not store.startswith(("/", "~")) and "://" not in store:
-            found = f"`{store}` is relative, and with --address it is a path on the cluster"
-            raise ConfigError("--store", found, hint="give the absolute path of a place that the cluster's head sees")
+        check_cluster_path("--store", store)
         arguments.append(f"--store={store}")
 
     if dry_run or not yes:

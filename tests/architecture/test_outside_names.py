@@ -12,10 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from lmray.on_ray.jobs.tracking import MANAGER_KEY
 from tests.architecture.source import ROOT, assert_none, name_of, nodes_of, text_files, tree_of
 
 DOTTED_NAME = re.compile(r"(?<![\w./-])lmray(?:\.[A-Za-z_]\w*)+(?::[A-Za-z_]\w*)?")
-FILE_NAMES = {"lmray.service", "lmray.yaml"}
+NOT_PYTHON = {"lmray.service", "lmray.yaml", MANAGER_KEY}
 MISSING = object()
 RELEASED_NAMES = (
     "lmray.on_ray.application:endpoint",
@@ -35,7 +36,7 @@ def resolve(name: str) -> object:
 
 def check_text(text: str) -> Iterator[str]:
     plain = text.replace("[.]", ".")  # in the unit file's patterns
-    for name in sorted(set(DOTTED_NAME.findall(plain)) - FILE_NAMES):
+    for name in sorted(set(DOTTED_NAME.findall(plain)) - NOT_PYTHON):
         if resolve(name) is MISSING:
             yield f"{name} does not exist"
 
