@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import re
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
@@ -18,6 +19,7 @@ from lmray.storage.store import Store
 
 T = TypeVar("T")
 CLOCK_SKEW_S = 60.0
+COMMAND_ID = re.compile(r"command-[0-9a-f]{12}")
 PAGE_SIZE = 200
 """How many records a lookup reads at a time."""
 MAX_NAMED = 20
@@ -89,7 +91,9 @@ def is_same_job(record: JobRecord, info: Any) -> bool:
 
 def is_control_job(info: Any) -> bool:
     """Whether Ray's entry is a short job that carries a command, such as `lmray endpoints update`, to the cluster."""
-    kind = (info.metadata or {}).get("lmray.kind", "")
+    if not info.metadata:  # Ray's monitor writes an entry that was deleted within a second of its end again, blank
+        return COMMAND_ID.fullmatch(info.submission_id or "") is not None
+    kind = info.metadata.get("lmray.kind", "")
     return kind == "command" or kind.startswith("endpoints ")
 
 

@@ -10,6 +10,7 @@ import pytest
 from lmray.context import Result
 from lmray.errors import DataError
 from lmray.launcher.supervised import SupervisedProcess
+from lmray.launcher.supervisor import Call, supervise
 from lmray.launcher.tracker import JobTracker, reporting_to
 from lmray.runner import run as runner
 from tests.unit.launcher.test_job_files import make_job
@@ -35,3 +36,22 @@ def test_a_later_driver_archives_unless_one_has(tmp_path, monkeypatch, has_archi
         runner.run(make_job("hf:owner/rows", storage=str(tmp_path)), restart=True)
     assert [folder.name for folder in (tmp_path / "runs").iterdir() if folder.is_dir()] == runs
     assert tracker.record.has_archived == is_recorded
+
+
+DRIVER = """
+import os
+from lmray.launcher.state import Archived
+from lmray.launcher.supervised import SupervisedProcess
+
+process = SupervisedProcess.get()
+print(process.has_archived, flush=True)
+if process.attempt == 1:
+    process.send(Archived())
+os._exit(1)
+"""
+
+
+@pytest.mark.integration
+def test_each_driver_learns_whether_an_earlier_one_has_archived(capfd):
+    supervise(Call(exec, (DRIVER, {})), JobTracker(retries=2))
+    assert capfd.readouterr().out.split() == ["False", "False", "True"]
