@@ -92,7 +92,9 @@ class Studio:
         found = re.search(r"RAY_AUTH_TOKEN_PATH=(\S+) lmray (jobs list --address [^`]+)", self.log.read_text("utf-8"))
         assert found is not None
         shell = Shell(self.shell.folder, self.shell.env | {"RAY_AUTH_TOKEN_PATH": found[1]})
-        return {job["id"]: job for job in json.loads(shell.lmray(*found[2].split(), "--json").stdout)["jobs"]}
+        empty_store = str(self.shell.folder / "empty")  # so that only the cluster's submissions are listed
+        listed = shell.lmray(*found[2].split(), "--store", empty_store, "--json")
+        return {job["id"]: job for job in json.loads(listed.stdout)["jobs"]}
 
     def run_client(self, python: str, name: str) -> dict:
         command, options = [python, str(CLIENTS), name, "tiny", "train.jsonl"], {"cwd": self.shell.folder}
