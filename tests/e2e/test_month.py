@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+import tempfile
 import threading
 import time
 from collections import Counter
@@ -75,8 +76,11 @@ class Cluster:
         self._start(self.head, ["--head", "--num-cpus=0", *ports])
 
     def start_worker(self) -> None:
-        ports = [f"--{name}={port}" for name, port in choose_ports().items() if "agent" in name or "metrics" in name]
-        self._start(self.worker, [f"--address=127.0.0.1:{self._ports['port']}", f"--num-cpus={WORKER_CPUS}", *ports])
+        options = [f"--{name}={port}" for name, port in choose_ports().items() if "agent" in name or "metrics" in name]
+        options += [f"--address=127.0.0.1:{self._ports['port']}", f"--num-cpus={WORKER_CPUS}"]
+        # In the head's folder, it would unpack each job's working directory again, under the feet of its driver.
+        folder = self.worker.enter_context(tempfile.TemporaryDirectory(prefix="lmray-", ignore_cleanup_errors=True))
+        self._start(self.worker, [*options, f"--temp-dir={folder}"])
 
     def _start(self, stack: ExitStack, options: list[str]) -> None:
         self._num_started += 1
@@ -148,7 +152,7 @@ class App:
         if not response.is_success:
             return Answer(response.status_code, is_excused=was_excused or self._is_excused)
         (logprob,) = response.json()["choices"][0]["logprobs"]["token_logprobs"]
-        return Answer(200, response.headers[VERSION_HEADER], logprob)
+        return Answer(200, f"router@{response.headers[VERSION_HEADER]}", logprob)
 
     @contextmanager
     def run(self, key: str) -> Iterator[None]:
@@ -254,7 +258,7 @@ def test_a_month_on_a_cluster(cluster, tmp_path):
         # A promotion and its rollback.
         laptop.lmray("artifacts", "promote", winner, "production")
         app.wait_for(winner)
-        assert winner in laptop.lmray("endpoints", "status", "helpdesk")
+        assert winner.partition("@")[2] in laptop.lmray("endpoints", "status", "helpdesk")
         laptop.lmray("artifacts", "rollback", "router", "production")
         app.wait_for(first)
 
