@@ -32,6 +32,9 @@ ENTRYPOINT = "exec python -m lmray.cli.on_cluster"
 FIRST_POLL_S = 0.25
 MAX_POLL_S = 2.0
 """Each poll downloads the whole log, so a long command is polled less often."""
+KEPT_S = 600
+MAX_DELETED = 5
+"""Each command deletes at most this many earlier ones: a deletion takes a request."""
 
 
 def execute_command(
@@ -61,10 +64,19 @@ def execute_command(
         run.stop()
         raise
 
-    # Ray keeps a submission for ever, and every job in the queue downloads their list. `lmray gc` takes what is left.
     with suppress(RemoteError), convert_api_errors(client.get_address()):
-        client.delete_job(run.id)
+        for id in select_old_commands(client.list_jobs()):
+            client.delete_job(id)
     return reply
+
+
+def select_old_commands(jobs: Sequence[Any]) -> list[str]:
+    """The commands among Ray's `jobs` that may be deleted, since Ray would keep them for ever. Not those that have just
+    ended: their clients may still read them, and Ray's monitor would list them again, as failed."""
+    commands = [job for job in jobs if (job.metadata or {}).get("lmray.kind") == KIND and job.end_time]
+    now_ms = max((job.end_time for job in commands), default=0)  # by the cluster's clock
+    old = [job.submission_id for job in commands if job.end_time < now_ms - KEPT_S * 1000]
+    return old[:MAX_DELETED]
 
 
 def has_gpus() -> bool:
