@@ -32,6 +32,8 @@ from lmray.cli import (
 from lmray.cli.remote import Paths, add_address, add_address_to_group
 from lmray.errors import ConfigError, did_you_mean
 
+EVALUATE_PATHS = Paths(sent=("data", "votes"), fetched=("out",), models=("targets", "model"))
+ARTIFACT_PATHS = {"add": Paths(on_cluster=("source",), models=("base",)), "export": Paths(on_cluster=("target", "job"))}
 app = typer.Typer(
     help="Fine-tune, tune hyperparameters, evaluate and serve LLMs on Ray, through one job API.",
     no_args_is_help=True,
@@ -68,9 +70,9 @@ app.command("report")(add_address(report.report, Paths(fetched=("out",))))
 app.command("check")(check.check)
 app.command("show", help=check.SHOW_HELP)(check.show)
 app.command("schema")(check.schema)
-app.command("evaluate")(add_address(evaluate.evaluate, Paths(sent=("data", "votes"), fetched=("out",))))
+app.command("evaluate")(add_address(evaluate.evaluate, EVALUATE_PATHS))
 app.command("curve")(curve.curve)
-add_address_to_group(artifacts.app, {"export": Paths(on_cluster=("target", "job"))})
+add_address_to_group(artifacts.app, ARTIFACT_PATHS)
 app.add_typer(artifacts.app, name="artifacts")
 app.add_typer(add_address_to_group(audit.app), name="audit")
 app.command("chat")(chat.chat)

@@ -97,7 +97,12 @@ def _submit_evaluation(arguments: tuple[Any, ...], as_json: bool) -> NoReturn:
     if command.gpus is None and job.engine is not None and job.engine.spans_gpus:
         raise ConfigError("--gpus", "is required for this engine on a cluster", hint="add `--gpus 1`")
 
-    run = submit(job, upload=any(map(is_relative, command.data)))
+    was_sent = any(map(is_relative, command.data))
+    if was_sent and any(source.startswith(("/", "~")) for source in command.data):  # those would be uploaded too
+        hint = "give relative paths for files of your machine, or absolute ones for the cluster's"
+        raise ConfigError("--data", "names files of both your machine and the cluster", hint=hint)
+
+    run = submit(job, upload=was_sent)
     print_submitted(run, None)
     print_logs(run)
     print_result_and_exit(run.result(), as_json=as_json)

@@ -29,6 +29,7 @@ CONFIRMED_VARIABLE = "LMRAY_CONFIRMED"
 """The question that the client's user has answered with yes."""
 OUTPUTS_VARIABLE = "LMRAY_OUTPUTS"
 """The files that the client expects back, as a JSON list of names."""
+MODEL_FILES = ("config.json", "adapter_config.json")
 StoreAddress = Annotated[
     str | None,
     typer.Option(
@@ -49,6 +50,8 @@ class Paths:
     """Outputs, which are written on this machine."""
     on_cluster: tuple[str, ...] = ()
     """Too large to travel, so they are paths on the cluster."""
+    models: tuple[str, ...] = ()
+    """Names of models or artifacts, or folders. A folder does not travel either."""
 
 
 @dataclass
@@ -148,8 +151,15 @@ def _place_files(values: Mapping[str, Any], paths: Paths, transfer: Transfer) ->
     """The command's values as the cluster needs them. Adds the files that travel to `transfer`."""
     placed = dict(values)
     for name in ("store", *paths.on_cluster):
-        if values.get(name) is not None:
+        if values.get(name) is not None and not str(values[name]).startswith("hf:"):
             check_cluster_path(name, str(values[name]))
+
+    for name in paths.models:
+        texts = values[name] if isinstance(values[name], list | tuple) else [values[name]]
+        for text in texts:
+            # A folder that is merely named like an artifact, such as that of its data, is not meant.
+            if text and (text.startswith(".") or any(Path(text, file).is_file() for file in MODEL_FILES)):
+                check_cluster_path(name, text)
 
     for name in paths.sent:
         if isinstance(values[name], list | tuple):

@@ -96,9 +96,14 @@ def test_options_reach_the_cluster_as_they_were_given(cli, cluster):
     ]
 
 
-@pytest.mark.parametrize("words", [("artifacts", "export", "faq", "out"), ("runs", "list", "--store", "out")])
+@pytest.mark.parametrize(
+    "words", ["artifacts export faq out", "runs list --store out", "artifacts add out --name faq", "evaluate base out"]
+)
 def test_a_relative_path_on_the_cluster_is_refused(cli, cluster, words):
-    refused = cli(*words, "--address", URL)
+    Path("out").mkdir()
+    Path("out/config.json").touch()
+
+    refused = cli(*words.split(), "--address", URL)
 
     assert refused.code == 2
     assert "`out` is relative" in refused.err
@@ -188,6 +193,7 @@ def test_an_evaluation_is_submitted_with_the_data_that_was_sent(cli, cluster, mo
     assert json.loads(cli(*words, "--json").out)["metrics"] == {"eval.loss": 2.0}
     assert submitted == [(True, "prompt,completion\na,b\n")]
     assert "--gpus" in cli(*words, "--engine", "vllm").err, "the head's GPUs say nothing about a worker's"
+    assert "both" in cli(*words, "--data", Path("new.csv").absolute()).err
     assert len(submitted) == 1
 
 
@@ -202,6 +208,16 @@ def test_a_new_endpoint_gets_a_gpu_if_the_cluster_has_one(cli, cluster, monkeypa
     assert job["model"] == {"source": "artifact:faq"}
     assert ("resources" in job) == has_gpus
     assert "lmray submit" in written.err
+
+
+def test_only_commands_that_ended_long_ago_are_deleted():
+    def make_job(id, kind, end_s):
+        return SimpleNamespace(submission_id=id, metadata={"lmray.kind": kind}, end_time=end_s and end_s * 1000)
+
+    jobs = [make_job("training", "train", 1), make_job("old", "command", 1), make_job("running", "command", None)]
+    jobs += [make_job("recent", "command", 9_999), make_job("own", "command", 10_000)]
+
+    assert command.select_old_commands(jobs) == ["old"]
 
 
 def test_every_prefix_of_a_log_gives_a_prefix_of_its_messages():
