@@ -44,6 +44,17 @@ class StoredKey(ApiKey):
             return "expired"
         return "active"
 
+    def find_conflict(self, file_keys: Sequence[ApiKey]) -> str | None:
+        """Why this client key may not be used beside the keys of a file, which `lmray keys create` does not see."""
+        others = [key for key in file_keys if key.sha256 != self.sha256]
+        if any(key.name == self.name for key in others):
+            return "another key in the endpoint's keys file has its name; create it again under another name"
+
+        is_member = any(key.sha256 == self.sha256 and key.team == self.team for key in file_keys)
+        if "team" not in self.model_fields_set and not is_member and any(key.team == self.team for key in others):
+            return "it has no team, and the endpoint's keys file has a team of its name; create it again with --team"
+        return None
+
 
 class _KeysDocument(Config):
     keys: tuple[StoredKey, ...]
@@ -157,7 +168,8 @@ class KeyStore:
         return indices[name]
 
     def _swap(self, document: bytes | None, keys: Sequence[StoredKey]) -> bool:
-        entries = [key.model_dump(mode="json", exclude_defaults=True) for key in keys]
+        # A team that was not given stays out, so that gateways can tell who has joined one on purpose.
+        entries = [key.model_dump(mode="json", exclude_defaults=True, exclude_unset=True) for key in keys]
         content = json.dumps({"keys": entries}, indent=2, ensure_ascii=False) + "\n"
         return self.store.compare_and_swap(self._path, document, content.encode())
 

@@ -100,7 +100,13 @@ class Authenticator:
             return None
         if (stored := self._find_stored_key(given)) is None:
             return self.keyring.find(given)
-        return stored if _is_active(stored) and not stored.admin else None
+        is_valid = _is_active(stored) and not stored.admin and self._find_conflict(stored) is None
+        return stored if is_valid else None
+
+    def _find_conflict(self, key: StoredKey) -> str | None:
+        if key.admin or self.stored_keyring is None:
+            return None
+        return self.stored_keyring.find_conflict(key, self.keyring.keys)
 
     def _find_admin_key(self, given: str | None) -> ApiKey | None:
         if given is None:
@@ -124,6 +130,8 @@ class Authenticator:
             message = f"no {kind}; send `Authorization: Bearer KEY`"
         elif stored is not None and not _is_active(stored):
             message = f"this key is {stored.get_status(datetime.now(UTC))}"
+        elif stored is not None and (conflict := self._find_conflict(stored)) is not None:
+            message = f"this key is refused: {conflict}"
         else:
             message = f"wrong {kind}"
         return HttpError(401, error_body(message, code="invalid_api_key"), {"WWW-Authenticate": "Bearer"})

@@ -37,6 +37,7 @@ class StoredKeyring:
         self._has_keys = plan.has_keys
         self._is_required = plan.is_required
         self._by_hash: dict[str, StoredKey] = {}
+        self._refused: set[str] = set()
         self._stamp: tuple[int | str, ...] | None = None
         self._last_error = ""
         self._is_closed = False
@@ -60,6 +61,16 @@ class StoredKeyring:
     def find(self, given: str) -> StoredKey | None:
         """The entry of `given`, whatever its status. The lookup's time can reveal at most a part of a hash."""
         return self._by_hash.get(hash_key(given))
+
+    def find_conflict(self, key: StoredKey, file_keys: tuple[ApiKey, ...]) -> str | None:
+        """Why the stored client `key` is refused beside `file_keys`, which is logged once; None if it is not."""
+        # The store has checked those that were moved into it.
+        remaining = [one for one in file_keys if one.sha256 == key.sha256 or one.sha256 not in self._by_hash]
+        conflict = key.find_conflict(remaining)
+        if conflict is not None and key.sha256 not in self._refused:
+            self._refused.add(key.sha256)
+            logger.error("the stored key `%s` is refused: %s", key.name, conflict)
+        return conflict
 
     def poll(self) -> None:
         """Applies a change. A failure is logged once per cause."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import pickle
 import shutil
 from datetime import UTC, datetime, timedelta
@@ -15,7 +16,8 @@ from lmray.serve.access import check_access
 from lmray.serve.http import auth, keyring
 from lmray.serve.http.admin import add_admin_routes
 from lmray.serve.http.gateway import GatewaySettings, make_app
-from lmray.serve.key_store import KeyStore
+from lmray.serve.key_store import KeyStore, StoredKey
+from lmray.serve.keys import hash_key
 from lmray.storage.store import open_store
 from lmray.testing.waiting import wait_until
 from tests.unit.serve.conftest import MAX_LENGTH
@@ -164,3 +166,29 @@ def test_admin_routes_appear_with_the_first_admin_key_which_opens_only_them(star
     keys.revoke("root")
     poll(client)
     assert get_drift("root") == 401
+
+
+@pytest.mark.parametrize(
+    ("name", "secret", "settings", "refusal"),
+    [
+        ("support", "new", {}, "a team of its name"),
+        ("support", "new", {"team": "support"}, None),
+        ("app", "new", {}, "has its name"),
+        ("app", "new", {"team": "other"}, "has its name"),
+        ("app", "app", {}, None),
+        ("helpdesk", "new", {"team": "support"}, None),
+    ],
+)
+def test_a_stored_key_takes_no_name_or_team_of_the_file_by_accident(
+    start, keys, tmp_path, name, secret, settings, refusal
+):
+    listed = [{"name": "ana", "sha256": hash_key("ana"), "team": "support"}, {"name": "app", "sha256": hash_key("app")}]
+    (tmp_path / "keys.json").write_text(json.dumps({"keys": listed}))
+    keys.add(StoredKey(name=name, sha256=hash_key(secret), created=datetime.now(UTC), **settings))
+    keys.add(make_key("later"))  # writes the first one again
+    client = start(plan(api_keys_file=str(tmp_path / "keys.json")))
+
+    response = client.get("/v1/models", headers={"Authorization": f"Bearer {secret}"})
+    assert response.status_code == (401 if refusal else 200)
+    assert (refusal or "") in response.text
+    assert [chat(client, key) for key in ("ana", "app")] == [200, 200]
