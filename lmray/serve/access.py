@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -17,10 +19,13 @@ from lmray.serve.keys import (
     API_FIELD,
     ApiKey,
     EndpointKeys,
+    FileKeys,
     StoredKeysPlan,
     check_exposure,
     count_keys,
     format_create_command,
+    get_stored_keys_plan,
+    parse_keys,
     read_keys,
     requires_key,
 )
@@ -37,11 +42,11 @@ def check_access(job: ServeJob, *, is_running: bool) -> tuple[tuple[ApiKey, ...]
     _check_not_uploaded(job.http.api_keys_file, API_FIELD, stored)
     _check_not_uploaded(job.http.admin_keys_file, ADMIN_FIELD, stored)
 
-    keys = read_keys(job.http.api_keys_file)
+    keys = read_keys(job.http.api_keys_file, allows_empty=stored.has_keys)
     if not isinstance(keys, EndpointKeys):
         keys = EndpointKeys()
     keys.stored = stored
-    admin_keys = _read_admin_keys(job, keys)
+    admin_keys = _read_admin_keys(job, keys, allows_empty=stored.has_keys)
 
     check_exposure(job.http.host, keys)
     if not requires_key(keys):
@@ -51,6 +56,38 @@ def check_access(job: ServeJob, *, is_running: bool) -> tuple[tuple[ApiKey, ...]
     if not is_running:
         check_port(job.http.host, job.http.port)
     return keys, admin_keys
+
+
+def refresh_keys(
+    job: ServeJob, keys: tuple[ApiKey, ...], admin_keys: tuple[ApiKey, ...]
+) -> tuple[tuple[ApiKey, ...], tuple[ApiKey, ...]]:
+    """What `check_access` has returned for a running endpoint, brought up to date, so that new gateways do not start
+    with keys that were revoked. No content of a file is an error. Raises as `check_access` if the store or a file
+    cannot be read, since no gateway would start then."""
+    stored = _plan_stored_keys(job)
+    before = get_stored_keys_plan(keys)
+    if before is not None and before.has_keys:  # a store that has lost them must not open the endpoint
+        stored = replace(stored, has_keys=True)
+
+    current = _reread_keys(keys)
+    current.stored = stored
+    return current, _reread_keys(admin_keys)
+
+
+def _reread_keys(keys: tuple[ApiKey, ...]) -> EndpointKeys:
+    """A new object. As in a gateway, an invalid file leaves the last good keys."""
+    if not isinstance(keys, FileKeys):
+        return EndpointKeys(keys)
+    try:
+        current = FileKeys(parse_keys(keys.path, field=keys.field))
+    except ConfigError:
+        if not os.access(keys.path, os.R_OK):
+            raise
+        logger.warning("%s: %s is invalid, so new gateways start with its last good keys", keys.field, keys.path)
+        current = FileKeys(keys)
+    current.path = keys.path
+    current.field = keys.field
+    return current
 
 
 def _plan_stored_keys(job: ServeJob) -> StoredKeysPlan:
@@ -85,8 +122,8 @@ def _check_not_uploaded(path: str | None, field: str, stored: StoredKeysPlan) ->
     raise ConfigError(field, found, hint=hint)
 
 
-def _read_admin_keys(job: ServeJob, keys: tuple[ApiKey, ...]) -> tuple[ApiKey, ...]:
-    admin_keys = read_keys(job.http.admin_keys_file, field=ADMIN_FIELD)
+def _read_admin_keys(job: ServeJob, keys: tuple[ApiKey, ...], *, allows_empty: bool) -> tuple[ApiKey, ...]:
+    admin_keys = read_keys(job.http.admin_keys_file, field=ADMIN_FIELD, allows_empty=allows_empty)
     if {key.sha256 for key in admin_keys} & {key.sha256 for key in keys}:
         hint = "use separate keys for administrators"
         raise ConfigError(ADMIN_FIELD, "shares a key with `http.api_keys_file`", hint=hint)

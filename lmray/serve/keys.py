@@ -134,7 +134,12 @@ def get_stored_keys_plan(keys: tuple[ApiKey, ...]) -> StoredKeysPlan | None:
 def requires_key(keys: tuple[ApiKey, ...]) -> bool:
     """Whether an endpoint that starts with `keys` refuses requests without a key."""
     stored = get_stored_keys_plan(keys)
-    return bool(keys) or (stored is not None and (stored.is_required or stored.has_keys))
+    return has_file_keys(keys) or (stored is not None and (stored.is_required or stored.has_keys))
+
+
+def has_file_keys(keys: tuple[ApiKey, ...]) -> bool:
+    """Whether there are `keys`, or a file for them: emptying that must not open an endpoint."""
+    return bool(keys) or isinstance(keys, FileKeys)
 
 
 def count_keys(keys: tuple[ApiKey, ...]) -> int:
@@ -143,17 +148,17 @@ def count_keys(keys: tuple[ApiKey, ...]) -> int:
     return len(keys) if stored is None else len(keys) + stored.num_active
 
 
-def read_keys(path: str | None, *, field: str = API_FIELD) -> tuple[ApiKey, ...]:
+def read_keys(path: str | None, *, field: str = API_FIELD, allows_empty: bool = False) -> tuple[ApiKey, ...]:
     """Reads a YAML file (`.yaml`, `.yml`, `.json`), or a text file with one key per line, skipping blank lines and `#`
     comments. Without a path, no key is required.
 
-    Raises ConfigError, at the job's `field`, for a file that is unreadable or has no keys.
+    Raises ConfigError, at the job's `field`, for a file that is unreadable, or has no keys unless `allows_empty`.
     """
     if path is None:
         return ()
     file = Path(path).expanduser().absolute()
     keys = FileKeys(parse_keys(file, field=field))
-    if not keys:
+    if not keys and not allows_empty:
         hint = "list them under `keys`" if has_names(file) else "write one key per line"
         raise ConfigError(field, f"{path} contains no key", hint=hint)
     keys.path = file

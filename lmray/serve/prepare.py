@@ -19,8 +19,9 @@ from lmray.job import ScheduledEvaluation, ServeJob
 from lmray.job.serve import SingleModelJob
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
 from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, find_pooling_task, read_pooling_spec
-from lmray.serve.access import check_access
+from lmray.serve.access import check_access, refresh_keys
 from lmray.serve.fine_tuning_plan import ServedBase, plan_fine_tuning
+from lmray.serve.keys import ApiKey
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ServePlan
 from lmray.storage.store import Store, open_store
@@ -37,7 +38,7 @@ def prepare_models(
     `model.source` or `revision` changes.
     Raises ArtifactError, ConfigError, CapacityError.
     """
-    settings = _prepare_gateway(job, is_running=is_running)
+    settings = _prepare_gateway(job, *check_access(job, is_running=is_running))
     plans = {}
     running_jobs, running_plans = (previous[0].split(), previous[1]) if previous else ({}, {})
     for name, one in job.split().items():
@@ -60,7 +61,8 @@ def prepare_models(
 def plan_promotion(job: ServeJob, running: Mapping[str, ServePlan], name: str, source: str) -> dict[str, ServePlan]:
     """The `running` plans of `job`, with the pinned `source` as the base or merged model that requests call `name`.
     Raises as `prepare_models`."""
-    settings = _prepare_gateway(job, is_running=True)  # the new gateways must not start with keys that were revoked
+    first = next(iter(running.values()))
+    settings = _prepare_gateway(job, *refresh_keys(job, first.keys, first.admin_keys))
     plans = {}
     for key, one in job.split().items():
         plan = _with_settings(running[key], settings)
@@ -126,9 +128,8 @@ def _locate_errors(place: str) -> Iterator[None]:
         raise type(error)(f"{place}: {error.where}", error.found, allowed=error.allowed, hint=error.hint) from None
 
 
-def _prepare_gateway(job: ServeJob, *, is_running: bool) -> dict[str, Any]:
+def _prepare_gateway(job: ServeJob, keys: tuple[ApiKey, ...], admin_keys: tuple[ApiKey, ...]) -> dict[str, Any]:
     """The fields of a plan that are the same for all base models."""
-    keys, admin_keys = check_access(job, is_running=is_running)
     for text_filter in job.filters:
         text_filter.check()
     return {

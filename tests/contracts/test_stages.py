@@ -23,7 +23,8 @@ from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup, Rollin
 from lmray.serve.fleet.served_versions import ServedVersions
 from lmray.serve.fleet.stages import StageFollower
 from lmray.serve.http.build import ModelReplicas
-from lmray.serve.prepare import prepare_models
+from lmray.serve.keys import requires_key
+from lmray.serve.prepare import plan_promotion, prepare_models
 from lmray.storage.store import open_store
 from lmray.teams.app import build_endpoint_app
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
@@ -206,3 +207,16 @@ def test_version_for_another_route_is_not_served_and_blocks_no_update(start, tmp
     assert prepare_models(job, is_running=True, previous=(endpoint.job, running)) == {
         "": replace(running[""], page=False)
     }
+
+
+@pytest.mark.parametrize(("content", "num_keys"), [("", 0), ("keys: [{name: broken}]", 1)])
+def test_promotion_does_not_depend_on_what_the_keys_file_has(start, tmp_path, content, num_keys):
+    endpoint = start("pruned")
+    file = tmp_path / "keys.yaml"
+    file.write_text(f"keys: [{{name: a, sha256: {'a' * 64}}}]")
+    job = endpoint.job.changed({"http.api_keys_file": str(file)})
+    running = prepare_models(job, is_running=True, previous=(endpoint.job, endpoint.rollout.serving.plans))
+
+    file.write_text(content)
+    [plan] = plan_promotion(job, running, "m", f"artifact:{endpoint.new.ref}").values()
+    assert (plan.version, len(plan.keys), requires_key(plan.keys)) == (endpoint.new.id[:12], num_keys, True)

@@ -9,7 +9,7 @@ from fastapi import HTTPException, Request
 from lmray.serve.http.keyring import Keyring, StoredKeyring
 from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.key_store import StoredKey
-from lmray.serve.keys import ApiKey, get_stored_keys_plan
+from lmray.serve.keys import ApiKey, get_stored_keys_plan, has_file_keys
 from lmray.serve.protocol.failures import HttpError, error_body
 
 
@@ -20,7 +20,7 @@ class Authenticator:
     """
 
     def __init__(self, keys: tuple[ApiKey, ...]):
-        self._has_file_keys = bool(keys)
+        self._has_file_keys = has_file_keys(keys)
         self.keyring = Keyring(keys)
         self.admin_keyring = Keyring(())
         self._has_admin_file_keys = False
@@ -41,7 +41,7 @@ class Authenticator:
     def add_admin_keys(self, keys: tuple[ApiKey, ...]) -> None:
         """Accepts the keys of the admin keys file."""
         self.admin_keyring = Keyring(keys)
-        self._has_admin_file_keys = bool(keys)
+        self._has_admin_file_keys = has_file_keys(keys)
 
     def close(self) -> None:
         """Stops following the store, when the gateway shuts down."""

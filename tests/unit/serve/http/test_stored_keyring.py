@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 from fastapi.testclient import TestClient
 
-from lmray.errors import ArtifactError, RemoteError
-from lmray.serve.access import check_access
+from lmray.errors import ArtifactError, ConfigError, RemoteError
+from lmray.serve.access import check_access, refresh_keys
 from lmray.serve.http import auth, keyring
 from lmray.serve.http.admin import add_admin_routes
 from lmray.serve.http.gateway import GatewaySettings, make_app
@@ -192,3 +192,24 @@ def test_a_stored_key_takes_no_name_or_team_of_the_file_by_accident(
     assert response.status_code == (401 if refusal else 200)
     assert (refusal or "") in response.text
     assert [chat(client, key) for key in ("ana", "app")] == [200, 200]
+
+
+def test_an_emptied_keys_file_keeps_new_gateways_closed_and_is_still_followed(start, keys, tmp_path):
+    file = tmp_path / "keys.txt"
+    file.write_text("old\n")
+    job = make_job(api_keys_file=str(file))
+    running = check_access(job, is_running=True)
+    file.write_text("")
+    promoted = start(pickle.loads(pickle.dumps(refresh_keys(job, *running)[0])))
+    assert [chat(promoted, key) for key in (None, "old")] == [401, 401]
+    with pytest.raises(ConfigError, match="contains no key"):
+        check_access(job, is_running=True)
+
+    keys.add(make_key("a"))
+    resumed = start(plan(api_keys_file=str(file), admin_keys_file=str(file)))
+    assert [chat(resumed, key) for key in (None, "old", "a")] == [401, 401, 200]
+    file.write_text("new\n")
+    assert chat(resumed, "new") == 401
+    resumed.app.state.auth.keyring.poll()
+    resumed.app.state.auth.keyring.poll()
+    assert chat(resumed, "new") == 200
