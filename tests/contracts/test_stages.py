@@ -34,7 +34,8 @@ from tests.unit.teams.endpoints import LocalReplica
 
 pytestmark = pytest.mark.integration
 ADAPTERS = ("adapter", "merged", "adapter as the model")
-KINDS = (*ADAPTERS, "full", "pruned", "quantized", "embedder", "reranker")
+SLOW_KINDS = (*ADAPTERS, "full", "quantized", "reranker")
+KINDS = ("pruned", "embedder", *(pytest.param(kind, marks=pytest.mark.slow) for kind in SLOW_KINDS))
 HEADER = "x-lmray-version"
 
 
