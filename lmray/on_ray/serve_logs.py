@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 from urllib.parse import urlencode
 
 from lmray.on_ray.cluster_state import LOG_FILE, Fetch
-from lmray.on_ray.serve_state import ENGINE_LOG_FILE, GATEWAY, LOGS_PATH, Details
+from lmray.on_ray.serve_state import ENGINE_LOG_FILE, GATEWAY, LOGS_PATH, Details, fetch_driver_report
 
 NUM_STOPPED = 2
 """Stopped replicas of each deployment whose logs are shown: the last ones, which may have failed to start."""
@@ -30,48 +30,76 @@ class ProcessLog:
     """None if it cannot be read, as when its node is gone."""
 
 
+@dataclass(frozen=True)
+class ReplicaPlace:
+    """Where a replica's logs are. The field names are keys in the driver's report."""
+
+    application: str
+    deployment: str
+    state: str
+    replica_id: str
+    node_id: str
+    actor_id: str
+    log_file_path: str | None
+
+
 def read_logs(
     name: str, details: Details, driver: Mapping[str, Any] | None, fetch: Fetch, *, num_lines: int
 ) -> list[ProcessLog]:
     """The last `num_lines` of each log file of the endpoint `name`: its driver's, its gateways', and its engines',
-    including those that an update is starting or draining. `driver`: its job, from the list of jobs."""
+    including those that an update is starting or draining, or has failed to start. `driver`: its job, from the list of
+    jobs."""
 
-    def read_replica(place: tuple[str, str, Mapping[str, Any]]) -> ProcessLog:
-        application, deployment, replica = place
-        role = GATEWAY if deployment == GATEWAY else "engine"
+    def read_replica(replica: ReplicaPlace) -> ProcessLog:
+        role = GATEWAY if replica.deployment == GATEWAY else "engine"
         text = _read_files(_list_files(replica, role), fetch, num_lines)
-        return ProcessLog(role, f"{application} {deployment} {replica['replica_id']}", replica["state"].lower(), text)
+        source = f"{replica.application} {replica.deployment} {replica.replica_id}"
+        return ProcessLog(role, source, replica.state.lower(), text)
 
     logs = []
     if driver is not None and driver.get("driver_node_id"):  # only a submission that has started has a log
         id = driver["submission_id"]
         file = {"node_id": driver["driver_node_id"], "filename": LOG_FILE.format(id)}
         logs.append(ProcessLog("driver", id, "running", _read_files([file], fetch, num_lines)))
+
+    report = {} if driver is None else fetch_driver_report(name, driver, fetch)
     with ThreadPoolExecutor(NUM_FETCHERS) as pool:
-        replicas = list(pool.map(read_replica, _list_replicas(name, details)))
+        replicas = list(pool.map(read_replica, _list_endpoint_replicas(name, details, report)))
     return logs + sorted(replicas, key=lambda log: log.role != GATEWAY)
 
 
-def _list_replicas(name: str, details: Details) -> Iterator[tuple[str, str, Mapping[str, Any]]]:
-    """Application, deployment and details of each replica that has had a node."""
+def list_replicas(name: str, application: Mapping[str, Any]) -> list[ReplicaPlace]:
+    """The live and the last stopped replicas that have had a node, from the details of the application `name`."""
+    places = []
+    for deployment, state in application.get("deployments", {}).items():
+        stopped = state.get("recent_dead_replicas", [])[-NUM_STOPPED:]
+        for replica in (*stopped, *state["replicas"]):
+            if replica.get("node_id"):
+                ids = replica["replica_id"], replica["node_id"], replica["actor_id"]
+                places.append(ReplicaPlace(name, deployment, replica["state"], *ids, replica.get("log_file_path")))
+    return places
+
+
+def _list_endpoint_replicas(name: str, details: Details, report: Mapping[str, Any]) -> list[ReplicaPlace]:
+    """Those that Ray Serve knows, after those of failed updates that only the driver's `report` still has."""
+    known = []
     for application, deployed in details.get("applications", {}).items():
-        if application.partition(":")[0] != name:
-            continue
-        for deployment, state in deployed["deployments"].items():
-            stopped = state.get("recent_dead_replicas", [])[-NUM_STOPPED:]
-            for replica in (*stopped, *state["replicas"]):
-                if replica.get("node_id"):
-                    yield application, deployment, replica
+        if application.partition(":")[0] == name:
+            known += list_replicas(application, deployed)
+
+    ids = {place.replica_id for place in known}
+    failed = [ReplicaPlace(**one) for one in report.get("failed_replicas", ())]
+    return [replace(place, state="STOPPED") for place in failed if place.replica_id not in ids] + known
 
 
-def _list_files(replica: Mapping[str, Any], role: str) -> list[dict[str, str]]:
+def _list_files(replica: ReplicaPlace, role: str) -> list[dict[str, str]]:
     """The queries for a replica's files: its output, Ray Serve's log, and that of a server such as vLLM."""
-    node = {"node_id": replica["node_id"]}
-    files = [{"actor_id": replica["actor_id"], "suffix": suffix} for suffix in ("out", "err")]
-    if replica.get("log_file_path"):
-        files.append(node | {"filename": replica["log_file_path"].lstrip("/")})
+    node = {"node_id": replica.node_id}
+    files = [{"actor_id": replica.actor_id, "suffix": suffix} for suffix in ("out", "err")]
+    if replica.log_file_path:
+        files.append(node | {"filename": replica.log_file_path.lstrip("/")})
     if role != GATEWAY:
-        files.append(node | {"filename": ENGINE_LOG_FILE.format(replica["actor_id"])})
+        files.append(node | {"filename": ENGINE_LOG_FILE.format(replica.actor_id)})
     return files
 
 

@@ -158,9 +158,9 @@ def _add_driver_report(endpoint: EndpointStatus, job: Mapping[str, Any], fetch: 
         return endpoint
 
     models = dict(endpoint.models)
-    for model, error in report["errors"].items():
+    for model, message in (*report["errors"].items(), *report.get("warnings", {}).items()):
         if model in models:
-            models[model] = _add_message(models[model], error)
+            models[model] = _add_message(models[model], message)
     if report["phase"] is None:
         return replace(endpoint, models=models)
 
@@ -171,7 +171,7 @@ def _add_driver_report(endpoint: EndpointStatus, job: Mapping[str, Any], fetch: 
 
 
 def fetch_driver_report(name: str, job: Mapping[str, Any], fetch: Fetch) -> dict[str, Any]:
-    """The `phase`, `model` and `errors` that the endpoint's driver, which runs in `job`, has published; else empty."""
+    """What the `PhaseReporter` of the endpoint's driver, which runs in `job`, has published; else empty."""
     if job.get("driver_node_id"):
         node = {"node_id": job["driver_node_id"]}
     elif job.get("driver_info"):  # it was not submitted

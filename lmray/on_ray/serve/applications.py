@@ -30,6 +30,7 @@ from lmray.on_ray.serve.deployments import (
 from lmray.on_ray.serve.instance import POLL_S, QUIET, START_ERRORS, STOP_TIMEOUT_S
 from lmray.on_ray.serve.phases import PhaseReporter, read_replica_phase
 from lmray.on_ray.serve.records import EndpointRecord
+from lmray.on_ray.serve_logs import list_replicas
 from lmray.on_ray.serve_state import ENGINE, find_phase
 from lmray.scheduling.autoscaling import compute_shutdown_timeout_s
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup
@@ -97,6 +98,7 @@ class ServeApplications:
         report_s = 0.0
         while (overview := self._read_status(group)).status != ApplicationStatus.RUNNING:
             if overview.status == ApplicationStatus.DEPLOY_FAILED:
+                self._report_failed_replicas(group)
                 raise RemoteError(where, f"did not start: {_get_failure_reason(overview)}")
             if first_only and _count_running(overview):
                 return
@@ -106,6 +108,7 @@ class ServeApplications:
             if self._should_stop():
                 raise RemoteError(where, "was stopped before it was ready")
             if time.monotonic() > deadline:
+                self._report_failed_replicas(group)
                 hint = "the cluster may lack capacity for its replicas: lower `resources`, or restart the endpoint"
                 problem = f"did not start within {limit_s:.0f} s: {_get_failure_reason(overview)}"
                 raise RemoteError(where, problem, hint=hint)
@@ -128,6 +131,9 @@ class ServeApplications:
         private.delete_application(application)
         del self._record.applications[application]
         self._record.write()
+
+    def warn(self, group: ReplicaGroup, message: str) -> None:
+        self._phases.set_warning(group.name, message)
 
     def save(self, serving: EndpointState) -> None:
         self._record.write_state(serving)
@@ -160,6 +166,13 @@ class ServeApplications:
                 num_running = sum(replica["state"] == "RUNNING" for replica in deployment["replicas"])
                 num_ready = max(0, min(num_running, num_replicas - num_starting))  # one that is replaced still runs
                 self._phases.set_phase(phase, group.name, num_ready=num_ready, num_replicas=num_replicas)
+
+    def _report_failed_replicas(self, group: ReplicaGroup | None) -> None:
+        """Ray Serve forgets them when the rollback deletes their application, but their logs remain."""
+        name = self._get_name(group)
+        with suppress(*START_ERRORS):
+            application = private.read_serve_details().get("applications", {}).get(name, {})
+            self._phases.set_failed_replicas(None if group is None else group.name, list_replicas(name, application))
 
     def _get_name(self, group: ReplicaGroup | None) -> str:
         return self._record.name if group is None else get_application_name(group)

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from lmray.logs import get_logger
 from lmray.metrics.progress_state import ProgressState
 from lmray.on_ray import private
 from lmray.on_ray.driver_log import NAMESPACE
+from lmray.on_ray.serve_logs import ReplicaPlace
 from lmray.on_ray.serve_state import format_phase, get_driver_file
 from lmray.storage.files import write_atomic
 
@@ -39,6 +41,8 @@ class PhaseReporter:
         self._model: str | None = None
         self._progress: ProgressState | None = None
         self._errors: Mapping[str, str] = {}
+        self._warnings: dict[str, str] = {}
+        self._failed_replicas: dict[str | None, list[ReplicaPlace]] = {}
 
     def set_phase(self, phase: str, model: str | None = None, *, num_ready: int = 0, num_replicas: int = 1) -> None:
         """Reports the phase of `model`, or of the whole endpoint, if it is new."""
@@ -51,14 +55,27 @@ class PhaseReporter:
             self._change(phase, model, progress)
 
     def set_serving(self, num_models: int) -> None:
-        """Ends the last phase."""
+        """Ends the last phase, and its warnings."""
         with self._lock:
+            self._warnings = {}
             self._change(None, None, ProgressState("serving", num_models, num_models))
 
     def set_errors(self, errors: Mapping[str, str]) -> None:
         """`errors`: model -> why it lacks the version of its stage."""
         with self._lock:
             self._errors = dict(errors)
+            self._publish()
+
+    def set_warning(self, model: str, message: str) -> None:
+        """What the running update means for the requests of `model`."""
+        with self._lock:
+            self._warnings[model] = message
+            self._publish()
+
+    def set_failed_replicas(self, model: str | None, replicas: list[ReplicaPlace]) -> None:
+        """Those of the last deployment of `model`, or of the gateways, that did not start."""
+        with self._lock:
+            self._failed_replicas[model] = replicas
             self._publish()
 
     def _change(self, phase: str | None, model: str | None, progress: ProgressState) -> None:
@@ -69,7 +86,14 @@ class PhaseReporter:
         self._publish()
 
     def _publish(self) -> None:
-        report = {"time": time.time(), "phase": self._phase, "model": self._model, "errors": self._errors}
+        report = {
+            "time": time.time(),
+            "phase": self._phase,
+            "model": self._model,
+            "errors": self._errors,
+            "warnings": dict(self._warnings),
+            "failed_replicas": [asdict(one) for replicas in self._failed_replicas.values() for one in replicas],
+        }
         publish_file(get_driver_file(self._endpoint), report)
 
 

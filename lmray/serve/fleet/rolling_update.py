@@ -19,6 +19,10 @@ from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.logs import get_logger
 from lmray.serve.plan import ServePlan
 
+NO_ROOM_WARNING = (
+    "warning: no second replica fits, so the old one stops first; requests wait for the new one, and fail until the "
+    "rollback if it does not start"
+)
 logger = get_logger(__name__)
 
 
@@ -89,6 +93,10 @@ class Deployments(Protocol):
 
     def remove(self, application: str) -> None:
         """Drains and stops its replicas, without waiting."""
+        ...
+
+    def warn(self, group: ReplicaGroup, message: str) -> None:
+        """Shows `message` in the status of the group's model, until the update has ended."""
         ...
 
     def save(self, serving: EndpointState) -> None:
@@ -203,6 +211,7 @@ class RollingUpdater:
             self._deployments.await_running(new, group, first_only=True)
         elif num_running:
             logger.warning("%s: no second replica of `%s` fits, so its requests will wait", new.job.name, group.name)
+            self._deployments.warn(group, NO_ROOM_WARNING)
         return True
 
     def _find_predecessor(self, group: ReplicaGroup) -> tuple[ReplicaGroup | None, int]:

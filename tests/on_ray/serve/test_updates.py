@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from concurrent.futures import Future
 from typing import Any
@@ -17,6 +18,7 @@ from lmray.errors import ArtifactError, CapacityError, ConfigError, RemoteError
 from lmray.job import ServeJob
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.tracker import reporting_to
+from lmray.on_ray import serve_logs, serve_state
 from lmray.on_ray.serve import applications, endpoint, phases
 from lmray.on_ray.serve.endpoint import Service
 from lmray.serve.fleet import stages
@@ -319,3 +321,57 @@ def test_endpoint_whose_applications_are_gone_is_started_again(cluster, start, j
     cluster.shutdown()
     start(job, clears=False)
     assert cluster.done == ["shutdown", "start", "fn@1:4", "tiny:4", "gateway@64"]
+
+
+DRIVER_JOB = {"submission_id": "endpoint-1", "driver_node_id": "head", "start_time": 0}
+
+
+@pytest.fixture
+def reports(monkeypatch) -> list[str]:
+    """What the driver has published."""
+    published: list[str] = []
+    monkeypatch.setattr(phases, "publish_file", lambda name, value: published.append(json.dumps(value)))
+    return published
+
+
+def test_status_warns_while_the_only_replica_is_replaced(cluster, start, job, reports, monkeypatch):
+    def read_message(report: str) -> str:
+        models = {"a": serve_state.DeploymentStatus("healthy")}
+        status = serve_state.EndpointStatus("endpoint", "running", None, "endpoint-1", models["a"], models)
+        return serve_state._add_driver_report(status, DRIVER_JOB, lambda path: report).models["a"].message
+
+    service = start(with_models(job, a="a1"))
+    service.update(with_models(job, a="a2"))
+    assert not any(map(read_message, reports))
+
+    monkeypatch.setattr(applications, "has_spare_capacity", lambda request: False)
+    service.update(with_models(job, a="a3"))
+    assert "no second replica fits" in read_message(reports[-2])
+    assert read_message(reports[-1]) == ""
+
+
+def test_log_of_a_version_that_did_not_start_outlives_the_rollback(cluster, start, job, reports, monkeypatch):
+    job = job.changed({"resources.cpus_per_worker": 1})
+    service = start(with_models(job, a="a1"))
+    deploy = cluster.run_many
+
+    def deploy_with_replica(targets: Any, **options: Any) -> None:
+        deploy(targets, **options)
+        replica = {"state": "STARTING", "node_id": "n", "replica_id": "r", "actor_id": "broken"}
+        cluster.applications[targets[0].name].replicas = [replica]
+
+    def fetch(path: str) -> str | None:
+        if serve_state.get_driver_file("endpoint") in path:
+            return reports[-1]
+        return "out of memory" if "lmray-engine-broken.log" in path else None
+
+    monkeypatch.setattr(cluster, "run_many", deploy_with_replica)
+    cluster.fates["a2:1"] = FAILS
+    with pytest.raises(RemoteError):
+        service.update(with_models(job, a="a2"))
+    assert cluster.done == ["a2:1", "delete a2:1"]
+
+    details = cluster.read_serve_details()
+    del details["applications"]["endpoint"]  # the fake's gateways have no replicas
+    _, log = serve_logs.read_logs("endpoint", details, DRIVER_JOB, fetch, num_lines=5)
+    assert (log.role, log.state, log.text) == ("engine", "stopped", "out of memory")

@@ -61,6 +61,9 @@ class FakeDeployments:
         del self.running[application]
         self.done.append(f"remove {application}")
 
+    def warn(self, group: ReplicaGroup, message: str) -> None:
+        pass
+
     def save(self, serving: EndpointState) -> None:
         self.saved = serving
 
