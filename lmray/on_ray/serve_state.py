@@ -271,6 +271,22 @@ def check_address(job: ServeJob, details: Details) -> None:
         raise CapacityError("http.route_prefix", found, hint=f"set `{reroute.strip()}`")
 
 
+def suggest_address(name: str, details: Details) -> tuple[str, int, str] | None:
+    """A host, port and route prefix that `check_address` accepts for the endpoint `name`; None without Ray Serve."""
+    if details.get("http_options") is None:
+        return None
+    http = DEFAULT_HTTP | details["http_options"]
+    applications = details["applications"]
+    routes = {other: one["route_prefix"] for other, one in applications.items() if one["status"] != "DELETING"}
+
+    prefix = "/"
+    if is_deployed(name, details):
+        prefix = routes[name]
+    elif any(route and _hides(route, prefix) for route in routes.values()):
+        prefix = _suggest_prefix(name, routes.values())
+    return str(http["host"]), int(http["port"]), prefix
+
+
 def make_running_error(name: str) -> CapacityError:
     hint = f"`lmray endpoints update CONFIG` changes it, `lmray endpoints stop {name}` stops it; or set another `name`"
     return CapacityError(f"endpoint `{name}`", "is already running on this cluster", hint=hint)

@@ -208,7 +208,7 @@ def find_key(given: str, keys: tuple[ApiKey, ...]) -> ApiKey | None:
 
 def check_exposure(host: str, keys: tuple[ApiKey, ...]) -> None:
     """Raises ConfigError if other machines can reach `host` and no API key is required."""
-    if requires_key(keys) or _is_loopback(host):
+    if requires_key(keys) or is_loopback(host):
         return
     hint = "set `http.api_keys_file` to a file with one key per line"
     if (stored := get_stored_keys_plan(keys)) is not None:
@@ -222,7 +222,7 @@ def format_create_command(stored: StoredKeysPlan, *, is_admin: bool = False) -> 
     return shlex.join(["lmray", "keys", "create", *name, "--endpoint", stored.endpoint, "--store", stored.store])
 
 
-def _is_loopback(host: str) -> bool:
+def is_loopback(host: str) -> bool:
     try:
         return ip_address(host).is_loopback
     except ValueError:

@@ -21,6 +21,7 @@ from lmray.models.pooling.spec import find_pooling_task
 from lmray.models.rope import get_max_positions
 from lmray.serve.access import check_port
 from lmray.serve.default_engine import choose_gpu_engine
+from lmray.serve.keys import is_loopback
 from lmray.serve.models.team_models import is_team_artifact
 from lmray.storage.store import open_store
 
@@ -49,9 +50,18 @@ engine:
 """,
 }
 GPU = "resources: {gpus_per_worker: 1}  # GPUs of each replica\n"
-TAIL = """\
+FREE_PORT = """\
 http:
   port: $port  # localhost only; `host` opens it to others, once it has a key from `lmray keys create`
+"""
+SHARED_ADDRESS = """\
+http:
+  host: $host  # all endpoints of a cluster have one host and port
+  port: $port
+  route_prefix: $route_prefix  # its API is at `v1` below this path
+"""
+REQUIRE_KEY = "  require_api_key: true  # other machines reach this host; `lmray keys create` gives it a key\n"
+TAIL = """\
   separate_reasoning: true  # return reasoning as `reasoning_content`, not in `content`
 autoscaling: {max_replicas: 1}  # each replica holds a full copy of the model
 """
@@ -60,9 +70,12 @@ PORTS = range(8000, 8100)
 STAGE = "production"
 
 
-def scaffold_serve_job(names: Sequence[str], *, name: str, has_gpus: bool | None = None) -> Scaffold:
+def scaffold_serve_job(
+    names: Sequence[str], *, name: str, has_gpus: bool | None = None, address: tuple[str, int, str] | None = None
+) -> Scaffold:
     """A job that serves the artifacts `names` (`NAME`, `NAME@STAGE`), or else all that share the newest one's model.
-    `has_gpus`: whether a replica can get one; by default, whether this machine has one. Raises ArtifactError if there
+    `has_gpus`: whether a replica can get one; by default, whether this machine has one. `address`: the host, port and
+    route prefix, on a cluster that has a Ray Serve; by default, a free port. Raises ArtifactError if there
     are no artifacts, or if the named ones belong to different models."""
     if has_gpus is None:
         has_gpus = torch.cuda.device_count() > 0
@@ -77,7 +90,11 @@ def scaffold_serve_job(names: Sequence[str], *, name: str, has_gpus: bool | None
         raise ArtifactError(f"artifact `{skipped[0]}`", f"belongs to another model than `{main}`", hint=hint)
     if artifacts[main].kind == "adapter":
         model |= ChatSettings.from_record(artifacts[main].base).to_record()
-    values = {"name": name, "model": model, "port": _find_free_port(), "max_length": MAX_LENGTH, "has_gpus": has_gpus}
+    values: dict[str, Any] = {"name": name, "model": model, "max_length": MAX_LENGTH, "has_gpus": has_gpus}
+    if address is None:
+        values["port"] = _find_free_port()
+    else:
+        values["host"], values["port"], values["route_prefix"] = address
     if artifacts[main].kind == "model" and find_pooling_task(registry.checkout(artifacts[main])):
         notes = f"model      {model['source']}", *(f"skipped    {ref}: belongs to another model" for ref in skipped)
         return Scaffold(_render(values, [], "pooling"), notes)
@@ -164,7 +181,14 @@ def _render(values: Mapping[str, Any], adapters: Sequence[dict[str, Any]], engin
     named = {f"adapter{number}": entry for number, entry in enumerate(adapters)}
     listed = [ADAPTERS, *(f"  - ${entry}\n" for entry in named)] if named else []
     resources = GPU if values["has_gpus"] else ""
-    return fill_template("".join([HEAD, *listed, ENGINES[engine], resources, TAIL]), **named, **values)
+    template = "".join([HEAD, *listed, ENGINES[engine], resources, _choose_http(values), TAIL])
+    return fill_template(template, **named, **values)
+
+
+def _choose_http(values: Mapping[str, Any]) -> str:
+    if "host" not in values:
+        return FREE_PORT
+    return SHARED_ADDRESS if is_loopback(values["host"]) else SHARED_ADDRESS + REQUIRE_KEY
 
 
 def _decode(values: Mapping[str, Any], engine: str = "native") -> SingleModelJob:

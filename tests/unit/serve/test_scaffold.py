@@ -6,11 +6,15 @@ import pytest
 import yaml
 
 from lmray.artifacts.artifact import Artifacts
+from lmray.job import ServeJob
 from lmray.models.loading.source import find_model
+from lmray.on_ray.serve_state import check_address, suggest_address
+from lmray.serve.access import check_access
 from lmray.serve.scaffold import scaffold_serve_job
 from lmray.storage.store import open_store
 from lmray.teams.fine_tuned import FineTunedModel
 from lmray.testing.tiny import tiny_adapter_folder
+from tests.on_ray.test_serve_state import details, endpoint
 
 
 @pytest.mark.parametrize(
@@ -61,3 +65,17 @@ def test_vllm_is_proposed_on_a_gpu_if_it_runs_model_and_adapters(
     job = yaml.safe_load(scaffold.text)
     assert (job["engine"]["name"], job["adapters"]) == (engine, [{"artifact": "faq"}])
     assert reason in scaffold.findings[-1]
+
+
+@pytest.mark.parametrize(
+    ("name", "taken", "host", "prefix"),
+    [("faq", "/", "127.0.0.1", "/faq"), ("faq", "/old", "::", "/"), ("old", "/old", "0.0.0.0", "/old")],
+)
+def test_job_for_a_cluster_with_an_endpoint_has_an_address_that_is_accepted(tiny_model, name, taken, host, prefix):
+    Artifacts(open_store()).register("faq", tiny_model, base={}, kind="model")
+    running = details(old=endpoint(taken)) | {"http_options": {"host": host, "port": 9000}}
+    scaffold = scaffold_serve_job((), name=name, has_gpus=False, address=suggest_address(name, running))
+    job = ServeJob.model_validate(yaml.safe_load(scaffold.text))
+    assert (job.http.route_prefix, job.http.require_api_key) == (prefix, host != "127.0.0.1")
+    check_address(job, running)
+    check_access(job, is_running=True)
