@@ -73,8 +73,8 @@ def list_replicas(name: str, application: Mapping[str, Any]) -> list[ReplicaPlac
     places = []
     for deployment, state in application.get("deployments", {}).items():
         stopped = state.get("recent_dead_replicas", [])[-NUM_STOPPED:]
-        for replica in (*stopped, *state["replicas"]):
-            if replica.get("node_id"):
+        for replica in (*stopped, *state.get("replicas", ())):
+            if replica.get("node_id") and replica.get("actor_id"):
                 ids = replica["replica_id"], replica["node_id"], replica["actor_id"]
                 places.append(ReplicaPlace(name, deployment, replica["state"], *ids, replica.get("log_file_path")))
     return places
