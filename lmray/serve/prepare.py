@@ -17,29 +17,39 @@ from lmray.artifacts.stages import STAGES
 from lmray.errors import ArtifactError, ConfigError, LmrayError
 from lmray.job import ScheduledEvaluation, ServeJob
 from lmray.job.serve import SingleModelJob
+from lmray.logs import get_logger
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
 from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, find_pooling_task, read_pooling_spec
 from lmray.serve.access import check_access, refresh_keys
 from lmray.serve.fine_tuning_plan import ServedBase, plan_fine_tuning
 from lmray.serve.keys import ApiKey
+from lmray.serve.last_served import LastServed, read_last_served
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ServePlan
 from lmray.storage.store import Store, open_store
 
+logger = get_logger(__name__)
+
 
 def prepare_models(
-    job: ServeJob, *, is_running: bool = False, previous: tuple[ServeJob, Mapping[str, ServePlan]] | None = None
+    job: ServeJob,
+    *,
+    is_running: bool = False,
+    previous: tuple[ServeJob, Mapping[str, ServePlan]] | None = None,
+    is_resumed: bool = False,
 ) -> dict[str, ServePlan]:
     """Resolves and checks everything that `job` names, and returns a plan for each job of `job.split()`.
 
     `is_running`: the endpoint already holds its port. `previous`: its job and plans, at an update. Unchanged entries of
     `models`, and an unchanged model of a stage, are not resolved again, so that their sources can neither change them
     nor block the update of another. An embedder or a reranker whose source names no stage keeps its version until its
-    `model.source` or `revision` changes.
+    `model.source` or `revision` changes. `is_resumed`: base and merged models get the versions that the endpoint last
+    served, since those of their stages may have failed to start.
     Raises ArtifactError, ConfigError, CapacityError.
     """
     settings = _prepare_gateway(job, *check_access(job, is_running=is_running))
     plans = {}
+    last_served = read_last_served(open_store(job.storage), job.name) if is_resumed else []
     running_jobs, running_plans = (previous[0].split(), previous[1]) if previous else ({}, {})
     for name, one in job.split().items():
         before = running_plans.get(name)
@@ -52,7 +62,8 @@ def prepare_models(
         if before is not None and before.pooling and not has_stage and _has_same_source(one, running_jobs[name]):
             pinned = {"source": before.source, "revision": before.revision}
         with locate_model_errors(job, name):
-            plans[name] = _prepare_model(one, name, settings, pinned)
+            resumed = _prepare_last_served(one, name, settings, last_served)
+            plans[name] = resumed or _prepare_model(one, name, settings, pinned)
     if not is_running:
         check_evaluations(job)
     return _add_fine_tuning(job, plans)
@@ -161,6 +172,37 @@ def _has_same_source(job: SingleModelJob, other: SingleModelJob) -> bool:
 
 def _with_settings(plan: ServePlan, settings: Mapping[str, Any]) -> ServePlan:
     return replace(plan, **settings, merged={name: replace(one, **settings) for name, one in plan.merged.items()})
+
+
+def _prepare_last_served(
+    job: SingleModelJob, name: str, settings: Mapping[str, Any], last_served: Sequence[LastServed]
+) -> ServePlan | None:
+    """`_prepare_model` with these versions in place of the stages'. None if none applies, or they no longer fit."""
+    versions = {(one.model, one.follows): ArtifactRef.parse(one.version) for one in last_served}
+    pinned = None
+    followed = parse_stage(job)
+    if followed is not None and (version := versions.get((name or followed.name, str(followed)))):
+        pinned = {"source": f"{ARTIFACT_PREFIX}{version}"}
+
+    adapters = list(job.adapters)
+    for index, adapter in enumerate(job.adapters):
+        if not adapter.merged:
+            continue
+        if version := versions.get((adapter.artifact, str(ArtifactRef(adapter.artifact, adapter.stage)))):
+            adapters[index] = adapter.model_copy(update={"stage": version.at})
+    if pinned is None and adapters == list(job.adapters):
+        return None
+
+    try:
+        plan = _prepare_model(job.model_copy(update={"adapters": tuple(adapters)}), name, settings, pinned)
+    except (ArtifactError, ConfigError) as error:
+        logger.warning("%s: starts with its stages, since its last versions cannot be served:\n%s", job.name, error)
+        return None
+
+    # The plan names the job's stages again, which the endpoint goes on to follow.
+    stages = {adapter.artifact: str(adapter.stage) for adapter in job.adapters if adapter.stage in STAGES}
+    merged = {artifact: replace(one, stage=stages.get(artifact, "")) for artifact, one in plan.merged.items()}
+    return replace(plan, served=job.adapters, merged=merged)
 
 
 def _prepare_model(

@@ -21,7 +21,7 @@ from lmray.models.exporting.gguf_writer import write_gguf
 from lmray.models.loading.source import find_model
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup, RollingUpdater
 from lmray.serve.fleet.served_versions import ServedVersions
-from lmray.serve.fleet.stages import StageFollower
+from lmray.serve.fleet.stages import StageFollower, record_last_served
 from lmray.serve.http.build import ModelReplicas
 from lmray.serve.keys import requires_key
 from lmray.serve.prepare import plan_promotion, prepare_models
@@ -221,3 +221,22 @@ def test_promotion_does_not_depend_on_what_the_keys_file_has(start, tmp_path, co
     file.write_text(content)
     [plan] = plan_promotion(job, running, "m", f"artifact:{endpoint.new.ref}").values()
     assert (plan.version, len(plan.keys), requires_key(plan.keys)) == (endpoint.new.id[:12], num_keys, True)
+
+
+@pytest.mark.parametrize("kind", ["embedder", "merged"])
+def test_resumed_endpoint_starts_with_its_last_version_and_then_follows_the_stage(start, kind):
+    endpoint = start(kind)
+    registry, job, running = endpoint.registry, endpoint.job, endpoint.rollout.serving.plans
+    record_last_served(endpoint.rollout.serving)
+
+    registry.withdraw("m", "production")
+    assert not registry.stages("m")
+    assert prepare_models(job, is_running=True, is_resumed=True) == running
+
+    registry.promote(endpoint.new.ref, "production")
+    assert prepare_models(job, is_running=True, is_resumed=True) == running, "the plans name the stage, as before"
+    promoted = prepare_models(job, is_running=True)
+    assert promoted != running
+
+    registry.store.remove(*(key for key in registry.store.list("artifacts/m/versions") if endpoint.old.id[:12] in key))
+    assert prepare_models(job, is_running=True, is_resumed=True) == promoted

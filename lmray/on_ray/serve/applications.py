@@ -34,6 +34,7 @@ from lmray.on_ray.serve_logs import list_replicas
 from lmray.on_ray.serve_state import ENGINE, find_phase
 from lmray.scheduling.autoscaling import compute_shutdown_timeout_s
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup
+from lmray.serve.fleet.stages import record_last_served
 from lmray.serve.plan import list_stages, list_versions
 from lmray.storage.files import sha256_json
 from lmray.storage.store import open_store
@@ -138,6 +139,7 @@ class ServeApplications:
     def save(self, serving: EndpointState) -> None:
         self._record.write_state(serving)
         self._hold_versions(serving, keeps_others=False)
+        record_last_served(serving)
 
     def _hold_versions(self, serving: EndpointState, *, keeps_others: bool) -> None:
         """The gateways hold the versions of adapters that are not merged."""

@@ -3,6 +3,8 @@ for, so they run in a child process that exits; a local Ray starts meanwhile."""
 
 from __future__ import annotations
 
+import json
+import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, wait
@@ -11,8 +13,10 @@ from importlib import import_module
 
 from lmray.errors import LmrayError, RemoteError
 from lmray.job import ServeJob
+from lmray.launcher.records import RESUMES_KEY
 from lmray.launcher.spawn import can_pickle, start_in_subprocess
 from lmray.launcher.supervised import pause_gc
+from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.serve.access import check_access
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import check_evaluations, plan_promotion, prepare_models
@@ -27,12 +31,13 @@ def start_preflight(job: ServeJob, *, is_running: bool) -> Iterator[Future[Plans
     if this process has torch already. An error of the preflight takes precedence over one of the block. `is_running`:
     Ray Serve holds the port."""
     check_access(job, is_running=is_running)
+    is_resumed = _is_resumed()
     if "torch" in sys.modules or not can_pickle(job):
         plan: Future[Plans] = Future()
-        plan.set_result(_prepare(job))
+        plan.set_result(_prepare(job, is_resumed))
         yield plan
         return
-    with start_in_subprocess(_prepare_in_child, job) as plan:
+    with start_in_subprocess(_prepare_in_child, job, is_resumed) as plan:
         try:
             yield plan
         except LmrayError:
@@ -63,9 +68,18 @@ def await_plans(job: ServeJob, plans: Future[Plans], ended: Callable[[], bool]) 
     raise RemoteError(f"endpoint `{job.name}`", "was stopped before it was ready")
 
 
-def _prepare_in_child(job: ServeJob) -> Plans:
+def _is_resumed() -> bool:
+    """Whether `lmray jobs resume` has submitted this endpoint. A driver inherits the variable from its supervisor."""
+    try:
+        metadata = json.loads(os.environ.get(JOB_CONFIG_VARIABLE, "{}")).get("metadata") or {}
+    except ValueError:
+        return False
+    return RESUMES_KEY in metadata and metadata.get("lmray.kind") == "serve"
+
+
+def _prepare_in_child(job: ServeJob, is_resumed: bool) -> Plans:
     _import_model_code()
-    return _prepare(job)
+    return _prepare(job, is_resumed)
 
 
 def _plan_promotion_in_child(job: ServeJob, running: Mapping[str, ServePlan], name: str, source: str) -> Plans:
@@ -78,7 +92,7 @@ def _import_model_code() -> None:
         import_module("lmray.models.loading.load")
 
 
-def _prepare(job: ServeJob) -> Plans:
-    plans = prepare_models(job, is_running=True)  # by now, Ray Serve may hold the port
+def _prepare(job: ServeJob, is_resumed: bool) -> Plans:
+    plans = prepare_models(job, is_running=True, is_resumed=is_resumed)  # by now, Ray Serve may hold the port
     check_evaluations(job)
     return plans

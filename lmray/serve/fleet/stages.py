@@ -17,6 +17,7 @@ from lmray.job.serve import ServeJob
 from lmray.logs import get_logger
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup, RollingUpdater
+from lmray.serve.last_served import LastServed, write_last_served
 from lmray.serve.models.catalog import POLL_INTERVAL_S
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import parse_stage, plan_promotion
@@ -185,6 +186,17 @@ def read_source(followed: ArtifactRef, location: str) -> str:
     if version is None:  # `find` reads every version's record, which is too much for each poll
         version = registry.find(followed).id
     return f"{ARTIFACT_PREFIX}{followed.name}@{version[:12]}"
+
+
+def record_last_served(serving: EndpointState) -> None:
+    """Records the versions of the models that follow a stage, for a resumed endpoint."""
+    groups = serving.list_groups()
+    models = []
+    for group in groups:
+        if (followed := _get_followed(group)) is not None:
+            models.append(LastServed(group.name, str(followed), _to_ref(group.plan.source)))
+    if models:
+        write_last_served(open_store(groups[0].base.store, retry=None), serving.job.name, models)
 
 
 def _get_followed(group: ReplicaGroup) -> ArtifactRef | None:

@@ -16,16 +16,18 @@ from lmray.artifacts.leases import list_served_versions
 from lmray.audit.log import AuditLog
 from lmray.errors import ArtifactError, CapacityError, ConfigError, RemoteError
 from lmray.job import ServeJob
+from lmray.launcher.records import RESUMES_KEY
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.tracker import reporting_to
 from lmray.on_ray import serve_logs, serve_state
-from lmray.on_ray.serve import applications, endpoint, phases
+from lmray.on_ray.private import JOB_CONFIG_VARIABLE
+from lmray.on_ray.serve import applications, endpoint, phases, preflight
 from lmray.on_ray.serve.endpoint import Service
 from lmray.serve.fleet import stages
 from lmray.storage.store import open_store
 from lmray.testing.waiting import wait_until
 from tests.on_ray.serve.fake_cluster import FakeApplication, FakeCluster
-from tests.unit.serve.deployments import merging_job, with_models
+from tests.unit.serve.deployments import merging_job, serving_of, with_models
 
 FAILS, PENDING = ApplicationStatus.DEPLOY_FAILED, ApplicationStatus.DEPLOYING
 OTHER_GATEWAY = {"http.limits.max_messages": 32}
@@ -375,3 +377,24 @@ def test_log_of_a_version_that_did_not_start_outlives_the_rollback(cluster, star
     del details["applications"]["endpoint"]  # the fake's gateways have no replicas
     _, log = serve_logs.read_logs("endpoint", details, DRIVER_JOB, fetch, num_lines=5)
     assert (log.role, log.state, log.text) == ("engine", "stopped", "out of memory")
+
+
+def test_only_versions_that_started_are_recorded_and_only_a_resume_asks_for_them(cluster, start, job, monkeypatch):
+    asked = []
+
+    def prepare(job: ServeJob, *, is_running: bool, is_resumed: bool) -> Any:
+        asked.append(is_resumed)
+        return serving_of(job).plans
+
+    monkeypatch.setattr(preflight, "prepare_models", prepare)
+    service = start(job)
+    cluster.fates["fn@2:4"] = FAILS
+    monkeypatch.setattr(stages, "read_source", lambda followed, location: "fn@2")
+    wait_until(lambda: service._stages.errors, "the promotion to fail")
+    service.stop()  # as at a shutdown, which releases the leases
+    recorded = json.loads(open_store(job.storage).get("endpoints/endpoint/last-served.json"))
+    assert recorded == [{"model": "fn", "follows": "fn", "version": "fn@1"}]
+
+    monkeypatch.setenv(JOB_CONFIG_VARIABLE, json.dumps({"metadata": {"lmray.kind": "serve", RESUMES_KEY: "earlier"}}))
+    start(job)
+    assert asked == [False, True]
