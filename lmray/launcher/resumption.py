@@ -49,10 +49,17 @@ def select_lost(records: Sequence[JobRecord]) -> list[JobRecord]:
     return sorted(orphans, key=_get_queue_position)
 
 
-def _get_queue_position(record: JobRecord) -> tuple[bool, float]:
-    """The jobs that had left the queue come first: they may have passed earlier ones."""
-    was_waiting = not record.attempts
-    return was_waiting, record.submitted_at or record.created_at
+def keeps_its_turn(record: JobRecord) -> bool:
+    """Whether the job goes ahead of the waiting ones when it is resumed. One that failed or was stopped does not."""
+    return record.state == "lost" and record.origin == "submission" and (bool(record.attempts) or record.had_turn)
+
+
+def _get_queue_position(record: JobRecord) -> tuple[bool, bool, float]:
+    """The jobs that had left the queue come first, since they may have passed earlier ones. Their endpoints lead, or
+    another job could start before those are submitted."""
+    had_turn = keeps_its_turn(record)
+    was_serving = had_turn and record.kind == "serve"
+    return not was_serving, not had_turn, record.submitted_at or record.created_at
 
 
 def explain_refusal(record: JobRecord) -> tuple[str, str] | None:

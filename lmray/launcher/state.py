@@ -77,6 +77,8 @@ class JobRecord:
     """Whether the job was told to stop because its machine or cluster shuts down."""
     resumes: str = ""
     """`TIME-ID` of the record that this job resumes, if any."""
+    had_turn: bool = False
+    """Whether the job that it resumes had left the queue when it was lost."""
     resumed_as: str = ""
     """The id under which the job is submitted again. Written before that happens, as a claim."""
     resumed_at: float = 0.0

@@ -29,7 +29,7 @@ from lmray.on_ray.cluster_state import (
 )
 from lmray.scheduling.admission import QueuedJob, QueueState
 from lmray.scheduling.endpoints import Endpoint, Replica
-from lmray.scheduling.queue import PRIORITY_KEY, SHARED_VARIABLE, Cluster, ResourceRequest, parse_request
+from lmray.scheduling.queue import HAD_TURN_KEY, PRIORITY_KEY, SHARED_VARIABLE, Cluster, ResourceRequest, parse_request
 
 STARTED_FILE = "job-started-{}"
 """An empty file beside the log of a submission that has left the queue, by its id. One listing shows all of a node."""
@@ -106,8 +106,15 @@ class QueueReader:
             request = None  # it holds something, and its record will say what
 
         variables = (submission["runtime_env"] or {}).get("env_vars") or {}
-        name = metadata.get("lmray.name", "")
-        return QueuedJob(id, request, name, has_started, is_fifo=is_fifo, is_shared=SHARED_VARIABLE in variables)
+        return QueuedJob(
+            id,
+            request,
+            metadata.get("lmray.name", ""),
+            has_started,
+            is_fifo=is_fifo,
+            is_shared=SHARED_VARIABLE in variables,
+            had_turn=HAD_TURN_KEY in metadata,
+        )
 
     def _has_driver(self, submission: Mapping[str, Any]) -> bool:
         """Whether the record of a job that leaves no marker shows that it has started."""

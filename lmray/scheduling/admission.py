@@ -2,7 +2,8 @@
 
 Endpoints keep their minimum replicas, and started jobs what they have. The waiting jobs stand in line by priority, then
 by age. One may start if it fits beside all those ahead of it, so small jobs cannot starve a large one. A job that
-cannot fit until an endpoint ends or a node comes is not in the line.
+cannot fit until an endpoint ends or a node comes is not in the line. A job that was lost after its turn had come
+stands ahead of every priority when it is resumed: no priority stops a running job, and neither does a head's restart.
 
 Every job decides for itself, from the cluster's lists. They all find the same line, and a job waits only for started
 ones and for those ahead of it, so no two wait for each other. A dead job drops out by itself.
@@ -45,6 +46,8 @@ class QueuedJob:
     """Whether it is of a release without priorities, and decides by `find_wait_reason`."""
     is_shared: bool = False
     """Whether it runs beside the endpoints without reserving anything; see `SHARED_VARIABLE`."""
+    had_turn: bool = False
+    """Whether it resumes a job that had left the queue when it was lost."""
 
     @property
     def is_endpoint(self) -> bool:
@@ -123,6 +126,11 @@ def _is_deployed(job: QueuedJob, state: QueueState) -> bool:
     return job.is_endpoint and any(endpoint.name == job.name for endpoint in state.deployed)
 
 
+def _is_coming_back(job: QueuedJob, state: QueueState) -> bool:
+    """Whether `job` resumes an endpoint that had its turn, and has not deployed it yet."""
+    return job.had_turn and job.is_endpoint and not _is_deployed(job, state)
+
+
 def _infer_starts(state: QueueState) -> QueueState:
     """`state` in which the jobs that do not say that they have started count as started if they must have."""
     jobs = []
@@ -192,8 +200,11 @@ def _line_up(state: QueueState) -> list[QueuedJob]:
 
 
 def _sort_by_priority(jobs: Sequence[QueuedJob]) -> list[QueuedJob]:
-    """Highest first. Jobs of one priority keep their order."""
-    return sorted(jobs, key=lambda job: -job.request.priority if job.request else 0)
+    """First the endpoints and then the other jobs that have had their turn, then the highest priority. Equals keep
+    their order."""
+    resumed = sorted((job for job in jobs if job.had_turn), key=lambda job: not job.is_endpoint)
+    others = [job for job in jobs if not job.had_turn]
+    return resumed + sorted(others, key=lambda job: -job.request.priority if job.request else 0)
 
 
 def _simulate(state: QueueState, viewer: QueuedJob) -> dict[str, WaitReason | None]:
@@ -206,6 +217,7 @@ def _simulate(state: QueueState, viewer: QueuedJob) -> dict[str, WaitReason | No
 
     waits: dict[str, WaitReason | None] = {}
     num_lacking = 0
+    awaits_endpoint = any(job.has_started and _is_coming_back(job, state) for job in state.jobs)
     for job in (*started, *line):
         request = _resolve_cores(job, capacity)
         if not capacity.can_fit(request):  # a started job that has lost its nodes, or one that runs elsewhere
@@ -215,8 +227,11 @@ def _simulate(state: QueueState, viewer: QueuedJob) -> dict[str, WaitReason | No
         fits = job.request is not None and free.take(request)
         if not job.has_started:
             # With unknown node types a job starts even if it does not fit: only its request makes the autoscaler act.
-            may_start = num_lacking == 0 and (fits or capacity.cluster.has_unknown_node_types)
+            # But Ray would give it the place of a resumed endpoint that has yet to ask for its replicas.
+            may_ask_for_nodes = capacity.cluster.has_unknown_node_types and (job.is_endpoint or not awaits_endpoint)
+            may_start = num_lacking == 0 and (fits or may_ask_for_nodes)
             waits[job.id] = None if may_start else WaitReason(describe_shortage(request, free), num_lacking)
+            awaits_endpoint = awaits_endpoint or _is_coming_back(job, state)
         if not fits:
             num_lacking += 1
     return waits

@@ -22,6 +22,8 @@ _METADATA_KEYS = {"workers": "workers", "max_workers": "most", "cpus": "cpus", "
 Job records store the keys and other releases read them, so a key stays when its field is renamed."""
 PRIORITY_KEY = PREFIX + "priority"
 """Always written, so a request without it is of a release whose jobs wait first in, first out."""
+HAD_TURN_KEY = PREFIX + "had_turn"
+"""Marks a submission that resumes a job which had left the queue when it was lost."""
 
 WAIT_PREFIX = "waits for "
 """The start of a waiting job's log line."""

@@ -39,6 +39,7 @@ from lmray.on_ray.queue_state import RESPONSE_TIMEOUT_S as RESPONSE_TIMEOUT_S
 from lmray.scheduling.admission import NO_NODES_PREFIX, QueuedJob, QueueState, find_wait
 from lmray.scheduling.queue import (
     DEQUEUED_MESSAGE,
+    HAD_TURN_KEY,
     SHARED_VARIABLE,
     WAIT_PREFIX,
     Cluster,
@@ -170,7 +171,8 @@ def wait_in_queue(current: Submission, config: str, overrides: Sequence[str], re
 
 def _take_position(current: Submission, entry: QueueEntry, mark_started: Callable[[bool], None]) -> QueuePosition:
     name = entry.description.name if entry.description else ""
-    job = QueuedJob(current.id, entry.request, name, is_shared=SHARED_VARIABLE in os.environ)
+    is_shared = SHARED_VARIABLE in os.environ
+    job = QueuedJob(current.id, entry.request, name, is_shared=is_shared, had_turn=HAD_TURN_KEY in current.metadata)
     reader = QueueReader(make_fetch(entry.url, entry.headers), entry.autoscaler)
     return QueuePosition(job, reader.read, mark_started, has_fitted=RESUMES_KEY in current.metadata)
 

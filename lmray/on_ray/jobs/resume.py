@@ -33,13 +33,14 @@ from lmray.launcher.records import (
     read_records,
     replace_record,
 )
-from lmray.launcher.resumption import explain_refusal, find_successor, get_work, select_lost, split_id
+from lmray.launcher.resumption import explain_refusal, find_successor, get_work, keeps_its_turn, select_lost, split_id
 from lmray.launcher.state import JobFiles, JobRecord
 from lmray.logs import get_logger
 from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.client import connect, convert_api_errors, start_job
 from lmray.on_ray.jobs.queue import RETRIES_KEY
 from lmray.on_ray.jobs.submission import ENTRYPOINT, JOB_VARIABLES, Run, index_by_number, list_jobs
+from lmray.scheduling.queue import HAD_TURN_KEY
 from lmray.storage.store import Store
 
 POLL_S = 5.0
@@ -237,6 +238,8 @@ def _claim_and_submit(view: _View, record: JobRecord, client: Any) -> Run | None
         RESUMES_KEY: get_record_name(record),
         **record.resources,
     }
+    if keeps_its_turn(record):
+        metadata[HAD_TURN_KEY] = "1"
 
     with tempfile.TemporaryDirectory() as folder:
         job_files = restore_job_files(view.store, record, Path(folder))

@@ -23,6 +23,7 @@ from lmray.launcher.tracker import JobTracker, report_job
 from lmray.logs import get_logger
 from lmray.on_ray.jobs.queue import Submission
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
+from lmray.scheduling.queue import HAD_TURN_KEY
 from lmray.storage.files import is_process_running
 
 MANAGER_KEY = "lmray.managed_by"
@@ -42,6 +43,7 @@ def track_submission(current: Submission, *, restart: bool) -> Iterator[JobTrack
         tracker.record,
         restart=restart,
         resumes=current.metadata.get(RESUMES_KEY, ""),
+        had_turn=HAD_TURN_KEY in current.metadata,
         submitted_at=read_submission_time(tracker.log_file),
     )
 

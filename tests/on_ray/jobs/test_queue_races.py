@@ -96,12 +96,13 @@ class World:
                 return self
 
 
-def to_job(cpus, priority=0, kind="job"):
+def to_job(cpus, priority=0, kind="job", had_turn=False):
     request = ResourceRequest(1, 1, cpus, parts=2 * ("endpoint" in kind), priority=0 if "old" in kind else priority)
-    return QueuedJob("", request, is_fifo="old" in kind, is_shared=kind == "shared")
+    is_fifo = "old" in kind
+    return QueuedJob("", request, is_fifo=is_fifo, is_shared=kind == "shared", had_turn=had_turn and not is_fifo)
 
 
-JOBS = st.lists(st.builds(to_job, st.integers(1, 4), PRIORITIES), min_size=2, max_size=5)
+JOBS = st.lists(st.builds(to_job, st.integers(1, 4), PRIORITIES, had_turn=st.booleans()), min_size=2, max_size=5)
 ACTIONS = st.sampled_from(["arrive", "arrive", "decide", "decide", "decide", "answer", "answer", "finish"])
 CHOICES = st.lists(st.tuples(ACTIONS, st.integers(0, 2)), min_size=10, max_size=30)
 
@@ -127,10 +128,11 @@ def test_jobs_that_wait_together_start_by_priority_and_then_by_age(priorities):
 
 
 KINDS = st.sampled_from(["job", "job", "job", "old", "old", "endpoint", "old endpoint", "shared"])
+MIXED_JOBS = st.builds(to_job, st.none() | st.integers(1, 4), PRIORITIES, KINDS, st.booleans())
 
 
 @settings(max_examples=150)
-@given(st.lists(st.builds(to_job, st.none() | st.integers(1, 4), PRIORITIES, KINDS), min_size=2, max_size=6), CHOICES)
+@given(st.lists(MIXED_JOBS, min_size=2, max_size=6), CHOICES)
 def test_no_mix_of_releases_and_kinds_leaves_a_job_waiting_for_another(jobs, choices):
     world = World(jobs, choices).run()
     for job in world.list_waiting():

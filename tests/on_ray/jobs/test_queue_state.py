@@ -13,7 +13,7 @@ from lmray.on_ray.cluster_state import NODES_PATH, UNFINISHED_JOBS_PATH
 from lmray.on_ray.jobs import ray_queue
 from lmray.on_ray.queue_state import GROUPS_PATH, MODELS_KEY, SERVE_PATH, QueueReader, parse_endpoints
 from lmray.scheduling.endpoints import Blockage
-from lmray.scheduling.queue import PRIORITY_KEY, SHARED_VARIABLE, Cluster, ResourceRequest
+from lmray.scheduling.queue import HAD_TURN_KEY, PRIORITY_KEY, SHARED_VARIABLE, Cluster, ResourceRequest
 
 ONE = ResourceRequest(1, 1, 1)
 URGENT = ResourceRequest(1, 1, 1, priority=3)
@@ -175,3 +175,10 @@ def test_dispatcher_learns_how_far_a_submission_is(monkeypatch, record, progress
     queue = ray_queue.RayQueue()
     queue._client = Mock()
     assert queue.get_progress("a") == progress
+
+
+def test_a_resumed_job_is_known_to_have_had_its_turn():
+    dashboard = Dashboard()
+    dashboard.submit("resumed", ONE.to_metadata() | {HAD_TURN_KEY: "1"})
+    dashboard.submit("new", ONE.to_metadata())
+    assert [job.had_turn for job in dashboard.read().jobs] == [True, False]

@@ -18,7 +18,7 @@ from lmray.launcher.resumption import give_up_endpoint
 from lmray.launcher.state import DriverAttempt, JobFiles, JobRecord
 from lmray.on_ray.jobs import resume
 from lmray.on_ray.jobs.resume import resume_job, resume_lost_jobs
-from lmray.scheduling.queue import ResourceRequest, parse_request
+from lmray.scheduling.queue import HAD_TURN_KEY, ResourceRequest, parse_request
 from lmray.storage.file_store import FileStore
 
 LONG_AGO = 1.7e9
@@ -232,3 +232,14 @@ def test_a_failure_holds_up_neither_the_others_nor_the_next_try(world):
     assert world.resume_lost() == ["fine-2"]
     assert [outcome.record.id for outcome in world.outcomes if outcome.error] == ["damaged", "refused"]
     assert world.resume_lost() == ["refused-2"] and world.slept_s == 0
+
+
+def test_jobs_that_ran_keep_their_turn_through_two_restarts(world):
+    ran = (DriverAttempt(1.0),)
+    world.add("waiting")
+    world.add("running", attempts=ran)
+    world.add("chat", kind="serve", had_turn=True)  # it was resumed, and lost again before it started
+    world.add("failed", state="failed", attempts=ran)
+    assert world.resume_lost() == ["chat-2", "running-2", "waiting-2"]
+    resume_job("failed", world.store)
+    assert [job.id for job in world.submitted if HAD_TURN_KEY in job.metadata] == ["chat-2", "running-2"]

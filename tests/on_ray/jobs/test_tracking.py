@@ -16,12 +16,12 @@ from lmray.launcher.signals import enable_stop_signals
 from lmray.on_ray.jobs.queue import Submission
 from lmray.on_ray.jobs.tracking import track_submission
 
-with contextlib.suppress(KeyboardInterrupt), track_submission(Submission("x", {}), restart=False) as tracker:
+with contextlib.suppress(KeyboardInterrupt), track_submission(Submission("x", {"lmray.had_turn": "1"}), restart=False) as tracker:
     enable_stop_signals()
     print(flush=True)
     for _ in range(1200):  # as in a supervisor, no wait is endless: a signal may come just before it
         threading.Event().wait(0.05)
-print(tracker.record.state)
+print(tracker.record.state, tracker.record.had_turn)
 """
 
 
@@ -36,7 +36,7 @@ def test_only_the_signal_of_rays_actor_is_a_users_stop(state):
             process.terminate()
         else:
             subprocess.run(["sh", "-c", f"kill {process.pid}"], check=True)
-        assert process.stdout.read().decode().strip() == state
+        assert process.stdout.read().decode().split() == [state, "True"]
 
 
 def test_the_time_of_submission_is_that_of_rays_first_line(tmp_path):

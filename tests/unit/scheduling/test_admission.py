@@ -154,3 +154,13 @@ def test_shared_job_waits_for_jobs_but_not_for_endpoints_or_jobs_that_they_block
 def test_unknown_node_types_admit_one_oversized_job_at_a_time():
     growing = Cluster(FOUR.nodes, is_autoscaled=True)
     assert list_startable(job("large", 4), job("next", 1), cluster=growing, deployed=[endpoint(1)]) == ["large"]
+
+
+@pytest.mark.parametrize("is_autoscaled", [False, True])
+def test_resumed_jobs_that_had_their_turn_go_ahead_of_every_priority(is_autoscaled):
+    cluster = Cluster(FOUR.nodes, is_autoscaled=is_autoscaled)
+    ran, chat = job("ran", 4, priority=2, had_turn=True), job("chat", 1, parts=1, priority=-1, had_turn=True)
+    urgent = job("urgent", 4, priority=5)
+    assert list_startable(urgent, ran, chat, cluster=cluster) == ["chat"]
+    assert list_startable(urgent, replace(chat, has_started=True), cluster=cluster) == []
+    assert list_startable(urgent, ran) == ["ran"]
