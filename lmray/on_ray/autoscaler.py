@@ -21,8 +21,19 @@ NAMESPACE_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 
 def read_autoscaler(gcs: Any) -> Cluster:
     """A `Cluster` with the autoscaler's facts only, without the current nodes."""
-    grows = is_autoscaled(private.read_autoscaler_report(gcs))
-    return Cluster((), read_node_types() if grows else (), grows)
+    if not is_autoscaled(private.read_autoscaler_report(gcs)):
+        return Cluster(())
+    return Cluster((), read_node_types(), is_autoscaled=True, max_nodes=read_max_nodes())
+
+
+def read_max_nodes() -> int | None:
+    """How many nodes this head's cluster can have, if `ray up` has made it of a list of SSH hosts."""
+    with suppress(OSError, yaml.YAMLError, LookupError, TypeError):
+        config = yaml.safe_load(BOOTSTRAP_CONFIG.expanduser().read_text(encoding="utf-8"))
+        if config["provider"]["type"] == "local":
+            num_hosts = len(config["provider"]["worker_ips"])
+            return 1 + min(num_hosts, config.get("max_workers", num_hosts))
+    return None
 
 
 def read_node_types() -> tuple[tuple[NodeSpec, int], ...]:

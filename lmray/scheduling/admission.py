@@ -222,6 +222,8 @@ def _simulate(state: QueueState, viewer: QueuedJob) -> dict[str, WaitReason | No
         request = _resolve_cores(job, capacity)
         if not capacity.can_fit(request):  # a started job that has lost its nodes, or one that runs elsewhere
             continue
+        if job.has_started and capacity.find_blockage(request) is not None:  # no autoscaler may ever make room for it
+            continue
 
         # A started job that does not fit waits in Ray, so it holds the others back like a waiting one.
         fits = job.request is not None and free.take(request)

@@ -95,15 +95,17 @@ class Capacity:
 
     def can_fit(self, request: ResourceRequest) -> bool:
         """Whether the minimum workers fit once all other jobs have ended; with one core each if `cpus` is None."""
-        if self.cluster.has_unknown_node_types:
-            return True
+        return self.cluster.has_unknown_node_types or self._fits_known_nodes(request)
+
+    def _fits_known_nodes(self, request: ResourceRequest) -> bool:
         # By the placement that the queue simulates: a job that passed here but not there would block it for good.
         fewest = replace(request, cpus=request.cpus or 1, max_workers=request.workers)
         return FreeResources(self.left).take(fewest)
 
     def find_blockage(self, request: ResourceRequest) -> Blockage | None:
-        """None unless it is because of the endpoints that `request` cannot fit."""
-        if self.can_fit(request) or _count_workers(request, self.nodes) < request.workers:
+        """None unless it is because of the endpoints that `request` cannot fit. Nodes of unknown types are left out:
+        they may never come."""
+        if self._fits_known_nodes(request) or _count_workers(request, self.nodes) < request.workers:
             return None
         return Blockage(request, self._holders)
 

@@ -199,6 +199,8 @@ class Cluster:
     """The autoscaler's node types with their maximum counts."""
     is_autoscaled: bool = False
     """Whether an autoscaler may add nodes, of known types or not."""
+    max_nodes: int | None = None
+    """How many nodes there can be, with the head, if the autoscaler has a fixed list of machines."""
 
     def list_possible_nodes(self) -> tuple[NodeSpec, ...]:
         """The nodes that the cluster would have if the autoscaler added all that it may."""
@@ -212,7 +214,8 @@ class Cluster:
     @property
     def has_unknown_node_types(self) -> bool:
         """Whether an autoscaler may add nodes whose sizes are not known, so that any request might fit."""
-        return self.is_autoscaled and not self.node_types
+        is_complete = self.max_nodes is not None and len(self.nodes) >= self.max_nodes
+        return self.is_autoscaled and not self.node_types and not is_complete
 
 
 @dataclass(frozen=True)

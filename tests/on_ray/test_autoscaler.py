@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from lmray.on_ray import autoscaler
 from lmray.scheduling.queue import NodeSpec
 
@@ -57,3 +59,19 @@ def test_node_types_of_kuberay(monkeypatch, tmp_path):
         "ml",
         "rayclusters/models",
     ]
+
+
+@pytest.mark.parametrize(
+    ("text", "max_nodes"),
+    [
+        ("provider: {type: local, worker_ips: [a, b]}", 3),
+        ("{provider: {type: local, worker_ips: [a, b]}, max_workers: 1}", 2),
+        ("provider: {type: local, coordinator_address: a}", None),
+        ("provider: {type: aws}", None),
+        ("{}", None),
+    ],
+)
+def test_only_a_list_of_hosts_limits_the_nodes(tmp_path, monkeypatch, text, max_nodes):
+    (tmp_path / "config.yaml").write_text(text)
+    monkeypatch.setattr(autoscaler, "BOOTSTRAP_CONFIG", tmp_path / "config.yaml")
+    assert autoscaler.read_max_nodes() == max_nodes

@@ -164,3 +164,16 @@ def test_resumed_jobs_that_had_their_turn_go_ahead_of_every_priority(is_autoscal
     assert list_startable(urgent, ran, chat, cluster=cluster) == ["chat"]
     assert list_startable(urgent, replace(chat, has_started=True), cluster=cluster) == []
     assert list_startable(urgent, ran) == ["ran"]
+
+
+def test_started_job_that_only_unknown_nodes_could_fit_beside_an_endpoint_blocks_nobody():
+    growing, large, small = Cluster(FOUR.nodes, is_autoscaled=True), job("large", 4, has_started=True), job("small", 1)
+    assert list_startable(large, small, cluster=growing, deployed=[endpoint(1)]) == ["small"]
+    assert "`chat` holds 1 CPU" in str(Capacity(growing, [endpoint(1)]).find_blockage(large.request))
+    assert list_startable(job("larger", 8, has_started=True), small, cluster=growing) == [], "new nodes are for it"
+
+
+def test_cluster_of_listed_hosts_is_fixed_once_all_have_joined():
+    joining, large = Cluster(FOUR.nodes, is_autoscaled=True, max_nodes=2), job("large", 4)
+    assert find_wait(large, QueueState((large,), joining, (endpoint(1),))) is None
+    assert isinstance(find_wait(large, QueueState((large,), replace(joining, max_nodes=1), (endpoint(1),))), Blockage)
