@@ -286,7 +286,8 @@ def _make_environment(record: JobRecord, job_files: JobFiles, folder: Path, stor
     withheld = [name for name, value in (packages | stored_variables).items() if value is None]
     if withheld:
         names = ", ".join(withheld)
-        logger.warning(f"{record.id}: the store keeps no secrets, so it resumes without its own {names}")
+        hint = "if the nodes lack what it needs, stop it and submit it again; it goes on from its checkpoint"
+        logger.warning(f"{record.id} resumes without its own {names}, which the store does not keep; hint: {hint}")
 
     variables = JOB_VARIABLES | {name: value for name, value in stored_variables.items() if value is not None}
     variables[ACTOR_VARIABLE] = record.owner

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.errors import ConfigError
-from lmray.launcher.job_log import is_secret_variable, redact
+from lmray.launcher.job_log import is_harmless_variable, redact
 from lmray.launcher.records import RESUMES_KEY
 from lmray.launcher.signals import find_session_starter, watch_sigterm
 from lmray.launcher.spawn import call_in_subprocess
@@ -110,14 +110,24 @@ def _resolve_job(config: str, overrides: Sequence[str]) -> list[Event]:
 
 
 def select_runtime_env(runtime_env: Mapping[str, Any]) -> dict[str, Any]:
-    """The packages and variables of a submission's runtime environment, for the store. A secret's value is None."""
+    """The packages and variables of a submission's runtime environment, for the store. What may hold a secret is
+    None."""
     selected: dict[str, Any] = {}
     for key in PACKAGE_KEYS:
         if runtime_env.get(key):
-            text = json.dumps(runtime_env[key])
-            selected[key] = runtime_env[key] if redact(text) == text else None
+            selected[key] = None if _may_hold_secret(runtime_env[key]) else runtime_env[key]
 
     variables = selected["env_vars"] = {}
     for name, value in (runtime_env.get("env_vars") or {}).items():
-        variables[name] = None if is_secret_variable(name, value) else value
+        variables[name] = value if is_harmless_variable(name, value) else None
     return selected
+
+
+def _may_hold_secret(field: Any) -> bool:
+    text = json.dumps(field)
+    if redact(text) != text:
+        return True
+    if not isinstance(field, Mapping):
+        return False
+    variables = field.get("variables") or {}  # of a conda environment
+    return not all(is_harmless_variable(name, str(value)) for name, value in variables.items())

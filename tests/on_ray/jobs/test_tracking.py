@@ -47,12 +47,25 @@ def test_the_time_of_submission_is_that_of_rays_first_line(tmp_path):
 
 
 def test_a_runtime_environment_is_kept_without_secrets():
-    variables = {"MODE": "fast", "HF_TOKEN": "hunter2", "INDEX": "https://me:hunter2@host", "TOKEN_PATH": "/etc/token"}
+    variables = {"DEBUG": "1", "HF_TOKEN": "hunter2", "INDEX": "https://me:hunter2@host", "TOKEN_PATH": "/etc/token"}
     given = {
         "working_dir": "gcs://a.zip",
         "pip": ["own"],
         "uv": ["https://me:hunter2@host/a.whl"],
         "env_vars": variables,
     }
-    kept = {"MODE": "fast", "HF_TOKEN": None, "INDEX": None, "TOKEN_PATH": "/etc/token"}
+    kept = {"DEBUG": "1", "HF_TOKEN": None, "INDEX": None, "TOKEN_PATH": "/etc/token"}
     assert select_runtime_env(given) == {"pip": ["own"], "uv": None, "env_vars": kept}
+
+
+def test_only_what_is_known_to_be_harmless_is_kept():
+    names = ("PGPASSWORD", "DB_PASS", "AZURE_STORAGE_CONNECTION_STRING", "OTEL_EXPORTER_OTLP_HEADERS", "ACME_LOGIN")
+    settings = {"NCCL_DEBUG": "INFO", "PYTHONPATH": "/opt/own"}
+    given = {
+        "pip": {"packages": ["git+https://hunter2@host/own"]},
+        "uv": ["git+https://${TOKEN}@host/own", "git+ssh://git@host/own"],
+        "conda": {"variables": {"DB_PASS": "hunter2"}},
+        "env_vars": dict.fromkeys(names, "hunter2") | settings,
+    }
+    kept = {"pip": None, "uv": given["uv"], "conda": None, "env_vars": dict.fromkeys(names) | settings}
+    assert select_runtime_env(given) == kept

@@ -31,6 +31,9 @@ def test_a_long_log_keeps_whole_lines_of_both_ends(tmp_path, monkeypatch):
         "https://me:hunter2@host/rows.jsonl",
         "https://host/rows.jsonl?X-Amz-Signature=hunter2&part=1",
         "Authorization: Bearer hunter2hunter2",
+        "git+https://hunter2@host/own",
+        "AccountName=a;AccountKey=hunter2==",
+        "ghp_" + "hunter2" * 5,
         "hf_" + "hunter2" * 5,
     ],
 )
@@ -38,6 +41,12 @@ def test_secrets_are_redacted(tmp_path, line):
     (tmp_path / "token").write_text("hunter2-of-file\n")
     variables = {"AWS_SECRET_ACCESS_KEY": "hunter2-of-variable", "RAY_AUTH_TOKEN_PATH": str(tmp_path / "token")}
     assert "hunter2" not in redact(line, variables)
+
+
+@pytest.mark.parametrize("name", ["PGPASSWORD", "DB_PASS", "AZURE_STORAGE_CONNECTION_STRING", "OTEL_OTLP_HEADERS"])
+def test_a_secret_variable_is_redacted_whole_and_in_parts(name):
+    assert "hunter2" not in redact("sent hunter2-alone", {name: "hunter2-alone"})
+    assert "hunter2" not in redact("sent hunter2-part==", {name: "user=me;x=hunter2-part=="})
 
 
 def test_other_text_stays():
