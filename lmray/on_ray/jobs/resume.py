@@ -294,7 +294,9 @@ def _make_environment(record: JobRecord, job_files: JobFiles, folder: Path, stor
     variables["LMRAY_STORE"] = store.location  # its checkpoints are there, whatever this cluster's default is
 
     environment = {name: value for name, value in packages.items() if value is not None}
+    own_modules = environment.get("py_modules", [])
     environment |= make_package_environment()
+    environment["py_modules"] += own_modules
     environment["working_dir"] = str(folder)
     environment["env_vars"] = variables
     return environment

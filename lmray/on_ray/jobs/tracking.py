@@ -30,6 +30,8 @@ MANAGER_KEY = "lmray.managed_by"
 """The key of a submission's metadata that names what submits it again after a failure, such as KubeRay."""
 PACKAGE_KEYS = ("pip", "uv", "conda")
 """The fields of a runtime environment that install packages."""
+REBUILT_KEYS = ("working_dir", "excludes", "config", "env_vars", "py_modules")
+"""The fields that a resumed job gets in another way, or does not need."""
 LOG_TIME = re.compile(rb"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3}")
 logger = get_logger(__name__)
 
@@ -111,16 +113,28 @@ def _resolve_job(config: str, overrides: Sequence[str]) -> list[Event]:
 
 def select_runtime_env(runtime_env: Mapping[str, Any]) -> dict[str, Any]:
     """The packages and variables of a submission's runtime environment, for the store. What may hold a secret is
-    None."""
+    None, and so is a field that a resumed job cannot have."""
     selected: dict[str, Any] = {}
-    for key in PACKAGE_KEYS:
-        if runtime_env.get(key):
-            selected[key] = None if _may_hold_secret(runtime_env[key]) else runtime_env[key]
+    for key, field in runtime_env.items():
+        if field and key not in REBUILT_KEYS and not key.startswith("_"):
+            selected[key] = field if _can_be_resumed(key, field) and not _may_hold_secret(field) else None
+
+    # What Ray has uploaded goes with its cluster. Of that, lmray and the job's plug-ins come back by other means.
+    remote_modules = [uri for uri in runtime_env.get("py_modules") or () if not uri.startswith("gcs://")]
+    if remote_modules:
+        selected["py_modules"] = None if _may_hold_secret(remote_modules) else remote_modules
 
     variables = selected["env_vars"] = {}
     for name, value in (runtime_env.get("env_vars") or {}).items():
         variables[name] = value if is_harmless_variable(name, value) else None
     return selected
+
+
+def _can_be_resumed(key: str, field: Any) -> bool:
+    """Ray allows no `image_uri` beside a working directory, and `uv run` needs project files that the store lacks."""
+    if key == "py_executable":
+        return field.startswith("/") and " " not in field
+    return key in PACKAGE_KEYS
 
 
 def _may_hold_secret(field: Any) -> bool:

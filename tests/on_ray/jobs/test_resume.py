@@ -243,3 +243,11 @@ def test_jobs_that_ran_keep_their_turn_through_two_restarts(world):
     assert world.resume_lost() == ["chat-2", "running-2", "waiting-2"]
     resume_job("failed", world.store)
     assert [job.id for job in world.submitted if HAD_TURN_KEY in job.metadata] == ["chat-2", "running-2"]
+
+
+def test_remote_modules_come_back_and_a_lost_image_is_named(world, capsys):
+    world.add("a", JobFiles("kind: train", runtime_env={"py_modules": ["s3://b/c.zip"], "image_uri": None}))
+    world.resume_lost()
+    package, remote = world.submitted[0].env["py_modules"]
+    assert (Path(package).name, remote) == ("lmray", "s3://b/c.zip")
+    assert "image_uri" not in world.submitted[0].env and "image_uri" in capsys.readouterr().err
