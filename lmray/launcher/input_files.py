@@ -6,7 +6,7 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from fnmatch import fnmatch
 from importlib.machinery import EXTENSION_SUFFIXES
@@ -26,12 +26,12 @@ from lmray.launcher.state import JobFiles
 SECRET_FIELDS = ("api_key_file", "api_keys_file", "admin_keys_file", "private_key")
 """Fields that name a file with a secret, which is never copied."""
 SKIPPED_NAMES = (
-    *("*.key", "*.token", "*.pem", "keys.yaml", ".env"),  # the usual names of secrets
-    *(".git", ".venv", "__pycache__"),
-    *(".gitignore", ".rayignore"),  # Ray would leave out what they name
+    *("*.key", "*.token", "*.pem", "keys.yaml"),  # the usual names of secrets
+    ".*",  # such as `.env.local` and `.git`; and Ray would leave out what a `.gitignore` names
+    "__pycache__",
 )
 """Files and folders that are not copied with a folder."""
-IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp", ".gif", ".bmp", ".tif", ".tiff")
+IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp", ".gif", ".bmp", ".tif", ".tiff", ".avif", ".jfif", ".ppm", ".pgm")
 
 
 def format_job(job: Job) -> str:
@@ -102,6 +102,19 @@ def is_secret_field(key: str) -> bool:
     return key.rpartition(".")[2] in SECRET_FIELDS
 
 
+def list_secret_files(job: Job) -> set[Path]:
+    """The resolved paths of the files with secrets that `job` names."""
+    return {Path(text).expanduser().resolve() for key, text, _ in list_paths(job) if is_secret_field(key)}
+
+
+def select_inputs(key: str, files: Sequence[Path], secrets: Collection[Path]) -> list[Path]:
+    """Those of `files`, which the job's field `key` names, that may be copied: no `secrets`, and of an image folder,
+    which may be a whole project, only the images."""
+    if key.rpartition(".")[2] == "image_folder":
+        files = [file for file in files if file.suffix.lower() in IMAGE_SUFFIXES]
+    return [file for file in files if file.resolve() not in secrets]
+
+
 def is_local_path(text: str) -> bool:
     """Whether `text` can be a path of this machine, unlike a URL or a source such as `hf:OWNER/NAME`."""
     return not (text.startswith(SOURCE_PREFIXES) or "://" in text)
@@ -150,15 +163,12 @@ def _is_skipped(name: str) -> bool:
 def list_uploaded_inputs(job: Job, root: Path) -> dict[str, Path]:
     """The files that `job` reads in the uploaded working directory `root`, by their path in it. No secrets."""
     files: list[Path] = []
-    secrets: set[Path] = set()
+    secrets = list_secret_files(job)
     for key, text, annotation in list_paths(job):
         if annotation.is_output or not is_local_path(text):
             continue
-        path = Path(text).expanduser().resolve()
-        if is_secret_field(key):
-            secrets.add(path)
-        elif path.is_relative_to(root):
-            files += list_source_files(text, Path.cwd())
+        if Path(text).expanduser().resolve().is_relative_to(root):
+            files += select_inputs(key, list_source_files(text, Path.cwd()), secrets)
 
     if files:  # rows may name images, of which the job says nothing
         files += [file for file in _list_folder(root) if file.suffix.lower() in IMAGE_SUFFIXES]

@@ -8,10 +8,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from lmray.config.annotations import HoldsPath
 from lmray.config.paths import entry_file, list_paths
 from lmray.errors import ConfigError
 from lmray.job import Job
-from lmray.launcher.input_files import is_local_path, is_secret_field, list_source_files
+from lmray.launcher.input_files import (
+    is_local_path,
+    is_secret_field,
+    list_secret_files,
+    list_source_files,
+    select_inputs,
+)
 from lmray.logs import get_logger
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
 from lmray.storage.files import sha256_file, sha256_json
@@ -40,12 +47,12 @@ def plan_upload(job: Job) -> tuple[Any, dict[str, Path]]:
     """`job` with its local data named by paths in the working directory, and the file for each such path. The paths
     hold a digest of the content, so that the same job with other data is another job. Models and files with secrets
     stay where they are, under absolute paths. Raises ConfigError above MAX_UPLOAD_BYTES, and for a missing file."""
+    secrets = list_secret_files(job)
     sources = {}
     for key, text, annotation in list_paths(job):
         if not is_local_path(text):
             continue
-        is_data = not (annotation.is_output or annotation.or_name or is_secret_field(key))
-        if is_data and key.rpartition(".")[2] not in MACHINE_FIELDS and (source := _find_source(text)).files:
+        if _is_data(key, annotation) and (source := _find_source(key, text, secrets)).files:
             sources[key] = source
         elif annotation.is_output or Path(text).expanduser().exists():
             logger.info(f"note: {key} is not uploaded; the cluster needs {Path(text).expanduser().absolute()}")
@@ -63,7 +70,12 @@ def plan_upload(job: Job) -> tuple[Any, dict[str, Path]]:
     return make_paths_absolute(moved, folder=Path.cwd(), keep=changes), uploads
 
 
-def _find_source(text: str) -> _Source:
+def _is_data(key: str, annotation: HoldsPath) -> bool:
+    is_of_node = key.rpartition(".")[2] in MACHINE_FIELDS
+    return not (annotation.is_output or annotation.or_name or is_secret_field(key) or is_of_node)
+
+
+def _find_source(key: str, text: str, secrets: set[Path]) -> _Source:
     path_text = entry_file(text) or text
     path = Path(os.path.abspath(Path(path_text).expanduser()))
     folder = path.parent
@@ -73,7 +85,7 @@ def _find_source(text: str) -> _Source:
     entry_name = text.removeprefix(path_text)
     files = [Path(os.path.abspath(file)) for file in list_source_files(f"{path}{entry_name}", folder)]
     inside = [file for file in files if file.is_relative_to(folder)]
-    return _Source(folder, path.relative_to(folder).as_posix() + entry_name, inside)
+    return _Source(folder, path.relative_to(folder).as_posix() + entry_name, select_inputs(key, inside, secrets))
 
 
 def _check_size(job: Job, sources: dict[str, _Source]) -> None:

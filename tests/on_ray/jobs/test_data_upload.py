@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from lmray.errors import ConfigError
-from lmray.launcher.input_files import list_source_files
+from lmray.job import load
+from lmray.launcher.input_files import list_source_files, list_uploaded_inputs
 from lmray.on_ray.jobs import data_upload
 from lmray.on_ray.jobs.data_upload import copy_uploads, plan_upload
 from lmray.on_ray.jobs.submission import submission_stem
@@ -60,3 +61,18 @@ def test_too_much_or_missing_data_is_refused(laptop, monkeypatch):
     assert "1.0 KiB" in str(caught.value)
     with pytest.raises(ConfigError, match="does not exist"):
         plan_upload(make_job("gone.jsonl"))
+
+
+def test_secrets_in_a_data_folder_stay(laptop):
+    write(laptop, "data/rows.jsonl", "data/judge.txt", "data/.env.local", "data/.aws/config")
+    engine = "{name: openai, model: m, url: 'http://127.0.0.1/v1', api_key_file: data/judge.txt}"
+    text = f"kind: generate\nname: g\nmodel: {{source: a/b}}\nengine: {engine}\ndata: {{sources: [{{source: data}}]}}"
+    (laptop / "job.yaml").write_text(text)
+    assert [file.name for file in plan_upload(load("job.yaml"))[1].values()] == ["rows.jsonl"]
+
+
+def test_an_image_folder_gives_only_its_images(laptop):
+    write(laptop, "rows.jsonl", "photos/a.PNG", "credentials.json", ".env.local")
+    job = make_job(data={"train": [{"source": "rows.jsonl", "image_folder": "."}]})
+    assert sorted(file.name for file in plan_upload(job)[1].values()) == ["a.PNG", "rows.jsonl"]
+    assert list(list_uploaded_inputs(job, laptop.resolve())) == ["photos/a.PNG", "rows.jsonl"]
