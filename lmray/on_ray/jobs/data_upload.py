@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from lmray.config.annotations import HoldsPath
-from lmray.config.paths import entry_file, list_paths
+from lmray.config.paths import entry_file, is_relative, list_paths
 from lmray.errors import ConfigError
-from lmray.job import Job
+from lmray.job import Job, PipelineJob, SweepJob
+from lmray.job.space import with_values
 from lmray.launcher.input_files import (
     is_local_path,
     is_secret_field,
@@ -46,7 +48,9 @@ class _Source:
 def plan_upload(job: Job) -> tuple[Any, dict[str, Path]]:
     """`job` with its local data named by paths in the working directory, and the file for each such path. The paths
     hold a digest of the content, so that the same job with other data is another job. Models and files with secrets
-    stay where they are, under absolute paths. Raises ConfigError above MAX_UPLOAD_BYTES, and for a missing file."""
+    stay where they are, under absolute paths. Raises ConfigError above MAX_UPLOAD_BYTES, for a missing file, and
+    for a sweep over local data."""
+    _check_choices(job)
     secrets = list_secret_files(job)
     sources = {}
     for key, text, annotation in list_paths(job):
@@ -68,6 +72,34 @@ def plan_upload(job: Job) -> tuple[Any, dict[str, Path]]:
         uploads |= {f"{folder}/{place}": file for place, file in files.items()}
     moved = job.changed(changes) if changes else job
     return make_paths_absolute(moved, folder=Path.cwd(), keep=changes), uploads
+
+
+def _check_choices(job: Job) -> None:
+    """A sweep's choices are its trials' parameters, which reports show and `when` compares, so none is rewritten."""
+    if isinstance(job, PipelineJob):
+        for step in job.steps.values():
+            if step.job is not None:
+                _check_choices(step.job)
+    if not isinstance(job, SweepJob):
+        return
+
+    for key, text in _list_chosen_data(job):
+        if is_relative(text) or text.startswith("~"):
+            found = f"chooses the local path `{text}`, and --upload sends no choices of a sweep"
+            hint = "put them on a shared folder or in a bucket, and give their absolute paths or URLs"
+            raise ConfigError(f"job `{job.name}`: space.{key}", found, hint=hint)
+        if Path(text).exists():
+            logger.info(f"note: a choice of space.{key} is not uploaded; the cluster needs {text}")
+
+
+def _list_chosen_data(sweep: SweepJob) -> Iterator[tuple[str, str]]:
+    """Each path of data that a choice sets, with the key of its space."""
+    for key, space in sweep.space.items():
+        conditions = {name: wanted[0] if isinstance(wanted, list) else wanted for name, wanted in space.when.items()}
+        for value in space.choice or ():
+            for place, text, annotation in list_paths(with_values(sweep.job, conditions | {key: value})):
+                if f"{place}.".startswith(f"{key}.") and is_local_path(text) and _is_data(place, annotation):
+                    yield key, text
 
 
 def _is_data(key: str, annotation: HoldsPath) -> bool:

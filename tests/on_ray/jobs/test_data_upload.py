@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import pytest
+import yaml
 
+from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import load
 from lmray.launcher.input_files import list_source_files, list_uploaded_inputs
@@ -76,3 +78,20 @@ def test_an_image_folder_gives_only_its_images(laptop):
     job = make_job(data={"train": [{"source": "rows.jsonl", "image_folder": "."}]})
     assert sorted(file.name for file in plan_upload(job)[1].values()) == ["a.PNG", "rows.jsonl"]
     assert list(list_uploaded_inputs(job, laptop.resolve())) == ["photos/a.PNG", "rows.jsonl"]
+
+
+def test_a_sweep_over_local_data_is_refused(laptop):
+    write(laptop, "rows.jsonl", "other.jsonl")
+    trial = make_job(data={"train": [{"source": "rows.jsonl"}], "eval": {"split": 0.1}})
+
+    def plan(key, *choices):
+        sweep = {"kind": "sweep", "name": "s", "job": dump(trial), "objectives": {"eval.loss": "min"}}
+        (laptop / "job.yaml").write_text(yaml.safe_dump(sweep | {"space": {key: {"choice": list(choices)}}}))
+        return plan_upload(load("job.yaml"))
+
+    with pytest.raises(ConfigError, match=r"space\.data\.train\.0\.source"):
+        plan("data.train.0.source", "hf:owner/rows", "other.jsonl")
+    with pytest.raises(ConfigError, match=r"other\.jsonl"):
+        plan("data.train", [{"source": "other.jsonl"}])
+    assert plan("data.train.0.source", "hf:owner/rows", "/on/the/cluster.jsonl")
+    assert len(plan("train.seed", 1, 2)[1]) == 1
