@@ -72,7 +72,7 @@ def list_(
     if failure is not None and not stored:
         raise failure
     if failure is not None:
-        print_stderr(f"note: only the store's jobs are listed: {str(failure).splitlines()[0]}")
+        _note_outage(failure, store)
 
     rows = merge_jobs(infos, published, stored, shows_control_jobs=everything)
     emit({"jobs": rows}, format_table(COLUMNS, [_format_row(row) for row in rows]), as_json=as_json)
@@ -144,7 +144,7 @@ def stop(id: Id, address: Address = None, store: StoreOption = None, as_json: As
     from lmray.launcher.state import JobRecord
 
     arguments = _make_arguments("stop", {"--json": as_json}, id)
-    job = _find_job(id, address, store, arguments)
+    job = _find_job(id, address, store, arguments, must_be_sure=True)
     if isinstance(job, JobRecord):
         final_status = _stop_stored(job, store)
     elif job.stop():
@@ -168,7 +168,7 @@ def wait(id: Id, address: Address = None, store: StoreOption = None, as_json: As
     from lmray.context import Result
     from lmray.launcher.state import JobRecord, explain
 
-    job = _find_job(id, address, store, _make_arguments("wait", {"--json": as_json}, id))
+    job = _find_job(id, address, store, _make_arguments("wait", {"--json": as_json}, id), must_be_sure=True)
     if not isinstance(job, JobRecord):
         print_result_and_exit(job.result(), as_json=as_json)
     if not job.has_ended:
@@ -245,9 +245,12 @@ def _make_arguments(command: str, flags: dict[str, bool], id: str | None = None)
     return arguments
 
 
-def _find_job(id: str, address: str | None, store: str | None, arguments: Sequence[str]) -> Run | JobRecord:
+def _find_job(
+    id: str, address: str | None, store: str | None, arguments: Sequence[str], *, must_be_sure: bool = False
+) -> Run | JobRecord:
     """The cluster's submission that `id` means, or else the store's record. If that takes the cluster's store, runs
-    `arguments` there and exits."""
+    `arguments` there and exits. While that cluster is down, this machine's store stands in for its own, with a note;
+    `must_be_sure` raises RemoteError instead."""
     from lmray.on_ray.jobs.submission import find
 
     try:
@@ -255,8 +258,13 @@ def _find_job(id: str, address: str | None, store: str | None, arguments: Sequen
     except (ConfigError, RemoteError) as error:
         if isinstance(error, ConfigError) and _needs_cluster_store(address, store):
             run_on_cluster(arguments, address)
+        is_down = isinstance(error, RemoteError)
+        if is_down and must_be_sure and _needs_cluster_store(address, store):
+            raise
         if (record := _find_stored(store, id)) is None:
             raise
+        if is_down and (address is not None or _needs_cluster_store(address, store)):
+            _note_outage(error, store)
         return record
 
     if run.id == id or not run.id.startswith(id) or (run.info().metadata or {}).get("lmray.name") == id:
@@ -272,6 +280,11 @@ def _find_job(id: str, address: str | None, store: str | None, arguments: Sequen
     if record is not None and id in (record.id, record.name) and record.id != run.id:
         return record
     return run
+
+
+def _note_outage(error: Exception, store: str | None) -> None:
+    location = _open_store(store).location
+    print_stderr(f"note: this is from the store {location}, not from the cluster: {str(error).splitlines()[0]}")
 
 
 def _fetch_logs(run: Run) -> str:

@@ -303,3 +303,15 @@ def test_an_address_alone_means_the_clusters_store(cli, cluster, monkeypatch, wo
 @pytest.mark.parametrize("words", [[], ["a", "--lost"], ["--lost", "--stopped"]])
 def test_resume_takes_one_job_or_all_lost(cli, store, words):
     assert cli("jobs", "resume", *words).code == 2
+
+
+def test_this_machines_store_does_not_pass_for_that_of_a_cluster_that_is_down(cli, store, tmp_path):
+    save_log(FileStore(tmp_path / "store"), store("demo", state="succeeded"), "a line\n")
+    for command in ("wait", "stop"):
+        result = cli("jobs", command, "demo", "--address", "http://there")
+        assert (result.code, result.out) == (1, "") and "no Jobs API responds" in result.err
+    for command in ("status", "logs"):
+        result = cli("jobs", command, "demo", "--address", "http://there")
+        assert result.code == 0 and f"{tmp_path / 'store'}, not from the cluster" in result.err
+    assert cli("jobs", "wait", "demo", "--address", "http://there", "--store", str(tmp_path / "store")).code == 0
+    assert cli("jobs", "status", "demo").err == ""
