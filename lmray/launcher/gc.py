@@ -10,7 +10,7 @@ from pathlib import PurePosixPath
 
 from lmray.launcher import job_files, records
 from lmray.launcher.records import get_record_key, get_record_name, read_records
-from lmray.launcher.resumption import SUBMITTED_ID, get_work, select_lost
+from lmray.launcher.resumption import SUBMITTED_ID, get_work, select_displaced, select_lost
 from lmray.launcher.state import JobRecord
 from lmray.storage.store import Store, read_all
 
@@ -32,8 +32,8 @@ class JobGarbage:
 
 
 def list_needed(stored: Sequence[JobRecord]) -> list[JobRecord]:
-    """Of all records of a store, the jobs that run or wait, and those that `lmray jobs resume --lost` brings back."""
-    return [record for record in stored if not record.has_ended] + select_lost(stored)
+    """Of all records of a store, the jobs that run or wait, and the lost ones that are yet to be resumed."""
+    return [record for record in stored if not record.has_ended] + select_lost(stored) + select_displaced(stored)
 
 
 def choose_records(stored: Sequence[JobRecord], *, before: float, in_use: Collection[str]) -> list[JobRecord]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from lmray.launcher.records import get_record_name, list_record_keys, mark_lost, read_records, replace_record
@@ -21,32 +21,67 @@ def get_work(kind: str, name: str) -> tuple[bool, str]:
     return kind == "serve", name
 
 
-def find_successor(record: JobRecord, others: Iterable[JobRecord]) -> JobRecord | None:
+def find_successor(record: JobRecord, others: Iterable[JobRecord], *, passes_failed: bool = False) -> JobRecord | None:
     """The job that has taken over the work of `record`: one that resumed it, or one of its name that was started after
-    it had ended, or is active. A job of its name that waited behind it is none."""
+    it had ended, or is active. A job of its name that waited behind it is none. `passes_failed`: neither is one that
+    has failed, though what resumed that may be."""
     name = get_record_name(record)
     work = get_work(record.kind, record.name)
-    for other in others:
+    lineage = {name}
+    for other in sorted(others, key=lambda one: one.created_at):
         if get_work(other.kind, other.name) != work or get_record_name(other) == name:
             continue
-        if other.state == "lost" and other.origin == "submission" and not other.has_job_file:
-            continue  # lost within its first seconds, so `record` is all that is left of the job
-        if other.resumes == name:
+        is_started_anew = not other.resumes and (other.created_at > record.updated_at or not other.has_ended)
+        if not (is_started_anew or other.resumes in lineage):
+            continue
+
+        # If it broke before it had stored its files, `record` is all that is left of the job.
+        has_left_nothing = other.state in ("lost", "failed") and not other.has_job_file
+        if not (has_left_nothing or (passes_failed and other.state == "failed")):
             return other
-        if not other.resumes and (other.created_at > record.updated_at or not other.has_ended):
-            return other
+        lineage.add(get_record_name(other))
     return None
 
 
 def select_lost(records: Sequence[JobRecord]) -> list[JobRecord]:
     """The jobs that `lmray jobs resume --lost` brings back, in order. `records`: all of a store."""
+    orphans = [record for record, successor in _pair_lost(records) if record.has_job_file and successor is None]
+    return sorted(orphans, key=_get_queue_position)
+
+
+def select_displaced(records: Sequence[JobRecord]) -> list[JobRecord]:
+    """The lost jobs that only a failed job of their name keeps from `--lost`. `lmray jobs resume ID` resumes them."""
+    displaced = []
+    for record, successor in _pair_lost(records):
+        if successor is None or successor.state != "failed" or successor.resumes or not record.has_job_file:
+            continue
+        if find_successor(record, records, passes_failed=True) is None:
+            displaced.append(record)
+    return displaced
+
+
+def explain_skips(records: Sequence[JobRecord]) -> Iterator[str]:
+    """A sentence for each lost submission that `--lost` leaves, except those that were resumed with success."""
+    for record, successor in _pair_lost(records):
+        if successor is None:
+            if not record.has_job_file and not record.resumes:
+                yield f"job `{record.id}` is not resumed: it has no job file in the store; submit that again"
+        elif successor.state == "failed" and find_successor(record, records, passes_failed=True) is None:
+            hint = f"`lmray jobs resume {record.id}` resumes it all the same"
+            yield f"job `{record.id}` is not resumed: it was started again, as {successor.id}, which failed; {hint}"
+        elif not successor.resumes:
+            yield f"job `{record.id}` is not resumed: it was started again, as {successor.id}"
+
+
+def _pair_lost(records: Sequence[JobRecord]) -> Iterator[tuple[JobRecord, JobRecord | None]]:
+    """Each lost submission with its successor."""
     by_name = defaultdict(list)
     for record in records:
         by_name[record.name].append(record)
 
-    lost = [one for one in records if one.state == "lost" and one.origin == "submission" and one.has_job_file]
-    orphans = [record for record in lost if find_successor(record, by_name[record.name]) is None]
-    return sorted(orphans, key=_get_queue_position)
+    for record in records:
+        if record.state == "lost" and record.origin == "submission":
+            yield record, find_successor(record, by_name[record.name])
 
 
 def keeps_its_turn(record: JobRecord) -> bool:

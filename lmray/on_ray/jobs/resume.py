@@ -33,7 +33,15 @@ from lmray.launcher.records import (
     read_records,
     replace_record,
 )
-from lmray.launcher.resumption import explain_refusal, find_successor, get_work, keeps_its_turn, select_lost, split_id
+from lmray.launcher.resumption import (
+    explain_refusal,
+    explain_skips,
+    find_successor,
+    get_work,
+    keeps_its_turn,
+    select_lost,
+    split_id,
+)
 from lmray.launcher.state import JobFiles, JobRecord
 from lmray.logs import get_logger
 from lmray.on_ray.environment import make_package_environment
@@ -80,7 +88,11 @@ def resume_lost_jobs(store: Store, address: str | None = None) -> Iterator[Resum
     still run elsewhere. One job's failure does not hold up the others. Raises RemoteError without a cluster."""
     view = _View(store, address)
     view.await_verdicts()
-    for record in select_lost(view.list_records()):
+    records = view.list_records()
+    for reason in explain_skips(records):
+        logger.info(f"note: {reason}")
+
+    for record in select_lost(records):
         try:
             run = _resume(view, get_record_key(record), allows_stopped=False)
         except NotResumableError as reason:
@@ -211,7 +223,10 @@ def _check_resumable(view: _View, record: JobRecord, own: Sequence[Any], *, allo
         hint = f"`lmray jobs resume {record.id} --stopped` resumes it all the same"
         raise NotResumableError(where, "was stopped on purpose", hint=hint)
 
-    successor = find_successor(record, view.list_records())
+    # `--lost` does not get here with a job whose successor has failed.
+    records = view.list_records()
+    successor = find_successor(record, records, passes_failed=True)
+    failed_names = {get_record_name(one) for one in records if one.state == "failed"}
     successor_ids = [] if successor is None else [successor.id]
     # These have no record: they were stopped before they wrote one, or are yet to write it.
     successor_ids += [info.submission_id for info in own if info.status.value != "FAILED"]
@@ -219,7 +234,8 @@ def _check_resumable(view: _View, record: JobRecord, own: Sequence[Any], *, allo
         metadata = info.metadata or {}
         work = get_work(metadata.get("lmray.kind", ""), metadata.get("lmray.name", ""))
         is_users = RESUMES_KEY not in metadata and not is_control_job(info)
-        if is_users and not info.status.is_terminal() and work == get_work(record.kind, record.name):
+        is_retry = metadata.get(RESUMES_KEY) in failed_names
+        if (is_users or is_retry) and not info.status.is_terminal() and work == get_work(record.kind, record.name):
             successor_ids.append(info.submission_id)
     if successor_ids:
         hint = f"`lmray jobs status {record.name}` shows the latest job of its name"

@@ -251,3 +251,30 @@ def test_remote_modules_come_back_and_a_lost_image_is_named(world, capsys):
     package, remote = world.submitted[0].env["py_modules"]
     assert (Path(package).name, remote) == ("lmray", "s3://b/c.zip")
     assert "image_uri" not in world.submitted[0].env and "image_uri" in capsys.readouterr().err
+
+
+def test_a_successor_that_left_no_job_file_counts_only_if_it_was_stopped_or_succeeded(world):
+    for state in ("failed", "stopped", "succeeded"):
+        first = world.add(state)
+        world.add(f"{state}-2", name=state, state=state, has_job_file=False, resumes=get_record_name(first))
+    assert world.resume_lost() == ["failed-2"]
+
+
+def test_a_job_behind_a_failed_one_is_named_and_resumed_by_its_id(world, capsys):
+    world.add("lost", name="a")
+    world.add("refused", name="a", state="failed", origin="local", created_at=LONG_AGO + 500)
+    assert world.resume_lost() == [] and "`lmray jobs resume lost`" in capsys.readouterr().err
+    assert resume_job("lost", world.store).id == "lost-2"
+
+
+def test_what_resumes_a_failed_successor_is_a_successor(world):
+    first = world.add("a")
+    second = world.add("a-2", name="a", state="failed", resumes=get_record_name(first))
+    assert resume_job("a-2", world.store).id == "a-3"
+    with pytest.raises(ConfigError, match="as a-3"):
+        resume_job("a", world.store)
+
+    world.infos.clear()
+    world.add("a-3", name="a", state="succeeded", resumes=get_record_name(second))
+    with pytest.raises(ConfigError, match="as a-3"):
+        resume_job("a", world.store)

@@ -70,13 +70,14 @@ def test_no_removal_changes_which_jobs_are_resumed():
     for _ in range(500):
         records = []
         for number in range(6):
-            record = JobRecord(f"job-{number}", 10.0 * number, origin="submission", has_job_file=True)
+            record = JobRecord(f"job-{number}", 10.0 * number, origin="submission")
             record = replace(
                 record,
                 updated_at=record.created_at + generator.choice((1, 25, 100)),
                 kind=generator.choice(("train", "serve")),
                 name=generator.choice("ab"),
-                state=generator.choice(("lost", "lost", "succeeded", "stopped", "running")),
+                state=generator.choice(("lost", "lost", "succeeded", "stopped", "failed", "running")),
+                has_job_file=generator.random() < 0.8,
             )
             if records and generator.random() < 0.3:
                 earlier = generator.choice(records)
@@ -105,3 +106,12 @@ def test_a_teams_submission_goes_only_if_this_store_knows_its_work_as_settled(tm
     keys = store.list("")
     submissions = [f"{settled}-2", f"{paused}-2", foreign, "other"]
     assert list_watched_submissions(submissions, keys, list_ids_in_use(store, keys)) == {f"{paused}-2", foreign}
+
+
+def test_a_lost_job_stays_if_a_later_one_of_its_name_has_only_failed(tmp_path):
+    store = open_store(str(tmp_path))
+    save(store, "lost", 0, name="a", state="lost")
+    save(store, "refused", 100, name="a", state="failed")
+    assert plan(store).records == []
+    save(store, "done", 200, name="a")
+    assert len(plan(store).records) == 3
