@@ -6,8 +6,9 @@ A machine that has only the cluster's address cannot read the store. A command t
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -146,7 +147,7 @@ def stop(id: Id, address: Address = None, store: StoreOption = None, as_json: As
     arguments = _make_arguments("stop", {"--json": as_json}, id)
     job = _find_job(id, address, store, arguments, must_be_sure=True)
     if isinstance(job, JobRecord):
-        final_status = _stop_stored(job, store)
+        final_status = _stop_stored(job, address, store)
     elif job.stop():
         final_status = job.wait()
     else:
@@ -156,9 +157,16 @@ def stop(id: Id, address: Address = None, store: StoreOption = None, as_json: As
             run_on_cluster(arguments, address)
         stored = _find_stored(store, job.id, since=(job.info().start_time or 0) / 1000)
         if final_status == "failed" and stored is not None:
-            final_status = _stop_stored(stored, store, is_gone=True)
+            final_status = _stop_stored(stored, address, store, is_gone=True)
         else:
             print_stderr(f"job {job.id} has already ended")
+
+    if not isinstance(job, JobRecord) and (resumed := _find_unrecorded_resume(job)):
+        from lmray.launcher.resumption import give_up_resumed
+
+        if _needs_cluster_store(address, store):
+            run_on_cluster(_make_arguments("stop", {"--json": as_json}, job.id), address)
+        give_up_resumed(_open_store(store), resumed)
     emit({"id": job.id, "status": final_status}, final_status, as_json=as_json)
 
 
@@ -297,16 +305,48 @@ def _fetch_logs(run: Run) -> str:
         return ""
 
 
-def _stop_stored(record: JobRecord, store: str | None, *, is_gone: bool = False) -> str:
+def _find_unrecorded_resume(run: Run) -> str | None:
+    """`TIME-ID` of the record that the ended `run` resumes, if the store may not know that `run` has taken over."""
+    from lmray.launcher.records import RESUMES_KEY
+
+    resumed = (run.info().metadata or {}).get(RESUMES_KEY)
+    if resumed is None:
+        return None
+    record = run.read_record()
+    if record is not None and record.has_job_file:
+        return None
+    return resumed
+
+
+def _is_taken_over(record: JobRecord, address: str | None, store: str | None) -> bool:
+    """Whether the submission that has claimed `record` exists, or may be about to."""
+    from lmray.launcher.listing import read_stored_jobs
+    from lmray.launcher.records import LOST_AFTER_S
+    from lmray.launcher.resumption import find_successor
+    from lmray.on_ray.jobs.submission import list_jobs
+
+    stored, _ = read_stored_jobs(_open_store(store), limit=None)
+    if find_successor(record, stored) is not None:
+        return True
+    with suppress(RemoteError):
+        for info in list_jobs(address):
+            if info.submission_id == record.resumed_as:
+                return not info.status.is_terminal()
+    return abs(time.time() - record.resumed_at) < LOST_AFTER_S
+
+
+def _stop_stored(record: JobRecord, address: str | None, store: str | None, *, is_gone: bool = False) -> str:
     """Returns the final state of a job that the cluster does not run. `is_gone`: Ray has seen its process end."""
-    from lmray.launcher.resumption import give_up
+    from lmray.launcher.resumption import give_up, give_up_resumed
 
     if not (record.has_ended or is_gone):
         raise _make_elsewhere_error(record)
-    if record.resumed_as:
-        hint = f"`lmray jobs stop {record.resumed_as}` stops that"
+    if record.resumed_as and _is_taken_over(record, address, store):
+        hint = f"`lmray jobs stop {record.resumed_as}` stops that; if it is unknown, try again in three minutes"
         raise ConfigError(f"job `{record.id}`", f"was resumed as {record.resumed_as}", hint=hint)
     if record.has_ended and record.state != "lost":
+        if record.resumes and not record.has_job_file:  # `--lost` would bring back the job that it resumed
+            give_up_resumed(_open_store(store), record.resumes)
         print_stderr(f"job {record.id} has already ended")
         return record.state
     if not give_up(_open_store(store), record):

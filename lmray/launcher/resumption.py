@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
-from lmray.launcher.records import get_record_name, list_record_keys, mark_lost, read_records, replace_record
+from lmray.launcher.records import FOLDER, get_record_name, list_record_keys, mark_lost, read_records, replace_record
 from lmray.launcher.state import JobRecord
 from lmray.storage.store import Store
 
@@ -127,6 +127,15 @@ def split_id(record: JobRecord) -> tuple[str, int]:
 def give_up(store: Store, record: JobRecord) -> bool:
     """Records a lost job as stopped, so that `--lost` leaves it alone. Returns False if its record has changed."""
     return replace_record(store, record, replace(mark_lost(record), state="stopped", is_interrupted=False))
+
+
+def give_up_resumed(store: Store, record_name: str) -> None:
+    """Records a lost job as stopped because the submission that resumed it was, unless a record of that says so."""
+    key = f"{FOLDER}/{record_name}.json"
+    since = read_records(store, [one for one in list_record_keys(store) if one >= key])
+    for record in since:
+        if get_record_name(record) == record_name and record.state == "lost" and find_successor(record, since) is None:
+            give_up(store, record)
 
 
 def give_up_endpoint(store: Store, name: str) -> None:

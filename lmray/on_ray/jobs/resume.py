@@ -38,6 +38,7 @@ from lmray.launcher.resumption import (
     explain_skips,
     find_successor,
     get_work,
+    give_up,
     keeps_its_turn,
     select_lost,
     split_id,
@@ -219,7 +220,13 @@ def _check_resumable(view: _View, record: JobRecord, own: Sequence[Any], *, allo
     where = f"job `{record.id}`"
     if (refusal := explain_refusal(record)) is not None:
         raise NotResumableError(where, refusal[0], hint=refusal[1])
-    if record.state == "stopped" and not allows_stopped:
+    is_stopped = record.state == "stopped"
+    if not (is_stopped or allows_stopped) and any(info.status.value == "STOPPED" for info in own):
+        # It was stopped before it wrote a record, so the next cluster would not know.
+        is_stopped = True
+        if record.state == "lost" and find_successor(record, view.list_records()) is None:
+            give_up(view.store, record)
+    if is_stopped and not allows_stopped:
         hint = f"`lmray jobs resume {record.id} --stopped` resumes it all the same"
         raise NotResumableError(where, "was stopped on purpose", hint=hint)
 
@@ -228,8 +235,8 @@ def _check_resumable(view: _View, record: JobRecord, own: Sequence[Any], *, allo
     successor = find_successor(record, records, passes_failed=True)
     failed_names = {get_record_name(one) for one in records if one.state == "failed"}
     successor_ids = [] if successor is None else [successor.id]
-    # These have no record: they were stopped before they wrote one, or are yet to write it.
-    successor_ids += [info.submission_id for info in own if info.status.value != "FAILED"]
+    # These may have been unable to write a record.
+    successor_ids += [info.submission_id for info in own if info.status.value == "SUCCEEDED"]
     for info in view.infos:
         metadata = info.metadata or {}
         work = get_work(metadata.get("lmray.kind", ""), metadata.get("lmray.name", ""))

@@ -278,3 +278,12 @@ def test_what_resumes_a_failed_successor_is_a_successor(world):
     world.add("a-3", name="a", state="succeeded", resumes=get_record_name(second))
     with pytest.raises(ConfigError, match="as a-3"):
         resume_job("a", world.store)
+
+
+def test_a_job_whose_resumption_was_stopped_while_pending_stays_stopped(world):
+    world.add("a")
+    world.resume_lost()
+    world.infos[0].status = JobStatus.STOPPED
+    world.slept_s += 1000
+    assert world.resume_lost() == [] and list_resumable(world.store) == []
+    assert resume_job("a", world.store, allows_stopped=True).id == "a-3"

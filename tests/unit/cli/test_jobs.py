@@ -17,7 +17,7 @@ from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError
 from lmray.launcher.job_files import save_log
 from lmray.launcher.listing import list_resumable
-from lmray.launcher.records import make_record, save_record
+from lmray.launcher.records import RESUMES_KEY, get_record_name, make_record, save_record
 from lmray.launcher.state import DriverAttempt, JobRecord
 from lmray.metrics.progress_state import ProgressState
 from lmray.storage.file_store import FileStore
@@ -315,3 +315,23 @@ def test_this_machines_store_does_not_pass_for_that_of_a_cluster_that_is_down(cl
         assert result.code == 0 and f"{tmp_path / 'store'}, not from the cluster" in result.err
     assert cli("jobs", "wait", "demo", "--address", "http://there", "--store", str(tmp_path / "store")).code == 0
     assert cli("jobs", "status", "demo").err == ""
+
+
+def test_stopping_a_pending_resumption_gives_up_the_lost_job(cli, cluster, tmp_path):
+    lost = replace(make_record("run"), name="a", resumed_as="run-1", **LOST)
+    save_record(lost, str(tmp_path / "store"), creates_store=True)
+    cluster.run.info = lambda: record(metadata={RESUMES_KEY: get_record_name(lost)})
+    assert cli("jobs", "stop", "run-1").out == "stopped\n"
+    assert list_resumable(FileStore(tmp_path / "store")) == []
+
+
+def test_a_job_can_be_stopped_if_what_resumed_it_exists_nowhere(cli, store, tmp_path):
+    long_ago = time.time() - 1000
+    store("a", resumed_as="a-2", resumed_at=long_ago, **LOST)
+    assert cli("jobs", "stop", "a").out == "stopped\n"
+    assert list_resumable(FileStore(tmp_path / "store")) == []
+
+    store("claimed", resumed_as="claimed-2", resumed_at=time.time(), **LOST)
+    first = store("b", resumed_as="b-2", resumed_at=long_ago, **LOST)
+    store("b-2", name="b", resumes=get_record_name(first))
+    assert [cli("jobs", "stop", id).code for id in ("claimed", "b")] == [2, 2]
