@@ -16,7 +16,8 @@ from lmray.launcher.signals import enable_stop_signals
 from lmray.on_ray.jobs.queue import Submission
 from lmray.on_ray.jobs.tracking import track_submission
 
-with contextlib.suppress(KeyboardInterrupt), track_submission(Submission("x", {"lmray.had_turn": "1"}), restart=False) as tracker:
+current = Submission("x", {"lmray.had_turn": "1"})
+with contextlib.suppress(KeyboardInterrupt), track_submission(current, restart=False) as tracker:
     enable_stop_signals()
     print(flush=True)
     for _ in range(1200):  # as in a supervisor, no wait is endless: a signal may come just before it
