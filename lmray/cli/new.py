@@ -129,9 +129,10 @@ def serve(
         if CLIENT.get() is None:
             scaffold = scaffold_serve_job(artifacts or (), name=name)
         else:
-            from lmray.on_ray.jobs.command import has_gpus
+            from lmray.on_ray.jobs.command import find_serve_address, has_gpus
 
-            scaffold = scaffold_serve_job(artifacts or (), name=name, has_gpus=has_gpus())
+            address = find_serve_address(name)
+            scaffold = scaffold_serve_job(artifacts or (), name=name, has_gpus=has_gpus(), address=address)
     _print_scaffold(scaffold, "serve.yaml")
 
 

@@ -24,6 +24,7 @@ from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
 from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
 from lmray.on_ray.jobs.submission import ENDED, Run
+from lmray.on_ray.serve_state import SERVE_PATH, suggest_address
 from lmray.scheduling.queue import ResourceRequest
 
 KIND = "command"
@@ -86,6 +87,11 @@ def has_gpus() -> bool:
     if (response := query_dashboard(connect(), NODES_PATH)) is not None:
         nodes += parse_nodes(response)
     return any(node.gpus for node in nodes)
+
+
+def find_serve_address(name: str) -> tuple[str, int, str] | None:
+    """In such a command: the host, port and a free route prefix for the endpoint `name`; None without Ray Serve."""
+    return suggest_address(name, query_dashboard(connect(), SERVE_PATH) or {})
 
 
 def _await_reply(run: Run, show: Callable[[str], None]) -> dict[str, Any]:
