@@ -201,7 +201,7 @@ def read_cluster() -> Cluster:
     if _IS_LOCAL.is_set():
         return Cluster(machines)
     autoscaler = read_autoscaler(private.connect_gcs(ray.get_runtime_context().gcs_address))
-    return Cluster(machines, autoscaler.node_types, autoscaler.is_autoscaled)
+    return Cluster(machines, autoscaler.node_types, autoscaler.is_autoscaled, autoscaler.max_nodes)
 
 
 def check_resources(resources: Resources) -> None:
