@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import gc
 import json
+import logging
 import os
 import shutil
 import signal
 import ssl
+import threading
 import uuid
 from collections.abc import Callable
 from functools import cache, partial
@@ -175,6 +177,20 @@ def _reset_sigint():
     """A shell starts background commands with SIGINT ignored, and children inherit that; Ray Tune leaves its own
     handler."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture(autouse=True)
+def _mute_earlier_keyrings():
+    """A gateway's keyring polls until it is garbage collected, and would log into later tests that its file is gone."""
+    earlier = set(threading.enumerate())
+
+    def is_own(record):
+        return record.threadName != "lmray-keys" or threading.current_thread() not in earlier
+
+    logger = logging.getLogger("lmray.serve.http.keyring")
+    logger.addFilter(is_own)
+    yield
+    logger.removeFilter(is_own)
 
 
 @pytest.fixture(autouse=True)
