@@ -9,14 +9,15 @@ from dataclasses import replace
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 import lmray
+from lmray.config import Document
 from lmray.context import Result
 from lmray.deprecations import read_table
 from lmray.heartbeat import Heartbeat
+from lmray.job import decode_job
 from lmray.launcher.tracker import reporting_to
 from lmray.scheduling.queue import ResourceRequest, parse_request
 
@@ -124,7 +125,8 @@ def test_run_takes_the_job_reloader_under_both_names(keyword, monkeypatch):
         return Result("stopped", run="")
 
     monkeypatch.setattr(import_module("lmray.runner.run"), "load_launcher", lambda job: launch)
-    job = SimpleNamespace(kind="serve", name="endpoint", storage=None, request_resources=ResourceRequest)
+    tree = {"kind": "serve", "name": "endpoint", "model": {"source": "owner/model"}, "engine": "native"}
+    job = decode_job(Document("serve.yaml", tree))
 
     with reporting_to(lambda event: None):
         lmray.run(job, **{keyword: lambda: "reloaded"})

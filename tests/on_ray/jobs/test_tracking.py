@@ -63,8 +63,8 @@ def test_only_what_is_known_to_be_harmless_is_kept():
     names = ("PGPASSWORD", "DB_PASS", "AZURE_STORAGE_CONNECTION_STRING", "OTEL_EXPORTER_OTLP_HEADERS", "ACME_LOGIN")
     settings = {"NCCL_DEBUG": "INFO", "PYTHONPATH": "/opt/own"}
     given = {
-        "pip": {"packages": ["git+https://hunter2@host/own"]},
-        "uv": ["git+https://${TOKEN}@host/own", "git+ssh://git@host/own"],
+        "pip": {"packages": ["https://hunter2@host/own.whl"]},
+        "uv": ["https://${TOKEN}@host/own.whl", "git+ssh://git@host/own"],
         "conda": {"variables": {"DB_PASS": "hunter2"}},
         "env_vars": dict.fromkeys(names, "hunter2") | settings,
     }

@@ -31,7 +31,7 @@ def test_a_long_log_keeps_whole_lines_of_both_ends(tmp_path, monkeypatch):
         "https://me:hunter2@host/rows.jsonl",
         "https://host/rows.jsonl?X-Amz-Signature=hunter2&part=1",
         "Authorization: Bearer hunter2hunter2",
-        "git+https://hunter2@host/own",
+        "https://hunter2@host/own.whl",
         "AccountName=a;AccountKey=hunter2==",
         "ghp_" + "hunter2" * 5,
         "hf_" + "hunter2" * 5,

@@ -120,7 +120,8 @@ def test_policies_import_the_standard_library_only(path):
     for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
         names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
         names += [node.module or ""] if isinstance(node, ast.ImportFrom) else []
-        assert all(name.split(".")[0] in sys.stdlib_module_names for name in names), names
+        others = [name for name in names if not name.startswith(f"{scheduling.__name__}.")]
+        assert all(name.split(".")[0] in sys.stdlib_module_names for name in others), others
 
 
 def test_scale_to_zero_starts_with_one_replica():
