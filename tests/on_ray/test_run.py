@@ -14,6 +14,7 @@ import pytest
 from lmray.context import Result
 from lmray.errors import ConfigError, DataError, RemoteError
 from lmray.launcher.signals import treat_sigterm_as_interrupt
+from lmray.launcher.state import JobFiles
 from lmray.on_ray.serve.claims import Claim
 from lmray.on_ray.serve.mailbox import DriverCommand
 from lmray.runner.kinds import JOB_KINDS
@@ -29,6 +30,12 @@ def launcher(monkeypatch):
         monkeypatch.setitem(sys.modules, "lmray.on_ray.train.driver", SimpleNamespace(train=function))
 
     return put
+
+
+@pytest.fixture(autouse=True)
+def _jobs_have_no_files(monkeypatch):
+    """The jobs here are stand-ins."""
+    monkeypatch.setattr("lmray.launcher.input_files.collect_job_files", lambda job: JobFiles(f"name: {job.name}", {}))
 
 
 def make_job(kind, name):
