@@ -104,7 +104,7 @@ def make_rows(stored: StoredJobs, infos: Sequence[Any], published: Mapping[str, 
         # An id leads to its latest record.
         if record is not None and record is latest[record.id] and get_work(record.kind, record.name) not in busy:
             current = replace(record, state=row["state"])
-            successor = find_successor(current, by_name[record.name], passes_failed=True)
+            successor = find_successor(current, by_name[record.name], passes_failed=current.state == "lost")
             row["can_resume"] = not explain_refusal(current) and successor is None
     return sorted((row for _, row in rows), key=lambda row: row["started_at"])
 
