@@ -12,7 +12,7 @@ from lmray.errors import CapacityError, ConfigError
 from lmray.job import ServeJob
 from lmray.on_ray.private import HEAD_NODE_RESOURCE
 from lmray.on_ray.serve import capacity, deployments
-from lmray.on_ray.serve.replicas import Gateway
+from lmray.on_ray.serve.gateways import Gateway
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
 from lmray.serve.keys import read_keys
 

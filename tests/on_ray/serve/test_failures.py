@@ -20,7 +20,7 @@ from lmray.on_ray.private import get_serve_controller
 from lmray.on_ray.serve import applications, deployments
 from lmray.on_ray.serve import endpoint as module
 from lmray.on_ray.serve.endpoint import serve
-from lmray.on_ray.serve.replicas import RoutedReplicas, as_lmray_error
+from lmray.on_ray.serve.handles import RoutedReplicas, as_lmray_error
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_model_folder
 

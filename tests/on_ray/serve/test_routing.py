@@ -30,8 +30,8 @@ from lmray.job import ServeJob
 from lmray.models.vision.image import Image
 from lmray.on_ray.serve import pending_loads
 from lmray.on_ray.serve.deployments import SPARE_SLOTS, compute_engine_version
+from lmray.on_ray.serve.handles import RoutedReplicas
 from lmray.on_ray.serve.pending_loads import PendingLoad
-from lmray.on_ray.serve.replicas import RoutedReplicas
 from lmray.on_ray.serve.routing import AdapterRouter
 from lmray.serve.prepare import prepare_endpoint
 from lmray.testing.listening import free_port

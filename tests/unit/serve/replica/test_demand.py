@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from lmray.serve.replica.live import RECENT_S, ReplicaLoad
+from lmray.serve.replica.load import RECENT_S, ReplicaLoad
 
 
 def test_prompts_wait_until_their_first_token():
