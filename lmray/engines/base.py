@@ -108,6 +108,9 @@ class Request:
     images: tuple[Image, ...] = ()
     """The prompt's images, in the order of their tokens in `prompt_ids`."""
     pooling: PoolingInputs | None = None
+    stream_interval_s: float = 0.0
+    """Time for which an engine may hold back the tokens after the first, to send them together. Infinite if the caller
+    needs none of them before the last."""
 
 
 @dataclass(frozen=True)
