@@ -24,8 +24,8 @@ class Monitor(Config):
     false_alarms: Annotated[float, Field(gt=0.0, lt=1.0)] = 0.001
     """Maximum false-positive rate: the fraction of windows that raise an alert by chance."""
     perplexity: bool = True
-    """Also score completions by the base model's perplexity, which costs one more forward pass while no request waits.
-    With `min_replicas: 0` it starts a base-model replica, also for merged models."""
+    """Also score completions by the base model's perplexity, which costs one more forward pass of up to 512 tokens.
+    It never starts a replica: with `min_replicas: 0`, it is left out unless clients use the base model's replicas."""
     refusals: tuple[str, ...] = ()
     """Additional refusal patterns: Python regular expressions, matched at the start of a completion."""
 

@@ -1,7 +1,8 @@
 """Scoring and retention of sampled completions.
 
 Metrics: `length` in tokens, unless a stop string ended the completion; `refusal`, 0 or 1; `log_perplexity`, the mean
-negative log-probability of its tokens under the base model, in nats, unless the prompt has images.
+negative log-probability of its tokens under the base model, in nats, unless the prompt has images or the model may
+have scaled to zero.
 """
 
 from __future__ import annotations
@@ -86,10 +87,15 @@ class CompletionScorer:
 
     async def score(self, sample: DriftSample) -> dict[str, float]:
         """Raises LmrayError if the request to the base model fails."""
-        scores = {"length": float(len(sample.completion_ids))} if sample.is_complete else {}
-        scores["refusal"] = float(self._refusals.match(split_reasoning(self.decode(sample.completion_ids))[1]))
+        scores = self.score_text(sample)
         if self._computes_perplexity and not sample.has_images:
             scores["log_perplexity"] = await self._log_perplexity(sample)
+        return scores
+
+    def score_text(self, sample: DriftSample) -> dict[str, float]:
+        """The metrics that need no model."""
+        scores = {"length": float(len(sample.completion_ids))} if sample.is_complete else {}
+        scores["refusal"] = float(self._refusals.match(split_reasoning(self.decode(sample.completion_ids))[1]))
         return scores
 
     def decode(self, ids: tuple[int, ...], *, special: bool = False) -> str:

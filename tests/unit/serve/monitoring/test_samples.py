@@ -15,6 +15,7 @@ from lmray.config.monitor import Monitor
 from lmray.data.filters.regex import Regex
 from lmray.engines.base import Request, SamplingParams, TokenEvent, TokenLogprob
 from lmray.errors import LmrayError, RemoteError
+from lmray.scheduling.autoscaling import PRESETS
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import AdapterCatalog, CatalogEntry
@@ -39,10 +40,14 @@ class Replicas:
         self.begins = asyncio.Event()
         self.begins.set()
         self.tells = True
+        self.now_s = 0.0
+        self.scoring_s = 1.0
+        """By how much scoring a sample advances `now_s`."""
 
     async def stream(self, request: Request):
         if request.sampling.max_tokens == 0:
             self.read.append(request)
+            self.now_s += self.scoring_s
             told = (None, *(TokenLogprob(one, -float(place)) for place, one in enumerate(request.prompt_ids[1:], 1)))
             yield TokenEvent(request.id, None, "length", prompt_logprobs=told if self.tells else None)
             return
@@ -60,7 +65,7 @@ class Replicas:
 class Place:
     """A fleet with sampling over a store."""
 
-    def __init__(self, store: FileStore, tokenizer, replicas: Replicas, **settings):
+    def __init__(self, store: FileStore, tokenizer, replicas: Replicas, *, scales_to_zero: bool = False, **settings):
         told = Monitor(**{"sample_fraction": 1.0, **settings})
         self.drift, self.scores = DriftDetector(store, "endpoint", told), []
         add = self.drift.add
@@ -71,7 +76,10 @@ class Place:
 
         self.drift.add = noted  # type: ignore[method-assign]
         kept = SampleStore(store, "endpoint", told.retention) if told.retention else None
-        self.scoring = ScoringQueue(self.drift, CompletionScorer(replicas, tokenizer, told), sample_store=kept)
+        scorer = CompletionScorer(replicas, tokenizer, told)
+        self.scoring = ScoringQueue(
+            self.drift, scorer, sample_store=kept, scales_to_zero=scales_to_zero, clock=lambda: replicas.now_s
+        )
         rng = random.Random(0)
         sampler = CompletionSampler(
             self.scoring, base_version="tiny@dddddddddddd", fraction=told.sample_fraction, rng=rng
@@ -221,7 +229,27 @@ def test_only_the_sample_fraction_is_scored(place, ids):
     assert 70 <= asyncio.run(main()) <= 130
 
 
-def test_scoring_pauses_while_a_request_waits_and_drops_the_oldest(place, ids, monkeypatch):
+@pytest.mark.parametrize(("scoring_s", "expected"), [(1.0, 10), (0.5, 20), (40.0, 2)])
+def test_scoring_under_load_keeps_to_its_budget(place, ids, scoring_s, expected):
+    async def main():
+        replicas = Replicas(ids("abc"))
+        replicas.scoring_s = scoring_s
+        here = place(replicas)
+        stream = here.fleet.stream(Request("long", (1,), SamplingParams(max_tokens=9), VERSION))
+        await anext(stream)
+        while replicas.now_s < 199:
+            await here.ask()
+            await asyncio.sleep(0)
+            replicas.now_s += 0.5
+        num_scored = len(replicas.read)
+        await stream.aclose()
+        await here.scoring.join()
+        return num_scored
+
+    assert asyncio.run(main()) == expected
+
+
+def test_oldest_samples_are_dropped_under_load_and_the_rest_scored_when_it_ends(place, ids, monkeypatch):
     monkeypatch.setattr(sampled, "MAX_PENDING", 4)
 
     async def main():
@@ -231,16 +259,37 @@ def test_scoring_pauses_while_a_request_waits_and_drops_the_oldest(place, ids, m
         waits = asyncio.ensure_future(here.ask())
         await asyncio.sleep(0)
         here.fleet.replicas = others
-        for place_ in range(6):
-            await here.ask(prompt_ids=(place_ + 20,))
-        await here.scoring.join()
-        assert others.read == [] == replicas.read and here.drift.missed == 2
+        for first_id in range(20, 27):
+            await here.ask(prompt_ids=(first_id,))
+            await here.scoring.join()
+        assert [one.prompt_ids[0] for one in replicas.read] == [20] and here.drift.missed == 2
         replicas.begins.set()
         await waits
         await here.scoring.join()
-        assert [one.prompt_ids[0] for one in replicas.read] == [23, 24, 25, 10] and here.drift.missed == 3
+        assert [one.prompt_ids[0] for one in replicas.read] == [20, 24, 25, 26, 10] and here.drift.missed == 3
 
     asyncio.run(main())
+
+
+def test_scoring_neither_wakes_a_base_model_nor_keeps_it_awake(place, ids):
+    class Merged(Replicas):
+        async def stream(self, request):
+            async for event in super().stream(request):
+                yield dataclasses.replace(event, version="support@aaaaaaaaaaaa")
+
+    async def main():
+        base = Replicas(ids("abc"))
+        here = place(base, scales_to_zero=True)
+        here.fleet._merged = {"support": Merged(ids("abc"))}
+        for adapter in ("support", VERSION, "support", "support"):
+            await here.ask(adapter=adapter)
+            await here.scoring.join()
+            base.now_s += 0.6 * sampled.AWAKE_S
+        assert ["log_perplexity" in scores for _, scores in here.scores] == [False, True, True, False]
+        assert len(base.read) == 2 and all("length" in scores for _, scores in here.scores)
+
+    asyncio.run(main())
+    assert all(preset.downscale_delay_s >= 2 * sampled.AWAKE_S for preset in PRESETS.values())
 
 
 @pytest.mark.parametrize("retention", [0, 3])
