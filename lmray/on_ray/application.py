@@ -22,10 +22,10 @@ from lmray.logs import get_logger
 from lmray.on_ray.cluster import read_cluster
 from lmray.on_ray.serve.capacity import share_cores
 from lmray.on_ray.serve.deployments import build_endpoint_application
+from lmray.on_ray.serve.proxy import ALL_INTERFACES
 from lmray.serve.fleet.rolling_update import EndpointState
 from lmray.serve.prepare import prepare_models
 
-ALL_INTERFACES = "0.0.0.0"
 logger = get_logger(__name__)
 
 

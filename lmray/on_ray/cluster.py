@@ -39,7 +39,7 @@ from lmray.on_ray.metrics import export_job_metrics
 from lmray.on_ray.placement import list_live_nodes
 from lmray.on_ray.uploads import make_job_environment
 from lmray.resources.capacity import count_fitting_workers
-from lmray.scheduling.queue import Cluster, to_request
+from lmray.scheduling.queue import Cluster, NodeSpec, to_request
 
 PROBE_TIMEOUT_S = 5.0
 OBJECT_STORE_BYTES = 256 * 2**20
@@ -115,6 +115,11 @@ class JobApi:
 def joins_existing_cluster() -> bool:
     """Whether `connect_ray` joins an existing cluster, whose machines may differ from this one."""
     return ray.is_initialized() or os.environ.get("RAY_ADDRESS", "") not in ("", "local")
+
+
+def is_local_ray() -> bool:
+    """Whether this process is connected to a Ray that it started."""
+    return _IS_LOCAL.is_set()
 
 
 @contextmanager
@@ -198,10 +203,18 @@ def read_cluster_resources() -> ClusterResources:
 def read_cluster() -> Cluster:
     """The connected cluster's nodes, and those that its autoscaler may add."""
     machines = tuple(machine for _, machine in list_live_nodes())
-    if _IS_LOCAL.is_set():
+    if is_local_ray():
         return Cluster(machines)
     autoscaler = read_autoscaler(private.connect_gcs(ray.get_runtime_context().gcs_address))
     return Cluster(machines, autoscaler.node_types, autoscaler.is_autoscaled, autoscaler.max_nodes)
+
+
+def find_head() -> NodeSpec | None:
+    """The head of the connected cluster; None for a local Ray, and without a connection."""
+    if is_local_ray() or not ray.is_initialized():
+        return None
+    heads = [machine for node, machine in list_live_nodes() if private.HEAD_NODE_RESOURCE in node["Resources"]]
+    return heads[0] if heads else None
 
 
 def check_resources(resources: Resources) -> None:

@@ -212,6 +212,11 @@ class Cluster:
         return tuple(nodes)
 
     @property
+    def has_one_node(self) -> bool:
+        """Whether it is one machine, to which no autoscaler adds another."""
+        return len(self.nodes) == 1 and not self.is_autoscaled
+
+    @property
     def has_unknown_node_types(self) -> bool:
         """Whether an autoscaler may add nodes whose sizes are not known, so that any request might fit."""
         is_complete = self.max_nodes is not None and len(self.nodes) >= self.max_nodes

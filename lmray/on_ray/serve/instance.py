@@ -21,9 +21,10 @@ from lmray.errors import CapacityError, RemoteError
 from lmray.job import ServeJob
 from lmray.logs import get_logger
 from lmray.on_ray import private
+from lmray.on_ray.cluster import is_local_ray, read_cluster
 from lmray.on_ray.driver_log import NAMESPACE
 from lmray.on_ray.serve.claims import Claim, has_endpoint_drivers
-from lmray.on_ray.serve.proxy import build_proxy_environment
+from lmray.on_ray.serve.proxy import build_controller_environment, should_use_haproxy
 from lmray.on_ray.serve_state import check_address
 from lmray.serve.access import check_port
 
@@ -84,7 +85,9 @@ def _lock() -> AbstractContextManager[None]:
 
 def _start_ray_serve(job: ServeJob) -> None:
     http = {"host": job.http.host, "port": job.http.port}
-    controller = {"runtime_env": {"env_vars": {**_CONTROLLER_ENV, **build_proxy_environment(job.http.limits)}}}
+    use_haproxy = should_use_haproxy(job.http.host, is_local=is_local_ray(), has_one_node=read_cluster().has_one_node)
+    variables = _CONTROLLER_ENV | build_controller_environment(job.http, use_haproxy=use_haproxy)
+    controller = {"runtime_env": {"env_vars": variables}}
     try:
         ray_serve.start(http_options=http, logging_config=QUIET, controller_options=controller)
     except START_ERRORS as error:

@@ -148,6 +148,7 @@ def cluster(monkeypatch) -> FakeCluster:
         (claims.ray, "get_runtime_context"): get_context,
         (instance, "_get_controller_id"): lambda: fake.controller,
         (instance, "_stop_ray_serve"): fake.shutdown,
+        (instance, "read_cluster"): lambda: Cluster((NodeSpec(8),)),
         (capacity, "read_cluster"): lambda: Cluster((NodeSpec(8),)),
         (endpoint, "await_nodes"): lambda job, ended: capacity.size_replicas(job),
         (endpoint, "_await_ready"): lambda url: None,
