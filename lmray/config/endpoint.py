@@ -55,10 +55,11 @@ class Gateways(Config):
 
     min_replicas: Annotated[int, Field(ge=1)] = 1
     """Minimum number of gateways."""
-    max_replicas: Annotated[int, Field(ge=1)] = 1
-    """Maximum number of gateways."""
-    target_ongoing_requests: Annotated[int, Field(ge=1)] = 20
-    """Concurrent requests per gateway above which another is started."""
+    max_replicas: Annotated[int | None, Field(ge=1)] = None
+    """Maximum number of gateways. Empty: on a cluster, two for each replica that the models may have, and fewer if they
+    must run on the head; without a cluster, `min_replicas`."""
+    target_ongoing_requests: Annotated[int, Field(ge=1)] = 200
+    """Concurrent requests per gateway above which another is started. So is one when they use 0.6 of a core each."""
     cpus_per_replica: Annotated[int, Field(ge=0)] = 0
     """Cores that a gateway reserves; it uses about one. With this or `label_selector`, gateways may run on any node,
     which then needs the keys files too."""
@@ -72,7 +73,8 @@ class Gateways(Config):
 
     @model_validator(mode="after")
     def _check_order(self):
-        _check_replica_bounds(self.min_replicas, self.max_replicas)
+        if self.max_replicas is not None:
+            _check_replica_bounds(self.min_replicas, self.max_replicas)
         return self
 
 

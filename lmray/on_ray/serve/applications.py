@@ -41,6 +41,8 @@ from lmray.storage.store import open_store
 
 START_TIMEOUT_S = 600.0
 """Time for a replica to be placed and load its model, on top of draining the replica that it replaces."""
+ROLLING_STEPS = 5
+"""The steps in which a rolling update replaces any number of gateways, a fifth at a time."""
 PHASE_INTERVAL_S = 0.5
 """Interval at which the phase of starting replicas is read."""
 _EXCEPTION_LINES = re.compile(r"^[A-Za-z_][\w.]*: (.*(?:\n  \w+: .*)*)", re.MULTILINE)
@@ -93,7 +95,8 @@ class ServeApplications:
         """Also raises RemoteError if the replicas cannot be placed in time, or the endpoint stops first."""
         per_replica_s = START_TIMEOUT_S + compute_shutdown_timeout_s(serving.job.http.limits.answer_timeout_s)
         per_replica_s += 0 if group is None else getattr(group.job.engine, "start_timeout_s", 0)
-        limit_s = (serving.job.http.gateways if group is None else group.job.autoscaling).max_replicas * per_replica_s
+        bounds = serving.job.http.gateways if group is None else group.job.autoscaling
+        limit_s = (bounds.max_replicas or bounds.min_replicas + ROLLING_STEPS) * per_replica_s
         where = self._locate(group)
         deadline = time.monotonic() + limit_s
         report_s = 0.0

@@ -13,6 +13,7 @@ from ray import serve as ray_serve
 from ray.serve.config import AutoscalingConfig, AutoscalingPolicy, RequestRouterConfig
 
 from lmray.job.serve import ServeJob, SingleModelJob
+from lmray.on_ray.cluster import find_head, read_cluster
 from lmray.on_ray.placement import MARKER_SHARE, to_bundle, to_options
 from lmray.on_ray.private import HEAD_NODE_RESOURCE, set_deployment_version
 from lmray.on_ray.serve.capacity import has_spare_capacity, to_gateway_needs, to_replica_needs
@@ -21,7 +22,8 @@ from lmray.on_ray.serve.replicas import EngineReplica
 from lmray.on_ray.serve.routing import AdapterRouter
 from lmray.on_ray.serve_state import ENGINE, GATEWAY, MODELS_KEY, STAGES_KEY, VERSIONS_KEY
 from lmray.scheduling.autoscaling import TokenPolicy, build_autoscaling_arguments, compute_shutdown_timeout_s
-from lmray.scheduling.queue import ResourceRequest
+from lmray.scheduling.gateways import GatewayPolicy, count_max_gateways
+from lmray.scheduling.queue import NodeSpec, ResourceRequest
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup
 from lmray.serve.plan import ServePlan, get_artifact_ref, get_stage_ref
 
@@ -34,6 +36,7 @@ HEALTH_CHECK_PERIOD_S = 2.0
 """Health check period, after which Ray Serve replaces a dead replica (its default: 10 s). Requests notice at once."""
 SURGE_PERCENT = 20
 """Extra replicas during a rolling update, in percent and at least one, if the cluster has capacity."""
+NODE_ID_LABEL = "ray.io/node-id"
 MAX_NAME_LENGTH = 48
 """Characters of a model's name in the name of its application, which is part of its log files' names."""
 
@@ -59,7 +62,7 @@ def build_endpoint_application(serving: EndpointState) -> ray_serve.Application:
     """A whole endpoint without merged models as one application, for a Serve config."""
     groups = serving.list_groups()
     names = [ENGINE] if len(groups) == 1 else [f"{ENGINE}-{_to_label(group.name)}" for group in groups]
-    engines = {one.name: build_engine_application(one, name=name) for one, name in zip(groups, names, strict=True)}
+    engines = {one.name: _bind_engines(one, name=name) for one, name in zip(groups, names, strict=True)}
     return _bind_gateways(serving, engines, {one.name: (None, name) for one, name in zip(groups, names, strict=True)})
 
 
@@ -90,48 +93,101 @@ def _bind_gateways(
     groups = serving.list_groups()
     versions = {group.name: group.plan.version for group in groups}
     stages = {group.name: get_stage_ref(group.plan) for group in groups}
+    head = find_head()
+    max_gateways = _count_max_gateways(job, head)
     gateway = ray_serve.deployment(
         ray_serve.ingress()(Gateway),
         name=GATEWAY,
         # Backpressure comes from the replicas, as a 429 that clients understand.
         max_ongoing_requests=slots * (2 + QUEUED_PER_SLOT) + SPARE_SLOTS,
-        ray_actor_options=_with_runtime_env(_place_gateways(job), runtime_env),
+        ray_actor_options=_with_runtime_env(_place_gateways(job, head), runtime_env),
         max_surge_percent=compute_surge_percent(to_gateway_needs(job)),
         user_config={MODELS_KEY: dict(places), VERSIONS_KEY: versions, STAGES_KEY: stages},
-        **_scale_gateways(job),
+        **_scale_gateways(job, max_gateways),
         **_lifecycle_options(job),
     )
-    return set_deployment_version(gateway, compute_gateway_version(serving)).bind(models, job.http.gateways)
+    settings = job.http.gateways.model_copy(update={"max_replicas": max_gateways})
+    return set_deployment_version(gateway, compute_gateway_version(serving)).bind(models, settings)
 
 
-def _place_gateways(job: ServeJob) -> dict[str, Any]:
+def _place_gateways(job: ServeJob, head: NodeSpec | None = None) -> dict[str, Any]:
     """The actor options that place the gateways. By default a gateway reserves no core, which would cost a small
-    machine a replica."""
+    machine a replica. `head`: that of a cluster."""
     gateways = job.http.gateways
     if gateways.selects_nodes:
         return to_options(to_gateway_needs(job)) | {"num_cpus": gateways.cpus_per_replica}
-    # On a worker node it would keep that node from being scaled down, and may not see the keys files that it reloads.
+    if _needs_head(job):
+        return {"num_cpus": 0, "resources": {HEAD_NODE_RESOURCE: MARKER_SHARE}}
+    if head is None:
+        return {"num_cpus": 0}
+    elsewhere = {NODE_ID_LABEL: f"!{head.labels[NODE_ID_LABEL]}"}
+    return {"num_cpus": 0, "label_selector": elsewhere, "fallback_strategy": [{"label_selector": {}}]}
+
+
+def _needs_head(job: ServeJob) -> bool:
+    """On a worker node, a gateway would keep that node from being scaled down, and may not see its keys files."""
     scales_to_zero = any(not one.autoscaling.min_replicas for one in job.split().values())
-    needs_head = scales_to_zero or job.http.api_keys_file or job.http.admin_keys_file
-    return {"num_cpus": 0} | ({"resources": {HEAD_NODE_RESOURCE: MARKER_SHARE}} if needs_head else {})
+    return bool(scales_to_zero or job.http.api_keys_file or job.http.admin_keys_file)
 
 
-def _scale_gateways(job: ServeJob) -> dict[str, Any]:
+def _count_max_gateways(job: ServeJob, head: NodeSpec | None) -> int:
+    gateways = job.http.gateways
+    if gateways.max_replicas is not None:
+        return gateways.max_replicas
+    if head is None:
+        return gateways.min_replicas
+
+    max_replicas = sum(one.autoscaling.max_replicas * count_models(one) for one in job.split().values())
+    is_on_head = not gateways.selects_nodes and (_needs_head(job) or read_cluster().has_one_node)
+    return max(gateways.min_replicas, count_max_gateways(max_replicas, head.cpus if is_on_head else None))
+
+
+def _scale_gateways(job: ServeJob, max_gateways: int) -> dict[str, Any]:
     """A fixed number of gateways needs no load reports."""
     gateways = job.http.gateways
-    if gateways.min_replicas == gateways.max_replicas:
-        return {"num_replicas": gateways.min_replicas}
-    bounds = {"min_replicas": gateways.min_replicas, "max_replicas": gateways.max_replicas}
-    arguments = build_autoscaling_arguments(job.autoscaling.preset, **bounds)
+    if gateways.min_replicas == max_gateways:
+        return {"num_replicas": max_gateways}
+
+    preset = job.autoscaling.preset
+    arguments = build_autoscaling_arguments(preset, min_replicas=gateways.min_replicas, max_replicas=max_gateways)
     arguments["initial_replicas"] = None  # an update keeps the current number
-    return {"autoscaling_config": {**arguments, "target_ongoing_requests": gateways.target_ongoing_requests}}
+    settings = {"target_requests": gateways.target_ongoing_requests}
+    policy = AutoscalingPolicy(policy_function=GatewayPolicy, policy_kwargs=settings)
+    return {"autoscaling_config": AutoscalingConfig(policy=policy, **arguments)}
 
 
 def compute_gateway_version(serving: EndpointState) -> str:
     return f"{serving.revision}-{serving.num_lost[None]}"
 
 
+class UnusedIngress:
+    """Every application has an ingress, which behind HAProxy opens a port and cannot have a router of its own. So it is
+    not the engine, but this deployment, which nobody calls and which never has a replica."""
+
+    def __init__(self, engines: Any):
+        pass
+
+
 def build_engine_application(
+    group: ReplicaGroup,
+    *,
+    num_lost: int = 0,
+    name: str = ENGINE,
+    runtime_env: Mapping[str, Any] | None = None,
+    is_running: bool = False,
+) -> ray_serve.Application:
+    """The application of one model, with the replicas of `_bind_engines`."""
+    engines = _bind_engines(group, num_lost=num_lost, name=name, runtime_env=runtime_env, is_running=is_running)
+    ingress = ray_serve.deployment(
+        UnusedIngress,
+        name="ingress",
+        autoscaling_config=AutoscalingConfig(min_replicas=0, initial_replicas=0, max_replicas=1),
+        ray_actor_options={"num_cpus": 0},
+    )
+    return ingress.bind(engines)
+
+
+def _bind_engines(
     group: ReplicaGroup,
     *,
     num_lost: int = 0,

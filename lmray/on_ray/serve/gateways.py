@@ -23,6 +23,7 @@ from lmray.on_ray.private import AppBuilder, get_replica_log_handlers
 from lmray.on_ray.serve.handles import RoutedReplicas
 from lmray.on_ray.serve.phases import publish_file
 from lmray.on_ray.serve_state import ENGINE, GATEWAY, GATEWAY_FILE
+from lmray.scheduling.gateways import CORES_METRIC, CpuMeter
 from lmray.serve.fleet.served_versions import ServedVersions
 from lmray.serve.http.request_stats import ACCESS_LOG, FILTERS_LOG
 from lmray.serve.keys import FileKeys
@@ -77,10 +78,11 @@ class Gateway(AppBuilder):
 
         self._record_versions(app)
         self._metrics = app.state.metrics
-        if self._settings.max_replicas > 1:
+        if self._settings.max_replicas != 1:
             self._metrics.read_gateways = self._read_gateways
         gc.collect()
         gc.freeze()  # a full collection of the startup objects takes a third of a second
+        self._cpu = CpuMeter()
         return app
 
     def _record_versions(self, app: FastAPI) -> None:
@@ -92,6 +94,9 @@ class Gateway(AppBuilder):
 
     def reconfigure(self, user_config: Mapping[str, Any]) -> None:
         """Ray Serve requires this of a deployment with a `user_config`, which is there for `lmray endpoints`."""
+
+    async def record_autoscaling_stats(self) -> dict[str, float]:
+        return {CORES_METRIC: self._cpu.read_cores()}
 
     async def collect_metrics(self) -> tuple[str, Any]:
         return ray_serve.get_replica_context().replica_id.unique_id, self._metrics.collect_requests()

@@ -99,12 +99,41 @@ def test_gateways_leave_the_head_only_if_they_need_nothing_there_or_are_placed(c
     assert options["num_cpus"] == job.http.gateways.cpus_per_replica
 
 
+HEAD = NodeSpec(16, labels={"ray.io/node-id": "head"})
+
+
+def test_gateways_of_a_cluster_prefer_any_other_node_to_the_head():
+    options = deployments._place_gateways(JOB, HEAD)
+    assert options["label_selector"] == {"ray.io/node-id": "!head"}
+    assert options["fallback_strategy"] == [{"label_selector": {}}]
+    assert "label_selector" not in deployments._place_gateways(JOB.changed({"http.api_keys_file": "/keys"}), HEAD)
+
+
+@pytest.mark.parametrize(
+    ("changes", "num_nodes", "count"),
+    [
+        ({}, 0, 1),
+        ({"http.gateways.min_replicas": 3}, 0, 3),
+        ({}, 2, 20),
+        ({"http.gateways.max_replicas": 1}, 2, 1),
+        ({"http.gateways.min_replicas": 30}, 2, 30),
+        ({}, 1, 4),
+        ({"http.api_keys_file": "/keys"}, 2, 4),
+        ({"http.api_keys_file": "/keys", "http.gateways.cpus_per_replica": 1}, 2, 20),
+    ],
+)
+def test_gateways_follow_the_load_on_a_cluster_and_leave_the_head_room(monkeypatch, changes, num_nodes, count):
+    monkeypatch.setattr(deployments, "read_cluster", lambda: Cluster((HEAD,) * num_nodes))
+    job = JOB.changed({"autoscaling.max_replicas": 10, **changes})
+    assert deployments._count_max_gateways(job, HEAD if num_nodes else None) == count
+
+
 def test_gateways_autoscale_only_between_different_bounds():
-    assert deployments._scale_gateways(JOB) == {"num_replicas": 1}
-    scaling = deployments._scale_gateways(JOB.changed({"http.gateways.max_replicas": 3}))["autoscaling_config"]
-    assert (scaling["min_replicas"], scaling["max_replicas"], scaling["target_ongoing_requests"]) == (1, 3, 20)
+    assert deployments._scale_gateways(JOB, 1) == {"num_replicas": 1}
+    scaling = deployments._scale_gateways(JOB, 3)["autoscaling_config"]
+    assert (scaling.min_replicas, scaling.max_replicas) == (1, 3)
     with pytest.raises(ConfigError, match="min_replicas 2 is above max_replicas 1"):
-        JOB.changed({"http.gateways.min_replicas": 2})
+        JOB.changed({"http.gateways": {"min_replicas": 2, "max_replicas": 1}})
 
 
 def test_placed_gateway_does_not_start_without_its_keys_file(tmp_path):
