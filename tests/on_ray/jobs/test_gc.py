@@ -38,5 +38,6 @@ def test_finished_submissions_go_with_their_logs_and_the_nodes_cache_is_cleaned(
     assert done.returncode == 0, done.stderr
 
     assert json.loads(done.stdout)["removed"]["submissions"] == {"count": 1}
-    assert {job.submission_id for job in client.list_jobs()} == {"foreign", "active"}
+    left = {job.submission_id for job in client.list_jobs() if job.metadata.get("lmray.kind") != "command"}  # gc's own
+    assert left == {"foreign", "active"}
     assert not cached.exists() and not log.exists()
