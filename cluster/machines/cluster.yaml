@@ -28,10 +28,11 @@ head_start_ray_commands:
   - ray stop
   - >-
     ulimit -n $(ulimit -Hn); RAY_AUTH_MODE=token LMRAY_STORE=/srv/lmray RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO=1
-    RAY_enable_autoscaler_v2=0
+    RAY_SERVE_ENABLE_HA_PROXY=1 RAY_enable_autoscaler_v2=0
     ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml --disable-usage-stats
 worker_start_ray_commands:
   - ray stop
   - >-
     ulimit -n $(ulimit -Hn); RAY_AUTH_MODE=token LMRAY_STORE=/srv/lmray RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO=1
+    RAY_SERVE_ENABLE_HA_PROXY=1
     ray start --address=$RAY_HEAD_IP:6379 --disable-usage-stats

@@ -9,6 +9,8 @@ import yaml
 from ray.autoscaler._private import util
 from ray.autoscaler._private.kuberay.autoscaling_config import _derive_autoscaling_config_from_ray_cr
 
+from lmray.config.endpoint import HttpLimits
+from lmray.on_ray.serve.proxy import HIGH_THROUGHPUT_ENVIRONMENT, SEND_TIMEOUT_VARIABLE, build_proxy_environment
 from tests.unit.cluster.manifests import KUBERAY, WITH_RAY, bytes_of, clusters, composed
 
 ROOT = KUBERAY.parents[1]
@@ -52,6 +54,14 @@ def test_terminating_pod_waits_only_for_workers():
     of_ray = ["RayTrainWorker", "ServeReplica:assistants:engine", "MapWorker(MapBatches(_GenerateActor))"]
     assert [one for one in (*actors, *trials, *tasks, *of_ray) if not re.match(names, one)] == []
     assert not any(re.match(names, one) for one in ("IDLE", "ProxyActor", "DashboardAgent", "RuntimeEnvAgent"))
+
+
+def test_pods_have_the_environment_that_a_driver_gives_ray_serve():
+    (cluster,) = clusters(composed(KUBERAY / "service"))
+    wanted = HIGH_THROUGHPUT_ENVIRONMENT | build_proxy_environment(HttpLimits()) | {SEND_TIMEOUT_VARIABLE: "60"}
+    for group in (cluster["headGroupSpec"], *cluster["workerGroupSpecs"]):
+        variables = {one["name"]: one.get("value") for one in group["template"]["spec"]["containers"][0]["env"]}
+        assert wanted.items() <= variables.items()
 
 
 def test_ray_up_accepts_the_cluster_file(monkeypatch):

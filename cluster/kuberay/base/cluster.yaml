@@ -46,6 +46,17 @@ spec:
               # Endpoints of a RayService let go of clients that read nothing for a minute.
               - {name: RAY_SERVE_HTTP_PROXY_CALLBACK_IMPORT_PATH, value: lmray.on_ray.serve.proxy.build_middlewares}
               - {name: LMRAY_SEND_TIMEOUT_S, value: "60"}
+              # Endpoints run behind HAProxy, in Ray Serve's high-throughput mode.
+              - {name: RAY_SERVE_ENABLE_HA_PROXY, value: "1"}
+              # What the driver of an endpoint adds to that, for a RayService, which has none.
+              - {name: RAY_SERVE_THROUGHPUT_OPTIMIZED, value: "1"}
+              - {name: RAY_SERVE_CONTROLLER_CALLBACK_IMPORT_PATH, value: lmray.on_ray.serve.haproxy.install}
+              - {name: RAY_SERVE_LOG_TO_STDERR, value: "1"}
+              - {name: RAY_SERVE_REQUEST_PATH_LOG_BUFFER_SIZE, value: "1"}
+              - {name: RAY_SERVE_REPLICA_GRPC_MAX_MESSAGE_LENGTH, value: "2147483647"}
+              - {name: no_grpc_proxy, value: "0.0.0.0/0,::/0"}
+              - {name: RAY_SERVE_DIRECT_INGRESS_MIN_DRAINING_PERIOD_S, value: "2"}
+              - {name: RAY_SERVE_HAPROXY_METRICS_ENABLED, value: "0"}
             lifecycle:
               # Brings back the endpoints and the jobs of an earlier head, as soon as the Jobs API answers. In the
               # background, since the pod cannot become ready while a hook runs; the output goes to the pod's log.

@@ -20,9 +20,10 @@ from lmray.serve.http.slow_clients import SendTimeoutMiddleware
 LOOPBACK = "127.0.0.1"
 ALL_INTERFACES = "0.0.0.0"
 HAPROXY_VARIABLE = "RAY_SERVE_ENABLE_HA_PROXY"
+OPTIMIZED_VARIABLE = "RAY_SERVE_THROUGHPUT_OPTIMIZED"
 HIGH_THROUGHPUT_ENVIRONMENT = {
     HAPROXY_VARIABLE: "1",
-    "RAY_SERVE_THROUGHPUT_OPTIMIZED": "1",
+    OPTIMIZED_VARIABLE: "1",
     private.CONTROLLER_CALLBACK_VARIABLE: "lmray.on_ray.serve.haproxy.install",
     # Logs stay where they are, and are written at once.
     "RAY_SERVE_LOG_TO_STDERR": "1",
@@ -58,7 +59,7 @@ def build_controller_environment(http: Http, *, use_haproxy: bool) -> dict[str, 
     """Environment variables for the Serve controller, which proxies and replicas inherit. They overrule the nodes'."""
     environment = build_proxy_environment(http.limits)
     if not use_haproxy:
-        return environment | {HAPROXY_VARIABLE: "0", private.DIRECT_INGRESS_VARIABLE: "0"}
+        return environment | {HAPROXY_VARIABLE: "0", OPTIMIZED_VARIABLE: "0", private.DIRECT_INGRESS_VARIABLE: "0"}
 
     # Ray's fixed port for the proxy that holds requests while no gateway runs would collide with another Ray's.
     port = os.environ.get(private.FALLBACK_PORT_VARIABLE) or str(_find_free_port(http.host))
