@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -231,6 +232,42 @@ def test_logprobs_match_transformers_beside_other_requests_and_after_aborted_one
             wanted = model(ids[None, :-1]).logits[0].log_softmax(-1).gather(1, ids[1:, None])[:, 0]
         assert [score.logprob for score in scores] == pytest.approx(wanted.tolist(), abs=1e-3)
         assert all(len(event.logprob.top) == 2 for event in events)
+
+
+def test_tokens_that_are_held_back_are_the_same_and_the_first_has_its_prefill_time(running, prompts):
+    async def ask(engine):
+        answers = []
+        for interval_s in (0.0, 0.05, math.inf):
+            sampling = SamplingParams(NUM_NEW, logprobs=1, logit_bias=((2, -100.0),))
+            request = Request("request", prompts[0], sampling, "a", stream_interval_s=interval_s)
+            answers.append([event async for event in engine.submit(request)])
+        return answers
+
+    prompt, *held = running.run(ask)
+    for events in held:
+        assert [(one.token_id, one.finish_reason) for one in events] == [
+            (one.token_id, one.finish_reason) for one in prompt
+        ]
+        assert [one.logprob.logprob for one in events] == pytest.approx(
+            [one.logprob.logprob for one in prompt], abs=1e-3
+        )
+        assert [one.prefill_s is not None for one in events] == [True] + [False] * (NUM_NEW - 1)
+
+
+def test_vllm_sends_the_first_token_before_those_that_it_may_hold_back_and_reports_its_kv_cache(running, prompts):
+    if running.column != "vllm":
+        pytest.skip("about vLLM's protocol")
+
+    async def ask(engine):
+        request = Request("request", prompts[0], SamplingParams(NUM_NEW, logit_bias=((2, -100.0),)))
+        body = engine._make_codec(request).make_body(NAME, NUM_NEW)
+        sizes = [len(choice["token_ids"]) async for choice in engine._server.stream_choices(body)]
+        await engine._fetch_metrics()
+        return sizes, engine.stats()["kv_cache_usage"]
+
+    sizes, usage = running.run(ask)
+    assert sizes in ([1, NUM_NEW - 1], [NUM_NEW]), "the real one joins messages that its sender has fallen behind with"
+    assert 0 <= usage <= 1
 
 
 async def check_sampling(engine, tokenizer) -> None:

@@ -7,9 +7,10 @@ server, and takes over when no request runs: at the latest when the new adapter'
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,7 @@ from lmray.engines._remote.process import ServerProcess
 from lmray.engines._remote.server import ServerClient
 from lmray.engines._remote.slots import Slot, SlotScheduler
 from lmray.engines._remote.streaming import Emit, StreamingEngine
-from lmray.engines.base import Capabilities, Request
+from lmray.engines.base import Capabilities, Request, TokenEvent
 from lmray.errors import LmrayError, RemoteError
 from lmray.models.exporting.gguf_adapter import write_gguf_adapter
 from lmray.storage.files import make_temporary_path, remove_abandoned
@@ -89,7 +90,7 @@ class LlamaCppEngine(StreamingEngine[Path]):
             send = partial(self._send, slot=slot, adapter=adapter, cache_salt=request.cache_salt)
             self._running += 1
             try:
-                await Completion(request, send, self._settings.stop_token_ids, matcher).run(emit)
+                await Completion(request, send, self._settings.stop_token_ids, matcher).run(_time_prefill(emit))
             finally:
                 self._running -= 1
 
@@ -167,3 +168,17 @@ class LlamaCppEngine(StreamingEngine[Path]):
         await asyncio.gather(*(server.close() for server in (self._server, self._successor) if server is not None))
         for file in self._files:
             file.unlink(missing_ok=True)
+
+
+def _time_prefill(emit: Emit) -> Emit:
+    """`emit` for a request that has just got its slot, where its prefill begins at once."""
+    began_s: float | None = time.monotonic()
+
+    def emit_timed(event: TokenEvent) -> None:
+        nonlocal began_s
+        if began_s is not None:
+            event = replace(event, prefill_s=time.monotonic() - began_s)
+            began_s = None
+        emit(event)
+
+    return emit_timed

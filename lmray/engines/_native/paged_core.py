@@ -92,6 +92,7 @@ class PagedCore:
             "waiting_tokens": sum(seq.num_uncomputed_tokens for seq in (*scheduler.waiting, *scheduler.running)),
             "free_blocks": scheduler.pool.num_free,
             "num_blocks": scheduler.pool.num_blocks,
+            "kv_cache_usage": 1 - scheduler.pool.num_free / scheduler.pool.num_blocks,
             "preemptions": scheduler.num_preempted,
             "prefix_hit_tokens": scheduler.num_prefix_hit_tokens,
             **({"speculation": self._speculator.stats()} if self._speculator is not None else {}),

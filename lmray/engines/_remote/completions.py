@@ -37,11 +37,13 @@ class CompletionCodec(Protocol):
 
     path: str
 
-    def make_body(self, model: str) -> dict[str, Any]: ...
+    def make_body(self, model: str, stream_interval: int = 1) -> dict[str, Any]:
+        """`stream_interval`: the tokens that the server may send together, after the first."""
+        ...
 
-    def parse(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
-        """The tokens in one response chunk. Raises RemoteError if it has no token ids, and KeyError, TypeError,
-        ValueError or IndexError if it is malformed."""
+    def parse(self, choice: dict[str, Any], inter_token_s: float | None = None) -> Iterator[TokenEvent]:
+        """The tokens in one response chunk, each of which took `inter_token_s`. Raises RemoteError if it has no token
+        ids, and KeyError, TypeError, ValueError or IndexError if it is malformed."""
         ...
 
 
@@ -56,7 +58,7 @@ class TokenIdCodec:
         self._prompt_logprobs: Any = None
         self._is_first = True
 
-    def make_body(self, model: str) -> dict[str, Any]:
+    def make_body(self, model: str, stream_interval: int = 1) -> dict[str, Any]:
         request = self._request
         sampling = self._request.sampling
         body = _make_common_body(request, model) | {name: getattr(sampling, name) for name in _NEUTRAL}
@@ -65,13 +67,15 @@ class TokenIdCodec:
             body |= {"logprobs": sampling.logprobs, "return_tokens_as_token_ids": True}
         if sampling.prompt_logprobs is not None:  # vLLM does not stream them
             body |= {"prompt_logprobs": sampling.prompt_logprobs, "stream": False}
+        elif stream_interval > 1:  # a vLLM that does not know the field ignores it
+            body["stream_interval"] = stream_interval
         if sampling.grammar is not None:
             body["structured_outputs"] = _convert_grammar(request.id, sampling.grammar, sorted(self._stops))
         if request.cache_salt:  # vLLM restricts its length and characters
             body["cache_salt"] = hashlib.sha256(request.cache_salt.encode(errors="surrogatepass")).hexdigest()
         return body
 
-    def parse(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
+    def parse(self, choice: dict[str, Any], inter_token_s: float | None = None) -> Iterator[TokenEvent]:
         token_ids = choice.get("token_ids")
         reason = _parse_finish_reason(choice)
         if token_ids is None:
@@ -89,9 +93,9 @@ class TokenIdCodec:
             logprob = None if sampling.logprobs is None else self._parse_logprob(choice["logprobs"], index, token_id)
             finish_reason = reason if index == last else None
             if token_id in self._stops or (finish_reason == "stop" and token_id == choice.get("stop_reason")):
-                yield self._make_event(None, "stop", logprob)
+                yield self._make_event(None, "stop", logprob, inter_token_s)
                 return
-            yield self._make_event(token_id, finish_reason, logprob)
+            yield self._make_event(token_id, finish_reason, logprob, inter_token_s)
         if reason is not None and not token_ids:
             yield self._make_event(None, reason)
 
@@ -99,11 +103,15 @@ class TokenIdCodec:
         return _get_logprob(logprobs, index, token_id, self._request.sampling)
 
     def _make_event(
-        self, token_id: int | None, reason: FinishReason | None, logprob: TokenLogprob | None = None
+        self,
+        token_id: int | None,
+        reason: FinishReason | None,
+        logprob: TokenLogprob | None = None,
+        inter_token_s: float | None = None,
     ) -> TokenEvent:
         prompt_logprobs = self._prompt_logprobs if self._is_first else None
         self._is_first = False
-        return TokenEvent(self._request.id, token_id, reason, logprob, prompt_logprobs)
+        return TokenEvent(self._request.id, token_id, reason, logprob, prompt_logprobs, inter_token_s=inter_token_s)
 
 
 class TextCodec:
@@ -120,12 +128,13 @@ class TextCodec:
         self._request = request
         self._tokenizer = tokenizer
 
-    def make_body(self, model: str) -> dict[str, Any]:
+    def make_body(self, model: str, stream_interval: int = 1) -> dict[str, Any]:
+        """Without `stream_interval`: OpenAI's API rejects fields that it does not know."""
         sampling = self._request.sampling
         changed = {name: getattr(sampling, name) for name in _NEUTRAL if getattr(sampling, name) != _NEUTRAL[name]}
         return _make_common_body(self._request, model) | changed
 
-    def parse(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
+    def parse(self, choice: dict[str, Any], inter_token_s: float | None = None) -> Iterator[TokenEvent]:
         reason = _parse_finish_reason(choice)
         token_ids = tokenize_piece(self._tokenizer, choice["text"])
         for index, token_id in enumerate(token_ids):

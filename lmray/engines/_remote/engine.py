@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import re
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, aclosing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
-
-from prometheus_client.parser import text_string_to_metric_families
 
 from lmray.engines._images import ImageTokens
 from lmray.engines._remote.adapters import check_applied, check_named
@@ -18,6 +19,7 @@ from lmray.engines._remote.completions import CompletionCodec
 from lmray.engines._remote.images import ImageCodec
 from lmray.engines._remote.server import ServerClient, translate_status
 from lmray.engines._remote.streaming import Emit, StreamingEngine
+from lmray.engines._remote.timing import PrefillClock, TokenPace
 from lmray.engines.base import Capabilities, Request, check_lora_rank
 from lmray.errors import ArtifactError
 from lmray.models.loading.adapter_folder import AdapterFolder, read_adapter_folder
@@ -25,8 +27,10 @@ from lmray.storage.files import folder_digests, sha256_json
 
 NUM_DIGEST_DIGITS = 12
 """Digest digits in an adapter's name. The digest keeps a server from reusing its cache of an older folder content."""
-METRICS_AGE_S = 2.0
+METRICS_AGE_S = 1.0
 """Maximum age of the server's metrics before they are fetched again."""
+METRICS_WANTED_S = 15.0
+"""Time after a call of `stats` for which they are kept fresh. Rollouts and evaluation do not read them."""
 METRICS = {
     "vllm:num_requests_running": "running",
     "vllm:num_requests_waiting": "waiting",
@@ -37,6 +41,8 @@ METRICS = {
     "vllm:generation_tokens_total": "generated_tokens",
 }
 """vLLM's metric names and their keys in `stats`."""
+_SAMPLE = re.compile(rf"\n({'|'.join(METRICS)})(?:\{{.*\}})? +(\S+)")
+"""The page has hundreds of histogram buckets, over which a full parser would block the event loop."""
 
 
 @dataclass(frozen=True)
@@ -77,7 +83,10 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
         """When the server last sent a token, or got a request while it was idle."""
         self._metrics: dict[str, float] = {}
         self._metrics_task: asyncio.Task[None] | None = None
-        self._metrics_fetched_s = -METRICS_AGE_S
+        self._metrics_fetched_s = -math.inf
+        self._stats_read_s = -math.inf
+        self._pace = TokenPace()
+        self._prefills = PrefillClock()
 
     @property
     def _url(self) -> str:
@@ -95,29 +104,49 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
 
     async def _generate(self, request: Request, adapter: _ServerAdapter | None, emit: Emit) -> None:
         codec = self._make_codec(request)
+        interval_s = request.stream_interval_s
         async with self._admit(request):
             if not self._running:
                 self._progress_s = time.monotonic()
             self._running += 1
+            self._refresh_metrics()
             try:
-                await self._stream_completion(codec, adapter, emit)
+                await self._stream_completion(codec, adapter, interval_s, emit)
             except ArtifactError:  # before the first token
                 if adapter is None or adapter.folder is None:
                     raise
                 await self._load(adapter)  # the server restarted or unloaded it
-                await self._stream_completion(codec, adapter, emit)
+                await self._stream_completion(codec, adapter, interval_s, emit)
             finally:
                 self._running -= 1
 
-    async def _stream_completion(self, codec: CompletionCodec, adapter: _ServerAdapter | None, emit: Emit) -> None:
+    async def _stream_completion(
+        self, codec: CompletionCodec, adapter: _ServerAdapter | None, interval_s: float, emit: Emit
+    ) -> None:
         model = self._remote.base if adapter is None else adapter.name
-        is_slow = isinstance(codec, ImageCodec)
-        body = await asyncio.to_thread(codec.make_body, model) if is_slow else codec.make_body(model)
+        stream_interval = self._pace.count_tokens(interval_s, self._server.address.read_timeout_s)
+        if isinstance(codec, ImageCodec):
+            body = await asyncio.to_thread(codec.make_body, model, stream_interval)
+        else:
+            body = codec.make_body(model, stream_interval)
+
+        sent_s = time.monotonic()
+        previous_s = None
         async with aclosing(self._server.stream_choices(body, codec.path)) as choices:
             async for choice in choices:
-                self._progress_s = time.monotonic()
-                for event in codec.parse(choice):
-                    emit(event)
+                now_s = time.monotonic()
+                self._progress_s = now_s
+                inter_token_s = None
+                if previous_s is not None and (token_ids := choice.get("token_ids")):
+                    self._pace.record(now_s - previous_s, len(token_ids))
+                    inter_token_s = (now_s - previous_s) / len(token_ids)
+
+                for event in codec.parse(choice, inter_token_s):
+                    if previous_s is None and body["stream"]:  # a whole response does not show its first token's time
+                        emit(replace(event, prefill_s=self._prefills.record_first_token(sent_s, now_s)))
+                    else:
+                        emit(event)
+                    previous_s = now_s
 
     async def _load_adapter(self, handle: str, folder: Path) -> _ServerAdapter:
         adapter = await asyncio.to_thread(read_adapter_folder, folder, self._remote.model)
@@ -138,12 +167,15 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
                 raise translate_status(response.status_code, response.content, self._url)
 
     def stats(self) -> dict[str, Any]:
+        self._stats_read_s = time.monotonic()
         self._refresh_metrics()
-        return {
-            **super().stats(),
-            "forward": f"{self._remote.name}: {self._remote.base} at {self._url}",
-            **({"server": self._metrics} if self._metrics else {}),
-        }
+        stats = super().stats()
+        stats["forward"] = f"{self._remote.name}: {self._remote.base} at {self._url}"
+        if self._metrics:
+            stats["server"] = self._metrics
+        if "kv_cache_fraction" in self._metrics:
+            stats["kv_cache_usage"] = self._metrics["kv_cache_fraction"]
+        return stats
 
     async def close(self) -> None:
         await super().close()
@@ -177,20 +209,40 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
 
     def _refresh_metrics(self) -> None:
         """Fetch the server's metrics in the background, for the next call of `stats`."""
-        now_s = asyncio.get_running_loop().time()
-        idle = self._metrics_task is None or self._metrics_task.done()
-        if self._error is None and idle and now_s - self._metrics_fetched_s >= METRICS_AGE_S:
-            self._metrics_fetched_s = now_s
-            self._metrics_task = asyncio.create_task(self._fetch_metrics())
+        is_polling = self._metrics_task is not None and not self._metrics_task.done()
+        is_old = time.monotonic() - self._metrics_fetched_s >= METRICS_AGE_S
+        if not is_polling and (is_old or self._running) and self._are_metrics_wanted():
+            self._metrics_task = asyncio.create_task(self._poll_metrics())
+
+    def _are_metrics_wanted(self) -> bool:
+        return self._error is None and time.monotonic() - self._stats_read_s < METRICS_WANTED_S
+
+    async def _poll_metrics(self) -> None:
+        """Fetch them while requests run, and once after the last."""
+        while self._are_metrics_wanted():
+            await asyncio.sleep(max(0.0, self._metrics_fetched_s + METRICS_AGE_S - time.monotonic()))
+            was_running = self._running > 0
+            await self._fetch_metrics()
+            if not was_running and not self._running:
+                return
 
     async def _fetch_metrics(self) -> None:
-        metrics: dict[str, float] = {}
-        with suppress(ValueError):  # not in the Prometheus format
-            for family in text_string_to_metric_families(await self._server.get_text("/metrics") or ""):
-                for sample in family.samples:
-                    if (name := METRICS.get(sample.name)) is not None:
-                        metrics[name] = metrics.get(name, 0.0) + sample.value
-        self._metrics = metrics
+        self._metrics_fetched_s = time.monotonic()
+        self._metrics = parse_metrics(await self._server.get_text("/metrics") or "")
+
+
+def parse_metrics(page: str) -> dict[str, float]:
+    """The values of `METRICS` by key: sums over a server's data parallel engines, and the mean of their KV caches."""
+    samples: dict[str, list[float]] = defaultdict(list)
+    for name, text in _SAMPLE.findall(f"\n{page}"):
+        with suppress(ValueError):
+            if math.isfinite(value := float(text)):
+                samples[METRICS[name]].append(value)
+
+    metrics = {key: sum(values) for key, values in samples.items()}
+    if "kv_cache_fraction" in metrics:
+        metrics["kv_cache_fraction"] /= len(samples["kv_cache_fraction"])
+    return metrics
 
 
 def check_rank(adapter: AdapterFolder, max_rank: int | None) -> None:

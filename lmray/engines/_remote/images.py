@@ -38,18 +38,19 @@ class ImageCodec(TokenIdCodec):
         self._image_tokens = image_tokens
         self._is_verified = False
 
-    def make_body(self, model: str) -> dict[str, Any]:
+    def make_body(self, model: str, stream_interval: int = 1) -> dict[str, Any]:
         """May decode the images, which takes time. Raises DataError if they are damaged or do not match the prompt."""
         with encoding_images(self._request):
             token_ids = collapse_images(self._request, self._image_tokens)
             parts = [{"type": "image_url", "url": make_data_url(image)} for image in self._request.images]
-        sampling = super().make_body(model)
+        sampling = super().make_body(model, stream_interval)
+        sampling["detokenize"] = False  # only this route can be spared the text
         outer = {name: sampling.pop(name) for name in _OUTER_FIELDS if name in sampling}
         for name in ("prompt", "return_tokens_as_token_ids"):
             sampling.pop(name, None)
         return outer | {"token_ids": token_ids, "content_parts": parts, "sampling_params": sampling}
 
-    def parse(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
+    def parse(self, choice: dict[str, Any], inter_token_s: float | None = None) -> Iterator[TokenEvent]:
         if not self._is_verified:
             ours = self._request.prompt_ids
             theirs = tuple(choice.get("prompt_token_ids") or ())
@@ -58,7 +59,7 @@ class ImageCodec(TokenIdCodec):
                 hint = "give it the processor files of the job's model, and no `--mm-processor-kwargs`"
                 raise RemoteError(SERVER, found, hint=hint)
             self._is_verified = True
-        return super().parse(choice)
+        return super().parse(choice, inter_token_s)
 
     def _parse_logprob(self, logprobs: dict[str, Any], index: int, token_id: int) -> TokenLogprob:
         entry = logprobs["content"][index]

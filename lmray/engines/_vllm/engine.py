@@ -115,21 +115,23 @@ class VllmPoolingEngine(VllmEngine):
             async with self._admit(request):
                 self._progress_s = self._progress_s if self._running else time.monotonic()
                 self._running += 1
+                sent_s = time.monotonic()
                 try:
                     response = await self._server.post(path, {"model": self._remote.base, **body})
                 finally:
                     self._running -= 1
-            if not response.is_success:
+            if response.status_code != 200:
                 raise translate_status(response.status_code, response.content, self._url)
         except LmrayError as error:
             raise await self._add_context(error) from None
         self._progress_s = time.monotonic()
+        prefill_s = self._prefills.record_first_token(sent_s, self._progress_s)
         items = sorted(response.json()["results" if pairs else "data"], key=lambda item: item["index"])
         parts = (
             np.float32(item["relevance_score"]).tobytes() if pairs else base64.b64decode(item["embedding"])
             for item in items
         )
-        yield TokenEvent(request.id, None, "length", outputs=b"".join(parts))
+        yield TokenEvent(request.id, None, "length", prefill_s=prefill_s, outputs=b"".join(parts))
 
     def stats(self) -> dict[str, Any]:
         return super().stats() | {"waiting": 0}

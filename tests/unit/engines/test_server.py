@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 from contextlib import aclosing
+from dataclasses import replace
 
 import pytest
 from fastapi.responses import Response
 
+from lmray.engines._remote import engine as remote_engine
 from lmray.engines.openai import Openai
 from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, LmrayError, RemoteError
 from lmray.testing.listening import listening
+from lmray.testing.tiny import tiny_tokenizer
 from tests.unit.engines.conftest import STOP
 from tests.unit.engines.remote import Running, Scripted, chunk, events, request, run
 from tests.unit.engines.vllm_server import NAME, VllmServer
@@ -220,3 +224,53 @@ def test_server_without_metrics_adds_no_stats(empty, page):
 
     with listening(app) as url:
         assert "server" not in run(url, empty, ask)
+
+
+def test_kv_cache_usage_follows_a_running_request_and_its_end_without_further_calls(empty, monkeypatch):
+    monkeypatch.setattr(remote_engine, "METRICS_AGE_S", 0.001)
+    app = Scripted(chunk(token_ids=[70]), hangs=True).app()
+    usage = [0.0]
+    app.add_api_route("/metrics", lambda: Response(f"vllm:kv_cache_usage_perc {usage[0]}"), methods=["GET"])
+
+    async def ask(engine):
+        engine.stats()
+        async with aclosing(engine.submit(request())) as answer, asyncio.timeout(60):
+            await anext(answer)
+            for usage[0] in (0.5, 0.75):
+                while engine._metrics.get("kv_cache_fraction") != usage[0]:
+                    await asyncio.sleep(0)
+            during = engine.stats()["kv_cache_usage"]
+            usage[0] = 0.0
+        await engine._metrics_task
+        return during, engine.stats()["kv_cache_usage"]
+
+    with listening(app) as url:
+        assert run(url, empty, ask) == (0.75, 0.0)
+
+
+def test_metrics_of_data_parallel_engines_are_added_but_their_kv_cache_usage_is_averaged():
+    page = """\
+vllm:num_requests_waiting{engine="0",model_name="a} 9"} 2.0
+vllm:num_requests_waiting{engine="1"} 3.0 1700000000
+vllm:num_requests_waiting_by_reason{engine="0"} 50.0
+# HELP vllm:kv_cache_usage_perc 1 means 100 percent usage.
+vllm:kv_cache_usage_perc{engine="0"} 1.0
+vllm:kv_cache_usage_perc{engine="1"} 5e-01
+vllm:num_requests_running NaN
+"""
+    assert remote_engine.parse_metrics(page) == {"waiting": 5.0, "kv_cache_fraction": 0.75}
+
+
+@pytest.mark.parametrize(("tokens", "is_sent"), [("ids", True), ("text", False)])
+def test_only_vllm_is_asked_to_hold_tokens_back_once_its_pace_is_known(empty, tokens, is_sent):
+    parts = chunk(token_ids=[70], text="a"), chunk(token_ids=[71, 72], text="bc", finish_reason="length")
+    server = Scripted(*parts)
+
+    async def ask(engine):
+        return [await events(engine, replace(request(), stream_interval_s=one)) for one in (math.inf, math.inf, 0)]
+
+    with listening(server.app()) as url:
+        (first, *others), *_ = run(url, empty, ask, tiny_tokenizer(), tokens=tokens)
+    assert ["stream_interval" in body for body in server.bodies] == [False, is_sent, False]
+    assert first.prefill_s > 0 and first.inter_token_s is None
+    assert others[0].inter_token_s == others[1].inter_token_s and (others[0].inter_token_s is not None) == is_sent

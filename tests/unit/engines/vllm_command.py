@@ -1,8 +1,8 @@
 """A fake vLLM command that listens on the given Unix socket. Standard library only.
 
 It proxies to `$FAKE_VLLM_UPSTREAM` and records its arguments and environment in `$FAKE_VLLM_NOTES`. It logs
-`$FAKE_VLLM_SAYS`; with `$FAKE_VLLM_FAILS`, it logs that and exits. On SIGUSR1 it stops listening but does not exit,
-like a vLLM whose engine has crashed.
+`$FAKE_VLLM_SAYS`; with `$FAKE_VLLM_FAILS`, it logs that and exits. On SIGUSR1 it closes its socket and its connections
+but does not exit, like a vLLM whose engine has crashed.
 """
 
 import asyncio
@@ -37,7 +37,11 @@ def install(folder, distribution="vllm", version="0.32.0", module="vllm"):
     return Path(folder, "python")
 
 
+CONNECTIONS = []
+
+
 async def forward(reader, writer):
+    CONNECTIONS.append(writer)
     host, port = os.environ["FAKE_VLLM_UPSTREAM"].removeprefix("http://").split(":")
     there, onwards = await asyncio.open_connection(host, int(port))
 
@@ -54,7 +58,13 @@ async def forward(reader, writer):
 
 async def main():
     server = await asyncio.start_unix_server(forward, sys.argv[sys.argv.index("--uds") + 1])
-    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, server.close)
+
+    def shut_down():
+        server.close()
+        for writer in CONNECTIONS:
+            writer.close()
+
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, shut_down)
     await asyncio.Event().wait()
 
 

@@ -27,10 +27,10 @@ from lmray.models.vision.processor import get_image_processor
 FIELDS = {
     "model", "prompt", "max_tokens", "temperature", "top_p", "top_k", "min_p", "seed", "repetition_penalty",
     "frequency_penalty", "presence_penalty", "logit_bias", "logprobs", "prompt_logprobs", "stream", "stop_token_ids",
-    "return_token_ids", "return_tokens_as_token_ids", "cache_salt", "structured_outputs",
+    "return_token_ids", "return_tokens_as_token_ids", "cache_salt", "structured_outputs", "stream_interval",
 }  # fmt: skip
 GENERATE_FIELDS = {"model", "token_ids", "content_parts", "sampling_params", "stream", "return_token_ids", "cache_salt"}
-SAMPLING_FIELDS = FIELDS - GENERATE_FIELDS - {"prompt", "return_tokens_as_token_ids"}
+SAMPLING_FIELDS = FIELDS - GENERATE_FIELDS - {"prompt", "return_tokens_as_token_ids"} | {"detokenize"}
 NAME = "lmray-base"
 
 
@@ -78,6 +78,8 @@ class VllmServer:
             "# HELP vllm:num_requests_running Number of requests in model execution batches.\n"
             "# TYPE vllm:num_requests_running gauge\n"
             f'vllm:num_requests_running{{engine="0",model_name="{NAME}"}} {stats["running"]}.0\n'
+            "# TYPE vllm:kv_cache_usage_perc gauge\n"
+            f'vllm:kv_cache_usage_perc{{engine="0",model_name="{NAME}"}} {stats.get("kv_cache_usage", 0.0)}\n'
             "# HELP vllm:generation_tokens_total Number of generation tokens processed.\n"
             "# TYPE vllm:generation_tokens_total counter\n"
             f'vllm:generation_tokens_total{{engine="0",model_name="{NAME}"}} {stats["generated_tokens"]}.0\n'
@@ -117,6 +119,8 @@ class VllmServer:
             return _error(404, f"The model `{body['model']}` does not exist.")
         if len(body["prompt"]) + body["max_tokens"] > self.engine.capabilities.max_length:
             return _error(400, "'max_tokens' is too large: this model's maximum context length is shorter.")
+        if not isinstance(interval := body.get("stream_interval", 1), int) or interval < 1:
+            return _error(400, f"stream_interval must be at least 1, got {interval}.")
         if body["temperature"] > 2:
             return _error(400, f"temperature must be in [0, 2], got {body['temperature']}.")
         if set(body.get("cache_salt", "")) & set("@/\\"):
@@ -151,7 +155,9 @@ class VllmServer:
         if not body["stream"]:
             prompt["prompt_logprobs"] = [one and _entries(one) for one in events[0].prompt_logprobs or ()]
             return JSONResponse(prompt | {"choices": [self._generate_choice(events)]})
-        chunks = [{"choices": [self._generate_choice([event])]} for event in events]
+        size = body["sampling_params"].get("stream_interval", 1)
+        groups = [events[:1], *(events[start : start + size] for start in range(1, len(events), size))]
+        chunks = [{"choices": [self._generate_choice(group)]} for group in groups]
         lines = [*map(json.dumps, [prompt | chunks[0], *chunks[1:]]), "[DONE]"]
         return Response("".join(f"data: {line}\n\n" for line in lines), media_type="text/event-stream")
 
@@ -176,8 +182,15 @@ class VllmServer:
         return EngineRequest(str(self.num), tuple(body["prompt"]), sampling, adapter, body.get("cache_salt", ""))
 
     async def _stream(self, request: EngineRequest, body: dict[str, Any]) -> AsyncIterator[str]:
+        """The first token goes alone, with the prompt's ids; then `stream_interval` tokens go together."""
+        held = []
+        prompt = {"prompt_token_ids": body["prompt"]}
         async for event in self.engine.submit(request):
-            yield f"data: {json.dumps({'choices': [self._choice([event], body)]}, ensure_ascii=False)}\n\n"
+            held.append(event)
+            if prompt or event.finish_reason or len(held) >= body.get("stream_interval", 1):
+                yield f"data: {json.dumps({'choices': [self._choice(held, body) | prompt]}, ensure_ascii=False)}\n\n"
+                held = []
+                prompt = {}
         yield "data: [DONE]\n\n"
 
     def _choice(self, events: list[TokenEvent], body: dict[str, Any]) -> dict[str, Any]:
