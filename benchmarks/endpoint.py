@@ -1,14 +1,16 @@
 """An endpoint on Ray Serve: start-up, scale-up latency, CPU overhead outside the engine, and the cost of many adapters.
 
     lmray bench endpoint [--parts start,stream,lag,zero,cost,names,memory,store] [--model MODEL]
-        [--intervals 0,0.1] [--rounds 3] [--baseline FOLDER] [--storage URL]
+        [--intervals 0,0.1] [--rounds 3] [--seconds 3] [--baseline FOLDER] [--storage URL]
 
 start: from `lmray run` until `/ready` responds, for `--model` with one adapter on a local Ray, with the processes then
 running, their CPU time and the sum of their resident memory; medians. `--baseline`: another checkout, run in turns.
-stream: with an engine that only paces tokens and `--model`'s tokenizer, the chunks that gateway and proxy stream per
-second of their CPU time, how late the chunks are, and the CPU time of a request; for this checkout, `--baseline` and a
-bare Ray Serve deployment. memory: of an in-process gateway over 100,000 requests. store: one sync of a key's rate
-limits, in a folder or in `--storage`.
+stream: the CPU time of each process per token and per request, with `engine: vllm` on a stand-in that paces tokens like
+a GPU, 40 a second for each sequence, and with `--model`'s tokenizer. The loads are 4, 16 and 64 streams, short chats,
+long prompts with tools, and one-text embeddings, each for `--seconds`; for this checkout, `--baseline`, and a bare
+Ray Serve deployment that only forwards. It fails on an incomplete response, and counts 429s.
+memory: of an in-process gateway over 100,000 requests. store: one sync of a key's rate limits, in a folder or in
+`--storage`.
 lag: from the start of a load of 8 clients until a second replica of the tiny model responds, minus that replica's own
 start-up; preset `fast`. zero: TTFT after scaling to zero, including the replica's start-up. cost: CPU time of all
 processes but the client while 8 clients stream 128 tokens each from `--model` on one core; everything outside the
@@ -67,6 +69,8 @@ SHIPPED_PARTS = ("start", "stream", "names", "memory", "store")
 REPLICA_PARTS = ("lag", "zero", "cost") if Path(__file__).with_name("endpoint_replicas.py").is_file() else ()
 
 NUM_ADAPTERS = 1000
+MAX_SECONDS = 120
+"""A longer stream would not fit into the context."""
 
 
 def _prepare_checkouts(baseline: Path | None) -> dict[str, Path]:
@@ -229,6 +233,7 @@ def main() -> None:
     parser.add_argument("--model", default=DEFAULT_MODEL)
     parser.add_argument("--intervals", default="0,0.1", help="of `http.stream_interval_s`, for the part `cost`")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=3.0, help="of each load in a round, for the part `stream`")
     parser.add_argument("--baseline", type=Path, help="a checkout to compare with, for the parts `start` and `stream`")
     parser.add_argument("--storage", help="a folder or bucket, for the part `store`")
     asked = parser.parse_args()
@@ -236,8 +241,11 @@ def main() -> None:
     if unknown := [part for part in parts if part not in available]:
         hint = "" if REPLICA_PARTS else "; lag, zero and cost need a clone of the repository"
         parser.error(f"--parts: found `{unknown[0]}`; allowed: {', '.join(available)}{hint}")
+    if asked.rounds < 1 or not 0 < asked.seconds <= MAX_SECONDS:
+        parser.error(f"allowed: --rounds from 1 on, and --seconds above 0 and up to {MAX_SECONDS}")
     print(f"`{shlex.join(['lmray', 'bench', 'endpoint', *sys.argv[1:]])}`\n{describe(1)}\n")
-    for part, compare in {"start": start, "stream": compare_streaming}.items():
+    comparisons = {"start": start, "stream": partial(compare_streaming, seconds=asked.seconds)}
+    for part, compare in comparisons.items():
         if part in parts:
             checkouts = _prepare_checkouts(asked.baseline)
             with tempfile.TemporaryDirectory(prefix="endpoint-") as folder:

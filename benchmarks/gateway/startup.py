@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,6 +19,7 @@ from lmray.job import load
 
 TIMEOUT_S = 600.0
 POLL_S = 0.1
+LMRAY_RUN = ("-m", "lmray", "run")
 
 
 @dataclass(frozen=True)
@@ -43,12 +44,13 @@ class Startup:
 
 
 @contextmanager
-def run_endpoint(job_file: Path, checkout: Path) -> Iterator[Startup]:
-    """Serves `job_file` on a local Ray within the block, with the package in the folder `checkout`."""
+def run_endpoint(job_file: Path, checkout: Path, *, program: Sequence[str] = LMRAY_RUN) -> Iterator[Startup]:
+    """Serves `job_file` on a local Ray within the block, with the package in the folder `checkout`. `program`: the
+    interpreter's arguments before the job file."""
     url = f"http://127.0.0.1:{load(job_file).http.port}"  # type: ignore[union-attr]
     log = job_file.with_suffix(".log")
     variables = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
-    command = [sys.executable, "-m", "lmray", "run", str(job_file)]
+    command = [sys.executable, *program, str(job_file)]
     began = time.monotonic()
     with log.open("wb") as output, httpx.Client(base_url=url) as client:
         variables["PYTHONPATH"] = str(checkout)

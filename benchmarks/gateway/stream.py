@@ -1,4 +1,5 @@
-"""The part `stream` of `lmray bench endpoint`: a gateway's CPU time per chunk and request, and its added latency."""
+"""The part `stream` of `lmray bench endpoint`: the CPU time of an endpoint's processes, before a paced stand-in for
+vLLM. The endpoints run one after another, since they would share cores and ports."""
 
 from __future__ import annotations
 
@@ -6,155 +7,231 @@ import asyncio
 import hashlib
 import os
 import statistics
-import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager, suppress
-from functools import partial
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import aiohttp
-import httpx
-import psutil
+import uvloop
 import yaml
-from gateway import paced
+from gateway.cpu import ENDPOINT_ROLES, ROLES, check_processes, read_cpu_s
+from gateway.loads import CHAT_MODEL, EMBEDDER, LOADS, TEXT, Client, Load, Tally
 from gateway.startup import run_endpoint
-from tokenizers import Tokenizer
 
+import lmray
+from lmray.cli.new import DEFAULT_EMBEDDER
+from lmray.engines._remote.process import ServerProcess
 from lmray.models.loading.source import find_model
-from lmray.testing.listening import free_port, listening
-from lmray.testing.waiting import wait_until
+from lmray.models.loading.tokenizer import load_tokenizer
+from lmray.testing.listening import free_port
+from lmray.testing.paced_vllm import Pace, install
 
 Figures = dict[str, float]
-LOADS = {"16 streams at 50 tokens/s": (16, 50), "32 streams at 8 tokens/s": (32, 8), "1 stream at 8 tokens/s": (1, 8)}
-"""At 50 tokens per second, the default `http.stream_interval_s` coalesces five; at 8, none."""
-LEAD_S = 1.0
-STREAM_S = 4.0
-MARGIN_S = 0.25
-NUM_REQUESTS = 160
-NUM_CLIENTS = 8
+Rounds = list[dict[str, Figures]]
+"""For each round, the figures of each load by its name."""
+
+BASELINE = "baseline"
+BARE = "bare Ray Serve"
+IDLE = "idle"
+IDLE_S = 2.0
+WARM_UP_S = 0.3
+START_TIMEOUT_S = 60.0
+MAX_LENGTH = 8192
+MAX_BATCH_SIZE = 256
 KEY = "bench"
 LIMITS = {"requests_per_minute": 10**6, "max_concurrent_requests": 1000, "tokens_per_day": 10**10}
-MESSAGES = [{"role": "user", "content": paced.TEXT * 16}]
-PROCESSES = {"gateway": f"ServeReplica:{paced.NAME}:gateway", "proxy": "ProxyActor"}
+RATIOS = (*ENDPOINT_ROLES, "sum", "sum less idle", "per gateway core")
+TOOLS_TEMPLATE = (
+    "{% if tools %}<|im_start|>system\n{% for tool in tools %}{{ tool | tojson }}\n{% endfor %}<|im_end|>\n{% endif %}"
+    "{% for message in messages %}<|im_start|>{{ message.role }}\n{{ message.content or '' }}"
+    "{% for call in message.tool_calls or [] %}<tool_call>\n{{ call.function | tojson }}\n</tool_call>{% endfor %}"
+    "<|im_end|>\n{% endfor %}{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
+)
+"""For a model whose own chat template has no place for tools."""
+LEGEND = """\
+Medians over the rounds. CPU time includes what the processes use when idle, but for `sum less idle`. `sum` leaves out
+the stand-in and the client. `per gateway core`: tokens or requests per second of the gateways' CPU time. Without
+streaming, TTFT is the time to the response."""
 
 
-def compare_streaming(root: Path, *, model: str, checkouts: Mapping[str, Path], rounds: int, bare: bool = True) -> None:
-    """Prints each figure's median and range, for an endpoint from each checkout and for the bare deployment."""
-    tokenizer = Tokenizer.from_file(str(find_model(model, weights=False).folder / "tokenizer.json"))
-    with listening(paced.make_engine_app(tokenizer.encode(paced.TEXT, add_special_tokens=False).ids)) as engine_url:
-        arms = {name: partial(_run_lmray, root, model, engine_url, folder) for name, folder in checkouts.items()}
-        for name, run in (arms | ({"bare Ray Serve": partial(_run_bare, root)} if bare else {})).items():
-            with run() as url:
-                results = asyncio.run(_measure(url, rounds))
-            for load in results[0]:
-                figures = {key: sorted(result[load][key] for result in results) for key in results[0][load]}
-                cells = [f"{key} {statistics.median(v):.4g} ({v[0]:.4g} to {v[-1]:.4g})" for key, v in figures.items()]
-                print(f"stream, {name}, {load}: " + ", ".join(cells), flush=True)
+def compare_streaming(root: Path, *, model: str, checkouts: Mapping[str, Path], rounds: int, seconds: float) -> None:
+    """Prints a table for each load, with a row for an endpoint from each checkout and for the bare deployment."""
+    folder = _prepare_model(root / "model", model)
+    pace = _make_pace(folder)
+    python = install(root / "vllm", pace)
+
+    results: dict[str, Rounds] = {}
+    for number, (name, checkout) in enumerate(checkouts.items()):
+        job_file = _write_job(root / f"endpoint-{number}", folder, python)
+        with run_endpoint(job_file, checkout) as startup:
+            print(f"{name}: behind {check_processes(ROLES)}, ready after {startup.seconds:.0f} s", flush=True)
+            results[name] = uvloop.run(_measure(startup.url, pace, rounds=rounds, seconds=seconds))
+
+    with _run_bare(_write_job(root / "bare", folder, python), python) as url:
+        print(f"{BARE}: behind {check_processes(('proxy', 'gateway'))}", flush=True)
+        results[BARE] = uvloop.run(_measure(url, pace, rounds=rounds, seconds=seconds))
+
+    print(f"\n{LEGEND}\n\n{format_table(IDLE, 'second', results)}")
+    for load in LOADS:
+        print(f"\n{format_table(load.name, load.unit, results)}", flush=True)
+
+
+def _prepare_model(folder: Path, source: str) -> Path:
+    """The folder of the model, or one that links to its files and has a chat template with tools."""
+    original = find_model(source).folder
+    if "tools" in str(load_tokenizer(original).chat_template):
+        return original
+
+    folder.mkdir()
+    for path in original.iterdir():
+        if path.is_file() and path.stem != "chat_template":
+            (folder / path.name).symlink_to(path.resolve())
+    (folder / "chat_template.jinja").write_text(TOOLS_TEMPLATE, encoding="utf-8")
+    return folder
+
+
+def _make_pace(model: Path) -> Pace:
+    tokenizer = load_tokenizer(model)
+    token_ids = tokenizer.encode(TEXT, add_special_tokens=False)
+    return Pace(tokens=tuple((token_id, str(tokenizer.decode([token_id]))) for token_id in token_ids))
+
+
+def _write_job(folder: Path, model: Path, python: Path) -> Path:
+    """One endpoint for all loads, with one gateway, one replica of each model, and a key with rate limits."""
+    folder.mkdir()
+    keys = [{"name": KEY, "sha256": hashlib.sha256(KEY.encode()).hexdigest(), **LIMITS}]
+    (folder / "keys.yaml").write_text(yaml.safe_dump({"keys": keys}), encoding="utf-8")
+
+    engine = {"name": "vllm", "python": str(python), "max_batch_size": MAX_BATCH_SIZE, "max_adapters": 0}
+    job = {
+        "kind": "serve",
+        "name": "paced",
+        "storage": str(folder / "store"),
+        "models": [
+            {"name": CHAT_MODEL, "model": {"source": str(model)}, "engine": engine | {"max_length": MAX_LENGTH}},
+            {"name": EMBEDDER, "model": {"source": DEFAULT_EMBEDDER}, "engine": engine},
+        ],
+        "resources": {"cpus_per_worker": 1},
+        "http": {
+            "port": free_port(),
+            "api_keys_file": str(folder / "keys.yaml"),
+            "gateways": {"min_replicas": 1, "max_replicas": 1},
+        },
+    }
+    (folder / "serve.yaml").write_text(yaml.safe_dump(job), encoding="utf-8")
+    return folder / "serve.yaml"
 
 
 @contextmanager
-def _run_lmray(root: Path, model: str, engine_url: str, checkout: Path) -> Iterator[str]:
-    keys = [{"name": KEY, "sha256": hashlib.sha256(KEY.encode()).hexdigest(), **LIMITS}]
-    (root / "keys.yaml").write_text(yaml.safe_dump({"keys": keys}), encoding="utf-8")
-    job = {"kind": "serve", "name": paced.NAME, "model": {"source": model}, "storage": str(root / "store")}
-    job["engine"] = {"name": "openai", "url": engine_url, "model": paced.NAME, "max_batch_size": 64}
-    job["http"] = {"port": free_port(), "api_keys_file": str(root / "keys.yaml")}
-    (root / "serve.yaml").write_text(yaml.safe_dump(job), encoding="utf-8")
-    with run_endpoint(root / "serve.yaml", checkout) as startup:
+def _run_bare(job_file: Path, python: Path) -> Iterator[str]:
+    socket = str(job_file.with_name("vllm.sock"))
+    command = [str(python), "-m", "vllm.entrypoints.cli.main", "serve", "--served-model-name", CHAT_MODEL]
+    stand_in = ServerProcess([*command, "--uds", socket], os.environ, name="the stand-in")
+    stand_in.wait_until_healthy("http://vllm/health", START_TIMEOUT_S, socket=socket)
+
+    program = [str(Path(__file__).with_name("bare.py")), socket]
+    with closing(stand_in), run_endpoint(job_file, Path(lmray.__file__).parents[1], program=program) as startup:
         yield startup.url
 
 
-@contextmanager
-def _run_bare(root: Path) -> Iterator[str]:
-    url = f"http://127.0.0.1:{(port := free_port())}"
-    log = root / "bare.log"
-
-    def is_ready() -> bool:
-        assert process.poll() is None, log.read_text()
-        with suppress(httpx.HTTPError):
-            return client.get(url).status_code == 200
-        return False
-
-    variables = os.environ | {"RAY_USAGE_STATS_ENABLED": "0", "RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S": "60"}
-    with log.open("wb") as output, httpx.Client() as client:
-        process = subprocess.Popen([sys.executable, paced.__file__, str(port)], env=variables, stderr=output)
-        try:
-            wait_until(is_ready, "the bare deployment")
-            yield url
-        finally:
-            process.terminate()
-            process.wait(120)
-
-
-async def _measure(url: str, rounds: int) -> list[dict[str, Figures]]:
+async def _measure(url: str, pace: Pace, *, rounds: int, seconds: float) -> Rounds:
     headers = {"authorization": f"Bearer {KEY}"}
-    connector = aiohttp.TCPConnector(limit=0)
-    async with aiohttp.ClientSession(url, headers=headers, connector=connector, raise_for_status=True) as session:
-        async with session.get("/v1/models") as response:
-            client = _Client(session, (await response.json())["data"][0]["id"])
-        await client.measure_requests()  # warm-up
+    async with aiohttp.ClientSession(url, headers=headers, connector=aiohttp.TCPConnector(limit=0)) as session:
+        client = Client(session, pace)
+        for load in LOADS:
+            await client.send(load, WARM_UP_S)
+
         results = []
-        for _ in range(rounds):
-            results.append({name: await client.measure_streams(*load) for name, load in LOADS.items()})
-            results[-1]["requests of one token"] = await client.measure_requests()
+        for number in range(rounds):
+            results.append(await _measure_round(client, seconds))
+            print(f"round {number + 1} of {rounds}", file=sys.stderr, flush=True)
         return results
 
 
-class _Client:
-    def __init__(self, session: aiohttp.ClientSession, model: str):
-        self._session = session
-        self._model = model
-        titles = {}
-        for process in psutil.Process().children(recursive=True):
-            with suppress(psutil.Error):
-                titles[" ".join(process.cmdline())] = process
-        self._processes = {
-            name: next(process for title, process in titles.items() if part in title)
-            for name, part in PROCESSES.items()
-        }
+async def _measure_round(client: Client, seconds: float) -> dict[str, Figures]:
+    stopwatch = Stopwatch()
+    await asyncio.sleep(IDLE_S)
+    wall_s, cpu_s = stopwatch.read()
+    found = {IDLE: divide_cpu(cpu_s, wall_s)}
+    idle_cores = found[IDLE]["sum"] / 1000
 
-    async def measure_streams(self, num_streams: int, rate: int) -> Figures:
-        """CPU time is taken while all streams run, and includes what the processes use when idle."""
-        start_s = time.monotonic() + LEAD_S
-        starts_ms = [round(1000 * (start_s + MARGIN_S * number / num_streams)) for number in range(num_streams)]
-        streams = asyncio.gather(*(self._ask(start_ms, rate, int(STREAM_S * rate)) for start_ms in starts_ms))
-        await asyncio.sleep(LEAD_S + MARGIN_S)
-        async with self._count_cpu() as cpu_s:
-            began_s = time.monotonic()
-            await asyncio.sleep(STREAM_S - 2 * MARGIN_S)
-            ended_s = time.monotonic()
-        chunks = [chunk for stream in await streams for chunk in stream]
-        num_chunks = sum(began_s <= at_s < ended_s for at_s, _ in chunks)
-        late_ms = sorted(ms for _, ms in chunks)
-        figures = {f"{name} chunks/core-s": num_chunks / seconds for name, seconds in cpu_s.items()}
-        return figures | {"p50 ms": statistics.median(late_ms), "p99 ms": late_ms[int(0.99 * len(late_ms))]}
+    for load in LOADS:
+        stopwatch = Stopwatch()
+        tally = await client.send(load, seconds)
+        wall_s, cpu_s = stopwatch.read()
+        found[load.name] = compute_figures(load, tally, cpu_s, wall_s=wall_s, idle_cores=idle_cores)
+    return found
 
-    async def measure_requests(self) -> Figures:
-        async def ask_in_turn() -> None:
-            for _ in range(NUM_REQUESTS // NUM_CLIENTS):
-                await self._ask(0, 1, 1)
 
-        async with self._count_cpu() as cpu_s:
-            await asyncio.gather(*(ask_in_turn() for _ in range(NUM_CLIENTS)))
-        return {f"{name} CPU ms": 1000 * seconds / NUM_REQUESTS for name, seconds in cpu_s.items()}
+class Stopwatch:
+    def __init__(self):
+        self._cpu_s = read_cpu_s()
+        self._began_s = time.monotonic()
 
-    async def _ask(self, start_ms: int, rate: int, num_tokens: int) -> list[tuple[float, float]]:
-        """When each token's chunk arrived, and how many ms after it was due."""
-        body = {"model": self._model, "messages": MESSAGES, "stream": True}
-        body |= {"max_tokens": num_tokens, "seed": start_ms, "top_k": rate}
-        async with self._session.post("/v1/chat/completions", json=body) as response:
-            times_s = [
-                time.monotonic() async for line in response.content if b'"content"' in line and b'"role"' not in line
-            ]
-        assert len(times_s) == num_tokens, f"{len(times_s)} chunks for {num_tokens} tokens"
-        return [(at_s, 1000 * (at_s - number / rate) - start_ms) for number, at_s in enumerate(times_s)]
+    def read(self) -> tuple[float, Figures]:
+        """The seconds since its start, and the CPU seconds of each role."""
+        wall_s = time.monotonic() - self._began_s
+        return wall_s, {role: total_s - self._cpu_s.get(role, 0.0) for role, total_s in read_cpu_s().items()}
 
-    @asynccontextmanager
-    async def _count_cpu(self) -> AsyncIterator[Figures]:
-        """Gives the CPU seconds of each process during the block, once that has ended."""
-        clocks = {name: (~process.pid << 3) | 2 for name, process in self._processes.items()}  # clock_getcpuclockid
-        cpu_s = {name: time.clock_gettime(clock) for name, clock in clocks.items()}
-        yield cpu_s
-        cpu_s |= {name: time.clock_gettime(clock) - cpu_s[name] for name, clock in clocks.items()}
+
+def divide_cpu(cpu_s: Figures, count: float) -> Figures:
+    """CPU ms for each of `count` tokens, requests or seconds: by role, and the endpoint's sum."""
+    figures = {role: 1000 * cpu_s.get(role, 0.0) / count for role in ENDPOINT_ROLES}
+    figures["sum"] = sum(figures.values())
+    for role in ("stand-in", "client"):
+        figures[role] = 1000 * cpu_s[role] / count
+    return figures
+
+
+def compute_figures(load: Load, tally: Tally, cpu_s: Figures, *, wall_s: float, idle_cores: float) -> Figures:
+    count = tally.num_tokens if load.unit == "token" else tally.num_requests
+    figures = divide_cpu(cpu_s, count)
+    figures["sum less idle"] = figures["sum"] - 1000 * idle_cores * wall_s / count
+    figures["per gateway core"] = count / cpu_s["gateway"]
+    figures["per second"] = count / wall_s
+
+    ttfts_s = sorted(tally.ttfts_s)
+    figures["TTFT p50 ms"] = 1000 * statistics.median(ttfts_s)
+    figures["TTFT p99 ms"] = 1000 * ttfts_s[int(0.99 * len(ttfts_s))]
+    figures["429s"] = tally.num_refused
+    figures["prompt tokens"] = tally.num_prompt_tokens / tally.num_requests
+    return figures
+
+
+def format_table(load: str, unit: str, results: Mapping[str, Rounds]) -> str:
+    """A Markdown table of the medians of `load` for each endpoint, and their ratios to the baseline's."""
+    medians = {}
+    rows = []
+    for name, rounds in results.items():
+        medians[name] = {key: statistics.median(one[load][key] for one in rounds) for key in rounds[0][load]}
+        cells = {key: _format_number(value) for key, value in medians[name].items()}
+        sums = [one[load]["sum"] for one in rounds]
+        cells["sum"] += f" ({_format_number(min(sums))} to {_format_number(max(sums))})"
+        rows.append([name, *cells.values()])
+
+    if BASELINE in medians:
+        for name in results:
+            if name != BASELINE:
+                rows.append([f"{name} / {BASELINE}", *_format_ratios(medians[name], medians[BASELINE])])
+
+    columns = list(next(iter(medians.values())))
+    header = [f"{load}: CPU ms per {unit}", *columns]
+    return "\n".join(_format_row(row) for row in (header, ["---"] * len(header), *rows))
+
+
+def _format_ratios(figures: Figures, baseline: Figures) -> Iterator[str]:
+    for key, value in figures.items():
+        if key in RATIOS and baseline[key] > 0:
+            yield f"{value / baseline[key]:.2f}"
+        else:
+            yield ""
+
+
+def _format_number(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
+def _format_row(cells: Sequence[str]) -> str:
+    return "| " + " | ".join(cells) + " |"
