@@ -136,6 +136,9 @@ class Autoscaling(Config):
     """0: scale to zero when idle; the next request waits for a replica to start."""
     max_replicas: Annotated[int, Field(ge=1)] = 1
     """Maximum number of replicas. If it equals `min_replicas`, the endpoint does not autoscale."""
+    target_ttft_s: Annotated[Seconds | None, OmitDefaultFromRunKey()] = None
+    """How long a request may wait for its first token, not counting the prefill of its own prompt. A longer wait adds
+    replicas, and a much longer one is refused with a 429. None: that of the preset."""
 
     @model_validator(mode="after")
     def _check_order(self):

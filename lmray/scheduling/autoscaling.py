@@ -1,8 +1,12 @@
 """Replica autoscaling policy and its three presets.
 
-The policy compares queued prompt tokens with prefill throughput, requests with batch slots, and time to first token
-(TTFT) with its target. Ray Serve clamps the result to the job's bounds and applies it once it has held for
-`upscale_delay_s` or `downscale_delay_s`.
+`compute_num_replicas` says what the present load needs: it compares requests with batch slots and the KV cache, queued
+prompt tokens with prefill throughput, and the wait for a first token with its target (TTFT). `decide_num_replicas` adds
+that a replica takes minutes to start. Ray Serve clamps the result to the job's bounds and applies it once it has held
+for `upscale_delay_s` or `downscale_delay_s`.
+
+Ray Serve does not call the policy while requests wait and no replica runs; it starts one. It forgets the policy's state
+in an update and when its controller restarts. It pickles this module by value, so all of the policy is here.
 
 The presets' short delays come from a measurement of Ray's own policy: it requests the first extra replica 35 s after an
 overload begins with its defaults, and after 7 s with no delay and a 2 s look-back. Loading the model comes on top.
@@ -11,14 +15,34 @@ overload begins with its defaults, and after 7 s with no delay and a 2 s look-ba
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Any, NamedTuple
 
 METRICS_INTERVAL_S = 1.0
 """Interval at which replicas and gateways report their load to Ray Serve (its default: 10 s)."""
 SHUTDOWN_MARGIN_S = 10.0
 """Shutdown time beyond the longest response: for the replica to learn of its shutdown and flush its output."""
+START_TIMEOUT_S = 600.0
+"""Time for a replica to be placed and load its model. An engine that starts a server adds its `start_timeout_s`."""
+ASSUMED_START_S = 120.0
+"""The duration of a start until one has been seen."""
+MIN_START_S = 5.0
+"""A replica that appears sooner did not start: a restarted controller has found it again."""
+SKIPPED_S = 2.0
+"""A longer pause between two calls of the policy means that Ray Serve skipped it. It calls ten times a second."""
+RATE_WINDOW_S = 20.0
+"""The window over which arrivals are compared with completions, and load is averaged for scaling down."""
+RAMP_PERIODS = (1 / 15, 2 / 15, 4 / 15)
+"""The time scales at which a ramp is looked for, as shares of a start: a steep one shows early, a gentle one late."""
+NUM_RAMP_PERIODS = 4
+"""The successive periods over which load must rise. A step, which will not go on, fills at most three."""
+RAMP_DEVIATIONS = 4.0
+"""Standard deviations of steady Poisson traffic by which load must rise."""
+MIN_RISE_SHARE = 0.1
+"""The share of the whole rise that each period must add."""
 
 
 @dataclass(frozen=True)
@@ -26,9 +50,9 @@ class AutoscalingPreset:
     """The settings of an autoscaling preset."""
 
     load_fraction: float
-    """Batch utilization at which another replica is requested."""
+    """Utilization of the batch or the KV cache at which another replica is requested."""
     first_token_s: float
-    """Target time to first token."""
+    """Target time to first token, without the prompt's own prefill."""
     upscale_delay_s: float
     downscale_delay_s: float
     look_back_period_s: float
@@ -56,11 +80,17 @@ class AggregateLoad:
     requests: float
     """Running and queued requests, including those not yet assigned to a replica."""
     waiting_tokens: float = 0.0
-    """Prompt tokens that await prefill."""
+    """Prompt tokens that wait behind another prompt."""
     tokens_per_s: float = 0.0
     """Prefill throughput of one busy replica; 0 if unknown."""
     first_token_s: float = 0.0
-    """Recent TTFT on the slowest replica."""
+    """Recent TTFT on the slowest replica, without the prompts' own prefill."""
+    decoding: float = 0.0
+    """Requests that have had their first token."""
+    kv_cache_usage: float = 0.0
+    """The sum of the replicas' KV cache utilizations; 0 if unknown."""
+    finished_per_s: float = 0.0
+    """Requests that end per second."""
 
 
 def compute_num_replicas(load: AggregateLoad, preset: AutoscalingPreset, *, max_batch_size: int) -> int:
@@ -68,8 +98,8 @@ def compute_num_replicas(load: AggregateLoad, preset: AutoscalingPreset, *, max_
     if load.requests <= 0:
         return 0
 
-    # Enough replicas to give every request a batch slot, and to prefill the waiting prompts within the target TTFT.
-    by_slots = load.requests / (preset.load_fraction * max_batch_size)
+    # Enough replicas to give every request a place in a batch, and to prefill the waiting prompts within the target.
+    by_slots = load.requests / (preset.load_fraction * _compute_batch_size(load, max_batch_size))
     by_tokens = 0.0
     if load.tokens_per_s > 0:
         by_tokens = load.waiting_tokens / (load.tokens_per_s * preset.first_token_s)
@@ -84,24 +114,229 @@ def compute_num_replicas(load: AggregateLoad, preset: AutoscalingPreset, *, max_
     return min(desired, math.ceil(load.requests))
 
 
-class TokenPolicy:
-    """`compute_num_replicas` as a Ray Serve policy. Replicas report `requests`, `waiting_tokens`, `tokens_per_s`,
-    `tokens_per_request` and `first_token_s`."""
+def _compute_batch_size(load: AggregateLoad, max_batch_size: int) -> float:
+    """The concurrent requests that a replica has room for: its slots, or fewer if the KV cache is full before."""
+    if load.kv_cache_usage <= 0 or load.decoding < 1:  # an embedder decodes nothing
+        return max_batch_size
+    return min(max_batch_size, load.decoding / load.kv_cache_usage)
 
-    def __init__(self, preset: str, max_batch_size: int):
-        self._preset = PRESETS[preset]
-        self._max_batch_size = max_batch_size
+
+@dataclass(frozen=True)
+class ScalingSettings:
+    """What the policy knows of the job."""
+
+    preset: AutoscalingPreset
+    max_batch_size: int
+    start_timeout_s: float = START_TIMEOUT_S
+
+
+class LoadSample(NamedTuple):
+    """The load at one time."""
+
+    time_s: float
+    replicas: int
+    requests: float
+    batched: float
+    """The requests that the replicas have room for."""
+    finished_per_s: float
+
+
+@dataclass(frozen=True)
+class ScalingState:
+    """What the policy remembers between two calls."""
+
+    called_s: float
+    replicas: int
+    """The running replicas at that call."""
+    asked_s: tuple[float, ...] = ()
+    """For each starting replica, when it was asked for; oldest first."""
+    measured_start_s: float | None = None
+    """The moving average of the time from asking for a replica until it runs."""
+    waited_s: float = -math.inf
+    """When a request last waited for the first replica."""
+    woke_s: float = -math.inf
+    """When the first replica began to run."""
+    history: tuple[LoadSample, ...] = ()
+    """One sample for each report since then, as far back as the policy looks."""
+    ramp_replicas: int = 0
+    """What the last ramp will need by the end of a start."""
+    ramp_until_s: float = -math.inf
+
+    @property
+    def start_s(self) -> float:
+        """The expected duration of a start."""
+        return self.measured_start_s or ASSUMED_START_S
+
+
+def decide_num_replicas(
+    state: ScalingState, load: AggregateLoad, settings: ScalingSettings, *, target: int, now_s: float
+) -> tuple[int, ScalingState]:
+    """The number of replicas to have, and the state for the next call. `target`: those that run or start."""
+    state = _track_starts(state, load, settings, target=target, now_s=now_s)
+    state = _track_load(state, load, settings, now_s=now_s)
+
+    preset = settings.preset
+    desired = compute_num_replicas(load, preset, max_batch_size=settings.max_batch_size)
+    if desired > target:
+        useful = _compute_useful_replicas(state, load, preset, now_s=now_s)
+        desired = max(target, math.ceil(min(desired, useful)))
+    elif recent := _list_since(state.history, now_s - RATE_WINDOW_S):
+        # Ray Serve scales down only if no moment of the whole delay needed the replica, and chance always makes one.
+        usual = min(load.requests, max(1.0, _mean([sample.requests for sample in recent])))
+        desired = compute_num_replicas(replace(load, requests=usual), preset, max_batch_size=settings.max_batch_size)
+
+    if load.requests > 0 and now_s <= state.ramp_until_s:
+        desired = max(desired, state.ramp_replicas)
+    if _keeps_target(state, load, settings, now_s=now_s):
+        desired = max(desired, target)
+    return desired, state
+
+
+def _track_starts(
+    state: ScalingState, load: AggregateLoad, settings: ScalingSettings, *, target: int, now_s: float
+) -> ScalingState:
+    """Notes which replicas were asked for since the last call, and learns from those that now run."""
+    # A new target follows a call at once, even if the next call is minutes later.
+    num_asked = target - min(state.replicas, load.replicas) - len(state.asked_s)
+    asked_s = state.asked_s + (state.called_s,) * num_asked
+
+    num_started = max(0, load.replicas - state.replicas)
+    start_s = state.measured_start_s
+    for began_s in asked_s[:num_started]:
+        took_s = min(now_s - began_s, settings.start_timeout_s)  # beyond that, it waited for capacity
+        if took_s >= MIN_START_S:
+            start_s = (took_s + (start_s or took_s)) / 2
+
+    if state.replicas == 0 and now_s - state.called_s > SKIPPED_S:
+        state = replace(state, waited_s=now_s)
+    if state.replicas == 0 and load.replicas > 0:
+        state = replace(state, woke_s=now_s, history=())
+
+    still_asked_s = asked_s[num_started:][: max(0, target - load.replicas)]
+    return replace(state, called_s=now_s, replicas=load.replicas, asked_s=still_asked_s, measured_start_s=start_s)
+
+
+def _track_load(state: ScalingState, load: AggregateLoad, settings: ScalingSettings, *, now_s: float) -> ScalingState:
+    """Adds `load` to the history if a report is due, and looks for a ramp in it."""
+    if load.replicas == 0 or (state.history and now_s - state.history[-1].time_s < METRICS_INTERVAL_S):
+        return state
+
+    # A growing queue is no ramp: it grows under any steady overload.
+    batch_size = _compute_batch_size(load, settings.max_batch_size)
+    batched = min(load.requests, load.replicas * batch_size)
+    sample = LoadSample(now_s, load.replicas, load.requests, batched, load.finished_per_s)
+    kept_s = max(RATE_WINDOW_S, NUM_RAMP_PERIODS * max(RAMP_PERIODS) * state.start_s)
+    history = (*_list_since(state.history, now_s - kept_s), sample)
+    state = replace(state, history=history)
+
+    lead_s = state.start_s + settings.preset.upscale_delay_s
+    forecast = max(_extrapolate_ramp(history, share * state.start_s, lead_s) for share in RAMP_PERIODS)
+    if forecast == 0:
+        return state
+
+    # A forecast is uncertain, so it gets no headroom, and does little more than double the replicas. It holds until
+    # Ray Serve has acted on it.
+    ramp_replicas = min(math.ceil(forecast / batch_size), 2 * load.replicas + 1)
+    until_s = now_s + settings.preset.upscale_delay_s + 2 * METRICS_INTERVAL_S
+    return replace(state, ramp_replicas=ramp_replicas, ramp_until_s=until_s)
+
+
+def _extrapolate_ramp(history: tuple[LoadSample, ...], period_s: float, lead_s: float) -> float:
+    """The concurrent requests in `lead_s` if they rose in each of the last periods, and beyond chance; else 0."""
+    means: list[float] = []
+    remaining = history
+    for number in range(1, NUM_RAMP_PERIODS + 1):
+        period = _list_since(remaining, history[-1].time_s - number * period_s)
+        if not period:
+            return 0.0
+        means.insert(0, _mean([sample.batched for sample in period]))
+        remaining = remaining[: -len(period)]
+
+    rise = means[-1] - means[0]
+    is_chance = rise < RAMP_DEVIATIONS * math.sqrt(means[0] + 1)
+    is_step = any(later - earlier < MIN_RISE_SHARE * rise for earlier, later in pairwise(means))
+    if is_chance or is_step:
+        return 0.0
+
+    slope = rise / ((NUM_RAMP_PERIODS - 1) * period_s)
+    return means[-1] + slope * (period_s / 2 + lead_s)
+
+
+def _compute_useful_replicas(
+    state: ScalingState, load: AggregateLoad, preset: AutoscalingPreset, *, now_s: float
+) -> float:
+    """The replicas that keep up with the arrivals, and finish the present requests within one start. More would find
+    the queue gone when they run. Infinite if the replicas' throughput is unknown."""
+    if load.replicas == 0:
+        return math.inf
+    if now_s - state.woke_s < min(RATE_WINDOW_S, state.start_s / 2):
+        return load.replicas  # the queue grew during the whole start, and it is too early to tell how fast it drains
+
+    window = _list_since(state.history, now_s - RATE_WINDOW_S)
+    finished_per_s = _mean([sample.finished_per_s for sample in window])
+    if len(window) < 2 or finished_per_s == 0:
+        return math.inf
+
+    growth_per_s = (window[-1].requests - window[0].requests) / (window[-1].time_s - window[0].time_s)
+    arrivals_per_s = max(0.0, finished_per_s + growth_per_s)
+    # Replicas with room to spare could finish more, in which case this bound is too high and does no harm.
+    finished_per_replica_s = finished_per_s / _mean([sample.replicas for sample in window])
+    return (arrivals_per_s / preset.load_fraction + load.requests / state.start_s) / finished_per_replica_s
+
+
+def _list_since(history: tuple[LoadSample, ...], time_s: float) -> tuple[LoadSample, ...]:
+    return history[bisect_left(history, time_s, key=lambda sample: sample.time_s) :]
+
+
+def _keeps_target(state: ScalingState, load: AggregateLoad, settings: ScalingSettings, *, now_s: float) -> bool:
+    """Whether the downscale delay begins anew, so that no replica is stopped before it could serve a request."""
+    if state.woke_s == now_s:
+        return True
+    if not state.asked_s:
+        return False
+
+    # Clients that gave up will ask again. The timeout ends a start that finds no node, or that Ray Serve gave up.
+    if load.replicas == 0:
+        return now_s - max(state.asked_s[-1], state.waited_s) < settings.start_timeout_s
+
+    # Further replicas need no help if the delay outlasts their start. If they take far too long, the cluster is full.
+    is_slow = state.start_s >= settings.preset.downscale_delay_s
+    return is_slow and load.requests > 0 and now_s - state.asked_s[-1] < 2 * state.start_s
+
+
+def get_preset(name: str, target_ttft_s: float | None = None) -> AutoscalingPreset:
+    """The preset `name`, with the job's own target if it has one."""
+    preset = PRESETS[name]
+    if target_ttft_s is None:
+        return preset
+    return replace(preset, first_token_s=target_ttft_s)
+
+
+class TokenPolicy:
+    """`decide_num_replicas` as a Ray Serve policy, over what the replicas' `ReplicaLoad` reports."""
+
+    def __init__(
+        self,
+        preset: str,
+        max_batch_size: int,
+        target_ttft_s: float | None = None,
+        start_timeout_s: float = START_TIMEOUT_S,
+    ):
+        self._settings = ScalingSettings(get_preset(preset, target_ttft_s), max_batch_size, start_timeout_s)
 
     def __call__(self, context: Any) -> tuple[int, dict[str, Any]]:
-        """Takes Ray Serve's `AutoscalingContext`. Returns the number of replicas, and the state for the next call,
-        which is empty."""
+        """Takes Ray Serve's `AutoscalingContext`. Returns the number of replicas, and the state for the next call."""
         load = aggregate_load(
             context.aggregated_metrics or {},
             replicas=context.current_num_replicas,
             requests=context.total_num_requests,
             unassigned=context.total_queued_requests or 0.0,
         )
-        return compute_num_replicas(load, self._preset, max_batch_size=self._max_batch_size), {}
+        now_s = context.current_time
+        state = context.policy_state.get("scaling") or ScalingState(called_s=now_s, replicas=load.replicas)
+        target = context.target_num_replicas
+        desired, state = decide_num_replicas(state, load, self._settings, target=target, now_s=now_s)
+        return desired, {"scaling": state}
 
 
 def aggregate_load(
@@ -128,6 +363,9 @@ def aggregate_load(
         waiting_tokens=waiting_tokens,
         tokens_per_s=_mean(list_positive("tokens_per_s")),
         first_token_s=max(list_positive("first_token_s"), default=0.0),
+        decoding=sum(list_positive("decoding")),
+        kv_cache_usage=sum(list_positive("kv_cache_usage")),
+        finished_per_s=sum(list_positive("finished_per_s")),
     )
 
 

@@ -6,7 +6,10 @@ import ast
 import subprocess
 import sys
 import typing
+from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import cloudpickle
 import pytest
@@ -19,11 +22,14 @@ from lmray.scheduling import autoscaling
 from lmray.scheduling.autoscaling import (
     PRESETS,
     AggregateLoad,
+    ScalingSettings,
+    ScalingState,
     TokenPolicy,
     aggregate_load,
     build_autoscaling_arguments,
     compute_num_replicas,
     compute_shutdown_timeout_s,
+    decide_num_replicas,
 )
 
 BALANCED = PRESETS["balanced"]
@@ -90,6 +96,128 @@ def test_stats_calls_do_not_count_as_requests():
     assert aggregate_load({"requests": {"a": 4.0, "b": 1.0}}, replicas=2, requests=7.0, unassigned=1.0).requests == 6.0
 
 
+@pytest.mark.parametrize(
+    ("load", "wanted"),
+    [
+        (AggregateLoad(1, requests=60, decoding=60, kv_cache_usage=0.7), 1),
+        (AggregateLoad(1, requests=60, decoding=60, kv_cache_usage=0.8), 2),
+        (AggregateLoad(1, requests=180, decoding=60, kv_cache_usage=1.0), 4),
+        (AggregateLoad(1, requests=1, decoding=1, kv_cache_usage=0.9), 1),
+        (AggregateLoad(1, requests=400, decoding=400, kv_cache_usage=0.1), 2),
+        (AggregateLoad(1, requests=50, decoding=0.2, kv_cache_usage=0.1), 1),
+    ],
+    ids=["room", "nearly full", "full", "one request", "slots are the limit", "embedder"],
+)
+def test_kv_cache_limits_a_large_batch(load, wanted):
+    assert compute_num_replicas(load, BALANCED, max_batch_size=512) == wanted
+
+
+def test_jobs_own_target_replaces_that_of_the_preset():
+    reported = {"requests": 4.0, "waiting_tokens": 100.0, "first_token_s": 3.0}
+    context = SimpleNamespace(
+        aggregated_metrics={name: {"a": value} for name, value in reported.items()},
+        current_num_replicas=1,
+        target_num_replicas=1,
+        total_num_requests=4.0,
+        total_queued_requests=0.0,
+        current_time=0.0,
+        policy_state={},
+    )
+    assert TokenPolicy("balanced", 32)(context)[0] == 2
+    assert TokenPolicy("balanced", 32, target_ttft_s=4.0)(context)[0] == 1
+
+
+class Policy:
+    """`decide_num_replicas` with its state, for a batch of 32."""
+
+    def __init__(self, replicas: int, *, start_s: float | None = None, preset: str = "balanced"):
+        self.state = ScalingState(called_s=0.0, replicas=replicas, measured_start_s=start_s)
+        self._settings = ScalingSettings(PRESETS[preset], 32, start_timeout_s=900.0)
+
+    def decide(self, now_s: float, load: AggregateLoad, *, target: int) -> int:
+        desired, self.state = decide_num_replicas(self.state, load, self._settings, target=target, now_s=now_s)
+        return desired
+
+    def follow(self, seconds: range, get_load: Callable[[int], AggregateLoad], *, target: int) -> list[int]:
+        return [self.decide(now_s, get_load(now_s), target=target) for now_s in seconds]
+
+
+def test_first_replica_is_kept_for_the_start_timeout_after_the_last_request():
+    policy = Policy(0)
+    idle = AggregateLoad(0, 0.0)
+    assert policy.decide(1.0, idle, target=0) == 0
+    # Ray Serve skips the policy while a request waits: until 30 s, and from 500 to 530 s.
+    assert set(policy.follow(range(30, 500), lambda _: idle, target=1)) == {1}
+    assert set(policy.follow(range(530, 1430), lambda _: idle, target=1)) == {1}
+    assert policy.decide(1431.0, idle, target=1) == 0
+
+
+def test_downscale_delay_begins_when_the_first_replica_runs():
+    policy = Policy(0)
+    assert policy.follow(range(240, 242), lambda _: AggregateLoad(1, 0.0), target=1) == [1, 0]
+
+
+def test_further_replica_is_kept_if_its_start_outlasts_the_delay_but_not_on_a_full_cluster():
+    calm = AggregateLoad(1, 2.0)
+    slow = Policy(1, start_s=200.0, preset="cheap")
+    assert [slow.decide(now_s, calm, target=2) for now_s in (1.0, 399.0, 401.0)] == [2, 2, 1]
+    assert Policy(1, start_s=60.0, preset="cheap").decide(1.0, calm, target=2) == 1
+
+
+def test_duration_of_a_start_is_learned():
+    policy = Policy(0)
+    policy.decide(200.0, AggregateLoad(1, 1.0), target=1)
+    assert policy.state.start_s == 200.0, "although the policy was not called during it"
+
+    for now_s, replicas, target in [(300, 1, 1), (301, 1, 2), (340, 1, 2), (341, 1, 3), (400, 2, 3)]:
+        policy.decide(now_s, AggregateLoad(replicas, 1.0), target=target)
+    assert policy.state.start_s == (200 + 100) / 2
+    policy.decide(390 + 60, AggregateLoad(3, 1.0), target=3)
+    assert policy.state.start_s == (150 + 110) / 2 and policy.state.asked_s == ()
+
+
+def test_replicas_that_a_restarted_controller_finds_again_did_not_start():
+    policy = Policy(0)
+    policy.decide(0.0, AggregateLoad(0, 0.0), target=3)
+    policy.decide(1.0, AggregateLoad(3, 9.0), target=3)
+    assert policy.state.measured_start_s is None
+
+
+def test_ramp_asks_before_the_batch_is_full_if_starts_are_slow():
+    def ramp(now_s: int) -> AggregateLoad:
+        return AggregateLoad(1, now_s * 64 / 240)
+
+    slow = Policy(1, start_s=150.0).follow(range(100), ramp, target=1)
+    quick = Policy(1, start_s=10.0).follow(range(100), ramp, target=1)
+    assert slow.index(2) < 45 and quick.index(2) > 85
+
+
+@pytest.mark.parametrize(
+    "count",
+    [lambda now_s: 2 if now_s < 65 else 22, lambda now_s: 16 + now_s % 60 / 10],
+    ids=["step", "noise"],
+)
+def test_step_and_noise_are_no_ramp(count):
+    policy = Policy(1, start_s=150.0)
+    assert set(policy.follow(range(200), lambda now_s: AggregateLoad(1, count(now_s)), target=1)) == {1}
+
+
+@pytest.mark.parametrize(("arrivals_per_s", "wanted"), [(0.0, 1), (8.0, 4)])
+def test_queue_from_zero_adds_only_replicas_that_will_find_work(arrivals_per_s, wanted):
+    def drain(now_s: int) -> AggregateLoad:
+        return AggregateLoad(1, 200 + (now_s - 150) * (arrivals_per_s - 4.0), finished_per_s=4.0)
+
+    assert max(Policy(0).follow(range(150, 175), drain, target=1)) == wanted
+
+
+def test_moment_of_load_does_not_keep_a_replica_but_asks_for_one():
+    calm = AggregateLoad(2, 10.0)
+    policy = Policy(2)
+    policy.follow(range(20), lambda _: calm, target=2)
+    assert policy.decide(20.0, replace(calm, requests=30.0), target=2) == 1
+    assert policy.decide(21.0, replace(calm, requests=60.0), target=2) == 3
+
+
 def test_policy_pickles_by_value_without_dependencies(tmp_path):
     cloudpickle.register_pickle_by_value(autoscaling)
     try:
@@ -101,14 +229,17 @@ import pickle, sys, types
 sys.modules["lmray"] = None
 policy = pickle.load(open(sys.argv[1], "rb"))(preset="balanced", max_batch_size=32)
 context = types.SimpleNamespace(
-    aggregated_metrics=None, current_num_replicas=1, total_num_requests=25.0, total_queued_requests=None
+    aggregated_metrics=None, current_num_replicas=1, total_num_requests=25.0, total_queued_requests=None,
+    target_num_replicas=1, current_time=0.0, policy_state={}
 )
-print(policy(context))
+_, context.policy_state = policy(context)
+context.current_time = 1.0
+print(policy(context)[0])
 """
     found = subprocess.run(
         [sys.executable, "-c", program, str(tmp_path / "policy")], capture_output=True, text=True, check=False
     )
-    assert (found.stdout, found.stderr) == ("(2, {})\n", "")
+    assert (found.stdout, found.stderr) == ("2\n", "")
 
 
 def test_job_schema_lists_exactly_the_presets():

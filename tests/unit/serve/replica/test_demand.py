@@ -10,17 +10,18 @@ from lmray.serve.replica.load import RECENT_S, ReplicaLoad
 def test_prompts_wait_until_their_first_token():
     now = 0.0
     demand = ReplicaLoad(lambda: now)
-    assert demand.report() == dict.fromkeys(
-        ("requests", "waiting_tokens", "tokens_per_s", "tokens_per_request", "first_token_s"), 0.0
-    )
+    assert set(demand.report().values()) == {0.0}
     with ExitStack() as running:
-        one, two = (running.enter_context(demand.track_request(tokens)) for tokens in (100, 300))
+        one, two, _ = (running.enter_context(demand.track_request(tokens)) for tokens in (100, 300, 50))
         now = 1.0
         one()
         one()
-        assert demand.report() == {
-            "requests": 2.0,
-            "waiting_tokens": 300.0,
+        assert demand.report(0.25) == {
+            "requests": 3.0,
+            "finished_per_s": 0.0,
+            "decoding": 1.0,
+            "kv_cache_usage": 0.25,
+            "waiting_tokens": 50.0,
             "tokens_per_s": 100.0,
             "tokens_per_request": 100.0,
             "first_token_s": 1.0,
@@ -29,7 +30,25 @@ def test_prompts_wait_until_their_first_token():
         assert demand.report()["first_token_s"] == 4.0, "a wait that goes on shows"
         two()
         report = demand.report()
-        assert (report["tokens_per_s"], report["first_token_s"]) == (100.0, 2.5)
+        assert (report["tokens_per_s"], report["first_token_s"]) == (100.0, 0.5)
+    now = 8.0
+    assert demand.report()["finished_per_s"] == 2 / 4, "the third left without a token"
+
+
+def test_own_prefill_is_no_wait():
+    now = 0.0
+    demand = ReplicaLoad(lambda: now)
+    with demand.track_request(12_000) as on_token:
+        now = 9.0
+        report = demand.report()
+        assert (report["waiting_tokens"], report["first_token_s"]) == (0.0, 0.0)
+        on_token()
+        assert demand.report()["first_token_s"] == 0.0
+
+    with demand.track_request(12_000) as on_token:
+        now = 18.0
+        on_token(3.0)
+        assert demand.report()["first_token_s"] == (0 + 6) / 2, "the engine knows that it waited"
 
 
 def test_canceled_request_stops_waiting_and_idle_time_does_not_lower_throughput():
