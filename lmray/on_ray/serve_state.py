@@ -45,6 +45,8 @@ _COLORS = re.compile(r"\x1b\[[\d;]*m")
 RECORD_KEY = "endpoint/{}/record"
 """The key of an endpoint's record, which is in the cluster's key-value store from the first deployment until the
 endpoint is stopped."""
+START_FAILURE_TEXT = "failed to start"
+"""In a deployment's message from a replica's failed start until the deployment is healthy."""
 ALL_INTERFACES = ("0.0.0.0", "::")
 DEFAULT_HTTP = {"host": "127.0.0.1", "port": 8000}
 """Ray Serve's, which its details omit."""
@@ -139,6 +141,7 @@ def _describe_endpoint(name: str, details: Details, driver: str | None, host: st
         if is_declared and stage is not None:
             models[model] = _add_message(models[model], f"follows no promotion of {stage}: a Serve config deploys it")
 
+    statuses += [one.status for one in models.values() if one.status == "unhealthy"]
     status = next((status for status in statuses if status != "running"), "running")
     phase = next((format_phase(one.phase, model) for model, one in models.items() if one.phase), None)
     http = DEFAULT_HTTP | details["http_options"]
@@ -223,6 +226,11 @@ def find_phase(deployment: Mapping[str, Any], read_phase: Callable[[str], str]) 
         if replica.get("node_id"):
             return read_phase(replica["actor_id"])
     return WAITING if starting else None
+
+
+def has_failed_to_start(message: str, *, is_running: bool) -> bool:
+    """Whether a deployment with this message is down because its last replicas did not start."""
+    return not is_running and START_FAILURE_TEXT in message
 
 
 def list_drivers(jobs: Iterable[Mapping[str, Any]]) -> dict[str, list[str]]:
@@ -329,4 +337,8 @@ def _summarize(application: Mapping[str, Any], name: str) -> DeploymentStatus:
     bounds = scaling.get("min_replicas", target), scaling.get("max_replicas", target)
     phase = find_phase(deployment, lambda actor: "starting")
     message = _COLORS.sub("", deployment["message"])
-    return DeploymentStatus(deployment["status"].lower(), num_running, *bounds, message, phase=phase)
+
+    status = deployment["status"].lower()
+    if status in ("upscaling", "downscaling") and has_failed_to_start(message, is_running=num_running > 0):
+        status = "unhealthy"  # Ray Serve says so only after several attempts, each of which may take minutes
+    return DeploymentStatus(status, num_running, *bounds, message, phase=phase)

@@ -48,6 +48,15 @@ def test_endpoints_are_listed_with_their_models_and_drivers():
     assert old.models["a"] == DeploymentStatus("healthy", 0, 0, 4) and old.models["b"].status == "unhealthy"
 
 
+@pytest.mark.parametrize(("running", "shown"), [((), "unhealthy"), (("RUNNING",), "upscaling")])
+def test_model_without_a_replica_is_unhealthy_after_its_first_failed_start(running, shown):
+    engine = deployment(*running, "STARTING", status="UPSCALING") | {"message": "A replica failed to start. Retrying."}
+    found = details(old=endpoint("/old", "a"), **{"old:a": application(None, engine=engine)})
+    [old] = list_endpoints(found, [], host="head")
+    assert old.models["a"].status == shown
+    assert old.status == ("running" if running else "unhealthy")
+
+
 @pytest.mark.parametrize(("host", "asked"), [("127.0.0.1", "127.0.0.1"), ("0.0.0.0", "127.0.0.1"), ("::", "[::1]")])
 def test_endpoint_on_all_interfaces_is_reached_at_loopback(host, asked):
     assert format_url(host, 80, "/") == f"http://{asked}:80"

@@ -31,16 +31,14 @@ from lmray.on_ray.serve.instance import POLL_S, QUIET, START_ERRORS, STOP_TIMEOU
 from lmray.on_ray.serve.phases import PhaseReporter, read_replica_phase
 from lmray.on_ray.serve.records import EndpointRecord
 from lmray.on_ray.serve_logs import list_replicas
-from lmray.on_ray.serve_state import ENGINE, find_phase
-from lmray.scheduling.autoscaling import compute_shutdown_timeout_s
+from lmray.on_ray.serve_state import ENGINE, find_phase, has_failed_to_start
+from lmray.scheduling.autoscaling import START_TIMEOUT_S, compute_shutdown_timeout_s
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup
 from lmray.serve.fleet.stages import record_last_served
 from lmray.serve.plan import list_stages, list_versions
 from lmray.storage.files import sha256_json
 from lmray.storage.store import open_store
 
-START_TIMEOUT_S = 600.0
-"""Time for a replica to be placed and load its model, on top of draining the replica that it replaces."""
 ROLLING_STEPS = 5
 """The steps in which a rolling update replaces any number of gateways, a fifth at a time."""
 PHASE_INTERVAL_S = 0.5
@@ -77,6 +75,8 @@ class ServeApplications:
             if group is None:
                 application = build_gateway_application(serving, runtime_env=self._runtime_env)
             else:
+                if is_running:
+                    group = replace(group, initial_replicas=self._count_trial_replicas(group))
                 application = build_engine_application(
                     group, runtime_env=self._runtime_env, num_lost=serving.num_lost[group.name], is_running=is_running
                 )
@@ -124,6 +124,14 @@ class ServeApplications:
             return 0
         return _count_running(overview)
 
+    def has_given_up(self, group: ReplicaGroup) -> bool:
+        overview = ray_serve.status().applications.get(self._get_name(group))
+        deployment = None if overview is None else overview.deployments.get(ENGINE)
+        if deployment is None or any(deployment.replica_states.values()):
+            return False
+        is_final = deployment.status in ("UNHEALTHY", "DEPLOY_FAILED")
+        return is_final and has_failed_to_start(deployment.message, is_running=False)
+
     def has_capacity(self, group: ReplicaGroup, num_replicas: int | None = None) -> bool:
         count = (num_replicas or max(1, group.job.autoscaling.min_replicas)) * group.job.engine.num_nodes
         return has_spare_capacity(replace(to_replica_needs(group.job, group.num_cpus), workers=count))
@@ -143,6 +151,12 @@ class ServeApplications:
         self._record.write_state(serving)
         self._hold_versions(serving, keeps_others=False)
         record_last_served(serving)
+
+    def _count_trial_replicas(self, group: ReplicaGroup) -> int:
+        """1 to update a model that is at zero replicas, if one fits; else 0. Only a replica shows whether the update
+        starts, and Ray Serve gives up on a deployment of which none has ever run."""
+        is_at_zero = group.job.autoscaling.min_replicas == 0 and self.count_replicas(group) == 0
+        return int(is_at_zero and self.has_capacity(group))
 
     def _hold_versions(self, serving: EndpointState, *, keeps_others: bool) -> None:
         """The gateways hold the versions of adapters that are not merged."""

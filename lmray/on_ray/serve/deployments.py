@@ -21,14 +21,18 @@ from lmray.on_ray.serve.gateways import Gateway, GatewayModel
 from lmray.on_ray.serve.replicas import EngineReplica
 from lmray.on_ray.serve.routing import AdapterRouter
 from lmray.on_ray.serve_state import ENGINE, GATEWAY, MODELS_KEY, STAGES_KEY, VERSIONS_KEY
-from lmray.scheduling.autoscaling import TokenPolicy, build_autoscaling_arguments, compute_shutdown_timeout_s
+from lmray.scheduling.autoscaling import (
+    START_TIMEOUT_S,
+    TokenPolicy,
+    build_autoscaling_arguments,
+    compute_shutdown_timeout_s,
+)
 from lmray.scheduling.gateways import GatewayPolicy, count_max_gateways
 from lmray.scheduling.queue import NodeSpec, ResourceRequest
+from lmray.serve.fleet.request_queue import QUEUED_PER_SLOT
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup
 from lmray.serve.plan import ServePlan, get_artifact_ref, get_stage_ref
 
-QUEUED_PER_SLOT = 4
-"""Queued requests per batch slot before backpressure rejects more."""
 SPARE_SLOTS = 8
 """Extra call slots of a replica for broadcasts (one at a time from the gateway, a few from admin calls), which would
 otherwise wait for a request to finish."""
@@ -196,7 +200,7 @@ def _bind_engines(
     is_running: bool = False,
 ) -> ray_serve.Application:
     """The replicas of one model with its adapters. Running replicas of the same version stay. `is_running`: this is
-    an update, which keeps their number."""
+    an update, which keeps their number unless the group has `initial_replicas`."""
     job = group.job
     needs = to_replica_needs(group.job, group.num_cpus)
     batch_size = job.engine.max_batch_size
@@ -207,7 +211,8 @@ def _bind_engines(
         EngineReplica,
         name=name,
         max_ongoing_requests=2 * batch_size + SPARE_SLOTS,  # a second batch may wait there for adapters to load
-        max_queued_requests=batch_size * QUEUED_PER_SLOT,
+        # For each gateway. While replicas run, its bound on the expected wait usually applies first.
+        max_queued_requests=batch_size * QUEUED_PER_SLOT * job.autoscaling.max_replicas,
         autoscaling_config=_autoscaling_config(group, is_running=is_running),
         request_router_config=RequestRouterConfig(**router),
         ray_actor_options=_with_runtime_env(to_options(needs), runtime_env),
@@ -249,6 +254,11 @@ def _lifecycle_options(job: ServeJob) -> dict[str, Any]:
     }
 
 
+def compute_start_timeout_s(job: SingleModelJob) -> float:
+    """The time that a replica may take from being asked for until it runs."""
+    return START_TIMEOUT_S + getattr(job.engine, "start_timeout_s", 0.0)
+
+
 def compute_surge_percent(needs: ResourceRequest, num_nodes: int = 1) -> int:
     """Surge of a rolling update. 0 if one more replica does not fit now: the update would wait forever."""
     return SURGE_PERCENT if not needs.cpus or has_spare_capacity(replace(needs, workers=num_nodes)) else 0
@@ -262,14 +272,21 @@ def count_models(job: ServeJob) -> int:
 def _autoscaling_config(group: ReplicaGroup, *, is_running: bool) -> AutoscalingConfig:
     job = group.job
     scaling = group.job.autoscaling
-    settings = {"preset": scaling.preset, "max_batch_size": job.engine.max_batch_size}
+    settings = {
+        "preset": scaling.preset,
+        "max_batch_size": job.engine.max_batch_size,
+        "target_ttft_s": scaling.target_ttft_s,
+        "start_timeout_s": compute_start_timeout_s(job),
+    }
     policy = AutoscalingPolicy(policy_function=TokenPolicy, policy_kwargs=settings)
     bounds = {"min_replicas": scaling.min_replicas, "max_replicas": scaling.max_replicas}
     arguments = build_autoscaling_arguments(scaling.preset, **bounds)
-    if is_running or group.starts_idle:
-        arguments["initial_replicas"] = None if is_running else 0
-    elif group.initial_replicas:
+    if group.initial_replicas and not group.starts_idle:
         arguments["initial_replicas"] = group.initial_replicas
+    elif is_running:
+        arguments["initial_replicas"] = None
+    elif group.starts_idle:
+        arguments["initial_replicas"] = 0
     return AutoscalingConfig(policy=policy, **arguments)
 
 

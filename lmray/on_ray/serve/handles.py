@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from typing import Any
@@ -16,34 +18,52 @@ from lmray.engines.base import Request, TokenEvent
 from lmray.errors import CapacityError, LmrayError, RemoteError
 from lmray.launcher.failures import describe_failure, find_lmray_error
 from lmray.on_ray.serve.pending_loads import PendingLoad, add_pending_load, remove_pending_load
-from lmray.serve.fleet.startup import StartupWatch
+from lmray.on_ray.serve_state import has_failed_to_start
+from lmray.scheduling.autoscaling import START_TIMEOUT_S
+from lmray.serve.fleet.request_queue import MIN_WAIT_S, RequestQueue
+from lmray.serve.fleet.startup import StartupWatch, make_start_error
 
 BROADCAST_TIMEOUT_S = 60.0
 """Timeout of a call to all replicas."""
-START_FAILURE_TEXT = "failed to start"
-"""In a deployment's message from a replica's failed start until the deployment is healthy."""
 
 
 class RoutedReplicas:
     """Streaming calls to whichever replica Ray Serve picks."""
 
     def __init__(
-        self, engines: DeploymentHandle, *, timeout_s: float = BROADCAST_TIMEOUT_S, version: str | None = None
+        self,
+        engines: DeploymentHandle,
+        *,
+        timeout_s: float = BROADCAST_TIMEOUT_S,
+        version: str | None = None,
+        max_wait_s: float = MIN_WAIT_S,
+        start_timeout_s: float = START_TIMEOUT_S,
     ):
-        """`version`: the `NAME@VERSION` that the requests were tokenized for, if the model is an artifact."""
+        """`version`: the `NAME@VERSION` that the requests were tokenized for, if the model is an artifact.
+        `max_wait_s`: the expected wait for a running replica above which a request is refused."""
         self._streaming = engines.options(stream=True)
         self._engines = engines
         self._timeout_s = timeout_s
         self._version = version
-        self._startup = StartupWatch(self._has_failed_to_start)
+        self._queue = RequestQueue(max_wait_s)
+
+        self._start_timeout_s = start_timeout_s
+        self._startup = StartupWatch(self._read_start_state)
+        self._is_scaling_up = False
+        self._cold_s = -math.inf
+        """The last time at which no replica was seen running."""
 
     async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
-        response: Any = self._streaming.stream.remote(request)
+        ticket = self._queue.enter(is_scaling_up=self._is_scaling_up)
+        response: Any = None
         waiting: str | None = None
         try:
-            messages = aiter(response)
             async with self._startup.guard():
+                response = self._streaming.stream.remote(request)
+                messages = aiter(response)
                 events = await anext(messages, None)
+            self._queue.leave(ticket, is_served=True)
+
             if isinstance(events, PendingLoad):
                 waiting = events.replica
                 add_pending_load(waiting)
@@ -56,26 +76,43 @@ class RoutedReplicas:
                 for event in events:
                     yield event
                 events = await anext(messages, None)
+        except DeploymentUnavailableError:  # Ray Serve has given up
+            raise make_start_error() from None
         except (RayError, RayServeException) as error:
             raise as_lmray_error(error) from None
         finally:
+            self._queue.leave(ticket, is_served=False)
             remove_pending_load(waiting)
-            with suppress(RayError, RayServeException):  # `cancel` raises the routing error again
-                response.cancel()
+            if response is not None:
+                with suppress(RayError, RayServeException):  # `cancel` raises the routing error again
+                    response.cancel()
+
+    async def check_start(self) -> None:
+        await self._startup.check()
+
+    def get_start_allowance_s(self, within_s: float) -> float:
+        if time.monotonic() - self._cold_s > within_s:
+            return 0.0
+        return self._start_timeout_s
 
     def _check_version(self, event: TokenEvent) -> None:
         """A driver gives each version its own application. A Serve config replaces gateways and replicas in place."""
         if self._version is not None and event.version not in (None, self._version):
             raise RemoteError("endpoint", "the model is being replaced by another version", hint="retry shortly")
 
-    async def _has_failed_to_start(self) -> bool:
+    async def _read_start_state(self) -> bool:
+        """Notes whether replicas run and start. Returns whether none runs, and the last ones failed to start."""
         try:
             status = await asyncio.to_thread(ray_serve.status)
             deployment = status.applications[self._engines.app_name].deployments[self._engines.deployment_name]
         except Exception:  # the controller is unavailable, while replicas may well be running
             return False
-        is_running = any(state == "RUNNING" and count for state, count in deployment.replica_states.items())
-        return not is_running and START_FAILURE_TEXT in deployment.message
+
+        states = [state for state, count in deployment.replica_states.items() if count]
+        self._is_scaling_up = "STARTING" in states
+        if "RUNNING" not in states:
+            self._cold_s = time.monotonic()
+        return has_failed_to_start(deployment.message, is_running="RUNNING" in states)
 
     async def call_all(self, method: str, *arguments: Any) -> list[Any]:
         try:

@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import AbstractContextManager, aclosing, nullcontext
 from dataclasses import replace
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 from lmray.engines.base import Request, TokenEvent
 from lmray.errors import LmrayError, RemoteError
@@ -32,6 +32,19 @@ class Replicas(Protocol):
 
     async def call_all(self, method: str, *arguments: Any) -> list[Any]:
         """Calls `method` on every running replica, skipping those that die meanwhile. Raises LmrayError."""
+        ...
+
+
+@runtime_checkable
+class StartingReplicas(Protocol):
+    """Replicas that a cluster starts on demand, which takes long and may fail."""
+
+    async def check_start(self) -> None:
+        """Raises RemoteError if no replica runs, and the last ones failed to start."""
+        ...
+
+    def get_start_allowance_s(self, within_s: float) -> float:
+        """The time that a start may take, if the model had no replica at some time in the last `within_s`; else 0."""
         ...
 
 
@@ -60,11 +73,22 @@ class Fleet:
         self._stats_cache = SingleFlightCache(self._fetch_stats, clock=clock)
 
     async def ready(self) -> None:
-        """Raises RemoteError while no replica runs, unless the model scales to zero: a request then starts one."""
+        """Raises RemoteError while no replica runs, unless a request would start one: the model scales to zero, and its
+        last start did not fail."""
         stats_by_model = await self._stats_cache.get()
         for name, stats in stats_by_model.items():
-            if not stats and self._min_replicas > 0:
+            if stats:
+                continue
+            replicas = self._replicas_by_model[name]
+            if isinstance(replicas, StartingReplicas):
+                await replicas.check_start()
+            if self._min_replicas > 0:
                 raise RemoteError(name or "endpoint", "no replica is running", hint="wait for one to start")
+
+    def get_start_allowance_s(self, within_s: float) -> float:
+        """The time to add to the timeout of a request that began `within_s` ago, because a model had to start."""
+        starting = [one for one in self._replicas_by_model.values() if isinstance(one, StartingReplicas)]
+        return max((replicas.get_start_allowance_s(within_s) for replicas in starting), default=0.0)
 
     async def adapters(self) -> tuple[str, ...]:
         """The names that requests may use; no replica is called."""
@@ -109,9 +133,14 @@ class Fleet:
                 if not await attempts.prepare_retry(error):
                     raise
 
+    @property
+    def _replicas_by_model(self) -> dict[str | None, Replicas]:
+        """The base model's are under None."""
+        return {None: self.replicas, **self._merged}
+
     async def _fetch_stats(self) -> dict[str | None, list[dict[str, Any]]]:
         """Asks all replicas for their stats. Returns them by merged model, with the base model's under None."""
-        replicas_by_model = {None: self.replicas, **self._merged}
+        replicas_by_model = self._replicas_by_model
         replies = await asyncio.gather(*(replicas.call_all("stats") for replicas in replicas_by_model.values()))
         seen_s = self._clock()
 

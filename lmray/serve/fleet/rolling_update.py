@@ -56,7 +56,7 @@ class EndpointState:
     revision: str = field(default_factory=lambda: secrets.token_hex(8))
     """Gateways are replaced when it changes."""
     num_lost: Counter[str | None] = field(default_factory=Counter)
-    """How often both an update and its rollback failed, by group; None stands for the gateways."""
+    """How often a group had to be deployed anew because its replicas did not start; None stands for the gateways."""
 
     def list_groups(self) -> list[ReplicaGroup]:
         return [
@@ -85,6 +85,10 @@ class Deployments(Protocol):
 
     def count_replicas(self, group: ReplicaGroup) -> int:
         """The replicas of `group` that are running."""
+        ...
+
+    def has_given_up(self, group: ReplicaGroup) -> bool:
+        """Whether the replicas of `group` failed to start, and no more are tried."""
         ...
 
     def list_obsolete(self, serving: EndpointState) -> Sequence[str]:
@@ -155,6 +159,19 @@ class RollingUpdater:
             if self._deployments.has_capacity(group):
                 idle -= {key for key, plan in serving.plans.items() if plan is group.base}
             self.update(EndpointState(serving.job, plans, serving.num_cpus, idle))
+
+    def restart_if_given_up(self, name: str) -> bool:
+        """Begins to deploy the model `name` anew if no more of its replicas are tried; returns whether. One that an
+        update left down waits for the next update. Raises RemoteError."""
+        with self.lock:
+            group = next((group for group in self.serving.list_groups() if group.name == name), None)
+            if group is None or self.ended() or name in self._failing or not self._deployments.has_given_up(group):
+                return False
+
+            self.serving.num_lost[name] += 1
+            self._deployments.put(self.serving, group)
+            self._deployments.save(self.serving)
+            return True
 
     def is_running(self, name: str) -> bool:
         """Whether the last deployment of the model `name` started."""

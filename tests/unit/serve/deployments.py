@@ -25,6 +25,7 @@ class FakeDeployments:
         """Replicas that fit although it `is_full`."""
         self.num_replicas: dict[str, int] = {}
         self.records_waits = False
+        self.given_up: set[str] = set()
 
     def put(self, serving: EndpointState, group: ReplicaGroup | None) -> bool:
         num_lost = serving.num_lost[group and group.name]
@@ -53,6 +54,9 @@ class FakeDeployments:
 
     def count_replicas(self, group: ReplicaGroup) -> int:
         return self.num_replicas.get(group.plan.source, 1) if name_of(group) in self.running else 0
+
+    def has_given_up(self, group: ReplicaGroup) -> bool:
+        return group.name in self.given_up
 
     def list_obsolete(self, serving: EndpointState) -> list[str]:
         return sorted(self.running.keys() - set(map(name_of, [*serving.list_groups(), None])))

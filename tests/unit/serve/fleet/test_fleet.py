@@ -161,6 +161,21 @@ def test_ready_needs_a_replica_unless_scaled_to_zero(small, min_replicas):
             asyncio.run(fleet.ready())
 
 
+def test_model_at_zero_is_not_ready_if_it_failed_to_start(small):
+    class FailedReplicas(FakeReplicas):
+        async def check_start(self) -> None:
+            raise RemoteError("endpoint", "failed to start")
+
+        def get_start_allowance_s(self, within_s: float) -> float:
+            return 900.0
+
+    fleet = make(small, FakeReplicas(), merged={"fast": FailedReplicas()}, min_replicas=0)
+    with pytest.raises(RemoteError, match="failed to start"):
+        asyncio.run(fleet.ready())
+    assert fleet.get_start_allowance_s(600.0) == 900.0
+    assert make(small, FakeReplicas()).get_start_allowance_s(600.0) == 0.0
+
+
 def test_merged_model_has_its_own_replicas_without_adapters(small):
     small.keep("helper", stage="production")
     base, own = FakeReplicas(), FakeReplicas(DEAD, num_tokens=(0, 1))

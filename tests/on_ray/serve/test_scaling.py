@@ -1,0 +1,114 @@
+"""Starts on demand: from zero, in a burst, in an update, and after Ray Serve has given up."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import MagicMock, Mock
+
+import pytest
+from ray.serve.schema import DeploymentStatus
+
+from lmray.engines.base import Request, SamplingParams, TokenEvent
+from lmray.errors import RemoteError
+from lmray.on_ray.serve import applications, deployments
+from lmray.on_ray.serve.endpoint import serve
+from lmray.on_ray.serve.handles import RoutedReplicas
+from lmray.scheduling.autoscaling import PRESETS
+from lmray.testing.waiting import wait_until
+from tests.on_ray.endpoints import Load, ask, replica_actors
+from tests.unit.serve.deployments import merging_job, serving_of
+from tests.unit.serve.stored_jobs import make_job
+
+NAMES = ("adapter-0",)
+
+
+@pytest.mark.slow  # test_autoscaling_bench simulates both
+@pytest.mark.timeout(580)
+def test_queue_at_zero_starts_one_replica_and_a_burst_another(ray_cluster, tmp_path, monkeypatch):
+    monkeypatch.setitem(PRESETS, "fast", replace(PRESETS["fast"], downscale_delay_s=15.0))
+    root = tmp_path / "scaling"
+    root.mkdir()
+    job = make_job(root, NAMES, **{"autoscaling.min_replicas": 0})
+    with serve(job) as service:
+        assert len(replica_actors(job)) == 1, "the first replica is kept while it starts, although nobody asks"
+        wait_until(lambda: not replica_actors(job), "no replica")
+
+        with ThreadPoolExecutor(20) as clients:
+            answers = list(clients.map(lambda _: ask(service.url, NAMES, max_tokens=2), range(20)))
+        assert answers == [answers[0]] * 20
+        assert len(replica_actors(job)) == 1, "a second one would find the queue gone"
+
+        with Load(service.url, NAMES, at_once=12) as burst:
+            wait_until(lambda: len(replica_actors(job)) == 2, "a second replica")
+            burst.wait_for(24)
+    assert [one.error for one in burst.outcomes if one.error] == []
+
+
+@pytest.mark.parametrize(
+    ("min_replicas", "num_running", "fits", "initial_replicas"),
+    [(0, 0, True, 1), (0, 0, False, None), (0, 2, True, None), (2, 0, True, None)],
+)
+def test_update_at_zero_starts_a_replica_if_one_fits(
+    cluster, tmp_path, monkeypatch, min_replicas, num_running, fits, initial_replicas
+):
+    configs = []
+
+    def build(group, *, is_running: bool, **options) -> str:
+        configs.append(deployments._autoscaling_config(group, is_running=is_running))
+        return group.name
+
+    monkeypatch.setattr(applications, "build_engine_application", build)
+    bounds = {"autoscaling.min_replicas": min_replicas, "autoscaling.max_replicas": 2}
+    job = merging_job(str(tmp_path)).changed({"adapters": [], **bounds})
+    with serve(job) as service:
+        monkeypatch.setattr(applications, "_count_running", lambda overview: num_running)
+        monkeypatch.setattr(applications, "has_spare_capacity", lambda request: fits)
+        service.update(job.changed({"autoscaling.target_ttft_s": 7.0}))
+    assert configs[-1].initial_replicas == initial_replicas
+    assert configs[-1].policy.policy_kwargs["target_ttft_s"] == 7.0
+
+
+@pytest.mark.parametrize(
+    ("status", "states", "has_given_up"),
+    [("UNHEALTHY", {}, True), ("UNHEALTHY", {"STARTING": 1}, False), ("UPSCALING", {}, False)],
+)
+def test_ray_serve_has_given_up_if_no_replica_follows_a_failed_one(tmp_path, monkeypatch, status, states, has_given_up):
+    group = serving_of(merging_job(str(tmp_path))).list_groups()[0]
+    message = "The deployment failed to start 2 times in a row."
+    engine = SimpleNamespace(status=DeploymentStatus(status), replica_states=states, message=message)
+    overviews = {deployments.get_application_name(group): SimpleNamespace(deployments={"engine": engine})}
+    monkeypatch.setattr("ray.serve.status", lambda: SimpleNamespace(applications=overviews))
+    monkeypatch.setattr(applications, "_get_replica_environment", dict)
+    served = applications.ServeApplications(SimpleNamespace(name="endpoint"), lambda: False)  # type: ignore[arg-type]
+    assert served.has_given_up(group) == has_given_up
+
+
+async def collect(replicas: RoutedReplicas) -> list[TokenEvent]:
+    return [event async for event in replicas.stream(Request("r", (1,), SamplingParams(max_tokens=1)))]
+
+
+def test_failed_start_refuses_requests_at_once_until_a_replica_runs(monkeypatch):
+    deployment = SimpleNamespace(replica_states={"STARTING": 1}, message="A replica failed to start with exception.")
+    status = SimpleNamespace(applications={"app": SimpleNamespace(deployments={"engine": deployment})})
+    monkeypatch.setattr("ray.serve.status", lambda: status)
+    monkeypatch.setattr("lmray.serve.fleet.single_flight.TTL_S", 0.0)
+    monkeypatch.setattr("lmray.serve.fleet.single_flight.MAX_WAIT_S", 60.0)
+    events = [TokenEvent("r", 1)]
+    handle = Mock(app_name="app", deployment_name="engine")
+    remote = handle.options().stream.remote = MagicMock()
+    remote.return_value.__aiter__.return_value = [events]
+    replicas = RoutedReplicas(handle, start_timeout_s=1500.0)
+    assert replicas.get_start_allowance_s(600.0) == 0.0
+
+    with pytest.raises(RemoteError, match="replicas failed to start"):
+        asyncio.run(replicas.check_start())
+    with pytest.raises(RemoteError, match="replicas failed to start"):
+        asyncio.run(collect(replicas))
+    remote.assert_not_called()
+
+    deployment.replica_states = {"RUNNING": 1}
+    assert asyncio.run(collect(replicas)) == events
+    assert replicas.get_start_allowance_s(600.0) == 1500.0
