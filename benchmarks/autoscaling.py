@@ -26,7 +26,7 @@ from typing import Any
 from unittest import mock
 
 from ray.serve import autoscaling_policy
-from ray.serve.config import AutoscalingConfig
+from ray.serve.config import AutoscalingConfig, AutoscalingPolicy
 
 import lmray
 from lmray.errors import CapacityError
@@ -35,6 +35,8 @@ from lmray.scheduling.autoscaling import PRESETS, TokenPolicy, build_autoscaling
 # An editable install would supply a baseline's missing modules from this clone, so look for the file.
 HAS_WAIT_BOUND = (Path(lmray.__file__).parent / "serve/fleet/request_queue.py").exists()
 if HAS_WAIT_BOUND:
+    from lmray.on_ray.private import customize_cold_start
+    from lmray.on_ray.serve.controller import count_cold_start_replicas
     from lmray.serve.fleet import request_queue
     from lmray.serve.replica.load import ReplicaLoad
 else:
@@ -154,7 +156,9 @@ class Simulation:
         arguments = build_autoscaling_arguments(
             trace.preset, min_replicas=trace.min_replicas, max_replicas=trace.max_replicas
         )
-        self._config = AutoscalingConfig(**arguments)
+        policy = AutoscalingPolicy(policy_function=TokenPolicy, policy_kwargs={"max_batch_size": trace.max_batch_size})
+        self._config = AutoscalingConfig(policy=policy, **arguments)
+        self._scaled_up_s: float | None = None
         self._policy = autoscaling_policy._apply_autoscaling_config(TokenPolicy(trace.preset, trace.max_batch_size))
         self._policy_state: dict[str, Any] = {}
         self._target_s = PRESETS[trace.preset].first_token_s
@@ -182,7 +186,11 @@ class Simulation:
             completion_tokens = round(self.trace.completion_tokens * self._rng.uniform(0.5, 1.5))
             self._schedule(arrived_s, self._arrive, Request(arrived_s, completion_tokens))
 
-        with mock.patch.object(autoscaling_policy, "time", SimpleNamespace(time=self._get_time)):
+        clock = SimpleNamespace(time=self._get_time)
+        count_by_ray = autoscaling_policy._get_cold_start_scale_up_replicas
+        with mock.patch.multiple(autoscaling_policy, time=clock, _get_cold_start_scale_up_replicas=count_by_ray):
+            if HAS_WAIT_BOUND:
+                customize_cold_start(count_cold_start_replicas)
             while self._events:
                 self._now_s, _, action, arguments = heapq.heappop(self._events)
                 action(*arguments)
@@ -294,6 +302,7 @@ class Simulation:
             total_num_requests=num_queued + sum(metrics.get("requests", {}).values()),
             total_queued_requests=num_queued,
             aggregated_metrics=metrics,
+            last_scale_up_time=self._scaled_up_s,
         )
         desired, self._policy_state = self._policy(context)
         return min(max(desired, self.trace.min_replicas), self.trace.max_replicas)
@@ -301,6 +310,7 @@ class Simulation:
     def _scale_to(self, target: int) -> None:
         while len(self._running) + len(self._ready_s) < target:
             self._ready_s.append(self._now_s + self.trace.start_s)
+            self._scaled_up_s = self._now_s
             self.counts["starts"] += 1
         while len(self._running) + len(self._ready_s) > target:
             if self._ready_s:  # Ray Serve stops these first

@@ -5,8 +5,9 @@ prompt tokens with prefill throughput, and the wait for a first token with its t
 that a replica takes minutes to start. Ray Serve clamps the result to the job's bounds and applies it once it has held
 for `upscale_delay_s` or `downscale_delay_s`.
 
-Ray Serve does not call the policy while requests wait and no replica runs; it starts one. It forgets the policy's state
-in an update and when its controller restarts. It pickles this module by value, so all of the policy is here.
+Ray Serve does not call the policy while requests wait and no replica runs; `count_first_replicas` decides then. It
+forgets the policy's state in an update and when its controller restarts. It pickles this module by value, so all of
+the policy is here.
 
 The presets' short delays come from a measurement of Ray's own policy: it requests the first extra replica 35 s after an
 overload begins with its defaults, and after 7 s with no delay and a 2 s look-back. Loading the model comes on top.
@@ -33,6 +34,10 @@ MIN_START_S = 5.0
 """A replica that appears sooner did not start: a restarted controller has found it again."""
 SKIPPED_S = 2.0
 """A longer pause between two calls of the policy means that Ray Serve skipped it. It calls ten times a second."""
+WAKE_WINDOW_S = 10.0
+"""Requests that come this soon after replicas were asked for from zero belong to the same burst."""
+BATCHES_PER_FIRST_REPLICA = 2
+"""A request that has waited for a start can wait for one batch too."""
 RATE_WINDOW_S = 20.0
 """The window over which arrivals are compared with completions, and load is averaged for scaling down."""
 RAMP_PERIODS = (1 / 15, 2 / 15, 4 / 15)
@@ -119,6 +124,14 @@ def _compute_batch_size(load: AggregateLoad, max_batch_size: int) -> float:
     if load.kv_cache_usage <= 0 or load.decoding < 1:  # an embedder decodes nothing
         return max_batch_size
     return min(max_batch_size, load.decoding / load.kv_cache_usage)
+
+
+def count_first_replicas(num_waiting: float, max_batch_size: int, *, since_asked_s: float) -> int:
+    """The replicas to start from zero, for the burst that woke the model. What piles up later asks for none, since
+    they would find the queue gone."""
+    if since_asked_s > WAKE_WINDOW_S:
+        return 1
+    return max(1, math.ceil(num_waiting / (BATCHES_PER_FIRST_REPLICA * max_batch_size)))
 
 
 @dataclass(frozen=True)

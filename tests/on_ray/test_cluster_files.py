@@ -9,8 +9,9 @@ import yaml
 from ray.autoscaler._private import util
 from ray.autoscaler._private.kuberay.autoscaling_config import _derive_autoscaling_config_from_ray_cr
 
-from lmray.config.endpoint import HttpLimits
-from lmray.on_ray.serve.proxy import HIGH_THROUGHPUT_ENVIRONMENT, SEND_TIMEOUT_VARIABLE, build_proxy_environment
+from lmray.config.endpoint import Http
+from lmray.on_ray.private import FALLBACK_PORT_VARIABLE
+from lmray.on_ray.serve.proxy import SEND_TIMEOUT_VARIABLE, build_controller_environment
 from tests.unit.cluster.manifests import KUBERAY, WITH_RAY, bytes_of, clusters, composed
 
 ROOT = KUBERAY.parents[1]
@@ -58,7 +59,8 @@ def test_terminating_pod_waits_only_for_workers():
 
 def test_pods_have_the_environment_that_a_driver_gives_ray_serve():
     (cluster,) = clusters(composed(KUBERAY / "service"))
-    wanted = HIGH_THROUGHPUT_ENVIRONMENT | build_proxy_environment(HttpLimits()) | {SEND_TIMEOUT_VARIABLE: "60"}
+    wanted = build_controller_environment(Http(), use_haproxy=True) | {SEND_TIMEOUT_VARIABLE: "60"}
+    del wanted[FALLBACK_PORT_VARIABLE]  # a pod has Ray's own to itself
     for group in (cluster["headGroupSpec"], *cluster["workerGroupSpecs"]):
         variables = {one["name"]: one.get("value") for one in group["template"]["spec"]["containers"][0]["env"]}
         assert wanted.items() <= variables.items()

@@ -50,7 +50,7 @@ spec:
               - {name: RAY_SERVE_ENABLE_HA_PROXY, value: "1"}
               # What the driver of an endpoint adds to that, for a RayService, which has none.
               - {name: RAY_SERVE_THROUGHPUT_OPTIMIZED, value: "1"}
-              - {name: RAY_SERVE_CONTROLLER_CALLBACK_IMPORT_PATH, value: lmray.on_ray.serve.haproxy.install}
+              - {name: RAY_SERVE_CONTROLLER_CALLBACK_IMPORT_PATH, value: lmray.on_ray.serve.controller.customize}
               - {name: RAY_SERVE_LOG_TO_STDERR, value: "1"}
               - {name: RAY_SERVE_REQUEST_PATH_LOG_BUFFER_SIZE, value: "1"}
               - {name: RAY_SERVE_REPLICA_GRPC_MAX_MESSAGE_LENGTH, value: "2147483647"}

@@ -8,7 +8,6 @@ import os
 import re
 
 from lmray.errors import ConfigError
-from lmray.on_ray import private
 from lmray.on_ray.serve.proxy import HAPROXY_VARIABLE, REPEATED_POSTS, SEND_TIMEOUT_VARIABLE
 
 BUFFER_BYTES = 2**16
@@ -20,12 +19,8 @@ MAX_FILES = 2**16
 """A connection takes two file descriptors. HAProxy takes fewer connections where the process may have fewer."""
 
 
-def install() -> None:
-    """Called by Ray Serve in its controller, before that starts any proxy."""
-    private.customize_haproxy(_edit_template_for_node)
-
-
-def _edit_template_for_node(template: str) -> str:
+def edit_template_for_node(template: str) -> str:
+    """`edit_template` in the process that starts a node's HAProxy."""
     send_timeout_s = float(os.environ[SEND_TIMEOUT_VARIABLE])
     num_threads = min(MAX_THREADS, len(os.sched_getaffinity(0)))
     return edit_template(template, send_timeout_s=send_timeout_s, num_threads=num_threads)

@@ -19,12 +19,12 @@ from lmray.serve.http.slow_clients import SendTimeoutMiddleware
 
 LOOPBACK = "127.0.0.1"
 ALL_INTERFACES = "0.0.0.0"
+CONTROLLER_CALLBACK = "lmray.on_ray.serve.controller.customize"
 HAPROXY_VARIABLE = "RAY_SERVE_ENABLE_HA_PROXY"
 OPTIMIZED_VARIABLE = "RAY_SERVE_THROUGHPUT_OPTIMIZED"
 HIGH_THROUGHPUT_ENVIRONMENT = {
     HAPROXY_VARIABLE: "1",
     OPTIMIZED_VARIABLE: "1",
-    private.CONTROLLER_CALLBACK_VARIABLE: "lmray.on_ray.serve.haproxy.install",
     # Logs stay where they are, and are written at once.
     "RAY_SERVE_LOG_TO_STDERR": "1",
     "RAY_SERVE_REQUEST_PATH_LOG_BUFFER_SIZE": "1",
@@ -57,7 +57,7 @@ def should_use_haproxy(host: str, *, is_local: bool, has_one_node: bool) -> bool
 
 def build_controller_environment(http: Http, *, use_haproxy: bool) -> dict[str, str]:
     """Environment variables for the Serve controller, which proxies and replicas inherit. They overrule the nodes'."""
-    environment = build_proxy_environment(http.limits)
+    environment = build_proxy_environment(http.limits) | {private.CONTROLLER_CALLBACK_VARIABLE: CONTROLLER_CALLBACK}
     if not use_haproxy:
         return environment | {HAPROXY_VARIABLE: "0", OPTIMIZED_VARIABLE: "0", private.DIRECT_INGRESS_VARIABLE: "0"}
 

@@ -9,14 +9,19 @@ from types import SimpleNamespace
 from unittest.mock import MagicMock, Mock
 
 import pytest
+from ray.serve import autoscaling_policy
+from ray.serve.config import AutoscalingConfig, AutoscalingPolicy
 from ray.serve.schema import DeploymentStatus
 
 from lmray.engines.base import Request, SamplingParams, TokenEvent
 from lmray.errors import RemoteError
+from lmray.on_ray import private
 from lmray.on_ray.serve import applications, deployments
+from lmray.on_ray.serve.controller import count_cold_start_replicas
 from lmray.on_ray.serve.endpoint import serve
 from lmray.on_ray.serve.handles import RoutedReplicas
-from lmray.scheduling.autoscaling import PRESETS
+from lmray.scheduling.autoscaling import PRESETS, TokenPolicy
+from lmray.scheduling.gateways import GatewayPolicy
 from lmray.testing.waiting import wait_until
 from tests.on_ray.endpoints import Load, ask, replica_actors
 from tests.unit.serve.deployments import merging_job, serving_of
@@ -27,24 +32,45 @@ NAMES = ("adapter-0",)
 
 @pytest.mark.slow  # test_autoscaling_bench simulates both
 @pytest.mark.timeout(580)
-def test_queue_at_zero_starts_one_replica_and_a_burst_another(ray_cluster, tmp_path, monkeypatch):
+def test_burst_adds_a_replica_and_one_at_zero_starts_both_at_once(ray_cluster, tmp_path, monkeypatch):
     monkeypatch.setitem(PRESETS, "fast", replace(PRESETS["fast"], downscale_delay_s=15.0))
     root = tmp_path / "scaling"
     root.mkdir()
     job = make_job(root, NAMES, **{"autoscaling.min_replicas": 0})
     with serve(job) as service:
         assert len(replica_actors(job)) == 1, "the first replica is kept while it starts, although nobody asks"
-        wait_until(lambda: not replica_actors(job), "no replica")
-
-        with ThreadPoolExecutor(20) as clients:
-            answers = list(clients.map(lambda _: ask(service.url, NAMES, max_tokens=2), range(20)))
-        assert answers == [answers[0]] * 20
-        assert len(replica_actors(job)) == 1, "a second one would find the queue gone"
-
         with Load(service.url, NAMES, at_once=12) as burst:
             wait_until(lambda: len(replica_actors(job)) == 2, "a second replica")
             burst.wait_for(24)
-    assert [one.error for one in burst.outcomes if one.error] == []
+        assert [one.error for one in burst.outcomes if one.error] == []
+        wait_until(lambda: not replica_actors(job), "no replica")
+
+        with ThreadPoolExecutor(20) as clients:
+            asked = [clients.submit(ask, service.url, NAMES, max_tokens=2) for _ in range(20)]
+            wait_until(lambda: len(replica_actors(job)) == 2, "both replicas")
+            assert not any(one.done() for one in asked), "they start together"
+        assert len({str(one.result()) for one in asked}) == 1
+
+
+@pytest.mark.parametrize(
+    ("policy", "waiting", "target", "asked_s", "count"),
+    [
+        (TokenPolicy, 1, 0, None, 1),
+        (TokenPolicy, 30, 0, 5.0, 2),
+        (TokenPolicy, 60, 1, 998.0, 4),
+        (TokenPolicy, 300, 2, 900.0, 2),
+        (GatewayPolicy, 30, 0, None, 1),
+    ],
+)
+def test_burst_at_zero_asks_once_for_the_replicas_that_it_needs(monkeypatch, policy, waiting, target, asked_s, count):
+    name = "_get_cold_start_scale_up_replicas"
+    monkeypatch.setattr(autoscaling_policy, name, getattr(autoscaling_policy, name))
+    private.customize_cold_start(count_cold_start_replicas)
+    policy = AutoscalingPolicy(policy_function=policy, policy_kwargs={"max_batch_size": 8})
+    context = Mock(config=AutoscalingConfig(min_replicas=0, max_replicas=8, policy=policy), current_time=1000.0)
+    context.configure_mock(current_num_replicas=0, target_num_replicas=target, total_num_requests=waiting)
+    context.last_scale_up_time = asked_s
+    assert autoscaling_policy._apply_autoscaling_config(Mock())(context)[0] == count
 
 
 @pytest.mark.parametrize(

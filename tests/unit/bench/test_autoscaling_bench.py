@@ -24,9 +24,9 @@ def test_burst_is_refused_rather_than_queued_for_ever():
     assert counts["refused"] > 0 and counts["served"] + counts["refused"] == counts["requests"]
 
 
-def test_queue_from_zero_starts_one_replica():
+def test_queue_from_zero_starts_its_replicas_once():
     counts = simulate("from zero", 900)
-    assert (counts["starts"], counts["served"]) == (1, 30)
+    assert (counts["starts"], counts["served"]) == (2, 30)
 
 
 def test_replica_outlives_the_client_that_asked_for_it():
