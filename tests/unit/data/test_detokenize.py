@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tokenizers import Tokenizer, decoders, models
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
-from lmray.data.detokenize import REPLACEMENT, Detokenizer, StopStrings
+from lmray.data.detokenize import REPLACEMENT, Detokenizer, StopStrings, count_partial_match
 from lmray.testing.tiny import tiny_tokenizer
 
 TOKENIZER = tiny_tokenizer()
@@ -68,6 +69,74 @@ def test_decode_window_is_bounded_for_invalid_bytes(text):
 def test_special_tokens_are_not_emitted():
     ids = TOKENIZER("a<|im_end|>b", add_special_tokens=False)["input_ids"]
     assert "".join(pieces(ids)) == "ab"
+
+
+PIECES = ["▁", "▁▁", "▁a", "▁the", "b", "ing", "語", "▁語"]
+SENTENCEPIECE_DECODERS = {
+    "llama": [decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse(), decoders.Strip(" ", 1, 0)],
+    "gemma": [decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse()],
+    "t5": [decoders.Metaspace(), decoders.ByteFallback()],
+}
+
+
+def make_sentencepiece(name: str) -> Tokenizer:
+    """Ids below 256 are bytes, and `PIECES` follow."""
+    tokens = [*(f"<0x{byte:02X}>" for byte in range(256)), *PIECES]
+    tokenizer = Tokenizer(models.BPE({token: index for index, token in enumerate(tokens)}, [], byte_fallback=True))
+    tokenizer.decoder = decoders.Sequence(SENTENCEPIECE_DECODERS[name])
+    return tokenizer
+
+
+def stream_in_groups(decode_ids, ids: list[int], sizes: list[int]) -> str:
+    detokenizer = Detokenizer(decode_ids)
+    text = ""
+    for size in sizes:
+        text += detokenizer.push_all(ids[:size])
+        ids = ids[size:]
+    return text + "".join(map(detokenizer.push, ids)) + detokenizer.finish()
+
+
+GROUP_SIZES = st.lists(st.integers(0, 12), max_size=10)
+WORDS = [[256 + index] for index in range(len(PIECES))] + [list(character.encode()) for character in "\né日🙂"]
+
+
+@pytest.mark.parametrize("name", SENTENCEPIECE_DECODERS)
+@given(words=st.lists(st.sampled_from(WORDS), max_size=60), sizes=GROUP_SIZES)
+def test_sentencepiece_keeps_its_spaces_and_runs_of_bytes(name, words, sizes):
+    tokenizer = make_sentencepiece(name)
+    ids = [token_id for word in words for token_id in word]
+    assert stream_in_groups(tokenizer.decode, ids, sizes) == tokenizer.decode(ids)
+
+
+@pytest.mark.parametrize("sizes", [[], [9]])
+def test_sentencepiece_completion_that_ends_within_a_character_keeps_the_one_before(sizes):
+    ids = list("日本".encode())[:-1]
+    assert stream_in_groups(make_sentencepiece("llama").decode, ids, sizes) == "日" + REPLACEMENT * 2
+
+
+@given(st.lists(st.binary(max_size=2) | st.text(max_size=9).map(str.encode), max_size=20), GROUP_SIZES)
+def test_groups_of_byte_level_tokens_match_full_decode(parts, sizes):
+    ids = [TOKENIZER.convert_tokens_to_ids(BYTES[byte]) for byte in b"".join(parts)]
+    assert stream_in_groups(decode, ids, sizes) == decode(ids)
+
+
+@pytest.mark.parametrize(("size", "max_decoded"), [(1, 6), (5, 2.5)])
+def test_each_token_is_decoded_only_a_few_times(size, max_decoded):
+    ids = TOKENIZER("plain text " * 50, add_special_tokens=False)["input_ids"]
+    lengths = []
+
+    def counted(window: list[int]) -> str:
+        lengths.append(len(window))
+        return decode(window)
+
+    stream_in_groups(counted, ids, [size] * (len(ids) // size))
+    assert sum(lengths) <= max_decoded * len(ids)
+
+
+@given(st.text("ab", max_size=8), st.lists(st.text("ab", max_size=5), max_size=3))
+def test_partial_match_is_the_longest_suffix_that_begins_a_target(text, targets):
+    lengths = [size for target in targets for size in range(len(target)) if text.endswith(target[:size])]
+    assert count_partial_match(text, targets) == max(lengths, default=0)
 
 
 def cut(stops: list[str], parts: list[str]) -> tuple[list[str], bool]:
