@@ -111,6 +111,10 @@ class Request:
     stream_interval_s: float = 0.0
     """Time for which an engine may hold back the tokens after the first, to send them together. Infinite if the caller
     needs none of them before the last."""
+    first_token_hold_s: float = 0.0
+    """Time for which a replica may hold back the first token, to send a short completion whole. No engine does."""
+    session: str = ""
+    """Names the conversation, whose requests go to one replica. Empty: the prompt's prefix names it."""
 
 
 @dataclass(frozen=True)
@@ -125,7 +129,8 @@ class TokenLogprob:
 
 @dataclass(frozen=True)
 class TokenEvent:
-    """One generated token. A request's last event has a `finish_reason`, and no token if it was a stop token."""
+    """One generated token; from a replica, also the tokens before it in `earlier_ids`. A request's last event has a
+    `finish_reason`, and no token if it was a stop token."""
 
     request_id: str
     token_id: int | None
@@ -137,16 +142,27 @@ class TokenEvent:
     prefill_s: float | None = field(default=None, compare=False)
     """The time since prefill began. Only on the first event."""
     inter_token_s: float | None = field(default=None, compare=False)
-    """The inter-token latency, unaffected by coalescing. Only on events after the first, if a replica sets it."""
+    """The mean inter-token latency of the tokens that left the replica together, if a replica sets it."""
     version: str | None = field(default=None, compare=False)
     """The replica's model, as an artifact's `NAME@VERSION`. Only on the first event, if a replica sets it."""
     outputs: bytes = b""
     """Each input's embedding or logit, as float32, on the only event of a request with `pooling`."""
+    earlier_ids: tuple[int, ...] = ()
+    """The tokens between the previous event and `token_id`. An engine's events have none: only a replica joins them."""
+    held_s: float = field(default=0.0, compare=False)
+    """The time for which a replica held back the first token. Only on the first event."""
+
+    @property
+    def token_ids(self) -> tuple[int, ...]:
+        """All its tokens, in order."""
+        if self.token_id is None:
+            return self.earlier_ids
+        return (*self.earlier_ids, self.token_id)
 
     @property
     def num_tokens(self) -> int:
         """What it adds to a completion's usage, where a stop token counts too."""
-        return int(self.token_id is not None or self.finish_reason == "stop")
+        return len(self.earlier_ids) + (self.token_id is not None or self.finish_reason == "stop")
 
 
 SamplingInput = tuple[tuple[int, ...], SamplingParams] | tuple[tuple[int, ...], SamplingParams, tuple[Image, ...]]

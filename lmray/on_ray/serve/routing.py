@@ -14,17 +14,17 @@ from lmray.on_ray.private import make_router_base
 
 # Import the module: Ray Serve pickles the router class by value, which would copy an imported variable.
 from lmray.on_ray.serve import pending_loads
-from lmray.scheduling.placement import compute_routing_key, rank_replicas
+from lmray.scheduling.placement import ReplicaRanker, compute_routing_key
 
 
 class AdapterRouter(make_router_base()):
-    """Multi-LoRA and prefix-aware routing: ranks replicas by a request's adapter, or else by its prompt prefix."""
+    """Multi-LoRA and prefix-aware routing: ranks replicas by a request's adapter and its conversation."""
 
     def initialize_state(self, *, batch_size: int, light: int = 1, **kwargs: Any) -> None:
         """`batch_size`: concurrent requests per replica, below its limit for all calls. Up to as many again may wait
         there for an adapter to load."""
         super().initialize_state(**kwargs)
-        self._light = light
+        self._ranker = ReplicaRanker(light=light)
         self._batch_size = batch_size
 
     def update_replicas(self, replicas: list[RunningReplica]) -> None:
@@ -48,13 +48,16 @@ class AdapterRouter(make_router_base()):
         by_name = {replica.replica_id.unique_id: replica for replica in candidate_replicas}
         lengths = self.replica_queue_len_cache
         loads = {name: lengths.get(replica.replica_id) or 0 for name, replica in by_name.items()}
-        ranked = rank_replicas(self._get_routing_key(pending_request), loads, light=self._light)
+        ranked = self._ranker.rank(self._get_routing_key(pending_request), loads)
         return [[by_name[name]] for name in ranked]
 
     def _get_routing_key(self, pending: PendingRequest) -> str:
         request = pending.args[0] if pending.args else None
-        if isinstance(request, Request):
+        if not isinstance(request, Request):
+            return self.get_call_id(pending)
+
+        salt = request.cache_salt
+        if request.images and not request.session:
             # Images of one size have the same ids. Only the first counts, so a growing conversation keeps its replica.
-            digest = request.images[0].digest if request.images else ""
-            return compute_routing_key(request.adapter, request.prompt_ids, request.cache_salt + digest)
-        return self.get_call_id(pending)
+            salt += request.images[0].digest
+        return compute_routing_key(request.adapter, request.prompt_ids, salt, request.session)

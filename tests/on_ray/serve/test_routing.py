@@ -33,6 +33,7 @@ from lmray.on_ray.serve.deployments import SPARE_SLOTS, compute_engine_version
 from lmray.on_ray.serve.handles import RoutedReplicas
 from lmray.on_ray.serve.pending_loads import PendingLoad
 from lmray.on_ray.serve.routing import AdapterRouter
+from lmray.scheduling.placement import PREFIX_TOKENS
 from lmray.serve.prepare import prepare_endpoint
 from lmray.testing.listening import free_port
 
@@ -271,7 +272,7 @@ def test_base_model_prompts_are_routed_by_prefix():
     def home(number: int, *prompt_ids: int) -> str | None:
         return chosen(Request(str(number), prompt_ids, SamplingParams(max_tokens=1)), str(number), **idle)
 
-    assert len({home(number, *range(64), number) for number in range(6)}) == 1
+    assert len({home(number, *range(PREFIX_TOKENS), number) for number in range(6)}) == 1
     assert len({home(0, number) for number in range(20)}) == 3
 
 
@@ -283,3 +284,11 @@ def test_equal_prompts_are_routed_by_their_first_image():
 
     assert len({route(image) for image in images}) > 1
     assert {route(images[0], image) for image in images} == {route(images[0])}
+
+
+def test_session_decides_whatever_the_prompt():
+    def route(session: str, token_id: int) -> str | None:
+        return chosen(replace(ADAPTED, adapter=None, prompt_ids=(token_id,), session=session), a=0, b=0, c=0)
+
+    assert len({route("one", token_id) for token_id in range(12)}) == 1
+    assert len({route(f"session-{number}", 1) for number in range(12)}) > 1
