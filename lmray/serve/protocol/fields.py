@@ -15,12 +15,13 @@ from lmray.serve.protocol.failures import RequestError
 
 IGNORED_HEADER = "x-lmray-ignored"
 VERSION_HEADER = "x-lmray-version"
+SESSION_HEADER = "x-session-id"
 MAX_LISTED_FIELDS = 20
 """Maximum number of fields in that header."""
 MAX_NAME = 60
 """Maximum number of characters of each."""
 NO_EFFECT = frozenset(("metadata", "prompt_cache_key", "safety_identifier", "service_tier", "store", "user"))
-"""Request labels and provider-specific service options."""
+"""Request labels and provider-specific service options, which do not change a response."""
 FIELD_ALIASES: Mapping[str, str] = {
     "max_new_tokens": "max_tokens",
     "n_predict": "max_tokens",

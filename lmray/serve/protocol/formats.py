@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import inspect
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -15,11 +16,11 @@ from transformers import PreTrainedTokenizerBase
 
 from lmray.data.chat.contents import IMAGE_MARK, list_images
 from lmray.data.chat.control_tokens import find_prompt_block
-from lmray.data.chat.template import Messages
+from lmray.data.chat.template import Messages, render
 from lmray.data.chat.tool_calls import order_results
 from lmray.data.filters.base import TextFilter
 from lmray.data.reasoning import FINAL_HEADER, ChannelStream, ReasoningStream, has_channels
-from lmray.data.tokenization.tokenize import encode_prompt
+from lmray.data.tokenization.spans import encode
 from lmray.engines.base import Request
 from lmray.errors import LmrayError
 from lmray.models.vision.image import Image
@@ -68,6 +69,10 @@ class ApiFormat(Protocol):
 
     def tokenize_prompts(self) -> list[TokenizedPrompt]:
         """The tokenized prompts. Raises RequestError for a prompt that the model cannot take."""
+        ...
+
+    def describe_opening(self) -> str:
+        """A text that is the same in all turns of one conversation; empty if the format has no turns."""
         ...
 
     def rewrite(self, change: Callable[[str], str]) -> bool:
@@ -139,7 +144,8 @@ class ChatFormat:
     def tokenize_prompts(self) -> list[TokenizedPrompt]:
         kwargs = self._kwargs.known
         try:
-            ids = self._tokenize_checked(partial(encode_prompt, self._tokenizer, **kwargs))
+            text = self._render_checked(partial(render, self._tokenizer, as_prompt=True, **kwargs))
+            ids = tuple(encode(self._tokenizer, text))
             return [TokenizedPrompt(ids + self._skip_reasoning(ids), "", list_images(self._messages))]
         except TemplateError as error:
             raise RequestError("messages", f"the model's chat template rejects them: {error}") from None
@@ -149,12 +155,16 @@ class ChatFormat:
             problem = f"the model's chat template fails with {', '.join(kwargs)}: {type(error).__name__}"
             raise RequestError("chat_template_kwargs", problem) from None
 
-    def _tokenize_checked(self, tokenize: Callable[..., tuple[int, ...]]) -> tuple[int, ...]:
-        """Tokenize the chat. Raises RequestError if the template silently drops the tools or earlier tool calls."""
+    def _render_checked(self, render_chat: Callable[..., str]) -> str:
+        """The prompt's text. Raises RequestError if the template silently drops the tools or earlier tool calls.
+
+        That may depend on the conversation, as where tools go into a user's turn. So this one is rendered again without
+        them, which takes a small part of the time that tokenizing does.
+        """
         messages = self._messages
         tools = self.request.offered_tools
-        ids = tokenize(messages, tools)
-        if tools and tokenize(messages) == ids:
+        text = render_chat(messages, tools=tools)
+        if tools and render_chat(messages) == text:
             hint = "remove them, or serve a model that was trained to call functions"
             raise RequestError("tools", "the model's chat template has no place for tool definitions", hint=hint)
         if tools and self._own_format is None and self.request.tool_choice == "auto":
@@ -162,16 +172,30 @@ class ChatFormat:
             hint += "; or remove `strict`" if get_tool_format(self._tokenizer) else ""
             problem = "the model's chat template uses a tool call format that lmray cannot parse"
             raise RequestError("tools", problem, hint=hint)
-        without_calls: Messages = [{key: turn[key] for key in turn if key != "tool_calls"} for turn in messages]
-        if without_calls != messages and tokenize(without_calls, tools) == ids:
-            raise RequestError("messages", "the model's chat template has no place for `tool_calls`")
+
         first_calls = [
             turn | {"tool_calls": turn["tool_calls"][:1]} if "tool_calls" in turn else turn for turn in messages
         ]
-        if first_calls != messages and tokenize(first_calls, tools) == ids:
+        has_parallel_calls = first_calls != messages
+        if has_parallel_calls and render_chat(first_calls, tools=tools) != text:
+            return text  # it renders later calls, so it has a place for calls
+
+        without_calls: Messages = [{key: turn[key] for key in turn if key != "tool_calls"} for turn in messages]
+        if without_calls != messages and render_chat(without_calls, tools=tools) == text:
+            raise RequestError("messages", "the model's chat template has no place for `tool_calls`")
+        if has_parallel_calls:
             hint = "give each call an assistant message of its own, followed by its result"
             raise RequestError("messages", "the model's chat template renders only one call per message", hint=hint)
-        return ids
+        return text
+
+    def describe_opening(self) -> str:
+        """The messages through the first of the user. A system prompt alone is the same in all conversations."""
+        parts = []
+        for message in self._messages:
+            parts += [message["role"], message["content"], *(image.digest for image in message.get("images", ()))]
+            if message["role"] == "user":
+                break
+        return "\0".join(parts)
 
     @property
     def _may_reason(self) -> bool:
@@ -253,6 +277,9 @@ class CompletionFormat:
     def ignored(self) -> Iterable[str]:
         return self.request.ignored_fields()
 
+    def describe_opening(self) -> str:
+        return ""
+
     def rewrite(self, change: Callable[[str], str]) -> bool:
         """A token-id prompt keeps its ids unless its text changes."""
         before = self._prompts
@@ -325,7 +352,14 @@ def _resolve_template_kwargs(tokenizer: PreTrainedTokenizerBase, request: ChatRe
 
 
 def make_engine_requests(
-    form: ApiFormat, adapter: str | None, max_length: int, *, cache_salt: str = ""
+    form: ApiFormat,
+    adapter: str | None,
+    max_length: int,
+    *,
+    cache_salt: str = "",
+    session: str = "",
+    stream_interval_s: float = 0.0,
+    first_token_hold_s: float = 0.0,
 ) -> list[tuple[Request, TokenizedPrompt]]:
     """The engine requests in the order of `choices`: all completions of the first prompt, then of the next. Raises
     RequestError for a prompt that is invalid or too long."""
@@ -340,9 +374,29 @@ def make_engine_requests(
         for index in range(body.n):
             request_id = form.id if is_single else f"{form.id}-{len(requests)}"
             sampling = body.make_sampling_params(remaining, index)
-            requests.append((Request(request_id, prompt.ids, sampling, adapter, cache_salt, prompt.images), prompt))
+            request = Request(
+                request_id,
+                prompt.ids,
+                sampling,
+                adapter,
+                cache_salt,
+                prompt.images,
+                stream_interval_s=stream_interval_s,
+                first_token_hold_s=first_token_hold_s,
+                session=session,
+            )
+            requests.append((request, prompt))
     _check_logprob_count([request for request, _ in requests])
     return requests
+
+
+def name_session(form: ApiFormat, header: str = "") -> str:
+    """`Request.session`: a digest of `prompt_cache_key`, else of the session `header`, else of the conversation's
+    opening. Empty if there is none of them."""
+    name = form.request.prompt_cache_key or header or form.describe_opening()
+    if not name:
+        return ""
+    return hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
 
 
 def _check_logprob_count(requests: Sequence[Request]) -> None:

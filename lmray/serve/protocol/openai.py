@@ -91,10 +91,17 @@ class GenerationRequest(RequestModel):
     response_format: ResponseFormat = ResponseFormat()
     stream: bool = False
     stream_options: StreamOptions | None = None
+    prompt_cache_key: str = ""
+    """Requests with the same value go to the same replica, which has their prefix cached."""
 
     @property
     def stop_strings(self) -> tuple[str, ...]:
         return tuple(stop for stop in ([self.stop] if isinstance(self.stop, str) else self.stop) if stop)
+
+    @property
+    def may_end_early(self) -> bool:
+        """Whether the gateway may end a completion for its text, before the engine does."""
+        return bool(self.stop_strings)
 
     @property
     def image_sources(self) -> list[ImageSource]:
@@ -126,6 +133,11 @@ class GenerationRequest(RequestModel):
     def grammar(self) -> str | None:
         """The `llguidance` grammar that completions must match; None for free text."""
         return make_grammar(self.response_format)
+
+    @property
+    def may_have_grammar(self) -> bool:
+        """False only if `grammar` is None. Unlike that, it is known before the model is."""
+        return self.response_format.type != "text"
 
     @property
     def grammar_field(self) -> str:
@@ -192,9 +204,17 @@ class ChatRequest(GenerationRequest):
         return None if self.parallel_tool_calls and not isinstance(self.tool_choice, NamedTool) else 1
 
     @property
+    def may_end_early(self) -> bool:
+        return super().may_end_early or (bool(self.tools) and self.max_calls is not None)
+
+    @property
     def constrains_calls(self) -> bool:
         """Whether a grammar enforces the tool calls."""
         return self.tool_choice != "auto" or any(tool.function.strict for tool in self.tools)
+
+    @property
+    def may_have_grammar(self) -> bool:
+        return super().may_have_grammar or (bool(self.tools) and self.constrains_calls)
 
     @property
     def grammar_field(self) -> str:

@@ -166,6 +166,8 @@ class ResponsesRequest(RequestModel):
     metadata: dict[str, str] = Field(default_factory=dict)
     """Returned with the response."""
     stream: bool = False
+    prompt_cache_key: str = ""
+    """Requests with the same value go to the same replica, which has their prefix cached."""
 
     def check(self) -> None:
         """Raise RequestError for a function's output that follows no call."""

@@ -92,6 +92,7 @@ class ChatTranslation:
             "response_format": _convert_format(request.text.format),
             "reasoning_effort": request.reasoning.effort,
             "logprobs": LOGPROBS in request.include or request.top_logprobs > 0,
+            "prompt_cache_key": request.prompt_cache_key,
         }
         same = request.model_dump(
             include={"model", "temperature", "top_p", "parallel_tool_calls", "top_logprobs", "stream"}

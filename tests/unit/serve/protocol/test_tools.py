@@ -7,6 +7,7 @@ import json
 import pytest
 from openai.types.chat import ChatCompletion, ChatCompletionChunk
 
+from lmray.serve.protocol import formats
 from lmray.serve.protocol.tool_formats import TOOL_FORMATS, parse_tool_calls
 from lmray.serve.protocol.tools_bare import BareJsonParser, LlamaToolFormat, MistralToolFormat
 from lmray.serve.protocol.tools_tagged import HermesParser, HermesToolFormat
@@ -194,3 +195,29 @@ def test_unknown_tool_format_is_rejected(chat, ids, tokenizer, monkeypatch):
     monkeypatch.setattr(tokenizer, "chat_template", template)
     response = chat(FakeBackend(ids("x")), tools=[TOOL])
     assert response.status_code == 400 and "tool call format" in response.json()["error"]["message"]
+
+
+TWO_CALLS = CALLED | {"tool_calls": [*CALLED["tool_calls"], CALLED["tool_calls"][0] | {"id": "c2"}]}
+
+
+def test_prompt_with_tools_and_parallel_calls_is_tokenized_once(chat, monkeypatch):
+    texts = []
+    monkeypatch.setattr(formats, "encode", lambda tokenizer, text: texts.append(text) or [5])
+    assert chat(FakeBackend(), tools=[TOOL], messages=[TWO_CALLS]).status_code == 200
+    assert len(texts) == 1
+
+
+@pytest.mark.parametrize(
+    ("template", "found"),
+    [
+        (TEMPLATE.replace("if tools", "if tools and messages[0].role == 'user'"), "tool definitions"),
+        (TEMPLATE.replace(CALLED_CITIES, ""), "no place for `tool_calls`"),
+        (TEMPLATE.replace("message.tool_calls or []", "(message.tool_calls or [])[:1]"), "only one call"),
+    ],
+    ids=["tools without a user", "calls", "later calls"],
+)
+def test_what_the_template_drops_from_this_conversation_is_refused(chat, tokenizer, monkeypatch, template, found):
+    monkeypatch.setattr(tokenizer, "chat_template", template)
+    response = chat(FakeBackend(), tools=[TOOL], messages=[TWO_CALLS])
+    assert response.status_code == 400
+    assert found in response.json()["error"]["message"]
