@@ -7,7 +7,6 @@ import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -25,7 +24,7 @@ from lmray.on_ray.serve.pending_loads import PendingLoad
 from lmray.on_ray.serve.phases import find_log_folder, write_replica_phase
 from lmray.on_ray.serve_state import ENGINE_LOG_FILE
 from lmray.serve.plan import ServePlan
-from lmray.serve.replica.coalesce import CoalescingBuffer
+from lmray.serve.replica.coalesce import coalesce_events
 from lmray.serve.replica.live import LiveEngine
 
 SERVER_LOG_VARIABLE = "LMRAY_SERVER_LOG"
@@ -60,7 +59,6 @@ class EngineReplica:
         report_phase: Callable[[str], None],
     ) -> None:
         hide_unassigned_gpus()
-        self._interval_s = plan.stream_interval_s
         self._version = plan.source.removeprefix(ARTIFACT_PREFIX)
         followers = None
         if config.num_nodes > 1:
@@ -89,14 +87,17 @@ class EngineReplica:
             pass  # warm-up: allocates memory, and fails here rather than on a user's request
 
     async def stream(self, request: Request) -> AsyncGenerator[list[TokenEvent] | PendingLoad, None]:
-        version: str | None = self._version  # sent with the first event only
+        hold_s = request.first_token_hold_s
         try:
             if not self._live.is_adapter_ready(request.adapter):
                 yield PendingLoad(ray_serve.get_replica_context().replica_id.unique_id)
-            async with aclosing(CoalescingBuffer(self._live.stream(request), self._interval_s)) as buffer:
-                while events := await buffer.drain():
-                    yield [replace(events[0], version=version), *events[1:]]
-                    version = None
+                hold_s = 0.0  # the next message tells the gateway that the adapter is loaded
+
+            events = self._live.stream(request)
+            messages = coalesce_events(events, request.stream_interval_s, first_hold_s=hold_s, version=self._version)
+            async with aclosing(messages):
+                async for message in messages:
+                    yield message
         except LmrayError:
             self._exit_if_engine_failed()
             raise

@@ -79,7 +79,9 @@ class Attempts:
     def request(self) -> Request:
         """The request to send now. A resend has a new id: a replica presumed dead may still run the first one."""
         suffix = "" if self._attempt == 1 else f"-{self._attempt}"
-        return replace(self._request, id=self._request.id + suffix, adapter=self._version)
+        # A canary is compared by its TTFT, which `record_token` takes from the clock.
+        hold_s = self._request.first_token_hold_s if self._comparison is None else 0.0
+        return replace(self._request, id=self._request.id + suffix, adapter=self._version, first_token_hold_s=hold_s)
 
     def record_token(self) -> None:
         """Notes that a token arrived. The first one rules out retries, and counts toward the canary comparison. Raises

@@ -13,11 +13,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -39,6 +40,7 @@ from lmray.serve.http.body import check_text_length, parse_body, read_body
 from lmray.serve.http.disconnect import await_unless_disconnected, merge_streams
 from lmray.serve.http.middleware import add_error_handling
 from lmray.serve.http.origin import find_foreign_header, make_foreign_error
+from lmray.serve.http.overload import LoadShedder
 from lmray.serve.http.page import add_page
 from lmray.serve.http.quotas import RateLimiters
 from lmray.serve.http.rendering import ChoicesRenderer, Renderer, render_body, stream_events
@@ -52,9 +54,9 @@ from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.openapi import openapi_document
 from lmray.serve.protocol.completion import Backend, CompletionBuilder, Delta, TokenizedPrompt
 from lmray.serve.protocol.failures import HttpError, RequestError, error_body, to_http_error
-from lmray.serve.protocol.fields import VERSION_HEADER, ignored_header
+from lmray.serve.protocol.fields import SESSION_HEADER, VERSION_HEADER, ignored_header
 from lmray.serve.protocol.filters import FilterChain, select_completion_filters, select_prompt_filters
-from lmray.serve.protocol.formats import ApiFormat, ChatFormat, CompletionFormat, make_engine_requests
+from lmray.serve.protocol.formats import ApiFormat, ChatFormat, CompletionFormat, make_engine_requests, name_session
 from lmray.serve.protocol.guided import check_grammar
 from lmray.serve.protocol.images import ImageReader, ImageSource
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest, GenerationRequest, parse_request
@@ -72,6 +74,11 @@ NUM_POOLING_PARTS = 8
 """A request to an embedder or a reranker is split into batches; this many of them are at the replicas at a time."""
 MAX_INLINE_SIZE = 2048
 """Work on up to this many bytes or numbers runs on the event loop: it takes less time than the switch to a thread."""
+MAX_INLINE_TOKENS = 512
+"""An event with more tokens than this, such as a whole long completion, is decoded on a thread."""
+UNSTREAMED_HOLD_S = 1.0
+"""Time for which a replica holds back the tokens of a response that is not streamed, where they cannot wait for the
+last. A shorter completion is one message."""
 
 
 @dataclass(frozen=True)
@@ -81,6 +88,8 @@ class _ParsedRequest(Generic[F]):
     request: GenerationRequest
     make_format: Callable[[PreTrainedTokenizerBase], F]
     images: Sequence[ImageSource] = ()
+    num_bytes: int = 0
+    """The size of its body."""
 
 
 def make_app(backend: Backend, tokenizer: PreTrainedTokenizerBase, settings: GatewaySettings) -> FastAPI:
@@ -104,6 +113,7 @@ def make_routed_app(
     app.state.keyring = gateway.auth.keyring
     app.state.router = router
     app.state.metrics = gateway.metrics
+    app.state.shedder = gateway.shedder
     app.state.openapi = openapi_document(version=__version__, has_keys=gateway.auth.has_keys)
 
     app.add_api_route("/health", _health, methods=["GET"])
@@ -176,6 +186,9 @@ class _Gateway:
         self.auth = Authenticator(settings.keys)
         self._rate_limiters = rate_limiters
         self._executor = ThreadPoolExecutor(NUM_TOKENIZER_THREADS, thread_name_prefix="lmray-tokenize")
+        self.shedder = LoadShedder()
+        self._warm_routes: set[tuple[str, str | None, str | None]] = set()
+        """The base model, adapter and version of each route whose chat template has been read and compiled."""
 
         # A warm-up, so that the first request does not pay for a filter's first use. The text is one that the filter
         # `pii` matches, so that its recognizers run too.
@@ -228,7 +241,7 @@ class _Gateway:
         return await self._generate(http, parse)
 
     async def respond(self, http: Request) -> Response:
-        # `parse` makes it on a tokenizer thread, and an error after that needs it here.
+        # `parse` makes it, maybe on a tokenizer thread, and an error after that needs it here.
         translation: ChatTranslation | None = None
 
         def parse(body: Any) -> _ParsedRequest[ResponsesFormat]:
@@ -255,6 +268,8 @@ class _Gateway:
         its token limits, to be called with the number of prompt tokens once that is known."""
         key = self.auth.authenticate(http)
         stats: RequestStats = http.state.stats
+        if self._settings.sheds_load:  # before the key's limits, so that a refused request uses none of them
+            self.shedder.check_loop()
 
         # Gateways share their counts. Catching up with the others may wait; the decision itself does not, so that no
         # other request comes between its check and its count.
@@ -325,7 +340,10 @@ class _Gateway:
         stats: RequestStats = http.state.stats
         timeout_s = self._settings.limits.answer_timeout_s
         group = RequestGroup(key=stats.key)
-        streams = [model.stream(batch, group) for batch in batches]
+        if len(batches) == 1 and model.batcher.takes(batches[0]):
+            streams = [model.batcher.stream(batches[0])]
+        else:
+            streams = [model.stream(batch, group) for batch in batches]
         events = merge_streams(http, streams, max_concurrent=NUM_POOLING_PARTS, timeout_s=timeout_s)
         stats.exit_stack.push_async_callback(events.aclose)
 
@@ -347,8 +365,8 @@ class _Gateway:
         parse: Callable[[Any], _ParsedRequest[F]],
         make_renderer: Callable[[F], Renderer] = ChoicesRenderer,
     ) -> Response:
-        """Handles a completion request. Request rate limits apply before the body is read, token rate limits after a
-        worker thread has tokenized the prompts."""
+        """Handles a completion request. Request rate limits apply before the body is read, token rate limits after the
+        prompts are tokenized."""
         key, charge_prompt = await self._admit(http)
         stats: RequestStats = http.state.stats
         limits = self._settings.limits
@@ -388,7 +406,7 @@ class _Gateway:
         return StreamingResponse(events, media_type="text/event-stream", headers=headers)
 
     async def _read_request(self, http: Request, parse: Callable[[Any], _ParsedRequest[F]]) -> _ParsedRequest[F]:
-        """Reads the body within the size limits, and parses it on a tokenizer thread."""
+        """Reads the body within the size limits, and parses it."""
         limits = self._settings.limits
         # The body names the model, so while it is read, any of the base models may be meant.
         with_images = any(model.takes_images for model in self._router.models)
@@ -398,9 +416,9 @@ class _Gateway:
             check_text_length(content, limits)  # spares parsing a body that is too long even without its `data:` URLs
             parsed = parse(parse_body(content))
             check_text_length(content, limits, parsed.images)  # again, now that it is known which bytes are images
-            return parsed
+            return replace(parsed, num_bytes=len(content))
 
-        return await self._run_in_thread(http, parse_checked)
+        return await self._run_by_size(http, len(content), parse_checked)
 
     async def _tokenize(self, http: Request, parsed: _ParsedRequest[F], route: Route) -> tuple[F, EngineRequests]:
         """The request in its format, with the tokenizer of `route`, and its engine requests. Raises LmrayError."""
@@ -410,10 +428,16 @@ class _Gateway:
             return parsed.make_format(tokenizers.select(route.adapter or route.model.name))
 
         def build(formatted: F) -> tuple[F, EngineRequests]:
-            return formatted, self._build_requests(formatted, route, tokenizers.base, http.state.stats)
+            return formatted, self._build_requests(http, formatted, route, tokenizers.base)
 
         if not parsed.images:
-            return await self._run_in_thread(http, lambda: build(make_format()))
+            route_key = (route.model.name, route.adapter, route.version)
+            if route_key in self._warm_routes and self._is_quick_to_tokenize(parsed):
+                return build(make_format())
+
+            built = await self._run_in_thread(http, lambda: build(make_format()))
+            self._warm_routes.add(route_key)
+            return built
 
         # Reading images is asynchronous, so it comes between two turns on a thread.
         formatted = await self._run_in_thread(http, make_format)
@@ -425,6 +449,12 @@ class _Gateway:
         formatted.set_images(images)
         return await self._run_in_thread(http, lambda: build(formatted))
 
+    def _is_quick_to_tokenize(self, parsed: _ParsedRequest[F]) -> bool:
+        """Whether the work is bounded by a small body. That of a grammar or a prompt filter is not."""
+        if parsed.num_bytes > MAX_INLINE_SIZE or select_prompt_filters(self._settings.filters):
+            return False
+        return not parsed.request.may_have_grammar
+
     async def _run_by_size(self, http: Request, size: int, work: Callable[[], T]) -> T:
         """Runs `work`, which handles `size` bytes or numbers: on the event loop if they are few, else on a thread."""
         if size <= MAX_INLINE_SIZE:
@@ -432,24 +462,38 @@ class _Gateway:
         return await self._run_in_thread(http, work)
 
     async def _run_in_thread(self, http: Request, work: Callable[[], T]) -> T:
-        """Runs `work` on a tokenizer thread. Raises ClientDisconnectedError once the client disconnects."""
-        future = asyncio.get_running_loop().run_in_executor(self._executor, work)
-        return await await_unless_disconnected(http, future)
+        """Runs `work` on a tokenizer thread. Raises ClientDisconnectedError once the client disconnects, and
+        CapacityError if the threads are far behind."""
+        if self._settings.sheds_load:
+            self.shedder.check_threads()
+        future = self._executor.submit(work)
+        self.shedder.track_work(future)
+        return await await_unless_disconnected(http, asyncio.wrap_future(future))
 
     def _build_requests(
-        self, formatted: ApiFormat, route: Route, tokenizer: PreTrainedTokenizerBase, stats: RequestStats
+        self, http: Request, formatted: ApiFormat, route: Route, tokenizer: PreTrainedTokenizerBase
     ) -> EngineRequests:
         """Builds the engine requests, in time proportional to the prompts. Raises RequestError and HttpError."""
         check_grammar(formatted.request.grammar, where=formatted.request.grammar_field)
 
-        max_length = route.model.settings.max_length
-        salt = stats.key  # with a shared prefix cache, timing would leak other keys' prompts
-        requests = make_engine_requests(formatted, route.adapter, max_length, cache_salt=salt)
+        stats: RequestStats = http.state.stats
+        interval_s, hold_s = _choose_pacing(formatted.request, route.model.settings, has_key=bool(stats.key))
+        make_requests = partial(
+            make_engine_requests,
+            formatted,
+            route.adapter,
+            route.model.settings.max_length,
+            cache_salt=stats.key,  # with a shared prefix cache, timing would leak other keys' prompts
+            session=name_session(formatted, http.headers.get(SESSION_HEADER, "")),
+            stream_interval_s=interval_s,
+            first_token_hold_s=hold_s,
+        )
+        requests = make_requests()
 
         filters = PromptFilters(self._settings.filters, tokenizer)
         # Tokenizing comes first because it rejects an overlong prompt, which bounds the text that filters search.
         if filters.redact(formatted, stats):
-            requests = make_engine_requests(formatted, route.adapter, max_length, cache_salt=salt)
+            requests = make_requests()
         prompts = [prompt for _, prompt in requests[:: formatted.request.n]]  # a prompt's `n` requests are adjacent
         filters.check(formatted, prompts, stats)
         return requests
@@ -473,6 +517,17 @@ class _Gateway:
         return card
 
 
+def _choose_pacing(request: GenerationRequest, settings: GatewaySettings, *, has_key: bool) -> tuple[float, float]:
+    """The `stream_interval_s` and the `first_token_hold_s` of the engine requests for `request`."""
+    if request.stream or request.may_end_early or select_completion_filters(settings.filters):
+        return settings.stream_interval_s, 0.0
+
+    # The first token is never held for long: until it arrives, the request looks as if it waited for a replica.
+    if has_key:  # tokens that have not arrived when the client disconnects are not charged to its key
+        return UNSTREAMED_HOLD_S, UNSTREAMED_HOLD_S
+    return math.inf, UNSTREAMED_HOLD_S
+
+
 def _make_version_header(route: Route, adapter: str | None = None) -> dict[str, str]:
     """Names the version that answers. `adapter`: the `NAME@VERSION` that the fleet chose, which may be a canary or a
     fallback. Models with their own replicas have one version for as long as this gateway runs."""
@@ -489,14 +544,20 @@ async def _decode_stream(
         async for event in events:
             previous_s = stats.record_event(event, previous_s)
 
-            if event.prompt_logprobs is not None:  # decoding a whole prompt would block the event loop
-                delta = await asyncio.to_thread(decoder.push, event)
+            # Decoding a whole prompt or a long completion would block the event loop.
+            if event.prompt_logprobs is not None or len(event.earlier_ids) > MAX_INLINE_TOKENS:
+                deltas = await asyncio.to_thread(decoder.push_joined, event)
             else:
-                delta = decoder.push(event)
-            stats.record_matches("answers", delta.filter_matches)
+                deltas = decoder.push_joined(event)
 
-            yield delta
-            if delta.finish_reason is not None:
+            has_ended = deltas[-1].finish_reason is not None
+            if has_ended:  # tokens after a stop string do not count, whichever message they came in
+                stats.num_completion_tokens -= event.num_tokens - sum(delta.num_tokens for delta in deltas)
+
+            for delta in deltas:
+                stats.record_matches("answers", delta.filter_matches)
+                yield delta
+            if has_ended:
                 return
     raise RemoteError("endpoint", "the token stream ended without a finish reason")
 

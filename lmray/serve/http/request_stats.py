@@ -83,14 +83,26 @@ class RequestStats:
         """Counts an engine event and returns the time; pass that as `previous_s` with the completion's next event."""
         now_s = time.perf_counter()
         self.num_completion_tokens += event.num_tokens
-        if previous_s is not None:
-            self._inter_token_s.observe(now_s - previous_s if event.inter_token_s is None else event.inter_token_s)
-            return now_s
-        model, _ = self._labels
-        self.metrics.first_token_s.labels(model).observe(now_s - self.submitted_s)
-        if event.prefill_s is not None:
-            self.metrics.queue_s.labels(model).observe(max(0.0, now_s - self.submitted_s - event.prefill_s))
+
+        num_gaps = len(event.earlier_ids)
+        if previous_s is None:
+            self._record_first_token(event, now_s - event.held_s - self.submitted_s)
+            gap_s = 0.0
+        else:
+            num_gaps += 1
+            gap_s = (now_s - previous_s) / num_gaps
+
+        if event.inter_token_s is not None:
+            gap_s = event.inter_token_s
+        for _ in range(num_gaps):
+            self._inter_token_s.observe(gap_s)
         return now_s
+
+    def _record_first_token(self, event: TokenEvent, ttft_s: float) -> None:
+        model, _ = self._labels
+        self.metrics.first_token_s.labels(model).observe(max(0.0, ttft_s))
+        if event.prefill_s is not None:
+            self.metrics.queue_s.labels(model).observe(max(0.0, ttft_s - event.prefill_s))
 
     def record_matches(self, on: str, matches: Sequence[FilterMatch]) -> None:
         """Counts filter matches in `prompts` or `answers`."""

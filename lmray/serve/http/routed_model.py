@@ -16,6 +16,7 @@ from lmray.models.vision.processor import ImageProcessor, get_image_processor
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.fleet.single_flight import SingleFlightCache
+from lmray.serve.http.batching import EmbeddingBatcher
 from lmray.serve.http.settings import GatewaySettings
 from lmray.serve.protocol.completion import Backend
 
@@ -45,6 +46,9 @@ class RoutedModel:
         self.image_processor: ImageProcessor | None = None
         self.encoder: TextEncoder | None = None
         """The text encoder of an embedder or a reranker, once its tokenizer is loaded."""
+        self.batcher = EmbeddingBatcher(
+            lambda request: self.stream(request, RequestGroup()), max_inputs=settings.max_concurrent_completions
+        )
         self._load_tokenizers = load_tokenizers
         self._tokenizers: ModelTokenizers | None = None
         self._reload = SingleFlightCache(lambda: asyncio.to_thread(self.load_or_log))

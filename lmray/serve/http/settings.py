@@ -46,3 +46,7 @@ class GatewaySettings:
     """What may follow `@` in its name: the version that is served, and the stage from which that was taken."""
     merged_versions: Mapping[str, str] = field(default_factory=dict)
     """The version of each merged model, by its name."""
+    stream_interval_s: float = 0.0
+    """Time for which the tokens of a stream may be held back, to be sent together."""
+    sheds_load: bool = False
+    """Whether a gateway that falls behind responds with 429. Batch inference would rather wait."""

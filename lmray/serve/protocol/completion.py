@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from dataclasses import dataclass
+from functools import lru_cache, partial
 from typing import Any, Protocol
 
 from transformers import PreTrainedTokenizerBase, TokenizersBackend
@@ -51,18 +52,19 @@ class TokenizedPrompt:
 
 @dataclass(frozen=True)
 class Delta:
-    """One token's addition to a completion, possibly without text. The last delta has a `finish_reason`."""
+    """What one token or several add to a completion, possibly no text. The last delta has a `finish_reason`."""
 
     text: str
     finish_reason: str | None = None
     calls: tuple[dict[str, Any], ...] = ()
-    """Tool calls that this token completes."""
+    """Tool calls that its last token completes."""
     logprobs: tuple[TokenInfo, ...] = ()
     """Token log-probabilities, if requested."""
     prompt_logprobs: tuple[TokenLogprob | None, ...] = ()
     """Prompt log-probabilities, in the first delta."""
     filter_matches: tuple[FilterMatch, ...] = ()
     reasoning: str = ""
+    num_tokens: int = 1
 
 
 class CompletionBuilder:
@@ -85,21 +87,54 @@ class CompletionBuilder:
         self._tokenizer = tokenizer
         self._is_reasoning = False
         markers = {*(calls.markers if calls else ()), *(CHANNEL_TOKENS if isinstance(reasoning, ChannelStream) else ())}
-        self._text = CompletionText(_make_decoder(tokenizer, _find_hidden_ids(tokenizer, markers)), stops)
+        self._hidden_ids = _find_hidden_ids(tokenizer, markers)
+        self._text = CompletionText(_make_decoder(tokenizer), stops)
         self._filter_configs = tuple(filters)
         self._filters = FilterChain(filters)
         self._calls = calls
         self._echo = echo
         self._start = len(echo.text) if echo is not None else 0
+        self._is_plain = not stops and not filters and calls is None and reasoning is None
 
     def push(self, event: TokenEvent) -> Delta:
         """The delta for `event`; text that may start a tool call is held back. If the model stops after calling tools,
         the finish reason is `tool_calls`. Must not be called after a delta with a `finish_reason`."""
         logprobs = self._token_logprobs(event)
-        text, reason = self._text.push(event.token_id, event.finish_reason)
+        prompt_logprobs = event.prompt_logprobs or ()
+        return self._advance(event.token_ids, event.finish_reason, event.num_tokens, logprobs, prompt_logprobs)
+
+    def push_joined(self, event: TokenEvent) -> list[Delta]:
+        """The deltas for an event that may have several tokens: as few as say the same as `push` for each token. Tokens
+        after the one that ends the completion are left out."""
+        if self._is_plain or not event.earlier_ids:
+            return [self.push(event)]
+
+        # Token by token, because it matters at which one the completion ends, or turns from reasoning to text or calls.
+        deltas = []
+        for token_id in event.earlier_ids:
+            deltas.append(self._advance((token_id,), None, 1))
+            if deltas[-1].finish_reason is not None:
+                return _merge_deltas(deltas)
+
+        num_earlier = len(event.earlier_ids)
+        deltas.append(self._advance(event.token_ids[num_earlier:], event.finish_reason, event.num_tokens - num_earlier))
+        return _merge_deltas(deltas)
+
+    def _advance(
+        self,
+        token_ids: Sequence[int],
+        finish_reason: str | None,
+        num_tokens: int,
+        logprobs: tuple[TokenInfo, ...] = (),
+        prompt_logprobs: tuple[TokenLogprob | None, ...] = (),
+    ) -> Delta:
+        """The delta for `token_ids`, which count as `num_tokens` in the usage."""
+        if not self._hidden_ids.isdisjoint(token_ids):
+            token_ids = [token_id for token_id in token_ids if token_id not in self._hidden_ids]
+        text, reason = self._text.push_all(token_ids, finish_reason)
         reasoning, text, in_reasoning = self._split_reasoning(text, last=reason is not None)
         if self._reasoning_filters.stopped:
-            return Delta("", "content_filter", (), logprobs, event.prompt_logprobs or (), in_reasoning, reasoning)
+            return Delta("", "content_filter", (), logprobs, prompt_logprobs, in_reasoning, reasoning, num_tokens)
         calls: tuple[dict[str, Any], ...] = ()
         if self._calls is not None:
             text, calls = self._calls.push(text)
@@ -113,7 +148,7 @@ class CompletionBuilder:
         if self._echo is not None:
             text = self._echo.text + text
             self._echo = None
-        return Delta(text, reason, calls, logprobs, event.prompt_logprobs or (), (*in_reasoning, *matches), reasoning)
+        return Delta(text, reason, calls, logprobs, prompt_logprobs, (*in_reasoning, *matches), reasoning, num_tokens)
 
     def _split_reasoning(self, text: str, *, last: bool) -> tuple[str, str, tuple[FilterMatch, ...]]:
         """Split `text` into filtered reasoning content, the remaining text, and the filter matches in the reasoning."""
@@ -166,22 +201,58 @@ class CompletionBuilder:
         return (*(TokenInfo(token_id, max(0, start - added), logprob) for token_id, start, logprob in echoed), *current)
 
 
+def _merge_deltas(deltas: Sequence[Delta]) -> list[Delta]:
+    """Joins neighboring deltas, which have no log-probabilities. Reasoning, text and calls keep their order."""
+    runs: list[list[Delta]] = []
+    has_text = False
+    for delta in deltas:
+        if not runs or _starts_run(runs[-1][-1], delta, has_text=has_text):
+            runs.append([])
+            has_text = False
+        runs[-1].append(delta)
+        has_text = has_text or bool(delta.text)
+
+    return [
+        Delta(
+            "".join([delta.text for delta in run]),
+            run[-1].finish_reason,
+            run[-1].calls,
+            filter_matches=tuple([match for delta in run for match in delta.filter_matches]),
+            reasoning="".join([delta.reasoning for delta in run]),
+            num_tokens=sum([delta.num_tokens for delta in run]),
+        )
+        for run in runs
+    ]
+
+
+def _starts_run(previous: Delta, delta: Delta, *, has_text: bool) -> bool:
+    """Whether `delta` cannot join the run that ends with `previous`. `has_text`: whether that run has any text."""
+    if previous.calls:
+        return True
+    if delta.reasoning:  # a delta's reasoning is rendered before its text
+        return has_text
+    return bool(previous.reasoning)  # all tokens of a delta with reasoning count as reasoning tokens
+
+
 def _find_hidden_ids(tokenizer: PreTrainedTokenizerBase, markers: Collection[str]) -> frozenset[int]:
     """The control tokens, other than the `markers` that a parser needs."""
     hidden = get_control_tokens(tokenizer).hidden_ids
     if not markers:
         return hidden
-    kept = {token_id for token_id, token in tokenizer.added_tokens_decoder.items() if token.content in markers}
-    return hidden - kept if kept else hidden
+    return _remove_markers(tokenizer, hidden, frozenset(markers))
+
+
+@lru_cache(maxsize=64)  # a tokenizer builds its table of added tokens for every read, and some have thousands
+def _remove_markers(tokenizer: PreTrainedTokenizerBase, ids: frozenset[int], markers: frozenset[str]) -> frozenset[int]:
+    return ids - {token_id for token_id, token in tokenizer.added_tokens_decoder.items() if token.content in markers}
 
 
 def _overrides_decode(cls: type[TokenizersBackend]) -> bool:
     return (cls.decode, cls._decode) != (TokenizersBackend.decode, TokenizersBackend._decode)
 
 
-def _make_decoder(tokenizer: PreTrainedTokenizerBase, hidden: Collection[int] = ()) -> Callable[[list[int]], str]:
+def _make_decoder(tokenizer: PreTrainedTokenizerBase) -> Callable[[list[int]], str]:
     if isinstance(tokenizer, TokenizersBackend) and not _overrides_decode(type(tokenizer)):
-        decode = tokenizer.backend_tokenizer.decode  # what `decode` calls, after converting its arguments
-        return lambda ids: decode([token_id for token_id in ids if token_id not in hidden], skip_special_tokens=False)
-    options = {"skip_special_tokens": False, "clean_up_tokenization_spaces": False}
-    return lambda ids: str(tokenizer.decode([token_id for token_id in ids if token_id not in hidden], **options))
+        # What `decode` calls, after converting its arguments.
+        return partial(tokenizer.backend_tokenizer.decode, skip_special_tokens=False)
+    return lambda ids: str(tokenizer.decode(ids, skip_special_tokens=False, clean_up_tokenization_spaces=False))

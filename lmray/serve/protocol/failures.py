@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import traceback
 from collections.abc import Mapping
 from typing import Any
 
 from lmray.errors import ArtifactError, CapacityError, DataError, LmrayError, RemoteError
 from lmray.logs import get_logger
+from lmray.serve.fleet.request_queue import QueueFullError
 
 MAX_MESSAGE = 2000
 """Characters of an error's `message`."""
@@ -54,7 +56,8 @@ def to_http_error(error: Exception) -> HttpError:
         return HttpError(404, error_body(str(error), code="model_not_found", param="model"))
     if isinstance(error, CapacityError):
         body = error_body(str(error), kind="rate_limit_error", code="overloaded")
-        return HttpError(429, body, {"Retry-After": "1"})
+        retry_after_s = error.retry_after_s if isinstance(error, QueueFullError) else 1.0
+        return HttpError(429, body, {"Retry-After": str(max(1, math.ceil(retry_after_s)))})
     if isinstance(error, RemoteError):
         return HttpError(503, error_body(error.found, kind="server_error", code="unavailable"), {"Retry-After": "1"})
     if isinstance(error, LmrayError):

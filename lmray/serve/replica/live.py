@@ -7,10 +7,8 @@ or an operator pinned are preloaded, including a new version as soon as it is pr
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AsyncExitStack, aclosing
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -113,15 +111,9 @@ class LiveEngine:
                 await self._lease(request.adapter, stack)
 
             events = await stack.enter_async_context(aclosing(self.engine.submit(request)))
-            previous_s: float | None = None
             async for event in events:
                 on_token()
-                now_s = time.perf_counter()
-                if previous_s is None:
-                    yield event
-                else:  # timed here, because tokens may reach the gateway several at a time
-                    yield replace(event, inter_token_s=now_s - previous_s)
-                previous_s = now_s
+                yield event
 
     def is_adapter_ready(self, handle: str | None) -> bool:
         """Whether the adapter (None: the base model) is ready for requests."""

@@ -74,7 +74,7 @@ class ResponseRenderer:
             yield self._make_event(name, response=self._make_response("in_progress"))
 
     def push(self, index: int, delta: Delta) -> Iterator[Json]:
-        self._num_tokens += 1
+        self._num_tokens += delta.num_tokens
         self._incomplete = _INCOMPLETE.get(delta.finish_reason or "")
         if delta.reasoning:
             self._num_reasoning_tokens = self._num_tokens

@@ -11,12 +11,16 @@ from typing import Any
 import httpx
 import pytest
 
+from lmray.data.filters.regex import Regex
 from lmray.serve.http import gateway
-from lmray.serve.http.gateway import NUM_TOKENIZER_THREADS, GatewaySettings, make_app
+from lmray.serve.http.gateway import MAX_INLINE_SIZE, NUM_TOKENIZER_THREADS, GatewaySettings, make_app
 from tests.unit.serve.asgi import post
 from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.servers import key
+
+LONG = {"user": "u" * MAX_INLINE_SIZE}
+"""Makes a body long enough for a thread."""
 
 
 class Gate:
@@ -27,6 +31,7 @@ class Gate:
         self.entered = threading.Semaphore(0)
         self.inside, self.max_inside = 0, 0
         self._lock = threading.Lock()
+        self.threads: list[threading.Thread] = []
 
     def __call__(self, text: str, **options: Any) -> Any:
         if "held" in text:
@@ -38,6 +43,7 @@ class Gate:
             with self._lock:
                 self.inside -= 1
         self.read.append(text)
+        self.threads.append(threading.current_thread())
         return self._tokenizer(text, **options)
 
     def __getattr__(self, name: str) -> Any:
@@ -62,7 +68,7 @@ def with_client(app, main: Callable[[httpx.AsyncClient], Awaitable[Any]]) -> Any
 
 def completion(client: httpx.AsyncClient, prompt: str, key: str = "", **fields: Any) -> Awaitable[httpx.Response]:
     headers = {"Authorization": f"Bearer {key}"} if key else {}
-    body = {"model": "tiny", "prompt": prompt, **fields}
+    body = {"model": "tiny", "prompt": prompt, **LONG, **fields}
     return client.post("/v1/completions", json=body, headers=headers)
 
 
@@ -78,6 +84,28 @@ def test_slow_tokenization_does_not_block_other_requests(gate, ids):
         return health.status_code, other.status_code, (await slow).status_code
 
     assert with_client(app, main) == (200, 200, 200)
+
+
+@pytest.mark.parametrize(
+    ("settings", "fields", "is_inline"),
+    [
+        ({}, {"user": ""}, True),
+        ({}, {}, False),
+        ({}, {"user": "", "model": "helper"}, False),  # its first request may read a template from the store
+        ({}, {"user": "", "response_format": {"type": "json_object"}}, False),
+        ({"filters": (Regex(label="x", pattern="y"),)}, {"user": ""}, False),
+    ],
+)
+def test_only_work_that_is_known_to_be_short_skips_the_threads(gate, ids, monkeypatch, settings, fields, is_inline):
+    monkeypatch.setattr(gateway, "check_grammar", lambda grammar, where: None)
+    app = make_app(FakeBackend(ids("x")), gate, GatewaySettings("tiny", MAX_LENGTH, **settings))
+
+    async def main(client: httpx.AsyncClient):
+        await completion(client, "first", user="")
+        return await completion(client, "second", **fields)
+
+    assert with_client(app, main).status_code == 200
+    assert [thread is threading.current_thread() for thread in gate.threads[-2:]] == [False, is_inline]
 
 
 def test_slow_body_parsing_does_not_block_other_requests(tokenizer, ids, monkeypatch):
@@ -190,7 +218,7 @@ def test_disconnect_before_tokenization_sends_nothing_to_the_engine(gate, ids, l
         for _ in range(num):
             await asyncio.to_thread(gate.entered.acquire)
         gone = asyncio.Event()
-        body = {"model": "tiny", "prompt": "held, and left"}
+        body = {"model": "tiny", "prompt": "held, and left", **LONG}
         leaving = asyncio.ensure_future(post(app, "/v1/completions", body, gone=gone))
         if not num:
             await asyncio.to_thread(gate.entered.acquire)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import aclosing
 
 import pytest
 
-from lmray.serve.replica.coalesce import CoalescingBuffer
+from lmray.engines.base import TokenEvent, TokenLogprob
+from lmray.serve.replica.coalesce import CoalescingBuffer, coalesce_events
 
 FOREVER = 1000.0
 
@@ -94,3 +96,66 @@ def test_empty_source_gives_no_batch():
         return await CoalescingBuffer(none(), 1.0).drain()
 
     assert asyncio.run(main()) == []
+
+
+def send(bursts: list[tuple[float, list[TokenEvent]]], interval_s: float, **options) -> list[list[TokenEvent]]:
+    """The messages for an engine that sends each burst of events at its time, after the replica had its turn."""
+    now_s = 0.0
+
+    async def generate():
+        nonlocal now_s
+        for time_s, events in bursts:
+            for _ in range(5):
+                await asyncio.sleep(0)
+            now_s = time_s
+            for event in events:
+                yield event
+
+    async def main():
+        messages = coalesce_events(generate(), interval_s, version="m@1", clock=lambda: now_s, **options)
+        return [message async for message in messages]
+
+    return asyncio.run(main())
+
+
+BURSTS = [
+    (10.0, [TokenEvent("r", 1, prefill_s=0.5)]),
+    (13.0, [TokenEvent("r", 2), TokenEvent("r", 3), TokenEvent("r", 4)]),
+    (15.0, [TokenEvent("r", 5), TokenEvent("r", None, "stop")]),
+]
+
+
+def test_tokens_after_the_first_are_one_event_with_their_mean_latency():
+    [first], [rest] = send(BURSTS, FOREVER)
+    assert (first.token_ids, first.version, first.prefill_s, first.held_s) == ((1,), "m@1", 0.5, 0.0)
+    assert (rest.token_ids, rest.finish_reason, rest.num_tokens, rest.version) == ((2, 3, 4, 5), "stop", 5, None)
+    assert rest.inter_token_s == 1.0
+
+
+def test_completion_that_is_not_streamed_is_one_message_that_says_when_it_began():
+    [[whole]] = send(BURSTS, math.inf, first_hold_s=FOREVER)
+    assert (whole.token_ids, whole.finish_reason, whole.version) == ((1, 2, 3, 4, 5), "stop", "m@1")
+    assert (whole.held_s, whole.prefill_s, whole.inter_token_s) == (5.0, 0.5, 1.0)
+
+
+def test_first_token_is_held_no_longer_than_allowed():
+    async def hang():
+        yield TokenEvent("r", 1)
+        await asyncio.Event().wait()
+
+    async def main():
+        async with aclosing(coalesce_events(hang(), math.inf, first_hold_s=1e-6)) as messages:
+            return await anext(messages)
+
+    assert asyncio.run(main()) == [TokenEvent("r", 1)]
+
+
+def test_without_an_interval_tokens_stay_apart_and_share_the_gap_before_their_burst():
+    events = [event for message in send(BURSTS, 0.0) for event in message]
+    assert events == [event for _, burst in BURSTS for event in burst]
+    assert [event.inter_token_s for event in events[1:]] == [1.0] * 5
+
+
+def test_tokens_with_logprobs_stay_apart():
+    events = [TokenEvent("r", token_id, logprob=TokenLogprob(token_id, -1.0)) for token_id in (1, 2, 3)]
+    assert send([(0.0, events)], FOREVER) == [events]

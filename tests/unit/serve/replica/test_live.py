@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -79,21 +78,6 @@ def request(adapter: str | None, name: str = "r") -> Request:
 
 async def text(live: LiveEngine, adapter: str | None, name: str = "r") -> list[int | None]:
     return [event.token_id async for event in live.stream(request(adapter, name))]
-
-
-def test_tokens_carry_their_inter_token_latency(place):
-    async def main():
-        live = place.start()
-        await live.start()
-        began = time.perf_counter()
-        events = [event async for event in live.stream(request(None))]
-        seconds = time.perf_counter() - began
-        await live.engine.close()
-        return events, seconds
-
-    (first, *others), seconds = asyncio.run(main())
-    assert first.inter_token_s is None and len(others) == MAX_TOKENS - 1
-    assert all(event.inter_token_s > 0 for event in others) and sum(event.inter_token_s for event in others) < seconds
 
 
 def test_version_is_loaded_on_its_first_request(place):

@@ -1,0 +1,171 @@
+"""Embedding requests of different clients share calls to the replicas, and nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+
+import pytest
+
+from lmray.engines.base import PoolingInputs, Request, SamplingParams, TokenEvent
+from lmray.errors import CapacityError, DataError
+from lmray.serve.http import batching
+from lmray.serve.http.batching import MAX_RUNNING, EmbeddingBatcher
+
+MAX_INPUTS = 8
+INVALID = 255
+CLIENT = contextvars.ContextVar("client", default="")
+
+
+def make_request(*texts: int, pairs: tuple[tuple[str, str], ...] = ()) -> Request:
+    """Each text is one token."""
+    return Request(f"r{texts}", texts, SamplingParams(0), pooling=PoolingInputs(((1, 1),) * len(texts), pairs))
+
+
+class Embedder:
+    """Embeds a token as four bytes of its value, once it is `released`. Its first calls keep the batcher busy."""
+
+    def __init__(self) -> None:
+        self.batcher = EmbeddingBatcher(self._stream, max_inputs=MAX_INPUTS)
+        self.released = asyncio.Event()
+        self.calls: list[tuple[int, ...]] = []
+        self.cancelled: list[tuple[int, ...]] = []
+        self.is_full = False
+
+    async def _stream(self, request: Request):
+        assert CLIENT.get() == "", "it would be cancelled with that client's request"
+        self.calls.append(request.prompt_ids)
+        try:
+            await self.released.wait()
+        except asyncio.CancelledError:
+            self.cancelled.append(request.prompt_ids)
+            raise
+        if self.is_full:
+            raise CapacityError("endpoint", "is full")
+        if INVALID in request.prompt_ids:
+            raise DataError("request", "is invalid")
+        yield TokenEvent(request.id, None, "length", outputs=embed(*request.prompt_ids))
+
+    async def ask(self, *texts: int) -> asyncio.Task[bytes]:
+        async def fetch() -> bytes:
+            CLIENT.set("client")
+            [event] = [event async for event in self.batcher.stream(make_request(*texts))]
+            return event.outputs
+
+        task = asyncio.create_task(fetch())
+        await settle()
+        return task
+
+    async def occupy(self) -> list[asyncio.Task[bytes]]:
+        tasks = [await self.ask(0) for _ in range(MAX_RUNNING)]
+        assert self.calls == [(0,)] * MAX_RUNNING, "each was sent at once"
+        self.calls.clear()
+        return tasks
+
+
+def embed(*texts: int) -> bytes:
+    return b"".join(bytes([text]) * 4 for text in texts)
+
+
+async def settle() -> None:
+    for _ in range(5):
+        await asyncio.sleep(0)
+
+
+@pytest.fixture
+def run(monkeypatch):
+    """Runs a test's coroutine function with an embedder that is busy."""
+    monkeypatch.setattr(batching, "MAX_WAIT_S", 1000.0)
+
+    async def main(test) -> None:
+        embedder = Embedder()
+        earlier = await embedder.occupy()
+        await asyncio.wait_for(test(embedder), 60)
+        embedder.released.set()
+        await asyncio.gather(*earlier, return_exceptions=True)
+
+    return lambda test: asyncio.run(main(test))
+
+
+def test_requests_that_arrive_meanwhile_share_a_call_and_get_their_own_rows(run):
+    async def test(embedder: Embedder) -> None:
+        tasks = [await embedder.ask(1), await embedder.ask(2, 3), await embedder.ask(4)]
+        assert embedder.calls == []
+        embedder.released.set()
+        assert await asyncio.gather(*tasks) == [embed(1), embed(2, 3), embed(4)]
+        assert embedder.calls == [(1, 2, 3, 4)]
+
+    run(test)
+
+
+def test_full_batch_does_not_wait_and_none_is_larger(run):
+    async def test(embedder: Embedder) -> None:
+        for texts in ((1, 1, 1), (2, 2, 2), (3, 3, 3, 3), (4, 4, 4, 4)):
+            await embedder.ask(*texts)
+        assert embedder.calls == [(1, 1, 1, 2, 2, 2), (3, 3, 3, 3, 4, 4, 4, 4)]
+
+    run(test)
+
+
+def test_stuck_replica_holds_up_no_later_request(run, monkeypatch):
+    monkeypatch.setattr(batching, "MAX_WAIT_S", 0.0)
+
+    async def test(embedder: Embedder) -> None:
+        await embedder.ask(1)
+        assert embedder.calls == [(1,)]
+
+    run(test)
+
+
+def test_error_reaches_only_the_request_that_causes_it(run):
+    async def test(embedder: Embedder) -> None:
+        tasks = [await embedder.ask(text) for text in (1, INVALID, 2)]
+        embedder.released.set()
+        first, failed, last = await asyncio.gather(*tasks, return_exceptions=True)
+        assert (first, type(failed), last) == (embed(1), DataError, embed(2))
+
+    run(test)
+
+
+def test_backpressure_is_not_multiplied_by_retries(run):
+    async def test(embedder: Embedder) -> None:
+        tasks = [await embedder.ask(text) for text in (1, 2)]
+        embedder.is_full = True
+        embedder.released.set()
+        outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+        assert list(map(type, outcomes)) == [CapacityError] * 2
+        assert embedder.calls == [(1, 2)]
+
+    run(test)
+
+
+def test_disconnects_leave_the_others_their_rows(run):
+    async def test(embedder: Embedder) -> None:
+        (await embedder.ask(9)).cancel()
+        await settle()
+        leaves = await embedder.ask(1, 1, 1, 1)
+        stays = await embedder.ask(2, 3, 4, 5)
+        leaves.cancel()
+        await settle()
+        embedder.released.set()
+        assert await stays == embed(2, 3, 4, 5)
+        assert (embedder.calls, embedder.cancelled) == ([(1, 1, 1, 1, 2, 3, 4, 5)], [])
+
+    run(test)
+
+
+def test_call_is_cancelled_with_its_last_request(run):
+    async def test(embedder: Embedder) -> None:
+        for task in [await embedder.ask(1, 1, 1, 1), await embedder.ask(2, 2, 2, 2)]:
+            task.cancel()
+        await settle()
+        assert embedder.cancelled == embedder.calls != []
+
+    run(test)
+
+
+def test_large_requests_and_rerankers_are_not_batched():
+    batcher = Embedder().batcher
+    assert batcher.takes(make_request(*range(MAX_INPUTS // 2)))
+    assert not batcher.takes(make_request(*range(MAX_INPUTS // 2 + 1)))
+    assert not batcher.takes(make_request(1, pairs=(("query", "document"),)))
