@@ -28,6 +28,7 @@ from lmray.engines._vllm.arguments import (
     has_option,
     read_sizes,
 )
+from lmray.engines._vllm.compile_cache import prepare_compile_cache
 from lmray.engines._vllm.engine import CpuLoraEngine, VllmEngine, VllmPoolingEngine
 from lmray.engines._vllm.installation import Installation, find_installation
 from lmray.engines._vllm.memory import list_memory_options
@@ -99,6 +100,7 @@ def start_server(engine: Any, model: Any, placement: Placement, *, threads: int)
     folder = Path(tempfile.mkdtemp(prefix="lmray-vllm-", dir=None if is_short else "/tmp"))
     listen = ["--headless"] if placement.node_rank else ["--uds", str(folder / SOCKET)]
     environment = make_environment(engine, installation, placement, threads) | {"VLLM_RPC_BASE_PATH": str(folder)}
+    environment |= prepare_compile_cache(str(model.name_or_path), placement.device)
     command = [*installation.command, *arguments, *listen]
     return ServerProcess(command, environment, name="engine `vllm`", folder=folder)
 

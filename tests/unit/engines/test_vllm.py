@@ -22,6 +22,7 @@ from fastapi import FastAPI
 from fastapi import Request as HttpRequest
 from fastapi.responses import JSONResponse
 
+from lmray.config.places import cache_root
 from lmray.engines._remote import process as watchdog_process
 from lmray.engines._remote.process import ServerProcess
 from lmray.engines._vllm import engine as vllm_engine
@@ -112,6 +113,7 @@ def test_server_gets_the_jobs_sizes_and_a_socket_in_a_private_folder(
     expected = {"OMP_NUM_THREADS": "2", "VLLM_ALLOW_RUNTIME_LORA_UPDATING": "True", "VLLM_NO_USAGE_STATS": "1"}
     expected |= {"VLLM_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
     assert expected.items() <= environment.items()
+    assert Path(environment["VLLM_CACHE_ROOT"]).parent == cache_root() / "vllm"
     assert len(answer) == 3 and stats["failure"] is None
     assert not is_alive(told["pid"])
 
