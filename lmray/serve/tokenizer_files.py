@@ -1,0 +1,66 @@
+"""A model's files without its weights, for a gateway. `check_out` would copy a registered model to the gateway's node,
+or merge an adapter there: 140 GB for a 70B model."""
+
+from __future__ import annotations
+
+import shutil
+from functools import partial
+from pathlib import Path
+
+from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.config.places import cache_root
+from lmray.errors import ArtifactError
+from lmray.models.loading.chat_folder import build_chat_folder
+from lmray.models.loading.source import find_merge_base
+from lmray.models.loading.tokenizer import load_tokenizer
+from lmray.models.vision.processor import ImageProcessor, get_image_processor
+from lmray.serve.plan import ServePlan, check_out, get_artifact_ref
+from lmray.storage.files import build_once, sha256_file
+from lmray.storage.store import open_store
+
+VERSION = "tokenizer-1"
+"""Cache subfolder; bump the number when the content of these folders changes."""
+
+
+def check_out_tokenizer(plan: ServePlan) -> Path:
+    """A local folder with the tokenizer and the image processor of `check_out(plan)`. Raises ArtifactError."""
+    ref = get_artifact_ref(plan.source)
+    changes_embeddings = bool(plan.chat.tokens) or plan.chat.vocabulary is not None
+    if ref is None or changes_embeddings:
+        return check_out(plan)
+
+    artifacts = Artifacts(open_store(plan.store))
+    artifact = artifacts.find(ref)
+    if artifact.gguf_file is not None:  # its tokenizer is in the file of its weights
+        return check_out(plan)
+
+    write = _copy_small_files if artifact.kind == "model" else _write_merged_tokenizer
+    folder = build_once(
+        cache_root() / "models" / VERSION / f"{artifact.id}-{plan.digest[:12]}", partial(write, artifacts, artifact)
+    )
+    if not plan.chat:
+        return folder
+    return build_chat_folder(folder, plan.chat, digest=plan.digest).folder
+
+
+def _copy_small_files(artifacts: Artifacts, artifact: Artifact, target: Path) -> None:
+    for name, entry in artifact.files.items():
+        if name.endswith(".safetensors"):
+            continue
+        digest = entry["sha256"]
+        if not artifacts.store.fetch(f"objects/{digest}", target / name) or sha256_file(target / name) != digest:
+            raise ArtifactError(f"artifact `{artifact.ref}`", f"its file `{name}` is missing or corrupt in the store")
+
+
+def _write_merged_tokenizer(artifacts: Artifacts, artifact: Artifact, target: Path) -> None:
+    """Writes what `write_merged` puts beside the weights."""
+    base = find_merge_base(artifacts, artifact).folder
+    adapter = artifacts.checkout(artifact)
+    tokenizer = load_tokenizer(adapter if (adapter / "tokenizer_config.json").is_file() else base, chat=False)
+    tokenizer.save_pretrained(target)
+    for processor in (get_image_processor(tokenizer), ImageProcessor.find(base)):
+        if processor is not None:
+            processor.save(target)
+    for name in ("config.json", "generation_config.json"):
+        if (base / name).is_file():
+            shutil.copyfile(base / name, target / name)
