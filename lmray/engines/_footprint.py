@@ -83,9 +83,9 @@ def _count_bits(dtype: str) -> int:
     return int(match[0]) if (match := re.search(r"\d+", dtype)) else 8
 
 
-def count_cache_bytes(config: Any, num_tokens: int, item_bytes: int) -> int:
-    """Cache size of one sequence, for a language model's `config`. A sliding layer holds only its window, a recurrent
-    one a state of fixed size, and one that shares another's keys and values nothing."""
+def count_cache_bytes(config: Any, num_tokens: int, item_bytes: int, *, step_tokens: int = 0) -> int:
+    """Cache size of one sequence, for a language model's `config`. A sliding layer holds only its window and
+    `step_tokens`, a recurrent one a state of fixed size, and one that shares another's keys and values nothing."""
     total = 0
     for layer_type, arguments, layer in zip(*get_layer_types_and_kwargs(config), config.per_layer_config, strict=False):
         if "number_of_states" in arguments:
@@ -94,7 +94,8 @@ def count_cache_bytes(config: Any, num_tokens: int, item_bytes: int) -> int:
             heads = layer.num_attention_heads
             head_dim = getattr(layer, "head_dim", None) or layer.hidden_size // heads
             width = (getattr(layer, "num_key_value_heads", None) or heads) * head_dim
-            total += 2 * width * item_bytes * min(num_tokens, arguments.get("sliding_window") or num_tokens)
+            window = arguments.get("sliding_window") or num_tokens
+            total += 2 * width * item_bytes * min(num_tokens, window + step_tokens)
     return total
 
 

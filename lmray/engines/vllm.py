@@ -34,7 +34,8 @@ _RESERVED_ARGUMENTS = (
 
 
 class Vllm(EngineConfig):
-    """Starts a vLLM server from a separate environment and calls it over HTTP."""
+    """Starts a vLLM server from a separate environment and calls it over HTTP. In an endpoint on GPUs, the defaults
+    of `max_batch_size`, `max_length`, `max_adapters` and `max_lora_rank` follow the GPU, the model and its adapters."""
 
     needs_weights: ClassVar[bool] = False
     spans_gpus: ClassVar[bool] = True

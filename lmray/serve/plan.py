@@ -13,6 +13,7 @@ from typing import Any
 from lmray.artifacts.served import AdapterCache, ServedAdapter
 from lmray.config.endpoint import HttpLimits
 from lmray.data.filters.base import TextFilter
+from lmray.engines._vllm.defaults import GpuDefaults
 from lmray.engines.base import EngineConfig
 from lmray.errors import ArtifactError
 from lmray.job import EndpointMonitor
@@ -86,6 +87,8 @@ class ServePlan:
     """The pooling of an embedder or a reranker; None for a language model."""
     stage: str = ""
     """The stage that the job's `artifact:NAME@STAGE` named when `source` was pinned."""
+    gpu_defaults: GpuDefaults | None = None
+    """The values of the engine's fields that the job leaves to the GPU; `resolve_job` puts them into the job."""
 
     @property
     def version(self) -> str:
@@ -103,7 +106,7 @@ class ServePlan:
     def for_engines(self) -> ServePlan:
         """The plan for engine replicas: without gateway-only settings such as the keys."""
         reset: dict[str, Any] = {"keys": (), "admin_keys": (), "filters": (), "merged": {}, "page": True}
-        reset |= {"separate_reasoning": False, "allowed_image_hosts": (), "fine_tuning": None}
+        reset |= {"separate_reasoning": False, "allowed_image_hosts": (), "fine_tuning": None, "gpu_defaults": None}
         return replace(self, **reset, limits=HttpLimits(), monitor=EndpointMonitor(), min_replicas=1)
 
     @property

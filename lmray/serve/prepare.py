@@ -14,14 +14,17 @@ from typing import Any
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.artifacts.served import ServedAdapter
 from lmray.artifacts.stages import STAGES
+from lmray.engines._vllm.defaults import Gpu, GpuDefaults, choose_defaults, list_open_fields
 from lmray.errors import ArtifactError, ConfigError, LmrayError
 from lmray.job import ScheduledEvaluation, ServeJob
 from lmray.job.serve import SingleModelJob
 from lmray.logs import get_logger
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
 from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, find_pooling_task, read_pooling_spec
+from lmray.scheduling.queue import NodeSpec
 from lmray.serve.access import check_access, refresh_keys
 from lmray.serve.fine_tuning_plan import ServedBase, plan_fine_tuning
+from lmray.serve.gpu_defaults import apply_defaults, find_lora_rank, has_gpu_defaults, list_possible_gpus, resolve_job
 from lmray.serve.keys import ApiKey
 from lmray.serve.last_served import LastServed, read_last_served
 from lmray.serve.models.compatibility import StoredAdapters
@@ -37,6 +40,7 @@ def prepare_models(
     is_running: bool = False,
     previous: tuple[ServeJob, Mapping[str, ServePlan]] | None = None,
     is_resumed: bool = False,
+    nodes: Sequence[NodeSpec] | None = None,
 ) -> dict[str, ServePlan]:
     """Resolves and checks everything that `job` names, and returns a plan for each job of `job.split()`.
 
@@ -44,7 +48,8 @@ def prepare_models(
     `models`, and an unchanged model of a stage, are not resolved again, so that their sources can neither change them
     nor block the update of another. An embedder or a reranker whose source names no stage keeps its version until its
     `model.source` or `revision` changes. `is_resumed`: base and merged models get the versions that the endpoint last
-    served, since those of their stages may have failed to start.
+    served, since those of their stages may have failed to start. `nodes`: those that the cluster has or may add, for
+    the engines' defaults; None if the endpoint runs on this machine.
     Raises ArtifactError, ConfigError, CapacityError.
     """
     settings = _prepare_gateway(job, *check_access(job, is_running=is_running))
@@ -61,9 +66,10 @@ def prepare_models(
         pinned = None
         if before is not None and before.pooling and not has_stage and _has_same_source(one, running_jobs[name]):
             pinned = {"source": before.source, "revision": before.revision}
+        gpus = list_possible_gpus(one, nodes)
         with locate_model_errors(job, name):
-            resumed = _prepare_last_served(one, name, settings, last_served)
-            plans[name] = resumed or _prepare_model(one, name, settings, pinned)
+            resumed = _prepare_last_served(one, name, settings, last_served, gpus)
+            plans[name] = resumed or _prepare_model(one, name, settings, pinned, gpus)
     if not is_running:
         check_evaluations(job)
     return _add_fine_tuning(job, plans)
@@ -78,7 +84,8 @@ def plan_promotion(job: ServeJob, running: Mapping[str, ServePlan], name: str, s
     for key, one in job.split().items():
         plan = _with_settings(running[key], settings)
         if name == plan.model_name:
-            plan = _prepare_model(one, key, settings, {"source": source})
+            gpus = [plan.gpu_defaults.gpu] if plan.gpu_defaults else []
+            plan = _prepare_model(one, key, settings, {"source": source}, gpus)
             _check_same_task(plan, running[key])
         elif name in plan.merged:
             merged = _plan_merged_source(source, plan.merged[name].stage, plan)
@@ -104,7 +111,7 @@ def _check_same_task(new: ServePlan, old: ServePlan) -> None:
 
 
 def _add_fine_tuning(job: ServeJob, plans: Mapping[str, ServePlan]) -> dict[str, ServePlan]:
-    pairs = zip(job.split().values(), plans.values(), strict=True)
+    pairs = zip(resolve_job(job, plans).split().values(), plans.values(), strict=True)
     served = [
         ServedBase(
             plan.model_name, one, plan.revision, plan.adapter_requirements, plan.max_length, plan.pooling is None
@@ -159,7 +166,16 @@ def _prepare_gateway(job: ServeJob, keys: tuple[ApiKey, ...], admin_keys: tuple[
 
 def _is_same_model(job: SingleModelJob, other: SingleModelJob) -> bool:
     sections = ("model", "adapters", "adapter_cache", "engine", "resources", "storage")
+    if has_gpu_defaults(job) or has_gpu_defaults(other):
+        if list_open_fields(job.engine) != list_open_fields(other.engine):
+            return False
+        if _list_fine_tuning_bases(job) != _list_fine_tuning_bases(other):  # it decides whether the engine has LoRA
+            return False
     return all(getattr(job, section) == getattr(other, section) for section in sections)
+
+
+def _list_fine_tuning_bases(job: SingleModelJob) -> Sequence[str] | None:
+    return None if job.fine_tuning is None else job.fine_tuning.base_models
 
 
 def _has_same_source(job: SingleModelJob, other: SingleModelJob) -> bool:
@@ -175,7 +191,7 @@ def _with_settings(plan: ServePlan, settings: Mapping[str, Any]) -> ServePlan:
 
 
 def _prepare_last_served(
-    job: SingleModelJob, name: str, settings: Mapping[str, Any], last_served: Sequence[LastServed]
+    job: SingleModelJob, name: str, settings: Mapping[str, Any], last_served: Sequence[LastServed], gpus: Sequence[Gpu]
 ) -> ServePlan | None:
     """`_prepare_model` with these versions in place of the stages'. None if none applies, or they no longer fit."""
     versions = {(one.model, one.follows): ArtifactRef.parse(one.version) for one in last_served}
@@ -194,7 +210,7 @@ def _prepare_last_served(
         return None
 
     try:
-        plan = _prepare_model(job.model_copy(update={"adapters": tuple(adapters)}), name, settings, pinned)
+        plan = _prepare_model(job.model_copy(update={"adapters": tuple(adapters)}), name, settings, pinned, gpus)
     except (ArtifactError, ConfigError) as error:
         logger.warning("%s: starts with its stages, since its last versions cannot be served:\n%s", job.name, error)
         return None
@@ -206,10 +222,14 @@ def _prepare_last_served(
 
 
 def _prepare_model(
-    job: SingleModelJob, name: str, settings: Mapping[str, Any], pinned: Mapping[str, str | None] | None
+    job: SingleModelJob,
+    name: str,
+    settings: Mapping[str, Any],
+    pinned: Mapping[str, str | None] | None,
+    gpus: Sequence[Gpu],
 ) -> ServePlan:
     """The plan of one base model. Without a `name`, it is named after its source. `pinned`: the `source` and `revision`
-    to take in place of the job's."""
+    to take in place of the job's. `gpus`: from `list_possible_gpus`."""
     from lmray.models.loading.tokenizer import get_tokenizer_class_name, load_tokenizer
 
     _check_unsupported_fields(job)
@@ -221,8 +241,12 @@ def _prepare_model(
     tokenizer = load_tokenizer(base.folder, chat=pooling is None)
     draft = None if job.engine.draft is None else find_model(job.engine.draft, storage=job.storage, weights=False)
     store = open_store(job.storage)
+    model_name = name or _get_model_name(job, base)
+    model = _load_empty_model(job, base)
+    gpu_defaults = _choose_gpu_defaults(job, model_name, model, store, gpus)
+    job = apply_defaults(job, gpu_defaults)
     plan = ServePlan(
-        model_name=name or _get_model_name(job, base),
+        model_name=model_name,
         source=_pin_source(base),
         revision=base.revision,
         digest=base.digest,
@@ -240,6 +264,7 @@ def _prepare_model(
         tokenizer_class=get_tokenizer_class_name(tokenizer),
         pooling=pooling,
         stage="" if followed is None else str(followed.at),
+        gpu_defaults=gpu_defaults,
         **settings,
     )
     artifacts = _find_named_adapters(job, store, plan)
@@ -247,7 +272,7 @@ def _prepare_model(
     named = {adapter: artifacts[adapter] for adapter in unmerged}
     adapters = StoredAdapters(store, plan.adapter_requirements)
     folders = {adapter: adapters.find(artifact.ref).folder for adapter, artifact in named.items()}
-    plan = replace(plan, max_length=_check_engine(job, base, draft, folders))
+    plan = replace(plan, max_length=_check_engine(job, model, base, draft, folders))
     merged = {adapter.artifact: plan_merged_model(adapter, plan) for adapter in job.adapters if adapter.merged}
     return replace(plan, adapters={adapter: artifact.id for adapter, artifact in named.items()}, merged=merged)
 
@@ -266,15 +291,29 @@ def _plan_pooling(job: SingleModelJob, model: ResolvedModel) -> PoolingSpec | No
     return read_pooling_spec(model.folder, task, job.model)
 
 
-def _check_engine(
-    job: SingleModelJob, base: ResolvedModel, draft: ResolvedModel | None, adapters: Mapping[str, Path]
-) -> int:
-    """Returns the engine's `max_length` for this model."""
+def _load_empty_model(job: SingleModelJob, base: ResolvedModel) -> Any:
     from lmray.models.loading.load import load_empty_model
-    from lmray.models.loading.quantization import check_not_prequantized, check_quantizable
 
     pooling = job.engine.choose_pooling(base.folder, base.source)
-    model = load_empty_model(base.folder, rope_scaling=job.model.rope_scaling, pooling=pooling)
+    return load_empty_model(base.folder, rope_scaling=job.model.rope_scaling, pooling=pooling)
+
+
+def _choose_gpu_defaults(
+    job: SingleModelJob, model_name: str, model: Any, store: Store, gpus: Sequence[Gpu]
+) -> GpuDefaults | None:
+    if not gpus:
+        return None
+    num_gpus = job.resources.gpus_per_worker
+    lora_rank = find_lora_rank(job, model_name, store)
+    return choose_defaults(job.engine, model, gpus, num_gpus=num_gpus, dtype=job.model.dtype, lora_rank=lora_rank)
+
+
+def _check_engine(
+    job: SingleModelJob, model: Any, base: ResolvedModel, draft: ResolvedModel | None, adapters: Mapping[str, Path]
+) -> int:
+    """Returns the engine's `max_length` for this model."""
+    from lmray.models.loading.quantization import check_not_prequantized, check_quantizable
+
     if job.engine.needs_weights:
         check_not_prequantized(model.config, base.folder, quantization=job.model.quantization)
     if job.model.quantization:
@@ -326,6 +365,7 @@ def _plan_merged_source(source: str, stage: str, plan: ServePlan) -> ServePlan:
     overrides: dict[str, Any] = {"served": (), "adapters": {}, "merged": {}, "chat": model.chat}
     overrides["rope_scaling"] = None  # in the weights' config
     overrides["tokenizer_class"] = None  # it has the adapter's tokenizer
+    overrides["gpu_defaults"] = plan.gpu_defaults and plan.gpu_defaults.for_merged
     return replace(plan, source=model.source, revision=None, digest=model.digest, stage=stage, **overrides)
 
 

@@ -45,8 +45,7 @@ engine:
 """,
     "vllm": """\
 engine:
-  name: vllm  # splits the model over a replica's GPUs; `native` is the built-in engine
-  max_length: $max_length  # prompt plus completion, in tokens
+  name: vllm  # splits the model over a replica's GPUs, and sizes itself for them; `native` is the built-in engine
 """,
 }
 GPU = "resources: {gpus_per_worker: 1}  # GPUs of each replica\n"
@@ -108,7 +107,7 @@ def scaffold_serve_job(
     if has_gpus:
         unmerged = [ref for ref, entry in zip(refs, list_entries("native"), strict=True) if "merged" not in entry]
         folders = {ref.name: registry.checkout(artifacts[ref]) for ref in unmerged}
-        engine, reason = choose_gpu_engine(lambda: _decode(values, "vllm").engine.check(loaded, folders))
+        engine, reason = choose_gpu_engine(lambda: _decode(values, "vllm").engine.fit_to(loaded).check(loaded, folders))
     else:
         engine, reason = _choose_cpu_engine(values, loaded)
     summary = [f"model      {model['source']}", *(f"adapter    {ref}: {artifacts[ref].ref}" for ref in refs)]
@@ -156,7 +155,7 @@ def _adapter_entry(
     if ChatSettings.from_record(artifact.base) != job.model.chat:
         return served | {"merged": True}
     try:
-        job.engine.check(model, {ref.name: registry.checkout(artifact)})
+        job.engine.fit_to(model).check(model, {ref.name: registry.checkout(artifact)})
     except ArtifactError:
         return served | {"merged": True}
     return served

@@ -7,6 +7,7 @@ import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import zip_longest
 from typing import Any, NoReturn
 
 from lmray.errors import ConfigError
@@ -49,6 +50,16 @@ def get_option_name(argument: str) -> str:
 
 def has_option(arguments: Sequence[str], *names: str) -> bool:
     return any(get_option_name(argument) in names for argument in arguments)
+
+
+def read_number(arguments: Sequence[str], name: str) -> float | None:
+    """The last value of the option `name`; None if there is none, or it is not a plain number."""
+    number = None
+    for argument, following in zip_longest(arguments, arguments[1:], fillvalue=""):
+        if get_option_name(argument) == name:
+            text = argument.partition("=")[2] or following
+            number = float(text) if re.fullmatch(r"\d*\.?\d+", text) else None
+    return number
 
 
 def read_sizes(arguments: Sequence[str]) -> dict[str, int]:
