@@ -63,16 +63,22 @@ def compare_streaming(root: Path, *, model: str, checkouts: Mapping[str, Path], 
     python = install(root / "vllm", pace)
 
     results: dict[str, Rounds] = {}
-    for number, (name, checkout) in enumerate(checkouts.items()):
-        job_file = _write_job(root / f"endpoint-{number}", folder, python)
-        with run_endpoint(job_file, checkout) as startup:
-            print(f"{name}: behind {check_processes(ROLES)}, ready after {startup.seconds:.0f} s", flush=True)
-            results[name] = uvloop.run(_measure(startup.url, pace, rounds=rounds, seconds=seconds))
+    try:
+        for number, (name, checkout) in enumerate(checkouts.items()):
+            job_file = _write_job(root / f"endpoint-{number}", folder, python)
+            with run_endpoint(job_file, checkout) as startup:
+                print(f"{name}: behind {check_processes(ROLES)}, ready after {startup.seconds:.0f} s", flush=True)
+                results[name] = uvloop.run(_measure(startup.url, pace, rounds=rounds, seconds=seconds))
 
-    with _run_bare(_write_job(root / "bare", folder, python), python) as url:
-        print(f"{BARE}: behind {check_processes(('proxy', 'gateway'))}", flush=True)
-        results[BARE] = uvloop.run(_measure(url, pace, rounds=rounds, seconds=seconds))
+        with _run_bare(_write_job(root / "bare", folder, python), python) as url:
+            print(f"{BARE}: behind {check_processes(('proxy', 'gateway'))}", flush=True)
+            results[BARE] = uvloop.run(_measure(url, pace, rounds=rounds, seconds=seconds))
+    finally:
+        if results:  # minutes of measurements outlast a failure of a later endpoint
+            _print_tables(results)
 
+
+def _print_tables(results: Mapping[str, Rounds]) -> None:
     print(f"\n{LEGEND}\n\n{format_table(IDLE, 'second', results)}")
     for load in LOADS:
         print(f"\n{format_table(load.name, load.unit, results)}", flush=True)
