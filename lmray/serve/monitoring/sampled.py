@@ -135,8 +135,8 @@ class CompletionSampler:
             if not has_started:
                 has_started = True
                 version = version or event.version
-            if is_sampled and event.token_id is not None:
-                completion_ids.append(event.token_id)
+            if is_sampled:
+                completion_ids.extend(event.token_ids)
             is_complete = event.finish_reason is not None
 
         self._scoring.pause()

@@ -145,6 +145,20 @@ def test_merged_model_is_scored_by_the_version_in_its_events(place, ids):
     asyncio.run(main())
 
 
+def test_tokens_that_arrive_in_one_event_are_all_scored(place, ids):
+    class Joined(Replicas):
+        async def stream(self, request):
+            yield TokenEvent(request.id, None, "stop", earlier_ids=self.ids)
+
+    async def main():
+        here = place(Joined(ids("I'm sorry")), perplexity=False)
+        await here.ask()
+        await here.scoring.join()
+        assert here.scores == [(VERSION, {"length": 9.0, "refusal": 1.0})]
+
+    asyncio.run(main())
+
+
 def test_custom_refusal_phrases(place, ids):
     async def main():
         here = place(Replicas(ids("申し訳ありません")))
