@@ -112,7 +112,7 @@ class EngineReplica:
         return {"replica": ray_serve.get_replica_context().replica_id.unique_id, **result}
 
     async def record_autoscaling_stats(self) -> dict[str, float]:
-        return self._live.demand.report()
+        return self._live.demand.report(self._live.engine.stats().get("kv_cache_usage"))
 
     async def check_health(self) -> None:
         await self._live.sync_adapters(force=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Collection, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Sequence
 from typing import Generic, TypeVar
 
 from fastapi import Request
@@ -27,13 +27,22 @@ class MergedStreams(Generic[T]):
     """The items of `streams` as they arrive, each with its stream's index. All streams are closed at the end.
 
     Raises ClientDisconnectedError once the client disconnects, and HttpError (504) `timeout_s` after the first read.
+    `get_allowance_s` may then, given that timeout, extend it once.
     Tasks read the streams into a buffer, so that items that arrive together cost one turn of the event loop.
     """
 
-    def __init__(self, http: Request, streams: Sequence[AsyncGenerator[T, None]], num_readers: int, timeout_s: float):
+    def __init__(
+        self,
+        http: Request,
+        streams: Sequence[AsyncGenerator[T, None]],
+        num_readers: int,
+        timeout_s: float,
+        get_allowance_s: Callable[[float], float] | None = None,
+    ):
         self._http = http
         self._streams = streams
         self._timeout_s = timeout_s
+        self._get_allowance_s = get_allowance_s
         self._num_readers = num_readers
         self._buffer: deque[tuple[int, T] | asyncio.Task[None]] = deque()
         """Items, and after its last item each reader that has ended."""
@@ -98,7 +107,7 @@ class MergedStreams(Generic[T]):
             reader.add_done_callback(self._put)
         self._tasks = [loop.create_task(self._watch_client()), *readers]
         if self._timeout_s != math.inf:
-            self._timer = loop.call_later(self._timeout_s, self._time_out)
+            self._timer = loop.call_later(self._timeout_s, self._extend_timeout)
 
     async def _read(self, queued: Iterator[tuple[int, AsyncGenerator[T, None]]]) -> None:
         for index, stream in queued:
@@ -118,6 +127,13 @@ class MergedStreams(Generic[T]):
         finally:
             self._fail(ClientDisconnectedError())
 
+    def _extend_timeout(self) -> None:
+        if self._get_allowance_s is None or not (allowance_s := self._get_allowance_s(self._timeout_s)):
+            self._time_out()
+            return
+        self._timeout_s += allowance_s
+        self._timer = asyncio.get_running_loop().call_later(allowance_s, self._time_out)
+
     def _time_out(self) -> None:
         message = f"the response was not complete after {self._timeout_s:g} s"
         self._fail(HttpError(504, error_body(message, kind="server_error", code="timeout")))
@@ -134,9 +150,10 @@ def merge_streams(
     *,
     max_concurrent: int | None = None,
     timeout_s: float = math.inf,
+    get_allowance_s: Callable[[float], float] | None = None,
 ) -> MergedStreams[T]:
     """Merges `streams`, of which the first `max_concurrent` that have not ended are read at a time."""
-    return MergedStreams(http, streams, min(len(streams), max_concurrent or len(streams)), timeout_s)
+    return MergedStreams(http, streams, min(len(streams), max_concurrent or len(streams)), timeout_s, get_allowance_s)
 
 
 async def await_unless_disconnected(http: Request, work: Awaitable[T]) -> T:

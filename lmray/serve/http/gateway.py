@@ -113,7 +113,6 @@ def make_routed_app(
     app.state.keyring = gateway.auth.keyring
     app.state.router = router
     app.state.metrics = gateway.metrics
-    app.state.shedder = gateway.shedder
     app.state.openapi = openapi_document(version=__version__, has_keys=gateway.auth.has_keys)
 
     app.add_api_route("/health", _health, methods=["GET"])
@@ -186,7 +185,7 @@ class _Gateway:
         self.auth = Authenticator(settings.keys)
         self._rate_limiters = rate_limiters
         self._executor = ThreadPoolExecutor(NUM_TOKENIZER_THREADS, thread_name_prefix="lmray-tokenize")
-        self.shedder = LoadShedder()
+        self._shedder = LoadShedder()
         self._warm_routes: set[tuple[str, str | None, str | None]] = set()
         """The base model, adapter and version of each route whose chat template has been read and compiled."""
 
@@ -269,7 +268,7 @@ class _Gateway:
         key = self.auth.authenticate(http)
         stats: RequestStats = http.state.stats
         if self._settings.sheds_load:  # before the key's limits, so that a refused request uses none of them
-            self.shedder.check_loop()
+            self._shedder.check_loop()
 
         # Gateways share their counts. Catching up with the others may wait; the decision itself does not, so that no
         # other request comes between its check and its count.
@@ -344,7 +343,13 @@ class _Gateway:
             streams = [model.batcher.stream(batches[0])]
         else:
             streams = [model.stream(batch, group) for batch in batches]
-        events = merge_streams(http, streams, max_concurrent=NUM_POOLING_PARTS, timeout_s=timeout_s)
+        events = merge_streams(
+            http,
+            streams,
+            max_concurrent=NUM_POOLING_PARTS,
+            timeout_s=timeout_s,
+            get_allowance_s=model.get_start_allowance_s,
+        )
         stats.exit_stack.push_async_callback(events.aclose)
 
         buffers = [b""] * len(batches)
@@ -388,7 +393,13 @@ class _Gateway:
             for request, prompt in requests
         ]
         max_concurrent = route.model.settings.max_concurrent_completions
-        deltas = merge_streams(http, streams, max_concurrent=max_concurrent, timeout_s=limits.answer_timeout_s)
+        deltas = merge_streams(
+            http,
+            streams,
+            max_concurrent=max_concurrent,
+            timeout_s=limits.answer_timeout_s,
+            get_allowance_s=route.model.get_start_allowance_s,
+        )
         stats.exit_stack.push_async_callback(deltas.aclose)
 
         renderer = make_renderer(formatted)
@@ -465,9 +476,9 @@ class _Gateway:
         """Runs `work` on a tokenizer thread. Raises ClientDisconnectedError once the client disconnects, and
         CapacityError if the threads are far behind."""
         if self._settings.sheds_load:
-            self.shedder.check_threads()
+            self._shedder.check_threads()
         future = self._executor.submit(work)
-        self.shedder.track_work(future)
+        self._shedder.track_work(future)
         return await await_unless_disconnected(http, asyncio.wrap_future(future))
 
     def _build_requests(

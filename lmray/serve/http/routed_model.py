@@ -86,6 +86,12 @@ class RoutedModel:
         await self.get_tokenizers()
         await self.backend.ready()
 
+    def get_start_allowance_s(self, within_s: float) -> float:
+        """The time to add to the timeout of a request that began `within_s` ago, because the model had to start."""
+        if isinstance(self.backend, Fleet):
+            return self.backend.get_start_allowance_s(within_s)
+        return 0.0
+
     def stream(self, request: Request, group: RequestGroup) -> AsyncGenerator[TokenEvent, None]:
         """Streams the tokens of `request`. Only a fleet routes and retries; any other backend is a single engine."""
         backend = self.backend

@@ -112,7 +112,7 @@ class LiveEngine:
 
             events = await stack.enter_async_context(aclosing(self.engine.submit(request)))
             async for event in events:
-                on_token()
+                on_token(event.prefill_s)
                 yield event
 
     def is_adapter_ready(self, handle: str | None) -> bool:
