@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
 from fastapi import FastAPI
 from transformers import PreTrainedTokenizerBase
 
-from lmray.engines.base import Request, TokenEvent
 from lmray.errors import ArtifactError, RemoteError
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.vision.processor import get_image_processor
-from lmray.serve.fleet.fleet import Fleet, Observer, Replicas
+from lmray.serve.fleet.fleet import Fleet, Replicas
 from lmray.serve.http.admin import add_admin_routes
 from lmray.serve.http.audit import add_audit
 from lmray.serve.http.extension import Extension, GatewayParts
@@ -138,25 +137,10 @@ def _load_tokenizers(
     merged = {name: load_tokenizer(check_out(merged_plan)) for name, merged_plan in plan.merged.items()}
     observer = monitoring.watch(fleet.replicas, plan, tokenizer)
     if observer is not None:
-        fleet.observe = partial(_observe_each_token, observer)
+        fleet.observe = observer
 
     by_adapter = AdapterTokenizers(tokenizer, merged, fleet.catalog, store, fine_tuned=fine_tuned)
     return ModelTokenizers(tokenizer, by_adapter)
-
-
-@contextmanager
-def _observe_each_token(
-    observer: Observer, request: Request, is_merged: bool
-) -> Iterator[Callable[[TokenEvent], None]]:
-    """Gives `observer` an event for each token, where a replica has joined several."""
-    with observer(request, is_merged) as on_event:
-
-        def split(event: TokenEvent) -> None:
-            for token_id in event.earlier_ids:
-                on_event(TokenEvent(event.request_id, token_id, version=event.version))
-            on_event(replace(event, earlier_ids=()))
-
-        yield split
 
 
 def _load_base_tokenizer(plan: ServePlan) -> PreTrainedTokenizerBase:
