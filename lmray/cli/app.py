@@ -103,8 +103,8 @@ def bench(
         str,
         typer.Argument(
             metavar="NAME",
-            help="train, align, federate, serve, speculation, endpoint, soak, prune, sweep, sweep-grids, "
-            "preparing, memory, rope, vision, little-data, convert, convert-parity, contention, console",
+            help="train, align, federate, serve, speculation, endpoint, autoscaling, soak, prune, sweep, "
+            "sweep-grids, preparing, memory, rope, vision, little-data, convert, convert-parity, contention, console",
         ),
     ],
 ) -> None:

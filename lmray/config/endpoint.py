@@ -27,7 +27,8 @@ class HttpLimits(Config):
     body_timeout_s: Seconds = 30.0
     """Timeout for receiving a request's body."""
     answer_timeout_s: Seconds = 600.0
-    """Timeout from a request to its last token. A draining replica gets as long to finish its requests."""
+    """Timeout from a request to its last token. One that waits for a model's first replica also gets the time that
+    a start may take. A draining replica gets as long to finish its requests."""
     send_timeout_s: Seconds = 60.0
     """Timeout for a client to read a streamed chunk; a slower client is disconnected. A rolling update does not change
     it."""

@@ -26,10 +26,11 @@ from lmray.scheduling.autoscaling import (
     TokenPolicy,
     build_autoscaling_arguments,
     compute_shutdown_timeout_s,
+    get_preset,
 )
 from lmray.scheduling.gateways import GatewayPolicy, count_max_gateways
 from lmray.scheduling.queue import NodeSpec, ResourceRequest
-from lmray.serve.fleet.request_queue import QUEUED_PER_SLOT
+from lmray.serve.fleet.request_queue import QUEUED_PER_SLOT, compute_max_wait_s
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup
 from lmray.serve.plan import ServePlan, get_artifact_ref, get_stage_ref
 
@@ -89,8 +90,17 @@ def _bind_gateways(
     for key, one in job.split().items():
         plan = serving.plans[key]
         own = {name: engines[name] for name in (plan.model_name, *plan.merged)}
-        # More concurrent completions of one request would take the queue slots of other clients.
-        models.append(GatewayModel(plan, own, plan.max_length or one.engine.max_length, one.engine.max_batch_size))
+        preset = get_preset(one.autoscaling.preset, one.autoscaling.target_ttft_s)
+        model = GatewayModel(
+            plan,
+            own,
+            max_length=plan.max_length or one.engine.max_length,
+            # More concurrent completions of one request would take the queue slots of other clients.
+            max_concurrent=one.engine.max_batch_size,
+            max_wait_s=compute_max_wait_s(preset.first_token_s),
+            start_timeout_s=compute_start_timeout_s(one),
+        )
+        models.append(model)
     slots = sum(
         one.engine.max_batch_size * one.autoscaling.max_replicas * count_models(one) for one in job.split().values()
     )

@@ -43,6 +43,7 @@ from lmray.on_ray.serve.phases import PhaseReporter
 from lmray.on_ray.serve.preflight import Plans, await_plans, prepare_promotion, start_preflight
 from lmray.on_ray.serve.records import EndpointRecord
 from lmray.on_ray.serve_state import Details, check_address, format_url, is_deployed, make_running_error
+from lmray.serve.fleet.restarts import ModelRestarter
 from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
 from lmray.serve.fleet.stages import PromotionListener, StageFollower
 from lmray.serve.monitoring.schedule import EvaluationScheduler
@@ -82,6 +83,7 @@ class Service:
         self._rollout = RollingUpdater(self._applications, serving, ended=self._should_stop)
         plan = partial(prepare_promotion, ended=self._should_stop)
         self._stages = StageFollower(self._rollout, self._stopping, plan=plan, listener=_Promotions(self))
+        self._restarter = ModelRestarter(self._rollout, self._stopping)
         self._evaluator = EvaluationScheduler(
             lambda: self._rollout.serving.job, self._stopping, run=evaluate_unreserved, reason=describe_failure
         )
@@ -107,6 +109,7 @@ class Service:
 
     def _start_threads(self) -> None:
         self._stages.start()
+        self._restarter.start()
         if self._rollout.serving.job.evaluations:
             self._evaluator.start()
 

@@ -23,7 +23,9 @@ from lmray.on_ray.private import AppBuilder, get_replica_log_handlers
 from lmray.on_ray.serve.handles import RoutedReplicas
 from lmray.on_ray.serve.phases import publish_file
 from lmray.on_ray.serve_state import ENGINE, GATEWAY, GATEWAY_FILE
+from lmray.scheduling.autoscaling import START_TIMEOUT_S
 from lmray.scheduling.gateways import CORES_METRIC, CpuMeter
+from lmray.serve.fleet.request_queue import MIN_WAIT_S
 from lmray.serve.fleet.served_versions import ServedVersions
 from lmray.serve.http.request_stats import ACCESS_LOG, FILTERS_LOG
 from lmray.serve.keys import FileKeys
@@ -43,6 +45,9 @@ class GatewayModel:
     max_length: int
     max_concurrent: int
     """Concurrent completions per request."""
+    max_wait_s: float = MIN_WAIT_S
+    """The expected wait for a running replica above which a request is refused."""
+    start_timeout_s: float = START_TIMEOUT_S
 
 
 class Gateway(AppBuilder):
@@ -63,7 +68,7 @@ class Gateway(AppBuilder):
         models = []
         for model in self._models:
             plans = {**model.plan.merged, model.plan.model_name: model.plan}
-            merged = {name: _connect_engines(engines, plans[name]) for name, engines in model.engines.items()}
+            merged = {name: _connect_engines(engines, plans[name], model) for name, engines in model.engines.items()}
             base = merged.pop(model.plan.model_name)
             models.append(ModelReplicas(model.plan, base, merged, model.max_length, model.max_concurrent))
         if models[0].plan.fine_tuning is None:
@@ -107,9 +112,10 @@ class Gateway(AppBuilder):
         return dict([*await gateways.call_all("collect_metrics"), await self.collect_metrics()])
 
 
-def _connect_engines(engines: DeploymentHandle | str, plan: ServePlan) -> RoutedReplicas:
+def _connect_engines(engines: DeploymentHandle | str, plan: ServePlan, model: GatewayModel) -> RoutedReplicas:
     handle = ray_serve.get_deployment_handle(ENGINE, engines) if isinstance(engines, str) else engines
-    return RoutedReplicas(handle, version=get_artifact_ref(plan.source))
+    version = get_artifact_ref(plan.source)
+    return RoutedReplicas(handle, version=version, max_wait_s=model.max_wait_s, start_timeout_s=model.start_timeout_s)
 
 
 def _check_keys_files(plan: ServePlan) -> None:
