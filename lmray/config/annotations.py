@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from lmray.config.base import Config
-from lmray.config.decode import dump
+from lmray.config.decode import dump_for_hash
 from lmray.config.tree import STORED_KEYS
 
 
@@ -54,7 +54,7 @@ def find_annotated(value: Any, kind: type[Mark], place: Place = ()) -> Iterator[
 
 def dump_for_run_key(config: Config) -> dict[str, Any]:
     """`dump(config)` without the `OmitFromRunKey` fields, and the `OmitDefaultFromRunKey` ones at their default."""
-    tree = dump(config)
+    tree = dump_for_hash(config)
     for place, value, mark in reversed([*find_annotated(config, OmitDefaultFromRunKey)]):  # inner fields first
         holder = config
         plain = tree

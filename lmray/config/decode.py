@@ -23,6 +23,8 @@ BOUNDS = {
     "less_than_equal": ("le", "less than or equal to"),
 }
 """Pydantic's error type -> the bound's attribute in field metadata, and its wording."""
+WITH_ALL_DEFAULTS = "with all defaults"
+"""The serialization context of `dump_for_hash`."""
 
 
 def decode(cls: type[T], document: Document) -> T:
@@ -37,8 +39,14 @@ def decode(cls: type[T], document: Document) -> T:
 
 
 def dump(config: Config) -> dict[str, Any]:
-    """The plain tree of `config`, with JSON types only and every default written out. `decode` inverts it."""
+    """The plain tree of `config`, with JSON types only and every default written out, except those that depend on the
+    device. `decode` inverts it."""
     return config.model_dump(mode="json")
+
+
+def dump_for_hash(config: Config) -> dict[str, Any]:
+    """`dump` with those defaults too, as they were before they depended on the device: ids and keys stay the same."""
+    return config.model_dump(mode="json", context=WITH_ALL_DEFAULTS)
 
 
 def with_overrides(document: Document, overrides: Sequence[str]) -> Document:

@@ -5,16 +5,18 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated, Literal, cast
+from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, SerializationInfo, field_validator, model_serializer, model_validator
 
 from lmray.artifacts.served import AdapterCache, ServedAdapter
 from lmray.components import ENGINES, FILTERS
 from lmray.config import Component, Config, OmitDefaultFromRunKey
+from lmray.config.decode import WITH_ALL_DEFAULTS
 from lmray.config.endpoint import Autoscaling, Http
 from lmray.config.monitor import Monitor
 from lmray.data.filters.base import TextFilter
+from lmray.engines._vllm.defaults import list_open_fields
 from lmray.engines.base import EngineConfig
 from lmray.job.base import Job
 from lmray.job.evaluate import EvaluateJob
@@ -130,6 +132,17 @@ class ServeJob(Job):
         fewest = max(1, self.autoscaling.min_replicas) * num_models * cast(EngineConfig, self.engine).num_nodes
         parts = self.autoscaling.max_replicas * num_models
         return replace(super().request_resources(), workers=fewest, max_workers=fewest, parts=parts)
+
+    @model_serializer(mode="wrap")
+    def _omit_open_fields(self, handler, info: SerializationInfo) -> Any:
+        """A field of `engine: vllm` that is left to the GPU must still be open in a copy or a stored job."""
+        tree = self._omit_default_priority(handler)
+        if info.context == WITH_ALL_DEFAULTS:
+            return tree
+        for section, plain in zip((self, *self.models), (tree, *tree.get("models", ())), strict=False):
+            for name in list_open_fields(section.engine):
+                plain.get("engine", {}).pop(name, None)
+        return tree
 
     def _select(self, entry: ServedModel) -> SingleModelJob:
         sections = {field: value for field, value in entry if field != "name" and value is not None}

@@ -22,6 +22,7 @@ from lmray.logs import get_logger
 from lmray.on_ray.cluster import read_cluster
 from lmray.on_ray.serve.capacity import share_cores
 from lmray.on_ray.serve.deployments import build_endpoint_application
+from lmray.on_ray.serve.preflight import read_gpu_nodes
 from lmray.on_ray.serve.proxy import ALL_INTERFACES
 from lmray.serve.fleet.rolling_update import EndpointState
 from lmray.serve.prepare import prepare_models
@@ -32,7 +33,7 @@ logger = get_logger(__name__)
 def endpoint(args: dict[str, Any]) -> Application:
     """Builds the application. Raises ConfigError for features that need `lmray run`, and as `prepare_models`."""
     job = _load_job(args)
-    plans = prepare_models(job, is_running=True)
+    plans = prepare_models(job, is_running=True, nodes=read_gpu_nodes(job))
     for plan in plans.values():
         if plan.stage:
             text = "%s: `%s` stays at %s: following the stage `%s` needs the driver of `lmray submit`"

@@ -7,6 +7,15 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from lmray.job import Resources
     from lmray.resources.hardware import Machine
+    from lmray.scheduling.queue import NodeSpec
+
+
+def find_cluster_nodes() -> tuple[NodeSpec, ...]:
+    """The nodes that the cluster at RAY_ADDRESS has or may add."""
+    from lmray.on_ray.cluster import connect_ray, read_cluster
+
+    with connect_ray():
+        return read_cluster().list_possible_nodes()
 
 
 def find_cluster_machines(*, on_gpu: bool, speed_in: str | None, resources: Resources | None) -> tuple[Machine, ...]:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from lmray.job.serve import ServeJob, SingleModelJob
+from lmray.serve.gpu_defaults import describe_defaults
 from lmray.serve.keys import count_keys, requires_key
 from lmray.serve.plan import ServePlan
 from lmray.units import human_bytes
@@ -26,7 +27,12 @@ def describe_model(job: SingleModelJob, plan: ServePlan) -> tuple[dict[str, Any]
     ]
     if job.engine.num_nodes > 1:
         lines[-1] += f", each on {job.engine.num_nodes} nodes"
-    return {"model": plan.model_name, "digest": plan.digest, "adapters": plan.adapters}, lines
+    defaults, defaults_lines = describe_defaults(plan.gpu_defaults)
+    return {
+        "model": plan.model_name,
+        "digest": plan.digest,
+        "adapters": plan.adapters,
+    } | defaults, lines + defaults_lines
 
 
 def describe_endpoint(job: ServeJob, plan: ServePlan) -> tuple[dict[str, Any], list[str]]:

@@ -31,6 +31,7 @@ KINDS = {
     "converted models": ("models/*/*", "adapters/*/*", "wheels/*"),
     "data": ("data/*", *ROWS, "tokenised/*", EMBEDDED_IMAGES),
     "teacher and image features": ("teachers/*/*", "images/*/*"),
+    "vLLM's compile cache": ("vllm/*",),
     "plug-ins": ("plugins/*",),
     MIRRORS: ("buckets/*/runs/*", "buckets/*/endpoints/*/teams/*/cache/*", "buckets/*/endpoints/*/teams/*/content/*"),
 }

@@ -23,7 +23,7 @@ from ray.job_submission import JobDetails, JobSubmissionClient, JobType
 
 import lmray
 from lmray.audit.log import ACTOR_VARIABLE, get_default_actor
-from lmray.config import dump
+from lmray.config.decode import dump_for_hash
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, did_you_mean
 from lmray.job import Job, ServeJob
@@ -247,7 +247,7 @@ def _fetch_names(client: JobSubmissionClient, infos: Sequence[JobDetails]) -> di
 def submission_stem(job: Job) -> str:
     """The id of the job's first submission: ASCII, from its name and content."""
     slug = re.sub(r"[^A-Za-z0-9.\-]+", "-", job.name).strip("-.")[:40] or job.kind
-    return f"{slug}-{sha256_json(dump(job))[:10]}"
+    return f"{slug}-{sha256_json(dump_for_hash(job))[:10]}"
 
 
 def last_result(logs: str) -> dict[str, Any] | None:

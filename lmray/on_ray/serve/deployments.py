@@ -32,6 +32,7 @@ from lmray.scheduling.gateways import GatewayPolicy, count_max_gateways
 from lmray.scheduling.queue import NodeSpec, ResourceRequest
 from lmray.serve.fleet.request_queue import QUEUED_PER_SLOT, compute_max_wait_s
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup
+from lmray.serve.gpu_defaults import resolve_job
 from lmray.serve.plan import ServePlan, get_artifact_ref, get_stage_ref
 
 SPARE_SLOTS = 8
@@ -85,7 +86,7 @@ def _bind_gateways(
     runtime_env: Mapping[str, Any] | None = None,
 ) -> ray_serve.Application:
     """`engines`, `places`: by model, the value for `GatewayModel.engines` and for `MODELS_KEY`."""
-    job = serving.job
+    job = resolve_job(serving.job, serving.plans)
     models = []
     for key, one in job.split().items():
         plan = serving.plans[key]

@@ -40,7 +40,7 @@ from lmray.on_ray.serve.instance import (
     leave_ray_serve,
 )
 from lmray.on_ray.serve.phases import PhaseReporter
-from lmray.on_ray.serve.preflight import Plans, await_plans, prepare_promotion, start_preflight
+from lmray.on_ray.serve.preflight import Plans, await_plans, prepare_promotion, read_gpu_nodes, start_preflight
 from lmray.on_ray.serve.records import EndpointRecord
 from lmray.on_ray.serve_state import Details, check_address, format_url, is_deployed, make_running_error
 from lmray.serve.fleet.restarts import ModelRestarter
@@ -146,7 +146,7 @@ class Service:
         if job.fine_tuning and not running.job.fine_tuning and get_job_api() is None:
             raise ConfigError("fine_tuning", "needs a Jobs API, which this Ray lacks", hint="restart the endpoint")
         self._phases.set_phase(PREPARING)
-        plans = prepare_models(job, is_running=True, previous=(running.job, running.plans))
+        plans = prepare_models(job, is_running=True, previous=(running.job, running.plans), nodes=read_gpu_nodes(job))
         check_evaluations(job, known=running.job.evaluations)
         new = EndpointState(job, plans, *size_replicas(job, running.num_cpus))
         for key in plans.keys() & running.plans.keys():

@@ -11,18 +11,24 @@ from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from importlib import import_module
 
+import ray
+
 from lmray.errors import LmrayError, RemoteError
 from lmray.job import ServeJob
 from lmray.launcher.records import RESUMES_KEY
 from lmray.launcher.spawn import can_pickle, start_in_subprocess
 from lmray.launcher.supervised import pause_gc
+from lmray.on_ray.cluster import read_cluster
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
+from lmray.scheduling.queue import NodeSpec
 from lmray.serve.access import check_access
+from lmray.serve.gpu_defaults import has_gpu_defaults
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import check_evaluations, plan_promotion, prepare_models
 
 POLL_S = 0.1
 Plans = dict[str, ServePlan]
+Nodes = tuple[NodeSpec, ...] | None
 
 
 @contextmanager
@@ -32,18 +38,26 @@ def start_preflight(job: ServeJob, *, is_running: bool) -> Iterator[Future[Plans
     Ray Serve holds the port."""
     check_access(job, is_running=is_running)
     is_resumed = _is_resumed()
+    nodes = read_gpu_nodes(job)
     if "torch" in sys.modules or not can_pickle(job):
         plan: Future[Plans] = Future()
-        plan.set_result(_prepare(job, is_resumed))
+        plan.set_result(_prepare(job, is_resumed, nodes))
         yield plan
         return
-    with start_in_subprocess(_prepare_in_child, job, is_resumed) as plan:
+    with start_in_subprocess(_prepare_in_child, job, is_resumed, nodes) as plan:
         try:
             yield plan
         except LmrayError:
             if (error := plan.exception()) is not None:
                 raise error from None
             raise
+
+
+def read_gpu_nodes(job: ServeJob) -> Nodes:
+    """The `nodes` of `prepare_models`. None if no engine asks for them, or a local Ray has yet to start."""
+    if not ray.is_initialized() or not any(map(has_gpu_defaults, job.split().values())):
+        return None
+    return read_cluster().list_possible_nodes()
 
 
 def prepare_promotion(
@@ -77,9 +91,9 @@ def _is_resumed() -> bool:
     return RESUMES_KEY in metadata and metadata.get("lmray.kind") == "serve"
 
 
-def _prepare_in_child(job: ServeJob, is_resumed: bool) -> Plans:
+def _prepare_in_child(job: ServeJob, is_resumed: bool, nodes: Nodes) -> Plans:
     _import_model_code()
-    return _prepare(job, is_resumed)
+    return _prepare(job, is_resumed, nodes)
 
 
 def _plan_promotion_in_child(job: ServeJob, running: Mapping[str, ServePlan], name: str, source: str) -> Plans:
@@ -92,7 +106,8 @@ def _import_model_code() -> None:
         import_module("lmray.models.loading.load")
 
 
-def _prepare(job: ServeJob, is_resumed: bool) -> Plans:
-    plans = prepare_models(job, is_running=True, is_resumed=is_resumed)  # by now, Ray Serve may hold the port
+def _prepare(job: ServeJob, is_resumed: bool, nodes: Nodes) -> Plans:
+    # By now, Ray Serve may hold the port.
+    plans = prepare_models(job, is_running=True, is_resumed=is_resumed, nodes=nodes)
     check_evaluations(job)
     return plans

@@ -27,7 +27,8 @@ from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.models.team_models import TeamModels
 from lmray.serve.models.tokenizers import AdapterTokenizers
 from lmray.serve.monitoring.monitor import Monitoring
-from lmray.serve.plan import ServePlan, check_out
+from lmray.serve.plan import ServePlan
+from lmray.serve.tokenizer_files import check_out_tokenizer
 from lmray.storage.store import Store, open_store
 
 
@@ -134,7 +135,7 @@ def _load_tokenizers(
     if plan.pooling is not None:
         return ModelTokenizers(tokenizer, {})
 
-    merged = {name: load_tokenizer(check_out(merged_plan)) for name, merged_plan in plan.merged.items()}
+    merged = {name: load_tokenizer(check_out_tokenizer(merged_plan)) for name, merged_plan in plan.merged.items()}
     observer = monitoring.watch(fleet.replicas, plan, tokenizer)
     if observer is not None:
         fleet.observe = observer
@@ -144,7 +145,7 @@ def _load_tokenizers(
 
 
 def _load_base_tokenizer(plan: ServePlan) -> PreTrainedTokenizerBase:
-    tokenizer = load_tokenizer(check_out(plan), chat=plan.pooling is None, class_name=plan.tokenizer_class)
+    tokenizer = load_tokenizer(check_out_tokenizer(plan), chat=plan.pooling is None, class_name=plan.tokenizer_class)
     if not plan.supports_images:
         return tokenizer
 

@@ -21,6 +21,7 @@ from lmray.models.kinds import get_model_kind
 from lmray.models.loading.load import load_tokenizer
 from lmray.resources import disk
 from lmray.resources.hardware import Machine
+from lmray.serve.gpu_defaults import resolve_job
 from lmray.serve.plan import check_out
 from lmray.serve.prepare import prepare_endpoint
 from lmray.storage.files import write_json
@@ -217,6 +218,8 @@ def test_a_serving_config_fits_its_hardware_and_no_small_one(load, name, num_gpu
     found = estimate_replica(job, gpu)
     assert (found.dtype, found.num_gpus) == ("bfloat16", num_gpus)
     assert found.weights_bytes + found.cache_bytes < 0.9 * GPUS[gpu]
+    engine = resolve_job(job, {"": prepare_endpoint(job, is_running=True)}).engine
+    assert engine.max_batch_size >= 256 and engine.max_length >= 32768
     with pytest.raises(CapacityError, match="the weights alone"):
         check_weights(estimate_replica(job, small).weights_bytes, GPUS[small])
 
