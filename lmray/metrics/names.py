@@ -122,6 +122,7 @@ SERVE_METRICS = {
     "lmray_serve_requests_total": Metric(
         "requests", "Requests by response status; 499: the client disconnected; 5xx includes responses that broke off."
     ),
+    "lmray_serve_shed_requests_total": Metric("requests", "Requests refused because a gateway was behind.", "min"),
     "lmray_serve_running_requests": Metric("requests", "Requests in progress."),
     "lmray_serve_prompt_tokens_total": Metric("tokens", "Prompt tokens, counted once per prompt."),
     "lmray_serve_generated_tokens_total": Metric("tokens", "Completion tokens."),

@@ -268,7 +268,8 @@ class _Gateway:
         key = self.auth.authenticate(http)
         stats: RequestStats = http.state.stats
         if self._settings.sheds_load:  # before the key's limits, so that a refused request uses none of them
-            self._shedder.check_loop()
+            with self.metrics.shed.count_exceptions():
+                self._shedder.check_loop()
 
         # Gateways share their counts. Catching up with the others may wait; the decision itself does not, so that no
         # other request comes between its check and its count.
@@ -476,7 +477,8 @@ class _Gateway:
         """Runs `work` on a tokenizer thread. Raises ClientDisconnectedError once the client disconnects, and
         CapacityError if the threads are far behind."""
         if self._settings.sheds_load:
-            self._shedder.check_threads()
+            with self.metrics.shed.count_exceptions():
+                self._shedder.check_threads()
         future = self._executor.submit(work)
         self._shedder.track_work(future)
         return await await_unless_disconnected(http, asyncio.wrap_future(future))

@@ -94,6 +94,7 @@ class GatewayMetrics:
         model_labels = ("model",)
         key_labels = ("model", "key")
         self.requests = self._make(Counter, "lmray_serve_requests_total", ("path", *key_labels, "status"))
+        self.shed = self._make(Counter, "lmray_serve_shed_requests_total", ())
         self.running = self._make(Gauge, "lmray_serve_running_requests", model_labels)
         self.prompt_tokens = self._make(Counter, "lmray_serve_prompt_tokens_total", key_labels)
         self.completion_tokens = self._make(Counter, "lmray_serve_generated_tokens_total", key_labels)

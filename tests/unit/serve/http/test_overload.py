@@ -120,6 +120,7 @@ def test_gateway_that_is_behind_refuses_inference_unread_and_uncharged(tokenizer
                 assert (await client.get(path)).status_code == 200, path
             metrics = (await client.get("/metrics")).text
             assert 'path="/v1/completions",status="429"} 1.0' in metrics
+            assert "lmray_serve_shed_requests_total 5.0" in metrics
 
             machine.run(lag_s=0.0, cores=0.1, num_probes=10)
             assert (await client.post("/v1/completions", json={"model": "tiny", "prompt": "x"})).status_code == 200
