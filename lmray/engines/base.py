@@ -115,6 +115,8 @@ class Request:
     """Time for which a replica may hold back the first token, to send a short completion whole. No engine does."""
     session: str = ""
     """Names the conversation, whose requests go to one replica. Empty: the prompt's prefix names it."""
+    is_background: bool = False
+    """Whether the endpoint itself asks, as to score a drift sample. Autoscaling does not count such a request."""
 
 
 @dataclass(frozen=True)

@@ -91,7 +91,8 @@ class Monitoring:
         if self.drift is None:
             return None
         scorer = CompletionScorer(replicas, tokenizer, plan.monitor)
-        self.scoring = ScoringQueue(self.drift, scorer, sample_store=self._sample_store)
+        scales_to_zero = plan.min_replicas == 0
+        self.scoring = ScoringQueue(self.drift, scorer, sample_store=self._sample_store, scales_to_zero=scales_to_zero)
         base_version = f"{plan.model_name}@{plan.digest[:12]}"
         return CompletionSampler(self.scoring, base_version=base_version, fraction=plan.monitor.sample_fraction).observe
 

@@ -115,7 +115,7 @@ class CompletionScorer:
         completion = sample.completion_ids[:MAX_COMPLETION_TOKENS]
         name = f"monitor-{uuid.uuid4().hex}"  # also the cache salt, so that it shares no prefix cache
         sampling = SamplingParams(max_tokens=0, prompt_logprobs=0)
-        request = Request(name, (*context, *completion), sampling, cache_salt=name)
+        request = Request(name, (*context, *completion), sampling, cache_salt=name, is_background=True)
         async with aclosing(self._replicas.stream(request)) as events:
             logprobs = [event.prompt_logprobs async for event in events if event.prompt_logprobs is not None]
         if not logprobs:

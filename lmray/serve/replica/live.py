@@ -103,9 +103,13 @@ class LiveEngine:
 
     async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
         """Streams `request` under a lease on its adapter; closing cancels it. Raises as the cache and the engine."""
+        demand = self.demand
+        if request.is_background:
+            demand = ReplicaLoad()  # which is never reported
+
         async with AsyncExitStack() as stack:
             # First, so that the wait for an adapter counts toward the replica's load and its TTFT.
-            on_token = stack.enter_context(self.demand.track_request(len(request.prompt_ids)))
+            on_token = stack.enter_context(demand.track_request(len(request.prompt_ids)))
             await self.sync_adapters()
             if request.adapter is not None:
                 await self._lease(request.adapter, stack)

@@ -147,6 +147,7 @@ def test_perplexity_matches_transformers(place, tokenizer):
         found = await CompletionScorer(Here(live), tokenizer, Monitor()).score(
             DriftSample("helper@1", prompt, answer, True)
         )
+        assert not any(live.demand.report().values()), "scoring is no load for autoscaling"
         await live.engine.close()
         return found
 
