@@ -28,7 +28,7 @@ def test_finished_submissions_go_with_their_logs_and_the_nodes_cache_is_cleaned(
     client.submit_job(entrypoint="true", submission_id="foreign")
     client.submit_job(entrypoint="sleep 600", submission_id="active", metadata=ours)
     wait_until(lambda: all(client.get_job_status(id).is_terminal() for id in ("ended", "foreign")), "their end")
-    cached, log = map(Path, client.get_job_logs("ended").splitlines()[-2:])
+    cached, log = [Path(line) for line in client.get_job_logs("ended").splitlines() if line.startswith("/")]
     assert cached.is_dir() and log.is_file()
 
     variables = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
