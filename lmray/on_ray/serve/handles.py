@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import math
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from typing import Any
 
@@ -59,7 +60,7 @@ class RoutedReplicas:
         waiting: str | None = None
         try:
             async with self._startup.guard():
-                response = self._streaming.stream.remote(request)
+                response = _call_detached(self._streaming.stream.remote, request)
                 messages = aiter(response)
                 events = await anext(messages, None)
             self._queue.leave(ticket, is_served=True)
@@ -78,7 +79,7 @@ class RoutedReplicas:
                 events = await anext(messages, None)
         except DeploymentUnavailableError:  # Ray Serve has given up
             raise make_start_error() from None
-        except (RayError, RayServeException) as error:
+        except Exception as error:
             raise as_lmray_error(error) from None
         finally:
             self._queue.leave(ticket, is_served=False)
@@ -116,11 +117,11 @@ class RoutedReplicas:
 
     async def call_all(self, method: str, *arguments: Any) -> list[Any]:
         try:
-            response = self._engines.broadcast(method, *arguments)
+            response = _call_detached(self._engines.broadcast, method, *arguments)
             outcomes = await response.results_async(timeout_s=self._timeout_s, return_exceptions=True)
         except DeploymentUnavailableError:
             return []  # scaled to zero
-        except (RayError, RayServeException, TimeoutError) as error:
+        except Exception as error:
             raise as_lmray_error(error) from None
         results = [result for result in outcomes if not isinstance(result, RayActorError)]  # skip dead replicas
         for result in results:
@@ -129,12 +130,22 @@ class RoutedReplicas:
         return results
 
 
+def _call_detached(call: Callable[..., Any], *arguments: Any) -> Any:
+    """Calls outside the context of the present HTTP request. Ray Serve would cancel the call if that client left, while
+    others may wait for it too: a batch of embeddings, the replicas' statistics."""
+    return contextvars.Context().run(call, *arguments)
+
+
 def as_lmray_error(error: Exception) -> LmrayError:
-    """Converts a Ray error to an lmray error; RemoteError means that another replica may be tried."""
+    """Converts the error of a call to an lmray error; RemoteError means that another replica may be tried."""
     if isinstance(error, BackPressureError):
         return CapacityError("endpoint", "too many requests are waiting", hint="retry shortly")
     if (inner := find_lmray_error(error)) is not None:
         return inner
-    if isinstance(error, RayTaskError) and not isinstance(error, RayActorError):
+
+    # Over gRPC, a replica's own exception arrives unwrapped.
+    is_of_grpc = type(error).__module__.startswith("grpc")
+    is_of_transport = is_of_grpc or isinstance(error, RayError | RayServeException | TimeoutError)
+    if not is_of_transport or (isinstance(error, RayTaskError) and not isinstance(error, RayActorError)):
         return LmrayError("endpoint", f"a replica failed: {describe_failure(error)}")
     return RemoteError("endpoint", f"no replica responded: {type(error).__name__}")

@@ -72,7 +72,7 @@ class EngineReplica:
         report_phase("loading")
         start = partial(start_engine, plan, config, dtype=dtype, num_cpus=num_cpus, num_gpus=num_gpus)
         if followers is None:
-            self._live = LiveEngine(start(), plan)
+            self._live = LiveEngine(await asyncio.to_thread(start), plan)  # Ray Serve may share this event loop
         else:
             self._follower_failure = asyncio.create_task(followers.wait_for_failure())
             starting = asyncio.create_task(asyncio.to_thread(start, placement=followers.placement))

@@ -6,11 +6,13 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
+import grpc
 import pytest
 import torch
 from ray import serve as ray_serve
 from ray.exceptions import ActorDiedError, ActorUnavailableError, RayTaskError
 from ray.serve._private.common import DeploymentID
+from ray.serve.context import _get_serve_request_context, _RequestContext, _serve_request_context
 from ray.serve.exceptions import BackPressureError, DeploymentUnavailableError
 from safetensors.torch import load_file, save_file
 
@@ -104,12 +106,14 @@ def test_replica_errors_become_lmray_errors():
     dead = as_lmray_error(ActorDiedError())
     assert isinstance(dead, RemoteError) and "no replica responded: ActorDiedError" in str(dead)
     assert isinstance(as_lmray_error(ActorUnavailableError("not now", None)), RemoteError)
+    assert isinstance(as_lmray_error(grpc.aio.BaseError()), RemoteError)
 
 
 def test_replica_bug_is_not_retried():
     bug = RayTaskError("stream", "a traceback\nZeroDivisionError: by zero", ZeroDivisionError("by zero"))
-    error = as_lmray_error(bug.as_instanceof_cause())
-    assert not isinstance(error, RemoteError) and "a replica failed: ZeroDivisionError: by zero" in str(error)
+    over_grpc = ZeroDivisionError("by zero")
+    for error in map(as_lmray_error, (bug.as_instanceof_cause(), over_grpc)):
+        assert not isinstance(error, RemoteError) and "a replica failed: ZeroDivisionError: by zero" in str(error)
 
 
 class BroadcastHandle:
@@ -138,6 +142,18 @@ def broadcast(*found: object) -> list[object]:
 def test_broadcast_skips_a_dead_replica():
     assert broadcast({"held": 1}, ActorDiedError()) == [{"held": 1}]
     assert broadcast(ActorDiedError()) == broadcast(DeploymentUnavailableError(DeploymentID("engine"))) == []
+
+
+def test_call_does_not_belong_to_the_client_whose_request_caused_it():
+    class Handle(BroadcastHandle):
+        def broadcast(self, method: str, *arguments: object) -> BroadcastHandle:
+            return BroadcastHandle(_get_serve_request_context()._internal_request_id)
+
+    async def call_for_client() -> list[object]:
+        _serve_request_context.set(_RequestContext(_internal_request_id="leaves soon"))
+        return await RoutedReplicas(Handle()).call_all("stats")  # type: ignore[arg-type]
+
+    assert asyncio.run(call_for_client()) == [""]
 
 
 def test_broadcast_raises_a_replicas_error():
