@@ -17,7 +17,7 @@ import signal
 import tempfile
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -395,12 +395,41 @@ class AppBuilder:
         return self.build_app()
 
 
+async def close_channel_when_dead(replica: Any, poll_s: float = 2.0) -> None:
+    """Cancels the gRPC calls to a router's former replica once its actor is dead; it may be draining until then. If its
+    node has vanished without closing the connection, they would wait seven minutes for gRPC's keepalive."""
+    from ray.exceptions import ActorUnavailableError, RayError
+
+    with suppress(RayError):
+        while True:
+            with suppress(ActorUnavailableError):
+                await replica.get_queue_len(deadline_s=poll_s)
+            await asyncio.sleep(poll_s)
+    await asyncio.sleep(poll_s)  # for what it sent last
+    await replica._channel.close(grace=None)
+
+
 def make_router_base() -> Any:
     """Base of a request router that keeps the replica order chosen for a request however many requests wait, which
     Ray's consistent hash router does and its default router does not. The hash ring is not used."""
     from ray.serve.experimental.consistent_hash_router import ConsistentHashRouter
 
     class OrderedRouter(ConsistentHashRouter):
+        def initialize_state(self, **options: Any) -> None:
+            super().initialize_state(**options)
+            self._known: list[Any] = []
+            self._watchers: set[asyncio.Task[None]] = set()
+
+        def update_replicas(self, replicas: list[Any]) -> None:
+            ids = {replica.replica_id for replica in replicas}
+            for replica in self._known:
+                if replica.replica_id not in ids and replica._channel is not None:
+                    watcher = self._event_loop.create_task(close_channel_when_dead(replica))
+                    self._watchers.add(watcher)
+                    watcher.add_done_callback(self._watchers.discard)
+            self._known = list(replicas)
+            super().update_replicas(replicas)
+
         async def _choose_replica_for_request(self, pending_request: Any, *, is_retry: bool = False) -> Any:
             # All calls for one HTTP request share its id, and waiting calls are found by id: only one would be routed.
             if not is_retry:

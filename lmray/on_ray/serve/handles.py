@@ -79,6 +79,12 @@ class RoutedReplicas:
                 events = await anext(messages, None)
         except DeploymentUnavailableError:  # Ray Serve has given up
             raise make_start_error() from None
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                raise
+            # Only the call was canceled: the router does that when the replica is dead.
+            raise RemoteError("endpoint", "no replica responded: it was lost") from None
         except Exception as error:
             raise as_lmray_error(error) from None
         finally:
@@ -123,7 +129,8 @@ class RoutedReplicas:
             return []  # scaled to zero
         except Exception as error:
             raise as_lmray_error(error) from None
-        results = [result for result in outcomes if not isinstance(result, RayActorError)]  # skip dead replicas
+        of_dead_replica = (RayActorError, asyncio.CancelledError)
+        results = [result for result in outcomes if not isinstance(result, of_dead_replica)]
         for result in results:
             if isinstance(result, Exception):
                 raise as_lmray_error(result) from None
@@ -142,10 +149,8 @@ def as_lmray_error(error: Exception) -> LmrayError:
         return CapacityError("endpoint", "too many requests are waiting", hint="retry shortly")
     if (inner := find_lmray_error(error)) is not None:
         return inner
-
-    # Over gRPC, a replica's own exception arrives unwrapped.
-    is_of_grpc = type(error).__module__.startswith("grpc")
-    is_of_transport = is_of_grpc or isinstance(error, RayError | RayServeException | TimeoutError)
-    if not is_of_transport or (isinstance(error, RayTaskError) and not isinstance(error, RayActorError)):
+    if isinstance(error, RayTaskError) and not isinstance(error, RayActorError):
         return LmrayError("endpoint", f"a replica failed: {describe_failure(error)}")
-    return RemoteError("endpoint", f"no replica responded: {type(error).__name__}")
+    if isinstance(error, RayError | RayServeException | TimeoutError) or type(error).__module__.startswith("grpc"):
+        return RemoteError("endpoint", f"no replica responded: {type(error).__name__}")
+    return LmrayError("endpoint", f"a replica failed: {type(error).__name__}: {error}")  # gRPC does not wrap it

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
@@ -18,7 +19,7 @@ from safetensors.torch import load_file, save_file
 
 from lmray.errors import CapacityError, DataError, RemoteError
 from lmray.job import ServeJob
-from lmray.on_ray.private import get_serve_controller
+from lmray.on_ray.private import close_channel_when_dead, get_serve_controller
 from lmray.on_ray.serve import applications, deployments
 from lmray.on_ray.serve import endpoint as module
 from lmray.on_ray.serve.endpoint import serve
@@ -154,6 +155,28 @@ def test_call_does_not_belong_to_the_client_whose_request_caused_it():
         return await RoutedReplicas(Handle()).call_all("stats")  # type: ignore[arg-type]
 
     assert asyncio.run(call_for_client()) == [""]
+
+
+def test_stream_from_a_replica_whose_node_went_silent_ends_when_its_actor_is_dead():
+    async def main() -> None:
+        connected = asyncio.Queue[asyncio.StreamWriter]()
+        silent = await asyncio.start_server(lambda reader, writer: connected.put_nowait(writer), "127.0.0.1", 0)
+        address = f"127.0.0.1:{silent.sockets[0].getsockname()[1]}"
+        channel = grpc.aio.insecure_channel(address, [("grpc.enable_http_proxy", 0)])
+        handle = Mock()
+        handle.options().stream.remote = lambda request: channel.unary_stream("/replica/stream")(b"")
+        stream = asyncio.ensure_future(anext(RoutedReplicas(handle).stream(Mock())))
+        writer = await connected.get()
+
+        probe = AsyncMock(side_effect=[3, ActorUnavailableError("not now", None), ActorDiedError()])
+        await close_channel_when_dead(SimpleNamespace(get_queue_len=probe, _channel=channel), poll_s=0)
+        assert probe.await_count == 3, "a replica that drains keeps its streams"
+        with pytest.raises(RemoteError, match="no replica responded"):
+            await stream
+        writer.close()
+        silent.close()
+
+    asyncio.run(main())
 
 
 def test_broadcast_raises_a_replicas_error():
