@@ -34,6 +34,8 @@ from lmray.serve.protocol.tool_formats import TAGGED, get_tool_format, make_fall
 
 Choice = dict[str, Any]
 """One entry of `choices`."""
+MIN_OPEN_TOKENS = 2048
+"""A request whose log-probabilities leave room for fewer is refused, rather than cut short."""
 MAX_LOGPROBS_PER_RESPONSE = 2**20
 """Maximum log-probabilities per response (tokens times entries per token), to bound the gateway's memory."""
 _RESERVED = {"messages", "conversations", *inspect.signature(PreTrainedTokenizerBase.apply_chat_template).parameters}
@@ -371,6 +373,7 @@ def make_engine_requests(
         remaining = max_length - len(prompt.ids)
         if remaining < min(1, body.get_max_tokens(1)):
             raise _too_long_error(form.param, len(prompt.ids), max_length)
+        remaining = min(remaining, _count_open_tokens(body, len(prompts), max_length))
         for index in range(body.n):
             request_id = form.id if is_single else f"{form.id}-{len(requests)}"
             sampling = body.make_sampling_params(remaining, index)
@@ -397,6 +400,16 @@ def name_session(form: ApiFormat, header: str = "") -> str:
     if not name:
         return ""
     return hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
+
+
+def _count_open_tokens(body: GenerationRequest, num_prompts: int, max_length: int) -> int:
+    """The most tokens for a completion whose client set no limit. With log-probabilities, a long context would
+    otherwise exceed what a response may hold before a token is written."""
+    has_limit = body.get_max_tokens(max_length + 1) <= max_length
+    if has_limit or body.num_logprobs is None:
+        return max_length
+    per_token = num_prompts * body.n * (1 + body.num_logprobs)
+    return max(MIN_OPEN_TOKENS, MAX_LOGPROBS_PER_RESPONSE // per_token)
 
 
 def _check_logprob_count(requests: Sequence[Request]) -> None:

@@ -247,6 +247,14 @@ def test_too_many_logprobs_are_rejected(tokenizer, monkeypatch):
     assert backend.requests == []
 
 
+def test_logprobs_without_a_limit_get_the_tokens_that_a_response_can_hold(tokenizer):
+    app = make_app(backend := FakeBackend(), tokenizer, GatewaySettings("tiny", 131_072))
+    body = {**VALID["/v1/chat/completions"], "logprobs": True, "top_logprobs": 15}
+    assert asyncio.run(post(app, json.dumps(body).encode())).status_code == 200
+    assert backend.requests[0].sampling.max_tokens == MAX_LOGPROBS_PER_RESPONSE // 16
+    check_refused(asyncio.run(post(app, json.dumps(body | {"max_tokens": 100_000}).encode())))
+
+
 async def post(app, content: bytes, path: str = "/v1/chat/completions") -> httpx.Response:
     transport = httpx.ASGITransport(app, raise_app_exceptions=False)
     async with httpx.AsyncClient(transport=transport, base_url="http://gateway") as client:
