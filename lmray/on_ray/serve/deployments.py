@@ -43,6 +43,7 @@ HEALTH_CHECK_PERIOD_S = 2.0
 SURGE_PERCENT = 20
 """Extra replicas during a rolling update, in percent and at least one, if the cluster has capacity."""
 NODE_ID_LABEL = "ray.io/node-id"
+ACCELERATOR_LABEL = "ray.io/accelerator-type"
 MAX_NAME_LENGTH = 48
 """Characters of a model's name in the name of its application, which is part of its log files' names."""
 
@@ -135,8 +136,16 @@ def _place_gateways(job: ServeJob, head: NodeSpec | None = None) -> dict[str, An
         return {"num_cpus": 0, "resources": {HEAD_NODE_RESOURCE: MARKER_SHARE}}
     if head is None:
         return {"num_cpus": 0}
-    elsewhere = {NODE_ID_LABEL: f"!{head.labels[NODE_ID_LABEL]}"}
-    return {"num_cpus": 0, "label_selector": elsewhere, "fallback_strategy": [{"label_selector": {}}]}
+
+    off_head = {NODE_ID_LABEL: f"!{head.labels[NODE_ID_LABEL]}"}
+    selectors = [off_head, {}]
+    gpu_types = sorted(
+        {node.accelerator_type for node in read_cluster().list_possible_nodes() if node.accelerator_type}
+    )
+    if gpu_types:  # a gateway would keep a GPU node from being scaled down
+        selectors.insert(0, off_head | {ACCELERATOR_LABEL: f"!in({','.join(gpu_types)})"})
+    fallbacks = [{"label_selector": selector} for selector in selectors[1:]]
+    return {"num_cpus": 0, "label_selector": selectors[0], "fallback_strategy": fallbacks}
 
 
 def _needs_head(job: ServeJob) -> bool:

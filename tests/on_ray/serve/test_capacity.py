@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import ray
 
 from lmray.config.endpoint import Gateways
 from lmray.errors import CapacityError, ConfigError
@@ -102,10 +103,13 @@ def test_gateways_leave_the_head_only_if_they_need_nothing_there_or_are_placed(c
 HEAD = NodeSpec(16, labels={"ray.io/node-id": "head"})
 
 
-def test_gateways_of_a_cluster_prefer_any_other_node_to_the_head():
+def test_gateways_of_a_cluster_prefer_workers_without_gpus_and_come_to_the_head_last(monkeypatch):
+    cluster = Cluster((HEAD, NodeSpec(8, 1, accelerator_type="L4")), ((NodeSpec(8, 8, accelerator_type="H100"), 2),))
+    monkeypatch.setattr(deployments, "read_cluster", lambda: cluster)
     options = deployments._place_gateways(JOB, HEAD)
-    assert options["label_selector"] == {"ray.io/node-id": "!head"}
-    assert options["fallback_strategy"] == [{"label_selector": {}}]
+    assert options["label_selector"] == {"ray.io/node-id": "!head", "ray.io/accelerator-type": "!in(H100,L4)"}
+    assert options["fallback_strategy"] == [{"label_selector": {"ray.io/node-id": "!head"}}, {"label_selector": {}}]
+    ray.remote(**options)(lambda: None)  # Ray validates them
     assert "label_selector" not in deployments._place_gateways(JOB.changed({"http.api_keys_file": "/keys"}), HEAD)
 
 
