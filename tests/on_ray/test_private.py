@@ -38,6 +38,7 @@ SOURCES = {
     private.DIRECT_INGRESS_VARIABLE: "serve/_private/constants.py",
     private.MIN_DRAINING_VARIABLE: "serve/_private/constants.py",
     private.FALLBACK_PORT_VARIABLE: "serve/_private/constants.py",
+    private.PORT_QUARANTINE_VARIABLE: "serve/_private/constants.py",
     private.HAPROXY_METRICS_VARIABLE: "serve/_private/constants.py",
     private.MAX_MESSAGE_VARIABLE: "serve/_private/constants.py",
     "HAProxyManager if self._ha_proxy_enabled": "serve/_private/controller.py",

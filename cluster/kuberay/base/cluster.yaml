@@ -56,6 +56,7 @@ spec:
               - {name: RAY_SERVE_REPLICA_GRPC_MAX_MESSAGE_LENGTH, value: "2147483647"}
               - {name: no_grpc_proxy, value: "0.0.0.0/0,::/0"}
               - {name: RAY_SERVE_DIRECT_INGRESS_MIN_DRAINING_PERIOD_S, value: "2"}
+              - {name: RAY_SERVE_PORT_QUARANTINE_S, value: "7200"}
               - {name: RAY_SERVE_HAPROXY_METRICS_ENABLED, value: "0"}
             lifecycle:
               # Brings back the endpoints and the jobs of an earlier head, as soon as the Jobs API answers. In the

@@ -53,7 +53,8 @@ def edit_template(template: str, *, send_timeout_s: float, num_threads: int) -> 
 
 
 def _add_failover(template: str) -> str:
-    """Repeats a request that changes nothing if its gateway dies without a response, as `FailoverMiddleware` does."""
+    """Repeats a request that changes nothing if its gateway dies without a response. HAProxy has one number of retries,
+    three, for this and for refused connections, of which an old process needs several after a rolling update."""
     is_repeatable_post = f"METH_POST {{ path_end {' '.join(REPEATED_POSTS)} }}"
     frontend = [
         # No body has this length, so the rule only makes HAProxy wait for the end of one.

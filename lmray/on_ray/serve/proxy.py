@@ -34,6 +34,8 @@ HIGH_THROUGHPUT_ENVIRONMENT = {
     "no_grpc_proxy": "0.0.0.0/0,::/0",
     # HAProxy repeats a refused connection elsewhere, so a gateway that stops need not listen for Ray's 30 s.
     private.MIN_DRAINING_VARIABLE: "2",
+    # An old HAProxy process that finishes a long stream still knows the old ports, which no other endpoint may get.
+    private.PORT_QUARANTINE_VARIABLE: "7200",
     # They cost a line of log for each request, and the gateways count the same.
     private.HAPROXY_METRICS_VARIABLE: "0",
 }
