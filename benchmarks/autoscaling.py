@@ -274,6 +274,8 @@ class Simulation:
         while self._ready_s and self._ready_s[0] <= self._now_s:
             del self._ready_s[0]
             self._running.append(Replica(ReplicaLoad(self._get_time), deque(maxlen=self._window)))
+        if self._queue is not None:
+            self._queue.note_replicas(is_running=bool(self._running))
         self._assign()
 
         self._draining = [replica for replica in self._draining if replica.num_requests]

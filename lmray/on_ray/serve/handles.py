@@ -117,6 +117,7 @@ class RoutedReplicas:
 
         states = [state for state, count in deployment.replica_states.items() if count]
         self._is_scaling_up = "STARTING" in states
+        self._queue.note_replicas(is_running="RUNNING" in states)
         if "RUNNING" not in states:
             self._cold_s = time.monotonic()
         return has_failed_to_start(deployment.message, is_running="RUNNING" in states)

@@ -56,10 +56,17 @@ class RequestQueue:
         """The time that a rate is measured before it counts. A burst that free slots absorb is over by then."""
         self._clock = clock
         self._waiting: OrderedDict[object, _Mark] = OrderedDict()
-        self._served = _Mark(-math.inf, 0)
-        """The last request that was served."""
-        self._resumed = self._served
-        """The first one after the last standstill."""
+        self._num_served = 0
+        self._is_cold = False
+        """Whether no replica runs."""
+        self._running_s = -math.inf
+        """The last time at which one was seen running."""
+        self._woke = _Mark(-math.inf, 0)
+        """The end of the last wait for a first replica, which says nothing of the rate."""
+
+    @property
+    def num_waiting(self) -> int:
+        return len(self._waiting)
 
     def enter(self, *, is_scaling_up: bool = False) -> object:
         """Admits a request and returns its ticket, or raises QueueFullError. `is_scaling_up`: replicas are starting."""
@@ -73,29 +80,50 @@ class RequestQueue:
             raise QueueFullError(wait_s, max_wait_s)
 
         ticket = object()
-        self._waiting[ticket] = _Mark(now_s, self._served.num_served)
+        self._waiting[ticket] = _Mark(now_s, self._num_served)
         return ticket
 
     def leave(self, ticket: object, *, is_served: bool) -> None:
         """Ends a request's wait; only the first call counts. Not `is_served`: it failed or was canceled."""
-        if self._waiting.pop(ticket, None) is None or not is_served:
+        entered = self._waiting.pop(ticket, None)
+        if entered is None or not is_served:
             return
 
-        served = _Mark(self._clock(), self._served.num_served + 1)
-        if served.time_s - self._served.time_s > self._sample_s:
-            self._resumed = served
-        self._served = served
+        now_s = self._clock()
+        has_waited_long = now_s - entered.time_s > self._sample_s
+        if self._is_cold or (has_waited_long and not self._has_replica_run(entered)):
+            self._wake(now_s)
+        self._num_served += 1
+
+    def note_replicas(self, *, is_running: bool) -> None:
+        """Takes whether any replica runs. Without this, none is assumed to run until a waiting request is served."""
+        if not is_running:
+            self._is_cold = True
+            return
+
+        self._running_s = self._clock()
+        if self._is_cold:
+            self._wake(self._running_s)
+
+    def _wake(self, now_s: float) -> None:
+        self._is_cold = False
+        self._running_s = now_s
+        self._woke = _Mark(now_s, self._num_served)
+
+    def _has_replica_run(self, since: _Mark) -> bool:
+        return self._num_served > since.num_served or self._running_s >= since.time_s
 
     def _estimate_wait_s(self, now_s: float) -> float:
-        """0 if the queue is short, or its rate unknown."""
-        if len(self._waiting) < MIN_LENGTH:
-            return 0.0
-        # A queue that stands still waits for the first replica, which may take as long as a start.
-        if now_s - self._served.time_s > self._sample_s:
+        """0 if the queue is short, waits for the first replica, or is too young to have a rate."""
+        if len(self._waiting) < MIN_LENGTH or self._is_cold:
             return 0.0
 
-        since = max(next(iter(self._waiting.values())), self._resumed)
-        num_served = self._served.num_served - since.num_served
-        if now_s - since.time_s < self._sample_s or num_served == 0:
+        since = max(next(iter(self._waiting.values())), self._woke)
+        elapsed_s = now_s - since.time_s
+        if elapsed_s < self._sample_s or not self._has_replica_run(since):
             return 0.0
-        return len(self._waiting) * (now_s - since.time_s) / num_served
+
+        num_served = self._num_served - since.num_served
+        if num_served == 0:  # a whole batch may end at any moment, so only the oldest request's wait is known
+            return elapsed_s
+        return len(self._waiting) * elapsed_s / num_served

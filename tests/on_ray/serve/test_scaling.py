@@ -138,3 +138,19 @@ def test_failed_start_refuses_requests_at_once_until_a_replica_runs(monkeypatch)
     deployment.replica_states = {"RUNNING": 1}
     assert asyncio.run(collect(replicas)) == events
     assert replicas.get_start_allowance_s(600.0) == 1500.0
+
+
+def make_replicas(monkeypatch, states: dict[str, int]) -> RoutedReplicas:
+    """Those of a deployment whose replicas have these states."""
+    deployment = SimpleNamespace(replica_states=states, message="")
+    status = SimpleNamespace(applications={"app": SimpleNamespace(deployments={"engine": deployment})})
+    monkeypatch.setattr("ray.serve.status", lambda: status)
+    monkeypatch.setattr("lmray.serve.fleet.single_flight.MAX_WAIT_S", 60.0)
+    return RoutedReplicas(Mock(app_name="app", deployment_name="engine"))
+
+
+@pytest.mark.parametrize(("state", "is_running"), [("RUNNING", True), ("STARTING", False)])
+def test_queue_learns_whether_a_replica_runs(monkeypatch, state, is_running):
+    monkeypatch.setattr("lmray.serve.fleet.request_queue.RequestQueue.note_replicas", note := Mock())
+    asyncio.run(make_replicas(monkeypatch, {state: 1}).check_start())
+    note.assert_called_once_with(is_running=is_running)

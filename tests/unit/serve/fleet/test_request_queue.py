@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from contextlib import suppress
 
 import pytest
 
@@ -68,6 +69,41 @@ def test_wait_for_the_first_replica_refuses_nobody_and_does_not_count_afterwards
         traffic.add(1)
     traffic.serve(per_s=16, seconds=6)
     traffic.add(1)
+
+
+@pytest.mark.parametrize(("num_served", "arrivals_per_s"), [(32, 16), (1, 1)])
+def test_queue_that_moves_in_rare_steps_stays_bounded(num_served, arrivals_per_s):
+    traffic = Traffic()
+    for second in range(1, 300):
+        traffic.now_s = second
+        with suppress(QueueFullError):
+            for _ in range(arrivals_per_s):
+                traffic.add(1)
+        if second % 6 == 0:
+            for _ in range(num_served):
+                traffic.queue.leave(traffic.tickets.popleft(), is_served=True)
+    assert len(traffic.tickets) <= max(MIN_LENGTH, 2 * num_served)
+
+
+def test_queue_that_stands_still_refuses_only_while_a_replica_runs():
+    traffic = Traffic()
+    traffic.add(100)
+    traffic.now_s += 11
+    traffic.queue.note_replicas(is_running=True)
+    with pytest.raises(QueueFullError):
+        traffic.add(1)
+
+    traffic.serve(per_s=1, seconds=2)
+    traffic.queue.note_replicas(is_running=False)
+    traffic.now_s += 200
+    traffic.add(1)
+
+    traffic.queue.note_replicas(is_running=True)
+    traffic.serve(per_s=1, seconds=4)
+    traffic.add(1)
+    traffic.serve(per_s=1, seconds=2)
+    with pytest.raises(QueueFullError):
+        traffic.add(1)
 
 
 def test_requests_that_give_up_leave_the_queue_but_show_no_rate():
