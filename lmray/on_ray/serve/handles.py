@@ -52,7 +52,7 @@ class RoutedReplicas:
         self._startup = StartupWatch(self._read_start_state)
         self._is_scaling_up = False
         self._cold_s = -math.inf
-        """The last time at which no replica was seen running."""
+        """The last time at which a request was seen waiting while no replica ran."""
 
     async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
         ticket = self._queue.enter(is_scaling_up=self._is_scaling_up)
@@ -118,7 +118,7 @@ class RoutedReplicas:
         states = [state for state, count in deployment.replica_states.items() if count]
         self._is_scaling_up = "STARTING" in states
         self._queue.note_replicas(is_running="RUNNING" in states)
-        if "RUNNING" not in states:
+        if "RUNNING" not in states and self._queue.num_waiting:  # `/ready` also asks for a model that rests at zero
             self._cold_s = time.monotonic()
         return has_failed_to_start(deployment.message, is_running="RUNNING" in states)
 

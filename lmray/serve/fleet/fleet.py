@@ -44,7 +44,7 @@ class StartingReplicas(Protocol):
         ...
 
     def get_start_allowance_s(self, within_s: float) -> float:
-        """The time that a start may take, if the model had no replica at some time in the last `within_s`; else 0."""
+        """The time that a start may take, if a request waited for the first replica in the last `within_s`; else 0."""
         ...
 
 

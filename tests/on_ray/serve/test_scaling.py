@@ -154,3 +154,9 @@ def test_queue_learns_whether_a_replica_runs(monkeypatch, state, is_running):
     monkeypatch.setattr("lmray.serve.fleet.request_queue.RequestQueue.note_replicas", note := Mock())
     asyncio.run(make_replicas(monkeypatch, {state: 1}).check_start())
     note.assert_called_once_with(is_running=is_running)
+
+
+def test_model_that_rests_at_zero_lengthens_no_timeout(monkeypatch):
+    replicas = make_replicas(monkeypatch, {})
+    asyncio.run(replicas.check_start())
+    assert replicas.get_start_allowance_s(600.0) == 0.0
