@@ -91,7 +91,8 @@ def _choose_for_gpu(
     open_fields = list_open_fields(engine)
     is_pooling = get_pooling_task(model.config) is not None
     # Without bfloat16, `auto` is float32, which only LoRA turns into float16 and so into half the memory.
-    may_drop_lora = "max_adapters" in open_fields and (gpu.has_bfloat16 or dtype != "auto")
+    surely_has_bfloat16 = gpu.has_bfloat16 and bool(gpu.name)
+    may_drop_lora = "max_adapters" in open_fields and (surely_has_bfloat16 or dtype != "auto")
     values: dict[str, int] = {}
     if lora_rank is not None and "max_lora_rank" in open_fields:
         values["max_lora_rank"] = lora_rank

@@ -109,3 +109,8 @@ def test_compile_cache_is_the_same_for_a_second_replica_and_apart_for_another_gp
     monkeypatch.setenv("VLLM_CACHE_ROOT", "/mine")
     (tmp_path / ".cache/flashinfer/cubins").mkdir(parents=True)
     assert prepare_compile_cache("/model", None).keys() == {"TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"}
+
+
+def test_lora_stays_on_an_unknown_gpu_which_may_lack_bfloat16():
+    defaults = choose(Gpu("", 79 * GIB))
+    assert "max_adapters" not in defaults.values and "max_adapters" not in defaults.for_merged.values
