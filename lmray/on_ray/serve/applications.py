@@ -75,7 +75,10 @@ class ServeApplications:
             if group is None:
                 application = build_gateway_application(serving, runtime_env=self._runtime_env)
             else:
-                if is_running:
+                if group.stops_replicas:
+                    group = replace(group, starts_idle=True)
+                    is_running = False  # an update would keep the number of replicas
+                elif is_running:
                     group = replace(group, initial_replicas=self._count_trial_replicas(group))
                 application = build_engine_application(
                     group, runtime_env=self._runtime_env, num_lost=serving.num_lost[group.name], is_running=is_running

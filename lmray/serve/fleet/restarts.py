@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable
 
 from lmray.logs import get_logger
@@ -18,6 +19,9 @@ POLL_INTERVAL_S = 15.0
 FIRST_PAUSE_S = 30.0
 """The least time between a model's first two restarts. It doubles with each."""
 MAX_PAUSE_S = 600.0
+RESTARTS_PER_REST = 3
+"""Every third restart leaves a model that scales to zero without a replica. Its autoscaling policy would never get it
+there, because each restart clears the policy's state. Until then, its status shows the error."""
 logger = get_logger(__name__)
 
 
@@ -34,6 +38,7 @@ class ModelRestarter:
         self._thread = threading.Thread(target=self._watch, name="lmray-restarts", daemon=True)
         self._restarts: dict[str, tuple[float, float]] = {}
         """Model -> the time of its last restart, and the pause after it."""
+        self._num_restarts: Counter[str] = Counter()
 
     def start(self) -> None:
         """Does nothing if already started."""
@@ -46,10 +51,12 @@ class ModelRestarter:
         for name in [group.name for group in serving.list_groups()]:
             restarted_s, pause_s = self._restarts.get(name, (-math.inf, 0.0))
             elapsed_s = self._clock() - restarted_s
-            if elapsed_s < pause_s or not self._rollout.restart_if_given_up(name):
+            may_rest = (self._num_restarts[name] + 1) % RESTARTS_PER_REST == 0
+            if elapsed_s < pause_s or not self._rollout.restart_if_given_up(name, may_rest=may_rest):
                 continue
 
-            logger.warning("%s: the replicas of `%s` did not start, and are tried again", serving.job.name, name)
+            logger.warning("%s: the replicas of `%s` did not start, so it is deployed anew", serving.job.name, name)
+            self._num_restarts[name] += 1
             if elapsed_s > 2 * MAX_PAUSE_S:  # another outage, or attempts so slow that they need no pause
                 self._restarts[name] = self._clock(), FIRST_PAUSE_S
             else:

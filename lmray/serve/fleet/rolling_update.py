@@ -42,6 +42,8 @@ class ReplicaGroup:
     starts_idle: bool = False
     initial_replicas: int = 0
     """The replicas that a new group starts with, if more than its minimum: it takes over the load of as many."""
+    stops_replicas: bool = False
+    """Whether it goes to zero replicas if it is deployed already, until a request comes."""
 
 
 @dataclass(frozen=True)
@@ -161,14 +163,17 @@ class RollingUpdater:
                 idle -= {key for key, plan in serving.plans.items() if plan is group.base}
             self.update(EndpointState(serving.job, plans, serving.num_cpus, idle))
 
-    def restart_if_given_up(self, name: str) -> bool:
+    def restart_if_given_up(self, name: str, *, may_rest: bool = False) -> bool:
         """Begins to deploy the model `name` anew if no more of its replicas are tried; returns whether. One that an
-        update left down waits for the next update. Raises RemoteError."""
+        update left down waits for the next update. `may_rest`: one that scales to zero starts no replica until a
+        request comes. Raises RemoteError."""
         with self.lock:
             group = next((group for group in self.serving.list_groups() if group.name == name), None)
             if group is None or self.ended() or name in self._failing or not self._deployments.has_given_up(group):
                 return False
 
+            if may_rest and group.job.autoscaling.min_replicas == 0:
+                group = replace(group, stops_replicas=True)
             self.serving.num_lost[name] += 1
             self._deployments.put(self.serving, group)
             self._deployments.save(self.serving)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from types import SimpleNamespace
@@ -22,6 +24,7 @@ from lmray.on_ray.serve.endpoint import serve
 from lmray.on_ray.serve.handles import RoutedReplicas
 from lmray.scheduling.autoscaling import PRESETS, TokenPolicy
 from lmray.scheduling.gateways import GatewayPolicy
+from lmray.serve.fleet.restarts import ModelRestarter
 from lmray.testing.waiting import wait_until
 from tests.on_ray.endpoints import Load, ask, replica_actors
 from tests.unit.serve.deployments import merging_job, serving_of
@@ -160,3 +163,32 @@ def test_model_that_rests_at_zero_lengthens_no_timeout(monkeypatch):
     replicas = make_replicas(monkeypatch, {})
     asyncio.run(replicas.check_start())
     assert replicas.get_start_allowance_s(600.0) == 0.0
+
+
+@pytest.mark.parametrize(("min_replicas", "initial_replicas"), [(0, [1, 1, 0, 1]), (1, [None] * 4)])
+def test_broken_model_comes_to_rest_if_it_scales_to_zero(
+    cluster, tmp_path, monkeypatch, min_replicas, initial_replicas
+):
+    configs = []
+    rollouts = []
+
+    def build(group, *, is_running: bool, **options) -> str:
+        configs.append(deployments._autoscaling_config(group, is_running=is_running))
+        return group.name
+
+    def make_restarter(rollout, *arguments) -> Mock:
+        rollouts.append(rollout)
+        return Mock()
+
+    monkeypatch.setattr(applications, "build_engine_application", build)
+    monkeypatch.setattr(applications, "compute_engine_version", lambda *arguments, num_lost: str(num_lost))
+    monkeypatch.setattr("lmray.on_ray.serve.endpoint.ModelRestarter", make_restarter)
+    job = merging_job(str(tmp_path)).changed({"adapters": [], "autoscaling.min_replicas": min_replicas})
+    with serve(job):
+        monkeypatch.setattr(applications, "_count_running", lambda overview: 0)
+        monkeypatch.setattr(applications, "has_spare_capacity", lambda request: True)
+        monkeypatch.setattr(applications.ServeApplications, "has_given_up", lambda self, group: True)
+        restarter = ModelRestarter(rollouts[0], threading.Event(), clock=itertools.count(step=1000).__next__)
+        for _ in initial_replicas:
+            restarter.poll()
+    assert [config.initial_replicas for config in configs[1:]] == initial_replicas
