@@ -24,7 +24,7 @@ from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, fin
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve.access import check_access, refresh_keys
 from lmray.serve.fine_tuning_plan import ServedBase, plan_fine_tuning
-from lmray.serve.gpu_defaults import apply_defaults, find_lora_rank, has_gpu_defaults, list_possible_gpus, resolve_job
+from lmray.serve.gpu_defaults import apply_defaults, find_lora_rank, has_gpu_defaults, list_possible_gpus
 from lmray.serve.keys import ApiKey
 from lmray.serve.last_served import LastServed, read_last_served
 from lmray.serve.models.compatibility import StoredAdapters
@@ -111,7 +111,7 @@ def _check_same_task(new: ServePlan, old: ServePlan) -> None:
 
 
 def _add_fine_tuning(job: ServeJob, plans: Mapping[str, ServePlan]) -> dict[str, ServePlan]:
-    pairs = zip(resolve_job(job, plans).split().values(), plans.values(), strict=True)
+    pairs = [(_resolve_for_batches(one, plans[key]), plans[key]) for key, one in job.split().items()]
     served = [
         ServedBase(
             plan.model_name, one, plan.revision, plan.adapter_requirements, plan.max_length, plan.pooling is None
@@ -120,6 +120,15 @@ def _add_fine_tuning(job: ServeJob, plans: Mapping[str, ServePlan]) -> dict[str,
     ]
     fine_tuning = job.fine_tuning and plan_fine_tuning(job.fine_tuning, served)
     return {name: replace(plan, fine_tuning=fine_tuning) for name, plan in plans.items()}
+
+
+def _resolve_for_batches(job: SingleModelJob, plan: ServePlan) -> SingleModelJob:
+    """`job` with the endpoint's context length and adapter limits, since a batch must take the same requests on the
+    same kind of GPU. Its batch size stays, which also sizes the shards that a batch saves and resumes by."""
+    if plan.gpu_defaults is None:
+        return job
+    values = {name: value for name, value in plan.gpu_defaults.values.items() if name != "max_batch_size"}
+    return apply_defaults(job, replace(plan.gpu_defaults, values=values))
 
 
 def prepare_endpoint(job: ServeJob, *, is_running: bool = False) -> ServePlan:

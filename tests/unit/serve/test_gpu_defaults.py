@@ -60,7 +60,8 @@ def test_gateway_and_replicas_get_the_same_sizes_and_cpus_keep_theirs(model):
     tuned = ServeJob.model_validate(dict(job) | {"fine_tuning": {"base_models": ["gpu"]}})
     updated = prepare_models(tuned, is_running=True, previous=(job, plans))
     assert resolve_job(tuned, updated).split()["gpu"].engine.max_adapters == 16
-    assert updated["gpu"].fine_tuning.batch_jobs["gpu"]["engine"]["max_length"] == 8192
+    batch_engine = updated["gpu"].fine_tuning.batch_jobs["gpu"]["engine"]
+    assert (batch_engine["max_batch_size"], batch_engine["max_length"]) == (32, 8192)
 
 
 def test_lora_follows_the_adapters(model, tmp_path):
