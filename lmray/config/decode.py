@@ -45,7 +45,8 @@ def dump(config: Config) -> dict[str, Any]:
 
 
 def dump_for_hash(config: Config) -> dict[str, Any]:
-    """`dump` with those defaults too, as they were before they depended on the device: ids and keys stay the same."""
+    """`dump` with those defaults too, at the values that they have on a CPU, so that leaving them open does not change
+    a hash. A new field or another default still does, as in the submission id of a serve job."""
     return config.model_dump(mode="json", context=WITH_ALL_DEFAULTS)
 
 
