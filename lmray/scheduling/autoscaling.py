@@ -262,11 +262,13 @@ def _extrapolate_ramp(history: tuple[LoadSample, ...], period_s: float, lead_s: 
         period = _list_since(remaining, history[-1].time_s - number * period_s)
         if not period:
             return 0.0
+        if number > 1 and all(sample.requests > sample.batched for sample in period):
+            return 0.0  # the batches were full, so they have grown with the replicas and not with the traffic
         means.insert(0, _mean([sample.batched for sample in period]))
         remaining = remaining[: -len(period)]
 
     rise = means[-1] - means[0]
-    is_chance = rise < RAMP_DEVIATIONS * math.sqrt(means[0] + 1)
+    is_chance = rise < RAMP_DEVIATIONS * math.sqrt(2 * means[0] + 1)  # both ends vary by chance
     is_step = any(later - earlier < MIN_RISE_SHARE * rise for earlier, later in pairwise(means))
     if is_chance or is_step:
         return 0.0

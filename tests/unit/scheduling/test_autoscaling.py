@@ -202,6 +202,18 @@ def test_step_and_noise_are_no_ramp(count):
     assert set(policy.follow(range(200), lambda now_s: AggregateLoad(1, count(now_s)), target=1)) == {1}
 
 
+def test_chance_swing_of_long_requests_is_no_ramp():
+    policy = Policy(4, start_s=150.0)
+    assert max(policy.follow(range(42), lambda now_s: AggregateLoad(4, 45.0 + now_s), target=4)) == 4
+
+
+def test_replicas_that_take_over_a_queue_are_no_ramp():
+    policy = Policy(1, start_s=150.0)
+    for now_s in range(42):
+        policy.decide(now_s, AggregateLoad(1 + now_s // 11, 140.0), target=6)
+    assert policy.state.ramp_replicas == 0
+
+
 @pytest.mark.parametrize(("arrivals_per_s", "wanted"), [(0.0, 1), (8.0, 4)])
 def test_queue_from_zero_adds_only_replicas_that_will_find_work(arrivals_per_s, wanted):
     def drain(now_s: int) -> AggregateLoad:
