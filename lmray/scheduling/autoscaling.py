@@ -48,6 +48,8 @@ RAMP_DEVIATIONS = 4.0
 """Standard deviations of steady Poisson traffic by which load must rise."""
 MIN_RISE_SHARE = 0.1
 """The share of the whole rise that each period must add."""
+MAX_LATE_SHARE = 0.05
+"""The share of requests that may be expected to miss the target behind a long prompt, after scaling down."""
 
 
 @dataclass(frozen=True)
@@ -96,6 +98,8 @@ class AggregateLoad:
     """The sum of the replicas' KV cache utilizations; 0 if unknown."""
     finished_per_s: float = 0.0
     """Requests that end per second."""
+    tokens_per_request: float = 0.0
+    """The recent mean length of a prompt."""
 
 
 def compute_num_replicas(load: AggregateLoad, preset: AutoscalingPreset, *, max_batch_size: int) -> int:
@@ -197,6 +201,8 @@ def decide_num_replicas(
         # Ray Serve scales down only if no moment of the whole delay needed the replica, and chance always makes one.
         usual = min(load.requests, max(1.0, _mean([sample.requests for sample in recent])))
         desired = compute_num_replicas(replace(load, requests=usual), preset, max_batch_size=settings.max_batch_size)
+        while desired < target and _estimate_late_share(state, load, preset, replicas=desired) > MAX_LATE_SHARE:
+            desired += 1
 
     if load.requests > 0 and now_s <= state.ramp_until_s:
         desired = max(desired, state.ramp_replicas)
@@ -299,6 +305,22 @@ def _compute_useful_replicas(
     return (arrivals_per_s / preset.load_fraction + load.requests / state.start_s) / finished_per_replica_s
 
 
+def _estimate_late_share(
+    state: ScalingState, load: AggregateLoad, preset: AutoscalingPreset, *, replicas: int
+) -> float:
+    """The share of requests that would wait longer than the target behind a long prompt, on so many replicas. Enough
+    replicas hide that wait, so the present load does not show it. 0 if a prefill is shorter than the target."""
+    if replicas == 0 or load.tokens_per_s == 0:
+        return 0.0
+    prefill_s = load.tokens_per_request / load.tokens_per_s
+    if prefill_s <= preset.first_token_s:
+        return 0.0
+
+    # The tail of the wait in an M/D/1 queue, approximately.
+    utilization = min(1.0, _mean([sample.finished_per_s for sample in state.history]) * prefill_s / replicas)
+    return utilization * math.exp(-2 * (1 - utilization) * preset.first_token_s / prefill_s)
+
+
 def _list_since(history: tuple[LoadSample, ...], time_s: float) -> tuple[LoadSample, ...]:
     return history[bisect_left(history, time_s, key=lambda sample: sample.time_s) :]
 
@@ -381,6 +403,7 @@ def aggregate_load(
         decoding=sum(list_positive("decoding")),
         kv_cache_usage=sum(list_positive("kv_cache_usage")),
         finished_per_s=sum(list_positive("finished_per_s")),
+        tokens_per_request=mean_prompt_tokens,
     )
 
 

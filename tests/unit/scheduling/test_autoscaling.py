@@ -85,7 +85,9 @@ def test_unassigned_requests_count_with_the_mean_prompt_length():
         "first_token_s": {"a": 0.1, "b": 3.0},
     }
     demand = aggregate_load(reported, replicas=2, requests=9.0, unassigned=4.0)
-    assert demand == AggregateLoad(2, 9.0, waiting_tokens=950.0, tokens_per_s=1000.0, first_token_s=3.0)
+    assert demand == AggregateLoad(
+        2, 9.0, waiting_tokens=950.0, tokens_per_s=1000.0, first_token_s=3.0, tokens_per_request=200.0
+    )
     assert aggregate_load({}, replicas=0, requests=1.0, unassigned=1.0) == AggregateLoad(0, 1.0)
 
 
@@ -228,6 +230,16 @@ def test_moment_of_load_does_not_keep_a_replica_but_asks_for_one():
     policy.follow(range(20), lambda _: calm, target=2)
     assert policy.decide(20.0, replace(calm, requests=30.0), target=2) == 1
     assert policy.decide(21.0, replace(calm, requests=60.0), target=2) == 3
+
+
+@pytest.mark.parametrize(
+    ("prompt_tokens", "per_s", "target", "wanted"),
+    [(12_000, 0.125, 4, 2), (12_000, 0.125, 1, 1), (12_000, 0.02, 4, 1), (1000, 4.0, 4, 1)],
+    ids=["kept", "not added", "rare", "short"],
+)
+def test_replica_stays_if_requests_would_wait_behind_long_prompts_without_it(prompt_tokens, per_s, target, wanted):
+    load = AggregateLoad(target, 6.0, tokens_per_s=5000.0, finished_per_s=per_s, tokens_per_request=prompt_tokens)
+    assert Policy(target).follow(range(30), lambda _: load, target=target)[-1] == wanted
 
 
 def test_policy_pickles_by_value_without_dependencies(tmp_path):
