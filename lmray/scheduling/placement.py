@@ -13,6 +13,8 @@ from collections.abc import Mapping, Sequence
 
 SLACK = 1.25
 """Load of a replica, relative to the mean, above which requests spill over to the next."""
+MAX_LIGHT = 16
+"""The most requests that count as a light load. A GPU has hundreds of slots, but slows down long before they fill."""
 PREFIX_TOKENS = 384
 """Length of the prompt prefix that names a conversation without a session. It should reach past the system prompt. A
 conversation moves between replicas until it is this long, which costs at most this many tokens of prefill a turn."""
@@ -64,7 +66,7 @@ class ReplicaRanker:
     """
 
     def __init__(self, *, light: int = 1):
-        self._light = light
+        self._light = min(light, MAX_LIGHT)
         self._num_requests = 0
         self._weight = float(PRIOR_REQUESTS)
         """The decayed number of requests."""

@@ -79,12 +79,12 @@ def test_routing_key_is_the_salted_session_or_else_the_salted_prefix():
 SLOTS = 32
 
 
-def simulate(make_key: Callable[[int, int], str], num_users: int, num_turns: int = 2000):
-    """Conversations of six turns on eight replicas, which 400 users keep at 70 % of their slots. `make_key` takes a
+def simulate(make_key: Callable[[int, int], str], num_users: int, num_turns: int = 2000, slots: int = SLOTS):
+    """Conversations of six turns on eight replicas, which 400 users keep at 70 % of `SLOTS`. `make_key` takes a
     conversation and its turn. Returns the share of later turns that reach the replica of the turn before, the highest
     load, and the requests of each adapter by replica."""
     rng = random.Random(1)
-    ranker = ReplicaRanker(light=SLOTS // 2)
+    ranker = ReplicaRanker(light=slots // 2)
     loads = dict.fromkeys("abcdefgh", 0)
     events = sorted((20 * rng.random(), user, 0, "") for user in range(num_users))
     previous = {}
@@ -100,7 +100,7 @@ def simulate(make_key: Callable[[int, int], str], num_users: int, num_turns: int
             continue
 
         key = make_key(conversation, turn)
-        replica = next(one for one in ranker.rank(key, loads) if loads[one] < SLOTS)
+        replica = next(one for one in ranker.rank(key, loads) if loads[one] < slots)
         if turn:
             returns.append(previous[conversation] == replica)
         previous[conversation] = replica
@@ -112,13 +112,13 @@ def simulate(make_key: Callable[[int, int], str], num_users: int, num_turns: int
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("num_users", [50, 400])
+@pytest.mark.parametrize(("num_users", "slots"), [(50, SLOTS), (400, SLOTS), (400, 1024)])
 @pytest.mark.parametrize("adapters", [[None], ["a@1"], [None, "a@1", "b@1"]])
-def test_nine_of_ten_turns_return_to_their_replica(adapters, num_users):
+def test_nine_of_ten_turns_return_to_their_replica(adapters, num_users, slots):
     def make_key(conversation: int, turn: int) -> str:
         return compute_routing_key(adapters[conversation % len(adapters)], (), "app", f"chat-{conversation}")
 
-    share, _, _ = simulate(make_key, num_users, num_turns=12 * num_users)
+    share, _, _ = simulate(make_key, num_users, num_turns=12 * num_users, slots=slots)
     assert share >= 0.9
 
 
@@ -135,6 +135,16 @@ def test_adapter_with_little_traffic_stays_on_few_replicas_beside_a_hot_one():
 def test_one_session_for_everybody_cannot_overload_a_replica():
     _, peak, _ = simulate(lambda conversation, turn: compute_routing_key(None, (), "app", "same"), 200, num_turns=500)
     assert peak < SLOTS - 8
+
+
+@pytest.mark.parametrize("adapter", ["a@1", None], ids=["one adapter", "one session"])
+def test_replicas_with_many_slots_share_a_load_that_one_could_hold(adapter):
+    ranker = ReplicaRanker(light=1024 // 2)
+    loads = dict.fromkeys("abcdefgh", 0)
+    for index in range(120):
+        key = compute_routing_key(adapter, (), "app", f"chat-{index}" if adapter else "same")
+        loads[ranker.rank(key, loads)[0]] += 1
+    assert max(loads.values()) <= 19
 
 
 def test_adapter_returns_to_one_replica_when_its_traffic_ends():
