@@ -21,6 +21,8 @@ MAX_RUNNING = 2
 """Batches at the replicas from which on the next one waits to be filled. One is computed while the other travels."""
 MAX_WAIT_S = 0.05
 """Time after which that batch is sent all the same: another replica may be idle."""
+MAX_MEMBER_TOKENS = 512
+"""A request with more tokens goes alone: it gains little, and would delay the others in its batch."""
 Stream = Callable[[Request], AsyncGenerator[TokenEvent, None]]
 
 
@@ -53,9 +55,11 @@ class EmbeddingBatcher:
         self._running: set[asyncio.Task[None]] = set()
 
     def takes(self, request: Request) -> bool:
-        """Whether `request` leaves room for others. A reranker's does not, as vLLM takes one query at a time."""
+        """Whether `request` is small enough to be joined. A reranker's never is: vLLM takes one query at a time."""
         inputs = request.pooling
-        return inputs is not None and not inputs.pairs and 2 * len(inputs.lengths) <= self._max_inputs
+        if inputs is None or inputs.pairs:
+            return False
+        return 2 * len(inputs.lengths) <= self._max_inputs and len(request.prompt_ids) <= MAX_MEMBER_TOKENS
 
     async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
         """The one event of `request`, as if it had been sent alone. A batch is cancelled with its last request."""

@@ -311,7 +311,7 @@ class _Gateway:
             encoder,
             limits,
             max_length=model.settings.max_length,
-            size=model.settings.max_concurrent_completions,  # inputs per batch
+            size=model.settings.max_inputs_per_call,
             rewrite=rewrite,
         )
         batches = await self._run_by_size(http, len(content), encode)

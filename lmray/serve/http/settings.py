@@ -12,6 +12,9 @@ from lmray.data.filters.base import TextFilter
 from lmray.models.pooling.spec import PoolingSpec
 from lmray.serve.keys import ApiKey
 
+MAX_INPUTS_PER_CALL = 64
+"""Far below a GPU's batch size, so that replicas share a long list. An engine batches across calls."""
+
 
 @dataclass(frozen=True)
 class GatewaySettings:
@@ -50,3 +53,8 @@ class GatewaySettings:
     """Time for which the tokens of a stream may be held back, to be sent together."""
     sheds_load: bool = False
     """Whether a gateway that falls behind responds with 429. Batch inference would rather wait."""
+
+    @property
+    def max_inputs_per_call(self) -> int:
+        """The texts or pairs in one call to a replica of an embedder or a reranker."""
+        return min(self.max_concurrent_completions, MAX_INPUTS_PER_CALL)

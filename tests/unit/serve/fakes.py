@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import struct
 from collections.abc import AsyncGenerator, Sequence
 from typing import Any
 
 from lmray.engines.base import FinishReason, Request, TokenEvent, TokenLogprob
 from lmray.errors import LmrayError
+from lmray.models.pooling.spec import PoolingSpec
 
 STOP, LETTER_A = 2, 67
 BLOCKS = {"free_blocks": 6, "num_blocks": 8}
+EMBEDS = PoolingSpec("embed", 64, {None: "", "query": "", "document": ""})
 
 
 class FakeBackend:
@@ -85,3 +88,14 @@ class FakeBackend:
 
 def _logprob(token_id: int, num_top: int) -> TokenLogprob:
     return TokenLogprob(token_id, -1.0, ((token_id, -1.0), (LETTER_A, -2.0))[:num_top])
+
+
+class FakeEmbedder(FakeBackend):
+    """Embeds every text as `dimensions` ones."""
+
+    dimensions = 2
+
+    async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
+        self.requests.append(request)
+        row = struct.pack("f", 1.0) * self.dimensions
+        yield TokenEvent(request.id, None, "length", outputs=row * len(request.pooling.lengths))

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+from dataclasses import replace
 
+import httpx
 import pytest
 
 from lmray.engines.base import PoolingInputs, Request, SamplingParams, TokenEvent
 from lmray.errors import CapacityError, DataError
 from lmray.serve.http import batching
-from lmray.serve.http.batching import MAX_RUNNING, EmbeddingBatcher
+from lmray.serve.http.batching import MAX_MEMBER_TOKENS, MAX_RUNNING, EmbeddingBatcher
+from lmray.serve.http.gateway import GatewaySettings, make_app
+from tests.unit.serve.fakes import EMBEDS, FakeEmbedder
 
 MAX_INPUTS = 8
 INVALID = 255
@@ -169,3 +173,19 @@ def test_large_requests_and_rerankers_are_not_batched():
     assert batcher.takes(make_request(*range(MAX_INPUTS // 2)))
     assert not batcher.takes(make_request(*range(MAX_INPUTS // 2 + 1)))
     assert not batcher.takes(make_request(1, pairs=(("query", "document"),)))
+    length = MAX_MEMBER_TOKENS + 1
+    assert not batcher.takes(
+        replace(make_request(1), prompt_ids=(1,) * length, pooling=PoolingInputs(((length, length),)))
+    )
+
+
+def test_long_list_is_split_also_for_a_large_batch_size(tokenizer):
+    backend = FakeEmbedder()
+    app = make_app(backend, tokenizer, GatewaySettings("tiny", 64, pooling=EMBEDS, max_concurrent_completions=1024))
+
+    async def main() -> httpx.Response:
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://gateway") as client:
+            return await client.post("/v1/embeddings", json={"model": "tiny", "input": ["a"] * 130})
+
+    assert len(asyncio.run(main()).json()["data"]) == 130
+    assert [len(request.pooling.lengths) for request in backend.requests] == [64, 64, 2]
