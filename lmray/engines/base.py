@@ -117,6 +117,8 @@ class Request:
     """Names the conversation, whose requests go to one replica. Empty: the prompt's prefix names it."""
     is_background: bool = False
     """Whether the endpoint itself asks, as to score a drift sample. Autoscaling does not count such a request."""
+    num_joined: int = 1
+    """The clients' requests that a gateway joined into this one. Autoscaling counts each of them."""
 
 
 @dataclass(frozen=True)

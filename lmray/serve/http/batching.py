@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import math
 import uuid
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
@@ -16,6 +17,7 @@ from itertools import chain
 
 from lmray.engines.base import PoolingInputs, Request, TokenEvent
 from lmray.errors import CapacityError, RemoteError
+from lmray.serve.fleet.request_queue import RequestQueue
 
 MAX_RUNNING = 2
 """Batches at the replicas from which on the next one waits to be filled. One is computed while the other travels."""
@@ -47,10 +49,16 @@ class _Batch:
 class EmbeddingBatcher:
     """Batches the requests to one embedder, whose version is the same for as long as the gateway runs."""
 
-    def __init__(self, stream: Stream, *, max_inputs: int):
-        """`stream` sends a request to a replica. `max_inputs`: the texts in a full batch."""
+    def __init__(
+        self, stream: Stream, *, max_inputs: int, max_wait_s: float = math.inf, max_members: int | None = None
+    ):
+        """`stream` sends a request to a replica. `max_inputs`: the texts in a full batch. `max_wait_s` and
+        `max_members` bound the unanswered requests, which the replicas' own queue cannot: it counts a batch as one."""
         self._stream = stream
         self._max_inputs = max_inputs
+        self._queue = RequestQueue(max_wait_s)
+        self._max_members = max_members
+        self._num_members = 0
         self._filling: _Batch | None = None
         self._running: set[asyncio.Task[None]] = set()
 
@@ -62,14 +70,24 @@ class EmbeddingBatcher:
         return 2 * len(inputs.lengths) <= self._max_inputs and len(request.prompt_ids) <= MAX_MEMBER_TOKENS
 
     async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
-        """The one event of `request`, as if it had been sent alone. A batch is cancelled with its last request."""
+        """The one event of `request`, as if it had been sent alone. A batch is cancelled with its last request.
+        Raises CapacityError if too many requests wait."""
+        if self._max_members is not None and self._num_members >= self._max_members:
+            raise CapacityError("endpoint", "too many requests are waiting", hint="retry shortly")
+        ticket = self._queue.enter()
+
         member = _Member(request, asyncio.get_running_loop().create_future())
         batch = self._add(member)
+        self._num_members += 1
         try:
             outputs = await member.outputs
+            self._queue.leave(ticket, is_served=True)
         except asyncio.CancelledError:
             self._remove(member, batch)
             raise
+        finally:
+            self._queue.leave(ticket, is_served=False)
+            self._num_members -= 1
         yield TokenEvent(request.id, None, "length", outputs=outputs)
 
     def _add(self, member: _Member) -> _Batch:
@@ -157,4 +175,10 @@ def _join_requests(requests: Sequence[Request]) -> Request:
 
     prompt_ids = tuple(chain.from_iterable(request.prompt_ids for request in requests))
     lengths = tuple(chain.from_iterable(map(_get_lengths, requests)))
-    return Request(f"embed-{uuid.uuid4().hex}", prompt_ids, requests[0].sampling, pooling=PoolingInputs(lengths))
+    return Request(
+        f"embed-{uuid.uuid4().hex}",
+        prompt_ids,
+        requests[0].sampling,
+        pooling=PoolingInputs(lengths),
+        num_joined=len(requests),
+    )

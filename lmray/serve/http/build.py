@@ -14,6 +14,7 @@ from lmray.errors import ArtifactError, RemoteError
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.vision.processor import get_image_processor
 from lmray.serve.fleet.fleet import Fleet, Replicas
+from lmray.serve.fleet.request_queue import MIN_WAIT_S, QUEUED_PER_SLOT
 from lmray.serve.http.admin import add_admin_routes
 from lmray.serve.http.audit import add_audit
 from lmray.serve.http.extension import Extension, GatewayParts
@@ -42,6 +43,10 @@ class ModelReplicas:
     max_length: int
     max_concurrent: int
     """Concurrent completions per request."""
+    max_wait_s: float = MIN_WAIT_S
+    """The expected wait for a replica above which a request is refused."""
+    max_slots: int | None = None
+    """The batch slots of the most replicas that the model may have, if known."""
 
 
 def build_inference_app(models: Sequence[ModelReplicas], extension: Extension) -> FastAPI:
@@ -91,6 +96,10 @@ def _make_fleet(model: ModelReplicas, store: Store, canaries: Canaries) -> Fleet
 
 def _make_settings(model: ModelReplicas, catalog: AdapterCatalog) -> GatewaySettings:
     plan = model.plan
+    max_joined = None
+    if model.max_slots is not None:  # as many as would run and wait if each were sent alone
+        max_joined = model.max_slots * (1 + QUEUED_PER_SLOT)
+
     return GatewaySettings(
         plan.model_name,
         model.max_length,
@@ -109,6 +118,8 @@ def _make_settings(model: ModelReplicas, catalog: AdapterCatalog) -> GatewaySett
         merged_versions={name: merged.version for name, merged in plan.merged.items()},
         stream_interval_s=plan.stream_interval_s,
         sheds_load=True,
+        max_wait_s=model.max_wait_s,
+        max_joined=max_joined,
     )
 
 

@@ -47,7 +47,10 @@ class RoutedModel:
         self.encoder: TextEncoder | None = None
         """The text encoder of an embedder or a reranker, once its tokenizer is loaded."""
         self.batcher = EmbeddingBatcher(
-            lambda request: self.stream(request, RequestGroup()), max_inputs=settings.max_inputs_per_call
+            lambda request: self.stream(request, RequestGroup()),
+            max_inputs=settings.max_inputs_per_call,
+            max_wait_s=settings.max_wait_s,
+            max_members=settings.max_joined,
         )
         self._load_tokenizers = load_tokenizers
         self._tokenizers: ModelTokenizers | None = None

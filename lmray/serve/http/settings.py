@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
@@ -53,6 +54,10 @@ class GatewaySettings:
     """Time for which the tokens of a stream may be held back, to be sent together."""
     sheds_load: bool = False
     """Whether a gateway that falls behind responds with 429. Batch inference would rather wait."""
+    max_wait_s: float = math.inf
+    """The expected wait above which an embedding request that would be joined with others is refused."""
+    max_joined: int | None = None
+    """The most such requests that may be unanswered. None: no limit."""
 
     @property
     def max_inputs_per_call(self) -> int:

@@ -109,7 +109,7 @@ class LiveEngine:
 
         async with AsyncExitStack() as stack:
             # First, so that the wait for an adapter counts toward the replica's load and its TTFT.
-            on_token = stack.enter_context(demand.track_request(len(request.prompt_ids)))
+            on_token = stack.enter_context(demand.track_request(len(request.prompt_ids), weight=request.num_joined))
             await self.sync_adapters()
             if request.adapter is not None:
                 await self._lease(request.adapter, stack)

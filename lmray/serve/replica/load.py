@@ -43,6 +43,7 @@ class ReplicaLoad:
         self._last_prefill_s = float("-inf")
 
         self._num_requests = 0
+        self._num_decoding = 0
         self._num_finished = 0
         self._request_s = 0.0
         """The integral of the number of requests over time, from `_reported_s` to `_counted_s`."""
@@ -50,17 +51,19 @@ class ReplicaLoad:
         self._counted_s = self._reported_s
 
     @contextmanager
-    def track_request(self, num_tokens: int) -> Iterator[OnToken]:
-        """Counts a request while the block runs. Call the callback for each token; the first call ends the prefill."""
+    def track_request(self, num_tokens: int, *, weight: int = 1) -> Iterator[OnToken]:
+        """Counts a request as `weight` requests while the block runs. Call the callback for each token; the first call
+        ends the prefill."""
         ticket = object()
         started_s = self._clock()
         self._waiting[ticket] = started_s, num_tokens
-        self._count(+1)
+        self._count(+weight)
 
         def on_token(prefill_s: float | None = None) -> None:
             if self._waiting.pop(ticket, None) is None:
                 return
 
+            self._num_decoding += weight
             now = self._clock()
             # Requests wait at the same time. Counting that time once keeps the queue out of the prefill throughput.
             busy_s = now - max(started_s, self._last_prefill_s)
@@ -74,8 +77,9 @@ class ReplicaLoad:
             yield on_token
         finally:
             if self._waiting.pop(ticket, None) is None:  # one that left the queue says nothing of the throughput
-                self._num_finished += 1
-            self._count(-1)
+                self._num_decoding -= weight
+                self._num_finished += weight
+            self._count(-weight)
 
     def report(self, kv_cache_usage: float | None = None) -> dict[str, float]:
         """Returns the replica's load, and starts the next reporting interval. A value that is unknown is 0.
@@ -110,7 +114,7 @@ class ReplicaLoad:
         return {
             "requests": mean_requests,
             "finished_per_s": finished_per_s,
-            "decoding": float(self._num_requests - len(self._waiting)),
+            "decoding": float(self._num_decoding),
             "kv_cache_usage": kv_cache_usage or 0.0,
             "waiting_tokens": float(sum(num_tokens for _, num_tokens in queued)),
             "tokens_per_s": num_prefilled / busy_s if busy_s > 0 else 0.0,

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from dataclasses import replace
+from functools import partial
 
 import httpx
 import pytest
 
 from lmray.engines.base import PoolingInputs, Request, SamplingParams, TokenEvent
 from lmray.errors import CapacityError, DataError
+from lmray.serve.fleet.request_queue import MIN_LENGTH, QueueFullError, RequestQueue
 from lmray.serve.http import batching
 from lmray.serve.http.batching import MAX_MEMBER_TOKENS, MAX_RUNNING, EmbeddingBatcher
 from lmray.serve.http.gateway import GatewaySettings, make_app
@@ -29,16 +31,18 @@ def make_request(*texts: int, pairs: tuple[tuple[str, str], ...] = ()) -> Reques
 class Embedder:
     """Embeds a token as four bytes of its value, once it is `released`. Its first calls keep the batcher busy."""
 
-    def __init__(self) -> None:
-        self.batcher = EmbeddingBatcher(self._stream, max_inputs=MAX_INPUTS)
+    def __init__(self, **bounds) -> None:
+        self.batcher = EmbeddingBatcher(self._stream, max_inputs=MAX_INPUTS, **bounds)
         self.released = asyncio.Event()
         self.calls: list[tuple[int, ...]] = []
         self.cancelled: list[tuple[int, ...]] = []
+        self.weights: list[int] = []
         self.is_full = False
 
     async def _stream(self, request: Request):
         assert CLIENT.get() == "", "it would be cancelled with that client's request"
         self.calls.append(request.prompt_ids)
+        self.weights.append(request.num_joined)
         try:
             await self.released.wait()
         except asyncio.CancelledError:
@@ -98,6 +102,7 @@ def test_requests_that_arrive_meanwhile_share_a_call_and_get_their_own_rows(run)
         embedder.released.set()
         assert await asyncio.gather(*tasks) == [embed(1), embed(2, 3), embed(4)]
         assert embedder.calls == [(1, 2, 3, 4)]
+        assert embedder.weights == [1] * MAX_RUNNING + [3]
 
     run(test)
 
@@ -141,6 +146,49 @@ def test_backpressure_is_not_multiplied_by_retries(run):
         assert embedder.calls == [(1, 2)]
 
     run(test)
+
+
+def test_queue_length_counts_requests_not_calls():
+    async def main() -> None:
+        embedder = Embedder(max_members=5)
+        leaves, *admitted = [await embedder.ask(text) for text in range(5)]
+        with pytest.raises(CapacityError):
+            await asyncio.wait_for(await embedder.ask(5), 5)
+
+        leaves.cancel()
+        await settle()
+        admitted.append(await embedder.ask(5))
+        embedder.released.set()
+        assert await asyncio.gather(*admitted) == [embed(text) for text in range(1, 6)]
+        assert await (await embedder.ask(6)) == embed(6)
+
+    asyncio.run(main())
+
+
+def test_expected_wait_counts_requests_not_calls(monkeypatch):
+    now_s = 0.0
+    monkeypatch.setattr(batching, "RequestQueue", partial(RequestQueue, clock=lambda: now_s))
+
+    async def main() -> None:
+        nonlocal now_s
+        turns = asyncio.Semaphore(0)
+
+        async def stream(request: Request):
+            await turns.acquire()
+            yield TokenEvent(request.id, None, "length", outputs=embed(*request.prompt_ids))
+
+        embedder = Embedder()
+        embedder.batcher = EmbeddingBatcher(stream, max_inputs=MAX_INPUTS, max_wait_s=10.0)
+        tasks = [await embedder.ask(1) for _ in range(2 * MIN_LENGTH)]
+        for served in tasks[:2]:  # one in three seconds
+            now_s += 3.0
+            turns.release()
+            await served
+        now_s += 3.0
+        with pytest.raises(QueueFullError):
+            await asyncio.wait_for(await embedder.ask(2), 5)
+
+    asyncio.run(main())
 
 
 def test_disconnects_leave_the_others_their_rows(run):

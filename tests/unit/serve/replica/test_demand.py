@@ -81,3 +81,16 @@ def test_short_requests_count_in_the_time_average():
         assert demand.report()["requests"] == 1.0, "it continues after its first token"
     now = 3.0
     assert demand.report()["requests"] == 0.0
+
+
+def test_joined_request_weighs_as_its_members():
+    now = 0.0
+    demand = ReplicaLoad(lambda: now)
+    with demand.track_request(80, weight=8) as on_token:
+        now = 1.0
+        report = demand.report()
+        assert (report["requests"], report["decoding"]) == (8.0, 0.0)
+        on_token()
+    now = 2.0
+    report = demand.report()
+    assert (report["requests"], report["decoding"], report["finished_per_s"]) == (0.0, 0.0, 8.0)
