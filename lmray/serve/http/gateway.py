@@ -292,6 +292,8 @@ class _Gateway:
         limits = self._settings.limits
 
         content = await read_body(http, limits)
+        if len(content) > MAX_INLINE_SIZE:
+            self._check_threads()
         request = await self._run_by_size(http, len(content), lambda: parse_request(kind, parse_body(content)))
 
         route = await resolve_model(http, request.model, key)
@@ -423,6 +425,8 @@ class _Gateway:
         # The body names the model, so while it is read, any of the base models may be meant.
         with_images = any(model.takes_images for model in self._router.models)
         content = await read_body(http, limits, with_images=with_images)
+        if len(content) > MAX_INLINE_SIZE:
+            self._check_threads()
 
         def parse_checked() -> _ParsedRequest[F]:
             check_text_length(content, limits)  # spares parsing a body that is too long even without its `data:` URLs
@@ -447,10 +451,12 @@ class _Gateway:
             if route_key in self._warm_routes and self._is_quick_to_tokenize(parsed):
                 return build(make_format())
 
+            self._check_threads()
             built = await self._run_in_thread(http, lambda: build(make_format()))
             self._warm_routes.add(route_key)
             return built
 
+        self._check_threads()
         # Reading images is asynchronous, so it comes between two turns on a thread.
         formatted = await self._run_in_thread(http, make_format)
         assert isinstance(formatted, ChatFormat)
@@ -467,6 +473,13 @@ class _Gateway:
             return False
         return not parsed.request.may_have_grammar
 
+    def _check_threads(self) -> None:
+        """Raises CapacityError if the tokenizer threads are far behind. Only for a request that has not been tokenized
+        or charged, and whose images have not been read: a retry would repeat that."""
+        if self._settings.sheds_load:
+            with self.metrics.shed.count_exceptions():
+                self._shedder.check_threads()
+
     async def _run_by_size(self, http: Request, size: int, work: Callable[[], T]) -> T:
         """Runs `work`, which handles `size` bytes or numbers: on the event loop if they are few, else on a thread."""
         if size <= MAX_INLINE_SIZE:
@@ -474,11 +487,7 @@ class _Gateway:
         return await self._run_in_thread(http, work)
 
     async def _run_in_thread(self, http: Request, work: Callable[[], T]) -> T:
-        """Runs `work` on a tokenizer thread. Raises ClientDisconnectedError once the client disconnects, and
-        CapacityError if the threads are far behind."""
-        if self._settings.sheds_load:
-            with self.metrics.shed.count_exceptions():
-                self._shedder.check_threads()
+        """Runs `work` on a tokenizer thread. Raises ClientDisconnectedError once the client disconnects."""
         future = self._executor.submit(work)
         self._shedder.track_work(future)
         return await await_unless_disconnected(http, asyncio.wrap_future(future))

@@ -18,10 +18,13 @@ from pydantic import ValidationError
 from lmray.config.endpoint import Http, HttpLimits
 from lmray.config.monitor import Monitor
 from lmray.data.chat.contents import IMAGE_MARK
+from lmray.errors import CapacityError
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.vision.processor import require_image_processor
 from lmray.serve.http.gateway import GatewaySettings, make_app
+from lmray.serve.http.overload import LoadShedder
 from lmray.serve.monitoring.samples import CompletionScorer, DriftSample
+from lmray.serve.protocol.images import ImageReader
 from lmray.testing.families import make_image_bytes, tiny_family_folder
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_tokenizer
@@ -166,6 +169,20 @@ def test_only_users_and_tools_send_images(ask):
 def test_limits_apply_before_decoding(ask, monkeypatch, limits, images, problem):
     monkeypatch.setattr(PIL.ImageFile.ImageFile, "load", lambda _: pytest.fail("decoded"))
     assert problem in read_error(ask(make_messages(*images), limits=HttpLimits(**limits)))[1]
+
+
+def test_request_is_not_shed_once_its_images_are_read(ask, monkeypatch):
+    read = ImageReader.read
+
+    def refuse(self) -> None:
+        raise CapacityError("gateway", "is behind")
+
+    async def read_and_fall_behind(*arguments):
+        monkeypatch.setattr(LoadShedder, "check_threads", refuse)
+        return await read(*arguments)
+
+    monkeypatch.setattr(ImageReader, "read", read_and_fall_behind)
+    assert [ask(make_messages(FIRST), sheds_load=True).status_code for _ in range(2)] == [200, 429]
 
 
 def test_only_images_may_exceed_the_body_limit(ask):

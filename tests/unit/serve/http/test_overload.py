@@ -14,7 +14,7 @@ from lmray.serve.http import gateway, overload
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.http.overload import MAX_THREAD_WAIT_S, PROBE_INTERVAL_S, LoadShedder
 from tests.unit.serve.conftest import MAX_LENGTH
-from tests.unit.serve.fakes import FakeBackend
+from tests.unit.serve.fakes import EMBEDS, FakeBackend, FakeEmbedder
 from tests.unit.serve.servers import key
 
 
@@ -124,6 +124,26 @@ def test_gateway_that_is_behind_refuses_inference_unread_and_uncharged(tokenizer
 
             machine.run(lag_s=0.0, cores=0.1, num_probes=10)
             assert (await client.post("/v1/completions", json={"model": "tiny", "prompt": "x"})).status_code == 200
+
+    asyncio.run(main())
+
+
+def test_threads_that_are_behind_refuse_long_bodies_but_no_finished_work(tokenizer, monkeypatch):
+    machine = Machine()
+    monkeypatch.setattr(gateway, "LoadShedder", lambda: machine.shedder)
+    monkeypatch.setattr(machine.shedder, "_schedule_probe", lambda loop: None)
+    machine.shedder.track_work(Future())
+    machine.now_s += MAX_THREAD_WAIT_S + 1
+    backend = FakeEmbedder()
+    backend.dimensions = gateway.MAX_INLINE_SIZE + 1  # so that it is rendered on a thread
+    app = make_app(backend, tokenizer, GatewaySettings("tiny", MAX_LENGTH, pooling=EMBEDS, sheds_load=True))
+
+    async def main() -> None:
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://gateway") as client:
+            for route in ("embeddings", "responses"):
+                refused = await client.post(f"/v1/{route}", json={"model": "tiny", "input": "a" * 3000})
+                assert (refused.status_code, backend.requests) == (429, []), route
+            assert (await client.post("/v1/embeddings", json={"model": "tiny", "input": "a"})).status_code == 200
 
     asyncio.run(main())
 
