@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
 import socket
 import ssl
+import time
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Literal
 from urllib.parse import urlsplit
 
@@ -35,6 +38,8 @@ OWN_IDLE_TIMEOUT_S = 60.0
 """The same for a server that this process started, and told to wait longer."""
 END_TIMEOUT_S = 0.25
 """Time allowed for the end of a body after its last event."""
+RESEND_WITHIN_S = 1.0
+"""A reused connection that breaks later than this was not closed for being idle: the server may have begun the work."""
 _CLIENT_ERRORS = (aiohttp.ClientError, TimeoutError)
 _BROKEN_CONNECTION = (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, aiohttp.ClientConnectionResetError)
 
@@ -83,6 +88,14 @@ class Response:
         return _parse_json(self.content)
 
 
+@dataclass
+class _Attempt:
+    """One sending of a request."""
+
+    reused_s: float = -math.inf
+    """When it took an idle connection, if it did."""
+
+
 class ServerClient:
     """Async client for one server."""
 
@@ -93,7 +106,6 @@ class ServerClient:
             self._headers["Authorization"] = f"Bearer {address.api_key}"
         self._sessions: dict[bool, aiohttp.ClientSession] = {}
         """By whether they reuse connections. Each is made at its first use, since it needs the event loop."""
-        self._has_connected = False
         self._is_closed = False
 
     async def stream_choices(
@@ -179,18 +191,17 @@ class ServerClient:
         """Send a request and wait for the response's headers. Leaving the response's block before the end of its body
         disconnects."""
         data = None if body is None else json.dumps(body, separators=(",", ":"), allow_nan=False).encode()
-        keep_alive = self.address.keep_alive
-        may_reuse = keep_alive and self._has_connected
+        attempt = _Attempt()
         try:
-            return await self._send_once(method, path, data, keep_alive=keep_alive)
+            return await self._send_once(method, path, data, attempt, keep_alive=self.address.keep_alive)
         except _BROKEN_CONNECTION as error:
-            if not may_reuse or isinstance(error, aiohttp.ClientConnectorError):
+            if time.monotonic() - attempt.reused_s > RESEND_WITHIN_S or isinstance(error, aiohttp.ClientConnectorError):
                 raise
         # The server may have closed an idle connection just as it was reused, and then perhaps the others too.
-        return await self._send_once(method, path, data, keep_alive=False)
+        return await self._send_once(method, path, data, _Attempt(), keep_alive=False)
 
     async def _send_once(
-        self, method: str, path: str, data: bytes | None, *, keep_alive: bool
+        self, method: str, path: str, data: bytes | None, attempt: _Attempt, *, keep_alive: bool
     ) -> aiohttp.ClientResponse:
         if self._is_closed:
             raise aiohttp.ClientConnectionError("the client is closed")
@@ -201,9 +212,9 @@ class ServerClient:
 
         # aiohttp's read timeout starts only once the body is written, which a hung server may never allow.
         async with asyncio.timeout(self.address.connect_timeout_s + self.address.read_timeout_s):
-            response = await session.request(method, url, data=data, headers=self._headers, allow_redirects=False)
-        self._has_connected = True
-        return response
+            return await session.request(
+                method, url, data=data, headers=self._headers, allow_redirects=False, trace_request_ctx=attempt
+            )
 
     def _parse_event(self, data: bytes) -> dict[str, Any]:
         event = _parse_json(data)
@@ -235,7 +246,15 @@ def _open_session(address: ServerAddress, *, keep_alive: bool) -> aiohttp.Client
         connector = aiohttp.TCPConnector(ssl=tls, limit=0, force_close=not keep_alive, keepalive_timeout=idle_s)
     timeout = aiohttp.ClientTimeout(connect=address.connect_timeout_s, sock_read=address.read_timeout_s)
     cookies = aiohttp.CookieJar(unsafe=True)  # also from an IP address, as a load balancer sets them
-    return aiohttp.ClientSession(connector=connector, timeout=timeout, proxy=proxy, cookie_jar=cookies)
+    trace = aiohttp.TraceConfig()
+    trace.on_connection_reuseconn.append(_note_reuse)
+    return aiohttp.ClientSession(
+        connector=connector, timeout=timeout, proxy=proxy, cookie_jar=cookies, trace_configs=[trace]
+    )
+
+
+async def _note_reuse(session: aiohttp.ClientSession, context: SimpleNamespace, params: object) -> None:
+    context.trace_request_ctx.reused_s = time.monotonic()
 
 
 async def _drain(response: aiohttp.ClientResponse) -> None:

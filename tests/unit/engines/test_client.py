@@ -73,6 +73,7 @@ async def complete(address: ServerAddress, *batch_sizes: int) -> None:
     ids=["reused", "not kept", "closed by the server", "body without an end"],
 )
 def test_requests_per_connection(monkeypatch, options, keep_alive, batch_sizes, expected):
+    monkeypatch.setattr(server_module, "RESEND_WITHIN_S", 60)
     monkeypatch.setattr(server_module, "END_TIMEOUT_S", 0.01 if "end" in options else 60)
 
     async def main():
@@ -91,6 +92,39 @@ def test_a_request_that_breaks_a_new_connection_is_not_sent_again():
             return len(connections)
 
     assert asyncio.run(main()) == 1
+
+
+def test_a_new_connection_does_not_count_as_reused_because_an_earlier_one_worked():
+    seen = []
+
+    async def serve(reader, writer):
+        seen.append(await reader.readuntil(b"}"))
+        if len(seen) == 1:
+            writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\nconnection: close\r\n\r\n{}")
+        writer.close()
+
+    async def main():
+        async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+            client = ServerClient(ServerAddress(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"))
+            await client.post("/first", {})
+            with pytest.raises(RemoteError, match="does not respond"):
+                await client.post("/second", {})
+            await client.close()
+
+    asyncio.run(main())
+    assert len(seen) == 2
+
+
+def test_a_request_is_not_sent_again_if_its_reused_connection_breaks_late(monkeypatch):
+    monkeypatch.setattr(server_module, "RESEND_WITHIN_S", 0.0)
+
+    async def main():
+        async with serving(max_requests=1) as (url, connections):
+            with pytest.raises(RemoteError, match="does not respond"):
+                await complete(ServerAddress(url), 1, 1)
+            return list(map(len, connections))
+
+    assert asyncio.run(main()) == [2]
 
 
 def test_a_server_that_takes_no_body_times_out_and_a_missing_socket_is_not_named(tmp_path, monkeypatch):
