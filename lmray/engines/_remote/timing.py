@@ -8,6 +8,8 @@ MIN_TOKEN_S = 0.01
 """No faster pace is counted on: a request keeps its interval, and a server that was idle slows down as it fills."""
 MAX_TOKEN_S = 1.0
 """At up to this time per token, a message arrives within the read timeout, whatever the pace was before."""
+MAX_SILENCE_S = 3.0
+"""The time that a message may take at the measured pace. A slowdown must not make it look like a hang to a proxy."""
 MAX_TIMEOUT_FRACTION = 0.1
 """The part of the read timeout that a message may take at the measured pace."""
 SAME_STEP_S = 0.002
@@ -32,7 +34,7 @@ class TokenPace:
         if not self._num_tokens:
             return 1
         token_s = max(self._duration_s / self._num_tokens, MIN_TOKEN_S)
-        interval_s = min(interval_s, MAX_TIMEOUT_FRACTION * read_timeout_s)
+        interval_s = min(interval_s, MAX_SILENCE_S, MAX_TIMEOUT_FRACTION * read_timeout_s)
         return max(1, int(min(round(interval_s / token_s), read_timeout_s / MAX_TOKEN_S)))
 
 

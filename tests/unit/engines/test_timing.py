@@ -16,8 +16,9 @@ from lmray.engines._remote.timing import PrefillClock, TokenPace
         (0.025, 0.0, 300, 1),
         (0.2, 0.1, 300, 1),  # a slow engine
         (0.0, 0.1, 300, 10),  # an idle one, which will slow down
-        (0.025, math.inf, 300, 300),
-        (3.0, math.inf, 300, 10),
+        (0.025, math.inf, 300, 120),
+        (0.5, math.inf, 300, 6),
+        (3.0, math.inf, 300, 1),
         (0.025, math.inf, 0.5, 1),
     ],
 )
