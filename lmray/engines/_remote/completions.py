@@ -41,9 +41,9 @@ class CompletionCodec(Protocol):
         """`stream_interval`: the tokens that the server may send together, after the first."""
         ...
 
-    def parse(self, choice: dict[str, Any], inter_token_s: float | None = None) -> Iterator[TokenEvent]:
-        """The tokens in one response chunk, each of which took `inter_token_s`. Raises RemoteError if it has no token
-        ids, and KeyError, TypeError, ValueError or IndexError if it is malformed."""
+    def parse(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
+        """The tokens in one response chunk. Raises RemoteError if it has no token ids, and KeyError, TypeError,
+        ValueError or IndexError if it is malformed."""
         ...
 
 
@@ -75,7 +75,7 @@ class TokenIdCodec:
             body["cache_salt"] = hashlib.sha256(request.cache_salt.encode(errors="surrogatepass")).hexdigest()
         return body
 
-    def parse(self, choice: dict[str, Any], inter_token_s: float | None = None) -> Iterator[TokenEvent]:
+    def parse(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
         token_ids = choice.get("token_ids")
         reason = _parse_finish_reason(choice)
         if token_ids is None:
@@ -93,9 +93,9 @@ class TokenIdCodec:
             logprob = None if sampling.logprobs is None else self._parse_logprob(choice["logprobs"], index, token_id)
             finish_reason = reason if index == last else None
             if token_id in self._stops or (finish_reason == "stop" and token_id == choice.get("stop_reason")):
-                yield self._make_event(None, "stop", logprob, inter_token_s)
+                yield self._make_event(None, "stop", logprob)
                 return
-            yield self._make_event(token_id, finish_reason, logprob, inter_token_s)
+            yield self._make_event(token_id, finish_reason, logprob)
         if reason is not None and not token_ids:
             yield self._make_event(None, reason)
 
@@ -103,15 +103,11 @@ class TokenIdCodec:
         return _get_logprob(logprobs, index, token_id, self._request.sampling)
 
     def _make_event(
-        self,
-        token_id: int | None,
-        reason: FinishReason | None,
-        logprob: TokenLogprob | None = None,
-        inter_token_s: float | None = None,
+        self, token_id: int | None, reason: FinishReason | None, logprob: TokenLogprob | None = None
     ) -> TokenEvent:
         prompt_logprobs = self._prompt_logprobs if self._is_first else None
         self._is_first = False
-        return TokenEvent(self._request.id, token_id, reason, logprob, prompt_logprobs, inter_token_s=inter_token_s)
+        return TokenEvent(self._request.id, token_id, reason, logprob, prompt_logprobs)
 
 
 class TextCodec:
@@ -134,7 +130,7 @@ class TextCodec:
         changed = {name: getattr(sampling, name) for name in _NEUTRAL if getattr(sampling, name) != _NEUTRAL[name]}
         return _make_common_body(self._request, model) | changed
 
-    def parse(self, choice: dict[str, Any], inter_token_s: float | None = None) -> Iterator[TokenEvent]:
+    def parse(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
         reason = _parse_finish_reason(choice)
         token_ids = tokenize_piece(self._tokenizer, choice["text"])
         for index, token_id in enumerate(token_ids):

@@ -136,12 +136,10 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
             async for choice in choices:
                 now_s = time.monotonic()
                 self._progress_s = now_s
-                inter_token_s = None
                 if previous_s is not None and (token_ids := choice.get("token_ids")):
                     self._pace.record(now_s - previous_s, len(token_ids))
-                    inter_token_s = (now_s - previous_s) / len(token_ids)
 
-                for event in codec.parse(choice, inter_token_s):
+                for event in codec.parse(choice):
                     if previous_s is None and body["stream"]:  # a whole response does not show its first token's time
                         emit(replace(event, prefill_s=self._prefills.record_first_token(sent_s, now_s)))
                     else:

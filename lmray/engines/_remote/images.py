@@ -50,7 +50,7 @@ class ImageCodec(TokenIdCodec):
             sampling.pop(name, None)
         return outer | {"token_ids": token_ids, "content_parts": parts, "sampling_params": sampling}
 
-    def parse(self, choice: dict[str, Any], inter_token_s: float | None = None) -> Iterator[TokenEvent]:
+    def parse(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
         if not self._is_verified:
             ours = self._request.prompt_ids
             theirs = tuple(choice.get("prompt_token_ids") or ())
@@ -59,7 +59,7 @@ class ImageCodec(TokenIdCodec):
                 hint = "give it the processor files of the job's model, and no `--mm-processor-kwargs`"
                 raise RemoteError(SERVER, found, hint=hint)
             self._is_verified = True
-        return super().parse(choice, inter_token_s)
+        return super().parse(choice)
 
     def _parse_logprob(self, logprobs: dict[str, Any], index: int, token_id: int) -> TokenLogprob:
         entry = logprobs["content"][index]
