@@ -101,6 +101,7 @@ def _bind_gateways(
             max_concurrent=one.engine.max_batch_size,
             max_wait_s=compute_max_wait_s(preset.first_token_s),
             start_timeout_s=compute_start_timeout_s(one),
+            max_slots=one.engine.max_batch_size * one.autoscaling.max_replicas,
         )
         models.append(model)
     slots = sum(

@@ -48,6 +48,8 @@ class GatewayModel:
     max_wait_s: float = MIN_WAIT_S
     """The expected wait for a running replica above which a request is refused."""
     start_timeout_s: float = START_TIMEOUT_S
+    max_slots: int | None = None
+    """The batch slots of the most replicas that it may have."""
 
 
 class Gateway(AppBuilder):
@@ -70,7 +72,10 @@ class Gateway(AppBuilder):
             plans = {**model.plan.merged, model.plan.model_name: model.plan}
             merged = {name: _connect_engines(engines, plans[name], model) for name, engines in model.engines.items()}
             base = merged.pop(model.plan.model_name)
-            models.append(ModelReplicas(model.plan, base, merged, model.max_length, model.max_concurrent))
+            replicas = ModelReplicas(
+                model.plan, base, merged, model.max_length, model.max_concurrent, model.max_wait_s, model.max_slots
+            )
+            models.append(replicas)
         if models[0].plan.fine_tuning is None:
             app = build_endpoint_app(models)
         else:
