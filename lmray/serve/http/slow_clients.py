@@ -26,6 +26,10 @@ class SendTimeoutMiddleware:
         transport = getattr(getattr(send, "__self__", None), "transport", None)
 
         async def timed_send(message: Any) -> None:
+            if transport is not None and not transport.get_write_buffer_size():
+                await send(message)  # which waits only for earlier data, so a timer would be wasted
+                return
+
             try:
                 async with asyncio.timeout(self._send_timeout_s):
                     await send(message)
