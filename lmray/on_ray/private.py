@@ -306,6 +306,17 @@ def read_serve_details() -> dict[str, Any]:
     return details | {"http_options": {"host": http.host, "port": http.port}}  # it omits defaults
 
 
+async def read_deployment_status(application: str, deployment: str) -> str:
+    """Such as `UPSCALING`. `serve.status` builds the details of all applications, which takes the controller and the
+    caller a tenth of a second."""
+    from ray.serve._private.common import DeploymentStatusInfo
+    from ray.serve.generated import serve_pb2
+
+    controller = await asyncio.to_thread(get_serve_controller)
+    serialized = await controller.get_deployment_status.remote(deployment, application)
+    return DeploymentStatusInfo.from_proto(serve_pb2.DeploymentStatusInfo.FromString(serialized)).status.value  # type: ignore[attr-defined]
+
+
 def stop_serve_controller(*, timeout_s: float) -> None:
     """Stops Ray Serve's controller as `serve.shutdown` does, but without retries: Ray would log a failure for each, as
     the controller's exit is the answer. Raises ValueError, RayActorError or GetTimeoutError."""

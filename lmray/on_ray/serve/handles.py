@@ -18,6 +18,7 @@ from ray.serve.handle import DeploymentHandle
 from lmray.engines.base import Request, TokenEvent
 from lmray.errors import CapacityError, LmrayError, RemoteError
 from lmray.launcher.failures import describe_failure, find_lmray_error
+from lmray.on_ray import private
 from lmray.on_ray.serve.pending_loads import PendingLoad, add_pending_load, remove_pending_load
 from lmray.on_ray.serve_state import has_failed_to_start
 from lmray.scheduling.autoscaling import START_TIMEOUT_S
@@ -26,6 +27,7 @@ from lmray.serve.fleet.startup import StartupWatch, make_start_error
 
 BROADCAST_TIMEOUT_S = 60.0
 """Timeout of a call to all replicas."""
+RECENTLY_SERVED_S = 5.0
 
 
 class RoutedReplicas:
@@ -51,6 +53,7 @@ class RoutedReplicas:
         self._start_timeout_s = start_timeout_s
         self._startup = StartupWatch(self._read_start_state)
         self._is_scaling_up = False
+        self._served_s = -math.inf
         self._cold_s = -math.inf
         """The last time at which a request was seen waiting while no replica ran."""
 
@@ -64,6 +67,7 @@ class RoutedReplicas:
                 messages = aiter(response)
                 events = await anext(messages, None)
             self._queue.leave(ticket, is_served=True)
+            self._served_s = time.monotonic()
 
             if isinstance(events, PendingLoad):
                 waiting = events.replica
@@ -109,6 +113,14 @@ class RoutedReplicas:
 
     async def _read_start_state(self) -> bool:
         """Notes whether replicas run and start. Returns whether none runs, and the last ones failed to start."""
+        if time.monotonic() - self._served_s < RECENTLY_SERVED_S:
+            # Replicas run. Under an overload every gateway gets here, so it asks the controller the cheap way.
+            self._queue.note_replicas(is_running=True)
+            with suppress(Exception):  # the controller is unavailable
+                status = await private.read_deployment_status(self._engines.app_name, self._engines.deployment_name)
+                self._is_scaling_up = status == "UPSCALING"
+            return False
+
         try:
             status = await asyncio.to_thread(ray_serve.status)
             deployment = status.applications[self._engines.app_name].deployments[self._engines.deployment_name]

@@ -8,9 +8,10 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from types import SimpleNamespace
-from unittest.mock import MagicMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
+from ray import serve as ray_serve
 from ray.serve import autoscaling_policy
 from ray.serve.config import AutoscalingConfig, AutoscalingPolicy
 from ray.serve.schema import DeploymentStatus
@@ -45,6 +46,8 @@ def test_burst_adds_a_replica_and_one_at_zero_starts_both_at_once(ray_cluster, t
         with Load(service.url, NAMES, at_once=12) as burst:
             wait_until(lambda: len(replica_actors(job)) == 2, "a second replica")
             burst.wait_for(24)
+            (application,) = [name for name in ray_serve.status().applications if name.startswith(f"{job.name}:")]
+            assert asyncio.run(private.read_deployment_status(application, "engine")) in ("UPSCALING", "HEALTHY")
         assert [one.error for one in burst.outcomes if one.error] == []
         wait_until(lambda: not replica_actors(job), "no replica")
 
@@ -117,6 +120,18 @@ def test_ray_serve_has_given_up_if_no_replica_follows_a_failed_one(tmp_path, mon
 
 async def collect(replicas: RoutedReplicas) -> list[TokenEvent]:
     return [event async for event in replicas.stream(Request("r", (1,), SamplingParams(max_tokens=1)))]
+
+
+def test_gateway_whose_requests_are_served_spares_the_controller_its_full_status(monkeypatch):
+    monkeypatch.setattr("ray.serve.status", full_status := Mock())
+    monkeypatch.setattr(private, "read_deployment_status", AsyncMock(return_value="UPSCALING"))
+    handle = Mock()
+    remote = handle.options().stream.remote = MagicMock()
+    remote.return_value.__aiter__.return_value = [[TokenEvent("r", 1)]]
+    replicas = RoutedReplicas(handle)
+    asyncio.run(collect(replicas))
+    asyncio.run(replicas.check_start())
+    assert replicas._is_scaling_up and not full_status.called
 
 
 def test_failed_start_refuses_requests_at_once_until_a_replica_runs(monkeypatch):
