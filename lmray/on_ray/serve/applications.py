@@ -41,10 +41,26 @@ from lmray.storage.store import open_store
 
 ROLLING_STEPS = 5
 """The steps in which a rolling update replaces any number of gateways, a fifth at a time."""
+PAUSE_PER_READ = 9
+"""The driver pauses this many times as long as a read of the status took, up to `MAX_PAUSE_S`."""
+MAX_PAUSE_S = 2.0
 PHASE_INTERVAL_S = 0.5
 """Interval at which the phase of starting replicas is read."""
 _EXCEPTION_LINES = re.compile(r"^[A-Za-z_][\w.]*: (.*(?:\n  \w+: .*)*)", re.MULTILINE)
 """The exception line of a traceback, with the `allowed:` and `hint:` lines below it."""
+
+
+class _Pacer:
+    """Pauses between reads of Ray Serve's status. Each pickles every router and policy anew, here and in the
+    controller, so reading ten times a second would take the core on which a replica starts."""
+
+    def __init__(self) -> None:
+        self._resumed_s = time.monotonic()
+
+    def pause(self) -> None:
+        busy_s = time.monotonic() - self._resumed_s
+        time.sleep(min(MAX_PAUSE_S, POLL_S + PAUSE_PER_READ * busy_s))
+        self._resumed_s = time.monotonic()
 
 
 class ServeApplications:
@@ -103,6 +119,7 @@ class ServeApplications:
         where = self._locate(group)
         deadline = time.monotonic() + limit_s
         report_s = 0.0
+        pacer = _Pacer()
         while (overview := self._read_status(group)).status != ApplicationStatus.RUNNING:
             if overview.status == ApplicationStatus.DEPLOY_FAILED:
                 self._report_failed_replicas(group)
@@ -119,7 +136,7 @@ class ServeApplications:
                 hint = "the cluster may lack capacity for its replicas: lower `resources`, or restart the endpoint"
                 problem = f"did not start within {limit_s:.0f} s: {_get_failure_reason(overview)}"
                 raise RemoteError(where, problem, hint=hint)
-            time.sleep(POLL_S)
+            pacer.pause()
 
     def count_replicas(self, group: ReplicaGroup) -> int:
         overview = ray_serve.status().applications.get(self._get_name(group))
@@ -229,8 +246,9 @@ def remove_endpoint(record: EndpointRecord) -> None:
     for name in list_own():
         private.delete_application(name)
     deadline = time.monotonic() + record.drain_s + STOP_TIMEOUT_S
+    pacer = _Pacer()
     while list_own() and time.monotonic() < deadline:
-        time.sleep(POLL_S)
+        pacer.pause()
     if record.store is not None:
         release_endpoint(open_store(record.store, retry=None), record.name)
     record.delete()
