@@ -210,7 +210,7 @@ def test_slow_client_is_disconnected_and_its_request_canceled(service, job):
     engine = get_engine_handle(job)
     before = engine.stats.remote().result()["generated_tokens"]
     told = {"model": "tiny", "messages": MESSAGES, "logit_bias": {STOP: -100}, "stream": True}
-    told |= {"logprobs": True, "top_logprobs": 5}  # or the whole response would fit into the buffers on its way
+    told |= {"n": 4}  # a single completion would fit into the buffers on its way
     with socket.socket() as reader:
         reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         reader.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 536)  # keeps the kernel's buffers small
@@ -223,7 +223,7 @@ def test_slow_client_is_disconnected_and_its_request_canceled(service, job):
         assert is_reset(reader, timeout_s=120)
     wait_until(lambda: not engine.stats.remote().result()["running"], "the end of the request")
     generated = engine.stats.remote().result()["generated_tokens"] - before
-    assert generated < 0.9 * MAX_LENGTH, "it was answered to its end"
+    assert generated < 0.9 * 4 * MAX_LENGTH, "it was answered to its end"
 
 
 def test_promotion_and_rollback_apply_while_serving(client, job, texts, tmp_path):
