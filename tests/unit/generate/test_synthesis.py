@@ -137,7 +137,7 @@ def test_other_filters_reuse_the_completions_and_other_prompts_do_not(synthesis,
     ("failure", "error", "text"),
     [
         (Response("slow down", 429), CapacityError, "overloaded: slow down"),
-        (HANG, RemoteError, "ReadTimeout"),
+        (HANG, RemoteError, "does not respond.*timed out"),
         (Response('data: {"choices": [{"te\n\n'), RemoteError, "JSONDecodeError"),
     ],
     ids=["429", "timeout", "broken JSON"],
