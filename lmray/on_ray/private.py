@@ -410,10 +410,11 @@ class AppBuilder:
 async def close_channel_when_dead(replica: Any, poll_s: float = 2.0) -> None:
     """Cancels the gRPC calls to a router's former replica once its actor is dead; it may be draining until then. If its
     node has vanished without closing the connection, they would wait seven minutes for gRPC's keepalive."""
+    import ray
     from ray.exceptions import ActorUnavailableError, RayError
 
     with suppress(RayError):
-        while True:
+        while ray.is_initialized():  # a driver's router outlives its connection, and a call would start another Ray
             with suppress(ActorUnavailableError):
                 await replica.get_queue_len(deadline_s=poll_s)
             await asyncio.sleep(poll_s)

@@ -105,7 +105,8 @@ class Service:
         self._phases.set_serving(len(self._rollout.serving.list_groups()))
 
     def _should_stop(self) -> bool:
-        return self._stopping.is_set() or self._stop_requested()
+        # A program may disconnect and leave its endpoint running. A call to Ray would then start another Ray.
+        return self._stopping.is_set() or self._stop_requested() or not ray.is_initialized()
 
     def _start_threads(self) -> None:
         self._stages.start()

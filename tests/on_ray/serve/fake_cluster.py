@@ -56,6 +56,7 @@ class FakeCluster:
         self.deploying = threading.Event()
         self.values: dict[str, bytes] = {}
         self.driver, self.alive = "01", {"01"}
+        self.is_connected = True
         self.http: dict[str, Any] | None = None
         self.controller: str | None = None
         self.runtime_env: dict[str, Any] = {}
@@ -150,6 +151,7 @@ def cluster(monkeypatch) -> FakeCluster:
         (instance, "_stop_ray_serve"): fake.shutdown,
         (instance, "read_cluster"): lambda: Cluster((NodeSpec(8),)),
         (capacity, "read_cluster"): lambda: Cluster((NodeSpec(8),)),
+        (endpoint, "ray"): SimpleNamespace(is_initialized=lambda: fake.is_connected),
         (endpoint, "await_nodes"): lambda job, ended: capacity.size_replicas(job),
         (endpoint, "_await_ready"): lambda url: None,
         (endpoint, "prepare_models"): prepare,

@@ -157,7 +157,9 @@ def test_call_does_not_belong_to_the_client_whose_request_caused_it():
     assert asyncio.run(call_for_client()) == [""]
 
 
-def test_stream_from_a_replica_whose_node_went_silent_ends_when_its_actor_is_dead():
+def test_stream_from_a_replica_whose_node_went_silent_ends_when_its_actor_is_dead(monkeypatch):
+    monkeypatch.setattr("ray.is_initialized", lambda: True)
+
     async def main() -> None:
         connected = asyncio.Queue[asyncio.StreamWriter]()
         silent = await asyncio.start_server(lambda reader, writer: connected.put_nowait(writer), "127.0.0.1", 0)
@@ -177,6 +179,15 @@ def test_stream_from_a_replica_whose_node_went_silent_ends_when_its_actor_is_dea
         silent.close()
 
     asyncio.run(main())
+
+
+def test_draining_replica_is_not_probed_once_ray_has_shut_down(monkeypatch):
+    probe = AsyncMock(side_effect=[3, 3, ActorDiedError()])
+    channel = AsyncMock()
+    monkeypatch.setattr("ray.is_initialized", lambda: probe.await_count == 0)
+    asyncio.run(close_channel_when_dead(SimpleNamespace(get_queue_len=probe, _channel=channel), poll_s=0))
+    assert probe.await_count == 1, "a call to an actor would start another Ray"
+    channel.close.assert_awaited_once()
 
 
 def test_broadcast_raises_a_replicas_error():

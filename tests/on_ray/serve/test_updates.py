@@ -6,6 +6,7 @@ import json
 import threading
 from concurrent.futures import Future
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from ray.serve.exceptions import RayServeException
@@ -63,6 +64,18 @@ def test_failed_update_reports_its_cause_and_rolls_back(cluster, start, job):
     cluster.fates["gateway@64"] = RayServeException("the controller is gone")
     with pytest.raises(RemoteError, match="rollback failed too: did not start: the controller is gone"):
         service.update(job.changed(OTHER_GATEWAY))
+
+
+def test_driver_that_disconnects_and_leaves_its_endpoint_running_asks_ray_nothing(cluster, start, job, monkeypatch):
+    restarter = start(job)._restarter
+    monkeypatch.setattr(cluster, "status", status := Mock(wraps=cluster.status))
+    restarter.poll()
+    assert status.called
+
+    status.reset_mock()
+    cluster.is_connected = False
+    restarter.poll()
+    assert not status.called, "Ray Serve would start another Ray to answer"
 
 
 def test_models_are_added_replaced_and_removed_without_touching_the_others(cluster, start, job):
