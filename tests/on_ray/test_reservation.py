@@ -103,6 +103,7 @@ def test_job_without_cores_shrinks_to_what_an_endpoint_leaves(ray_cluster, messa
         with reserve_workers(job, open_run_storage(job)) as resolved:
             assert resolved.resources.cpus_per_worker == 3
 
+        messages.clear()  # on a busy machine, Ray takes long enough to place free cores for a wait to be logged
         with (
             pytest.raises(RemoteError, match="stopped"),
             reserve(ResourceRequest(1, 1, 4), check=lambda: None, should_stop=lambda: bool(messages)),
