@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterator
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
@@ -13,6 +14,7 @@ from ray.serve.schema import ApplicationStatus
 
 from lmray.on_ray import private
 from lmray.on_ray.serve import applications, capacity, claims, endpoint, instance, preflight
+from lmray.on_ray.serve.endpoint import Service
 from lmray.on_ray.serve_state import ENGINE, GATEWAY, MODELS_KEY
 from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.serve.fleet import stages
@@ -125,9 +127,11 @@ class FakeCluster:
 
 
 @pytest.fixture
-def cluster(monkeypatch) -> FakeCluster:
-    """A node of eight CPUs. Models are not read."""
+def cluster(monkeypatch) -> Iterator[FakeCluster]:
+    """A node of eight CPUs. Models are not read. The threads of its endpoints end with the test, or they would go on
+    with the real Ray."""
     fake = FakeCluster()
+    services: list[Service] = []
     for name in vars(FakeCluster).keys() & vars(private).keys():
         if not name.startswith("_"):
             monkeypatch.setattr(private, name, getattr(fake, name))
@@ -145,6 +149,10 @@ def cluster(monkeypatch) -> FakeCluster:
     def describe_engine(job: Any, plan: Any, num_cpus: int, **options: Any) -> str:
         return f"{plan.source}:{num_cpus}"
 
+    def make_service(*arguments: Any, **options: Any) -> Service:
+        services.append(Service(*arguments, **options))
+        return services[-1]
+
     changes = {
         (claims.ray, "get_runtime_context"): get_context,
         (instance, "_get_controller_id"): lambda: fake.controller,
@@ -152,6 +160,7 @@ def cluster(monkeypatch) -> FakeCluster:
         (instance, "read_cluster"): lambda: Cluster((NodeSpec(8),)),
         (capacity, "read_cluster"): lambda: Cluster((NodeSpec(8),)),
         (endpoint, "ray"): SimpleNamespace(is_initialized=lambda: fake.is_connected),
+        (endpoint, "Service"): make_service,
         (endpoint, "await_nodes"): lambda job, ended: capacity.size_replicas(job),
         (endpoint, "_await_ready"): lambda url: None,
         (endpoint, "prepare_models"): prepare,
@@ -168,4 +177,6 @@ def cluster(monkeypatch) -> FakeCluster:
     }
     for (module, name), value in changes.items():
         monkeypatch.setattr(module, name, value)
-    return fake
+    yield fake
+    for service in services:
+        service._stopping.set()

@@ -42,17 +42,14 @@ def job(tmp_path) -> ServeJob:
 
 @pytest.fixture
 def start(cluster) -> Any:
-    """Starts a service on the fake, and ends its threads after the test."""
-    started: list[Service] = []
+    """Starts a service on the fake."""
 
     def start(job: ServeJob, *, clears: bool = True, **options: Any) -> Service:
-        started.append(endpoint.serve(job, **options))
+        service = endpoint.serve(job, **options)
         cluster.done[:] = [] if clears else cluster.done
-        return started[-1]
+        return service
 
-    yield start
-    for service in started:
-        service._stopping.set()
+    return start
 
 
 def test_failed_update_reports_its_cause_and_rolls_back(cluster, start, job):
