@@ -15,7 +15,7 @@ import asyncio
 import json
 import math
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
 from dataclasses import dataclass, replace
@@ -28,7 +28,6 @@ from fastapi.responses import JSONResponse, Response, StreamingResponse
 from transformers import PreTrainedTokenizerBase
 
 from lmray import __version__
-from lmray.data.filters.base import TextFilter
 from lmray.engines.base import Request as EngineRequest
 from lmray.engines.base import TokenEvent
 from lmray.errors import LmrayError, RemoteError
@@ -42,6 +41,7 @@ from lmray.serve.http.middleware import add_error_handling
 from lmray.serve.http.origin import find_foreign_header, make_foreign_error
 from lmray.serve.http.overload import LoadShedder
 from lmray.serve.http.page import add_page
+from lmray.serve.http.prompt_filters import PromptFilters
 from lmray.serve.http.quotas import RateLimiters
 from lmray.serve.http.rendering import ChoicesRenderer, Renderer, render_body, stream_events
 from lmray.serve.http.request_stats import RequestStats
@@ -53,9 +53,9 @@ from lmray.serve.models import team_models
 from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.openapi import openapi_document
 from lmray.serve.protocol.completion import Backend, CompletionBuilder, Delta, TokenizedPrompt
-from lmray.serve.protocol.failures import HttpError, RequestError, error_body, to_http_error
+from lmray.serve.protocol.failures import RequestError, to_http_error
 from lmray.serve.protocol.fields import SESSION_HEADER, VERSION_HEADER, ignored_header
-from lmray.serve.protocol.filters import FilterChain, select_completion_filters, select_prompt_filters
+from lmray.serve.protocol.filters import select_completion_filters, select_prompt_filters
 from lmray.serve.protocol.formats import ApiFormat, ChatFormat, CompletionFormat, make_engine_requests, name_session
 from lmray.serve.protocol.guided import check_grammar
 from lmray.serve.protocol.images import ImageReader, ImageSource
@@ -582,53 +582,3 @@ async def _decode_stream(
             if has_ended:
                 return
     raise RemoteError("endpoint", "the token stream ended without a finish reason")
-
-
-class PromptFilters:
-    """Applies the filters of an endpoint to prompts: some redact what they match, others reject the request."""
-
-    def __init__(self, filters: Sequence[TextFilter], tokenizer: PreTrainedTokenizerBase):
-        self._tokenizer = tokenizer
-        self._filters_completions = bool(select_completion_filters(filters))
-        on_prompts = select_prompt_filters(filters)
-        self._redacting = [text_filter for text_filter in on_prompts if text_filter.match_action == "redact"]
-        self._rejecting = [text_filter for text_filter in on_prompts if text_filter.match_action == "refuse"]
-
-    def redact(self, formatted: ApiFormat, stats: RequestStats) -> bool:
-        """Redacts the request's prompts, and returns whether they changed."""
-        if not self._redacting:
-            return False
-        return formatted.rewrite(lambda text: self._redact(text, stats))
-
-    def _redact(self, text: str, stats: RequestStats) -> str:
-        passed, matches = FilterChain(self._redacting).push(text, last=True)
-        stats.record_matches("prompts", matches)
-        return passed
-
-    def check(self, formatted: ApiFormat, prompts: Iterable[TokenizedPrompt], stats: RequestStats) -> None:
-        """Raises HttpError (400) for a prompt that a filter rejects, and RequestError for log-probabilities of filtered
-        completions, which would reveal the removed text."""
-        if formatted.request.num_logprobs is not None and self._filters_completions:
-            raise RequestError("logprobs", "are not available when completions are filtered")
-        if not self._rejecting:
-            return
-
-        for prompt in prompts:
-            text = self._tokenizer.decode(
-                list(prompt.ids), skip_special_tokens=False, clean_up_tokenization_spaces=False
-            )
-            self._reject(str(text), stats, formatted.param)
-
-    def filter_text(self, text: str, stats: RequestStats, param: str) -> str:
-        """Returns `text` after redaction. Raises HttpError (400) if a filter rejects what is left."""
-        redacted = self._redact(text, stats)
-        self._reject(redacted, stats, param)
-        return redacted
-
-    def _reject(self, text: str, stats: RequestStats, param: str) -> None:
-        """Raises HttpError (400), naming the request field `param`, if a rejecting filter matches `text`."""
-        _, matches = FilterChain(self._rejecting).push(text, last=True)
-        if matches:
-            stats.record_matches("prompts", matches[:1])
-            message = f"filter `{matches[0].label}` rejected the prompt"
-            raise HttpError(400, error_body(message, code="content_filter", param=param))
