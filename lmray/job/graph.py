@@ -12,10 +12,12 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Any
 
-from lmray.components import TASKS
+from lmray.components import METHODS, TASKS
+from lmray.config import Component
 from lmray.config.plugins import find_component
-from lmray.errors import did_you_mean
+from lmray.errors import ConfigError, did_you_mean
 from lmray.job.gate import Gate
+from lmray.methods.base import list_validation_metrics
 from lmray.metrics.names import is_metric
 
 REFERENCE = re.compile(r"\$\{([^{}]*)\}")
@@ -153,15 +155,33 @@ def list_metrics(job: Tree) -> tuple[str, ...]:
     if kind in ("federate", "sweep") and isinstance(job.get("job"), Mapping):
         args = job["job"].get("evaluate")
     if kind == "train" and isinstance(data := job.get("data"), Mapping) and data.get("eval"):
-        found += ("eval.loss",)
+        found += _list_validation_metrics(job)
     args = args if isinstance(args, Mapping) else {}
     tasks = [one.get("name") if isinstance(one, Mapping) else one for one in args.get("tasks") or ()]
     names = [name for task in tasks if (cls := find_component(TASKS, task)) for name in cls.metrics or (task,)]
     if kind == "sweep":  # only now, since loading a plug-in's task registers its metrics
-        return tuple(job.get("objectives") or ())
+        return tuple(job.get("objectives") or _list_method_metrics(job.get("job"))[:1])
     found += tuple(f"eval.{name}" for name in names)
     has_base = args.get("base", True) if kind in ("train", "federate") else _has_base_target(job)
     return found + tuple(f"base.{name}" for name in names if has_base)
+
+
+def _list_validation_metrics(job: Tree) -> tuple[str, ...]:
+    """The validation metrics that a training job ends with."""
+    output = job.get("output")
+    if isinstance(output, Mapping) and output.get("quantize"):
+        return ("eval.loss",)  # the method's metrics are those of the unquantized model, which is not the result
+    return _list_method_metrics(job)
+
+
+def _list_method_metrics(job: Any) -> tuple[str, ...]:
+    """The validation metrics of a training job's method. If that is invalid, which decoding reports, any may be."""
+    tree = job.get("method") if isinstance(job, Mapping) else None
+    try:
+        method: Any = Component(METHODS).decode(tree)
+    except (ConfigError, ValueError):
+        return ("eval.*",)
+    return list_validation_metrics(method)
 
 
 def _has_base_target(job: Tree) -> bool:

@@ -6,9 +6,9 @@ import math
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from fnmatch import fnmatchcase
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
-from pydantic import Field, model_validator
+from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from lmray.components import TASKS
 from lmray.config import OmitDefaultFromRunKey, dump
@@ -19,11 +19,12 @@ from lmray.job.gate import Gate
 from lmray.job.graph import list_metrics
 from lmray.job.space import list_combinations, with_values
 from lmray.job.train import TrainJob
-from lmray.metrics.names import METRICS, is_metric
+from lmray.methods.base import get_data_kind, list_validation_metrics
+from lmray.metrics.names import METRICS, get_metric, is_metric
 from lmray.scheduling.queue import ResourceRequest
 
 EARLY_STOPPING_METRIC = "eval.loss"
-"""The metric by which schedulers stop trials early: the only one known before a trial ends."""
+"""The validation metric of supervised methods, and the `rung_metric` of all sweeps that earlier releases stored."""
 SIZE_METRICS = ("model.parameters", "model.trainable_parameters", "model.bytes")
 """Objectives that follow from a trial's values."""
 FRACTION_KEY = "data.train_fraction"
@@ -34,15 +35,22 @@ CURVE_FRACTIONS = (0.125, 0.25, 0.5, 1.0)
 """The sizes of a learning curve, as fractions of the job's own training set."""
 
 
+class RungMetric(NamedTuple):
+    """A metric that is known before a trial ends, with its direction."""
+
+    name: str
+    mode: Literal["min", "max"]
+
+
 class SweepJob(Job):
     kind: Literal["sweep"] = "sweep"
     job: TrainJob
     """The training job to vary; the best trial is registered under its `output.artifact`."""
     space: Annotated[dict[str, Space], Field(min_length=1)]
     """The search space, by dotted key of the job. `adapter.alpha_over_r` is `lora_alpha` in multiples of `r`."""
-    objectives: Annotated[dict[str, Literal["min", "max"]], Field(min_length=1)]
+    objectives: dict[str, Literal["min", "max"]] = Field(default_factory=dict, validate_default=True)
     """The metrics to optimize, with their directions. Several give a Pareto front, from which `pick` selects one
-    trial."""
+    trial. Default: the method's main validation metric, such as `eval.loss` or `eval.reward`."""
     constraints: Annotated[dict[str, str], OmitDefaultFromRunKey()] = Field(default_factory=dict)
     """By metric, a bound that the selected trial must meet: `model.bytes: "<= 60e6"`."""
     pick: Annotated[Pick, OmitDefaultFromRunKey()] = Pick()
@@ -52,7 +60,7 @@ class SweepJob(Job):
     search: SearchConfig = SearchConfig()
     """The search algorithm, and the number of trials."""
     scheduler: SchedulerConfig = SchedulerConfig()
-    """Early stopping of trials whose validation loss falls behind."""
+    """Early stopping of trials whose validation metric falls behind."""
     max_concurrent_trials: Annotated[int, Field(ge=1)] = 2
     """Maximum number of trials that run at the same time."""
     time_budget_s: Annotated[Annotated[float, Field(gt=0.0)] | None, OmitDefaultFromRunKey()] = None
@@ -65,10 +73,18 @@ class SweepJob(Job):
         return tuple(Gate.parse(f"{name} {text}") for name, text in self.constraints.items())
 
     @property
+    def rung_metric(self) -> RungMetric | None:
+        """The metric by which schedulers stop trials early: the only objective beside sizes, if the method reports it
+        at each validation. Otherwise None."""
+        others = [name for name in self.objectives if name not in self.size_metrics]
+        if len(others) != 1 or others[0] not in list_validation_metrics(self.job.method):
+            return None
+        return RungMetric(others[0], self.objectives[others[0]])
+
+    @property
     def stops_early(self) -> bool:
         """Whether trials may be stopped early: only if all objectives are known before they end."""
-        others = [name for name in self.objectives if name not in self.size_metrics]
-        return self.scheduler.name != "none" and others == [EARLY_STOPPING_METRIC]
+        return self.scheduler.name != "none" and self.rung_metric is not None
 
     @property
     def size_metrics(self) -> tuple[str, ...]:
@@ -89,7 +105,9 @@ class SweepJob(Job):
             return False
         sizes = tuple(self.job.data.train_fraction * fraction for fraction in CURVE_FRACTIONS)
         selects = self.job.output or self.constraints or self.stops_early or len(self.objectives) > 1
-        return self.space[FRACTION_KEY].choice == sizes and bool(self.job.evaluate.tasks) and not selects
+        has_loss_task = self.job.method.is_generative and get_data_kind(self.job.method) != "prompts"
+        has_its_tasks = bool(self.job.evaluate.tasks) or not has_loss_task  # a curve adds that task where it can
+        return self.space[FRACTION_KEY].choice == sizes and has_its_tasks and not selects
 
     @property
     def num_trials(self) -> int:
@@ -105,6 +123,13 @@ class SweepJob(Job):
         request = self.job.request_resources()
         return replace(request, max_workers=request.max_workers * self.max_concurrent_trials, priority=self.priority)
 
+    @field_validator("objectives")
+    @classmethod
+    def _fill_in_objective(cls, objectives: dict[str, str], info: ValidationInfo):
+        if objectives or "job" not in info.data:  # an invalid job has its own error
+            return objectives
+        return get_default_objectives(info.data["job"])
+
     @model_validator(mode="after")
     def _check(self):
         for problem in (*self._check_metrics(), *self._check_space()):
@@ -113,7 +138,12 @@ class SweepJob(Job):
 
     def _check_metrics(self) -> Iterator[str]:
         reported = [one for one in dict.fromkeys(list_metrics(dump(self.job))) if not one.startswith("base.")]
+        if self.job.data.eval is None:  # `check_sweep` names that cause
+            reported += list_validation_metrics(self.job.method)
         for name in (*self.objectives, *self.constraints):
+            # Earlier releases stored sweeps of any method by `eval.loss`. They must load; `check_sweep` refuses them.
+            if name == EARLY_STOPPING_METRIC:
+                continue
             if not is_metric(name) or not any(fnmatchcase(name, pattern) for pattern in reported):
                 yield f"no trial reports `{name}`, only {', '.join(reported)}; hint: {_suggest_task(name, reported)}"
         for name, text in self.constraints.items():
@@ -153,6 +183,16 @@ class SweepJob(Job):
             allowed = f", allowed is {problem.allowed}" if problem.allowed else ""
             return problem.found + allowed + (f"; hint: {problem.hint}" if problem.hint else "")
         return None
+
+
+def get_default_objectives(job: TrainJob) -> dict[str, str]:
+    """The main validation metric of the job's method, with its direction. Raises ValueError if that is unknown."""
+    name = "eval.loss" if job.quantize else list_validation_metrics(job.method)[0]
+    mode = get_metric(name).better
+    if not mode:
+        hint = f'call `lmray.plugins.register_metric("{name}", better="min")` in its module'
+        raise ValueError(f"`{job.method.name}` selects by `{name}`, whose direction is unknown; hint: {hint}")
+    return {name: mode}
 
 
 def _suggest_task(metric: str, reported: Iterable[str]) -> str:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar, cast
 
 from pydantic import Field
 
 from lmray.components import ENGINES, REWARDS
-from lmray.config import Component, RenamedFields
+from lmray.config import Component, RenamedFields, dump
 from lmray.engines.base import EngineConfig
 from lmray.methods.base import DataKind, Method, RolloutConfig
 from lmray.rewards.base import Reward
@@ -41,6 +42,14 @@ class OnlineMethod(Method, RenamedFields):
     def sampling_temperature(self) -> float:
         """The temperature at which rollouts are sampled."""
         return 1.0
+
+    def get_metric_settings(self, metric: str) -> Mapping[str, Any]:
+        """The reward depends on how completions are sampled and scored, but not on how they are learned from."""
+        return {
+            "rewards": [dump(reward) for reward in self.rewards],
+            "temperature": self.sampling_temperature,
+            "max_completion_length": self.max_completion_length,
+        }
 
     @property
     def rollout_config(self) -> RolloutConfig:

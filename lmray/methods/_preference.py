@@ -8,7 +8,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import torch
 
@@ -42,6 +42,13 @@ class PreferenceMethod(Method):
     """Base of the methods that train on preference pairs."""
 
     data_kind: ClassVar[DataKind] = "pairs"
+    validation_metrics: ClassVar[tuple[str, ...]] = (
+        "eval.preference_loss",
+        "eval.preference_accuracy",
+        "eval.preference_margin",
+        "eval.chosen_logprob",
+        "eval.rejected_logprob",
+    )
 
     @abstractmethod
     def losses(self, pair_logprobs: PairLogprobs) -> torch.Tensor:
@@ -56,6 +63,11 @@ class PreferenceMethod(Method):
         return Objective(
             self.name, self._loss, count_pairs, eval_metrics=self._eval_metrics, metric_for_best="eval.preference_loss"
         )
+
+    def get_metric_settings(self, metric: str) -> Mapping[str, Any]:
+        if metric in ("eval.chosen_logprob", "eval.rejected_logprob"):
+            return {}
+        return super().get_metric_settings(metric)
 
     def _loss(self, policy: Policy, batch: Batch) -> torch.Tensor:
         return self.losses(self._pair_logprobs(policy, batch)).sum()

@@ -16,10 +16,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
 
-from lmray.config import ComponentConfig
+from lmray.config import ComponentConfig, dump
 from lmray.data.spec import ConcatMode
 from lmray.engines.base import EngineConfig
 from lmray.methods._teacher import TeacherSpec
+from lmray.metrics.names import get_metric
 from lmray.models.pooling.spec import PoolingTask
 from lmray.rewards.base import Reward
 
@@ -229,6 +230,9 @@ class Method(ComponentConfig):
     """`embed` or `rerank`, if it trains such a model instead of a language model."""
     needs_reference: ClassVar[bool] = False
     """Whether the loss needs the reference model."""
+    validation_metrics: ClassVar[tuple[str, ...]] = ()
+    """The names that the objective's `eval_metrics` returns, so that sweeps and gates can use them. Its
+    `metric_for_best` need not be listed."""
 
     @property
     def concat_mode(self) -> ConcatMode | None:
@@ -276,6 +280,14 @@ class Method(ComponentConfig):
         """The loss that each optimizer step minimizes."""
         raise NotImplementedError
 
+    def get_metric_settings(self, metric: str) -> Mapping[str, Any]:
+        """The settings that are part of the formula of the validation metric `metric`. A sweep ranks by it only trials
+        that agree in them. Default: none for the per-token loss and for a metric whose unit is `fraction`, else all."""
+        is_token_loss = metric == "eval.loss" and self.objective().eval_metrics is None and not self.pooling
+        if is_token_loss or get_metric(metric).unit == "fraction":
+            return {}
+        return dump(self)
+
     def check(self, model: Any, *, steps: int) -> None:
         """Raises ConfigError if `model` (with its adapter, on the meta device) cannot be trained for `steps` steps."""
 
@@ -307,6 +319,11 @@ class Method(ComponentConfig):
     def make_callback(self, ranks: Collectives, *, steps: int, seed: int) -> MethodCallback | None:
         """The method's state for a run of `steps` optimizer steps, if it has any."""
         return None
+
+
+def list_validation_metrics(method: Method) -> tuple[str, ...]:
+    """The metrics of each validation pass of `method`. The first selects the best step, and is a sweep's default."""
+    return tuple(dict.fromkeys((method.objective().metric_for_best, *method.validation_metrics)))
 
 
 def get_data_kind(method: Method) -> DataKind:

@@ -10,6 +10,9 @@ Differs from the papers in: a run trains either on the dataset's completions or 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 import torch
 from pydantic import model_validator
 
@@ -63,6 +66,11 @@ class Distill(Method, DistillationArgs):
 
     def advantages(self, rewards_PK: torch.Tensor) -> torch.Tensor:
         return torch.ones_like(rewards_PK)
+
+    def get_metric_settings(self, metric: str) -> Mapping[str, Any]:
+        if self.on_policy is None:
+            return super().get_metric_settings(metric)
+        return self.model_dump(mode="json", exclude={"on_policy": {"num_prompts", "engine"}})
 
     def objective(self) -> Objective:
         loss = self.make_loss() if self.on_policy is None else self.make_loss(default_alpha=1.0)

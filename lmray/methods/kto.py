@@ -24,6 +24,11 @@ class Kto(Method):
 
     data_kind: ClassVar[DataKind] = "unpaired"
     needs_reference: ClassVar[bool] = True
+    validation_metrics: ClassVar[tuple[str, ...]] = (
+        "eval.preference_loss",
+        "eval.preference_accuracy",
+        "eval.preference_margin",
+    )
 
     beta: Annotated[float, Field(gt=0.0)] = 0.1
     """Strength of the implicit KL penalty. Higher values hold the policy closer to the reference model."""

@@ -39,6 +39,12 @@ class Reward(Method):
 
     data_kind: ClassVar[DataKind] = "pairs"
     is_generative: ClassVar[bool] = False
+    validation_metrics: ClassVar[tuple[str, ...]] = (
+        "eval.preference_loss",
+        "eval.preference_accuracy",
+        "eval.preference_confidence",
+        "eval.preference_margin",
+    )
 
     margin: Annotated[float, Field(ge=0.0)] = 0.0
     """Margin that is subtracted from the score difference of chosen and rejected completion in the loss."""

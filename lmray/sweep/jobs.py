@@ -13,6 +13,7 @@ from lmray.job import EvaluateJob, SweepJob, Target, TrainJob
 from lmray.job.space import check_space, value_of, with_values
 from lmray.job.stored import check_same, load_stored_job
 from lmray.job.sweep import QUANTIZE_KEY, SEED_KEY, SPEED_METRIC
+from lmray.methods.base import list_validation_metrics
 from lmray.resources.spec import ONE_WORKER
 from lmray.sweep.record import Trial
 
@@ -57,6 +58,8 @@ def make_trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) ->
     curve runs all tasks, so that another metric needs no training, and each seed has its own subsets."""
     wanted = {*sweep.objectives, *sweep.constraints}
     relevant = [task for task in sweep.job.evaluate.tasks if _produces_any(task, wanted)]
+    if "eval.loss" in wanted and "eval.loss" not in list_validation_metrics(sweep.job.method):
+        relevant += [task for task in sweep.job.evaluate.tasks if task.name == "loss" and task not in relevant]
     tasks = [dump(task) for task in relevant if not task.needs_idle_machine]
     changes = {"name": f"trial-{trial_id}", "evaluate.tasks": tasks, "evaluate.base": False}
     if sweep.is_learning_curve:
@@ -81,7 +84,7 @@ def get_timed_metrics(sweep: SweepJob) -> set[str]:
 
 
 def _produces_any(task: Any, wanted: set[str]) -> bool:
-    """Whether `task` produces one of the `wanted` metrics other than the loss, which is always available."""
+    """Whether `task` produces one of the `wanted` metrics other than the loss, which most methods report anyway."""
     names = [f"eval.{name}" for name in task.metrics or (task.name,)]
     return any(fnmatchcase(metric, name) for metric in wanted - {"eval.loss"} for name in names)
 

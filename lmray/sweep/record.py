@@ -1,8 +1,8 @@
 """The trial records on disk, from which a sweep resumes.
 
 In the sweep's run folder, `trials/ID/` is the run folder of a training. It also holds `trial.json` (values, target
-step, elapsed time) and one of `result.json` (finished), `stopped.json` (stopped early by the scheduler) or `error.json`
-(failed).
+step, elapsed time, rung metric) and one of `result.json` (finished), `stopped.json` (stopped early by the
+scheduler) or `error.json` (failed).
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from lmray.context import Result
+from lmray.job.sweep import EARLY_STOPPING_METRIC
 from lmray.metrics.events import read_events
 from lmray.storage.files import write_json
 
@@ -48,7 +49,7 @@ class Trial:
     until: int | None = None
     """The trial's latest target step; None for the end of training."""
     losses: Mapping[int, float] = field(default_factory=dict)
-    """Held-out losses by step."""
+    """The sweep's `rung_metric` by step, which need not be a loss; without one, `eval.loss`."""
     details: Mapping[str, Any] | None = None
     """The details of a finished trial: `kind`, the output folder under that key, `base` and `run_key`."""
     seed_scores: tuple[float, ...] = ()
@@ -65,9 +66,11 @@ class Trial:
         return self.state == "unfinished" or (self.state == "failed" and not self.is_final)
 
 
-def open_trial(folder: Path, values: Mapping[str, Any], *, until: int | None = None) -> None:
-    """Marks the trial in `folder` as started or resumed."""
+def open_trial(folder: Path, values: Mapping[str, Any], *, until: int | None = None, metric: str | None = None) -> None:
+    """Marks the trial in `folder` as started or resumed. `metric`: what its `losses` hold from now on."""
     stored = _read_optional_json(folder / TRIAL_FILE) or {}
+    if metric is not None:
+        stored["metric"] = metric
     write_json(folder / TRIAL_FILE, {**stored, "values": dict(values), "until": until})
     for name in (STOPPED_FILE, ERROR_FILE):
         (folder / name).unlink(missing_ok=True)
@@ -117,6 +120,7 @@ def read_trial(folder: Path) -> Trial:
     last = {name: value for event in events for name, value in event.items() if "." in name}
     stopped = None if result or error else _read_optional_json(folder / STOPPED_FILE)
     late_metrics = _read_optional_json(folder / TIMED_METRICS_FILE) or {}
+    metric = stored.get("metric", EARLY_STOPPING_METRIC)
     spent = events[-1]["time"] - events[0]["time"] if events else 0.0
 
     state: TrialStatus
@@ -139,7 +143,7 @@ def read_trial(folder: Path) -> Trial:
         error=error.get("error", ""),
         is_final=stopped.get("final", False) if stopped else error.get("final", True),
         until=stored.get("until"),
-        losses={event["step"]: event["eval.loss"] for event in events if "eval.loss" in event},
+        losses={event["step"]: event[metric] for event in events if metric in event},
         details=_localize_details(result, folder) if result else None,
     )
 

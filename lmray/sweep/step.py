@@ -12,6 +12,7 @@ from typing import Any, Protocol
 
 from lmray.errors import LmrayError, OutOfMemoryError
 from lmray.job import SweepJob, TrainJob
+from lmray.job.sweep import EARLY_STOPPING_METRIC
 from lmray.storage.retry import Retry
 from lmray.sweep.jobs import get_train_job, make_trial_job
 from lmray.sweep.record import Trial, is_repeat, mark_failed, open_trial, read_trial
@@ -46,7 +47,7 @@ def advance_trial(job: SweepJob, trial_id: str, reported_step: int, train: Train
         first = count_steps_to_size(get_train_job(job), trial.values)
         until = get_next_rung(job.scheduler, max(reported_step, trial.step - 1, first - 1))
     with storage.syncing_up(Retry()):
-        open_trial(storage.folder, trial.values, until=until)
+        open_trial(storage.folder, trial.values, until=until, metric=_get_rung_metric(job))
     try:
         if not storage.is_stop_requested():
             train(make_trial_job(job, trial.values, trial_id), trials.get_place(trial_id), until)
@@ -59,14 +60,14 @@ def advance_trial(job: SweepJob, trial_id: str, reported_step: int, train: Train
             raise
     trial = read_trial(storage.folder)
     if trial.state == "unfinished" and until is not None and trial.step >= until:
-        return _report_rung(trial, until) | {"replayed": False}
+        return _report_rung(job, trial, until) | {"replayed": False}
     return report_outcome(job, trial) | {"replayed": False}
 
 
 def replay_reports(job: SweepJob, trial: Trial) -> list[TuneReport]:
     """The reports stored in the trial's folder. The last one is `done` unless the trial can train further."""
     rungs = [step for step in sorted(trial.losses) if step < trial.step and is_rung(job.scheduler, step)]
-    reports = [_report_rung(trial, step) for step in rungs if job.stops_early and not is_repeat(trial.id)]
+    reports = [_report_rung(job, trial, step) for step in rungs if job.stops_early and not is_repeat(trial.id)]
     if is_awaiting_promotion(job, trial):
         return [*reports, report_outcome(job, trial) | {"done": False}]
     return reports if trial.is_open else [*reports, report_outcome(job, trial)]
@@ -84,6 +85,11 @@ def report_outcome(job: SweepJob, trial: Trial) -> TuneReport:
     return {**dict.fromkeys(job.objectives, math.nan), **metrics, **facts}
 
 
-def _report_rung(trial: Trial, step: int) -> TuneReport:
-    loss = trial.losses.get(step, math.nan)
-    return {"eval.loss": loss, "step": step, "state": "running", "done": False, "replayed": True}
+def _get_rung_metric(job: SweepJob) -> str:
+    metric = job.rung_metric
+    return EARLY_STOPPING_METRIC if metric is None else metric.name
+
+
+def _report_rung(job: SweepJob, trial: Trial, step: int) -> TuneReport:
+    value = trial.losses.get(step, math.nan)
+    return {_get_rung_metric(job): value, "step": step, "state": "running", "done": False, "replayed": True}

@@ -12,7 +12,8 @@ from ray.tune.schedulers import ASHAScheduler, FIFOScheduler, MedianStoppingRule
 
 from lmray.config.search import SchedulerConfig
 from lmray.job import TrainJob
-from lmray.job.sweep import EARLY_STOPPING_METRIC
+from lmray.methods.base import list_validation_metrics
+from lmray.metrics.names import get_metric
 from lmray.on_ray.tune.trainable import TRIAL_KEY
 from lmray.sweep.rungs import count_steps_to_size
 from lmray.sweep.sizes import Size, get_size
@@ -20,35 +21,52 @@ from lmray.sweep.sizes import Size, get_size
 MAX_STEPS = 2**40
 """ASHA needs a last rung; trials end by themselves."""
 CLEAR_LEAD = 0.02
-"""The fraction by which a smaller trial's loss must be lower to stop a larger one."""
+"""The fraction by which a smaller trial's metric must be better to stop a larger one."""
 
 
 class SizeScheduler(FIFOScheduler):
-    """Stops a trial that is behind those of its own size, or clearly behind a smaller one, or whose loss is not finite.
+    """Stops a trial that is behind those of its own size, or clearly behind a smaller one, or whose metric is not
+    finite.
 
-    Trials are of `job`, with dotted keys as their config, and report `eval.loss` by `step`. `sizes`: the objectives
-    beside the loss. The other arguments are the fields of a sweep's `scheduler`.
+    Trials are of `job`, with dotted keys as their config, and report `metric` by `step`. It defaults to the Tuner's
+    metric if the job's method reports that at each validation, else to the method's main one. `mode` defaults to the
+    metric's own direction. `sizes`: the objectives beside it. The other arguments are the fields of a sweep's
+    `scheduler`.
     """
 
     def __init__(
-        self, job: TrainJob, *, sizes: Collection[str] = ("model.parameters",), mode: str = "min", **scheduler: Any
+        self,
+        job: TrainJob,
+        *,
+        sizes: Collection[str] = ("model.parameters",),
+        metric: str | None = None,
+        mode: str | None = None,
+        **scheduler: Any,
     ):
         super().__init__()
         self._job = job
         self._sizes = sizes
-        self._mode = mode
+        self._follows_tuner = metric is None and mode is None
+        self._rung_metric = metric or list_validation_metrics(job.method)[0]
+        self._mode = mode or get_metric(self._rung_metric).better or "min"
         self._config = SchedulerConfig(**scheduler)
         self._by_size: dict[Size, TrialScheduler] = defaultdict(self._make_inner)
         self._best: dict[int, dict[Size, float]] = defaultdict(dict)
-        """The lowest loss of each size, by step."""
+        """The lowest cost of each size, by step: the metric, negated if it is maximized."""
         self._first_steps: dict[str, int] = {}
+
+    def set_search_properties(self, metric: str | None, mode: str | None, **spec: Any) -> bool:
+        if self._follows_tuner and metric and mode and metric in list_validation_metrics(self._job.method):
+            self._rung_metric = metric
+            self._mode = mode
+        return super().set_search_properties(metric, mode, **spec)
 
     def _make_inner(self) -> TrialScheduler:
         config = self._config
         if config.name == "asha":
             return ASHAScheduler(
                 time_attr="step",
-                metric=EARLY_STOPPING_METRIC,
+                metric=self._rung_metric,
                 mode=self._mode,
                 grace_period=config.grace_steps,
                 max_t=MAX_STEPS,
@@ -59,7 +77,7 @@ class SizeScheduler(FIFOScheduler):
         never: Any = math.inf
         return MedianStoppingRule(
             time_attr="step",
-            metric=EARLY_STOPPING_METRIC,
+            metric=self._rung_metric,
             mode=self._mode,
             grace_period=config.grace_steps,
             hard_stop=False,
@@ -78,18 +96,19 @@ class SizeScheduler(FIFOScheduler):
     def on_trial_result(self, tune_controller: Any, trial: TuneTrial, result: dict[str, Any]) -> str:
         size = self._get_size(trial)
         step = result["step"]
-        loss = result.get(EARLY_STOPPING_METRIC)
-        if loss is not None and not math.isfinite(loss):
+        value = result.get(self._rung_metric)
+        if value is not None and not math.isfinite(value):
             return self.STOP
         if trial.trial_id not in self._first_steps:
             self._first_steps[trial.trial_id] = count_steps_to_size(self._job, self._get_values(trial))
-        if loss is None or step < self._first_steps[trial.trial_id]:
+        if value is None or step < self._first_steps[trial.trial_id]:
             return self.CONTINUE
         decision = self._by_size[size].on_trial_result(tune_controller, trial, result)
+        cost = value if self._mode == "min" else -value
         best = self._best[step]
-        best[size] = min(best.get(size, math.inf), loss)
-        smaller = min((value for other, value in best.items() if other.is_smaller(size)), default=math.inf)
-        is_dominated = step >= self._config.grace_steps and smaller < loss - CLEAR_LEAD * abs(loss)
+        best[size] = min(best.get(size, math.inf), cost)
+        smaller = min((lowest for other, lowest in best.items() if other.is_smaller(size)), default=math.inf)
+        is_dominated = step >= self._config.grace_steps and smaller < cost - CLEAR_LEAD * abs(cost)
         return self.STOP if is_dominated or decision != self.CONTINUE else self.CONTINUE
 
     def on_trial_complete(self, tune_controller: Any, trial: TuneTrial, result: dict[str, Any]) -> None:

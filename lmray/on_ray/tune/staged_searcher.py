@@ -31,10 +31,12 @@ class StagedSearcher(Searcher):
         self._trials: dict[str, Trial] = {}
 
     def set_search_properties(self, metric: str | None, mode: str | None, config: dict, **spec: Any) -> bool:
-        objectives = self._tree["objectives"] or {metric: mode}
-        self._metric, self._mode = next(iter(objectives.items()))
+        objectives = self._tree["objectives"] or {}
+        if not objectives and metric is not None:
+            objectives = {metric: mode}
         space = {key: _to_space(key, domain) for key, domain in config.items()}
         self._sweep = decode(SweepJob, Document("Tuner", self._tree | {"objectives": objectives, "space": space}))
+        self._metric, self._mode = next(iter(self._sweep.objectives.items()))
         return True
 
     def suggest(self, trial_id: str) -> Any:
@@ -47,8 +49,9 @@ class StagedSearcher(Searcher):
 
     def on_trial_result(self, trial_id: str, result: dict) -> None:
         trial = self._trials[trial_id]
-        if "eval.loss" in result:
-            self._trials[trial_id] = replace(trial, losses={**trial.losses, result["step"]: result["eval.loss"]})
+        metric = self._sweep.rung_metric if self._sweep else None
+        if metric is not None and metric.name in result:
+            self._trials[trial_id] = replace(trial, losses={**trial.losses, result["step"]: result[metric.name]})
 
     def on_trial_complete(self, trial_id: str, result: dict | None = None, error: bool = False) -> None:
         """Only a trial that reached its end reports its size; a scheduler stopped any other."""

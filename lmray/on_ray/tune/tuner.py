@@ -27,7 +27,6 @@ from ray.tune.stopper import Stopper, TimeoutStopper
 from ray.util.placement_group import placement_group_table
 
 from lmray.job import SweepJob
-from lmray.job.sweep import EARLY_STOPPING_METRIC
 from lmray.on_ray.placement import remove_leaked_groups
 from lmray.on_ray.private import OUT_OF_MEMORY_TEXTS
 from lmray.on_ray.tune.schedulers import SizeScheduler
@@ -103,10 +102,10 @@ class ReplayScheduler(_NotSaved, FIFOScheduler):
 
 
 def _make_scheduler(job: SweepJob) -> TrialScheduler:
-    if not job.stops_early:
+    if job.rung_metric is None or not job.stops_early:
         return FIFOScheduler()
-    mode = job.objectives[EARLY_STOPPING_METRIC]
-    return SizeScheduler(get_train_job(job), sizes=job.size_metrics, mode=mode, **dict(job.scheduler))
+    metric, mode = job.rung_metric
+    return SizeScheduler(get_train_job(job), sizes=job.size_metrics, metric=metric, mode=mode, **dict(job.scheduler))
 
 
 class SearchCallback(_NotSaved, tune.Callback):
