@@ -18,6 +18,7 @@ from statistics import fmean, median
 import numpy as np
 from ray import tune
 from sweep_grids import RANK, RATE, RECORD, RUNG, STEPS
+from sweep_picks import simulate_picks
 
 import lmray
 from lmray.sweep.uncertainty import compute_interval, resample_losses
@@ -115,6 +116,10 @@ def compare_on_recorded() -> str:
 
 def count_steps(run: list[tuple[int, float]], target: float) -> float:
     return next((spent for spent, loss in run if loss <= target), math.inf)
+
+
+def measure_coverage() -> str:
+    return f"{simulate_equal_trials()}\n{simulate_picks()}"
 
 
 def simulate_equal_trials(num_sweeps: int = 400, num_trials: int = 12, num_examples: int = 50) -> str:

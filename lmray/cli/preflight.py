@@ -85,7 +85,7 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     """The number of trials, their estimated cost, and the plan of the largest one."""
     from lmray.config.search import BUILT_IN
     from lmray.job.space import with_values
-    from lmray.sweep.estimate import estimate_total_steps, find_largest_trial
+    from lmray.sweep.estimate import estimate_sweep_disk, estimate_total_steps, find_largest_trial
     from lmray.sweep.formatting import format_value
     from lmray.sweep.jobs import check_sweep as check_folder
     from lmray.sweep.jobs import get_train_job
@@ -97,7 +97,8 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
         check_searcher(job)
     check_run_writable(job)
     values = find_largest_trial(job)
-    largest = check_train(with_values(get_train_job(job), values), cluster=cluster, examples=examples, trial=True)
+    largest_job = with_values(get_train_job(job), values)
+    largest = check_train(largest_job, cluster=cluster, examples=examples, trial=True)
     trials = job.num_trials
     concurrent = min(job.max_concurrent_trials, job.num_trials)
     preflight = largest.value["preflight"]
@@ -109,10 +110,13 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     expected = longest * expected_steps / (trials * steps)
     hours = expected * concurrent * job.job.resources.workers.max / 3600
     early = f", {human_seconds(longest)} without early stopping" if job.stops_early else ""
+    disk = estimate_sweep_disk(job, largest_job, largest.value["model"]["disk_bytes"], steps)
+    at_end = f"{human_bytes(disk.final_bytes)} at the end, for the weights of up to {disk.num_results} trial(s)"
     lines = [
         f"sweep      {trials} trials, {concurrent} at a time, over {', '.join(job.space)}",
         f"           {_describe_objectives(job)}; search {job.search.name}, early stopping {_describe_stopping(job)}",
         f"           about {human_seconds(expected)}{early}: {hours:.2g} worker-hours",
+        f"           at its peak up to {human_bytes(disk.peak_bytes)} of disk in the store; {at_end}",
         f"largest    {', '.join(f'{key}={format_value(value)}' for key, value in values.items())}; its plan follows",
     ]
     if job.confirm_seeds:
@@ -127,6 +131,7 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
         lines.append(f"warning    {largest.value['warnings'][-1]}")
     head = {"trials": trials, "max_concurrent_trials": concurrent, "space": list(job.space), "seconds": longest}
     head |= {"expected_seconds": expected, "worker_hours": hours, "largest": values}
+    head |= {"peak_disk_bytes": disk.peak_bytes, "final_disk_bytes": disk.final_bytes}
     return CheckReport({"sweep": head, **largest.value}, lines + largest.lines, largest.examples)
 
 

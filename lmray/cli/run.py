@@ -224,6 +224,10 @@ def _format_result(result: Result) -> list[str]:
     lines += [f"dropped   {count} {reason}" for reason, count in result.details.get("dropped", {}).items()]
     lines += [f"regressed {text}" for text in result.details.get("worse", ())]
     lines += [f"failed    {text}" for text in result.details.get("failed", ())]
+    for group in result.details.get("failures", ()):  # of a sweep
+        lines.append(f"{group['cause']:<9} {len(group['trials'])} trial(s): {group['reason']}")
+    for region in result.details.get("unknown", ()):
+        lines.append(f"unknown   {region['key']} {region['relation']} {region['value']}: every such trial failed")
     if "steps" in result.details:
         return [*lines, _format_steps(result.details["steps"])]
     deltas = result.details.get("deltas", {})

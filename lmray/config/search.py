@@ -159,6 +159,9 @@ class SearchConfig(_Named):
     """Stops the search once its best trials plateau. Empty: all `num_trials` run."""
     start_from: Annotated[Name | None, OmitDefaultFromRunKey()] = None
     """The name of an earlier sweep in the same store, whose best values are tried first."""
+    keep_weights: Annotated[Literal["front", "all"], OmitDefaultFromRunKey()] = "front"
+    """The trials that keep their model. `front`: the winner and the Pareto front; adapters always stay. `all`: every
+    finished trial, and the others keep their checkpoints."""
 
     @field_validator("name")
     @classmethod
@@ -197,7 +200,10 @@ class Pick(Config):
     weights: dict[str, Annotated[float, Field(ge=0.0)]] = Field(default_factory=dict)
     """Weight of each objective's normalized range."""
     tied: Annotated[bool, OmitDefaultFromRunKey()] = False
-    """Of the trials that are not significantly worse than the best, select the cheapest. Written as `pick: tied`."""
+    """Of the trials that are shown to be within `margin` of the best, select the cheapest. Written as `pick: tied`."""
+    margin: Annotated[Annotated[float, Field(gt=0.0, lt=1.0)] | None, OmitDefaultFromRunKey()] = None
+    """How much worse than the best a tied trial may be; implies `tied`. Empty: 0.02, which is two points of a share
+    such as accuracy, and 2 % of the best value of a loss or any other metric."""
 
     @classmethod
     def __get_pydantic_json_schema__(cls, schema: Any, handler: Any) -> dict[str, Any]:
@@ -210,6 +216,8 @@ class Pick(Config):
             return {}
         if value == "tied":
             return {"tied": True}
+        if isinstance(value, dict) and value.get("margin") is not None:
+            return {**value, "tied": True}
         return value
 
     @model_validator(mode="after")
@@ -217,5 +225,5 @@ class Pick(Config):
         if self.within is not None and self.weights:
             raise ValueError("takes `within` or `weights`, not both")
         if self.tied and (self.within is not None or self.weights):
-            raise ValueError("`tied` takes neither `within` nor `weights`")
+            raise ValueError("`tied` and its `margin` take neither `within` nor `weights`")
         return self

@@ -6,29 +6,64 @@ from collections.abc import Sequence
 
 from lmray.job import SweepJob
 from lmray.sweep.baseline import describe_gain, find_baseline
+from lmray.sweep.failures import describe_failures, list_failed_regions, list_scored
 from lmray.sweep.formatting import format_value
-from lmray.sweep.pareto import filter_eligible, get_score, pick_best
+from lmray.sweep.pareto import get_price, list_contenders, pick_best, sort_by_score
 from lmray.sweep.record import Trial
 from lmray.sweep.staged import SIZE, is_numeric, shift
-from lmray.sweep.uncertainty import find_runner_up
+from lmray.sweep.uncertainty import JudgedTrial, find_runner_up, get_margin
 
 MIN_TRIALS_FOR_BIAS = 8
 MIN_EXAMPLES_PER_TRIAL = 10
 
 
 def describe_answer(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
-    """Three sentences; none without a winner. `trials` come from `compare_trials`."""
+    """The winner, its gain, what more data would decide, what failed, and the edges of the search space. Without a
+    winner, only what failed. `trials` come from `compare_trials`."""
+    failures = describe_failures(job, trials)
     if (best := pick_best(job, trials)) is None:
-        return []
+        return failures
+
+    leader = best
+    why = ""
+    undecided = []
+    if job.pick.tied:
+        leader = sort_by_score(job, list_contenders(job, trials))[0]
+        undecided = _describe_undecided(job, trials, best)
+    if leader.id != best.id:
+        why = f", the cheapest that is shown to be within {get_margin(job)} of the best {job.quality_metric}"
     values = ", ".join(f"{key}={format_value(value)}" for key, value in best.values.items())
-    why = ", the cheapest of those tied with the best" if job.pick.tied and best.interval else ""
+    use = f"Use {values} (trial {best.id}{why}), as best.yaml does."
+
     gain = (describe_gain(job, trials) or "The trial with the job's own values did not finish.").removesuffix(".")
     if (baseline := find_baseline(job, trials)) is not None and baseline.id != best.id:
         gain += f"; {_describe_difference(job, baseline)}"
-    leader = best
-    if job.pick.tied:  # the cheapest is at the lower end by design
-        leader = min(filter_eligible(job, trials), key=lambda trial: get_score(job, trial) or 0.0)
-    return [f"Use {values} (trial {best.id}{why}), as best.yaml does.", f"{gain}.", _describe_edges(job, leader)]
+
+    # The leader's edges, since the cheapest trial is at the lower end by design.
+    return [use, f"{gain}.", *undecided, *failures, _describe_edges(job, trials, leader)]
+
+
+def _describe_undecided(job: SweepJob, trials: Sequence[Trial], best: Trial) -> list[str]:
+    """A sentence on the most promising cheaper trial that lost for lack of evidence, if there is one."""
+    margin = get_margin(job)
+    for trial in sort_by_score(job, list_contenders(job, trials)):
+        if get_price(job, trial) >= get_price(job, best):
+            continue
+        if not isinstance(trial, JudgedTrial):
+            missing = f"per-example scores of {job.quality_metric} on the same examples"
+            return [f"Trial {trial.id} is cheaper, but without {missing} nothing shows that it is within {margin}."]
+        if not trial.verdict.is_undecided:
+            continue
+
+        found = f"{trial.num_examples} validation examples cannot tell whether it is within {margin} of the best"
+        if trial.verdict.num_examples_needed is not None:
+            remedy = f"about {trial.verdict.num_examples_needed:,} would decide"
+        elif trial.seed_scores:
+            remedy = "its seeds differ too much, so raise `confirm_seeds`"
+        else:
+            remedy = "the best value is 0, so no fraction of it leaves any room"
+        return [f"Trial {trial.id} is cheaper, but {found}: {remedy}. `pick.margin` sets how much worse it may be."]
+    return []
 
 
 def list_caveats(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
@@ -38,6 +73,8 @@ def list_caveats(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
     lines = []
     if (second := find_runner_up(job, trials)) is not None:
         lines.append(f"Against the runner-up, trial {second.id}, {_describe_difference(job, second)}.")
+    if any(trial.is_tied and trial is not best for trial in trials):
+        lines.append(f"= marks trials that are shown to be within {get_margin(job)} of the best {job.quality_metric}.")
     seeds = f"{len(best.seed_scores)} seeds" if best.seed_scores else "one seed (`confirm_seeds: 2` adds more)"
     lines.append(f"The 95 % intervals cover {best.num_examples} validation examples, {seeds}, and the selection.")
     if len(trials) >= MIN_TRIALS_FOR_BIAS and best.num_examples < MIN_EXAMPLES_PER_TRIAL * len(trials):
@@ -58,16 +95,31 @@ def _describe_difference(job: SweepJob, other: Trial) -> str:
     return f"its {metric} is {verdict} (difference {low:+z.3g} to {high:+z.3g})"
 
 
-def _describe_edges(job: SweepJob, best: Trial) -> str:
+def _describe_edges(job: SweepJob, trials: Sequence[Trial], best: Trial) -> str:
+    """Where better values may lie: beyond the search space, or among the values next to `best` that failed."""
+    regions = list(list_failed_regions(job, trials))
     edges = []
+    borders = []
     for key, space in job.space.items():
         value = best.values.get(key)
         if not (is_numeric(space) and space.contains(value)) or len(space.corners) < 2 or key.endswith(".seed"):
             continue
-        for factor, side, end in ((2, "upper", max), (0.5, "lower", min)):
+        for factor, side, end, relation in ((2, "upper", max, ">="), (0.5, "lower", min, "<=")):
+            failed = next((one for one in regions if (one.key, one.relation) == (key, relation)), None)
             is_near = space.loguniform is not None and shift(space, value or 1.0, factor) is None
-            if (value == end(space.corners) or is_near) and (key, value) != (SIZE, 1):
+            if failed is not None:  # a wider space would only add failures
+                if value == end(trial.values[key] for trial in list_scored(trials) if key in trial.values):
+                    borders.append(str(failed))
+            elif (value == end(space.corners) or is_near) and (key, value) != (SIZE, 1):
                 edges.append(f"{key} at its {side} end")
-    if not edges:
-        return "No value lies at an edge of the search space."
-    return f"Trial {best.id} has {' and '.join(edges)}: widen `space` and raise `search.num_trials` to look beyond."
+
+    sentences = []
+    if borders:
+        where = " and ".join(borders)
+        sentences.append(f"Trial {best.id} lies next to the failed trials with {where}: better values may be there.")
+    if edges:
+        advice = "widen `space` and raise `search.num_trials` to look beyond"
+        sentences.append(f"Trial {best.id} has {' and '.join(edges)}: {advice}.")
+    if sentences:
+        return " ".join(sentences)
+    return f"No value lies at an edge of the {'known part of the ' if regions else ''}search space."

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from lmray.job import SweepJob
 from lmray.job.space import is_varied, value_of
 from lmray.sweep.formatting import format_value
-from lmray.sweep.pareto import get_mean_metrics, pick_best
+from lmray.sweep.pareto import get_mean_metrics, list_contenders, pick_best, sort_by_score
 from lmray.sweep.record import Trial
 
 
@@ -34,8 +34,9 @@ def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
         listed = ", ".join(f"{key}={format_value(value)}" for key, value in outside.items())
         return f"No baseline: the job's own {listed} is outside the search space." if outside else None
     if baseline.id == best.id:
-        verb = "clearly beat" if job.pick.tied else "beat"
-        return f"No trial {verb} the job's own values (trial {baseline.id})."
+        is_leader = sort_by_score(job, list_contenders(job, trials))[0].id == best.id
+        by = " by more than the margin" if job.pick.tied and not is_leader else ""
+        return f"No trial beat the job's own values (trial {baseline.id}){by}."
     before, after = (get_mean_metrics(job, trial) for trial in (baseline, best))
     changes = [_describe_change(name, before.get(name), after[name]) for name in job.objectives]
     return f"From the job's own values (trial {baseline.id}) to trial {best.id}: {', '.join(changes)}."

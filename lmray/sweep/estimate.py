@@ -1,20 +1,36 @@
-"""Estimates a sweep's memory and total steps before it starts."""
+"""Estimates a sweep's memory, disk and total steps before it starts."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from itertools import islice
 from typing import Any
 
 from lmray.config.search import SchedulerConfig, Space
-from lmray.job import SweepJob
+from lmray.job import SweepJob, TrainJob
 from lmray.job.space import enumerate_combinations, with_values
+from lmray.job.sweep import QUANTIZE_KEY, SIZE_METRICS
 from lmray.resources.hardware import Machine
-from lmray.sweep.jobs import get_train_job
+from lmray.runs.checkpoints import MAX_CHECKPOINTS
+from lmray.sweep.jobs import get_timed_metrics, get_train_job
 from lmray.sweep.rungs import get_next_rung
+from lmray.sweep.sizes import NEUTRAL_KEYS
 from lmray.train.planning.plan import make_plan
 
 MAX_PLANS = 8
+
+
+@dataclass(frozen=True)
+class SweepDisk:
+    """A sweep's space in the store, if every trial were as large as the largest."""
+
+    peak_bytes: int
+    final_bytes: int
+    num_results: int
+    """The most trials that keep their result at the end."""
 
 
 def find_largest_trial(job: SweepJob, machines: tuple[Machine, ...] = ()) -> dict[str, Any]:
@@ -32,6 +48,59 @@ def _list_largest_values(space: Space) -> list[Any]:
     corners = space.corners
     is_number = all(isinstance(value, int | float) and not isinstance(value, bool) for value in corners)
     return [max(corners)] if is_number else list(corners)
+
+
+def estimate_sweep_disk(job: SweepJob, largest: TrainJob, sizes: Mapping[str, int], steps: int) -> SweepDisk:
+    """What `lmray.sweep.retention` leaves in the store. `sizes` and `steps` are from the plan of `largest`."""
+    num_runs = job.num_trials + 3 * job.confirm_seeds
+    num_running = min(job.max_concurrent_trials, num_runs)
+    keeps_all = job.search.keep_weights == "all"
+    is_model = largest.result_folder != "adapter" or QUANTIZE_KEY in job.space
+    result = max(sizes["result"], sizes.get("quantized", 0))
+    checkpoints = min(sizes["num_saves"], MAX_CHECKPOINTS) * sizes["checkpoint"]
+    paused = checkpoints + sizes["best"] + sizes["result"] * largest.method.slices
+
+    num_results = num_held = num_runs
+    if is_model and not keeps_all:
+        num_results = min(num_runs, _count_front(job, with_ranks=False) + job.pick.tied)
+        num_candidates = _count_front(job, with_ranks=job.pick.tied)
+        num_held = 2 * num_candidates + 1 if job.confirm_seeds else num_candidates
+        if get_timed_metrics(job):  # each waits for its measurement
+            num_held = num_runs
+
+    num_paused = 0
+    if QUANTIZE_KEY in job.space:  # a training waits for its other schemes, which come in any order
+        num_paused = num_held = num_runs
+    elif job.stops_early and keeps_all:
+        num_paused = num_runs
+    elif job.stops_early:  # stopped trials may be revived until the first has finished
+        num_paused = (num_running - 1) * math.ceil(steps / job.scheduler.grace_steps)
+
+    num_ended = num_runs - num_running
+    peak = num_running * sizes["store"] + min(num_held, num_ended) * result + min(num_paused, num_ended) * paused
+    final = num_results * result
+    if job.stops_early and keeps_all:
+        final = num_runs * max(result, paused)
+    return SweepDisk(max(peak, final), final, num_results)
+
+
+def _count_front(job: SweepJob, *, with_ranks: bool) -> int:
+    """The most trials that a Pareto front of full models can hold: one of each size, if all that is traded for the
+    quality metric is size."""
+    others = {*job.objectives, *job.constraints} - {job.quality_metric}
+    if not others <= {*SIZE_METRICS}:
+        return job.num_trials
+    if not others and not with_ranks:
+        return 1
+
+    neutral = NEUTRAL_KEYS
+    if not with_ranks and "model.trainable_parameters" not in others:
+        neutral += ("adapter.r",)  # it is merged
+    count = 1
+    for key, space in job.space.items():
+        if not any(fnmatchcase(key, pattern) for pattern in neutral):
+            count *= len(space.values or range(job.num_trials))
+    return min(count, job.num_trials)
 
 
 def estimate_total_steps(trials: int, steps: int, scheduler: SchedulerConfig | None) -> float:

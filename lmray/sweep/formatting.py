@@ -6,33 +6,30 @@ from collections.abc import Sequence
 from typing import Any
 
 from lmray.job import SweepJob
-from lmray.sweep.pareto import find_pareto_front, get_mean_metrics
+from lmray.sweep.pareto import find_pareto_front, get_mean_metrics, pick_best
 from lmray.sweep.record import Trial
 
 
 def tabulate_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[list[str], list[list[str]]]:
-    """Header and rows of the table of `trials`. An asterisk marks the Pareto front, and `=` a tie with the winner."""
+    """Header and rows of the table of `trials`. An asterisk marks the Pareto front, and `=` the trials besides
+    the winner that are shown to be within the margin of the best score."""
     keys = list(dict.fromkeys(key for trial in trials for key in trial.values))
     head = ["#", "trial", "state", "step", *job.objectives, *job.constraints, *keys]
     on_front = {trial.id for trial in find_pareto_front(job, trials)} if len(job.objectives) > 1 else set()
+    winner = pick_best(job, trials)
 
     body = []
     for rank, trial in enumerate(trials, 1):
         label = trial.id
         if trial.id in on_front:
             label += "*"
-        if is_tied_with_winner(trial):
+        if trial.is_tied and trial is not winner:
             label += "="
         means = get_mean_metrics(job, trial)
         metrics = [format_value(means.get(name)) for name in (*job.objectives, *job.constraints)]
         values = [format_value(trial.values.get(key)) for key in keys]
         body.append([str(rank), label, trial.state, str(trial.step), *metrics, *values])
     return head, body
-
-
-def is_tied_with_winner(trial: Trial) -> bool:
-    """Whether `trial` is tied with the winner. False for the winner itself, whose interval is a point."""
-    return trial.interval is not None and trial.interval[0] <= 0 <= trial.interval[1] and any(trial.interval)
 
 
 def format_value(value: Any) -> str:

@@ -24,11 +24,14 @@ from lmray.metrics.plots import set_fonts
 from lmray.storage.files import write_atomic, write_json
 from lmray.storage.sheets import escape_formula
 from lmray.sweep.baseline import find_baseline
+from lmray.sweep.failures import summarize_failures
 from lmray.sweep.formatting import format_value, tabulate_trials
 from lmray.sweep.jobs import make_best_job
 from lmray.sweep.pareto import compute_violation, find_least_violating, find_pareto_front, pick_best
 from lmray.sweep.record import Trial
 from lmray.sweep.report import write_report
+from lmray.sweep.uncertainty import get_margin
+from lmray.sweep.weights import has_weights
 
 logger = get_logger(__name__)
 BLUE = "#1f4e8c"
@@ -44,6 +47,7 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
     if best is not None:
         text = yaml.safe_dump(dump(make_best_job(job, best)), sort_keys=False, allow_unicode=True)
         write_atomic(folder / "best.yaml", text)
+    margin = get_margin(job)
     content = {
         "status": status,
         "objective": metric,
@@ -51,7 +55,10 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
         "objectives": dict(job.objectives),
         "best": best.id if best else None,
         "baseline": baseline.id if (baseline := find_baseline(job, trials)) else None,
+        "with_weights": [trial.id for trial in trials if has_weights(folder, trial)],
         "front": [trial.id for trial in find_pareto_front(job, trials)],
+        "margin": {"metric": margin.metric, "value": margin.fraction, "is_relative": not margin.is_absolute},
+        **summarize_failures(job, trials),
         "artifact": artifact,
         "worker_seconds": round(sum(trial.seconds for trial in trials) * job.job.resources.workers.max, 3),
         "trials": [asdict(trial) | {"objective": trial.metrics.get(metric)} for trial in trials],

@@ -21,13 +21,14 @@ from lmray.sweep.answer import describe_answer
 from lmray.sweep.jobs import read_sweep
 from lmray.sweep.pareto import find_pareto_front, pick_best, rank_trials
 from lmray.sweep.record import ERROR_FILE, RESULT_FILE, STOPPED_FILE, TIMED_METRICS_FILE, TRIAL_FILE, Trial, read_trials
-from lmray.sweep.uncertainty import compare_trials
+from lmray.sweep.uncertainty import compare_trials, get_margin
+from lmray.sweep.weights import REMOVED_FILE, find_weights, has_weights
 from lmray.train.record import EXAMPLE_LOSSES
 
 JOB_FILE = "job.yaml"
 OUTCOME_FILES = (RESULT_FILE, STOPPED_FILE, ERROR_FILE, TIMED_METRICS_FILE, EXAMPLE_LOSSES, SCORES_FILE)
 """The files of a trial on which its comparison with the others depends."""
-PROGRESS_FILES = (TRIAL_FILE, "events.jsonl")
+PROGRESS_FILES = (TRIAL_FILE, "events.jsonl", REMOVED_FILE)
 Stamps = Mapping[str, tuple[int | str, ...]]
 """The stamps of a sweep's files, by their paths in its folder."""
 
@@ -95,16 +96,16 @@ class SweepFollower:
             compared = compare_trials(job, self._folder, trials)
             self._finished = {trial.id: trial for trial in compared if trial.state == "finished"}
             self._outcome_stamps = outcome_stamps
-        return _describe_trials(job, [self._finished.get(trial.id, trial) for trial in trials])
+        return _describe_trials(job, self._folder, [self._finished.get(trial.id, trial) for trial in trials])
 
 
 def describe_sweep(folder: Path) -> dict[str, Any]:
     """Trials from best to worst. `interval`: of a trial's quality metric minus the winner's."""
     job = _read_job(folder)
-    return _describe_trials(job, compare_trials(job, folder, read_trials(folder)))
+    return _describe_trials(job, folder, compare_trials(job, folder, read_trials(folder)))
 
 
-def _describe_trials(job: SweepJob, compared: Sequence[Trial]) -> dict[str, Any]:
+def _describe_trials(job: SweepJob, folder: Path, compared: Sequence[Trial]) -> dict[str, Any]:
     trials = rank_trials(job, compared)
     best = pick_best(job, trials)
     front = {trial.id for trial in find_pareto_front(job, trials)}
@@ -114,12 +115,14 @@ def _describe_trials(job: SweepJob, compared: Sequence[Trial]) -> dict[str, Any]
         "space": list(job.space),
         "num_trials": job.num_trials,
         "winner": best and best.id,
-        "answer": describe_answer(job, trials) if best else [],
+        "answer": describe_answer(job, trials),
+        "margin": str(get_margin(job)),
         "artifact": job.job.output and job.job.output.artifact,
         "trials": [
             {name: getattr(trial, name) for name in ("id", "state", "step", "error", "is_tied", "interval")}
             | {"values": {key: _to_cell(value) for key, value in trial.values.items()}}
             | {"metrics": select_finite(trial.metrics), "is_on_front": trial.id in front}
+            | {"has_weights": has_weights(folder, trial)}
             for trial in trials
         ],
     }
@@ -133,7 +136,16 @@ def promote_trial(folder: Path, trial_id: str, registry: Artifacts) -> Artifact:
         raise DataError(f"sweep `{job.name}`", "names no artifact", hint="run it with `job.output.artifact=NAME`")
     if trial is None or trial.details is None:
         raise DataError(f"trial `{trial_id}`", "has no result", allowed="a finished trial")
-    return registry.promote(register_trial(job, trial, registry).ref, "production")
+
+    # The store is asked too: a running sweep may have begun to remove the weights while they were downloaded.
+    place = f"{RUNS_FOLDER}/{folder.name}/trials"
+    run = find_weights(folder, trial)
+    if run is None or registry.store.get(f"{place}/{run.id}/{REMOVED_FILE}") is not None:
+        changes = f"name={job.name[:40]}-{trial.id} output.artifact={job.job.output.artifact} output.registry=true"
+        hint = f"train it again with `lmray run job.yaml {changes}`; that file is in {place}/{trial.id} of the store"
+        allowed = "the winner and the Pareto front, or any trial of a sweep with `search.keep_weights: all`"
+        raise DataError(f"trial `{trial_id}`", "its weights were removed", allowed=allowed, hint=hint)
+    return registry.promote(register_trial(job, run, registry).ref, "production")
 
 
 def register_trial(job: SweepJob, trial: Trial, registry: Artifacts) -> Artifact:
@@ -149,6 +161,7 @@ def register_trial(job: SweepJob, trial: Trial, registry: Artifacts) -> Artifact
         parents=tuple(details["parents"]),
         run_key=details["run_key"],
         origin=details.get("origin"),
+        link=True,
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Mapping, Sequence
 from statistics import fmean
 
@@ -57,24 +58,42 @@ def find_least_violating(job: SweepJob, trials: Sequence[Trial]) -> Trial | None
 
 def find_pareto_front(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
     """The eligible trials that no other dominates, sorted by the first objective; of ties, only the first."""
-    by_id = {trial.id: get_costs(job, trial) or () for trial in filter_eligible(job, trials)}
+    by_id = {trial.id: trial for trial in filter_eligible(job, trials)}
+    costs = {name: get_costs(job, trial) or () for name, trial in by_id.items()}
+    return [by_id[name] for name in list_nondominated(costs)]
 
-    def is_dominated(point: tuple[float, ...], index: int) -> bool:
-        for other_index, other in enumerate(by_id.values()):
-            no_worse = all(theirs <= ours for theirs, ours in zip(other, point, strict=True))
-            if no_worse and (other != point or other_index < index):
-                return True
-        return False
 
-    optimal = {name for index, (name, point) in enumerate(by_id.items()) if not is_dominated(point, index)}
-    return sorted((trial for trial in trials if trial.id in optimal), key=lambda trial: by_id[trial.id])
+def list_nondominated(costs: Mapping[str, tuple[float, ...]]) -> list[str]:
+    """The names whose costs no other's match or beat in every place, sorted by them; of equal ones, the first."""
+    front: list[str] = []
+    for name in sorted(costs, key=costs.__getitem__):  # whatever dominates a point comes before it
+        if not any(all(map(operator.le, costs[other], costs[name])) for other in front):
+            front.append(name)
+    return front
+
+
+def list_contenders(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
+    """The trials among which the winner is picked: the eligible ones, or the finalists if they were confirmed."""
+    eligible = filter_eligible(job, trials)
+    return [trial for trial in eligible if trial.seed_scores] or eligible
+
+
+def get_price(job: SweepJob, trial: Trial) -> tuple[float, ...]:
+    """What `pick: tied` minimizes: the objectives other than the quality metric, then the trained parameters."""
+    position = [*job.objectives].index(job.quality_metric)
+    others = [cost for index, cost in enumerate(get_costs(job, trial) or ()) if index != position]
+    return *others, trial.metrics.get("model.trainable_parameters", 0.0)
+
+
+def sort_by_score(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
+    """Eligible `trials`, the best in the quality metric first; of equal ones, the cheapest."""
+    return sorted(trials, key=lambda trial: (get_score(job, trial), get_price(job, trial), trial.id))
 
 
 def pick_best(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
     """The trial of the Pareto front that `job.pick` selects, among the finalists if they were confirmed; None if no
     trial is eligible."""
-    eligible = filter_eligible(job, trials)
-    eligible = [trial for trial in eligible if trial.seed_scores] or eligible
+    eligible = list_contenders(job, trials)
     if job.pick.tied:
         return _pick_cheapest_tied(job, eligible)
     optimal = find_pareto_front(job, eligible)
@@ -100,16 +119,13 @@ def pick_best(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
 
 
 def _pick_cheapest_tied(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
-    """Cheapest by the other objectives, then by the trained parameters. The best, as long as no ties are known."""
-    position = [*job.objectives].index(job.quality_metric)
-
-    def get_price(trial: Trial) -> tuple[float, ...]:
-        others = [cost for index, cost in enumerate(get_costs(job, trial) or ()) if index != position]
-        return *others, trial.metrics.get("model.trainable_parameters", 0.0), get_score(job, trial) or 0.0
-
-    if tied := [trial for trial in trials if trial.is_tied]:
-        return min(tied, key=get_price)
-    return min(trials, key=lambda trial: (get_score(job, trial), get_price(trial)), default=None)
+    """The best-scoring trial, as long as no ties are known. A trial that is both dearer and worse than another never
+    wins, so its weights can go while the sweep runs."""
+    by_id = {trial.id: trial for trial in sort_by_score(job, trials)}
+    costs = {name: (*get_price(job, trial), get_score(job, trial) or 0.0) for name, trial in by_id.items()}
+    cheapest_first = (by_id[name] for name in list_nondominated(costs))
+    leader = next(iter(by_id.values()), None)
+    return next((trial for trial in cheapest_first if trial.is_tied), leader)
 
 
 def rank_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[Trial, ...]:

@@ -1,7 +1,8 @@
 """The sweep program: runs the trials on an engine, ranks them and registers the best one.
 
 The trial folders (`lmray.sweep.record`) are the only state, so a sweep can be extended, and a kill at any moment loses
-no finished rung (the steps between two of the scheduler's decisions on a trial).
+no finished rung (the steps between two of the scheduler's decisions on a trial). Weights that nothing needs any more
+are removed whenever a trial ends (`lmray.sweep.weights`).
 
 Run folder: `job.yaml`, `trials/`, and at the end `sweep.json`, `trials.csv`, `best.yaml`, `sweep.png`, `report.html`
 and, last, `result.json`. A learning curve has `curve.json` and `curve.png` in place of the first four of these.
@@ -38,15 +39,17 @@ from lmray.sweep.answer import describe_answer, list_caveats
 from lmray.sweep.baseline import find_baseline
 from lmray.sweep.curve.analysis import read_curve
 from lmray.sweep.curve.report import write_curve
+from lmray.sweep.failures import list_failed, summarize_failures
 from lmray.sweep.formatting import format_value, tabulate_trials
-from lmray.sweep.jobs import make_timing_job, read_sweep
+from lmray.sweep.jobs import get_timed_metrics, make_timing_job, read_sweep
 from lmray.sweep.outcome import log_table, make_no_eligible_trial_error, write_outcome
 from lmray.sweep.overview import register_trial
 from lmray.sweep.pareto import pick_best, rank_trials
-from lmray.sweep.record import RESULT_FILE, TIMED_METRICS_FILE, Trial, read_trials
+from lmray.sweep.record import RESULT_FILE, TIMED_METRICS_FILE, Trial, name_repeat, read_trial, read_trials
 from lmray.sweep.search import Propose, SearchState, StopReason
 from lmray.sweep.trials import TrialStore
 from lmray.sweep.uncertainty import compare_trials
+from lmray.sweep.weights import WeightRemover, find_weights, has_weights
 
 logger = get_logger(__name__)
 
@@ -72,6 +75,34 @@ class SweepEngine(Protocol):
     def evaluate(self, job: EvaluateJob, place: str) -> Result:
         """Runs `job` on a worker, in the folder `place` of its store."""
         ...
+
+
+class _Search(SearchState):
+    """A search that removes spare weights whenever a trial ends."""
+
+    def __init__(
+        self,
+        job: SweepJob,
+        propose: Propose,
+        remover: WeightRemover,
+        *,
+        log: Callable[[str], None],
+        on_change: Callable[[Sequence[Trial]], None],
+    ):
+        def on_end(trials: Sequence[Trial]) -> None:
+            remover.remove_unneeded(trials, running=self._running)
+            on_change(trials)
+
+        super().__init__(job, propose, log=log, on_change=on_end)
+
+
+class _Retraining(SearchState):
+    """Trains finished trials again, for their weights. As repeats they are neither stopped early nor ranked."""
+
+    def __init__(self, job: SweepJob, trials: Sequence[Trial], *, log: Callable[[str], None]):
+        super().__init__(job, lambda trials: None, log=log, on_change=lambda trials: None)
+        self._stored = [Trial(name_repeat(trial.id, 0), trial.values, "unfinished") for trial in trials]
+        self._has_repeated = True
 
 
 def read_finished_result(job: SweepJob, folder: Path) -> Result | None:
@@ -116,7 +147,22 @@ def run_sweep(
     write_atomic(folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
 
     log = logger.info if progress else lambda text: None
-    search = SearchState(job, engine.make_proposer(log), log=log, on_change=on_change)
+    remover = WeightRemover(job)
+    search = _Search(job, engine.make_proposer(log), remover, log=log, on_change=on_change)
+
+    def retrain(trials: Sequence[Trial]) -> None:
+        """Trains those of `trials` again whose weights are gone. Raises KeyboardInterrupt."""
+        missing = [trial for trial in trials if find_weights(folder, trial) is None]
+        if not missing:
+            return
+        for trial in missing:
+            log(f"trial {trial.id}: its weights were removed and are needed now, so it is trained again")
+            remover.discard_copy(trial)
+        retraining = _Retraining(job, missing, log=log)
+        engine.fit(retraining)
+        if retraining.stop_reason == "interrupt":
+            raise KeyboardInterrupt
+
     display = show_live_progress(folder, job) if progress else nullcontext()
     with display:
         if needs_trials:
@@ -124,67 +170,106 @@ def run_sweep(
         stop_reason = search.stop_reason
         try:
             if stop_reason != "interrupt":
-                _measure_speed(job, engine, folder)
+                _measure_speed(job, engine, folder, retrain)
         except KeyboardInterrupt:
             stop_reason = "interrupt"
 
     if job.is_learning_curve:
+        remover.remove_unneeded(read_trials(folder), is_over=stop_reason != "interrupt")
         return _finalize_curve(job, folder, stop_reason, started)
-    return _finalize(job, folder, stop_reason, started, progress=progress)
+
+    trials = rank_trials(job, compare_trials(job, folder, read_trials(folder)))
+    best = pick_best(job, trials)
+    try:
+        if stop_reason != "interrupt" and best is not None and _registers(job, best):
+            retrain([best])
+    except KeyboardInterrupt:
+        stop_reason = "interrupt"
+
+    # Without a winner or before the end, the user will run the sweep again, and any candidate may win then.
+    if stop_reason != "interrupt" and best is not None:
+        remover.remove_unneeded(trials, is_over=True)
+    return _finalize(job, folder, trials, stop_reason, started, progress=progress)
 
 
-def _measure_speed(job: SweepJob, engine: SweepEngine, folder: Path) -> None:
+def _measure_speed(
+    job: SweepJob, engine: SweepEngine, folder: Path, retrain: Callable[[Sequence[Trial]], None]
+) -> None:
     """Evaluates the metrics that depend on a machine's load, such as throughput. Other trials would distort them, so
     this runs after all have ended, for one trial at a time."""
     trial_store = TrialStore(job)
-    for trial in read_trials(folder):
-        timing_job = make_timing_job(job, trial)
-        storage = trial_store.get_storage(trial.id)
-        metrics_file = storage.folder / TIMED_METRICS_FILE
-        if timing_job is None or metrics_file.is_file():
+    timed = [trial for trial in read_trials(folder) if make_timing_job(job, trial) is not None]
+    pending = [trial for trial in timed if not (folder / "trials" / trial.id / TIMED_METRICS_FILE).is_file()]
+    if get_timed_metrics(job):  # the pick depends on them, not only a plot
+        retrain(pending)
+
+    for trial in pending:
+        run = find_weights(folder, trial)
+        if run is None or (timing_job := make_timing_job(job, run)) is None:
+            logger.warning(f"the speed of trial {trial.id} is not measured, since its weights are gone")
             continue
 
         result = engine.evaluate(timing_job, f"{trial_store.get_place(trial.id)}/measured")
         metrics = dict(result.metrics)
         metrics.pop("run.seconds", None)  # the evaluation's duration would replace the trial's own
+        storage = trial_store.get_storage(trial.id)
         with storage.syncing_up(Retry()):
-            write_json(metrics_file, metrics)
+            write_json(storage.folder / TIMED_METRICS_FILE, metrics)
 
 
-def _finalize(job: SweepJob, folder: Path, stop_reason: StopReason | None, started: float, *, progress: bool) -> Result:
-    """Ranks the trials and writes the outcome; registers the best one unless the sweep was interrupted."""
-    trials = compare_trials(job, folder, read_trials(folder))
-    trials = rank_trials(job, trials)
+def _finalize(
+    job: SweepJob,
+    folder: Path,
+    trials: Sequence[Trial],
+    stop_reason: StopReason | None,
+    started: float,
+    *,
+    progress: bool,
+) -> Result:
+    """Writes the outcome of the ranked `trials`; registers the best one unless the sweep was interrupted."""
     best = pick_best(job, trials)
+    weights = None if best is None else find_weights(folder, best)
 
     is_complete = stop_reason != "interrupt"
+    status = "succeeded" if is_complete else "stopped"
     artifact = None
-    if not is_complete:
-        status = "stopped"
-    elif best is None:
-        status = "failed"
-    else:
-        status = "succeeded"
-        artifact = _register(job, best)
+    error = None
+    if stop_reason == "time budget" and not any(trial.state == "finished" for trial in trials):
+        problem = f"no trial finished within `time_budget_s` of {job.time_budget_s:g} s"
+        error = LmrayError(
+            f"sweep `{job.name}`", problem, hint="the same command resumes the trials, with a new budget"
+        )
+    elif is_complete and best is None:
+        error = make_no_eligible_trial_error(job, trials, folder)
+    elif is_complete and best is not None and _registers(job, best):
+        if weights is None:
+            error = _make_no_weights_error(job, folder, best)
+        else:
+            artifact = register_trial(job, weights, Artifacts(open_store(job.storage))).ref
 
     # The report is written before an error is raised: it shows what became of each trial.
-    write_outcome(folder, job, trials, status=status, artifact=artifact)
+    write_outcome(folder, job, trials, status="failed" if error else status, artifact=artifact)
     if progress:
         log_table(job, trials)
         for line in (*describe_answer(job, trials), *list_caveats(job, trials)):
             logger.info(line)
-
-    if stop_reason == "time budget" and not any(trial.state == "finished" for trial in trials):
-        problem = f"no trial finished within `time_budget_s` of {job.time_budget_s:g} s"
-        raise LmrayError(f"sweep `{job.name}`", problem, hint="the same command resumes the trials, with a new budget")
-    if status == "failed":
-        raise make_no_eligible_trial_error(job, trials, folder)
+    if error is not None:
+        raise error
+    if best is not None and not has_weights(folder, best):
+        logger.warning(f"the weights of trial {best.id} were removed; `lmray run {folder}/best.yaml` trains it again")
 
     metrics, details = _summarize_result(job, trials, best)
     result = Result(status, str(folder), artifact, metrics, time.monotonic() - started, details)
     if is_complete:  # this file marks the sweep as finished, so it comes last
         write_json(folder / RESULT_FILE, result.to_json())
     return result
+
+
+def _make_no_weights_error(job: SweepJob, folder: Path, best: Trial) -> LmrayError:
+    reason = read_trial(folder / "trials" / name_repeat(best.id, 0)).error or "`time_budget_s` was spent"
+    problem = f"the weights of the winner, trial {best.id}, were removed, and training it again did not end: {reason}"
+    hint = f"the same command tries again, and `lmray run {folder}/best.yaml` trains and registers it alone"
+    return LmrayError(f"sweep `{job.name}`", problem, hint=hint)
 
 
 def _summarize_result(
@@ -198,6 +283,8 @@ def _summarize_result(
         metrics = {name: best.metrics[name] for name in names}
         details["best"] = best.id
         details["values"] = dict(best.values)
+    if list_failed(trials):
+        details |= summarize_failures(job, trials)
 
     baseline = find_baseline(job, trials)  # the trial with the job's own values
     if baseline is not None:
@@ -223,12 +310,10 @@ def _finalize_curve(job: SweepJob, folder: Path, stop_reason: StopReason | None,
     return result
 
 
-def _register(job: SweepJob, best: Trial) -> str | None:
-    """Registers the best trial's adapter or model and returns its reference; None if the job registers nothing."""
+def _registers(job: SweepJob, best: Trial) -> bool:
+    """Whether the best trial's adapter or model becomes an artifact."""
     output = job.job.output  # `job.job` is the training job that the sweep varies
-    if output is None or not output.registry or best.details is None:
-        return None
-    return register_trial(job, best, Artifacts(open_store(job.storage))).ref
+    return output is not None and output.registry and best.details is not None
 
 
 def show_live_progress(folder: Path, job: SweepJob) -> AbstractContextManager[object]:

@@ -140,7 +140,8 @@ def _render_objectives(
     up = Axis.from_values(_label_with_unit(first), [*filter(None, scores.values()), *chain(*bars.values())])
     yield page.render_heading(f"{first} and {' and '.join(others)}" if others else first)
     if bars:
-        yield page.render_paragraph("A bar that reaches the winner's level is tied with it (= in the table).", "quiet")
+        note = "A trial whose bar reaches the winner's level may be as good, or as far off as the bar's other end."
+        yield page.render_paragraph(note, "quiet")
     for name in others:
         device = _describe_device(folder, timed[0]) if name == SPEED_METRIC and timed else ""
         across = _make_metric_axis(name, trials, _label_with_unit(name) + device)

@@ -3,6 +3,7 @@
 The standard error of a difference comes from a bootstrap over the validation examples, with the same resamples for all
 trials, and from the seeds if trials were repeated. The winner is selected among all trials, so the intervals hold for
 all its comparisons at once (Bonferroni); one for a single comparison would often mistake noise for a gain.
+That an interval includes zero does not make two trials equally good: `lmray.sweep.margin` decides on ties.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from statistics import fmean, variance
@@ -22,8 +23,9 @@ from lmray.evaluate.confidence import CONFIDENCE_LEVEL, NUM_RESAMPLES
 from lmray.evaluate.scores import SCORES_FILE, read_scores
 from lmray.job import SweepJob
 from lmray.sweep.baseline import find_baseline
-from lmray.sweep.pareto import filter_eligible, get_score, pick_best
-from lmray.sweep.record import Trial, read_repeats
+from lmray.sweep.margin import DEFAULT_MARGIN, Margin, PairedScores, Verdict, judge_trials
+from lmray.sweep.pareto import filter_eligible, get_score, list_contenders, pick_best, sort_by_score
+from lmray.sweep.record import Trial, name_repeat, read_repeats
 from lmray.train.record import EXAMPLE_LOSSES
 
 RESAMPLE_BATCH = 100
@@ -38,6 +40,17 @@ class Resampled:
     seeds: tuple[float, ...]
 
 
+@dataclass(frozen=True)
+class JudgedTrial(Trial):
+    """An eligible trial that could be compared with the best-scoring one, example by example."""
+
+    verdict: Verdict = field(kw_only=True)
+
+
+def get_margin(job: SweepJob) -> Margin:
+    return Margin(job.quality_metric, job.pick.margin or DEFAULT_MARGIN)
+
+
 def resample_losses(losses_N2: np.ndarray) -> Resampled:
     """Bootstrap resamples of the loss. `losses_N2` has each example's summed loss and its number of tokens."""
     count = len(losses_N2)
@@ -47,23 +60,34 @@ def resample_losses(losses_N2: np.ndarray) -> Resampled:
     return Resampled(sums[:, 0] / sums[:, 1].clip(1), count, (float(np.divide(*losses_N2.sum(0))),))
 
 
+def can_pair(trial: Resampled, other: Resampled) -> bool:
+    """Whether two trials were scored on the same examples, and on enough for a variance."""
+    return trial.num_examples == other.num_examples >= 2
+
+
 def compute_interval(
     trial: Resampled, other: Resampled, *, num_trials: int, repeated: Sequence[Sequence[float]] = ()
 ) -> tuple[float, float] | None:
     """The interval of `trial` minus `other`, one of which is the best of `num_trials`; None if they do not pair.
     The variance between seeds is pooled over `repeated`, the scores of each trial that has several."""
-    count = trial.num_examples
-    if count != other.num_examples or count < 2:
+    if not can_pair(trial, other):
         return None
+    count = trial.num_examples
     parts = [(float(np.nanvar(trial.draws - other.draws)) * count / (count - 1), count - 1)]
-    if num_repeats := sum(len(scores) - 1 for scores in repeated):
-        pooled = sum(variance(scores) * (len(scores) - 1) for scores in repeated) / num_repeats
+    pooled, num_repeats = _pool_variance(repeated)
+    if num_repeats:
         parts.append((pooled * (1 / len(trial.seeds) + 1 / len(other.seeds)), num_repeats))
     total = sum(part for part, _ in parts)
     delta = fmean(trial.seeds) - fmean(other.seeds)
     freedom = total**2 / sum(part**2 / degrees for part, degrees in parts) if total else 1.0  # Welch-Satterthwaite
     half = math.sqrt(total) * float(student_t.isf((1 - CONFIDENCE_LEVEL) / 2 / max(1, num_trials - 1), freedom))
     return delta - half, delta + half
+
+
+def _pool_variance(repeated: Sequence[Sequence[float]]) -> tuple[float, int]:
+    """The variance between seeds, and its degrees of freedom."""
+    num_repeats = sum(len(scores) - 1 for scores in repeated)
+    return sum(variance(scores) * (len(scores) - 1) for scores in repeated) / max(1, num_repeats), num_repeats
 
 
 def compare_trials(job: SweepJob, folder: Path, trials: Sequence[Trial], *, with_seeds: bool = True) -> list[Trial]:
@@ -73,7 +97,10 @@ def compare_trials(job: SweepJob, folder: Path, trials: Sequence[Trial], *, with
     compared = list[Trial]()
     finalists = [trial.id for trial in list_finalists(job, folder, trials)] if with_seeds else []
     for trial in trials:
-        repeats = read_repeats(folder, trial.id)[: job.confirm_seeds] if trial.id in finalists else ()
+        repeats = []
+        if trial.id in finalists:
+            same_seed = name_repeat(trial.id, 0)  # trained only for its weights
+            repeats = [run for run in read_repeats(folder, trial.id) if run.id != same_seed][: job.confirm_seeds]
         runs = [run for run in (trial, *repeats) if run.state == "finished" and metric in run.metrics]
         parts = [part for run in runs if (part := _resample(folder / "trials" / run.id, metric, run.metrics[metric]))]
         scores = tuple(run.metrics[metric] for run in runs)
@@ -81,11 +108,39 @@ def compare_trials(job: SweepJob, folder: Path, trials: Sequence[Trial], *, with
             resampled[trial.id] = Resampled(np.mean([part.draws for part in parts], 0), parts[0].num_examples, scores)
         seconds = trial.seconds + sum(run.seconds for run in repeats)
         compared.append(replace(trial, seconds=seconds, seed_scores=scores if len(scores) > 1 else ()))
-    compared = [
-        replace(trial, is_tied=trial.interval is not None and trial.interval[0] <= 0 <= trial.interval[1])
-        for trial in _add_intervals(compared, resampled, pick_best(job, compared))
-    ]
+    compared = add_verdicts(job, compared, resampled)
     return _add_intervals(compared, resampled, pick_best(job, compared))
+
+
+def add_verdicts(job: SweepJob, trials: Sequence[Trial], resampled: Mapping[str, Resampled]) -> list[Trial]:
+    """`trials`, with a `JudgedTrial` for each eligible one that pairs with the best-scoring."""
+    contenders = sort_by_score(job, list_contenders(job, trials))
+    if not contenders or (reference := resampled.get(contenders[0].id)) is None:
+        return list(trials)
+    eligible = [trial.id for trial in filter_eligible(job, trials) if trial.id in resampled]
+    paired = [name for name in eligible if can_pair(resampled[name], reference)]
+    if not paired:
+        return list(trials)
+
+    sign = 1.0 if job.objectives[job.quality_metric] == "min" else -1.0
+    seed_variance, num_repeats = _pool_variance([trial.seed_scores for trial in trials if trial.seed_scores])
+    scores = PairedScores(
+        means_K=sign * np.array([fmean(resampled[name].seeds) for name in paired]),
+        draws_KR=sign * np.stack([resampled[name].draws for name in paired]),
+        num_examples=reference.num_examples,
+        num_seeds_K=np.array([len(resampled[name].seeds) for name in paired]),
+        seed_variance=seed_variance,
+        num_repeats=num_repeats,
+    )
+    positions = {name: index for index, name in enumerate(paired)}
+    rivals = [positions[trial.id] for trial in contenders if trial.id in positions]
+    verdicts = judge_trials(scores, get_margin(job), rivals=rivals, num_trials=len(trials))
+
+    def judge(trial: Trial) -> Trial:
+        verdict = verdicts[positions[trial.id]]
+        return JudgedTrial(**vars(trial) | {"is_tied": verdict.is_tied, "verdict": verdict})
+
+    return [judge(trial) if trial.id in positions else trial for trial in trials]
 
 
 def _add_intervals(trials: Sequence[Trial], resampled: Mapping[str, Resampled], best: Trial | None) -> list[Trial]:

@@ -113,11 +113,14 @@ class ClusterRoutes:
 
     def _pull_trial(self, name: str, id: str) -> Path:
         """The local folder of the sweep `name`, with the files of its trial `id`, which a bucket keeps apart."""
+        from lmray.sweep.record import name_repeat
+
         store = open_store(self._store.location, retry=None)
         sweep = make_run_storage(store, f"{RUNS_FOLDER}/{name}")
         sweep.pull()
-        if id in store.scan(f"{RUNS_FOLDER}/{name}/trials").folders:
-            make_run_storage(store, f"{RUNS_FOLDER}/{name}/trials/{id}").pull()
+        # A trial that was trained again has its weights in the folder of that repeat.
+        for run in {id, name_repeat(id, 0)}.intersection(store.scan(f"{RUNS_FOLDER}/{name}/trials").folders):
+            make_run_storage(store, f"{RUNS_FOLDER}/{name}/trials/{run}").pull()
         return sweep.folder
 
 

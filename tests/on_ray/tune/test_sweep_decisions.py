@@ -161,7 +161,11 @@ def test_trial_failure_does_not_end_sweep(make, folder):
         t002=OutOfMemoryError("run `trial-002`", "ran out of memory at step 1"),
         t003=RemoteError("the store", "does not answer"),
     )
-    assert InProcess(make(search={"num_trials": 6}), errors).run().status == "succeeded"
+    result = InProcess(make(search={"num_trials": 6}), errors).run()
+    assert result.status == "succeeded"
+    assert [group["trials"] for group in result.details["failures"]] == [["001"], ["002"], ["003"]]
+    assert json.loads((folder / "sweep.json").read_bytes())["failures"] == result.details["failures"]
+    assert "3 of 6 trials" in (folder / "report.html").read_text(encoding="utf-8")
     trials = read_trials(folder)
     assert [one.state for one in trials[:3]] == ["failed", "oom", "failed"] and len(trials) == 6
     assert "rows.jsonl:3: bad row" in trials[0].error and "does not answer" in trials[2].error

@@ -137,7 +137,9 @@ def test_check_of_a_sweep_counts_trials_and_plans_one(cli, train_file, tmp_path)
     assert wrong.code == 2 and f"{tmp_path / 'file'}: is a file" in wrong.err
     assert result.code == 0 and "6 trials, 2 at a time, over adapter.r" in result.out and "steps      4" in result.out
     value = json.loads(cli("check", path, "--json").out)
-    assert value["sweep"]["trials"] == 6
+    assert value["sweep"]["trials"] == 6 and "of disk in the store" in result.out
+    adapter_bytes = value["model"]["disk_bytes"]["result"]
+    assert value["sweep"]["peak_disk_bytes"] > value["sweep"]["final_disk_bytes"] == 6 * adapter_bytes
     assert value["sweep"]["seconds"] == pytest.approx(6 * value["preflight"]["total_seconds"][1]), "one machine"
 
 

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import json
+import re
+import runpy
+from pathlib import Path
+
 import numpy as np
 import pytest
 from scipy.stats import ttest_rel
@@ -9,6 +14,7 @@ from scipy.stats import ttest_rel
 from lmray.evaluate.scores import save_scores
 from lmray.storage.files import write_json
 from lmray.sweep.answer import describe_answer, list_caveats
+from lmray.sweep.margin import Margin, PairedScores, judge_trials
 from lmray.sweep.outcome import write_outcome
 from lmray.sweep.pareto import pick_best, rank_trials
 from lmray.sweep.record import Trial
@@ -73,20 +79,62 @@ def test_the_report_begins_with_the_answer(make, trials, tmp_path):
     assert "optimistic" in list_caveats(job, compared + stopped)[-1] and len(list_caveats(job, compared)) == 2
     write_outcome(tmp_path, job, rank_trials(job, compared), status="succeeded", artifact=None)
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
-    assert page.index(use) < page.index("by rank and learning rate") < page.index("003=") and "001=" not in page
+    assert (
+        page.index(use) < page.index("by rank and learning rate") < page.index("Parallel coordinates")
+        and "003=" not in page
+    )
 
 
-def test_tied_picks_the_cheapest_within_the_noise(make, trials, tmp_path):
+def test_tied_picks_the_cheapest_that_is_shown_to_be_within_the_margin(make, trials, tmp_path):
     job = make(space=SPACE, pick="tied")
-    assert pick_best(job, compare_trials(job, tmp_path, trials)).id == "003"
+    compared = compare_trials(job, tmp_path, trials)
+    assert pick_best(job, compared).id == "002"
+    assert re.search(r"003 is cheaper, but 40 .* within 2 % .* about [\d,]+ would", describe_answer(job, compared)[2])
+
+    job = job.changed({"pick.margin": 0.1})
+    compared = compare_trials(job, tmp_path, trials)
+    assert pick_best(job, compared).id == "003" and "within 10 % of the best" in describe_answer(job, compared)[0]
+    write_outcome(tmp_path, job, rank_trials(job, compared), status="succeeded", artifact=None)
+    page = (tmp_path / "report.html").read_text(encoding="utf-8")
+    assert "002=" in page and "001=" not in page
+    written = json.loads((tmp_path / "sweep.json").read_bytes())
+    assert written["margin"] == {"metric": "eval.loss", "value": 0.1, "is_relative": True}
+    assert 0.02 < written["trials"][0]["verdict"]["max_shortfall"] < 0.15
+
     compared = compare_trials(job, tmp_path / "stored without losses", trials)
     assert pick_best(job, compared).id == "002" and "no interval" in describe_answer(job, compared)[1]
+    assert "without per-example scores" in describe_answer(job, compared)[2]
 
 
 def test_a_tasks_scores_have_intervals_too(make, tmp_path):
-    job, trials = make({"evaluate__tasks": ["exact_match"]}, objectives={"eval.exact_match": "max"}), []
+    job = make({"evaluate__tasks": ["exact_match"]}, objectives={"eval.exact_match": "max"}, pick={"margin": 0.2})
+    trials = []
     for name, right in (("001", 10), ("002", 30), ("003", 29)):
         scored = [ScoredExample("a", "b", {"exact_match": float(n < right)}) for n in range(COUNT)]
         save_scores(tmp_path / "trials" / name, [(ExactMatch(), scored)])
         trials.append(Trial(name, {RANK: 2}, "finished", {"eval.exact_match": right / COUNT}))
-    assert [trial.is_tied for trial in compare_trials(job, tmp_path, trials)] == [False, True, True]
+    assert job.pick.tied and [trial.is_tied for trial in compare_trials(job, tmp_path, trials)] == [False, True, True]
+
+
+def judge_equal_trials(metric, num_examples, *, num_trials=2, seed_variance=0.0):
+    """The verdict on a trial that, like the best, has a score of 1 on every example."""
+    scores = PairedScores(-np.ones(2), -np.ones((2, 10)), num_examples, np.full(2, 3), seed_variance, 4)
+    return judge_trials(scores, Margin(metric), rivals=[0, 1], num_trials=num_trials)[1]
+
+
+@pytest.mark.parametrize("metric", ["eval.accuracy", "eval.reward", "eval.of_a_plugin"])
+def test_agreement_on_few_examples_proves_no_margin(metric):
+    few = judge_equal_trials(metric, 50)
+    assert not few.is_tied and few.max_shortfall == pytest.approx(3 / 50, rel=0.01), "the rule of three"
+    assert few.num_examples_needed == 150 and judge_equal_trials(metric, 150).is_tied
+    assert not judge_equal_trials(metric, 150, num_trials=8).is_tied, "more trials need more evidence"
+    noisy = judge_equal_trials(metric, 10_000, seed_variance=0.001)
+    assert noisy.is_undecided and noisy.num_examples_needed is None
+
+
+def test_simulated_sweeps_rarely_prefer_a_trial_beyond_the_margin():
+    simulate = runpy.run_path(str(Path(__file__).parents[3] / "benchmarks" / "sweep_picks.py"))["simulate"]
+    for metric in ("eval.accuracy", "eval.loss"):
+        rates = simulate(metric, "beyond", num_examples=200, num_trials=8, num_sweeps=60)
+        assert rates["cheaper and too bad"] <= 0.05 < rates["too bad by overlap"], metric
+    assert simulate("eval.loss", "equal", num_examples=1000, num_trials=4, num_sweeps=10)["cheaper"] >= 0.5

@@ -27,18 +27,19 @@ function trialsPanel(name, sweep, promote, errors) {
   if (!trials.length) return empty("No trials yet", "They appear here as they start.");
   const rows = trials.map((trial) => [
     h("td.nowrap", h("a", { href: compareAddress([path(trial)]), "data-key": trial.id }, trial.id), " ",
-      trial.id === winner ? badge("winner", "good") : trial.is_tied && badge("tied")),
+      trial.id === winner ? badge("winner", "good") : trial.is_tied && badge(`within ${sweep.margin} of the best`)),
     h("td", { title: trial.error || null }, stateBadge(trial.state)), trial.step,
     ...space.map((key) => cell(trial.values[key])),
     ...Object.keys(objectives).map((key) => objective(trial.metrics[key])),
     h("td.nowrap", trial.interval && trial.id !== winner ? trial.interval.map(signed).join(" to ") : "–"),
-    h("td.end", trial.state === "finished" && sweep.artifact
-      && actionButton("button.small", "Promote", () => promote(trial.id, sweep), errors, `promote ${trial.id}`)),
+    h("td.end", trial.state === "finished" && sweep.artifact && (trial.has_weights
+      ? actionButton("button.small", "Promote", () => promote(trial.id, sweep), errors, `promote ${trial.id}`)
+      : h("span.quiet", "weights removed"))),
   ]);
   const numEnded = trials.filter((trial) => trial.state !== "unfinished").length;
   const overlay = h("a", { href: compareAddress(trials.slice(0, MAX_COMPARED).map(path)) }, "Compare the best curves");
   return [
-    winner && h("div.notice.good", sweep.answer.map((line) => h("p.text", line))),
+    sweep.answer.length > 0 && h(winner ? "div.notice.good" : "div.notice", sweep.answer.map((line) => h("p.text", line))),
     chart(sweep),
     h("div.row", h("p.quiet", `${numEnded} of ${count(Math.max(sweep.num_trials, trials.length), "trial")} ended`),
       overlay),

@@ -1,0 +1,83 @@
+"""Which weights a sweep still needs: pure functions of its trials. `lmray.sweep.weights` removes the others."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from typing import Literal
+
+from lmray.job import SweepJob
+from lmray.job.sweep import QUANTIZE_KEY
+from lmray.sweep.baseline import find_baseline
+from lmray.sweep.pareto import compute_violation, get_costs, list_nondominated, pick_best
+from lmray.sweep.record import Trial, is_repeat, name_repeat
+from lmray.sweep.step import is_awaiting_promotion
+
+Kept = Literal["everything", "result", "nothing"]
+"""`everything` lets a training continue. `result` is the one folder that can be registered. An adapter is small, and
+stays in any case."""
+
+
+def plan_retention(
+    job: SweepJob, runs: Sequence[Trial], *, untimed: Collection[str] = (), is_over: bool = False
+) -> dict[str, Kept]:
+    """What each of `runs`, the trials and their repeats, keeps. `untimed`: the trials whose speed is yet to be
+    measured. `is_over`: no more trials start, and the winner is known."""
+    trials = [run for run in runs if not is_repeat(run.id)]
+    needed = {*untimed, *_list_candidates(job, trials, is_over=is_over)}
+    needed |= {name_repeat(name, 0) for name in needed}  # holds the weights of a trial that was trained again
+    shared = _list_shared_trainings(job, runs, is_over=is_over)
+    keeps_all = job.search.keep_weights == "all"
+    may_revive = not any(trial.state == "finished" for trial in trials)
+
+    plan = dict[str, Kept]()
+    for run in runs:
+        if run.is_open or is_awaiting_promotion(job, run) or run.id in shared:
+            plan[run.id] = "everything"
+        elif run.state == "finished":
+            plan[run.id] = "result" if keeps_all or run.id in needed else "nothing"
+        elif keeps_all or (run.state == "stopped" and may_revive):
+            plan[run.id] = "everything"  # its checkpoints are its only copy
+        else:
+            plan[run.id] = "nothing"
+    return plan
+
+
+def _list_candidates(job: SweepJob, trials: Sequence[Trial], *, is_over: bool) -> set[str]:
+    """The Pareto front, and whatever else may win. A trial that breaks a constraint but is better than those that do
+    not is among them, for the user who loosens it."""
+    costs = {}
+    for trial in trials:
+        if trial.state == "finished" and (objectives := get_costs(job, trial)) is not None:
+            costs[trial.id] = (*objectives, compute_violation(job, trial))
+            if job.pick.tied and not is_over:
+                costs[trial.id] += (trial.metrics.get("model.trainable_parameters", 0.0),)
+    candidates = set(list_nondominated(costs))
+
+    if is_over:
+        if (winner := pick_best(job, trials)) is not None:
+            candidates.add(winner.id)
+    elif job.confirm_seeds:  # with other seeds, the runner-up or the baseline may win
+        candidates.update(list_nondominated({name: cost for name, cost in costs.items() if name not in candidates}))
+        if (baseline := find_baseline(job, trials)) is not None:
+            candidates.add(baseline.id)
+    return candidates
+
+
+def _list_shared_trainings(job: SweepJob, runs: Sequence[Trial], *, is_over: bool) -> set[str]:
+    """The runs from whose checkpoint a trial with another `output.quantize` may yet start."""
+    if QUANTIZE_KEY not in job.space:
+        return set()
+    twins = defaultdict[str, list[Trial]](list)
+    for run in runs:
+        if QUANTIZE_KEY in run.values:
+            twins[repr(sorted({**run.values, QUANTIZE_KEY: None}.items()))].append(run)
+
+    shared = set[str]()
+    for group in twins.values():
+        tried = [run.values[QUANTIZE_KEY] for run in group]
+        is_incomplete = any(scheme not in tried for scheme in job.space[QUANTIZE_KEY].choice or ())
+        may_grow = is_incomplete and not is_over and not is_repeat(group[0].id)
+        if may_grow or any(run.is_open for run in group):
+            shared.update(run.id for run in group)
+    return shared

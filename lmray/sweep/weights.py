@@ -1,0 +1,145 @@
+"""The weights of a sweep's trials in the store: removes those that nothing needs, and finds those that are left.
+
+A trial gets `weights_removed.json` before its result goes, so a removal that is killed never leaves half a model to be
+registered; the next start of the sweep completes it. A trial whose weights are needed after all is trained again as
+`ID-seed00`, its repeat with the same seed, so that its record and the ranking stay as they are.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from lmray.errors import LmrayError
+from lmray.job import SweepJob
+from lmray.logs import get_logger
+from lmray.runs.checkpoints import REJECTED_PREFIX, clean_up
+from lmray.runs.storage import open_run_storage
+from lmray.storage.files import MANIFEST, read_json, write_json
+from lmray.storage.store import open_store
+from lmray.sweep.jobs import make_timing_job
+from lmray.sweep.record import REPEAT_INFIX, TIMED_METRICS_FILE, TRIAL_FILE, Trial, name_repeat, read_trial
+from lmray.sweep.retention import Kept, plan_retention
+from lmray.sweep.trials import TrialStore
+
+logger = get_logger(__name__)
+
+REMOVED_FILE = "weights_removed.json"
+EXEMPT_FILE = "exempt_from_removal.json"
+"""In the sweep's folder: the trials that an earlier release ended. It promised to keep their weights."""
+CHECKPOINT_PREFIXES = ("checkpoint-", REJECTED_PREFIX)
+MODEL_FOLDERS = ("pruned", "model", "quantized")
+
+
+def has_weights(folder: Path, trial: Trial) -> bool:
+    """Whether the records of the sweep in `folder` say that `trial` can be registered. Reads no weights."""
+    if trial.state != "finished":
+        return False
+    if not (folder / "trials" / trial.id / REMOVED_FILE).is_file():
+        return True
+    return _read_copy(folder, trial) is not None
+
+
+def find_weights(folder: Path, trial: Trial) -> Trial | None:
+    """The run whose `details` name the weights of `trial` on this machine: itself, or the one that trained it again."""
+    for run in (trial, _read_copy(folder, trial)):
+        if run is None or (folder / "trials" / run.id / REMOVED_FILE).is_file():
+            continue
+        if (path := _get_result_folder(run)) is not None and path.is_dir():
+            return run
+    return None
+
+
+def _get_result_folder(run: Trial) -> Path | None:
+    if not run.details or "kind" not in run.details:
+        return None
+    return Path(run.details[run.details["kind"]])
+
+
+def _read_copy(folder: Path, trial: Trial) -> Trial | None:
+    """The finished run that trained `trial` again, unless its weights are gone too."""
+    place = folder / "trials" / name_repeat(trial.id, 0)
+    if not (place / TRIAL_FILE).is_file() or (place / REMOVED_FILE).is_file():
+        return None
+    copy = read_trial(place)
+    if copy.state != "finished":
+        return None
+    return replace(copy, metrics={**trial.metrics, **copy.metrics})
+
+
+class WeightRemover:
+    """Removes weights during one attempt at a sweep, which must hold the run folder's write lock."""
+
+    def __init__(self, job: SweepJob):
+        self._job = job
+        self._folder = open_run_storage(job).folder
+        self._store = open_store(job.storage)
+        self._trials = TrialStore(job)
+        self._applied: dict[str, Kept] = {}
+
+        path = self._folder / EXEMPT_FILE
+        if not path.is_file():
+            write_json(path, [run.id for run in self._read_runs("*") if not run.is_open])
+        self._exempt = set(read_json(path, hint="remove it; the trials that have ended then keep their weights"))
+
+    def remove_unneeded(self, trials: Sequence[Trial], *, running: Collection[str] = (), is_over: bool = False) -> None:
+        """Applies `plan_retention`. A failure is a warning, and the next call tries again."""
+        runs = [*trials, *self._read_runs(f"*{REPEAT_INFIX}*")]
+        # A worker may still be uploading a trial that looks finished on this machine.
+        runs = [replace(run, state="unfinished") if run.id in running else run for run in runs]
+        untimed = [trial.id for trial in trials if self._is_untimed(trial)]
+        plan = plan_retention(self._job, runs, untimed=untimed, is_over=is_over)
+
+        for run in runs:
+            kept = plan[run.id]
+            if kept == "everything":
+                self._applied.pop(run.id, None)  # it may write new weights
+            elif run.id not in self._exempt and self._applied.get(run.id) != kept:
+                try:
+                    self._remove(run, kept)
+                except (OSError, LmrayError) as error:
+                    logger.warning(f"could not remove the spare weights of trial {run.id}: {error}")
+                    return
+                self._applied[run.id] = kept
+
+    def discard_copy(self, trial: Trial) -> None:
+        """Makes way for training `trial` again. A run that has begun to do so stays, and resumes."""
+        name = name_repeat(trial.id, 0)
+        folder = self._folder / "trials" / name
+        self._applied.pop(name, None)
+        if not read_trial(folder).is_open or (folder / REMOVED_FILE).is_file():
+            self._store.remove(f"{self._trials.get_place(name)}/")
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def _read_runs(self, pattern: str) -> list[Trial]:
+        return [read_trial(path.parent) for path in sorted(self._folder.glob(f"trials/{pattern}/{TRIAL_FILE}"))]
+
+    def _is_untimed(self, trial: Trial) -> bool:
+        is_timed = (self._folder / "trials" / trial.id / TIMED_METRICS_FILE).is_file()
+        return not is_timed and make_timing_job(self._job, trial) is not None
+
+    def _remove(self, run: Trial, kept: Kept) -> None:
+        place = self._trials.get_place(run.id)
+        folder = self._folder / "trials" / run.id
+        clean_up(folder)  # what a killed removal left
+
+        # A bucket's mirror on this machine may hold folders that the bucket no longer has.
+        names = {*self._store.folders(place), *(path.name for path in folder.iterdir() if path.is_dir())}
+        checkpoints = sorted(name for name in names if name.startswith(CHECKPOINT_PREFIXES))
+        models = sorted(name for name in names if name in MODEL_FOLDERS or name.startswith("best-"))
+        result = _get_result_folder(run)
+        if result is not None and result.name in models and kept == "result":
+            models.remove(result.name)
+        elif result is not None and result.name in models:
+            self._store.put(f"{place}/{REMOVED_FILE}", b"{}")
+            write_json(folder / REMOVED_FILE, {})
+
+        # Checkpoints go first, since a training that finds one expects the other folders. Without its manifest, a
+        # folder that a bucket has removed in part counts as incomplete.
+        for name in (*checkpoints, *models):
+            if not self._trials.get_storage(run.id).is_shared:
+                self._store.remove(f"{place}/{name}/{MANIFEST}")
+            self._store.remove(f"{place}/{name}/")
+            shutil.rmtree(folder / name, ignore_errors=True)
