@@ -74,7 +74,7 @@ def simulate(metric: str, scenario: str, *, num_examples: int, num_trials: int, 
             trials.append(Trial(str(index), {}, "finished", {metric: score, "model.bytes": num_trials - index}))
             resampled[str(index)] = Resampled(draws_KR[index], num_examples, (score,))
 
-        leader = min(range(num_trials), key=lambda index: (sign * scores_K[index], -index))
+        leader = int(np.argmin(sign * scores_K))
         winner = pick_best(job, add_verdicts(job, trials, resampled))
         assert winner is not None
         picked = int(winner.id)

@@ -176,7 +176,7 @@ def _describe_objectives(job: SweepJob) -> str:
 def _describe_stopping(job: SweepJob) -> str:
     if job.stops_early or job.scheduler.name == "none":
         return job.scheduler.name
-    return "none: it needs eval.loss as an objective, alone or beside sizes"
+    return "none: it needs one of the method's validation metrics as an objective, alone or beside sizes"
 
 
 def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckReport:

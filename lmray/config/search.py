@@ -183,8 +183,8 @@ class SearchConfig(_Named):
 
 class SchedulerConfig(_Named):
     name: Literal["asha", "median", "none"] = "asha"
-    """Ray Tune's scheduler for early stopping of trials by `eval.loss`. `asha`: the best one in `reduction_factor`
-    continues at each rung. `median`: a trial stops if it is worse than the median of the others."""
+    """Ray Tune's scheduler for early stopping of trials by their validation metric. `asha`: the best one in
+    `reduction_factor` continues at each rung. `median`: a trial stops if it is worse than the median of the others."""
     grace_steps: Annotated[int, Field(ge=1)] = 20
     """The first rung: optimizer steps before a trial may be stopped."""
     reduction_factor: Annotated[int, Field(ge=2)] = 2

@@ -63,7 +63,7 @@ def estimate_sweep_disk(job: SweepJob, largest: TrainJob, sizes: Mapping[str, in
     num_results = num_held = num_runs
     if is_model and not keeps_all:
         num_results = min(num_runs, _count_front(job, with_ranks=False) + job.pick.tied)
-        num_candidates = _count_front(job, with_ranks=job.pick.tied)
+        num_candidates = _count_front(job, with_ranks=job.pick.tied) + job.pick.tied
         num_held = 2 * num_candidates + 1 if job.confirm_seeds else num_candidates
         if get_timed_metrics(job):  # each waits for its measurement
             num_held = num_runs

@@ -86,8 +86,13 @@ def get_price(job: SweepJob, trial: Trial) -> tuple[float, ...]:
 
 
 def sort_by_score(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
-    """Eligible `trials`, the best in the quality metric first; of equal ones, the cheapest."""
-    return sorted(trials, key=lambda trial: (get_score(job, trial), get_price(job, trial), trial.id))
+    """Eligible `trials`, the best in the quality metric first. Of equal ones the dearest leads: on few examples equal
+    scores are common, and are no evidence for the cheaper."""
+
+    def sort_key(trial: Trial) -> tuple:
+        return get_score(job, trial), [-cost for cost in get_price(job, trial)], trial.id
+
+    return sorted(trials, key=sort_key)
 
 
 def pick_best(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
@@ -119,8 +124,8 @@ def pick_best(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
 
 
 def _pick_cheapest_tied(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
-    """The best-scoring trial, as long as no ties are known. A trial that is both dearer and worse than another never
-    wins, so its weights can go while the sweep runs."""
+    """The best-scoring trial, as long as no ties are known. No other trial wins if one is both cheaper and no
+    worse, so its weights can go while the sweep runs."""
     by_id = {trial.id: trial for trial in sort_by_score(job, trials)}
     costs = {name: (*get_price(job, trial), get_score(job, trial) or 0.0) for name, trial in by_id.items()}
     cheapest_first = (by_id[name] for name in list_nondominated(costs))

@@ -84,10 +84,10 @@ def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial]) -> Iterat
     for name, shares in compute_importances(job, trials).items():
         yield page.render_heading(f"Hyperparameter importance for {name}")
         yield draw_bars(shares)
-    name, lines = _read_loss_curves(folder, trials)
+    name, lines = _read_loss_curves(job, folder, trials)
     if any(lines):
         yield page.render_heading("Loss curves")
-        yield draw_curves(list(zip(marks, lines, strict=True)), label=f"{name}, nats/token")
+        yield draw_curves(list(zip(marks, lines, strict=True)), label=name)
     yield page.render_heading("Trials")
     yield _render_table(job, trials)
     yield SCRIPT
@@ -111,15 +111,16 @@ def _render_heat_map(job: SweepJob, trials: Sequence[Trial], marks: Sequence[Tri
         yield draw_heat_map(cells, x=RATE, y=RANK, is_lower_better=job.objectives[job.quality_metric] == "min")
 
 
-def _read_loss_curves(folder: Path, trials: Sequence[Trial]) -> tuple[str, list[Mapping[int, float]]]:
-    """The metric's name and each trial's loss curve: held-out, or training loss if trials were evaluated only once."""
+def _read_loss_curves(job: SweepJob, folder: Path, trials: Sequence[Trial]) -> tuple[str, list[Mapping[int, float]]]:
+    """The axis label and each trial's loss curve: held-out, or training loss if trials were evaluated only once."""
     if any(len(trial.losses) > 1 for trial in trials):
-        return "eval.loss", [trial.losses for trial in trials]
+        name = job.rung_metric.name if job.rung_metric else "eval.loss"
+        return _label_with_unit(name), [trial.losses for trial in trials]
     lines: list[Mapping[int, float]] = []
     for trial in trials:
         steps, losses = extract_series(read_events(folder / "trials" / trial.id / "events.jsonl"), "train.loss")
         lines.append(dict(zip(steps, smooth(losses), strict=True)))
-    return "train.loss, smoothed", lines
+    return "train.loss, smoothed, nats/token", lines
 
 
 def _render_objectives(

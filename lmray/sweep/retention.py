@@ -9,7 +9,14 @@ from typing import Literal
 from lmray.job import SweepJob
 from lmray.job.sweep import QUANTIZE_KEY
 from lmray.sweep.baseline import find_baseline
-from lmray.sweep.pareto import compute_violation, get_costs, list_nondominated, pick_best
+from lmray.sweep.pareto import (
+    compute_violation,
+    filter_eligible,
+    get_costs,
+    list_nondominated,
+    pick_best,
+    sort_by_score,
+)
 from lmray.sweep.record import Trial, is_repeat, name_repeat
 from lmray.sweep.step import is_awaiting_promotion
 
@@ -57,7 +64,11 @@ def _list_candidates(job: SweepJob, trials: Sequence[Trial], *, is_over: bool) -
     if is_over:
         if (winner := pick_best(job, trials)) is not None:
             candidates.add(winner.id)
-    elif job.confirm_seeds:  # with other seeds, the runner-up or the baseline may win
+        return candidates
+
+    if job.pick.tied:  # a cheaper trial with the same score dominates the leader, but may lack the evidence
+        candidates.update(trial.id for trial in sort_by_score(job, filter_eligible(job, trials))[:1])
+    if job.confirm_seeds:  # with other seeds, the runner-up or the baseline may win
         candidates.update(list_nondominated({name: cost for name, cost in costs.items() if name not in candidates}))
         if (baseline := find_baseline(job, trials)) is not None:
             candidates.add(baseline.id)

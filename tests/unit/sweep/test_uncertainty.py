@@ -18,7 +18,8 @@ from lmray.sweep.margin import Margin, PairedScores, judge_trials
 from lmray.sweep.outcome import write_outcome
 from lmray.sweep.pareto import pick_best, rank_trials
 from lmray.sweep.record import Trial
-from lmray.sweep.uncertainty import Resampled, compare_trials, compute_interval, resample_losses
+from lmray.sweep.retention import plan_retention
+from lmray.sweep.uncertainty import Resampled, add_verdicts, compare_trials, compute_interval, resample_losses
 from lmray.tasks.base import ScoredExample
 from lmray.tasks.exact_match import ExactMatch
 
@@ -114,6 +115,16 @@ def test_a_tasks_scores_have_intervals_too(make, tmp_path):
         save_scores(tmp_path / "trials" / name, [(ExactMatch(), scored)])
         trials.append(Trial(name, {RANK: 2}, "finished", {"eval.exact_match": right / COUNT}))
     assert job.pick.tied and [trial.is_tied for trial in compare_trials(job, tmp_path, trials)] == [False, True, True]
+
+
+def test_an_equal_score_on_few_examples_does_not_let_the_cheaper_trial_win(make):
+    job = make(space=SPACE, pick="tied")
+    trials = []
+    for rank in (2, 8):
+        trials.append(Trial(f"r{rank}", {RANK: rank}, "finished", {"eval.loss": 1, "model.trainable_parameters": rank}))
+    resampled = {trial.id: Resampled(np.linspace(0.9, 1.1, 10), COUNT, (1.0,)) for trial in trials}
+    assert pick_best(job, add_verdicts(job, trials, resampled)).id == "r8"
+    assert plan_retention(job, trials)["r8"] == "result"
 
 
 def judge_equal_trials(metric, num_examples, *, num_trials=2, seed_variance=0.0):
