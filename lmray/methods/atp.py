@@ -52,8 +52,8 @@ class Atp(PruningMethod):
     """Mask sampling. `deterministic`: no noise (arXiv 2603.08065). `gumbel`: Gumbel noise as in the paper, which
     explores other masks."""
     generator_learning_rate: Annotated[float, Field(gt=0.0)] | None = None
-    """AdamW learning rate of the mask generator, decayed to zero. Default: scaled so that searches of any length change
-    the masks equally."""
+    """AdamW learning rate of the mask generator, decayed to zero. Default: scaled so that all searches of 32 steps or
+    more change the masks equally; shorter ones change them less."""
     proximal: Annotated[float, Field(ge=0.0)] = 5e4
     """Strength of the proximal step. At the end of the search, LoRA slices of masked units shrink by this times the
     learning rate, divided among the layers; exponentially less before."""

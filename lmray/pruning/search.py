@@ -49,6 +49,9 @@ ENCODER_LR_SCALE = 0.1
 """Learning rate multiplier of the generator's encoder, which moves the scores of all units of a layer at once."""
 MAX_SCORE_SHIFT = 3.0
 """Maximum change of a score during a search, in standard deviations of the initial scores."""
+MIN_STEPS_FOR_SHIFT = 32
+"""Shorter searches take the learning rate of one this long, and change the scores less. At their own rate, a single
+update would move every score by about a standard deviation, on the sign of one batch's gradient."""
 MARGIN = 3.0
 """Minimum distance of the scores above the threshold when nothing is pruned."""
 CALIBRATION_FRACTION = 0.1
@@ -127,7 +130,7 @@ class MaskSearch(MaskScheduler):
         self.calibration_steps = 0 if args.warm_start_rows else math.ceil(CALIBRATION_FRACTION * args.steps)
         self.update_steps = args.steps - self.calibration_steps
         """Steps that update the generator; 0 for a one-step search."""
-        self.learning_rate = args.learning_rate or default_learning_rate(max(1, self.update_steps))
+        self.learning_rate = args.learning_rate or default_learning_rate(self.update_steps)
         rest = [tensor for name, tensor in self.generator.named_parameters() if not name.startswith("heads.")]
         heads = self.generator.heads.parameters()
         groups = [{"params": heads, "share": 1.0}, {"params": rest, "share": ENCODER_LR_SCALE}]
@@ -193,12 +196,18 @@ class MaskSearch(MaskScheduler):
         for index, state in self.optimizer.state_dict()["state"].items():
             tensors |= {f"optimizer.{index}.{name}": tensor for name, tensor in state.items()}
         tensors |= {f"inputs.{kind}": tensor for kind, tensor in self.inputs.items()}
+        tensors["learning_rate"] = torch.tensor(self.learning_rate, dtype=torch.float64)
         return tensors | {"influence": self.influence, "dropped": self.dropped}
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         self.inputs = {kind: state[f"inputs.{kind}"].clone() for kind in UNIT_KINDS if f"inputs.{kind}" in state}
         self.influence = state["influence"].clone()
         self.dropped = state["dropped"].clone()
+        if "learning_rate" in state:
+            self.learning_rate = float(state["learning_rate"])
+        elif self.args.learning_rate is None:  # the search began in a release that did not cap the rate
+            self.learning_rate = _scale_learning_rate(max(1, self.update_steps))
+
         weights = {key.removeprefix("generator."): state[key] for key in state if key.startswith("generator.")}
         self.generator.load_state_dict(weights)
         moments: dict[int, dict[str, Any]] = {}
@@ -317,6 +326,11 @@ def _midpoint(descending: torch.Tensor, kept: int) -> torch.Tensor:
 
 
 def default_learning_rate(steps: int) -> float:
+    """The generator's learning rate in a search of `steps` updates."""
+    return _scale_learning_rate(max(steps, MIN_STEPS_FOR_SHIFT))
+
+
+def _scale_learning_rate(steps: int) -> float:
     """The learning rate at which a score can change by MAX_SCORE_SHIFT in `steps` steps: Adam moves each head weight by
     at most the rate, which decays to zero, and the heads' inputs are normalized."""
     return MAX_SCORE_SHIFT / (0.8 * WIDTH * steps / 2)  # 0.8: the mean magnitude of a standard normal

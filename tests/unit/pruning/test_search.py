@@ -347,3 +347,26 @@ def test_encoder_updates_are_smaller_than_head_updates():
     heads = max(one for name, one in moved.items() if name.startswith("heads."))
     rest = max(one for name, one in moved.items() if not name.startswith("heads."))
     assert 0 < rest < 0.2 * heads
+
+
+def test_a_short_search_moves_the_scores_no_faster_than_one_of_32_steps():
+    def get_rate(steps: int) -> float:
+        return make_search(steps=steps, learning_rate=None, warm_start_rows=1)[2].learning_rate
+
+    assert get_rate(1) == get_rate(4) == get_rate(32) == pytest.approx(2 * get_rate(64))
+
+
+def test_a_resumed_search_keeps_its_learning_rate_from_before_the_cap():
+    _, _, search = make_search(steps=4, learning_rate=None, warm_start_rows=1)
+    capped = search.learning_rate
+    state = search.state_dict()
+    search.load_state_dict(state)
+    assert search.learning_rate == capped
+
+    del state["learning_rate"]
+    search.load_state_dict(state)
+    assert search.learning_rate == pytest.approx(8 * capped)
+
+    _, _, again = make_search(steps=4, learning_rate=None, warm_start_rows=1)
+    again.load_state_dict(search.state_dict())
+    assert again.learning_rate == search.learning_rate
