@@ -27,6 +27,7 @@ MAX_REMOVED_AT_ONCE = 1 / 3
 """Fraction of the prunable weights above which pruning at once loses more quality than pruning progressively."""
 
 DEFAULT_CALIBRATION_ROWS = 32
+"""What earlier releases took. It stays the field's default because run keys and submission ids hash it."""
 REMAINING_TOLERANCE = 0.001
 """Tolerance by which `remaining` may exceed the fraction of remaining layers, so that three digits can express it."""
 OMIT_LAYERS_HINT = "omit `layers`, so that all layers remain"
@@ -55,7 +56,7 @@ class PruningMethod(Method):
     """Tensor-parallel size for serving. The remaining key-value heads and the MLP width will be divisible by it."""
     calibration_rows: Annotated[int, Field(ge=1), OmitDefaultFromRunKey()] = DEFAULT_CALIBRATION_ROWS
     """Training sequences on which importance is measured and layers are reconstructed, at most all. They are trained on
-    as well."""
+    as well. If it is left out, a new run counts tokens instead: four for each MLP channel, and at least 4,096."""
     reconstruct: Annotated[bool, OmitDefaultFromRunKey()] = True
     """After slicing, refit each layer's `o_proj` and `down_proj` to the dense model by ridge regression."""
     recovery: Annotated[Literal["sliced", "masked"], OmitDefaultFromRunKey()] = "sliced"
@@ -102,6 +103,21 @@ class PruningMethod(Method):
         if (teacher := self.teacher) is None:
             return None
         return TeacherConfig(teacher, teacher.top_k, teacher.temperature, is_cached=teacher.top_k is not None)
+
+    @property
+    def reconstructs(self) -> bool:
+        """Whether the pruned layers are refitted on the calibration rows."""
+        return self.slices and self.reconstruct and self.remaining < 1
+
+    @property
+    def uses_calibration(self) -> bool:
+        """Whether the masks or the reconstruction need calibration rows."""
+        return True
+
+    @property
+    def counts_calibration_tokens(self) -> bool:
+        """Whether the job leaves `calibration_rows` to the plan; see `lmray.train.planning.calibration`."""
+        return "calibration_rows" not in self.model_fields_set
 
     @property
     def is_progressive(self) -> bool:

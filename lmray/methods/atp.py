@@ -81,6 +81,11 @@ class Atp(PruningMethod):
     def is_progressive(self) -> bool:
         return self.schedule == "progressive"
 
+    @property
+    def uses_calibration(self) -> bool:
+        is_warm_start = self.schedule == "warm_start" or (self.schedule == "at once" and not self.trains_under_masks)
+        return is_warm_start or self.reconstructs
+
     def num_search_steps(self, steps: int) -> int:
         return math.floor(self.freeze_after * steps)
 

@@ -31,7 +31,7 @@ class Prune(PruningMethod):
     baseline. `depth`: whole layers, those that change the hidden state least."""
     calibration_rows: Annotated[int, Field(ge=1)] = DEFAULT_CALIBRATION_ROWS
     """Training sequences on which importance is measured and layers are reconstructed, at most all. They are trained on
-    as well."""
+    as well. If it is left out, a new run counts tokens instead: four for each MLP channel, and at least 4,096."""
 
     @model_validator(mode="after")
     def _check_depth(self):
@@ -43,12 +43,17 @@ class Prune(PruningMethod):
     def _is_calibrated(self) -> bool:
         return self.criterion != "magnitude" or self.layers is not None
 
+    @property
+    def uses_calibration(self) -> bool:
+        return self._is_calibrated or self.reconstructs
+
     def count_layers(self, total: int) -> int | None:
         return count_retained_layers(total, self.remaining) if self.criterion == "depth" else self.layers
 
     def warnings(self) -> tuple[str, ...]:
         unused = ["shape", "multiple_of"] if self.criterion == "depth" else []
-        unused += [] if self._is_calibrated or (self.slices and self.reconstruct) else ["calibration_rows"]
+        if not self.uses_calibration:
+            unused.append("calibration_rows")
         changed = [name for name in unused if getattr(self, name) != type(self).model_fields[name].default]
         return *super().warnings(), *(f"method.{name}: `criterion: {self.criterion}` ignores it" for name in changed)
 

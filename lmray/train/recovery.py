@@ -245,8 +245,9 @@ def _prune(
 def _load_calibration_sequences(job: TrainJob, prepared: PreparedTraining) -> list[torch.Tensor]:
     """The token ids of the examples on which the pruned layers are refitted; none if they are not."""
     method = cast(PruningMethod, job.method)
-    is_refitted = method.reconstruct and method.remaining < 1
-    rows = select_calibration_rows(prepared.sequences, job, method.calibration_rows if is_refitted else 0)
+    if not method.reconstructs:
+        return []
+    rows = select_calibration_rows(prepared.sequences, job, method.calibration_rows)
     examples = (example for index in rows for example in prepared.sequences[index])
     return [torch.tensor(example.input_ids, dtype=torch.long) for example in examples]
 

@@ -149,7 +149,7 @@ def test_the_teacher_is_in_the_plan_and_only_then_in_the_run_key(job, teacher, m
 
 def test_the_plan_describes_the_pruning_and_names_ignored_settings(job):
     plan = make_plan(job(method=PRUNE))
-    assert "pruned by `wanda_sp` on up to 32 training sequences" in plan.reasons["pruning"]
+    assert "pruned by `wanda_sp` on up to" in plan.reasons["pruning"]
     assert any("prune in two runs" in line for line in plan.warnings) and "search" not in plan.memory_bytes
     assert Prune(criterion="depth", multiple_of=8).warnings() == ("method.multiple_of: `criterion: depth` ignores it",)
     assert "calibration_rows" in Prune(criterion="magnitude", calibration_rows=4, reconstruct=False).warnings()[0]
