@@ -89,8 +89,8 @@ class TrainArgs(Config):
     `on`: also where it saves little, and an error where it is not exact. Not part of the run key."""
     num_train_epochs: Annotated[float, Field(gt=0.0)] = 1.0
     """Passes over the training data; a fraction is allowed."""
-    max_steps: Annotated[int, Field(ge=1)] | None = None
-    """Optimizer steps; overrides `num_train_epochs`."""
+    max_steps: Annotated[int, Field(ge=0)] | None = None
+    """Optimizer steps; overrides `num_train_epochs`. 0, with `method: prune`: the pruned model is not recovered."""
     eval_steps: Annotated[int, Field(ge=1)] | None = None
     """Compute the validation loss every this many steps, and at the end. Empty: at the end only."""
     save_steps: Annotated[int, Field(ge=1)] = 50
@@ -212,6 +212,18 @@ class TrainJob(Job):
         if rollout is not None and rollout.max_staleness and rollout.temperature != 1:
             found = "`method.max_staleness` corrects with log-probabilities that engines report for temperature 1"
             raise ValueError(f"{found}, not {rollout.temperature:g}; hint: remove it")
+        return self
+
+    @model_validator(mode="after")
+    def _check_zero_steps(self):
+        if self.train.max_steps != 0:
+            return self
+        if self.method.name != "prune":
+            found = f"`train.max_steps: 0` leaves `{self.method.name}` nothing to do; only `prune` works without steps"
+            raise ValueError(f"{found}; hint: `train.max_steps: null` trains for `train.num_train_epochs`")
+        if not self.method.slices:
+            found = "`train.max_steps: 0` leaves no step to train under masks"
+            raise ValueError(f"{found}; hint: set `method.recovery=sliced method.distill=0`")
         return self
 
     @model_validator(mode="after")

@@ -13,9 +13,12 @@ from lmray.storage.files import MANIFEST, link_or_copy, make_temporary_path, rep
 from lmray.storage.retry import Retry
 from lmray.sweep.record import TRIAL_FILE, Trial, read_trial
 from lmray.sweep.trials import TrialStore
-from lmray.train.record import EXAMPLE_LOSSES, PLAN
+from lmray.train.record import EXAMPLE_LOSSES, EXAMPLE_METRICS, PLAN
 
-TRAINING_FILES = ("events.jsonl", "masks.jsonl", "attempts.json", "memory.json", EXAMPLE_LOSSES, "pruned", "best*")
+TRAINING_FILES = (
+    *("events.jsonl", "masks.jsonl", "attempts.json", "memory.json"),
+    *(EXAMPLE_LOSSES, EXAMPLE_METRICS, "pruned", "best*"),
+)
 """What a run needs besides its checkpoint and its plan, to resume."""
 
 

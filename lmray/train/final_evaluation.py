@@ -111,6 +111,8 @@ def _save_model(trained: TrainedModel, run_folder: Path) -> None:
         for older in folder.glob("model*.safetensors*"):  # may be linked to an artifact, and so not be overwritten
             older.unlink()
         trained.save(folder)
+    if not trained.plan.steps:  # it is complete, and its files may be links, which must not be written to
+        return
     save_tokenizer(trained.prepared.tokenizer, folder)
     if job.method.pooling:
         save_layout(trained.prepared.model.folder, folder, job.model.prompts)

@@ -37,7 +37,7 @@ from lmray.models.precision import cast_weights, disable_input_casts, get_stored
 from lmray.models.quiet import quiet
 from lmray.resources.hardware import release_heap, set_mmap_threshold
 from lmray.sharding.base import Fill, ParallelModel
-from lmray.storage.files import replace_folder
+from lmray.storage.files import MANIFEST, replace_folder
 from lmray.train import shared
 from lmray.train.initial_adapter import load_initial_adapter
 from lmray.train.planning.evaluation import merges_on_disk
@@ -327,7 +327,9 @@ class TrainedModel:
 
     def save(self, folder: Path) -> None:
         """Writes the adapter or the full model into `folder`, converted if the method has a finalizer."""
-        if merges_on_disk(self.job, self.plan.loading):
+        if not self.plan.steps:
+            self._link_untrained(folder)
+        elif merges_on_disk(self.job, self.plan.loading):
             self._merge_on_disk(folder)
         elif self.finalizer is not None:
             model = self._finalize()
@@ -341,6 +343,13 @@ class TrainedModel:
             self.job.adapter.save(self.weights, folder)
         else:  # the weights are in a folder already
             replace_folder(self.weights, folder, link=True)
+
+    def _link_untrained(self, folder: Path) -> None:
+        """Makes the pruned model the result as it is, with its tokenizer and its record of the pruning."""
+        replace_folder(self.prepared.model.folder, folder, link=True)
+        (folder / MANIFEST).unlink(missing_ok=True)
+        self.weights = folder
+        self._num_finalized = load_empty_model(folder).num_parameters()
 
     def _merge_on_disk(self, folder: Path) -> None:
         """Merges the saved adapter into the pruned model's files a weight at a time, without loading the model."""

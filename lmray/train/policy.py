@@ -298,17 +298,17 @@ class Policy:
             model.train(was_training)
 
     @torch.no_grad()
-    def evaluate_batch(self, batch: Batch) -> Mapping[str, float]:
-        """Sums of the objective's evaluation metrics over a held-out `batch`, with their denominator as `count`."""
+    def evaluate_batch(self, batch: Batch) -> Mapping[str, torch.Tensor]:
+        """The objective's evaluation metrics of a held-out `batch`, on the host: a value for each counted item."""
         assert self.objective.eval_metrics is not None
         was_training = self.model.training
         self.model.eval()
         try:
             with mixed_precision(self.model), self.abort_points():
-                sums = {name: float(values.sum()) for name, values in self.objective.eval_metrics(self, batch).items()}
+                metrics = self.objective.eval_metrics(self, batch)
         finally:
             self.model.train(was_training)
-        return sums | {"count": float(self.objective.count(batch))}
+        return {name: values.cpu().double().flatten() for name, values in metrics.items()}
 
     def abort_points(self) -> AbstractContextManager[None]:
         """Within the block, each decoder layer calls `abort_check`, so that a long pass can be stopped early."""

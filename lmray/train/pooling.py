@@ -12,6 +12,7 @@ import torch
 from lmray.data.batching.pooling_rows import PoolingDataset
 from lmray.heartbeat import HEARTBEAT
 from lmray.methods._pooling import PoolingMethod
+from lmray.train.example_values import ExampleValues
 from lmray.train.micro_batches import MicroBatchCollator, Rows, SamplerBatchSource
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
@@ -34,7 +35,7 @@ class PoolingBatchSource(SamplerBatchSource):
         self._collator = collator
         self._held_out = prepared.eval_sequences
         self._seed = seed
-        self.example_losses: list[tuple[float, int]] = []
+        self.example_values: ExampleValues = {}
 
     def get_batch(self, start: int) -> tuple[Rows, list[int]]:
         rows, indices = super().get_batch(start)
@@ -57,7 +58,7 @@ class PoolingBatchSource(SamplerBatchSource):
             losses.append(self._compute_losses(indices) if is_own else torch.zeros(len(owners[-1])))
         all_losses = torch.cat(losses)[np.argsort(np.concatenate(owners), kind="stable")]
         all_losses = all_losses if world_size == 1 else parallel.all_reduce_tensor(all_losses)
-        self.example_losses = [(loss, 1) for loss in all_losses.tolist()]
+        self.example_values = {"eval.loss": [(loss, 1) for loss in all_losses.tolist()]}
         return {"eval.loss": float(all_losses.double().mean())}
 
     def _compute_losses(self, indices: Sequence[int]) -> torch.Tensor:

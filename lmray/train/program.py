@@ -2,6 +2,7 @@
 
 The run folder holds `job.yaml`, `plan.json`, `data.json`, `events.jsonl`, `progress.json`, `attempts.json`,
 checkpoints, `adapter/` or `model/`, `answers-*.jsonl`, `loss.png`, `report.html` and, written last, `result.json`.
+Validation adds `validation.json`, and `losses.json` or `example_metrics.json`.
 Quantization adds `quantized/`. Images add `thumbnails/`, pruning `masks.jsonl` and `pruned/`, an OOM
 `memory.json`, a hang `stacks-RANK.txt`, and profiling `trace-RANK.json.gz`. A run with a `result.json` is finished.
 """
@@ -19,6 +20,7 @@ from typing import cast
 import torch
 import yaml
 
+from lmray.adapters.lora import Lora
 from lmray.config import dump
 from lmray.context import Result, RunContext
 from lmray.errors import CapacityError, DataError, DivergenceError
@@ -58,7 +60,7 @@ from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.quantization import add_quantized_loss, check_quantizer
 from lmray.train.planning.statistics import compute_statistics
 from lmray.train.pooling import PoolingBatchSource
-from lmray.train.record import DATA, DIVERGED, JOB, PLAN, RESULT
+from lmray.train.record import DATA, DIVERGED, JOB, PLAN, RESULT, VALIDATION
 from lmray.train.recovery import Recovery, prepare_recovery
 from lmray.train.reference_cache import ReferenceCache
 from lmray.train.reporting.report import write_report
@@ -66,6 +68,7 @@ from lmray.train.result import BASE_MODEL_FIELDS, evaluate_and_register, get_res
 from lmray.train.rollouts.buffer import RolloutBuffer
 from lmray.train.sharded_evaluation import evaluate_on_shards
 from lmray.train.trainer import Trainer
+from lmray.train.validation_digests import hash_validation
 from lmray.train.watchdog import archive_stack_dumps, watch_for_hangs
 
 __all__ = ["BASE_MODEL_FIELDS", "read_finished_result", "train"]
@@ -272,7 +275,10 @@ def _make_trainer(
     """Loads the model, and assembles the batch source and the callbacks that `job` needs."""
     if recovery is not None:
         plan = recovery.plan
-        policy = make_policy(recovery.job, plan, recovery.prepared, ctx)
+        pruned_job = recovery.job
+        if not plan.steps:  # a new LoRA changes no output, and needs next to no memory
+            pruned_job = pruned_job.model_copy(update={"adapter": Lora(r=4)})
+        policy = make_policy(pruned_job, plan, recovery.prepared, ctx)
     else:
         policy = make_policy(job, plan, prepared, ctx, base_deltas=part.base_deltas if part else {})
 
@@ -334,9 +340,9 @@ def _make_built_in_callbacks(
 
     if policy.scaler.is_enabled():
         callbacks.append(LossScaleCallback(policy.scaler))
-    if job.train.profile:
+    if job.train.profile and plan.steps:
         callbacks.append(ProfilerCallback(ctx, steps=plan.steps))
-    if job.train.weight_averaging is not None:
+    if job.train.weight_averaging is not None and plan.steps:
         callbacks.append(WeightAveragingCallback(job.train.weight_averaging, policy.parallel, steps=plan.steps))
     if job.train.early_stopping_patience is not None:
         callbacks.append(EarlyStoppingCallback(job.train.early_stopping_patience))
@@ -408,8 +414,11 @@ def _make_trained_model(trainer: Trainer, recovery: Recovery | None) -> TrainedM
     job = trainer.job
     policy = trainer.policy
     device = trainer.ctx.device
-    weights = trainer.gather_weights() or policy.model
+    if recovery is not None and not recovery.plan.steps:
+        pruned = recovery.prepared.model.folder
+        return TrainedModel(recovery.job, recovery.plan, recovery.prepared, device, pruned, is_finalized=True)
 
+    weights = trainer.gather_weights() or policy.model
     if recovery is not None:
         is_saved = weights == trainer.ctx.folder / job.kept  # a sharded full model is gathered into its final place
         finalizer = None if is_saved else RecoveryFinalizer()
@@ -455,4 +464,6 @@ def _init_run_folder(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining,
 
     write_json(folder / PLAN, plan.to_json())
     write_json(folder / DATA, compute_statistics(prepared))
+    if prepared.eval_sequences:
+        write_json(folder / VALIDATION, hash_validation(prepared).to_json())
     write_atomic(folder / JOB, _to_yaml(job))

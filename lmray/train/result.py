@@ -106,6 +106,8 @@ def _train_metrics(trainer: Trainer) -> dict[str, float]:
     for event in events:
         if "train.averaged_steps" in event and event["step"] == result_step:
             metrics["train.averaged_steps"] = event["train.averaged_steps"]
+        if event["step"] == result_step:  # all validation metrics are those of the step whose weights are saved
+            metrics |= {name: event[name] for name in metrics if name.startswith("eval.") and name in event}
 
     if monitor.best_step is not None and monitor.best_loss is not None:
         metrics["train.best_step"] = monitor.best_step
@@ -163,7 +165,7 @@ def _collect_model_metrics(
     """The model's parameter counts, and the metrics of its training and of its final evaluation."""
     metrics: dict[str, float] = {
         "model.parameters": trained.num_parameters,
-        "model.trainable_parameters": trainer.plan.model["trainable_parameters"],
+        "model.trainable_parameters": trainer.plan.model["trainable_parameters"] if trainer.plan.steps else 0,
         **_train_metrics(trainer),
     }
 

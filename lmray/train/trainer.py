@@ -9,11 +9,8 @@ metrics wait in `state.pending_metrics`, so a run that is stopped during an eval
 
 from __future__ import annotations
 
-import json
-import math
 import shutil
 import time
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
@@ -21,13 +18,12 @@ from functools import cached_property, partial
 from pathlib import Path
 
 from lmray.errors import ConfigError
-from lmray.evaluate.loss import held_out_batches, held_out_loss
+from lmray.evaluate.loss import held_out_loss
 from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
 from lmray.metrics.names import get_metric
 from lmray.resources.peak_flops import get_peak_flops
 from lmray.schedules.base import compute_learning_rate
-from lmray.storage.files import write_atomic
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.checkpoint import (
     RetryingWrite,
@@ -39,17 +35,18 @@ from lmray.train.checkpoint import (
     set_rng_state,
 )
 from lmray.train.checkpoint_writer import CheckpointSnapshot, CheckpointWriter, get_best_folder
+from lmray.train.example_values import ExampleValues, write_example_values
 from lmray.train.interrupts import InterruptCheck, StepAbortedError
 from lmray.train.loss_monitor import LossMonitor, raise_divergence
 from lmray.train.micro_batches import BatchSource, MicroBatchCollator
 from lmray.train.model import must_reload_base
+from lmray.train.objective_metrics import evaluate_objective
 from lmray.train.out_of_memory import catch_oom
 from lmray.train.peak_memory import peak_memory_bytes
 from lmray.train.planning.plan import TrainPlan, count_epoch_samples
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.policy import MicroBatches, StepReport
 from lmray.train.prefetch import Prefetcher
-from lmray.train.record import EXAMPLE_LOSSES
 
 
 class Trainer:
@@ -86,9 +83,9 @@ class Trainer:
         self.metric_sign = _get_metric_sign(self.metric_for_best)
         self.final_loss: float | None = None
         """Held-out loss of the final model, if it was computed."""
-        self.final_losses: list[tuple[float, int]] | None = None
+        self.final_losses: Sequence[tuple[float, int]] | None = None
         """The final model's summed loss and token count for each held-out example, if they are known."""
-        self._example_losses: list[tuple[float, int]] = []
+        self._example_values: ExampleValues = {}
 
         self.state = self._resume(num_dense_steps)
         self._saved_state = self.state
@@ -138,6 +135,9 @@ class Trainer:
         for callback in self.callbacks:
             callback.on_train_begin(self.state, self.control)
 
+        if not self.plan.steps:
+            self._evaluate_untrained()
+
         with self._prefetcher, self._writer:
             while not self.is_done:
                 if self.until is not None and self.last_logged_step >= self.until:
@@ -169,6 +169,19 @@ class Trainer:
         if self.is_done:
             self._restore_best_step()
         return self.is_done
+
+    def _evaluate_untrained(self) -> None:
+        """Logs step 0 of a run that takes no steps, with the model's validation metrics."""
+        metrics = {}
+        if self.prepared.eval_sequences:
+            self.policy.abort_check = None  # an abort saves the last step in time, and there is none
+            with catch_oom(step=None):
+                metrics = self._evaluate()
+            self._save_example_values()
+
+        for callback in self.callbacks:
+            callback.on_log(self.state, metrics)
+        self.ctx.report(0, metrics)
 
     def _restore_best_step(self) -> None:
         """Makes the best step the result, if the job asks for that and it is not the last step."""
@@ -311,7 +324,7 @@ class Trainer:
                 step, value, self.job.train, is_comparable=self.control.is_loss_comparable
             )
             self._check_divergence(problem, metrics)
-            self._save_example_losses()
+            self._save_example_values()
 
         # Cleared only now: an evaluation that is aborted leaves the metrics pending, and is repeated.
         self.state = replace(self.state, monitor=self.monitor.to_json(), pending_metrics=None)
@@ -321,7 +334,7 @@ class Trainer:
 
         # After `on_evaluate`, in which a callback may have made this step the last.
         self.final_loss = metrics.get("eval.loss") if self.is_done else None
-        self.final_losses = self._example_losses if self.final_loss is not None else None
+        self.final_losses = self._example_values.get("eval.loss") if self.final_loss is not None else None
 
         for callback in self.callbacks:
             callback.on_log(self.state, metrics)
@@ -332,15 +345,15 @@ class Trainer:
         else:
             self._writer.poll()  # raises if a commit has failed on its thread
 
-    def _save_example_losses(self) -> None:
-        """Writes the last evaluation's loss per example on rank 0, if this step is the run's result so far."""
+    def _save_example_values(self) -> None:
+        """Writes the last evaluation's values per example on rank 0, if this step is the run's result so far."""
         step = self.state.step
-        path = self.ctx.folder / EXAMPLE_LOSSES
-        is_result = not self.job.train.load_best_model_at_end or self.monitor.best_step == step
-        if self.ctx.rank == 0 and self._example_losses and is_result:
-            text = json.dumps({"step": step, "losses": self._example_losses})
-            hint = f"once {path} can be written, the same command resumes"
-            self.ctx.retry(f"writing {path}", partial(write_atomic, path, text), hint=hint)
+        folder = self.ctx.folder
+        is_result = not self.job.train.load_best_model_at_end or self.monitor.best_step == step or not self.plan.steps
+        if self.ctx.rank == 0 and self._example_values and is_result:
+            write = partial(write_example_values, folder, step, self._example_values)
+            hint = f"once {folder} can be written, the same command resumes"
+            self.ctx.retry(f"writing to {folder}", write, hint=hint)
 
     def _should_evaluate(self, step: int) -> bool:
         if not self.prepared.eval_sequences:
@@ -354,10 +367,10 @@ class Trainer:
         started = time.perf_counter()
         with self._using_result_weights():
             metrics = self._source.evaluate()
-            self._example_losses = getattr(self._source, "example_losses", [])
+            self._example_values = getattr(self._source, "example_values", {})
             if metrics is None:
                 if self.policy.objective.eval_metrics is not None:
-                    metrics = self._evaluate_objective()
+                    metrics, self._example_values = evaluate_objective(self._collator, self.prepared.eval_sequences)
                 else:
                     metrics = {"eval.loss": self._evaluate_loss()}
         return metrics | {"eval.seconds": time.perf_counter() - started}
@@ -374,7 +387,7 @@ class Trainer:
         """Mean loss per held-out token. The rows are split over the ranks."""
 
         def keep_example_losses(losses: list[tuple[float, int]]) -> None:
-            self._example_losses = losses
+            self._example_values = {"eval.loss": losses}
 
         with self.policy.abort_points():
             return held_out_loss(
@@ -388,36 +401,6 @@ class Trainer:
                 progress=partial(self.ctx.report_progress, "held-out loss"),
                 on_losses=keep_example_losses,
             )
-
-    def _evaluate_objective(self) -> dict[str, float]:
-        """Means of the objective's own metrics over the held-out rows. The rows are split over the ranks."""
-        ctx = self.ctx
-        rows = self.prepared.eval_sequences
-        rank, num_shards = self.shard
-        local_rows = rows[rank::num_shards]
-        # With sharded weights a forward pass is collective, so dummy rows fill every rank up to the same number.
-        rows_per_rank = math.ceil(len(rows) / num_shards)
-        dummy_rows = rows[: rows_per_rank - len(local_rows)]
-
-        sums = Counter[str]()
-        pad_token_id = self._collator.pad_token_id
-        ctx.report_progress("held-out rows", 0, rows_per_rank)
-        for part, is_real in ((local_rows, True), (dummy_rows, False)):
-            num_before = 0 if is_real else len(local_rows)
-            batches = held_out_batches(
-                self.policy.model, part, self.micro_batch, pad_token_id=pad_token_id, device=ctx.device
-            )
-            for num_done, batch in batches:
-                batch_sums = self.policy.evaluate_batch(batch)
-                if not is_real:  # the names stay: a rank without real rows must still reduce each of them
-                    batch_sums = dict.fromkeys(batch_sums, 0.0)
-                sums.update(batch_sums)
-                ctx.report_progress("held-out rows", num_before + num_done, rows_per_rank)
-
-        # Sorted, so that all ranks reduce the same metric in the same call.
-        global_sums = {name: self.policy.parallel.all_reduce_sum(sums[name]) for name in sorted(sums)}
-        count = global_sums.pop("count")
-        return {name: value / count for name, value in global_sums.items()}
 
     def _is_save_due(self, step: int) -> bool:
         """Whether to save `step`, because a regular save is due or it is the best so far. Notes a postponed save."""

@@ -133,6 +133,8 @@ def _count_retained(sizes: Mapping[str, int]) -> int:
 
 def _count_store(job: TrainJob, sizes: Mapping[str, int]) -> int:
     pruned = sizes["result"] * job.method.slices  # the base model of the recovery
+    if job.train.max_steps == 0 and not _uses_bucket(job):  # the result links to its files
+        pruned = 0
     kept = sizes["best"] + pruned + sizes.get("quantized", 0)
     return _count_retained(sizes) * sizes["checkpoint"] + kept + _count_results(job, sizes)
 

@@ -38,7 +38,7 @@ def estimate_flops(
     tokens = rows_per_step * row_tokens
     step = count_step_flops(shape, tokens=tokens, supervised=supervised, seq_length=row_tokens)
     validation = count_forward_flops(shape, tokens=data["eval_tokens"])
-    passes = 1 + (steps - 1) // job.train.eval_steps if job.train.eval_steps else 1
+    passes = 1 + max(0, steps - 1) // job.train.eval_steps if job.train.eval_steps else 1
     passes += 2 * bool(job.evaluate.tasks and job.evaluate.base)  # the base model, and the tuned model per example
     total = job.method.estimate_step_cost(steps) * step + passes * validation
     if teacher is not None and (config := job.method.teacher_config):

@@ -512,7 +512,7 @@ def _add_prefix_sharing(plan: TrainPlan, job: TrainJob, prepared: PreparedTraini
 
 def count_steps(job: TrainJob) -> int:
     """The optimizer steps of `job`, on any machine. Reads its data unless `train.max_steps` is set."""
-    if job.train.max_steps:
+    if job.train.max_steps is not None:
         return job.train.max_steps
     num_rows = count_sequences(prepare_training(job))
     return _compute_schedule(job, num_rows, previous=None).steps
@@ -528,7 +528,7 @@ def _compute_schedule(job: TrainJob, num_rows: int, previous: Mapping[str, Any] 
     args = job.train
     data_parallel_size = max(1, job.resources.workers.max // job.sharding.context_parallel_size)
     rows_per_step = args.per_device_train_batch_size * args.gradient_accumulation_steps * data_parallel_size
-    if args.max_steps:
+    if args.max_steps is not None:
         return _Schedule(rows_per_step, args.max_steps * rows_per_step, args.max_steps)
 
     samples = max(1, round(args.num_train_epochs * count_epoch_samples(job, num_rows, rows_per_step)))

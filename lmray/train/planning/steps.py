@@ -41,6 +41,8 @@ def describe_steps(job: TrainJob, shape: ModelShape, steps: int) -> dict[str, st
     if job.model.quantization:
         descriptions["quantization"] = QUANTIZATION_LABELS[job.model.quantization]
     pruning = job.method.describe_pruning(steps)
+    if pruning and not steps:
+        pruning = pruning.replace(", then trained", ", and saved without recovery")
     if pruning:
         descriptions["pruning"] = pruning
     return descriptions

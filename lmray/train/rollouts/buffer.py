@@ -37,6 +37,7 @@ from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
 from lmray.storage.files import sha256_json, write_atomic
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
+from lmray.train.example_values import ExampleValues
 from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
@@ -85,6 +86,8 @@ class RolloutBuffer(TrainerCallback):
         self._sampling: dict[str, Any] = {"num_generations": config.num_generations, "temperature": config.temperature}
         self._round: RolloutRound | None = None
         self._base_metrics: Mapping[str, float] = {}
+        self.example_values: ExampleValues = {}
+        """The summed reward and the number of completions of each prompt, in the last evaluation."""
 
     def get_batch(self, start: int) -> tuple[Sequence[PackedSequence], list[int]]:
         """The rows and indices of the step that follows `start` samples. Samples new rollouts when a round begins."""
@@ -108,7 +111,9 @@ class RolloutBuffer(TrainerCallback):
         count = NUM_EVAL_GENERATIONS if self._config.rewards else self._config.num_generations
         rollouts = self._collector.collect(prompts, num_generations=count, temperature=temperature, label=label)
         if self._config.rewards:
-            return {"eval.reward": float(rollouts.rewards(self._config).mean())}
+            rewards_PK = rollouts.rewards(self._config).view(-1, count)
+            self.example_values = {"eval.reward": [(total, count) for total in rewards_PK.sum(dim=1).tolist()]}
+            return {"eval.reward": float(rewards_PK.mean())}
         rows = list(self._rows(prompts, rollouts, self._advantages(rollouts), None))
         return {"eval.rollout_loss": self._evaluate_objective(rows)}
 

@@ -1,0 +1,40 @@
+"""The per-example values behind a run's validation metrics, from which their confidence intervals are computed.
+
+Each example has a sum and a count: a metric is the total of the sums over that of the counts. Shapes: N examples.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import numpy as np
+
+from lmray.storage.files import write_atomic
+from lmray.train.record import EXAMPLE_LOSSES, EXAMPLE_METRICS
+
+ExampleValues = Mapping[str, Sequence[tuple[float, int]]]
+"""By metric, the sum and the count of each validation example."""
+
+
+def write_example_values(run: Path, step: int, values: ExampleValues) -> None:
+    """Stores the `values` of the validation at `step`. The loss has a file of its own, as it always had."""
+    others = dict(values)
+    losses = others.pop("eval.loss", None)
+    if losses:
+        write_atomic(run / EXAMPLE_LOSSES, json.dumps({"step": step, "losses": losses}))
+    if others:
+        write_atomic(run / EXAMPLE_METRICS, json.dumps({"step": step, "metrics": others}))
+
+
+def read_example_values(run: Path, metric: str) -> np.ndarray | None:
+    """(N, 2) the sums and counts behind the validation metric `metric` of the run in the folder `run`. None if it has
+    stored none, as for the scores of tasks, which `lmray.evaluate.scores` reads."""
+    path = run / (EXAMPLE_LOSSES if metric == "eval.loss" else EXAMPLE_METRICS)
+    if not path.is_file():
+        return None
+
+    stored = json.loads(path.read_bytes())
+    values = stored["losses"] if metric == "eval.loss" else stored["metrics"].get(metric)
+    return np.array(values, dtype=float) if values else None
