@@ -10,7 +10,8 @@ from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, format_table
 from lmray.cli.run import ConfigArgument, RestartOption, print_result_and_exit, run_to_completion
 
 MetricOption = Annotated[
-    str | None, typer.Option(help="Metric to plot, like rougeL. Default: that of the job's first task, else eval.loss.")
+    str | None,
+    typer.Option(help="Metric to plot, like rougeL. Default: the first task's, else the method's."),
 ]
 Seeds = Annotated[int, typer.Option(min=1, max=100, help="Runs per size, each with its own seed and subsets.")]
 Concurrency = Annotated[int, typer.Option(min=1, help="Runs that train at the same time.")]

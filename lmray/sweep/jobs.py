@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
 from lmray.config import dump
-from lmray.errors import ConfigError
+from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import EvaluateJob, SweepJob, Target, TrainJob
 from lmray.job.space import check_space, value_of, with_values
 from lmray.job.stored import check_same, load_stored_job
 from lmray.job.sweep import QUANTIZE_KEY, SEED_KEY, SPEED_METRIC
 from lmray.methods.base import list_validation_metrics
 from lmray.resources.spec import ONE_WORKER
-from lmray.sweep.record import Trial
+from lmray.sweep.comparability import check_comparable
+from lmray.sweep.feasibility import check_feasible
+from lmray.sweep.inputs import InputGuard, check_same_inputs, select_planned
+from lmray.sweep.record import RESULT_FILE, Trial, read_trials
+from lmray.sweep.trials import TrialStore
 
 PLACEMENT_FIELDS = (
     *("name", "storage", "max_concurrent_trials"),
@@ -27,8 +32,8 @@ MUTABLE_FIELDS = ("space", "search", "scheduler", "constraints", "pick", "confir
 
 
 def check_sweep(sweep: SweepJob, folder: Path) -> None:
-    """Raises ConfigError if the job has no held-out data or rejects a point of the search space, or if `folder` holds a
-    different sweep with the same name."""
+    """Raises ConfigError if the job has no held-out data or rejects a point of the search space, if the trials would
+    not be comparable, or if `folder` holds a different sweep with the same name, or one of another model or data."""
     if sweep.job.data.eval is None:
         raise ConfigError("job.data.eval", "is missing, so trials cannot be compared", hint="add `eval: {split: 0.1}`")
     check_space(sweep.job, sweep.space)
@@ -41,6 +46,38 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
     elif sweep.is_learning_curve:
         ignore.append("objectives")
     check_same(f"sweep `{sweep.name}`", stored, sweep, ignore=ignore)
+
+    trials = ()
+    if stored is not None:
+        TrialStore(sweep).pull()
+        trials = read_trials(folder)
+
+    # A finished sweep is only looked up. It may be one that would be refused today, or whose files are gone.
+    if stored is not None and (folder / RESULT_FILE).is_file() and _asks_the_same(stored, sweep):
+        with suppress(ArtifactError, DataError):
+            _check_inputs(sweep, folder, trials)
+        return
+
+    _check_inputs(sweep, folder, trials)
+    if not sweep.is_learning_curve:  # its trials differ only in their training rows
+        job = get_train_job(sweep)
+        check_comparable(sweep, job, [trial.values for trial in trials if trial.state in ("finished", "stopped")])
+        check_feasible(job, sweep.space)
+
+    guard = InputGuard(sweep, folder)
+    for trial in trials:
+        guard.check(trial)
+
+
+def _asks_the_same(stored: SweepJob, sweep: SweepJob) -> bool:
+    """Whether `sweep` neither adds trials to `stored`, nor picks among them again."""
+    names = {*MUTABLE_FIELDS, "objectives"} - {"scheduler"}
+    return all(getattr(stored, name) == getattr(sweep, name) for name in names)
+
+
+def _check_inputs(sweep: SweepJob, folder: Path, trials: Sequence[Trial]) -> None:
+    for trial in select_planned(sweep, folder, trials):
+        check_same_inputs(sweep, make_trial_job(sweep, trial.values, trial.id), folder / "trials" / trial.id)
 
 
 def read_sweep(folder: Path) -> SweepJob | None:

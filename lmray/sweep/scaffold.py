@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from lmray.config import dump
@@ -11,9 +11,12 @@ from lmray.config.writer import Scaffold, to_inline_yaml
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.job.graph import list_metrics
-from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC
+from lmray.job.space import with_values
+from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC, get_default_objectives
 from lmray.metrics.names import get_metric
 from lmray.resources.hardware import get_local_machine
+from lmray.sweep.comparability import choose_metric, find_mismatch, prepare_probes
+from lmray.sweep.feasibility import find_infeasible
 from lmray.sweep.staged import ALPHA, RANK, RATE, SIZE
 from lmray.train.planning.plan import count_steps
 from lmray.units import human_seconds
@@ -23,6 +26,8 @@ NUM_PRUNING_TRIALS = 12
 MAX_TRIALS = 64
 LORA_RATES = (1e-4, 4e-3)
 RANKS = (4, 8, 16, 32, 64, 128)
+SIZES = (0.5, 0.6, 0.7, 0.8, 0.9, 1.0)
+DEFAULT_SIZE = 0.8
 SCHEMES = (None, "w8a8", "w4a16")
 STEP_FRACTION = 0.7
 """The fraction of all steps that a sweep with early stopping is expected to take."""
@@ -35,9 +40,12 @@ def scaffold_sweep(
 ) -> Scaffold:
     """The sweep over `job`, which it finds at `path`. `time` estimates a job's seconds. Raises ConfigError."""
     changes = _list_changes(job, prune=prune)
-    job = job.changed({key.strip(): value for key, value, _ in changes if key.strip() != "data"})
-    if job.data.eval is None:
-        job = job.changed({"data.eval": {"split": 0.1}})
+    sizes = []
+    if prune:
+        own_size = getattr(job.method, "remaining", DEFAULT_SIZE)
+        sizes = _select_feasible(_apply_changes(job, changes), SIZE, sorted({*SIZES, own_size}))
+        changes = _list_changes(job, prune=True, remaining=min(sizes, key=lambda size: abs(size - own_size)))
+    job = _apply_changes(job, changes)
     workers = _count_workers(job)
     count, seconds = _parse_budget(budget, NUM_PRUNING_TRIALS if prune else NUM_TRIALS)
     findings = []
@@ -48,14 +56,14 @@ def scaffold_sweep(
             found = f"{budget} is too short for two trials of about {human_seconds(per_trial)} each"
             raise ConfigError("--budget", found, hint="raise it, or lower the job's `train.max_steps`")
         findings.append(f"budget     {count} trials of about {human_seconds(per_trial)} here, {workers} at a time")
-    objectives = {"eval.loss": "min"} | ({"model.parameters": "min"} if prune else {})
+    objectives = get_default_objectives(job) | ({"model.parameters": "min"} if prune else {})
     stages = "the rate, then the rank, then the sizes" if prune else "the rate, then the rank"
     lines: list[Line] = [
         *_list_header(job, name or f"{job.name[:57]}-{'sizes' if prune else 'sweep'}"),
         ("  extends", path, "its own values are the first trial, the baseline"),
         *changes,
         ("space", None, ""),
-        *_list_space(job, prune=prune),
+        *_list_space(job, sizes),
         ("objectives", objectives, "known at every rung, so that weak trials stop early"),
         ("pick", "knee" if prune else "tied", _describe_pick(prune=prune)),
         ("search", {"name": "staged", "num_trials": count}, stages),
@@ -76,10 +84,19 @@ def scaffold_compression(job: TrainJob, path: str, *, name: str | None, bases: S
     space: list[Line] = [(f"  {QUANTIZE_KEY}", _grid(SCHEMES), "these share one training; fp8 suits Hopper and newer")]
     if bases:
         space.append(("  model.source", _grid([job.model.source, *bases]), "a smaller base often beats a pruned one"))
+
+    changed = _apply_changes(job, changes)
+    models = [{}, *({"model.source": base} for base in bases)]
     if prunes:
-        space.append((f"  {SIZE}", _grid([1.0, 0.8, 0.6]), "1 minus the pruning ratio"))
-    scores = [metric for metric in list_metrics(dump(job)) if metric.startswith("eval.") and "*" not in metric]
-    metric = next((name for name in scores if get_metric(name).better == "max" and name != SPEED_METRIC), "eval.loss")
+        sizes = [1.0, 0.8, 0.6]
+        for model in models:
+            sizes = _select_feasible(with_values(changed, model), SIZE, sizes)
+        space.append((f"  {SIZE}", _grid(sizes), "1 minus the pruning ratio"))
+
+    metric, task = _choose_compression_metric(changed, models)
+    if task is not None:
+        tasks = [*(dump(own) for own in job.evaluate.tasks), task]
+        changes.append(("  evaluate", {"tasks": tasks}, "the losses of these models do not compare"))
     lines: list[Line] = [
         *_list_header(job, name or f"{job.name[:55]}-compress"),
         ("  extends", path, "tune its rate and rank first, with `lmray new sweep`"),
@@ -92,6 +109,41 @@ def scaffold_compression(job: TrainJob, path: str, *, name: str | None, bases: S
         ("max_concurrent_trials", _count_workers(job), "what this machine holds; raise it on a cluster"),
     ]
     return Scaffold(_render(lines), () if prunes else ("pruning    left out: it needs `method: sft`, unquantized",))
+
+
+def _choose_compression_metric(job: TrainJob, models: Sequence[Mapping[str, Any]]) -> tuple[str, str | None]:
+    """The score of the job's tasks, else the loss if that compares between `models`, else a score with the task to
+    add for it."""
+    job = job.changed({QUANTIZE_KEY: "merged"})  # a quantized result has none of the method's own metrics
+    for metric in list_metrics(dump(job)):
+        is_score = metric.startswith("eval.") and "*" not in metric and get_metric(metric).better == "max"
+        if is_score and metric != SPEED_METRIC:
+            return metric, None
+
+    probes = prepare_probes(job, models)
+    if job.method.rollout_config is None and find_mismatch(probes, "eval.loss") is None:
+        return "eval.loss", None
+    choice = choose_metric(job, probes)
+    if choice is None:
+        found = "has no metric that compares these models: their losses do not, and the data has no completions"
+        raise ConfigError("--compress", found, hint="add a task such as `lm_eval` to the job, or leave out `--base`")
+    return choice
+
+
+def _apply_changes(job: TrainJob, changes: Sequence[Line]) -> TrainJob:
+    """`job` as the sweep has it."""
+    if job.data.eval is None:
+        job = job.changed({"data.eval": {"split": 0.1}})
+    return job.changed({key.strip(): value for key, value, _ in changes if key.strip() != "data"})
+
+
+def _select_feasible(job: TrainJob, key: str, values: Sequence[Any]) -> list[Any]:
+    """Those `values` of `key` that the model can have. Raises ConfigError if it can have none."""
+    errors = {point[key]: error for point, error in find_infeasible(job, [{key: value} for value in values])}
+    feasible = [value for value in values if value not in errors]
+    if not feasible:
+        raise errors[max(values)]
+    return feasible
 
 
 def _list_header(job: TrainJob, name: str) -> list[Line]:
@@ -117,7 +169,7 @@ def _describe_pick(*, prune: bool) -> str:
     return "the best compromise; `tied`: the smallest without a loss" if prune else "the cheapest within the noise"
 
 
-def _list_changes(job: TrainJob, *, prune: bool, remaining: float = 0.8) -> list[Line]:
+def _list_changes(job: TrainJob, *, prune: bool, remaining: float = DEFAULT_SIZE) -> list[Line]:
     changes: list[Line] = []
     if job.data.eval is None:
         changes.append(("  data", {"eval": {"split": 0.1}}, "trials are compared on a validation set"))
@@ -129,7 +181,7 @@ def _list_changes(job: TrainJob, *, prune: bool, remaining: float = 0.8) -> list
     return changes
 
 
-def _list_space(job: TrainJob, *, prune: bool) -> list[Line]:
+def _list_space(job: TrainJob, sizes: Sequence[float]) -> list[Line]:
     rate = job.train.learning_rate
     adapter = job.adapter
     rank = getattr(adapter, "r", None)
@@ -139,11 +191,13 @@ def _list_space(job: TrainJob, *, prune: bool) -> list[Line]:
         rates = (min(rate / 4, LORA_RATES[0]), max(rate * 4, LORA_RATES[1]))
     space: list[Line] = [(f"  {RATE}", {"loguniform": list(rates)}, "matters most; bracketed in factors of two")]
     if rank and alpha:
-        space.append((f"  {RANK}", {"choice": sorted({*RANKS, rank})}, "at a fixed alpha, the best rate stays"))
+        ranks = sorted({*RANKS, rank})
+        if any(find_infeasible(job, [{RANK: ranks[0]}, {RANK: ranks[-1]}])):
+            ranks = _select_feasible(job, RANK, ranks)
+        space.append((f"  {RANK}", {"choice": ranks}, "at a fixed alpha, the best rate stays"))
         space.append((f"  {ALPHA}", {"choice": [alpha / 2, alpha, alpha * 2]}, "scales the update; tried last"))
-    if prune:
-        sizes = sorted({0.5, 0.6, 0.7, 0.8, 0.9, 1.0, getattr(job.method, "remaining", 1.0)})
-        space.append((f"  {SIZE}", {"choice": sizes}, "1 minus the pruning ratio"))
+    if sizes:
+        space.append((f"  {SIZE}", {"choice": list(sizes)}, "1 minus the pruning ratio"))
     return space
 
 

@@ -10,12 +10,16 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
+from lmray.errors import ConfigError
 from lmray.job import SweepJob
 from lmray.job.sweep import SEED_KEY
+from lmray.runs.archive import RESTART_HINT
 from lmray.runs.storage import open_run_storage
 from lmray.storage.retry import Retry
 from lmray.sweep.baseline import is_baseline
 from lmray.sweep.formatting import format_value
+from lmray.sweep.inputs import InputGuard
+from lmray.sweep.jobs import get_timed_metrics
 from lmray.sweep.pareto import get_costs
 from lmray.sweep.record import (
     Trial,
@@ -35,7 +39,7 @@ from lmray.sweep.uncertainty import list_finalists
 
 Propose = Callable[[Sequence[Trial]], Mapping[str, Any] | None]
 """Returns a new trial's values, given all trials so far; None if there are none until another trial ends."""
-StopReason = Literal["interrupt", "time budget"]
+StopReason = Literal["interrupt", "time budget", "error"]
 
 
 class SearchState:
@@ -61,6 +65,9 @@ class SearchState:
         self._exempt: set[str] = set()
         self._is_waiting = self._has_repeated = False
         self.stop_reason: StopReason | None = None
+        self.error: ConfigError | None = None
+        """Why no further trial could be ranked. It ends the sweep, once the running trials are saved."""
+        self._guard = InputGuard(job, self._folder)
 
     @property
     def is_idle(self) -> bool:
@@ -71,7 +78,10 @@ class SearchState:
         return trial_id in self._exempt
 
     def next_trial(self) -> Trial | None:
-        """The trial that Tune runs next. None if there is none until a running trial ends, or none at all when idle."""
+        """The trial that Tune runs next. None if there is none until a running trial ends, or none at all when idle.
+        Raises `error` when idle."""
+        if self.error is not None and self.is_idle:
+            raise self.error
         if self.stop_reason is not None or self._is_waiting:
             return None
         trial = self._find_ready_trial() or self._revive_best() or self._repeat()
@@ -141,6 +151,13 @@ class SearchState:
         if is_new or not self._stored:
             self._on_change(read_trials(self._folder))
 
+        try:
+            _check_objectives(self.job, trial)
+            self._guard.check(trial)
+        except ConfigError as error:
+            self.error = self.error or error
+            self.stop("error")
+
     def _find_ready_trial(self) -> Trial | None:
         """A stored trial or else a new one, whose training no running trial does. Others wait for that."""
         running = [read_trial(self._trials.get_storage(trial_id).folder).values for trial_id in self._running]
@@ -204,6 +221,18 @@ class SearchState:
 
     def _rank_stopped(self, trial: Trial) -> tuple[Any, ...]:
         return -trial.step, get_costs(self.job, trial) or (float("inf"),)
+
+
+def _check_objectives(job: SweepJob, trial: Trial) -> None:
+    """Raises ConfigError if `trial` has finished without an objective, as all others would."""
+    if trial.state != "finished":
+        return
+    timed = get_timed_metrics(job)
+    missing = [name for name in job.objectives if name not in trial.metrics and name not in timed]
+    if missing:
+        allowed = ", ".join(name for name in trial.metrics if name.startswith(("eval.", "model.")))
+        hint = "another metric trains nothing again" if job.is_learning_curve else f"change them; {RESTART_HINT}"
+        raise ConfigError("objectives", f"trial {trial.id} finished without `{missing[0]}`", allowed=allowed, hint=hint)
 
 
 def _describe_ending(job: SweepJob, trial: Trial) -> str:

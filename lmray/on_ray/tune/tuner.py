@@ -169,11 +169,15 @@ class _AfterSaving(_NotSaved, Stopper, tune.Callback):
 
 def fit(search: SearchState, trainable: type[tune.Trainable]) -> tune.ResultGrid | None:
     """Runs the search; returns None if it was stopped. The first interrupt makes running trials save and stop; the
-    second is raised at once."""
+    second is raised at once. Raises the search's `error`."""
     job = search.job
     recorder = SearchCallback(search)
     stopper = _AfterSaving(search)
-    searcher = TrialSearcher(search.next_trial, lambda: search.is_idle)
+
+    def next_trial() -> Trial | None:
+        return None if search.error else search.next_trial()  # it is raised below, where Tune does not wrap it
+
+    searcher = TrialSearcher(next_trial, lambda: search.is_idle)
     config = _make_config(job, searcher, max_concurrent_trials=job.max_concurrent_trials)
     config.scheduler = ReplayScheduler(search)
     retries = tune.FailureConfig(max_failures=job.job.resources.max_failures)
@@ -200,6 +204,8 @@ def fit(search: SearchState, trainable: type[tune.Trainable]) -> tune.ResultGrid
     if isinstance(future.exception(), _AbortError):
         remove_leaked_groups(existing_groups)
         raise KeyboardInterrupt
+    if search.error is not None:
+        raise search.error
     if recorder.num_interrupts:
         search.stop_reason = "interrupt"
     grid = future.result() if stopper.trials or search.stop_reason is None else None  # Tune raises without a trial

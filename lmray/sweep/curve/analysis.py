@@ -15,11 +15,13 @@ from lmray.evaluate.confidence import NUM_RESAMPLES
 from lmray.evaluate.scores import read_scores
 from lmray.job import SweepJob
 from lmray.job.sweep import FRACTION_KEY, SEED_KEY
+from lmray.methods.base import list_validation_metrics
 from lmray.runs.archive import RESTART_HINT
 from lmray.storage.files import read_json
 from lmray.sweep.curve.forecast import FLAT_FRACTION, CurveFit, Interval, fit_curve
 from lmray.sweep.record import Trial
 from lmray.tasks.base import ScoredExample, Task
+from lmray.train.example_values import read_example_values
 
 
 @dataclass(frozen=True)
@@ -64,13 +66,34 @@ def read_curve(job: SweepJob, folder: Path, trials: Sequence[Trial]) -> Learning
     folders = [folder / "trials" / trial.id for row in grid for trial in row]
     plans = [read_json(path / "plan.json", hint=RESTART_HINT) for path in folders]
     sizes_KS = np.reshape([plan["data"]["row_counts"]["trained"] for plan in plans], (len(seeds), -1))
-    scores = [_read_metric_scores(path, metric) for path in folders]
-    if len({tuple(example.expected for example in scored) for _, scored in scores}) > 1:
-        raise LmrayError(f"sweep `{job.name}`", "its trials have different validation sets", hint=RESTART_HINT)
     values_KS = np.array([[trial.metrics[metric] for trial in row] for row in grid])
-    resampled_RKS = resample_metric(scores, metric.removeprefix("eval.")).reshape(-1, *values_KS.shape)
+    resampled, num_examples = _resample_runs(job, folders, metric)
+    resampled_RKS = resampled.reshape(-1, *values_KS.shape)
     fit = fit_curve(sizes_KS.mean(axis=0), values_KS, resampled_RKS, mode=mode)
-    return LearningCurve(job, grid, sizes_KS.mean(axis=0).tolist(), len(scores[0][1]), fit)
+    return LearningCurve(job, grid, sizes_KS.mean(axis=0).tolist(), num_examples, fit)
+
+
+def _resample_runs(job: SweepJob, folders: Sequence[Path], metric: str) -> tuple[np.ndarray, int]:
+    """The metric by resample and run, from the method's own values or else a task's, and the number of examples."""
+    different_sets = LmrayError(f"sweep `{job.name}`", "its trials have different validation sets", hint=RESTART_HINT)
+    is_own = metric in list_validation_metrics(job.job.method)
+    has_loss_task = metric == "eval.loss" and job.job.method.is_generative
+    stored = [read_example_values(path, metric) for path in folders if is_own and not has_loss_task]
+    tables = [table_N2 for table_N2 in stored if table_N2 is not None]
+
+    if len(tables) < len(folders):
+        scores = [_read_metric_scores(path, metric) for path in folders]
+        if len({tuple(example.expected for example in scored) for _, scored in scores}) > 1:
+            raise different_sets
+        return resample_metric(scores, metric.removeprefix("eval.")), len(scores[0][1])
+
+    count = len(tables[0])
+    if any(len(table_N2) != count for table_N2 in tables):
+        raise different_sets
+    values = np.stack(tables)
+    generator = np.random.default_rng(0)
+    sums = np.stack([values[:, generator.integers(0, count, count)].sum(axis=1) for _ in range(NUM_RESAMPLES)])
+    return sums[..., 0] / sums[..., 1].clip(1), count
 
 
 def resample_metric(scores: Sequence[tuple[Task, Sequence[ScoredExample]]], name: str) -> np.ndarray:

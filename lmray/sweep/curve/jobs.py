@@ -11,7 +11,7 @@ from lmray.config import Document, decode, dump
 from lmray.errors import ConfigError, DataError, did_you_mean
 from lmray.job import Job, SweepJob, TrainJob
 from lmray.job.sweep import CURVE_FRACTIONS, FRACTION_KEY, SEED_KEY
-from lmray.methods.base import get_data_kind
+from lmray.methods.base import get_data_kind, list_validation_metrics
 from lmray.metrics.names import get_metric, is_metric
 from lmray.sweep.jobs import make_trial_job
 from lmray.sweep.record import read_trials
@@ -29,7 +29,7 @@ def make_curve_sweep(
     job: Job, *, metric: str | None = None, num_seeds: int = 1, max_concurrent_trials: int = 2
 ) -> SweepJob:
     """The sweep `NAME-curve`, which trains `job` on each of CURVE_FRACTIONS of its data, `num_seeds` times. `metric`
-    defaults to that of the job's first task. Raises ConfigError."""
+    defaults to that of the job's first task, else to its method's. Raises ConfigError."""
     where = f"job `{job.name}`"
     if not isinstance(job, TrainJob):
         hint = "give the file of a training job, like one from `lmray new train`"
@@ -38,7 +38,7 @@ def make_curve_sweep(
         hint = "add `data.eval.split=0.2` to the command"
         raise ConfigError(where, "has no validation set to compare the sizes on", hint=hint)
     tasks = _select_tasks(job)
-    name = _find_metric(tasks, metric)
+    name = _find_metric(job, tasks, metric)
     space = {
         FRACTION_KEY: {"choice": [job.data.train_fraction * fraction for fraction in CURVE_FRACTIONS], "grid": True},
         SEED_KEY: {"choice": [job.train.seed + offset for offset in range(num_seeds)], "grid": True},
@@ -51,23 +51,34 @@ def make_curve_sweep(
 
 def _select_tasks(job: TrainJob) -> list[Task]:
     """The job's tasks that score single examples, which a bootstrap needs; and the loss, which costs nothing."""
-    if not job.method.is_generative:
-        problem = f"`{job.method.name}` trains a model that no task evaluates, so there are no scores to bootstrap"
-        raise ConfigError("method.name", problem, hint=f"a plain sweep over `{FRACTION_KEY}` has no intervals")
     tasks = [task for task in job.evaluate.tasks if task.needs != "model"]
-    if get_data_kind(job.method) != "prompts" and all(task.name != "loss" for task in tasks):
+    has_loss = job.method.is_generative and get_data_kind(job.method) != "prompts"
+    if has_loss and all(task.name != "loss" for task in tasks):
         tasks.append(TASKS.load("loss")())
-    if not tasks:
+    if not tasks and not _list_own_metrics(job):
         problem = f"has none that scores examples, and the prompts of `{job.method.name}` have no loss"
         raise ConfigError("evaluate.tasks", problem, hint="add `'evaluate.tasks=[exact_match]'` to the command")
     return tasks
 
 
-def _find_metric(tasks: list[Task], wanted: str | None) -> str:
+def _list_own_metrics(job: TrainJob) -> list[str]:
+    """The method's validation metrics that have values of single examples."""
+    return [name for name in list_validation_metrics(job.method) if name != "eval.rollout_loss"]
+
+
+def _find_metric(job: TrainJob, tasks: list[Task], wanted: str | None) -> str:
     """The full name of the metric `wanted`, which may lack `eval.` or be the name of a task."""
+    own = _list_own_metrics(job)
+    if wanted is None and own and all(task.needs == "model" for task in job.evaluate.tasks):
+        return own[0]
+    for name in own:
+        if wanted in (name, name.removeprefix("eval.")):
+            return name
+
     short = tasks[0].name if wanted is None else wanted.removeprefix("eval.")
     by_task = {task.name: task.metrics or (task.name,) for task in tasks}
     allowed = [f"eval.{name}" for names in by_task.values() for name in names]
+    allowed += [name for name in own if name not in allowed]
     # A task whose settings decide what it reports, like `judge`, names its main metric.
     main = {task.name: getattr(task, "metric", by_task[task.name][0]) for task in tasks}
     for name in (f"eval.{short}", f"eval.{main.get(short)}"):

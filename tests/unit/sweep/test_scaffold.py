@@ -9,10 +9,14 @@ from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import load
 from lmray.sweep.baseline import is_baseline
+from lmray.sweep.jobs import check_sweep
 from lmray.sweep.record import Trial
 from lmray.sweep.sampler import sample_next_values
 from lmray.sweep.scaffold import scaffold_compression, scaffold_sweep
 from lmray.testing.jobs import tiny_job
+from lmray.testing.tiny import tiny_model_folder
+
+PRUNE = {"name": "prune", "remaining": 1.0, "multiple_of": 8}
 
 
 @pytest.fixture
@@ -48,11 +52,35 @@ def test_the_budget_is_trials_or_time(scaffold):
         scaffold({"model__quantization": "nf4"}, prune=True)
 
 
-@pytest.mark.parametrize(("changes", "num_trials"), [({}, 18), ({"model__quantization": "nf4"}, 6)])
+@pytest.mark.parametrize(("changes", "num_trials"), [({"method": PRUNE}, 18), ({"model__quantization": "nf4"}, 6)])
 def test_compression_is_a_grid_of_score_against_bytes(tiny_model, tiny_data, tmp_path, changes, num_trials):
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store", evaluate__tasks=["loss", "f1"], **changes)
     (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(job)))
-    (tmp_path / "sweep.yaml").write_text(scaffold_compression(job, "job.yaml", name=None, bases=["org/small"]).text)
+    bases = [str(tiny_model_folder(tmp_path / "small", seed=1))]
+    (tmp_path / "sweep.yaml").write_text(scaffold_compression(job, "job.yaml", name=None, bases=bases).text)
     sweep = load(tmp_path / "sweep.yaml")
     assert sweep.objectives == {"eval.f1": "max", "model.bytes": "min"} and sweep.num_trials == num_trials
     assert is_baseline(sweep, Trial("001", sample_next_values(sweep, []), "finished"))
+
+
+def test_only_sizes_that_the_model_can_have_are_written(scaffold, tmp_path):
+    sweep = scaffold(prune=True)
+    assert 0.5 not in sweep.space["method.remaining"].choice
+    check_sweep(sweep, tmp_path / "none")
+
+
+def test_the_objective_is_the_methods(scaffold):
+    sweep = scaffold({"method": {"name": "raft", "rewards": ["exact_match"]}})
+    assert sweep.objectives == {"eval.reward": "max"} and sweep.stops_early
+
+
+def test_bases_with_other_tokens_are_compared_by_a_task(tiny_model, tiny_data, tmp_path):
+    base = tiny_model_folder(tmp_path / "other")
+    template = base / "chat_template.jinja"
+    template.write_text("Hello. " + template.read_text())
+    job = tiny_job(tiny_model, tiny_data, tmp_path / "store")
+    (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(job)))
+    (tmp_path / "sweep.yaml").write_text(scaffold_compression(job, "job.yaml", name=None, bases=[str(base)]).text)
+    sweep = load(tmp_path / "sweep.yaml")
+    assert sweep.quality_metric == "eval.f1"
+    check_sweep(sweep, tmp_path / "none")

@@ -1,0 +1,231 @@
+"""Checks before a sweep trains that its trials' metrics will be comparable: the same rows, tokens and formula.
+
+No list of forbidden keys decides that. The data is prepared at points of the search space and its digests are compared,
+and each method says which settings are part of a metric's formula.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import Any
+
+from lmray.config import dump, dump_for_run_key
+from lmray.config.search import Space
+from lmray.config.writer import to_inline_yaml
+from lmray.errors import ConfigError
+from lmray.job import SweepJob, TrainJob
+from lmray.job.space import value_of
+from lmray.methods.base import get_data_kind, list_validation_metrics
+from lmray.metrics.names import get_metric
+from lmray.sweep.probes import list_probes, make_probe_job, make_space_error, spread_values
+from lmray.tasks.base import Task
+from lmray.train.planning.prepare import prepare_training
+from lmray.train.validation_digests import ValidationDigests, hash_validation
+
+SECTIONS = ("model", "data", "method", "evaluate")
+"""The sections of a job that can change what validation measures."""
+MAX_VALUES = 16
+"""Values of one list that are tried."""
+ROWS = "the validation rows"
+DIFFERENCES = {"rows": ROWS, "kept": "which validation rows are dropped", "tokens": "the validation tokens"}
+"""What a difference in each of the `ValidationDigests` means."""
+
+
+@dataclass(frozen=True)
+class Probe:
+    """A point of the search space, with its validation set."""
+
+    values: Mapping[str, Any]
+    job: TrainJob
+    digests: ValidationDigests
+    is_sample: bool
+    """Whether the digests are those of a sample of large data, and so compare only with those of another."""
+    has_completions: bool
+    """Whether a task can score completions for its validation rows."""
+
+
+def check_comparable(sweep: SweepJob, job: TrainJob, tried: Iterable[Mapping[str, Any]] = ()) -> None:
+    """Raises ConfigError unless all trials report the sweep's metrics, and measure them alike. `job`: the sweep's
+    training job. `tried`: the values of its stored trials, which may be from another space."""
+    earlier = {repr(point): point for point in map(_select_relevant, tried)}
+    points = [*list(earlier.values())[:MAX_VALUES], *list_probes(job, sweep.space, _select_values)]
+    probes = prepare_probes(job, points)
+
+    for metric in (*sweep.objectives, *sweep.constraints):
+        for probe in probes:
+            if metric.startswith("eval.") and not _is_reported(probe.job, metric):
+                found = f"trials of `{probe.job.method.name}` do not report `{metric}`"
+                raise ConfigError("objectives", found, hint=_suggest(sweep, probes, metric, is_stored=bool(earlier)))
+
+        mismatch = find_mismatch(probes, metric)
+        if mismatch is not None:
+            first, other, what = mismatch
+            change = _describe_change(job, first.values, other.values)
+            found = f"{change} changes {what}, so the trials' `{metric}` would not be comparable"
+            raise ConfigError("space", found, hint=_suggest(sweep, probes, metric, is_stored=bool(earlier)))
+
+
+def prepare_probes(job: TrainJob, points: Sequence[Mapping[str, Any]]) -> list[Probe]:
+    """Reads and tokenizes the data once for each model and `data` section among `points`."""
+    probes = list[Probe]()
+    by_inputs = dict[str, Probe]()
+    for values in points:
+        trial = make_probe_job(job, values)
+        inputs = repr([dump(trial.model), dump(trial.data), get_data_kind(trial.method), trial.method.pooling])
+        if inputs not in by_inputs:
+            by_inputs[inputs] = _prepare_probe(values, trial)
+        same = by_inputs[inputs]
+        probes.append(Probe(values, trial, same.digests, same.is_sample, same.has_completions))
+    return probes
+
+
+def _prepare_probe(values: Mapping[str, Any], job: TrainJob) -> Probe:
+    try:
+        prepared = prepare_training(job)
+    except ConfigError as error:
+        raise make_space_error(values, error) from None
+
+    has_completions = all(example.messages and example.completion for example in prepared.examples.eval)
+    return Probe(values, job, hash_validation(prepared), bool(prepared.examples.samples), has_completions)
+
+
+def find_mismatch(probes: Sequence[Probe], metric: str) -> tuple[Probe, Probe, str] | None:
+    """Two probes whose `metric` is not comparable, and what differs between them."""
+    for is_sample in (False, True):
+        alike = [probe for probe in probes if probe.is_sample == is_sample]
+        for other in alike[1:]:
+            first = alike[0]
+            what = find_difference(
+                describe_measure(first.job, first.digests, metric), describe_measure(other.job, other.digests, metric)
+            )
+            if what is not None:
+                return first, other, what
+    return None
+
+
+def find_difference(measure: Mapping[str, Any], other: Mapping[str, Any]) -> str | None:
+    """The first part in which two results of `describe_measure` differ."""
+    return next((what for what in {**measure, **other} if measure.get(what) != other.get(what)), None)
+
+
+def describe_measure(job: TrainJob, digests: ValidationDigests, metric: str) -> dict[str, Any]:
+    """All that must be equal for the `metric` of two jobs to be comparable, by a description of each part."""
+    task = _find_task(job, metric)
+    is_own = metric in list_validation_metrics(job.method)
+    is_sampled = job.method.rollout_config is not None
+    parts = ["rows"]
+    formula: Any = None
+    max_examples = None
+
+    if is_own:
+        formula = job.method.get_metric_settings(metric)
+        if is_sampled:
+            max_examples = job.evaluate.max_examples
+        else:
+            parts.append("kept")
+        if get_metric(metric).better == "min" or get_metric(metric).unit == "nats/token":
+            parts.append("tokens")
+    elif metric in ("eval.loss", "eval.perplexity", "train.unquantized_loss"):
+        parts += ["kept", "tokens"]
+    elif metric == "train.loss":
+        parts += ["kept", "tokens"]
+        formula = dump(job.method)
+    elif task is not None:
+        formula = dump_for_run_key(task)
+        if task.needs in ("loss", "own_loss"):
+            parts.append("tokens")
+        elif task.needs != "model":
+            max_examples = job.evaluate.max_examples
+
+    measure: dict[str, Any] = {DIFFERENCES[part]: getattr(digests, part) for part in parts}
+    measure["which validation rows are scored"] = max_examples
+    measure["the metric's formula"] = formula or None
+    return measure
+
+
+def choose_metric(job: TrainJob, probes: Sequence[Probe]) -> tuple[str, str | None] | None:
+    """A score by which `probes` can be ranked, with the task that `job` must add for it, if any."""
+    candidates = [f"eval.{name}" for task in job.evaluate.tasks if task.needs != "model" for name in task.metrics]
+    candidates += list_validation_metrics(job.method)
+    for metric in candidates:
+        is_score = get_metric(metric).better == "max" and "*" not in metric
+        is_common = all(_is_reported(probe.job, metric) for probe in probes)
+        if is_score and is_common and find_mismatch(probes, metric) is None:
+            return metric, None
+
+    if job.method.pooling and not job.evaluate.tasks:
+        metric, task = "eval.ndcg_at_10", "retrieval"
+    elif job.method.is_generative and all(probe.has_completions for probe in probes):
+        metric, task = "eval.f1", "f1"
+    else:
+        return None
+    is_new = all(own.name != task for own in job.evaluate.tasks)
+    return (metric, task) if is_new and find_mismatch(probes, metric) is None else None
+
+
+def _suggest(sweep: SweepJob, probes: Sequence[Probe], metric: str, *, is_stored: bool) -> str:
+    """What to change in a sweep whose trials cannot be ranked by `metric`."""
+    job = sweep.job
+    main = list_validation_metrics(job.method)[0]
+    if all(_is_reported(probe.job, main) for probe in probes) and find_mismatch(probes, main) is None:
+        choice = (main, None)
+    else:
+        choice = choose_metric(job, probes)
+
+    if choice is None:
+        hint = "take that key out of `space`"
+        if len({probe.digests.rows for probe in probes}) > 1:
+            hint += "; to vary the training data, name the validation data in `job.data.eval.sources`"
+        return hint
+
+    instead, task = choice
+    if metric not in sweep.objectives:
+        hint = f"in `constraints`, bound `{instead}` instead"
+    else:
+        others = {name: mode for name, mode in sweep.objectives.items() if name != metric}
+        hint = f"write `objectives: {to_inline_yaml({instead: get_metric(instead).better, **others})}`"
+    if task is not None:
+        tasks = [*(dump(own) for own in job.evaluate.tasks), task]
+        hint += f", and `tasks: {to_inline_yaml(tasks)}` under `job.evaluate`"
+    return f"{hint}; then run it with `--restart`" if is_stored else hint
+
+
+def _is_reported(job: TrainJob, metric: str) -> bool:
+    if _find_task(job, metric) is not None:
+        return True
+    if job.quantize:  # the quantized model is evaluated by its loss; the method's metrics are another model's
+        return metric == "eval.loss"
+    return metric in list_validation_metrics(job.method)
+
+
+def _find_task(job: TrainJob, metric: str) -> Task | None:
+    for task in job.evaluate.tasks:
+        if any(fnmatchcase(metric, f"eval.{name}") for name in task.metrics or (task.name,)):
+            return task
+    return None
+
+
+def _is_relevant(key: str) -> bool:
+    return key.partition(".")[0] in SECTIONS or key == "output.quantize"
+
+
+def _select_relevant(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in values.items() if _is_relevant(key)}
+
+
+def _select_values(key: str, space: Space) -> Sequence[Any]:
+    if not _is_relevant(key):
+        return ()
+    return space.corners if space.choice is None else spread_values(space, MAX_VALUES)
+
+
+def _describe_change(job: TrainJob, before: Mapping[str, Any], after: Mapping[str, Any]) -> str:
+    changes = []
+    for key in {**before, **after}:
+        old = value_of(job, key, before)
+        new = value_of(job, key, after)
+        if old != new:
+            changes.append(f"`{key}` from {old} to {new}")
+    return " with ".join(changes)

@@ -1,0 +1,102 @@
+"""Finds the values of a search space that the model cannot have, such as a size below the smallest that can be pruned.
+
+No weights are read. A model is built on the meta device once for each adapter, and all methods are tried on it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+
+from lmray.config import dump
+from lmray.config.search import Space
+from lmray.errors import ConfigError
+from lmray.job import TrainJob
+from lmray.models.loading.source import find_job_model
+from lmray.models.shape import read_shape
+from lmray.sweep.probes import list_probes, make_probe_job, make_space_error, spread_values
+from lmray.train.planning.plan import count_steps
+from lmray.train.planning.shape import resolve_adapter
+from lmray.train.planning.steps import check_layers, check_pruning, check_reference, check_virtual_tokens
+
+MODEL_KEYS = ("model*", "method*", "adapter*", "train.gradient_checkpointing", "train.torch_compile")
+"""Keys whose values may not suit the model."""
+SCALE_KEYS = ("adapter.*alpha*", "adapter.*dropout")
+"""Those among them that any model takes."""
+MAX_VALUES = 16
+"""Values of one key that are tried."""
+
+
+def check_feasible(job: TrainJob, space: Mapping[str, Space]) -> None:
+    """Raises ConfigError if the plan of a trial would refuse its values for the model."""
+
+    def select(key: str, one: Space) -> Sequence[Any]:
+        if not _matches(key, MODEL_KEYS) or _matches(key, SCALE_KEYS):
+            return ()
+        if key == "adapter.r" and all(isinstance(rank, int) for rank in one.corners):
+            return sorted({min(one.corners), max(one.corners)})  # only a bound refuses a rank, and each costs a model
+        return spread_values(one, MAX_VALUES)
+
+    points = [point for point in list_probes(job, space, select) if point]
+    for values, error in find_infeasible(job, points):
+        raise make_space_error(values, error)
+
+
+def find_infeasible(
+    job: TrainJob, points: Sequence[Mapping[str, Any]]
+) -> Iterator[tuple[Mapping[str, Any], ConfigError]]:
+    """Those of `points` that the model cannot have, each with the reason."""
+    by_model = defaultdict[str, list[tuple[Mapping[str, Any], TrainJob]]](list)
+    for values in points:
+        trial = make_probe_job(job, values)
+        by_model[repr([dump(trial.model), dump(trial.adapter), trial.method.name])].append((values, trial))
+
+    for group in by_model.values():
+        errors = _check_on_one_model([trial for _, trial in group])
+        for index, error in errors.items():
+            yield group[index][0], error
+
+
+def _check_on_one_model(trials: Sequence[TrainJob]) -> dict[int, ConfigError]:
+    """The errors of `trials`, by index. They have the same model, adapter and kind of method."""
+    first = trials[0]
+    model = find_job_model(first)
+    steps = count_steps(first)
+    errors = dict[int, ConfigError]()
+
+    def attach(base: Any) -> Any:
+        adapted = resolve_adapter(first, steps).with_tokens(model.token_ids).attach(base, seed=0)
+        for index, trial in enumerate(trials):
+            try:
+                check_virtual_tokens(trial)
+                check_reference(trial)
+                check_pruning(trial)
+                trial.method.check(adapted, steps=steps)
+            except ConfigError as error:
+                errors[index] = error
+        return adapted
+
+    try:
+        shape = read_shape(
+            model.folder,
+            attach,
+            with_head=first.method.with_head,
+            trust_remote_code=first.model.trust_remote_code,
+            rope_scaling=first.model.rope_scaling,
+            pooling=first.method.pooling,
+        )
+    except ConfigError as error:
+        return dict.fromkeys(range(len(trials)), error)
+
+    for index, trial in enumerate(trials):
+        try:
+            check_layers(trial.train, shape)
+        except ConfigError as error:
+            errors.setdefault(index, error)
+    return errors
+
+
+def _matches(key: str, patterns: Sequence[str]) -> bool:
+    return any(fnmatchcase(key, pattern) for pattern in patterns)
