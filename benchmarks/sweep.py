@@ -192,7 +192,7 @@ def main() -> None:
     known = {
         "published": sweep_replay.compare_on_published,
         "recorded": sweep_replay.compare_on_recorded,
-        "coverage": sweep_replay.simulate_equal_trials,
+        "coverage": sweep_replay.measure_coverage,
         "front": lambda: front(arguments.store),
         "warm": lambda: warm(arguments.trials, arguments.steps),
         "halving": lambda: halving(5 * arguments.steps),

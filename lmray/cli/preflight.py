@@ -107,7 +107,7 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     sharing = 1.0 if on_gpu else max(1.0, concurrent / len(preflight["machines"]))
     longest = -(-trials // concurrent) * sharing * preflight["total_seconds"][1]
     expected_steps = estimate_total_steps(trials, steps, job.scheduler if job.stops_early else None)
-    expected = longest * expected_steps / (trials * steps)
+    expected = longest * expected_steps / (trials * steps) if steps else longest
     hours = expected * concurrent * job.job.resources.workers.max / 3600
     early = f", {human_seconds(longest)} without early stopping" if job.stops_early else ""
     disk = estimate_sweep_disk(job, largest_job, largest.value["model"]["disk_bytes"], steps)

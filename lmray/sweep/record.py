@@ -55,7 +55,7 @@ class Trial:
     seed_scores: tuple[float, ...] = ()
     """The quality metric with each seed, for a finalist of `confirm_seeds`. See `lmray.sweep.uncertainty`."""
     is_tied: bool = False
-    """Whether its quality metric does not differ significantly from the leading trial's."""
+    """Whether it has the best quality metric, or is shown to be within the margin of that. See `lmray.sweep.margin`."""
     interval: tuple[float, float] | None = None
     """The confidence interval of its quality metric minus the winner's, over `num_examples` examples."""
     num_examples: int = 0

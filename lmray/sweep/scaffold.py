@@ -104,7 +104,7 @@ def scaffold_compression(job: TrainJob, path: str, *, name: str | None, bases: S
         ("space", None, ""),
         *space,
         ("objectives", {metric: get_metric(metric).better, "model.bytes": "min"}, "of each model as it is saved"),
-        ("pick", "tied", "the smallest that is as good as the best; or bound the score in `constraints`"),
+        ("pick", "tied", "the smallest that is shown to be within `pick.margin` of the best"),
         ("scheduler", "none", "quantization shows only at the end"),
         ("max_concurrent_trials", _count_workers(job), "what this machine holds; raise it on a cluster"),
     ]
@@ -166,7 +166,9 @@ def _can_prune(job: TrainJob) -> bool:
 
 
 def _describe_pick(*, prune: bool) -> str:
-    return "the best compromise; `tied`: the smallest without a loss" if prune else "the cheapest within the noise"
+    if prune:
+        return "the best compromise; `tied`: the smallest that is shown to be near the best"
+    return "the cheapest that is shown to be within `pick.margin` of the best"
 
 
 def _list_changes(job: TrainJob, *, prune: bool, remaining: float = DEFAULT_SIZE) -> list[Line]:

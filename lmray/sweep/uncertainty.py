@@ -8,7 +8,6 @@ That an interval includes zero does not make two trials equally good: `lmray.swe
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -26,7 +25,8 @@ from lmray.sweep.baseline import find_baseline
 from lmray.sweep.margin import DEFAULT_MARGIN, Margin, PairedScores, Verdict, judge_trials
 from lmray.sweep.pareto import filter_eligible, get_score, list_contenders, pick_best, sort_by_score
 from lmray.sweep.record import Trial, name_repeat, read_repeats
-from lmray.train.record import EXAMPLE_LOSSES
+from lmray.train.example_values import read_example_values
+from lmray.train.validation_digests import read_validation_digests
 
 RESAMPLE_BATCH = 100
 
@@ -38,6 +38,8 @@ class Resampled:
     draws: np.ndarray
     num_examples: int
     seeds: tuple[float, ...]
+    digest: str | None = None
+    """Of its examples, in their order; None for a trial of an earlier release."""
 
 
 @dataclass(frozen=True)
@@ -62,6 +64,8 @@ def resample_losses(losses_N2: np.ndarray) -> Resampled:
 
 def can_pair(trial: Resampled, other: Resampled) -> bool:
     """Whether two trials were scored on the same examples, and on enough for a variance."""
+    if trial.digest and other.digest and trial.digest != other.digest:
+        return False
     return trial.num_examples == other.num_examples >= 2
 
 
@@ -105,7 +109,7 @@ def compare_trials(job: SweepJob, folder: Path, trials: Sequence[Trial], *, with
         parts = [part for run in runs if (part := _resample(folder / "trials" / run.id, metric, run.metrics[metric]))]
         scores = tuple(run.metrics[metric] for run in runs)
         if parts and len(parts) == len(runs):
-            resampled[trial.id] = Resampled(np.mean([part.draws for part in parts], 0), parts[0].num_examples, scores)
+            resampled[trial.id] = replace(parts[0], draws=np.mean([part.draws for part in parts], 0), seeds=scores)
         seconds = trial.seconds + sum(run.seconds for run in repeats)
         compared.append(replace(trial, seconds=seconds, seed_scores=scores if len(scores) > 1 else ()))
     compared = add_verdicts(job, compared, resampled)
@@ -174,10 +178,15 @@ def list_finalists(job: SweepJob, folder: Path, trials: Sequence[Trial]) -> list
 
 def _resample(run: Path, metric: str, value: float) -> Resampled | None:
     """Bootstrap resamples of `metric`; None if the run has no per-example scores behind its `value`."""
-    if metric == "eval.loss" and (run / EXAMPLE_LOSSES).is_file():
-        found = resample_losses(np.array(json.loads((run / EXAMPLE_LOSSES).read_bytes())["losses"], dtype=float))
-        if math.isclose(found.seeds[0], value, rel_tol=1e-2):
-            return found
+    digests = read_validation_digests(run)
+    order = digests.order if digests else None
+    rows = digests.rows if digests else None
+
+    values_N2 = read_example_values(run, metric)
+    if values_N2 is not None:
+        found = resample_losses(values_N2)
+        if math.isclose(found.seeds[0], value, rel_tol=1e-2, abs_tol=1e-6):
+            return replace(found, digest=order)
 
     if not (run / SCORES_FILE).is_file():
         return None
@@ -186,5 +195,5 @@ def _resample(run: Path, metric: str, value: float) -> Resampled | None:
         if scored and name in task.aggregate(scored):
             indices = np.random.default_rng(0).integers(0, len(scored), (NUM_RESAMPLES, len(scored))).tolist()
             draws = [task.aggregate([scored[index] for index in row]).get(name, math.nan) for row in indices]
-            return Resampled(np.array(draws), len(scored), (value,))
+            return Resampled(np.array(draws), len(scored), (value,), order if task.needs == "loss" else rows)
     return None

@@ -28,7 +28,7 @@ _FIELDS = {
     "Resources section": "memory_per_worker_gib async_checkpoints step_timeout_s",
     "RopeScaling section": "attention_factor beta_fast beta_slow low_freq_factor high_freq_factor",
     "SamplingArgs section": _SAMPLING,
-    "SearchConfig section": "args plateau",
+    "SearchConfig section": "args plateau keep_weights",
     "ServedModel section": "adapter_cache",
     "TeacherSampling section": _SAMPLING,
     "Token section": "lstrip rstrip normalized single_word",

@@ -13,6 +13,7 @@ from lmray.methods.base import list_validation_metrics
 from lmray.storage.store import run_folder
 from lmray.sweep.curve.jobs import make_curve_sweep
 from lmray.sweep.record import read_trials
+from lmray.sweep.uncertainty import compare_trials
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.example_values import read_example_values
@@ -62,7 +63,8 @@ def assert_can_be_swept(job):
     assert result.status == "succeeded" and list(result.metrics) == [declared[0]] == [sweep.rung_metric.name]
     assert all(math.isfinite(report[declared[0]]) for report in engine.rungs)
     assert len(engine.rungs) == 2 or job.method.prunes
-    for trial in read_trials(run_folder(sweep)):
+    for trial in compare_trials(sweep, run_folder(sweep), read_trials(run_folder(sweep))):
+        assert trial.interval is not None
         assert {name for name in trial.metrics if name.startswith("eval.")} == set(declared)
         assert trial.losses[2] == trial.metrics[declared[0]]
         for name in declared:
