@@ -3,7 +3,7 @@
     lmray bench sweep [--parts published,recorded,coverage,front,warm,halving] [--trials 16] [--steps 10] [--out FILE]
 
 `published` and `recorded` replay the searchers on grids, and `coverage` simulates the intervals; see `sweep_replay`.
-`front`: the hypervolume over loss and size by worker-seconds, of `staged` with early stopping and of `optuna` without.
+`front`: the hypervolume over loss and size by worker-seconds, of a joint sweep and of `prune_after_tuning`.
 
 The others, too, train SmolLM2-135M, one example per step, two workers of one core each; on E2E rows if
 `LMRAY_BENCH_DATA` names a folder with them, else on the demo's data. `warm`: worker-seconds of one sweep without early
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import shlex
 import subprocess
@@ -33,6 +34,7 @@ from lmray.job import load
 from lmray.storage.files import write_atomic
 from lmray.sweep.jobs import make_best_job
 from lmray.sweep.record import Trial, read_trials
+from lmray.sweep.scaffold import NUM_DENSE_TRIALS, NUM_PRUNING_TRIALS
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))
@@ -138,9 +140,13 @@ def halving(steps: int) -> str:
     return head + "|---|---|---|---|\n" + "\n".join(lines) + f"\n\nRatio {ratio:.2f}.\n"
 
 
+def _list_pruned(trials: Sequence[Trial]) -> list[Trial]:
+    return [trial for trial in trials if trial.state == "finished" and "method.remaining" in trial.values]
+
+
 def measure_hypervolume(trials: Sequence[Trial], worst: tuple[float, float]) -> float:
-    """The area that the finished `trials` dominate, up to the parameters and the loss `worst`."""
-    done = (trial.metrics for trial in trials if trial.state == "finished")
+    """The area that the pruned models of `trials` dominate, up to the parameters and the loss `worst`."""
+    done = (trial.metrics for trial in _list_pruned(trials))
     area = 0.0
     ceiling = worst[1]
     for size, loss in sorted((metrics["model.parameters"], metrics["eval.loss"]) for metrics in done):
@@ -149,10 +155,10 @@ def measure_hypervolume(trials: Sequence[Trial], worst: tuple[float, float]) -> 
     return area
 
 
-def front(store: Path | None, num_trials: int = 8) -> str:
-    """Rank, alpha, rate and pruning ratio on E2E."""
-    job = sweep_grids.make_job("e2e") | {"method": {"name": "prune", "remaining": 0.8, "calibration_rows": 16}}
-    job["train"] |= {"max_steps": 12, "eval_steps": None}
+def front(store: Path | None, steps: int = 24) -> str:
+    """Rank, alpha, rate and four pruning ratios on E2E, with the trials and rungs that `lmray new sweep` writes."""
+    job = sweep_grids.make_job("e2e") | {"method": {"name": "prune", "remaining": 0.8}}
+    job["train"] |= {"max_steps": steps, "eval_steps": None}
     space = {
         "train.learning_rate": {"loguniform": [1e-4, 4e-3]},
         "adapter.r": {"choice": [4, 16, 64]},
@@ -160,24 +166,27 @@ def front(store: Path | None, num_trials: int = 8) -> str:
         "method.remaining": {"choice": [0.6, 0.7, 0.8, 0.9]},
     }
     tree = {"job": job, "space": space, "objectives": {"eval.loss": "min", "model.parameters": "min"}}
+    tree["scheduler"] = {"grace_steps": steps // 4}
+    arms = {
+        "joint": {"search": {"name": "staged", "num_trials": NUM_PRUNING_TRIALS}},
+        "after-tuning": {"search": {"name": "staged", "num_trials": NUM_DENSE_TRIALS}, "prune_after_tuning": True},
+    }
     with tempfile.TemporaryDirectory() as scratch:
         (root := store or Path(scratch)).mkdir(exist_ok=True)
-        sweeps = {
-            name: sweep_grids.run_sweep(
-                root, tree | {"name": name, "search": {"name": name, "num_trials": num_trials}, "scheduler": scheduler}
-            )
-            for name, scheduler in (("staged", {"grace_steps": 6}), ("optuna", "none"))
-        }
-    done = [trial.metrics for trials in sweeps.values() for trial in trials if trial.state == "finished"]
+        sweeps = {name: sweep_grids.run_sweep(root, tree | fields | {"name": name}) for name, fields in arms.items()}
+
+    done = [trial.metrics for trials in sweeps.values() for trial in _list_pruned(trials)]
     size, loss = (1.05 * max(metrics[name] for metrics in done) for name in ("model.parameters", "eval.loss"))
-    goal = measure_hypervolume(sweeps["optuna"], (size, loss))
-    lines = []
+    goal = measure_hypervolume(sweeps["joint"], (size, loss))
+    lines = ["| sweep | trials | worker-seconds | hypervolume | last trial: remaining, steps, loss |", "|---" * 5 + "|"]
     for name, trials in sweeps.items():
-        for count in range(1, len(trials) + 1):
+        for count, last in enumerate(trials, 1):
             seconds = sum(trial.seconds for trial in trials[:count])
             area = measure_hypervolume(trials[:count], (size, loss))
-            lines.append(f"| `{name}` | {count} | {seconds:.0f} | {area / goal:.2f} |")
-    return "| search | trials | worker-seconds | hypervolume |\n|---|---|---|---|\n" + "\n".join(lines) + "\n"
+            remaining = last.values.get("method.remaining", 1)
+            facts = f"{remaining}, {last.step}, {last.metrics.get('eval.loss', math.nan):.3f}"
+            lines.append(f"| {name} | {count} | {seconds:.0f} | {area / goal:.2f} | {facts} |")
+    return "\n".join(lines) + "\n"
 
 
 def main() -> None:

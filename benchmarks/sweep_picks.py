@@ -7,14 +7,13 @@ from __future__ import annotations
 
 from collections import Counter
 from itertools import product
-from types import SimpleNamespace
-from typing import Any
 
 import numpy as np
 from scipy.stats import norm
 from scipy.stats import t as student_t
 
 from lmray.config.search import Pick
+from lmray.job import SweepJob
 from lmray.sweep.margin import DEFAULT_MARGIN
 from lmray.sweep.pareto import pick_best
 from lmray.sweep.record import Trial
@@ -56,7 +55,7 @@ def simulate(metric: str, scenario: str, *, num_examples: int, num_trials: int, 
     generator = np.random.default_rng(0)
     sign = 1 if metric == "eval.loss" else -1
     objectives = {metric: "min" if sign == 1 else "max", "model.bytes": "min"}
-    job: Any = SimpleNamespace(objectives=objectives, quality_metric=metric, bounds=(), pick=Pick(tied=True))
+    job = SweepJob.model_construct(objectives=objectives, pick=Pick(tied=True))
     shortfalls_K = DEFAULT_MARGIN * SCENARIOS[scenario](num_trials)
     is_bad_K = shortfalls_K > DEFAULT_MARGIN
     # As in a real sweep, the resamples are always the same. As weights, they take one product for all trials.

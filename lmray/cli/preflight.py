@@ -85,7 +85,7 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     """The number of trials, their estimated cost, and the plan of the largest one."""
     from lmray.config.search import BUILT_IN
     from lmray.job.space import with_values
-    from lmray.sweep.estimate import estimate_sweep_disk, estimate_total_steps, find_largest_trial
+    from lmray.sweep.estimate import estimate_sweep_disk, estimate_sweep_steps, find_largest_trial
     from lmray.sweep.formatting import format_value
     from lmray.sweep.jobs import check_sweep as check_folder
     from lmray.sweep.jobs import get_train_job
@@ -106,8 +106,7 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     on_gpu = job.job.resources.gpus_per_worker > 0  # trials on CPUs share the cores of a machine
     sharing = 1.0 if on_gpu else max(1.0, concurrent / len(preflight["machines"]))
     longest = -(-trials // concurrent) * sharing * preflight["total_seconds"][1]
-    expected_steps = estimate_total_steps(trials, steps, job.scheduler if job.stops_early else None)
-    expected = longest * expected_steps / (trials * steps) if steps else longest
+    expected = longest * estimate_sweep_steps(job, steps) / (trials * steps) if steps else longest
     hours = expected * concurrent * job.job.resources.workers.max / 3600
     early = f", {human_seconds(longest)} without early stopping" if job.stops_early else ""
     disk = estimate_sweep_disk(job, largest_job, largest.value["model"]["disk_bytes"], steps)
@@ -123,6 +122,10 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
         lines.insert(3, f"           then up to {3 * job.confirm_seeds} whole runs for `confirm_seeds`")
     if job.time_budget_s is not None:
         lines.insert(3, f"           at most {human_seconds(job.time_budget_s)} by `time_budget_s`")
+    if job.prune_after_tuning:
+        tuned = f"{job.tuning_sweep.num_trials} tune the dense model"
+        recovered = trials - job.tuning_sweep.num_trials - job.num_sizes
+        lines.insert(1, f"           {tuned}, {job.num_sizes} prune its winner, and about {recovered} recover")
     needed = concurrent * largest.value["memory_bytes"]["total"]
     available = preflight["worker_memory_bytes"]
     if available is not None and len(preflight["machines"]) == 1 and needed > available:

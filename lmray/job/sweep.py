@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import Annotated, Any, Literal, NamedTuple
 
-from pydantic import Field, ValidationInfo, field_validator, model_validator
+from pydantic import Field, ValidationInfo, field_validator, model_serializer, model_validator
 
 from lmray.components import TASKS
 from lmray.config import OmitDefaultFromRunKey, dump
@@ -30,9 +30,14 @@ SIZE_METRICS = ("model.parameters", "model.trainable_parameters", "model.bytes")
 FRACTION_KEY = "data.train_fraction"
 SEED_KEY = "train.seed"
 QUANTIZE_KEY = "output.quantize"
+SOURCE_KEY = "model.source"
+STEPS_KEY = "train.max_steps"
 SPEED_METRIC = "eval.decode_tokens_per_s"
 CURVE_FRACTIONS = (0.125, 0.25, 0.5, 1.0)
 """The sizes of a learning curve, as fractions of the job's own training set."""
+NUM_EXPECTED_RECOVERIES = 2
+"""The size that `pick` selects, and the next smaller."""
+Phase = Literal["tune", "prune", "recover"]
 
 
 class RungMetric(NamedTuple):
@@ -57,6 +62,10 @@ class SweepJob(Job):
     """How one trial is selected from the Pareto front. Default: the knee."""
     confirm_seeds: Annotated[int, Field(ge=0, le=20), OmitDefaultFromRunKey()] = 0
     """Further seeds with which the winner, the runner-up and the baseline are trained before one of them is picked."""
+    prune_after_tuning: Annotated[bool, OmitDefaultFromRunKey()] = False
+    """With `method: prune`: `search` tunes the dense model, whose winner is pruned to every value of the space's
+    `method` keys without any step. Only the sizes that may win are then recovered. False: each trial prunes, then
+    tunes."""
     search: SearchConfig = SearchConfig()
     """The search algorithm, and the number of trials."""
     scheduler: SchedulerConfig = SchedulerConfig()
@@ -111,17 +120,66 @@ class SweepJob(Job):
 
     @property
     def num_trials(self) -> int:
-        """The number of trials; no combination is tried twice."""
+        """The number of trials; no combination is tried twice. That of recoveries is an estimate."""
+        if self.prune_after_tuning:
+            return self.tuning_sweep.num_trials + self.num_sizes + min(self.num_sizes, NUM_EXPECTED_RECOVERIES)
+        if not self.space:  # a `tuning_sweep` with nothing to vary trains the job's own values
+            return 1
         grid = {key: one for key, one in self.space.items() if one.grid}
         fewest = len(list_combinations(self.job, grid) or ()) if grid else 0
         combinations = list_combinations(self.job, self.space)
         wanted = fewest if len(grid) == len(self.space) else max(fewest, self.search.num_trials)
         return wanted if combinations is None else min(wanted, len(combinations))
 
+    @property
+    def pruning_space(self) -> dict[str, Space]:
+        """The keys that are varied after tuning."""
+        return {key: one for key, one in self.space.items() if self.prune_after_tuning and key.startswith("method.")}
+
+    @property
+    def num_sizes(self) -> int:
+        """The models that are pruned from the dense winner."""
+        return len(list_combinations(self.job, self.pruning_space) or ())
+
+    @property
+    def tuning_sweep(self) -> SweepJob:
+        """The search that `search` runs: with `prune_after_tuning`, for the best dense model; otherwise all of it."""
+        if not self.prune_after_tuning:
+            return self
+        return self.model_copy(
+            update={
+                "prune_after_tuning": False,
+                "space": {key: one for key, one in self.space.items() if key not in self.pruning_space},
+                "objectives": {self.quality_metric: self.objectives[self.quality_metric]},
+                "constraints": {},
+                "pick": Pick(),
+            }
+        )
+
+    def get_phase(self, values: Mapping[str, Any]) -> Phase | None:
+        """What the trial with `values` does; None without `prune_after_tuning`."""
+        if not self.prune_after_tuning:
+            return None
+        if SOURCE_KEY not in values:
+            return "tune"
+        return "prune" if values.get(STEPS_KEY) == 0 else "recover"
+
     def request_resources(self) -> ResourceRequest:
         """The sweep needs the workers of one trial to start, and takes at most those of `max_concurrent_trials`."""
         request = self.job.request_resources()
         return replace(request, max_workers=request.max_workers * self.max_concurrent_trials, priority=self.priority)
+
+    @model_serializer(mode="wrap")
+    def _omit_new_defaults(self, handler) -> Any:
+        """As for `priority`: the dump of a sweep that an earlier release submitted must stay what it was."""
+        tree = self._omit_default_priority(handler)
+        if not self.prune_after_tuning:
+            tree.pop("prune_after_tuning", None)
+        if self.pick.margin is None:
+            tree.get("pick", {}).pop("margin", None)
+        if self.search.keep_weights == "front":
+            tree.get("search", {}).pop("keep_weights", None)
+        return tree
 
     @field_validator("objectives")
     @classmethod
@@ -132,7 +190,7 @@ class SweepJob(Job):
 
     @model_validator(mode="after")
     def _check(self):
-        for problem in (*self._check_metrics(), *self._check_space()):
+        for problem in (*self._check_metrics(), *self._check_space(), *self._check_phases()):
             raise ValueError(problem)
         return self
 
@@ -156,7 +214,7 @@ class SweepJob(Job):
         if SPEED_METRIC in (*self.objectives, *self.constraints) and (QUANTIZE_KEY in self.space or self.job.quantize):
             found = f"`{SPEED_METRIC}` would time an emulation of the quantized kernels"
             yield f"{found}; hint: remove it; with the task `decode_speed`, the report plots it for unquantized trials"
-        if self.search.plateau is not None and len(self.objectives) > 1:
+        if self.search.plateau is not None and len(self.tuning_sweep.objectives) > 1:
             yield "`search.plateau` needs a single objective; hint: remove it, or end the sweep by `time_budget_s`"
         if self.confirm_seeds and SEED_KEY in self.space:
             yield f"`confirm_seeds` sets `{SEED_KEY}`, which `space` varies; hint: remove one of them"
@@ -174,6 +232,33 @@ class SweepJob(Job):
             for value in space.corners:
                 if (problem := self._find_problem(conditions | {key: value})) is not None:
                     yield f"`space` sets `{key}` to {value!r}: {problem}"
+
+    def _check_phases(self) -> Iterator[str]:
+        if not self.prune_after_tuning:
+            return
+        where = "`prune_after_tuning`"
+        joint = "`prune_after_tuning: false` lets each trial prune and then tune"
+        if (problem := self._find_problem({STEPS_KEY: 0})) is not None or self.job.train.max_steps == 0:
+            found = f"`{self.job.method.name}` with these settings" if problem else "`train.max_steps: 0`"
+            allowed = "`job.method: prune` with `recovery: sliced`, and steps to tune for"
+            yield f"{where} does not work with {found}; allowed: {allowed}; hint: {joint}"
+        if not self.quality_metric.startswith("eval.") or self.quality_metric == SPEED_METRIC:
+            yield f"{where} needs a score to tune for; hint: begin `objectives` with `eval.loss: min`"
+        if not self.pruning_space:
+            yield f"{where} has no sizes in `space`; hint: add `method.remaining: {{choice: [1.0, 0.8, 0.6]}}`"
+        elif list_combinations(self.job, self.pruning_space) is None:
+            found = f"{where} tries every value of {', '.join(self.pruning_space)}, which are too many"
+            yield f"{found}; hint: give a `choice`, or a range with a `step`"
+
+        for key, space in self.space.items():
+            is_pruning = key in self.pruning_space
+            if key.partition(".")[0] in ("model", "output") or key in ("method", "method.name"):
+                yield f"{where} prunes one tuned model, so `space` cannot vary `{key}`; hint: {joint}"
+            if any(other.startswith("method.") != is_pruning for other in space.when):
+                yield f"{where}: `{key}` is conditional on a key of another phase; hint: {joint}"
+            for value in space.corners if is_pruning else ():
+                if (problem := self._find_problem({key: value, STEPS_KEY: 0})) is not None:
+                    yield f"{where} sets `{key}` to {value!r} without any step: {problem}"
 
     def _find_problem(self, values: dict[str, Any]) -> str | None:
         try:

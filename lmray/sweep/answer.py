@@ -9,6 +9,7 @@ from lmray.sweep.baseline import describe_gain, find_baseline
 from lmray.sweep.failures import describe_failures, list_failed_regions, list_scored
 from lmray.sweep.formatting import format_value
 from lmray.sweep.pareto import get_price, list_contenders, pick_best, sort_by_score
+from lmray.sweep.phases import describe_phases
 from lmray.sweep.record import Trial
 from lmray.sweep.staged import SIZE, is_numeric, shift
 from lmray.sweep.uncertainty import JudgedTrial, find_runner_up, get_margin
@@ -21,8 +22,9 @@ def describe_answer(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
     """The winner, its gain, what more data would decide, what failed, and the edges of the search space. Without a
     winner, only what failed. `trials` come from `compare_trials`."""
     failures = describe_failures(job, trials)
+    phases = describe_phases(job, trials)
     if (best := pick_best(job, trials)) is None:
-        return failures
+        return [*phases, *failures]
 
     leader = best
     why = ""
@@ -40,7 +42,7 @@ def describe_answer(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
         gain += f"; {_describe_difference(job, baseline)}"
 
     # The leader's edges, since the cheapest trial is at the lower end by design.
-    return [use, f"{gain}.", *undecided, *failures, _describe_edges(job, trials, leader)]
+    return [use, f"{gain}.", *phases, *undecided, *failures, _describe_edges(job, trials, leader)]
 
 
 def _describe_undecided(job: SweepJob, trials: Sequence[Trial], best: Trial) -> list[str]:

@@ -12,7 +12,7 @@ from typing import Any
 from lmray.config.search import SchedulerConfig, Space
 from lmray.job import SweepJob, TrainJob
 from lmray.job.space import enumerate_combinations, with_values
-from lmray.job.sweep import QUANTIZE_KEY, SIZE_METRICS
+from lmray.job.sweep import NUM_EXPECTED_RECOVERIES, QUANTIZE_KEY, SIZE_METRICS
 from lmray.resources.hardware import Machine
 from lmray.runs.checkpoints import MAX_CHECKPOINTS
 from lmray.sweep.jobs import get_timed_metrics, get_train_job
@@ -21,6 +21,8 @@ from lmray.sweep.sizes import NEUTRAL_KEYS
 from lmray.train.planning.plan import make_plan
 
 MAX_PLANS = 8
+PRUNING_COST = 1 / 3
+"""Pruning without steps, as a fraction of a short trial. It is less of a long one."""
 
 
 @dataclass(frozen=True)
@@ -68,6 +70,10 @@ def estimate_sweep_disk(job: SweepJob, largest: TrainJob, sizes: Mapping[str, in
         if get_timed_metrics(job):  # each waits for its measurement
             num_held = num_runs
 
+    if job.prune_after_tuning and largest.adapter.artifact_kind == "model" and not keeps_all:  # the dense winner
+        num_results += 1
+        num_held += 1
+
     num_paused = 0
     if QUANTIZE_KEY in job.space:  # a training waits for its other schemes, which come in any order
         num_paused = num_held = num_runs
@@ -101,6 +107,14 @@ def _count_front(job: SweepJob, *, with_ranks: bool) -> int:
         if not any(fnmatchcase(key, pattern) for pattern in neutral):
             count *= len(space.values or range(job.num_trials))
     return min(count, job.num_trials)
+
+
+def estimate_sweep_steps(job: SweepJob, steps: int) -> float:
+    """The expected work of the sweep, in optimizer steps, if a whole trial has `steps`."""
+    total = estimate_total_steps(job.tuning_sweep.num_trials, steps, job.scheduler if job.stops_early else None)
+    if job.prune_after_tuning:
+        total += steps * (PRUNING_COST * job.num_sizes + min(job.num_sizes, NUM_EXPECTED_RECOVERIES))
+    return total
 
 
 def estimate_total_steps(trials: int, steps: int, scheduler: SchedulerConfig | None) -> float:

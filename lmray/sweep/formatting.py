@@ -14,6 +14,8 @@ def tabulate_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[list[str], 
     """Header and rows of the table of `trials`. An asterisk marks the Pareto front, and `=` the trials besides
     the winner that are shown to be within the margin of the best score."""
     keys = list(dict.fromkeys(key for trial in trials for key in trial.values))
+    if job.prune_after_tuning:  # the phase stands for the values that it adds
+        keys = ["phase", *(key for key in keys if key in job.space)]
     head = ["#", "trial", "state", "step", *job.objectives, *job.constraints, *keys]
     on_front = {trial.id for trial in find_pareto_front(job, trials)} if len(job.objectives) > 1 else set()
     winner = pick_best(job, trials)
@@ -27,7 +29,8 @@ def tabulate_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[list[str], 
             label += "="
         means = get_mean_metrics(job, trial)
         metrics = [format_value(means.get(name)) for name in (*job.objectives, *job.constraints)]
-        values = [format_value(trial.values.get(key)) for key in keys]
+        shown = {**trial.values, "phase": job.get_phase(trial.values)}
+        values = [format_value(shown.get(key)) for key in keys]
         body.append([str(rank), label, trial.state, str(trial.step), *metrics, *values])
     return head, body
 

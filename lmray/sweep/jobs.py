@@ -61,7 +61,8 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
     _check_inputs(sweep, folder, trials)
     if not sweep.is_learning_curve:  # its trials differ only in their training rows
         job = get_train_job(sweep)
-        check_comparable(sweep, job, [trial.values for trial in trials if trial.state in ("finished", "stopped")])
+        scored = [trial for trial in _omit_pruned(sweep, trials) if trial.state in ("finished", "stopped")]
+        check_comparable(sweep, job, [trial.values for trial in scored])
         check_feasible(job, sweep.space)
 
     guard = InputGuard(sweep, folder)
@@ -76,8 +77,17 @@ def _asks_the_same(stored: SweepJob, sweep: SweepJob) -> bool:
 
 
 def _check_inputs(sweep: SweepJob, folder: Path, trials: Sequence[Trial]) -> None:
-    for trial in select_planned(sweep, folder, trials):
+    for trial in select_planned(sweep, folder, _omit_pruned(sweep, trials)):
         check_same_inputs(sweep, make_trial_job(sweep, trial.values, trial.id), folder / "trials" / trial.id)
+
+
+def _omit_pruned(sweep: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
+    """Those pruned after tuning have the dense winner's data, and to look at their model would merge it here."""
+    return [trial for trial in trials if not is_pruned_after_tuning(sweep, trial)]
+
+
+def is_pruned_after_tuning(sweep: SweepJob, trial: Trial) -> bool:
+    return sweep.get_phase(trial.values) in ("prune", "recover")
 
 
 def read_sweep(folder: Path) -> SweepJob | None:
@@ -88,6 +98,17 @@ def read_sweep(folder: Path) -> SweepJob | None:
 def get_train_job(sweep: SweepJob) -> TrainJob:
     """The sweep's training job. Its store defaults to the sweep's, which holds the models it may start from."""
     return sweep.job.model_copy(update={"storage": sweep.job.storage or sweep.storage})
+
+
+def apply_values(sweep: SweepJob, values: Mapping[str, Any]) -> TrainJob:
+    """The sweep's training job with a trial's values, as its phase has it."""
+    job = get_train_job(sweep)
+    phase = sweep.get_phase(values)
+    if phase == "tune":
+        job = job.changed({"method": "sft", "output": None})
+    elif phase is not None:  # the artifact of the dense winner includes these
+        job = job.changed({"model.revision": None, "model.rope_scaling": None})
+    return with_values(job, values)
 
 
 def make_trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) -> TrainJob:
@@ -103,7 +124,7 @@ def make_trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) ->
         del changes["evaluate.tasks"]
         changes["evaluate.base"] = any(task.needs_base for task in sweep.job.evaluate.tasks)
         changes["data.seed"] = sweep.job.data.seed + values[SEED_KEY] - sweep.job.train.seed
-    job = with_values(get_train_job(sweep), values)
+    job = apply_values(sweep, values)
     if QUANTIZE_KEY in sweep.space and job.output is not None and job.result_folder == "adapter":
         changes[QUANTIZE_KEY] = "merged"  # its size is compared with that of full models
     if job.quantize and job.evaluate.engine is not None and "eval.loss" in wanted:
@@ -128,7 +149,7 @@ def _produces_any(task: Any, wanted: set[str]) -> bool:
 
 def make_best_job(sweep: SweepJob, trial: Trial) -> TrainJob:
     """The original job with the best trial's values, which `lmray run` can repeat."""
-    return with_values(get_train_job(sweep), trial.values).changed({"name": f"{sweep.name[:59]}-best"})
+    return apply_values(sweep, trial.values).changed({"name": f"{sweep.name[:59]}-best"})
 
 
 def make_timing_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
@@ -137,11 +158,14 @@ def make_timing_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
     tasks = tuple(task for task in sweep.job.evaluate.tasks if task.needs_idle_machine and _produces_any(task, wanted))
     if not tasks or trial.details is None or value_of(sweep.job, QUANTIZE_KEY, trial.values) not in (None, "merged"):
         return None
+    if sweep.get_phase(trial.values) == "tune":  # it cannot win
+        return None
     kind = trial.details["kind"]
     job = get_train_job(sweep)
     model = job.model
     if kind == "model":
-        overrides = {"source": trial.details["model"], "chat_template": None, "add_tokens": (), "rope_scaling": None}
+        overrides = {"source": trial.details["model"], "revision": None, "rope_scaling": None}
+        overrides |= {"chat_template": None, "add_tokens": ()}
         model = model.model_copy(update=overrides)  # the saved model includes these settings
     target = Target(label="trial", adapter=trial.details["adapter"] if kind == "adapter" else None)
     return EvaluateJob(

@@ -28,6 +28,7 @@ from lmray.sweep.failures import summarize_failures
 from lmray.sweep.formatting import format_value, tabulate_trials
 from lmray.sweep.jobs import make_best_job
 from lmray.sweep.pareto import compute_violation, find_least_violating, find_pareto_front, pick_best
+from lmray.sweep.phases import select_phase
 from lmray.sweep.record import Trial
 from lmray.sweep.report import write_report
 from lmray.sweep.uncertainty import get_margin
@@ -111,8 +112,10 @@ def make_no_eligible_trial_error(job: SweepJob, trials: Sequence[Trial], folder:
     where = f"sweep `{job.name}`"
     closest = find_least_violating(job, trials)
     if closest is None:
-        reason = next((trial.error for trial in trials if trial.error), "none finished")
-        return LmrayError(where, f"all {len(trials)} trials failed: {reason}", hint=f"see {folder}/trials")
+        failed = select_phase(job, trials, "prune") or trials
+        reason = next((trial.error for trial in failed if trial.error), "none finished")
+        which = "trials" if failed is trials else "pruned trials"
+        return LmrayError(where, f"all {len(failed)} {which} failed: {reason}", hint=f"see {folder}/trials")
     if not compute_violation(job, closest):
         return LmrayError(where, "no trial has a finite value for every objective", hint=f"see {folder}/trials")
     bounds = [bound for bound in job.bounds if not bound.passes(closest.metrics.get(bound.metric, math.nan))]

@@ -45,15 +45,19 @@ def compute_violation(job: SweepJob, trial: Trial) -> float:
     return total
 
 
+def list_results(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
+    """The finished trials, but for those that only tune the model which others are pruned from."""
+    return [trial for trial in trials if trial.state == "finished" and job.get_phase(trial.values) != "tune"]
+
+
 def filter_eligible(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
     """The finished trials that have all objectives and satisfy the constraints."""
-    finished = [trial for trial in trials if trial.state == "finished"]
+    finished = list_results(job, trials)
     return [trial for trial in finished if get_costs(job, trial) is not None and not compute_violation(job, trial)]
 
 
 def find_least_violating(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
-    finished = [trial for trial in trials if trial.state == "finished"]
-    return min(finished, key=lambda trial: compute_violation(job, trial), default=None)
+    return min(list_results(job, trials), key=lambda trial: compute_violation(job, trial), default=None)
 
 
 def find_pareto_front(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
@@ -82,6 +86,8 @@ def get_price(job: SweepJob, trial: Trial) -> tuple[float, ...]:
     """What `pick: tied` minimizes: the objectives other than the quality metric, then the trained parameters."""
     position = [*job.objectives].index(job.quality_metric)
     others = [cost for index, cost in enumerate(get_costs(job, trial) or ()) if index != position]
+    if job.prune_after_tuning:  # a recovery that has been paid for makes its model no dearer
+        return tuple(others)
     return *others, trial.metrics.get("model.trainable_parameters", 0.0)
 
 

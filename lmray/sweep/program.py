@@ -44,10 +44,11 @@ from lmray.sweep.formatting import format_value, tabulate_trials
 from lmray.sweep.jobs import get_timed_metrics, make_timing_job, read_sweep
 from lmray.sweep.outcome import log_table, make_no_eligible_trial_error, write_outcome
 from lmray.sweep.overview import register_trial
-from lmray.sweep.pareto import pick_best, rank_trials
+from lmray.sweep.pareto import list_results, pick_best, rank_trials
 from lmray.sweep.record import RESULT_FILE, TIMED_METRICS_FILE, Trial, name_repeat, read_trial, read_trials
 from lmray.sweep.search import Propose, SearchState, StopReason
 from lmray.sweep.trials import TrialStore
+from lmray.sweep.tune_then_prune import TuneThenPrune
 from lmray.sweep.uncertainty import compare_trials
 from lmray.sweep.weights import WeightRemover, find_weights, has_weights
 
@@ -139,8 +140,9 @@ def run_sweep(
     folder = open_run_storage(job).folder
     TrialStore(job).pull()
 
-    # With `confirm_seeds`, even a new pick may need trials: it may have other finalists to repeat with more seeds.
-    needs_trials = not _has_finished_with_same(job, folder, SEARCH_FIELDS) or bool(job.confirm_seeds)
+    # Even a new pick may need trials: it may have other finalists to repeat with more seeds, or other sizes to recover.
+    pick_needs_trials = bool(job.confirm_seeds) or job.prune_after_tuning
+    needs_trials = pick_needs_trials or not _has_finished_with_same(job, folder, SEARCH_FIELDS)
 
     # The old result goes first: beside the new job file, it would mark that job as finished after a kill.
     (folder / RESULT_FILE).unlink(missing_ok=True)
@@ -148,7 +150,10 @@ def run_sweep(
 
     log = logger.info if progress else lambda text: None
     remover = WeightRemover(job)
-    search = _Search(job, engine.make_proposer(log), remover, log=log, on_change=on_change)
+    propose = engine.make_proposer(log)
+    if job.prune_after_tuning:
+        propose = TuneThenPrune(job, propose, log)
+    search = _Search(job, propose, remover, log=log, on_change=on_change)
 
     def retrain(trials: Sequence[Trial]) -> None:
         """Trains those of `trials` again whose weights are gone. Raises KeyboardInterrupt."""
@@ -234,8 +239,9 @@ def _finalize(
     status = "succeeded" if is_complete else "stopped"
     artifact = None
     error = None
-    if stop_reason == "time budget" and not any(trial.state == "finished" for trial in trials):
-        problem = f"no trial finished within `time_budget_s` of {job.time_budget_s:g} s"
+    if stop_reason == "time budget" and not list_results(job, trials):
+        trial = "pruned trial" if job.prune_after_tuning else "trial"
+        problem = f"no {trial} finished within `time_budget_s` of {job.time_budget_s:g} s"
         error = LmrayError(
             f"sweep `{job.name}`", problem, hint="the same command resumes the trials, with a new budget"
         )

@@ -25,6 +25,8 @@ ERROR_FILE = "error.json"
 RESULT_FILE = "result.json"
 TIMED_METRICS_FILE = "measured.json"
 """Metrics of a finished trial that were evaluated after all trials had ended."""
+REMOVED_FILE = "weights_removed.json"
+"""Written before a finished trial's result is removed."""
 REPEAT_INFIX = "-seed"
 
 

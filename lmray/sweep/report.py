@@ -28,6 +28,7 @@ from lmray.sweep.charts import (
 )
 from lmray.sweep.formatting import format_value, tabulate_trials
 from lmray.sweep.pareto import find_pareto_front, get_mean_metrics, pick_best
+from lmray.sweep.phases import select_phase
 from lmray.sweep.record import Trial
 from lmray.sweep.sampler import compute_importances
 from lmray.sweep.staged import RANK, RATE, SIZE
@@ -81,7 +82,8 @@ def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial]) -> Iterat
     axes += [_make_metric_axis(name, trials, name) for name in job.objectives]
     values = [[*(trial.values.get(key) for key in job.space), *_get_objectives(job, trial)] for trial in trials]
     yield draw_parallel_coordinates(axes, list(zip(marks, values, strict=True)))
-    for name, shares in compute_importances(job, trials).items():
+    searched = select_phase(job, trials, "tune") or trials
+    for name, shares in compute_importances(job.tuning_sweep, searched).items():
         yield page.render_heading(f"Hyperparameter importance for {name}")
         yield draw_bars(shares)
     name, lines = _read_loss_curves(job, folder, trials)
@@ -94,19 +96,24 @@ def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial]) -> Iterat
 
 
 def _render_heat_map(job: SweepJob, trials: Sequence[Trial], marks: Sequence[TrialMark]) -> Iterator[str]:
-    """The best trial for each rank and rate, among those of the winner's size. `trials` must be ranked."""
+    """The best trial for each rank and rate, among those of the winner's size or the dense ones. `trials` must be
+    ranked."""
     if not {RANK, RATE} <= job.space.keys() or not trials:
         return
+    trials = select_phase(job, trials, "tune") or trials
     size = trials[0].values.get(SIZE)
+    marks_by_id = {mark.trial: mark for mark in marks}
     cells = dict[tuple[float, float], tuple[TrialMark, float | None]]()
-    for mark, trial in zip(marks, trials, strict=True):
+    for trial in trials:
         if {RANK, RATE} <= trial.values.keys() and trial.values.get(SIZE) == size:
             score = get_mean_metrics(job, trial).get(job.quality_metric) if trial.state == "finished" else None
-            cells.setdefault((float(f"{trial.values[RATE]:.2g}"), trial.values[RANK]), (mark, score))
+            cells.setdefault((float(f"{trial.values[RATE]:.2g}"), trial.values[RANK]), (marks_by_id[trial.id], score))
     if cells:
         heading = f"{job.quality_metric} by rank and learning rate"
         if size:
             heading += f", at {SIZE} {size}"
+        elif job.prune_after_tuning:
+            heading += ", on the dense model"
         yield page.render_heading(heading)
         yield draw_heat_map(cells, x=RATE, y=RANK, is_lower_better=job.objectives[job.quality_metric] == "min")
 

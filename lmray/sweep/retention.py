@@ -14,9 +14,11 @@ from lmray.sweep.pareto import (
     filter_eligible,
     get_costs,
     list_nondominated,
+    list_results,
     pick_best,
     sort_by_score,
 )
+from lmray.sweep.phases import find_dense_winner
 from lmray.sweep.record import Trial, is_repeat, name_repeat
 from lmray.sweep.step import is_awaiting_promotion
 
@@ -54,12 +56,14 @@ def _list_candidates(job: SweepJob, trials: Sequence[Trial], *, is_over: bool) -
     """The Pareto front, and whatever else may win. A trial that breaks a constraint but is better than those that do
     not is among them, for the user who loosens it."""
     costs = {}
-    for trial in trials:
-        if trial.state == "finished" and (objectives := get_costs(job, trial)) is not None:
+    for trial in list_results(job, trials):
+        if (objectives := get_costs(job, trial)) is not None:
             costs[trial.id] = (*objectives, compute_violation(job, trial))
             if job.pick.tied and not is_over:
                 costs[trial.id] += (trial.metrics.get("model.trainable_parameters", 0.0),)
     candidates = set(list_nondominated(costs))
+    if (dense := find_dense_winner(job, trials)) is not None:  # further sizes may be pruned from it
+        candidates.add(dense.id)
 
     if is_over:
         if (winner := pick_best(job, trials)) is not None:

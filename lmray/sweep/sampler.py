@@ -34,6 +34,7 @@ MIN_FOR_IMPORTANCE = 4
 def sample_next_values(job: SweepJob, trials: Sequence[Trial], *, num_seeded: int = 1) -> dict[str, Any] | None:
     """Values that no trial has tried; None if the search space is exhausted. The first `num_seeded` trials are the
     starting points of `staged`."""
+    job = job.tuning_sweep
     if not trials:
         return get_first_values(job)
     fixed = get_next_grid_point(job, trials)

@@ -12,10 +12,12 @@ from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.job.graph import list_metrics
 from lmray.job.space import with_values
-from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC, get_default_objectives
+from lmray.job.sweep import NUM_EXPECTED_RECOVERIES, QUANTIZE_KEY, SPEED_METRIC, get_default_objectives
+from lmray.methods.prune import Prune
 from lmray.metrics.names import get_metric
 from lmray.resources.hardware import get_local_machine
 from lmray.sweep.comparability import choose_metric, find_mismatch, prepare_probes
+from lmray.sweep.estimate import PRUNING_COST
 from lmray.sweep.feasibility import find_infeasible
 from lmray.sweep.staged import ALPHA, RANK, RATE, SIZE
 from lmray.train.planning.plan import count_steps
@@ -23,6 +25,8 @@ from lmray.units import human_seconds
 
 NUM_TRIALS = 8
 NUM_PRUNING_TRIALS = 12
+NUM_DENSE_TRIALS = 5
+"""Before pruning. On published grids, `staged` is then within 0.5 % of the best loss: less than any pruning costs."""
 MAX_TRIALS = 64
 LORA_RATES = (1e-4, 4e-3)
 RANKS = (4, 8, 16, 32, 64, 128)
@@ -47,17 +51,30 @@ def scaffold_sweep(
         changes = _list_changes(job, prune=True, remaining=min(sizes, key=lambda size: abs(size - own_size)))
     job = _apply_changes(job, changes)
     workers = _count_workers(job)
-    count, seconds = _parse_budget(budget, NUM_PRUNING_TRIALS if prune else NUM_TRIALS)
+    tunes_first = prune and isinstance(job.method, Prune) and job.method.slices
+    default = NUM_TRIALS
+    if prune:
+        default = NUM_DENSE_TRIALS if tunes_first else NUM_PRUNING_TRIALS
+    count, seconds = _parse_budget(budget, default)
     findings = []
     if seconds is not None:
         per_trial = time(job)
-        count = min(MAX_TRIALS, int(seconds * workers / (STEP_FRACTION * per_trial)))
+        num_whole = seconds * workers / per_trial
+        if tunes_first:
+            num_whole -= PRUNING_COST * len(sizes) + NUM_EXPECTED_RECOVERIES
+        count = min(MAX_TRIALS, int(num_whole / STEP_FRACTION))
         if count < 2:
             found = f"{budget} is too short for two trials of about {human_seconds(per_trial)} each"
             raise ConfigError("--budget", found, hint="raise it, or lower the job's `train.max_steps`")
         findings.append(f"budget     {count} trials of about {human_seconds(per_trial)} here, {workers} at a time")
     objectives = get_default_objectives(job) | ({"model.parameters": "min"} if prune else {})
-    stages = "the rate, then the rank, then the sizes" if prune else "the rate, then the rank"
+    stages = "the rate, then the rank"
+    phases: list[Line] = []
+    if tunes_first:
+        stages += ", on the dense model"
+        phases.append(("prune_after_tuning", True, "its winner is pruned to each size; those that may win recover"))
+    elif prune:
+        stages += ", then the sizes"
     lines: list[Line] = [
         *_list_header(job, name or f"{job.name[:57]}-{'sizes' if prune else 'sweep'}"),
         ("  extends", path, "its own values are the first trial, the baseline"),
@@ -67,6 +84,7 @@ def scaffold_sweep(
         ("objectives", objectives, "known at every rung, so that weak trials stop early"),
         ("pick", "knee" if prune else "tied", _describe_pick(prune=prune)),
         ("search", {"name": "staged", "num_trials": count}, stages),
+        *phases,
         ("scheduler", {"name": "asha", "grace_steps": max(2, count_steps(job) // 4)}, "at 1/4 and 1/2 of the steps"),
         ("max_concurrent_trials", workers, "what this machine holds; raise it on a cluster"),
         ("confirm_seeds", 0, "2 repeats the finalists with two more seeds: up to six more runs"),
@@ -179,7 +197,7 @@ def _list_changes(job: TrainJob, *, prune: bool, remaining: float = DEFAULT_SIZE
         if not _can_prune(job):
             found = "needs `method: sft` with a mergeable adapter on an unquantized model, or a method that prunes"
             raise ConfigError("--prune", found, hint="leave it out, or change the job")
-        changes.append(("  method", {"name": "prune", "remaining": remaining}, "prunes first, then fine-tunes"))
+        changes.append(("  method", {"name": "prune", "remaining": remaining}, "prunes, then fine-tunes"))
     return changes
 
 

@@ -177,8 +177,10 @@ class SearchState:
 
     def _make_trial(self) -> Trial | None:
         trials = read_trials(self._folder)
-        # A learning curve needs its whole grid, even beside trials of seeds that it no longer has.
-        is_full = len(trials) >= self.job.num_trials and not self.job.is_learning_curve
+        # A learning curve needs its whole grid, even beside trials of seeds that it no longer has. Phases count their
+        # own trials.
+        is_counted = not self.job.is_learning_curve and not self.job.prune_after_tuning
+        is_full = is_counted and len(trials) >= self.job.num_trials
         if is_full or (values := self._propose(trials)) is None:
             return None
         taken = {trial.id for trial in trials}
@@ -186,7 +188,7 @@ class SearchState:
         while f"{number:03d}" in taken:
             number += 1
         summary = ", ".join(f"{key}={format_value(value)}" for key, value in values.items())
-        self.log(f"trial {number:03d}: starts with {summary}")
+        self.log(f"trial {number:03d}: starts with {summary or 'the values of the job'}")
         return Trial(f"{number:03d}", values, "unfinished")
 
     def _revive_best(self) -> Trial | None:

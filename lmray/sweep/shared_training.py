@@ -1,17 +1,20 @@
-"""Trials that differ only in `output.quantize` share one training: later ones start from its checkpoint."""
+"""Work that trials share. Those that differ only in `output.quantize` start from one training's checkpoint, and a
+recovery starts from the model that the trial of its size has pruned."""
 
 from __future__ import annotations
 
 import json
 import shutil
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
-from lmray.job.sweep import QUANTIZE_KEY
+from lmray.job import SweepJob
+from lmray.job.sweep import QUANTIZE_KEY, STEPS_KEY
 from lmray.runs.storage import RunStorage
-from lmray.storage.files import MANIFEST, link_or_copy, make_temporary_path, replace_folder
+from lmray.storage.files import MANIFEST, link_or_copy, make_temporary_path, move_folder, replace_folder, write_manifest
 from lmray.storage.retry import Retry
-from lmray.sweep.record import TRIAL_FILE, Trial, read_trial
+from lmray.sweep.record import REMOVED_FILE, TRIAL_FILE, Trial, read_trial, read_trials
 from lmray.sweep.trials import TrialStore
 from lmray.train.record import EXAMPLE_LOSSES, EXAMPLE_METRICS, PLAN
 
@@ -36,6 +39,29 @@ def adopt_training(trials: TrialStore, trial: Trial) -> None:
     twins = [other for other in others if other.id != trial.id and is_same_training(trial.values, other.values)]
     if twins:
         _copy_training(trials.get_storage(max(twins, key=lambda twin: twin.step).id), own)
+
+
+def adopt_pruned_model(job: SweepJob, trials: TrialStore, trial: Trial) -> None:
+    """Spares a recovery that has not begun its own pruning, where it can. Not in a bucket, from which this node would
+    have to fetch the model, and to which it would upload it again."""
+    own = trials.get_storage(trial.id)
+    if job.get_phase(trial.values) != "recover" or not own.is_shared or (own.folder / PLAN).is_file():
+        return
+    values = {**trial.values, STEPS_KEY: 0}
+    finished = (other for other in read_trials(own.folder.parents[1]) if other.state == "finished")
+    twin = next((other for other in finished if other.values == values), None)
+    if twin is None:
+        return
+
+    source = trials.get_storage(twin.id).folder
+    staging = make_temporary_path(own.folder / "pruned")
+    with suppress(OSError):  # its weights are gone, or are being removed
+        shutil.copytree(source / "model", staging, copy_function=link_or_copy)
+        if not (source / REMOVED_FILE).exists():
+            shutil.copyfile(source / "masks.jsonl", own.folder / "masks.jsonl")
+            write_manifest(staging)
+            move_folder(staging, own.folder / "pruned")
+    shutil.rmtree(staging, ignore_errors=True)
 
 
 def _copy_training(source: RunStorage, target: RunStorage) -> None:

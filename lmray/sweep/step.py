@@ -14,10 +14,10 @@ from lmray.errors import LmrayError, OutOfMemoryError
 from lmray.job import SweepJob, TrainJob
 from lmray.job.sweep import EARLY_STOPPING_METRIC
 from lmray.storage.retry import Retry
-from lmray.sweep.jobs import get_train_job, make_trial_job
+from lmray.sweep.jobs import get_train_job, is_pruned_after_tuning, make_trial_job
 from lmray.sweep.record import Trial, is_repeat, mark_failed, open_trial, read_trial
 from lmray.sweep.rungs import count_steps_to_size, get_next_rung, is_rung
-from lmray.sweep.shared_training import adopt_training
+from lmray.sweep.shared_training import adopt_pruned_model, adopt_training
 from lmray.sweep.trials import TrialStore
 
 TuneReport = dict[str, Any]
@@ -37,13 +37,14 @@ def advance_trial(job: SweepJob, trial_id: str, reported_step: int, train: Train
     storage = trials.get_storage(trial_id)
     storage.pull()
     adopt_training(trials, read_trial(storage.folder))
+    adopt_pruned_model(job, trials, read_trial(storage.folder))
     trial = read_trial(storage.folder)
     for report in replay_reports(job, trial):
         if report["step"] > reported_step or report["done"]:
             return report
     # A step is logged before its checkpoint is committed, so the last logged rung is requested again.
     until = None
-    if job.stops_early and not is_repeat(trial_id):
+    if _has_rungs(job, trial):
         first = count_steps_to_size(get_train_job(job), trial.values)
         until = get_next_rung(job.scheduler, max(reported_step, trial.step - 1, first - 1))
     with storage.syncing_up(Retry()):
@@ -67,10 +68,15 @@ def advance_trial(job: SweepJob, trial_id: str, reported_step: int, train: Train
 def replay_reports(job: SweepJob, trial: Trial) -> list[TuneReport]:
     """The reports stored in the trial's folder. The last one is `done` unless the trial can train further."""
     rungs = [step for step in sorted(trial.losses) if step < trial.step and is_rung(job.scheduler, step)]
-    reports = [_report_rung(job, trial, step) for step in rungs if job.stops_early and not is_repeat(trial.id)]
+    reports = [_report_rung(job, trial, step) for step in rungs if _has_rungs(job, trial)]
     if is_awaiting_promotion(job, trial):
         return [*reports, report_outcome(job, trial) | {"done": False}]
     return reports if trial.is_open else [*reports, report_outcome(job, trial)]
+
+
+def _has_rungs(job: SweepJob, trial: Trial) -> bool:
+    """Repeats and recoveries were chosen already, and train to their end."""
+    return job.stops_early and not is_repeat(trial.id) and not is_pruned_after_tuning(job, trial)
 
 
 def is_awaiting_promotion(job: SweepJob, trial: Trial) -> bool:

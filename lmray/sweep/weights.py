@@ -20,13 +20,20 @@ from lmray.runs.storage import open_run_storage
 from lmray.storage.files import MANIFEST, read_json, write_json
 from lmray.storage.store import open_store
 from lmray.sweep.jobs import make_timing_job
-from lmray.sweep.record import REPEAT_INFIX, TIMED_METRICS_FILE, TRIAL_FILE, Trial, name_repeat, read_trial
+from lmray.sweep.record import (
+    REMOVED_FILE,
+    REPEAT_INFIX,
+    TIMED_METRICS_FILE,
+    TRIAL_FILE,
+    Trial,
+    name_repeat,
+    read_trial,
+)
 from lmray.sweep.retention import Kept, plan_retention
 from lmray.sweep.trials import TrialStore
 
 logger = get_logger(__name__)
 
-REMOVED_FILE = "weights_removed.json"
 EXEMPT_FILE = "exempt_from_removal.json"
 """In the sweep's folder: the trials that an earlier release ended. It promised to keep their weights."""
 CHECKPOINT_PREFIXES = ("checkpoint-", REJECTED_PREFIX)

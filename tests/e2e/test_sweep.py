@@ -17,6 +17,7 @@ import yaml
 from ray.cluster_utils import Cluster
 from transformers import AutoModelForCausalLM
 
+from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump
 from lmray.metrics.events import read_attempts, read_events
 from lmray.storage.store import open_store
@@ -166,3 +167,24 @@ def test_sweep_in_bucket_is_extended_from_another_machine(shell, write, bucket, 
         assert [one["step"] for one in read_events(place / "events.jsonl")] == list(range(1, trial.step + 1))
         assert len(read_attempts(place)) == {2: 1, 4: 2, 6: 3}[trial.step], "each rung is trained once"
     assert not [key for key in open_store(bucket).list("runs/") if key.endswith(".pkl")]
+
+
+def test_sweep_in_bucket_tunes_once_and_prunes_to_each_size(
+    shell, tiny_model, tiny_data, bucket, bucket_server, tmp_path
+):
+    method = {"name": "prune", "multiple_of": 8}
+    job = tiny_job(tiny_model, tiny_data, bucket, method=method, output={"artifact": "small"})
+    (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(job)), encoding="utf-8")
+    shell.env["AWS_ENDPOINT_URL"] = bucket_server.url
+    made = shell.lmray("new", "sweep", str(tmp_path / "job.yaml"), "--prune", "--budget", "3")
+    (tmp_path / "sweep.yaml").write_text(made.stdout, encoding="utf-8")
+
+    done = shell.lmray("run", str(tmp_path / "sweep.yaml"), "--json")
+    assert done.returncode == 0, done.stderr
+    result = json.loads(done.stdout)
+    pruned = [trial for trial in read_trials(Path(result["run"])) if "model.source" in trial.values]
+    sizes = yaml.safe_load(made.stdout)["space"]["method.remaining"]["choice"]
+    assert [trial.values["method.remaining"] for trial in pruned if trial.step == 0] == sizes
+    assert {trial.state for trial in pruned} == {"finished"} and 0 < len(pruned) - len(sizes) < len(sizes)
+    (parent,) = Artifacts(open_store(bucket)).find(result["artifact"]).parents
+    assert {trial.values["model.source"] for trial in pruned} == {f"artifact:{parent}"}

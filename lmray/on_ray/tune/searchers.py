@@ -36,6 +36,7 @@ Values = dict[str, Any]
 def check_searcher(job: SweepJob) -> None:
     """Raises ConfigError for a searcher that is unknown, not installed, or unsuited to the space or objectives, or
     for a `start_from` that is not there."""
+    job = job.tuning_sweep
     read_start_points(job)
     if job.search.name in BUILT_IN:
         return
@@ -50,6 +51,7 @@ def check_searcher(job: SweepJob) -> None:
 
 def make_proposer(job: SweepJob, log: Callable[[str], None]) -> Propose:
     """The job's search algorithm, which stops proposing trials once the objective has plateaued."""
+    job = job.tuning_sweep
     external = None if job.search.name in BUILT_IN else _TuneSearcher(job, log)
     logged = list[bool]()
     points = read_start_points(job)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as some
 
-from lmray.config.search import Pick
+from lmray.job import SweepJob
 from lmray.sweep.pareto import (
     compute_violation,
     filter_eligible,
@@ -51,7 +51,7 @@ def test_every_trial_is_on_front_or_dominated(make_two, points):
 
 @pytest.fixture(scope="module")
 def make_two():
-    return type("Job", (), {"objectives": TWO, "bounds": (), "pick": Pick()})()
+    return SweepJob.model_construct(objectives=TWO)
 
 
 @pytest.mark.parametrize(

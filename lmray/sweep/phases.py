@@ -1,0 +1,92 @@
+"""The decisions of a sweep with `prune_after_tuning`: pure functions of its trials.
+
+Reconstruction towards a tuned model is layer-wise distillation, so a model that is pruned after tuning is good without
+any step. All sizes therefore share one tuning, and only those that may win get recovery steps. A trial's values say
+which phase it belongs to (`SweepJob.get_phase`), and are all that is needed to repeat it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from lmray.job import SweepJob
+from lmray.job.space import list_combinations, value_of
+from lmray.job.sweep import SOURCE_KEY, STEPS_KEY
+from lmray.sweep.formatting import format_value
+from lmray.sweep.jobs import get_timed_metrics
+from lmray.sweep.pareto import find_pareto_front, pick_best, sort_by_score
+from lmray.sweep.record import Trial
+from lmray.sweep.staged import SIZE
+
+Values = dict[str, Any]
+
+
+def select_phase(job: SweepJob, trials: Sequence[Trial], phase: str) -> list[Trial]:
+    return [trial for trial in trials if job.get_phase(trial.values) == phase]
+
+
+def find_dense_winner(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
+    """The best tuning trial so far; None in a sweep without phases."""
+    return pick_best(job.tuning_sweep, select_phase(job, trials, "tune"))
+
+
+def list_pruned_values(job: SweepJob, winner: Trial, source: str) -> list[Values]:
+    """The values that prune `winner`, which is registered as `source`, to each size without any step."""
+    sizes = list_combinations(job.job, job.pruning_space) or ()
+    return [{**winner.values, **size, SOURCE_KEY: source, STEPS_KEY: 0} for size in sizes]
+
+
+def add_recovery_steps(winner: Trial, values: Mapping[str, Any]) -> Values:
+    """The `values` of a pruned trial, with as many steps as `winner` was tuned for."""
+    recovered = dict(values)
+    del recovered[STEPS_KEY]
+    return {**winner.values, **recovered}
+
+
+def list_recoveries(job: SweepJob, trials: Sequence[Trial], winner: Trial, source: str) -> list[Values]:
+    """The values of the recoveries that `trials`, which come from `compare_trials`, call for: of the size that `pick`
+    selects, and of the next smaller one on the front. If that one then wins, the search moves on down the front."""
+    pruned = [trial for trial in select_phase(job, trials, "prune") if trial.values[SOURCE_KEY] == source]
+    front = sort_by_score(job, find_pareto_front(_keep_known_metrics(job), pruned))
+
+    if not get_timed_metrics(job):  # otherwise the pick is unknown until all trials have ended
+        best = pick_best(job, trials)
+        sizes = [_get_size(job, trial) for trial in front]
+        start = 0
+        if best is not None and _get_size(job, best) in sizes:
+            start = sizes.index(_get_size(job, best))
+        front = front[start : start + 2]
+    return [add_recovery_steps(winner, trial.values) for trial in front if value_of(job.job, SIZE, trial.values) < 1]
+
+
+def _keep_known_metrics(job: SweepJob) -> SweepJob:
+    """`job` with what can rule out a size before its recovery. A speed is measured later, and follows the size."""
+    timed = get_timed_metrics(job)
+    objectives = {name: mode for name, mode in job.objectives.items() if name not in timed}
+    if timed:
+        objectives.setdefault("model.parameters", "min")
+    constraints = {name: bound for name, bound in job.constraints.items() if name.startswith("model.")}
+    return job.model_copy(update={"objectives": objectives, "constraints": constraints})
+
+
+def _get_size(job: SweepJob, trial: Trial) -> Values:
+    return {key: value for key, value in trial.values.items() if key in job.pruning_space}
+
+
+def describe_phases(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
+    """A sentence on the dense model and one on the recoveries; none in a sweep without phases."""
+    winner = find_dense_winner(job, trials)
+    if winner is None:
+        return []
+
+    score = f"{job.quality_metric} {format_value(winner.metrics[job.quality_metric])}"
+    num_tuned = len(select_phase(job, trials, "tune"))
+    dense = f"Trial {winner.id} is the best of {num_tuned} on the dense model, with {score}."
+
+    pruned = [trial for trial in select_phase(job, trials, "prune") if trial.state == "finished"]
+    if not pruned:
+        return [f"{dense} No pruned model has finished."]
+    recovered = sorted(trial.id for trial in select_phase(job, trials, "recover") if trial.state == "finished")
+    steps = f"only {', '.join(recovered)} had recovery steps" if recovered else "none had recovery steps"
+    return [f"{dense} Of the {len(pruned) + len(recovered)} trials that were pruned after tuning, {steps}."]

@@ -1,0 +1,94 @@
+"""Proposes the trials of a sweep with `prune_after_tuning`, phase by phase, as `lmray.sweep.phases` decides.
+
+The dense winner becomes an artifact, which any node can fetch, and which the pruned models name as their parent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from lmray.artifacts.artifact import Artifacts
+from lmray.errors import ArtifactError
+from lmray.job import SweepJob
+from lmray.models.loading.source import ARTIFACT_PREFIX
+from lmray.runs.archive import RESTART_HINT
+from lmray.runs.storage import open_run_storage
+from lmray.storage.store import open_store
+from lmray.sweep.jobs import get_train_job
+from lmray.sweep.phases import find_dense_winner, list_pruned_values, list_recoveries, select_phase
+from lmray.sweep.record import Trial
+from lmray.sweep.search import Propose
+from lmray.sweep.uncertainty import compare_trials
+from lmray.sweep.weights import find_weights
+
+
+class TuneThenPrune:
+    """A `Propose`. A phase begins once all trials of the one before have ended."""
+
+    def __init__(self, job: SweepJob, propose_tuning: Propose, log: Callable[[str], None]):
+        self._job = job
+        self._propose_tuning = propose_tuning
+        self._log = log
+        self._folder = open_run_storage(job).folder
+        self._sources: dict[str, str] = {}
+        """By trial, since registering reads all its weights."""
+
+    def __call__(self, trials: Sequence[Trial]) -> Mapping[str, Any] | None:
+        job = self._job
+        tuned = select_phase(job, trials, "tune")
+        if (values := self._propose_dense(tuned)) is not None:
+            return values
+        winner = find_dense_winner(job, trials)
+        if winner is None or _is_running(tuned):
+            return None
+
+        if winner.id not in self._sources:
+            self._sources[winner.id] = self._register(winner)
+        source = self._sources[winner.id]
+        if (values := _find_untried(list_pruned_values(job, winner, source), trials)) is not None:
+            return values
+        if _is_running(select_phase(job, trials, "prune")):
+            return None
+
+        compared = compare_trials(job, self._folder, trials, with_seeds=False)
+        return _find_untried(list_recoveries(job, compared, winner, source), trials)
+
+    def _propose_dense(self, tuned: Sequence[Trial]) -> Mapping[str, Any] | None:
+        tuning = self._job.tuning_sweep
+        if len(tuned) >= tuning.num_trials:
+            return None
+        if not tuning.space:  # the job's own values
+            return {}
+        return self._propose_tuning(tuned)
+
+    def _register(self, winner: Trial) -> str:
+        """Returns the `model.source` of the new version. Idempotent."""
+        run = find_weights(self._folder, winner)
+        if run is None or run.details is None:
+            raise ArtifactError(f"trial {winner.id}", "is to be pruned, but its weights are gone", hint=RESTART_HINT)
+
+        details = run.details
+        artifact = Artifacts(open_store(get_train_job(self._job).storage)).register(
+            f"{self._job.name[:58]}-dense",
+            Path(details[details["kind"]]),
+            metrics={name: value for name, value in winner.metrics.items() if not name.startswith("run.")},
+            kind=details["kind"],
+            base=details["base"],
+            parents=tuple(details["parents"]),
+            run_key=details["run_key"],
+            origin=details.get("origin"),
+            link=True,
+        )
+        self._log(f"trial {winner.id}: the best dense model, registered as {artifact.ref} and pruned next")
+        return ARTIFACT_PREFIX + artifact.ref
+
+
+def _is_running(trials: Sequence[Trial]) -> bool:
+    return any(trial.state == "unfinished" for trial in trials)
+
+
+def _find_untried(candidates: Sequence[Mapping[str, Any]], trials: Sequence[Trial]) -> Mapping[str, Any] | None:
+    tried = [trial.values for trial in trials]
+    return next((values for values in candidates if values not in tried), None)
