@@ -35,7 +35,8 @@ COLOCATED = (
 )
 SHARDED = 'sharding="fsdp2"'
 """What `auto` chooses for all layers; two would fit one GPU."""
-SHORT_SEARCH = ("train.max_steps=4", "method.freeze_after=0.75", "method.calibration_rows=8")
+SHORT_PRUNING = ("train.max_steps=4", "method.calibration_rows=8")
+JOINT_SEARCH = 'method={"name": "atp", "search": "joint", "freeze_after": 0.75}'
 
 
 @dataclass(frozen=True)
@@ -85,7 +86,7 @@ CASES = {
         405,
         arguments=("method.num_prompts=16", "train.gradient_accumulation_steps=1", *ONE_GPU),
     ),
-    "sweep": Case("sweep/qwen3-8b", 4, 125, 770, micro_batches=2, arguments=SHORT_SEARCH),
+    "sweep": Case("sweep/qwen3-8b", 4, 125, 770, micro_batches=2, arguments=SHORT_PRUNING),
     "sweep-joint-search": Case(
         "sweep/qwen3-8b",
         22,
@@ -93,7 +94,7 @@ CASES = {
         3700,
         micro_batches=2 + 4,
         syncs=10,
-        arguments=(*SHORT_SEARCH, 'method.search="joint"'),
+        arguments=(JOINT_SEARCH, *SHORT_PRUNING),
         step="step 3",
     ),
     "sites-8b": Case("federate/sites-8b", 7, 125, 380),
