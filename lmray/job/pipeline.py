@@ -39,9 +39,11 @@ class JobByKind(ClassSelector):
     """Annotation: the field holds a job, whose `kind` selects its type."""
 
     def __get_pydantic_core_schema__(self, source: type, handler: Any):
-        return core_schema.no_info_plain_validator_function(
-            self.decode, serialization=core_schema.plain_serializer_function_ser_schema(dump, when_used="always")
-        )
+        def serialize(job: Job, info: Any) -> dict[str, Any]:
+            return job.model_dump(mode="json", context=info.context)  # `dump_for_hash` must reach the steps
+
+        serialization = core_schema.plain_serializer_function_ser_schema(serialize, info_arg=True, when_used="always")
+        return core_schema.no_info_plain_validator_function(self.decode, serialization=serialization)
 
     def __get_pydantic_json_schema__(self, schema: Any, handler: Any) -> dict[str, Any]:
         options = []

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal, cast, get_args
 
-from pydantic import BeforeValidator, Field, field_validator, model_validator
+from pydantic import BeforeValidator, Field, SerializationInfo, field_validator, model_serializer, model_validator
 
 from lmray.adapters.base import Adapter
 from lmray.components import ADAPTERS, CALLBACKS, METHODS, OPTIMIZERS, SCHEDULES, SHARDINGS, TRACKERS
 from lmray.config import Component, ComponentConfig, Config, OmitDefaultFromRunKey, OmitFromRunKey
+from lmray.config.decode import WITH_ALL_DEFAULTS
 from lmray.config.search import Seed
 from lmray.data.spec import DataSpec
 from lmray.job.base import EvaluateArgs, GgufType, Job, Output
@@ -194,6 +195,14 @@ class TrainJob(Job):
         if len(set(names)) < len(names):
             raise ValueError(f"names a tracker twice: {', '.join(names)}")
         return value
+
+    @model_serializer(mode="wrap")
+    def _omit_open_fields(self, handler, info: SerializationInfo) -> Any:
+        """A `method.calibration_rows` that is left to the plan must still be open in a copy or a stored job."""
+        tree = self._omit_default_priority(handler)
+        if info.context != WITH_ALL_DEFAULTS and getattr(self.method, "counts_calibration_tokens", False):
+            tree.get("method", {}).pop("calibration_rows", None)
+        return tree
 
     @model_validator(mode="after")
     def _check_rollouts(self):

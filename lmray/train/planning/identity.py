@@ -12,6 +12,7 @@ from lmray.job import TrainJob
 from lmray.runs.archive import RESTART_HINT
 from lmray.runs.resume_check import check_same_plan
 from lmray.storage.files import read_json, sha256_json
+from lmray.train.planning.calibration import resume_calibration
 from lmray.train.planning.judges import hash_judges
 from lmray.train.planning.prepare import UNKNOWN, PreparedTraining
 
@@ -60,10 +61,10 @@ def load_stored_plan(job: TrainJob, prepared: PreparedTraining, folder: Path) ->
 
 
 def resume_recovery(job: TrainJob, model_facts: Mapping[str, Any]) -> TrainJob:
-    """`job` with the recovery of the plan whose `model` has these facts. Earlier releases trained under masks."""
-    if not job.method.slices or model_facts.get("recovery") == "sliced":
-        return job
-    return job.model_copy(update={"method": job.method.model_copy(update={"recovery": "masked"})})
+    """`job` with the recovery and the calibration rows of the plan whose `model` has these facts."""
+    if job.method.slices and model_facts.get("recovery") != "sliced":  # earlier releases trained under masks
+        job = job.model_copy(update={"method": job.method.model_copy(update={"recovery": "masked"})})
+    return resume_calibration(job, model_facts)
 
 
 def _flatten(tree: Any, prefix: str = "") -> dict[str, Any]:

@@ -22,6 +22,12 @@ from lmray.models.shape import ModelShape
 from lmray.resources.capacity import find_eligible_nodes
 from lmray.resources.hardware import Machine, describe_machines, get_local_machine
 from lmray.sharding.base import Sharding
+from lmray.train.planning.calibration import (
+    choose_calibration_rows,
+    describe_calibration,
+    find_calibration_warnings,
+    record_calibration,
+)
 from lmray.train.planning.data_facts import (
     DataFacts,
     count_sequences,
@@ -90,6 +96,8 @@ class ModelFacts(TypedDict):
     prompts: NotRequired[dict[str, str]]
     recovery: NotRequired[str]
     """`sliced` if a pruning run trains the smaller model; absent if it trains the full one under masks."""
+    calibration_rows: NotRequired[int]
+    """The training sequences on which a pruning run calibrates, at most all."""
 
 
 @dataclass(frozen=True)
@@ -213,6 +221,7 @@ class TrainPlan:
             *self._describe_reason("prefixes   ", "prefix_sharing"),
             f"sharding   {self.sharding['name']}: {self.reasons['sharding']}",
             *self._describe_reason("pruning    ", "pruning"),
+            *self._describe_reason("calibrated on ", "calibration"),
             *self._describe_reason("result     ", "result"),
             *self._describe_reason(f"loading    {self.loading}: ", "loading"),
         ]
@@ -366,6 +375,7 @@ def _build_plan(
 
     schedule = _compute_schedule(job, count_sequences(prepared), previous)
     shape = compute_shape(job, prepared, schedule.steps, dtype=dtype, attention=attention)
+    job = choose_calibration_rows(job, prepared, shape)
     check_layers(job.train, shape)
     job.train.optim.check(shape.trained_shapes, device=device)
     check_evaluation_engine(job, prepared)
@@ -427,9 +437,11 @@ def _assemble_plan(
     model = _describe_model(job, prepared, shape, dtype=dtype, data=data)
     model |= {"disk_bytes": disk, "host_bytes": placement.host_memory}
     model |= describe_parts(job, prepared, shape, previous)
+    model |= record_calibration(job)
 
     reasons = reasons | describe_chat_template(job, prepared.model.chat)
     reasons |= describe_steps(job, shape, steps)
+    reasons |= describe_calibration(job, prepared)
     reasons |= describe_quantization(job, prepared)
     memory = add_evaluation_memory(
         placement.memory, job, prepared, shape, micro_batch, dtype, loading=placement.loading
@@ -582,6 +594,7 @@ def _find_warnings(
         *find_precision_warnings(job, planner.machines, dtype=planner.dtype, reason=dtype_reason),
         *_find_job_warnings(job, sharding),
         *find_part_warnings(job, planner.prepared, planner.shape),
+        *find_calibration_warnings(job, planner.prepared, planner.shape),
         *find_data_warnings(data),
     )
 
