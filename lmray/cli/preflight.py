@@ -85,7 +85,12 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     """The number of trials, their estimated cost, and the plan of the largest one."""
     from lmray.config.search import BUILT_IN
     from lmray.job.space import with_values
-    from lmray.sweep.estimate import estimate_sweep_disk, estimate_sweep_steps, find_largest_trial
+    from lmray.sweep.estimate import (
+        estimate_pruning_seconds,
+        estimate_sweep_disk,
+        estimate_total_steps,
+        find_largest_trial,
+    )
     from lmray.sweep.formatting import format_value
     from lmray.sweep.jobs import check_sweep as check_folder
     from lmray.sweep.jobs import get_train_job
@@ -105,9 +110,20 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     steps = largest.value["steps"]
     on_gpu = job.job.resources.gpus_per_worker > 0  # trials on CPUs share the cores of a machine
     sharing = 1.0 if on_gpu else max(1.0, concurrent / len(preflight["machines"]))
-    longest = -(-trials // concurrent) * sharing * preflight["total_seconds"][1]
-    expected = longest * estimate_sweep_steps(job, steps) / (trials * steps) if steps else longest
-    hours = expected * concurrent * job.job.resources.workers.max / 3600
+    per_trial = sharing * preflight["total_seconds"][1]
+
+    num_searched = job.tuning_sweep.num_trials
+    expected = longest = math.ceil(num_searched / concurrent) * per_trial
+    if job.stops_early and steps:
+        expected *= estimate_total_steps(num_searched, steps, job.scheduler) / (num_searched * steps)
+    busy_s = expected * min(concurrent, num_searched)
+    if job.prune_after_tuning:
+        pruning_s = estimate_pruning_seconds(job.num_sizes, concurrent, per_trial)
+        longest += pruning_s
+        expected += pruning_s
+        busy_s += estimate_pruning_seconds(job.num_sizes, 1, per_trial)  # idle workers are released
+    hours = busy_s * job.job.resources.workers.max / 3600
+
     early = f", {human_seconds(longest)} without early stopping" if job.stops_early else ""
     disk = estimate_sweep_disk(job, largest_job, largest.value["model"]["disk_bytes"], steps)
     at_end = f"{human_bytes(disk.final_bytes)} at the end, for the weights of up to {disk.num_results} trial(s)"
@@ -123,8 +139,8 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     if job.time_budget_s is not None:
         lines.insert(3, f"           at most {human_seconds(job.time_budget_s)} by `time_budget_s`")
     if job.prune_after_tuning:
-        tuned = f"{job.tuning_sweep.num_trials} tune the dense model"
-        recovered = trials - job.tuning_sweep.num_trials - job.num_sizes
+        tuned = f"{num_searched} tune the dense model"
+        recovered = trials - num_searched - job.num_sizes
         lines.insert(1, f"           {tuned}, {job.num_sizes} prune its winner, and about {recovered} recover")
     needed = concurrent * largest.value["memory_bytes"]["total"]
     available = preflight["worker_memory_bytes"]

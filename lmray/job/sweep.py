@@ -37,6 +37,11 @@ CURVE_FRACTIONS = (0.125, 0.25, 0.5, 1.0)
 """The sizes of a learning curve, as fractions of the job's own training set."""
 NUM_EXPECTED_RECOVERIES = 2
 """The size that `pick` selects, and the next smaller."""
+PRUNING_KEYS = (
+    *("method.remaining", "method.criterion", "method.shape", "method.layers", "method.multiple_of"),
+    *("method.tensor_parallel", "method.calibration_rows", "method.reconstruct"),
+)
+"""The keys that change a model which is pruned without any step."""
 Phase = Literal["tune", "prune", "recover"]
 
 
@@ -254,6 +259,9 @@ class SweepJob(Job):
             is_pruning = key in self.pruning_space
             if key.partition(".")[0] in ("model", "output") or key in ("method", "method.name"):
                 yield f"{where} prunes one tuned model, so `space` cannot vary `{key}`; hint: {joint}"
+            elif is_pruning and key not in PRUNING_KEYS:
+                found = f"{where} compares prunings without any step, so `space` cannot vary `{key}`"
+                yield f"{found}; allowed: {', '.join(PRUNING_KEYS)}; hint: {joint}"
             if any(other.startswith("method.") != is_pruning for other in space.when):
                 yield f"{where}: `{key}` is conditional on a key of another phase; hint: {joint}"
             for value in space.corners if is_pruning else ():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from lmray.job import SweepJob
-from lmray.sweep.baseline import describe_gain, find_baseline
+from lmray.sweep.baseline import describe_baseline, describe_gain, find_baseline
 from lmray.sweep.failures import describe_failures, list_failed_regions, list_scored
 from lmray.sweep.formatting import format_value
 from lmray.sweep.pareto import get_price, list_contenders, pick_best, sort_by_score
@@ -34,15 +34,26 @@ def describe_answer(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
         undecided = _describe_undecided(job, trials, best)
     if leader.id != best.id:
         why = f", the cheapest that is shown to be within {get_margin(job)} of the best {job.quality_metric}"
-    values = ", ".join(f"{key}={format_value(value)}" for key, value in best.values.items())
-    use = f"Use {values} (trial {best.id}{why}), as best.yaml does."
+    use = _recommend(best, why)
 
-    gain = (describe_gain(job, trials) or "The trial with the job's own values did not finish.").removesuffix(".")
+    gain = describe_gain(job, trials) or f"The trial with {describe_baseline(job)} did not finish."
+    gain = gain.removesuffix(".")
     if (baseline := find_baseline(job, trials)) is not None and baseline.id != best.id:
         gain += f"; {_describe_difference(job, baseline)}"
 
     # The leader's edges, since the cheapest trial is at the lower end by design.
     return [use, f"{gain}.", *phases, *undecided, *failures, _describe_edges(job, trials, leader)]
+
+
+def describe_recorded_answer(job: SweepJob, trials: Sequence[Trial], winner: Trial) -> list[str]:
+    """For a finished sweep whose `winner` is not the one that `pick` selects today."""
+    why = ", picked by the rule of the release that finished this sweep"
+    return [_recommend(winner, why), *describe_failures(job, trials)]
+
+
+def _recommend(best: Trial, why: str) -> str:
+    values = ", ".join(f"{key}={format_value(value)}" for key, value in best.values.items())
+    return f"Use {values} (trial {best.id}{why}), as best.yaml does."
 
 
 def _describe_undecided(job: SweepJob, trials: Sequence[Trial], best: Trial) -> list[str]:

@@ -1,4 +1,7 @@
-"""The baseline of a sweep: the trial with the job's own values, which shows what the search gained."""
+"""The baseline of a sweep: the trial with the job's own values, which shows what the search gained.
+
+With `prune_after_tuning` it is a tuning trial: it trains the dense model with `sft`, and prunes nothing.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +15,19 @@ from lmray.sweep.record import Trial
 
 
 def is_baseline(job: SweepJob, trial: Trial) -> bool:
-    """Whether the trial trains the job as it was given."""
+    """Whether the trial has the job's own values."""
     return all(value == value_of(job.job, key, {}) for key, value in trial.values.items())
 
 
 def find_baseline(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
     """The baseline trial, if it has finished."""
     return next((trial for trial in trials if trial.state == "finished" and is_baseline(job, trial)), None)
+
+
+def describe_baseline(job: SweepJob) -> str:
+    if job.prune_after_tuning:
+        return "the dense model, tuned with `sft` and the job's own values"
+    return "the job's own values"
 
 
 def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
@@ -28,7 +37,7 @@ def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
     if best is None:
         return None
     if baseline is None:
-        varied = [key for key, space in job.space.items() if is_varied(job.job, space, {})]
+        varied = [key for key, space in job.tuning_sweep.space.items() if is_varied(job.job, space, {})]
         defaults = {key: value_of(job.job, key, {}) for key in varied}
         outside = {key: value for key, value in defaults.items() if not job.space[key].contains(value)}
         listed = ", ".join(f"{key}={format_value(value)}" for key, value in outside.items())
@@ -36,10 +45,10 @@ def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
     if baseline.id == best.id:
         is_leader = sort_by_score(job, list_contenders(job, trials))[0].id == best.id
         by = " by more than the margin" if job.pick.tied and not is_leader else ""
-        return f"No trial beat the job's own values (trial {baseline.id}){by}."
+        return f"No trial beat {describe_baseline(job)} (trial {baseline.id}){by}."
     before, after = (get_mean_metrics(job, trial) for trial in (baseline, best))
     changes = [_describe_change(name, before.get(name), after[name]) for name in job.objectives]
-    return f"From the job's own values (trial {baseline.id}) to trial {best.id}: {', '.join(changes)}."
+    return f"From {describe_baseline(job)} (trial {baseline.id}) to trial {best.id}: {', '.join(changes)}."
 
 
 def _describe_change(name: str, before: float | None, after: float) -> str:

@@ -15,6 +15,8 @@ from lmray.job.space import enumerate_combinations, with_values
 from lmray.job.sweep import NUM_EXPECTED_RECOVERIES, QUANTIZE_KEY, SIZE_METRICS
 from lmray.resources.hardware import Machine
 from lmray.runs.checkpoints import MAX_CHECKPOINTS
+from lmray.storage.file_store import FileStore
+from lmray.storage.store import open_store
 from lmray.sweep.jobs import get_timed_metrics, get_train_job
 from lmray.sweep.rungs import get_next_rung
 from lmray.sweep.sizes import NEUTRAL_KEYS
@@ -53,7 +55,8 @@ def _list_largest_values(space: Space) -> list[Any]:
 
 
 def estimate_sweep_disk(job: SweepJob, largest: TrainJob, sizes: Mapping[str, int], steps: int) -> SweepDisk:
-    """What `lmray.sweep.retention` leaves in the store. `sizes` and `steps` are from the plan of `largest`."""
+    """What `lmray.sweep.retention` leaves in the store, and the artifacts. `sizes` and `steps` are from the plan of
+    `largest`."""
     num_runs = job.num_trials + 3 * job.confirm_seeds
     num_running = min(job.max_concurrent_trials, num_runs)
     keeps_all = job.search.keep_weights == "all"
@@ -70,7 +73,8 @@ def estimate_sweep_disk(job: SweepJob, largest: TrainJob, sizes: Mapping[str, in
         if get_timed_metrics(job):  # each waits for its measurement
             num_held = num_runs
 
-    if job.prune_after_tuning and largest.adapter.artifact_kind == "model" and not keeps_all:  # the dense winner
+    has_dense_model = job.prune_after_tuning and largest.adapter.artifact_kind == "model"
+    if has_dense_model and not keeps_all:
         num_results += 1
         num_held += 1
 
@@ -87,7 +91,12 @@ def estimate_sweep_disk(job: SweepJob, largest: TrainJob, sizes: Mapping[str, in
     final = num_results * result
     if job.stops_early and keeps_all:
         final = num_runs * max(result, paused)
-    return SweepDisk(max(peak, final), final, num_results)
+
+    registered = 0
+    if not isinstance(open_store(job.storage), FileStore):  # there, artifacts are hard links
+        registers_winner = job.job.output is not None and job.job.output.registry
+        registered = (registers_winner + has_dense_model) * result
+    return SweepDisk(max(peak, final) + registered, final + registered, num_results)
 
 
 def _count_front(job: SweepJob, *, with_ranks: bool) -> int:
@@ -109,12 +118,11 @@ def _count_front(job: SweepJob, *, with_ranks: bool) -> int:
     return min(count, job.num_trials)
 
 
-def estimate_sweep_steps(job: SweepJob, steps: int) -> float:
-    """The expected work of the sweep, in optimizer steps, if a whole trial has `steps`."""
-    total = estimate_total_steps(job.tuning_sweep.num_trials, steps, job.scheduler if job.stops_early else None)
-    if job.prune_after_tuning:
-        total += steps * (PRUNING_COST * job.num_sizes + min(job.num_sizes, NUM_EXPECTED_RECOVERIES))
-    return total
+def estimate_pruning_seconds(num_sizes: int, workers: int, per_trial: float) -> float:
+    """The wall time of the phases after tuning, if `workers` trials run at once and a whole one takes `per_trial`
+    seconds. Each phase waits for the one before, so workers beyond its trials are idle."""
+    num_recoveries = min(num_sizes, NUM_EXPECTED_RECOVERIES)
+    return per_trial * (PRUNING_COST * math.ceil(num_sizes / workers) + math.ceil(num_recoveries / workers))
 
 
 def estimate_total_steps(trials: int, steps: int, scheduler: SchedulerConfig | None) -> float:

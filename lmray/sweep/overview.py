@@ -16,13 +16,14 @@ from lmray.job import SweepJob
 from lmray.runs.index import flatten, select_finite
 from lmray.runs.listing import RUNS_FOLDER
 from lmray.storage.file_store import FileStore
+from lmray.storage.files import read_json
 from lmray.storage.store import MAX_CONCURRENT_READS, Store
-from lmray.sweep.answer import describe_answer
+from lmray.sweep.answer import describe_answer, describe_recorded_answer
 from lmray.sweep.jobs import read_sweep
 from lmray.sweep.pareto import find_pareto_front, pick_best, rank_trials
 from lmray.sweep.record import ERROR_FILE, RESULT_FILE, STOPPED_FILE, TIMED_METRICS_FILE, TRIAL_FILE, Trial, read_trials
 from lmray.sweep.uncertainty import compare_trials, get_margin
-from lmray.sweep.weights import REMOVED_FILE, find_weights, has_weights
+from lmray.sweep.weights import REMOVED_FILE, describe_drift, find_weights, has_weights
 from lmray.train.record import EXAMPLE_LOSSES
 
 JOB_FILE = "job.yaml"
@@ -70,9 +71,8 @@ class SweepFollower:
         with ThreadPoolExecutor(MAX_CONCURRENT_READS) as pool:
             scans = list(pool.map(self._store.scan, [f"{self._prefix}/{folder}" for folder in folders]))
 
-        stamps = {}
-        if (stamp := self._store.stamp(f"{self._prefix}/{JOB_FILE}")) is not None:
-            stamps[JOB_FILE] = stamp
+        own = self._store.scan(self._prefix).stamps
+        stamps = {name: own[name] for name in (JOB_FILE, RESULT_FILE) if name in own}
         for folder, entries in zip(folders, scans, strict=True):
             for name in entries.stamps.keys() & {*OUTCOME_FILES, *PROGRESS_FILES}:
                 stamps[f"{folder}/{name}"] = entries.stamps[name]
@@ -93,7 +93,7 @@ class SweepFollower:
         outcomes = {path: stamp for path, stamp in stamps.items() if not path.endswith(PROGRESS_FILES)}
         outcome_stamps = (outcomes, len(trials))  # the intervals widen with the number of trials
         if outcome_stamps != self._outcome_stamps:
-            compared = compare_trials(job, self._folder, trials)
+            compared = compare_trials(job, self._folder, trials, winner_id=_read_winner_id(self._folder))
             self._finished = {trial.id: trial for trial in compared if trial.state == "finished"}
             self._outcome_stamps = outcome_stamps
         return _describe_trials(job, self._folder, [self._finished.get(trial.id, trial) for trial in trials])
@@ -102,12 +102,31 @@ class SweepFollower:
 def describe_sweep(folder: Path) -> dict[str, Any]:
     """Trials from best to worst. `interval`: of a trial's quality metric minus the winner's."""
     job = _read_job(folder)
-    return _describe_trials(job, folder, compare_trials(job, folder, read_trials(folder)))
+    compared = compare_trials(job, folder, read_trials(folder), winner_id=_read_winner_id(folder))
+    return _describe_trials(job, folder, compared)
+
+
+def _read_winner_id(folder: Path) -> str | None:
+    """The winner that a finished sweep has recorded."""
+    if not (folder / RESULT_FILE).is_file():
+        return None
+    result = read_json(folder / RESULT_FILE, hint="remove it; running the sweep writes it again")
+    return result.get("details", {}).get("best")
 
 
 def _describe_trials(job: SweepJob, folder: Path, compared: Sequence[Trial]) -> dict[str, Any]:
     trials = rank_trials(job, compared)
     best = pick_best(job, trials)
+    answer = describe_answer(job, trials)
+
+    # `best.yaml` and the artifact are of the recorded winner, which an earlier release may have picked by another rule.
+    winner_id = _read_winner_id(folder)
+    recorded = next((trial for trial in trials if trial.id == winner_id), None)
+    if recorded is not None and recorded is not best:
+        best = recorded
+        trials = sorted(trials, key=lambda trial: trial is not recorded)
+        answer = describe_recorded_answer(job, trials, recorded)
+
     front = {trial.id for trial in find_pareto_front(job, trials)}
     return {
         "objectives": dict(job.objectives),
@@ -115,7 +134,7 @@ def _describe_trials(job: SweepJob, folder: Path, compared: Sequence[Trial]) -> 
         "space": list(job.space),
         "num_trials": job.num_trials,
         "winner": best and best.id,
-        "answer": describe_answer(job, trials),
+        "answer": answer,
         "margin": str(get_margin(job)),
         "artifact": job.job.output and job.job.output.artifact,
         "trials": [
@@ -145,6 +164,9 @@ def promote_trial(folder: Path, trial_id: str, registry: Artifacts) -> Artifact:
         hint = f"train it again with `lmray run job.yaml {changes}`; that file is in {place}/{trial.id} of the store"
         allowed = "the winner and the Pareto front, or any trial of a sweep with `search.keep_weights: all`"
         raise DataError(f"trial `{trial_id}`", "its weights were removed", allowed=allowed, hint=hint)
+    if (drift := describe_drift(job, trial, run)) is not None:
+        hint = "in a sweep with `search.keep_weights: all`, no trial is trained again"
+        raise DataError(f"trial `{trial_id}`", f"its weights were removed; {drift}", hint=hint)
     return registry.promote(register_trial(job, run, registry).ref, "production")
 
 

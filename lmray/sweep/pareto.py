@@ -134,9 +134,14 @@ def _pick_cheapest_tied(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
     worse, so its weights can go while the sweep runs."""
     by_id = {trial.id: trial for trial in sort_by_score(job, trials)}
     costs = {name: (*get_price(job, trial), get_score(job, trial) or 0.0) for name, trial in by_id.items()}
-    cheapest_first = (by_id[name] for name in list_nondominated(costs))
     leader = next(iter(by_id.values()), None)
-    return next((trial for trial in cheapest_first if trial.is_tied), leader)
+    if leader is None:
+        return None
+
+    # A dearer trial is undominated if it is cheaper in a later part of the price.
+    cheapest_first = (by_id[name] for name in list_nondominated(costs))
+    no_dearer = (trial for trial in cheapest_first if get_price(job, trial) <= get_price(job, leader))
+    return next((trial for trial in no_dearer if trial.is_tied), leader)
 
 
 def rank_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[Trial, ...]:

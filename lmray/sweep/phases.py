@@ -15,11 +15,13 @@ from lmray.job.space import list_combinations, value_of
 from lmray.job.sweep import SOURCE_KEY, STEPS_KEY
 from lmray.sweep.formatting import format_value
 from lmray.sweep.jobs import get_timed_metrics
-from lmray.sweep.pareto import find_pareto_front, pick_best, sort_by_score
+from lmray.sweep.pareto import find_pareto_front, get_score, pick_best, sort_by_score
 from lmray.sweep.record import Trial
 from lmray.sweep.staged import SIZE
 
 Values = dict[str, Any]
+MAX_LISTED = 8
+"""Maximum number of sizes that a sentence names."""
 
 
 def select_phase(job: SweepJob, trials: Sequence[Trial], phase: str) -> list[Trial]:
@@ -74,8 +76,32 @@ def _get_size(job: SweepJob, trial: Trial) -> Values:
     return {key: value for key, value in trial.values.items() if key in job.pruning_space}
 
 
+def list_untried_sizes(job: SweepJob, trials: Sequence[Trial]) -> list[Values]:
+    """The sizes of which no pruning has ended; none in a sweep without phases."""
+    if not job.prune_after_tuning:
+        return []
+    tried = [_get_size(job, trial) for trial in select_phase(job, trials, "prune") if not trial.is_open]
+    return [dict(size) for size in list_combinations(job.job, job.pruning_space) or () if size not in tried]
+
+
+def _list_unrecovered_sizes(job: SweepJob, trials: Sequence[Trial], winner: Trial) -> list[Values]:
+    """The sizes whose recoveries `trials` call for, but have not ended."""
+    # An extended sweep has the prunings of its earlier dense winners too.
+    latest = max(select_phase(job, trials, "prune"), key=lambda trial: (len(trial.id), trial.id))
+    source = latest.values[SOURCE_KEY]
+    ended = [trial.values for trial in trials if not trial.is_open]
+    missing = [values for values in list_recoveries(job, trials, winner, source) if values not in ended]
+    return [{key: value for key, value in values.items() if key in job.pruning_space} for values in missing]
+
+
+def describe_sizes(sizes: Sequence[Values]) -> str:
+    names = [" with ".join(f"{key}={format_value(value)}" for key, value in size.items()) for size in sizes]
+    more = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
+    return ", ".join(names[:MAX_LISTED]) + more
+
+
 def describe_phases(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
-    """A sentence on the dense model and one on the recoveries; none in a sweep without phases."""
+    """Sentences on the dense model, the recoveries, and what is missing; none in a sweep without phases."""
     winner = find_dense_winner(job, trials)
     if winner is None:
         return []
@@ -87,6 +113,26 @@ def describe_phases(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
     pruned = [trial for trial in select_phase(job, trials, "prune") if trial.state == "finished"]
     if not pruned:
         return [f"{dense} No pruned model has finished."]
-    recovered = sorted(trial.id for trial in select_phase(job, trials, "recover") if trial.state == "finished")
-    steps = f"only {', '.join(recovered)} had recovery steps" if recovered else "none had recovery steps"
-    return [f"{dense} Of the {len(pruned) + len(recovered)} trials that were pruned after tuning, {steps}."]
+    recovered = [trial for trial in select_phase(job, trials, "recover") if trial.state == "finished"]
+    steps = f"only {_list_ids(recovered)} had recovery steps" if recovered else "none had recovery steps"
+    sentences = [f"{dense} Of the {len(pruned) + len(recovered)} trials that were pruned after tuning, {steps}."]
+
+    if untried := list_untried_sizes(job, trials):
+        sentences.append(f"Not tried yet, so the winner may change: {describe_sizes(untried)}.")
+    elif unrecovered := _list_unrecovered_sizes(job, trials, winner):
+        sentences.append(f"Not recovered, although recovery may change the winner: {describe_sizes(unrecovered)}.")
+
+    if ahead := [trial for trial in recovered if _beats(job, trial, winner)]:
+        found = f"The dense model is beaten by {_list_ids(ahead)}, after twice its steps"
+        sentences.append(f"{found}. The further steps may be the cause, so the cost of pruning is unknown.")
+    return sentences
+
+
+def _beats(job: SweepJob, trial: Trial, other: Trial) -> bool:
+    score = get_score(job, trial)
+    rival = get_score(job, other)
+    return score is not None and rival is not None and score < rival
+
+
+def _list_ids(trials: Sequence[Trial]) -> str:
+    return ", ".join(sorted(trial.id for trial in trials))

@@ -45,12 +45,13 @@ from lmray.sweep.jobs import get_timed_metrics, make_timing_job, read_sweep
 from lmray.sweep.outcome import log_table, make_no_eligible_trial_error, write_outcome
 from lmray.sweep.overview import register_trial
 from lmray.sweep.pareto import list_results, pick_best, rank_trials
+from lmray.sweep.phases import describe_sizes, list_untried_sizes
 from lmray.sweep.record import RESULT_FILE, TIMED_METRICS_FILE, Trial, name_repeat, read_trial, read_trials
 from lmray.sweep.search import Propose, SearchState, StopReason
 from lmray.sweep.trials import TrialStore
 from lmray.sweep.tune_then_prune import TuneThenPrune
 from lmray.sweep.uncertainty import compare_trials
-from lmray.sweep.weights import WeightRemover, find_weights, has_weights
+from lmray.sweep.weights import WeightRemover, describe_drift, find_weights, has_weights
 
 logger = get_logger(__name__)
 
@@ -76,34 +77,6 @@ class SweepEngine(Protocol):
     def evaluate(self, job: EvaluateJob, place: str) -> Result:
         """Runs `job` on a worker, in the folder `place` of its store."""
         ...
-
-
-class _Search(SearchState):
-    """A search that removes spare weights whenever a trial ends."""
-
-    def __init__(
-        self,
-        job: SweepJob,
-        propose: Propose,
-        remover: WeightRemover,
-        *,
-        log: Callable[[str], None],
-        on_change: Callable[[Sequence[Trial]], None],
-    ):
-        def on_end(trials: Sequence[Trial]) -> None:
-            remover.remove_unneeded(trials, running=self._running)
-            on_change(trials)
-
-        super().__init__(job, propose, log=log, on_change=on_end)
-
-
-class _Retraining(SearchState):
-    """Trains finished trials again, for their weights. As repeats they are neither stopped early nor ranked."""
-
-    def __init__(self, job: SweepJob, trials: Sequence[Trial], *, log: Callable[[str], None]):
-        super().__init__(job, lambda trials: None, log=log, on_change=lambda trials: None)
-        self._stored = [Trial(name_repeat(trial.id, 0), trial.values, "unfinished") for trial in trials]
-        self._has_repeated = True
 
 
 def read_finished_result(job: SweepJob, folder: Path) -> Result | None:
@@ -134,7 +107,7 @@ def run_sweep(
     """Runs or resumes `job` until it ends or is interrupted. The caller must hold the run folder's write lock.
     `on_change` is called with all trials whenever one ends.
 
-    Raises LmrayError if no trial finishes or none satisfies the constraints.
+    Raises LmrayError if no trial finishes, none satisfies the constraints, or the time budget leaves sizes untried.
     """
     started = time.monotonic()
     folder = open_run_storage(job).folder
@@ -153,17 +126,25 @@ def run_sweep(
     propose = engine.make_proposer(log)
     if job.prune_after_tuning:
         propose = TuneThenPrune(job, propose, log)
-    search = _Search(job, propose, remover, log=log, on_change=on_change)
+
+    def on_trial_end(trials: Sequence[Trial]) -> None:
+        remover.remove_unneeded(trials, running=search.running_ids)
+        on_change(trials)
+
+    search = SearchState(job, propose, log=log, on_change=on_trial_end)
 
     def retrain(trials: Sequence[Trial]) -> None:
         """Trains those of `trials` again whose weights are gone. Raises KeyboardInterrupt."""
-        missing = [trial for trial in trials if find_weights(folder, trial) is None]
+        missing = [trial for trial in trials if _needs_retraining(job, folder, trial)]
         if not missing:
             return
         for trial in missing:
             log(f"trial {trial.id}: its weights were removed and are needed now, so it is trained again")
             remover.discard_copy(trial)
-        retraining = _Retraining(job, missing, log=log)
+
+        # As repeats they are neither stopped early nor ranked.
+        repeats = [Trial(name_repeat(trial.id, 0), trial.values, "unfinished") for trial in missing]
+        retraining = SearchState(job, lambda trials: None, log=log, on_change=lambda trials: None, repeats=repeats)
         engine.fit(retraining)
         if retraining.stop_reason == "interrupt":
             raise KeyboardInterrupt
@@ -185,16 +166,34 @@ def run_sweep(
 
     trials = rank_trials(job, compare_trials(job, folder, read_trials(folder)))
     best = pick_best(job, trials)
-    try:
-        if stop_reason != "interrupt" and best is not None and _registers(job, best):
-            retrain([best])
-    except KeyboardInterrupt:
-        stop_reason = "interrupt"
 
     # Without a winner or before the end, the user will run the sweep again, and any candidate may win then.
-    if stop_reason != "interrupt" and best is not None:
-        remover.remove_unneeded(trials, is_over=True)
+    if best is not None and stop_reason != "interrupt" and not _find_budget_problem(job, trials, stop_reason):
+        try:
+            if _registers(job, best):
+                retrain([best])
+        except KeyboardInterrupt:
+            stop_reason = "interrupt"
+        else:
+            remover.remove_unneeded(trials, is_over=True)
     return _finalize(job, folder, trials, stop_reason, started, progress=progress)
+
+
+def _needs_retraining(job: SweepJob, folder: Path, trial: Trial) -> bool:
+    run = find_weights(folder, trial)
+    return run is None or describe_drift(job, trial, run) is not None
+
+
+def _find_budget_problem(job: SweepJob, trials: Sequence[Trial], stop_reason: StopReason | None) -> str | None:
+    """What the time budget has left undone, if that is too much to pick a winner."""
+    if stop_reason != "time budget":
+        return None
+    budget = f"`time_budget_s` of {job.time_budget_s:g} s"
+    if untried := list_untried_sizes(job, trials):
+        return f"{budget} was spent before {describe_sizes(untried)} had been tried, so nothing is registered"
+    if not list_results(job, trials):
+        return f"no trial finished within {budget}"
+    return None
 
 
 def _measure_speed(
@@ -239,9 +238,7 @@ def _finalize(
     status = "succeeded" if is_complete else "stopped"
     artifact = None
     error = None
-    if stop_reason == "time budget" and not list_results(job, trials):
-        trial = "pruned trial" if job.prune_after_tuning else "trial"
-        problem = f"no {trial} finished within `time_budget_s` of {job.time_budget_s:g} s"
+    if (problem := _find_budget_problem(job, trials, stop_reason)) is not None:
         error = LmrayError(
             f"sweep `{job.name}`", problem, hint="the same command resumes the trials, with a new budget"
         )
@@ -250,6 +247,10 @@ def _finalize(
     elif is_complete and best is not None and _registers(job, best):
         if weights is None:
             error = _make_no_weights_error(job, folder, best)
+        elif (drift := describe_drift(job, best, weights)) is not None:
+            problem = f"the weights of the winner, trial {best.id}, were removed; {drift}, so nothing is registered"
+            hint = "the same command tries again; `search.keep_weights=all` with `--restart` avoids a second training"
+            error = LmrayError(f"sweep `{job.name}`", problem, hint=hint)
         else:
             artifact = register_trial(job, weights, Artifacts(open_store(job.storage))).ref
 
@@ -265,6 +266,8 @@ def _finalize(
         logger.warning(f"the weights of trial {best.id} were removed; `lmray run {folder}/best.yaml` trains it again")
 
     metrics, details = _summarize_result(job, trials, best)
+    if artifact is not None and weights is not None:  # they may have been trained again
+        metrics = {name: weights.metrics[name] for name in metrics}
     result = Result(status, str(folder), artifact, metrics, time.monotonic() - started, details)
     if is_complete:  # this file marks the sweep as finished, so it comes last
         write_json(folder / RESULT_FILE, result.to_json())
@@ -292,7 +295,7 @@ def _summarize_result(
     if list_failed(trials):
         details |= summarize_failures(job, trials)
 
-    baseline = find_baseline(job, trials)  # the trial with the job's own values
+    baseline = find_baseline(job, trials)
     if baseline is not None:
         baseline_metrics = {name: baseline.metrics[name] for name in names if name in baseline.metrics}
         details["baseline"] = {"trial": baseline.id, "metrics": baseline_metrics}

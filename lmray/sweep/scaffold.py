@@ -12,12 +12,12 @@ from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.job.graph import list_metrics
 from lmray.job.space import with_values
-from lmray.job.sweep import NUM_EXPECTED_RECOVERIES, QUANTIZE_KEY, SPEED_METRIC, get_default_objectives
+from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC, get_default_objectives
 from lmray.methods.prune import Prune
 from lmray.metrics.names import get_metric
 from lmray.resources.hardware import get_local_machine
 from lmray.sweep.comparability import choose_metric, find_mismatch, prepare_probes
-from lmray.sweep.estimate import PRUNING_COST
+from lmray.sweep.estimate import estimate_pruning_seconds
 from lmray.sweep.feasibility import find_infeasible
 from lmray.sweep.staged import ALPHA, RANK, RATE, SIZE
 from lmray.train.planning.plan import count_steps
@@ -59,25 +59,28 @@ def scaffold_sweep(
     findings = []
     if seconds is not None:
         per_trial = time(job)
-        num_whole = seconds * workers / per_trial
-        if tunes_first:
-            num_whole -= PRUNING_COST * len(sizes) + NUM_EXPECTED_RECOVERIES
+        pruning_s = estimate_pruning_seconds(len(sizes), workers, per_trial) if tunes_first else 0.0
+        num_whole = (seconds - pruning_s) * workers / per_trial
         count = min(MAX_TRIALS, int(num_whole / STEP_FRACTION))
         if count < 2:
             found = f"{budget} is too short for two trials of about {human_seconds(per_trial)} each"
+            if tunes_first:
+                found += f", and {human_seconds(pruning_s)} of pruning and recovery"
             raise ConfigError("--budget", found, hint="raise it, or lower the job's `train.max_steps`")
         findings.append(f"budget     {count} trials of about {human_seconds(per_trial)} here, {workers} at a time")
     objectives = get_default_objectives(job) | ({"model.parameters": "min"} if prune else {})
     stages = "the rate, then the rank"
+    baseline = "its own values are the first trial, the baseline"
     phases: list[Line] = []
     if tunes_first:
+        baseline += ", which is not pruned"
         stages += ", on the dense model"
         phases.append(("prune_after_tuning", True, "its winner is pruned to each size; those that may win recover"))
     elif prune:
         stages += ", then the sizes"
     lines: list[Line] = [
         *_list_header(job, name or f"{job.name[:57]}-{'sizes' if prune else 'sweep'}"),
-        ("  extends", path, "its own values are the first trial, the baseline"),
+        ("  extends", path, baseline),
         *changes,
         ("space", None, ""),
         *_list_space(job, sizes),

@@ -7,7 +7,8 @@ written before Tune learns of them.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Literal
 
 from lmray.errors import ConfigError
@@ -43,7 +44,10 @@ StopReason = Literal["interrupt", "time budget", "error"]
 
 
 class SearchState:
-    """The state of one attempt at a sweep. Used by one thread at a time."""
+    """The state of one attempt at a sweep. Used by one thread at a time.
+
+    `repeats`: runs to train in place of the stored trials and the finalists' repeats.
+    """
 
     def __init__(
         self,
@@ -52,6 +56,7 @@ class SearchState:
         *,
         log: Callable[[str], None],
         on_change: Callable[[Sequence[Trial]], None],
+        repeats: Sequence[Trial] = (),
     ):
         self.job = job
         self.log = log
@@ -59,11 +64,12 @@ class SearchState:
         self._on_change = on_change
         self._folder = open_run_storage(job).folder
         self._trials = TrialStore(job)
-        self._stored = sorted(read_trials(self._folder), key=self._order_replay)
+        self._stored = list(repeats) or sorted(read_trials(self._folder), key=self._order_replay)
         self._running: dict[str, float] = {}
         """Start time of each running trial's current step."""
         self._exempt: set[str] = set()
-        self._is_waiting = self._has_repeated = False
+        self._is_waiting = False
+        self._has_repeated = bool(repeats)
         self.stop_reason: StopReason | None = None
         self.error: ConfigError | None = None
         """Why no further trial could be ranked. It ends the sweep, once the running trials are saved."""
@@ -72,6 +78,11 @@ class SearchState:
     @property
     def is_idle(self) -> bool:
         return not self._running
+
+    @property
+    def running_ids(self) -> Collection[str]:
+        """The trials that Tune has been given and has not ended, whatever their folders say."""
+        return self._running.keys()
 
     def is_exempt(self, trial_id: str) -> bool:
         """Whether the trial is exempt from early stopping."""
@@ -176,7 +187,10 @@ class SearchState:
         return trial
 
     def _make_trial(self) -> Trial | None:
-        trials = read_trials(self._folder)
+        # While Tune retries a trial, its folder says that it has failed.
+        stored = read_trials(self._folder)
+        trials = [replace(trial, state="unfinished") if trial.id in self._running else trial for trial in stored]
+
         # A learning curve needs its whole grid, even beside trials of seeds that it no longer has. Phases count their
         # own trials.
         is_counted = not self.job.is_learning_curve and not self.job.prune_after_tuning

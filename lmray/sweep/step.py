@@ -15,7 +15,7 @@ from lmray.job import SweepJob, TrainJob
 from lmray.job.sweep import EARLY_STOPPING_METRIC
 from lmray.storage.retry import Retry
 from lmray.sweep.jobs import get_train_job, is_pruned_after_tuning, make_trial_job
-from lmray.sweep.record import Trial, is_repeat, mark_failed, open_trial, read_trial
+from lmray.sweep.record import Trial, mark_failed, open_trial, read_trial
 from lmray.sweep.rungs import count_steps_to_size, get_next_rung, is_rung
 from lmray.sweep.shared_training import adopt_pruned_model, adopt_training
 from lmray.sweep.trials import TrialStore
@@ -75,8 +75,9 @@ def replay_reports(job: SweepJob, trial: Trial) -> list[TuneReport]:
 
 
 def _has_rungs(job: SweepJob, trial: Trial) -> bool:
-    """Repeats and recoveries were chosen already, and train to their end."""
-    return job.stops_early and not is_repeat(trial.id) and not is_pruned_after_tuning(job, trial)
+    """Recoveries were chosen already. So were repeats, but they pause where their originals did: the validation at
+    a rung counts for `load_best_model_at_end`."""
+    return job.stops_early and not is_pruned_after_tuning(job, trial)
 
 
 def is_awaiting_promotion(job: SweepJob, trial: Trial) -> bool:
@@ -97,5 +98,7 @@ def _get_rung_metric(job: SweepJob) -> str:
 
 
 def _report_rung(job: SweepJob, trial: Trial, step: int) -> TuneReport:
-    value = trial.losses.get(step, math.nan)
-    return {_get_rung_metric(job): value, "step": step, "state": "running", "done": False, "replayed": True}
+    """Tune demands the first objective in every report, although a size is known only at the end."""
+    metrics = dict.fromkeys(job.objectives, math.nan)
+    metrics[_get_rung_metric(job)] = trial.losses.get(step, math.nan)
+    return {**metrics, "step": step, "state": "running", "done": False, "replayed": True}

@@ -94,8 +94,11 @@ def _pool_variance(repeated: Sequence[Sequence[float]]) -> tuple[float, int]:
     return sum(variance(scores) * (len(scores) - 1) for scores in repeated) / max(1, num_repeats), num_repeats
 
 
-def compare_trials(job: SweepJob, folder: Path, trials: Sequence[Trial], *, with_seeds: bool = True) -> list[Trial]:
-    """`trials`, those of the sweep in `folder`, with their `seed_scores`, `is_tied` and `interval`."""
+def compare_trials(
+    job: SweepJob, folder: Path, trials: Sequence[Trial], *, with_seeds: bool = True, winner_id: str | None = None
+) -> list[Trial]:
+    """`trials`, those of the sweep in `folder`, with their `seed_scores`, `is_tied` and `interval`. `winner_id`: the
+    trial that the intervals refer to, in place of the one that `pick` selects."""
     metric = job.quality_metric
     resampled = dict[str, Resampled]()
     compared = list[Trial]()
@@ -113,7 +116,8 @@ def compare_trials(job: SweepJob, folder: Path, trials: Sequence[Trial], *, with
         seconds = trial.seconds + sum(run.seconds for run in repeats)
         compared.append(replace(trial, seconds=seconds, seed_scores=scores if len(scores) > 1 else ()))
     compared = add_verdicts(job, compared, resampled)
-    return _add_intervals(compared, resampled, pick_best(job, compared))
+    winner = next((trial for trial in compared if trial.id == winner_id), None)
+    return _add_intervals(compared, resampled, winner or pick_best(job, compared))
 
 
 def add_verdicts(job: SweepJob, trials: Sequence[Trial], resampled: Mapping[str, Resampled]) -> list[Trial]:

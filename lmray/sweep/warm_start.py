@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from lmray.errors import ConfigError
@@ -11,7 +12,8 @@ from lmray.runs.storage import make_run_storage, open_run_storage
 from lmray.storage.store import open_store
 from lmray.sweep.jobs import read_sweep
 from lmray.sweep.pareto import filter_eligible, rank_trials
-from lmray.sweep.record import read_trials
+from lmray.sweep.phases import select_phase
+from lmray.sweep.record import Trial, read_trials
 from lmray.sweep.sampler import get_first_values
 from lmray.sweep.staged import find_nearest, is_numeric
 from lmray.sweep.trials import TrialStore
@@ -28,7 +30,7 @@ def read_start_points(job: SweepJob) -> list[dict[str, Any]]:
     storage.pull()
     if (earlier := read_sweep(storage.folder)) is not None:
         TrialStore(earlier.model_copy(update={"storage": job.storage})).pull()
-    best = filter_eligible(earlier, rank_trials(earlier, read_trials(storage.folder))) if earlier else []
+    best = _rank_searched(earlier, read_trials(storage.folder)) if earlier else []
     if earlier is None or not best or name == job.name:
         if name != job.name and len(read_trials(open_run_storage(job).folder)) > 1:
             return []
@@ -45,3 +47,10 @@ def read_start_points(job: SweepJob) -> list[dict[str, Any]]:
                 point[key] = value if space.contains(value) else points[0].get(key, space.corners[0])
         points += [point] if point not in points else []
     return points[1 : 1 + min(NUM_POINTS, max(1, job.num_trials // 4))]
+
+
+def _rank_searched(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
+    """The eligible trials that `search` proposed, best first. Later phases only repeat one trial's values."""
+    if job.prune_after_tuning:
+        trials = select_phase(job, trials, "tune")
+    return filter_eligible(job.tuning_sweep, rank_trials(job.tuning_sweep, trials))

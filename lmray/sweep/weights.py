@@ -7,6 +7,7 @@ registered; the next start of the sweep completes it. A trial whose weights are 
 
 from __future__ import annotations
 
+import math
 import shutil
 from collections.abc import Collection, Sequence
 from dataclasses import replace
@@ -19,6 +20,7 @@ from lmray.runs.checkpoints import REJECTED_PREFIX, clean_up
 from lmray.runs.storage import open_run_storage
 from lmray.storage.files import MANIFEST, read_json, write_json
 from lmray.storage.store import open_store
+from lmray.sweep.formatting import format_value
 from lmray.sweep.jobs import make_timing_job
 from lmray.sweep.record import (
     REMOVED_FILE,
@@ -31,6 +33,7 @@ from lmray.sweep.record import (
 )
 from lmray.sweep.retention import Kept, plan_retention
 from lmray.sweep.trials import TrialStore
+from lmray.sweep.uncertainty import get_margin
 
 logger = get_logger(__name__)
 
@@ -59,6 +62,31 @@ def find_weights(folder: Path, trial: Trial) -> Trial | None:
     return None
 
 
+def describe_drift(job: SweepJob, trial: Trial, run: Trial) -> str | None:
+    """Why `run`, which comes from `find_weights`, cannot stand for `trial`; None if it can. Kernels that are not
+    deterministic, another scheduler or an interruption can make a second training end elsewhere."""
+    if run.id == trial.id:
+        return None
+
+    def describe(metric: str) -> str:
+        new, old = (format_value(one.metrics.get(metric)) for one in (run, trial))
+        return f"trained again as {run.id}, it has {metric} {new} instead of {old}"
+
+    for bound in job.bounds:
+        had_passed = bound.passes(trial.metrics.get(bound.metric, math.nan))
+        if had_passed and not bound.passes(run.metrics.get(bound.metric, math.nan)):
+            return f"{describe(bound.metric)}, which breaks {bound.text}"
+
+    margin = get_margin(job)
+    recorded = trial.metrics.get(margin.metric, math.nan)
+    shortfall = run.metrics.get(margin.metric, math.nan) - recorded
+    if job.objectives[margin.metric] == "max":
+        shortfall = -shortfall
+    if math.isnan(shortfall) or shortfall > margin.to_units(recorded):
+        return f"{describe(margin.metric)}, which is worse by more than {margin}"
+    return None
+
+
 def _get_result_folder(run: Trial) -> Path | None:
     if not run.details or "kind" not in run.details:
         return None
@@ -73,7 +101,11 @@ def _read_copy(folder: Path, trial: Trial) -> Trial | None:
     copy = read_trial(place)
     if copy.state != "finished":
         return None
-    return replace(copy, metrics={**trial.metrics, **copy.metrics})
+
+    # Its metrics are its own, but for the speed, which is stored with the trial whichever of the two was timed.
+    path = folder / "trials" / trial.id / TIMED_METRICS_FILE
+    timed = read_json(path, hint="remove it; the speed is then measured again") if path.is_file() else {}
+    return replace(copy, metrics={**copy.metrics, **timed})
 
 
 class WeightRemover:

@@ -74,7 +74,8 @@ class TrialSearcher(_NotSaved, Searcher):
 
 
 class ReplayScheduler(_NotSaved, FIFOScheduler):
-    """Shows each rung to a Tune scheduler once, and overrules its decision if the trial has already trained further."""
+    """Shows each rung to a Tune scheduler once, and overrules its decision if the trial has already trained further.
+    It is not shown repeats, which are never stopped, and must not set the bar for trials."""
 
     def __init__(self, search: SearchState):
         super().__init__()
@@ -83,9 +84,12 @@ class ReplayScheduler(_NotSaved, FIFOScheduler):
         self._seen_steps: dict[str, int] = {}
 
     def on_trial_add(self, tune_controller: Any, trial: TuneTrial) -> None:
-        self._inner.on_trial_add(tune_controller, trial)
+        if not is_repeat(trial.config[TRIAL_KEY]):
+            self._inner.on_trial_add(tune_controller, trial)
 
     def on_trial_result(self, tune_controller: Any, trial: TuneTrial, result: dict[str, Any]) -> str:
+        if is_repeat(trial.config[TRIAL_KEY]):
+            return self.CONTINUE
         if result["step"] <= self._seen_steps.get(trial.trial_id, 0):  # replayed by a restarted worker
             return self.CONTINUE
         self._seen_steps[trial.trial_id] = result["step"]

@@ -16,11 +16,11 @@ from lmray.storage.files import MANIFEST, write_json
 from lmray.storage.retry import Retry
 from lmray.storage.store import open_store
 from lmray.sweep.estimate import estimate_sweep_disk
-from lmray.sweep.overview import describe_sweep, promote_trial
+from lmray.sweep.overview import SweepFollower, describe_sweep, promote_trial
 from lmray.sweep.record import Trial
 from lmray.sweep.retention import plan_retention
 from lmray.sweep.weights import EXEMPT_FILE
-from tests.on_ray.tune.sweeps import InProcess, learn
+from tests.on_ray.tune.sweeps import InProcess, learn, loss_of
 from tests.unit.sweep.conftest import make  # noqa: F401  fixture
 
 # ruff: noqa: F811
@@ -137,6 +137,54 @@ def test_a_killed_removal_is_completed_and_a_failed_retraining_is_reported(make,
     assert len(list_weights(job)) == 1
 
 
+def test_repeats_pause_at_the_same_rungs_and_are_never_stopped(make, monkeypatch):
+    job = make(space=SPACE, max_concurrent_trials=1)
+    pauses = {}
+
+    def record(engine, trial, until):
+        pauses.setdefault(trial, []).append(until)
+
+    FullModels(job, record).run()
+    FullModels(job.changed({"constraints": {"eval.loss": ">= 0.3"}}), record).run()
+    monkeypatch.setattr("tests.on_ray.tune.sweeps.loss_of", lambda job, step: 9.0)
+    FullModels(job.changed({"confirm_seeds": 1}), record).run()
+    assert pauses["001"] == pauses["001-seed00"] == pauses["001-seed01"] == [2, 4, 8]
+
+
+def test_a_retraining_that_ends_elsewhere_is_not_registered(make, monkeypatch):
+    job = make(space=SPACE, scheduler="none", max_concurrent_trials=1)
+    FullModels(job).run()
+    bounded = job.changed({"constraints": {"eval.loss": ">= 0.3"}})
+    folder = open_run_storage(job).folder
+    artifacts = Artifacts(open_store(job.storage))
+
+    def retrain(factor):
+        monkeypatch.setattr("tests.on_ray.tune.sweeps.loss_of", lambda job, step: factor * loss_of(job, step))
+        return FullModels(bounded).run()
+
+    for factor, reason in ((0.5, "breaks eval.loss >= 0.3"), (1.1, "worse by more than 2 %")):
+        with pytest.raises(LmrayError, match=f"trained again as 001-seed00.*{reason}"):
+            retrain(factor)
+    with pytest.raises(DataError, match="worse by more"):
+        promote_trial(folder, "001", artifacts)
+    assert len(artifacts.versions("関数")) == 1
+
+    result = retrain(1.01)
+    expected = pytest.approx(1.01 * loss_of(job.job, 8))
+    assert artifacts.find(result.artifact).metrics["eval.loss"] == result.metrics["eval.loss"] == expected
+
+
+def test_the_console_shows_the_winner_that_a_finished_sweep_recorded(make):
+    job = make(space=SPACE, scheduler="none", search={"num_trials": 2})
+    result = InProcess(job).run().to_json()
+    other = "001" if result["details"]["best"] == "002" else "002"
+    folder = open_run_storage(job).folder
+    write_json(folder / "result.json", result | {"details": {"best": other}})
+    for shown in (describe_sweep(folder), SweepFollower(open_store(job.storage), job.name).describe()):
+        (answer,) = shown["answer"]
+        assert shown["winner"] == shown["trials"][0]["id"] == other and f"trial {other}" in answer
+
+
 def test_speed_is_measured_before_weights_go(make):
     objectives = {"eval.loss": "min", "eval.decode_tokens_per_s": "max"}
     job = make(job={"evaluate__tasks": ["decode_speed", "loss"]}, space=SPACE, objectives=objectives)
@@ -177,3 +225,12 @@ def test_the_peak_counts_running_trials_and_one_model_of_each_size(make):
     disk = estimate_sweep_disk(job, job.job, sizes, 8)
     assert (disk.peak_bytes, disk.final_bytes) == (2 * 201 + 300, 300)
     assert estimate_sweep_disk(job.changed({"search.keep_weights": "all"}), job.job, sizes, 8).final_bytes == 3200
+
+
+def test_a_bucket_holds_a_copy_of_the_winner(make, monkeypatch):
+    sizes = {"result": 100, "checkpoint": 1, "best": 0, "num_saves": 1, "store": 201}
+    job = make({"method": "prune"}, space=SPACE, scheduler="none")
+    linked = estimate_sweep_disk(job, job.job, sizes, 8)
+    monkeypatch.setattr("lmray.sweep.estimate.open_store", lambda location: object())
+    copied = estimate_sweep_disk(job, job.job, sizes, 8)
+    assert (copied.peak_bytes, copied.final_bytes) == (linked.peak_bytes + 100, linked.final_bytes + 100)

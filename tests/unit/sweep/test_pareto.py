@@ -96,3 +96,11 @@ def test_trials_are_ranked_from_best_to_failed(make):
     )
     expected = ["knee", "large", "small", "bad", "nan", "far", "near", "now", "oom", "dead"]
     assert ids(rank_trials(job, (*others, *POINTS))) == expected
+
+
+def test_a_tied_trial_that_is_dearer_than_the_leader_does_not_win(make):
+    job = make(objectives={"eval.loss": "min", "model.bytes": "min"}, pick="tied")
+    names = ("eval.loss", "model.bytes", "model.trainable_parameters")
+    rows = (("leader", (1, 100, 8), True), ("untied", (1, 100, 4), False), ("dearer", (1.005, 200, 2), True))
+    trials = [Trial(id, {}, "finished", dict(zip(names, row, strict=True)), is_tied=tied) for id, row, tied in rows]
+    assert pick_best(job, trials).id == "leader"

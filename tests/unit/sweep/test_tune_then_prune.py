@@ -11,7 +11,9 @@ from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import load
 from lmray.storage.store import open_store, run_folder
-from lmray.sweep.phases import list_recoveries
+from lmray.sweep.baseline import describe_gain
+from lmray.sweep.estimate import estimate_pruning_seconds
+from lmray.sweep.phases import describe_phases, list_recoveries
 from lmray.sweep.record import Trial, read_trials
 from lmray.testing.jobs import run_here
 from lmray.train import recovery
@@ -69,12 +71,30 @@ def test_only_sizes_that_may_win_are_recovered(make_phased, fields, recovered, e
         ({}, {"space": {SIZE: {"choice": [0.8]}, "method.recovery": {"choice": ["masked"]}}}, "method.recovery"),
         ({}, {"space": {SIZE: {"choice": [0.8]}, "output.quantize": {"choice": ["fp8"]}}}, "output.quantize"),
         ({}, {"space": {SIZE: {"choice": [0.8]}, RATE: {"choice": [0.1], "when": {SIZE: 0.8}}}}, "conditional"),
+        (
+            {"method": {**PRUNE, "teacher": {"source": "artifact:dense"}}},
+            {"space": {SIZE: {"choice": [0.8]}, "method.teacher.alpha": {"choice": [0.1, 0.9]}}},
+            "cannot vary `method.teacher.alpha`",
+        ),
         ({}, {"objectives": {"model.parameters": "min"}}, "a score"),
     ],
 )
 def test_what_has_no_phases_is_refused(make_phased, job, fields, named):
     with pytest.raises(ConfigError, match=f"(?s)prune_after_tuning.*{named}.*hint"):
         make_phased(job, **fields)
+
+
+def test_the_conclusion_names_the_dense_baseline_and_a_lead_that_steps_may_explain(make_phased):
+    job = make_phased()
+    trials = [WINNER, *make_pruned({1.0: 1.0, 0.8: 1.1, 0.6: 1.3})]
+    assert describe_gain(job, trials).startswith("From the dense model, tuned with `sft`")
+    for loss in (0.9, 1.05):
+        text = " ".join(describe_phases(job, [*trials, *make_pruned({0.8: loss}, recovered=True)]))
+        assert ("the cost of pruning is unknown" in text) == (loss < 1)
+
+
+def test_further_workers_do_not_shorten_a_phase_below_one_trial():
+    assert [estimate_pruning_seconds(6, workers, 900) for workers in (1, 2, 8, 64)] == [3600, 1800, 1200, 1200]
 
 
 def test_the_dump_of_other_sweeps_has_no_new_field(make):

@@ -213,7 +213,12 @@ def test_a_sweep_in_a_bucket_is_compared_again_only_when_a_trial_ends(buckets, m
     store = fill_store(0)
     comparisons = []
     compare = overview.compare_trials
-    monkeypatch.setattr(overview, "compare_trials", lambda *arguments: comparisons.append(1) or compare(*arguments))
+
+    def count_comparisons(*arguments, **options):
+        comparisons.append(1)
+        return compare(*arguments, **options)
+
+    monkeypatch.setattr(overview, "compare_trials", count_comparisons)
     follower = overview.SweepFollower(store, "search")
     assert [trial["state"] for trial in follower.describe()["trials"]] == ["finished", "unfinished"]
 
