@@ -67,7 +67,16 @@ class PreferenceMethod(Method):
     def get_metric_settings(self, metric: str) -> Mapping[str, Any]:
         if metric in ("eval.chosen_logprob", "eval.rejected_logprob"):
             return {}
+        if metric == "eval.preference_accuracy":
+            return {"implicit_reward": self._identify_implicit_reward()}
         return super().get_metric_settings(metric)
+
+    def _identify_implicit_reward(self) -> list[float]:
+        """The implicit rewards of a made-up pair. They tell the kinds apart, also those of plug-ins: with a reference
+        model or without, summed or averaged over tokens."""
+        reference_P2 = torch.tensor([[-5.0, -17.0]]) if self.needs_reference else None
+        pair = PairLogprobs(torch.tensor([[-3.0, -11.0]]), reference_P2, torch.tensor([[2, 4]]))
+        return self.implicit_rewards(pair)[0].tolist()
 
     def _loss(self, policy: Policy, batch: Batch) -> torch.Tensor:
         return self.losses(self._pair_logprobs(policy, batch)).sum()

@@ -282,10 +282,12 @@ class Method(ComponentConfig):
 
     def get_metric_settings(self, metric: str) -> Mapping[str, Any]:
         """The settings that are part of the formula of the validation metric `metric`. A sweep ranks by it only trials
-        that agree in them. Default: none for the per-token loss and for a metric whose unit is `fraction`, else all."""
+        that agree in them. Default: none for the per-token loss, the name if the unit is `fraction`, else all."""
         is_token_loss = metric == "eval.loss" and self.objective().eval_metrics is None and not self.pooling
-        if is_token_loss or get_metric(metric).unit == "fraction":
+        if is_token_loss:
             return {}
+        if get_metric(metric).unit == "fraction":
+            return {"name": self.name}
         return dump(self)
 
     def check(self, model: Any, *, steps: int) -> None:
