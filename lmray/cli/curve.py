@@ -36,7 +36,9 @@ def curve(
         from lmray.sweep.curve.jobs import make_curve_sweep
         from lmray.sweep.curve.report import tabulate_curve
 
-        sweep = make_curve_sweep(job, metric=metric, num_seeds=seeds, max_concurrent_trials=max_concurrent_trials)
+        sweep = make_curve_sweep(
+            job, metric=metric, num_seeds=seeds, max_concurrent_trials=max_concurrent_trials, restart=restart
+        )
         if skipped := [task.name for task in job.evaluate.tasks if task not in sweep.job.evaluate.tasks]:
             print_stderr(f"note: tasks without scores of single examples are not run: {', '.join(skipped)}")
         result = run_to_completion(sweep, restart=restart)

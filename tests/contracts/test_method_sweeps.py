@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shutil
 
 import pytest
 
@@ -17,6 +18,7 @@ from lmray.sweep.uncertainty import compare_trials
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.example_values import read_example_values
+from lmray.train.record import EXAMPLE_METRICS, VALIDATION
 from tests import pooling_models
 from tests.contracts.test_methods import RUN_SETTINGS, make_row
 from tests.plugins.fixtures import site, workdir  # noqa: F401  fixtures
@@ -81,6 +83,12 @@ def test_a_method_can_be_swept(name, tiny_model, tmp_path):
 
 
 @pytest.mark.slow
+def test_on_policy_distillation_can_be_swept(tiny_model, tmp_path):
+    job = make_job("distill", tiny_model, tmp_path)
+    assert_can_be_swept(job.changed({"method.on_policy": {"num_prompts": 4, "max_completion_length": 4}}))
+
+
+@pytest.mark.slow
 def test_a_plugin_that_names_only_its_best_metric_can_be_swept(workdir, tiny_model, tiny_data, tmp_path):  # noqa: F811
     (workdir / "own.py").write_text(PLUGIN, encoding="utf-8")
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store", method="own:Own", train__max_steps=2)
@@ -93,3 +101,25 @@ def test_a_learning_curve_uses_the_methods_metric(tiny_model, tmp_path):
     sweep = make_curve_sweep(make_job("reward", tiny_model, tmp_path, num_rows=48))
     curve = SerialEngine(sweep).run().details["curve"]
     assert (curve["metric"], curve["eval_examples"], len(curve["points"])) == ("eval.preference_loss", 12, 4)
+
+
+@pytest.mark.slow
+def test_a_curve_of_an_earlier_release_keeps_its_metric(tiny_model, tmp_path):
+    job = make_job("dpo", tiny_model, tmp_path, num_rows=48)
+    stored = make_curve_sweep(job, metric="loss")
+    SerialEngine(stored).run()
+    assert list(make_curve_sweep(job).objectives) == ["eval.preference_loss"]
+
+    folder = run_folder(stored)
+    for path in (
+        folder / "result.json",
+        *folder.glob(f"trials/*/{EXAMPLE_METRICS}"),
+        *folder.glob(f"trials/*/{VALIDATION}"),
+    ):
+        path.unlink()
+    assert SerialEngine(make_curve_sweep(job)).run().details["curve"]["metric"] == "eval.loss"
+
+    shutil.rmtree(folder / "trials" / "004")
+    (folder / "result.json").unlink()
+    assert SerialEngine(make_curve_sweep(job)).run().details["curve"]["metric"] == "eval.loss"
+    assert list(make_curve_sweep(job, restart=True).objectives) == ["eval.preference_loss"]

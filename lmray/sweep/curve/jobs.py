@@ -13,12 +13,15 @@ from lmray.job import Job, SweepJob, TrainJob
 from lmray.job.sweep import CURVE_FRACTIONS, FRACTION_KEY, SEED_KEY
 from lmray.methods.base import get_data_kind, list_validation_metrics
 from lmray.metrics.names import get_metric, is_metric
-from lmray.sweep.jobs import make_trial_job
+from lmray.storage.store import run_folder
 from lmray.sweep.record import read_trials
+from lmray.sweep.trial_jobs import make_trial_job
 from lmray.sweep.trials import TrialStore
 from lmray.tasks.base import Task
+from lmray.train.example_values import read_example_values
 from lmray.train.planning.identity import load_stored_plan
 from lmray.train.planning.prepare import prepare_training
+from lmray.train.record import PLAN, VALIDATION
 
 MIN_TRAIN_EXAMPLES = 32
 MIN_EVAL_EXAMPLES = 10
@@ -26,10 +29,11 @@ MIN_EVAL_EXAMPLES = 10
 
 
 def make_curve_sweep(
-    job: Job, *, metric: str | None = None, num_seeds: int = 1, max_concurrent_trials: int = 2
+    job: Job, *, metric: str | None = None, num_seeds: int = 1, max_concurrent_trials: int = 2, restart: bool = False
 ) -> SweepJob:
     """The sweep `NAME-curve`, which trains `job` on each of CURVE_FRACTIONS of its data, `num_seeds` times. `metric`
-    defaults to that of the job's first task, else to its method's. Raises ConfigError."""
+    defaults to that of the job's first task, else to its method's, or to the loss if the stored trials lack that one
+    and `restart` will not discard them. Raises ConfigError."""
     where = f"job `{job.name}`"
     if not isinstance(job, TrainJob):
         hint = "give the file of a training job, like one from `lmray new train`"
@@ -46,7 +50,25 @@ def make_curve_sweep(
     trained = job.changed({"output": None, "evaluate.tasks": [dump(task) for task in tasks]})
     fields = {"name": f"{job.name[:58]}-curve", "storage": job.storage, "job": dump(trained), "space": space}
     fields |= {"objectives": {name: get_metric(name).better or "max"}, "scheduler": "none"}
-    return decode(SweepJob, Document(where, fields | {"max_concurrent_trials": max_concurrent_trials}))
+    sweep = decode(SweepJob, Document(where, fields | {"max_concurrent_trials": max_concurrent_trials}))
+
+    is_new_default = metric is None and name != "eval.loss" and name in list_validation_metrics(job.method)
+    if is_new_default and tasks and not restart and _lacks_example_values(sweep, name):
+        return sweep.model_copy(update={"objectives": {"eval.loss": "min"}})
+    return sweep
+
+
+def _lacks_example_values(sweep: SweepJob, metric: str) -> bool:
+    """Whether a stored trial is of a release that kept no per-example values of the method's own `metric`."""
+    TrialStore(sweep).pull()
+    folder = run_folder(sweep)
+    for trial in read_trials(folder):
+        run = folder / "trials" / trial.id
+        if trial.state == "finished" and read_example_values(run, metric) is None:
+            return True
+        if (run / PLAN).is_file() and not (run / VALIDATION).is_file():
+            return True
+    return False
 
 
 def _select_tasks(job: TrainJob) -> list[Task]:
@@ -55,21 +77,13 @@ def _select_tasks(job: TrainJob) -> list[Task]:
     has_loss = job.method.is_generative and get_data_kind(job.method) != "prompts"
     if has_loss and all(task.name != "loss" for task in tasks):
         tasks.append(TASKS.load("loss")())
-    if not tasks and not _list_own_metrics(job):
-        problem = f"has none that scores examples, and the prompts of `{job.method.name}` have no loss"
-        raise ConfigError("evaluate.tasks", problem, hint="add `'evaluate.tasks=[exact_match]'` to the command")
     return tasks
-
-
-def _list_own_metrics(job: TrainJob) -> list[str]:
-    """The method's validation metrics that have values of single examples."""
-    return [name for name in list_validation_metrics(job.method) if name != "eval.rollout_loss"]
 
 
 def _find_metric(job: TrainJob, tasks: list[Task], wanted: str | None) -> str:
     """The full name of the metric `wanted`, which may lack `eval.` or be the name of a task."""
-    own = _list_own_metrics(job)
-    if wanted is None and own and all(task.needs == "model" for task in job.evaluate.tasks):
+    own = list_validation_metrics(job.method)
+    if wanted is None and all(task.needs == "model" for task in job.evaluate.tasks):
         return own[0]
     for name in own:
         if wanted in (name, name.removeprefix("eval.")):

@@ -119,18 +119,26 @@ class RolloutBuffer(TrainerCallback):
 
     def _evaluate_objective(self, rows: Sequence[PackedSequence]) -> float:
         policy = self._collator.policy
-        total = 0.0
-        count = 0
-        for batch, loss in self._forward(rows, policy.loss_no_grad, "loss of held-out rollouts"):
-            total += float(loss)
-            count += policy.objective.count(batch)
-        return policy.parallel.all_reduce_sum(total) / policy.parallel.all_reduce_sum(count)
+        values_R2 = torch.zeros(len(rows), 2, dtype=torch.float64)
+        # One row at a time, as the objective sums over its batch. That costs little beside sampling the rows.
+        for batch, loss in self._forward(rows, policy.loss_no_grad, "loss of held-out rollouts", micro_batch=1):
+            (row,) = batch.row_indices
+            values_R2[row, 0] = float(loss)
+            values_R2[row, 1] = policy.objective.count(batch)
+        values_R2 = policy.parallel.all_reduce_tensor(values_R2)
+        self.example_values = {"eval.rollout_loss": [(total, round(count)) for total, count in values_R2.tolist()]}
+        return float(values_R2[:, 0].sum() / values_R2[:, 1].sum())
 
     def _forward(
-        self, rows: Sequence[PackedSequence], compute: Callable[[Batch], torch.Tensor], activity: str
+        self,
+        rows: Sequence[PackedSequence],
+        compute: Callable[[Batch], torch.Tensor],
+        activity: str,
+        *,
+        micro_batch: int | None = None,
     ) -> Iterator[tuple[Batch, torch.Tensor]]:
         """This rank's micro-batches of `rows`, with their results. Dummies run too: a sharded model needs all ranks."""
-        micro_batches = self._collator.split(rows, range(len(rows)), self._collator.micro_batch)
+        micro_batches = self._collator.split(rows, range(len(rows)), micro_batch or self._collator.micro_batch)
         for number, batch in enumerate(micro_batches.batches):
             HEARTBEAT.beat(activity)
             result = compute(batch.to(self.ctx.device))

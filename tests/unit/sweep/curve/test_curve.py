@@ -212,7 +212,6 @@ def test_metric_defaults_to_the_first_task_with_example_scores(tasks, metric, ex
         ({}, "los", ConfigError, r"--metric los.*allowed: eval.loss, eval.perplexity.*hint:.*eval.loss"),
         ({}, "rougeL", ConfigError, r"evaluate.tasks=\[rouge\]"),
         ({}, "decode_tokens_per_s", ConfigError, "no scores of single examples"),
-        ({"method": {"name": "distill", "teacher": {"source": "x"}, "on_policy": {}}}, None, ConfigError, "no loss"),
         ({"count": 30}, None, DataError, r"has 21 training examples.*at least 32"),
         ({"count": 60, "data__eval": {"split": 0.33, "by": "third"}}, None, DataError, "20, 40 examples.*few groups"),
         ({"data__eval__split": 0.1}, None, DataError, r"has 5 validation examples.*at least 10"),

@@ -1,0 +1,65 @@
+"""Derives the job of a trial from its sweep and its values."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from fnmatch import fnmatchcase
+from typing import Any
+
+from lmray.config import dump
+from lmray.job import SweepJob, TrainJob
+from lmray.job.space import with_values
+from lmray.job.sweep import QUANTIZE_KEY
+from lmray.methods.base import list_validation_metrics
+
+
+def get_train_job(sweep: SweepJob) -> TrainJob:
+    """The sweep's training job. Its store defaults to the sweep's, which holds the models it may start from."""
+    return sweep.job.model_copy(update={"storage": sweep.job.storage or sweep.storage})
+
+
+def apply_values(sweep: SweepJob, values: Mapping[str, Any]) -> TrainJob:
+    """The sweep's training job with a trial's values, as its phase has it."""
+    job = get_train_job(sweep)
+    phase = sweep.get_phase(values)
+    if phase == "tune":
+        job = job.changed({"method": "sft", "output": None})
+    elif phase is not None:  # the artifact of the dense winner includes these
+        job = job.changed({"model.revision": None, "model.rope_scaling": None})
+    return with_values(job, values)
+
+
+def resolve_trial_job(sweep: SweepJob, values: Mapping[str, Any]) -> TrainJob:
+    """What the trial with `values` reads, trains and saves. It still has all tasks of the sweep's job."""
+    job = apply_values(sweep, values)
+    if sweep.is_learning_curve:  # each seed has its own subsets
+        job = job.changed({"data.seed": sweep.job.data.seed + job.train.seed - sweep.job.train.seed})
+    if QUANTIZE_KEY in sweep.space and job.output is not None and job.result_folder == "adapter":
+        job = job.changed({QUANTIZE_KEY: "merged"})  # its size is compared with that of full models
+    return job
+
+
+def make_trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) -> TrainJob:
+    """The job of one trial: it evaluates only the sweep's metrics and registers no artifact. That of a learning
+    curve runs all tasks, so that another metric needs no training."""
+    wanted = {*sweep.objectives, *sweep.constraints}
+    relevant = [task for task in sweep.job.evaluate.tasks if produces_any(task, wanted)]
+    if "eval.loss" in wanted and "eval.loss" not in list_validation_metrics(sweep.job.method):
+        relevant += [task for task in sweep.job.evaluate.tasks if task.name == "loss" and task not in relevant]
+    tasks = [dump(task) for task in relevant if not task.needs_idle_machine]
+    changes = {"name": f"trial-{trial_id}", "evaluate.tasks": tasks, "evaluate.base": False}
+    if sweep.is_learning_curve:
+        del changes["evaluate.tasks"]
+        changes["evaluate.base"] = any(task.needs_base for task in sweep.job.evaluate.tasks)
+    job = resolve_trial_job(sweep, values)
+    if job.evaluate.engine is not None and "eval.loss" in wanted and apply_values(sweep, values).quantize:
+        changes["evaluate.tasks"] = ["loss", *tasks]
+    job = job.changed(changes)
+    trackers = tuple(tracker.with_group(sweep.name) for tracker in job.report_to)
+    return job.model_copy(update={"report_to": trackers, "output": job.unregistered_output})
+
+
+def produces_any(task: Any, wanted: set[str]) -> bool:
+    """Whether `task` produces one of the `wanted` metrics other than the loss, which most methods report anyway."""
+    names = [f"eval.{name}" for name in task.metrics or (task.name,)]
+    return any(fnmatchcase(metric, name) for metric in wanted - {"eval.loss"} for name in names)
