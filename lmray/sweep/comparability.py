@@ -7,7 +7,7 @@ and each method says which settings are part of a metric's formula.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -20,6 +20,7 @@ from lmray.job.space import value_of
 from lmray.methods.base import get_data_kind, list_validation_metrics
 from lmray.metrics.names import get_metric
 from lmray.sweep.probes import list_probes, make_probe_job, make_space_error, spread_values
+from lmray.sweep.trial_jobs import resolve_trial_job
 from lmray.tasks.base import Task
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.validation_digests import ValidationDigests, hash_validation
@@ -29,7 +30,14 @@ SECTIONS = ("model", "data", "method", "evaluate")
 MAX_VALUES = 16
 """Values of one list that are tried."""
 ROWS = "the validation rows"
-DIFFERENCES = {"rows": ROWS, "kept": "which validation rows are dropped", "tokens": "the validation tokens"}
+TOKENS = "the validation tokens"
+DIFFERENCES = {
+    "identities": ROWS,
+    "rows": "the validation prompts",
+    "kept": "which validation rows are dropped",
+    "tokens": TOKENS,
+    "supervised": TOKENS,
+}
 """What a difference in each of the `ValidationDigests` means."""
 
 
@@ -51,7 +59,9 @@ def check_comparable(sweep: SweepJob, job: TrainJob, tried: Iterable[Mapping[str
     training job. `tried`: the values of its stored trials, which may be from another space."""
     earlier = {repr(point): point for point in map(_select_relevant, tried)}
     points = [*list(earlier.values())[:MAX_VALUES], *list_probes(job, sweep.space, _select_values)]
-    probes = prepare_probes(job, points)
+    # A point has the keys of all phases of a sweep that prunes after tuning, as a trial that does both at once.
+    joint = sweep.model_copy(update={"prune_after_tuning": False})
+    probes = [replace(probe, job=resolve_trial_job(joint, probe.values)) for probe in prepare_probes(job, points)]
 
     for metric in (*sweep.objectives, *sweep.constraints):
         for probe in probes:
@@ -107,7 +117,13 @@ def find_mismatch(probes: Sequence[Probe], metric: str) -> tuple[Probe, Probe, s
 
 def find_difference(measure: Mapping[str, Any], other: Mapping[str, Any]) -> str | None:
     """The first part in which two results of `describe_measure` differ."""
-    return next((what for what in {**measure, **other} if measure.get(what) != other.get(what)), None)
+    return next((what for what in {**measure, **other} if not _agree(measure.get(what), other.get(what))), None)
+
+
+def _agree(part: Any, other: Any) -> bool:
+    if isinstance(part, frozenset):  # digests of which one must match
+        return not part.isdisjoint(other)
+    return part == other
 
 
 def describe_measure(job: TrainJob, digests: ValidationDigests, metric: str) -> dict[str, Any]:
@@ -115,27 +131,33 @@ def describe_measure(job: TrainJob, digests: ValidationDigests, metric: str) -> 
     task = _find_task(job, metric)
     is_own = metric in list_validation_metrics(job.method)
     is_sampled = job.method.rollout_config is not None
-    parts = ["rows"]
+    # The prompt belongs to what is tried: a score, or the loss of the same answer tokens, compares after another.
+    parts = ["identities"]
     formula: Any = None
     max_examples = None
 
     if is_own:
         formula = job.method.get_metric_settings(metric)
-        if is_sampled:
+        is_loss = get_metric(metric).better == "min" or get_metric(metric).unit == "nats/token"
+        if metric == "eval.loss" and not formula:
+            parts.append("supervised")
+        elif is_sampled:
             max_examples = job.evaluate.max_examples
+            if is_loss:
+                parts += ["rows", "tokens"]
         else:
-            parts.append("kept")
-        if get_metric(metric).better == "min" or get_metric(metric).unit == "nats/token":
-            parts.append("tokens")
+            parts += ["rows", "kept"]
+            if is_loss:
+                parts.append("tokens")
     elif metric in ("eval.loss", "eval.perplexity", "train.unquantized_loss"):
-        parts += ["kept", "tokens"]
+        parts.append("supervised")
     elif metric == "train.loss":
-        parts += ["kept", "tokens"]
+        parts += ["rows", "kept", "tokens"]
         formula = dump(job.method)
     elif task is not None:
         formula = dump_for_run_key(task)
         if task.needs in ("loss", "own_loss"):
-            parts.append("tokens")
+            parts.append("supervised")
         elif task.needs != "model":
             max_examples = job.evaluate.max_examples
 
@@ -150,7 +172,8 @@ def choose_metric(job: TrainJob, probes: Sequence[Probe]) -> tuple[str, str | No
     candidates = [f"eval.{name}" for task in job.evaluate.tasks if task.needs != "model" for name in task.metrics]
     candidates += list_validation_metrics(job.method)
     for metric in candidates:
-        is_score = get_metric(metric).better == "max" and "*" not in metric
+        is_likelihood = get_metric(metric).unit == "nats/token"  # it favors the trial that moved least
+        is_score = get_metric(metric).better == "max" and "*" not in metric and not is_likelihood
         is_common = all(_is_reported(probe.job, metric) for probe in probes)
         if is_score and is_common and find_mismatch(probes, metric) is None:
             return metric, None
@@ -176,7 +199,7 @@ def _suggest(sweep: SweepJob, probes: Sequence[Probe], metric: str, *, is_stored
 
     if choice is None:
         hint = "take that key out of `space`"
-        if len({probe.digests.rows for probe in probes}) > 1:
+        if any(probe.digests.identities.isdisjoint(probes[0].digests.identities) for probe in probes):
             hint += "; to vary the training data, name the validation data in `job.data.eval.sources`"
         return hint
 

@@ -7,14 +7,15 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import SweepJob, TrainJob
-from lmray.job.space import with_values
-from lmray.job.sweep import SEED_KEY
+from lmray.methods.base import get_data_kind
 from lmray.runs.archive import RESTART_HINT
 from lmray.storage.files import read_json
 from lmray.sweep.comparability import describe_measure, find_difference
 from lmray.sweep.record import Trial
+from lmray.sweep.trial_jobs import resolve_trial_job
 from lmray.train.planning.prepare import UNKNOWN, prepare_training
 from lmray.train.record import PLAN
 from lmray.train.validation_digests import read_validation_digests
@@ -32,13 +33,16 @@ def read_input_digests(run: Path) -> dict[str, str] | None:
     return {"model": plan["model"]["digest"], "data": plan["data"]["digest"], "teacher": teacher}
 
 
-def name_inputs(sweep: SweepJob, values: Mapping[str, Any]) -> str:
-    """A text that is equal for the trials that read the same model and data."""
-    prefixes = ("model", "data", "method.name", "method.teacher", "method.on_policy")
-    deciding = {key: value for key, value in values.items() if key.startswith(prefixes) or key == "method"}
-    if sweep.is_learning_curve:  # each seed has its own subsets
-        deciding[SEED_KEY] = values.get(SEED_KEY)
-    return repr(sorted(deciding.items()))
+def name_inputs(job: TrainJob) -> str:
+    """All settings that the digests of model, data and teacher depend on: where two jobs agree in them, only a changed
+    file makes their digests differ."""
+    method = job.method
+    parts = [dump(job.model), dump(job.data), method.name, get_data_kind(method), method.teacher_config]
+    if job.data.replay is not None:  # the size of its sample follows the tokens that are trained on
+        parts += [method.concat_mode, method.reserved_fraction]
+        if method.reserved_fraction:  # the seed chooses the rows that are reserved
+            parts.append(job.train.seed)
+    return repr(parts)
 
 
 def select_planned(sweep: SweepJob, folder: Path, trials: Sequence[Trial]) -> list[Trial]:
@@ -46,7 +50,7 @@ def select_planned(sweep: SweepJob, folder: Path, trials: Sequence[Trial]) -> li
     latest = dict[str, Trial]()
     for trial in reversed(trials):
         if (folder / "trials" / trial.id / PLAN).is_file():
-            latest.setdefault(name_inputs(sweep, trial.values), trial)
+            latest.setdefault(name_inputs(resolve_trial_job(sweep, trial.values)), trial)
     return list(latest.values())[:MAX_CHECKED]
 
 
@@ -76,14 +80,14 @@ class InputGuard:
         if trial.state not in ("finished", "stopped"):
             return
         run = self._folder / "trials" / trial.id
+        job = resolve_trial_job(self._sweep, trial.values)
         inputs = read_input_digests(run)
         if inputs is not None:
             described = {f"the {part}": digest for part, digest in inputs.items()}
-            self._compare(("inputs", name_inputs(self._sweep, trial.values)), trial, described)
+            self._compare(("inputs", name_inputs(job)), trial, described)
 
         digests = read_validation_digests(run)
         if digests is not None:
-            job = with_values(self._sweep.job, trial.values)
             for metric in (*self._sweep.objectives, *self._sweep.constraints):
                 self._compare(("metric", metric), trial, describe_measure(job, digests, metric))
 

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
-from lmray.data.caching.digests import hash_splits
+from lmray.data.base import Example
+from lmray.data.caching.digests import hash_splits, serialize_content
+from lmray.data.chat.contents import get_digest
+from lmray.data.tokenization.cache import hash_tokenizer
 from lmray.storage.files import sha256_json
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.record import VALIDATION
@@ -20,13 +25,31 @@ class ValidationDigests:
     """The field names are stored."""
 
     rows: str
-    """The content of all validation rows. Tasks and rewards score these."""
+    """The content of all validation rows."""
     kept: str
     """Those rows, and which of them are left after tokenization, which drops the over-long ones."""
     tokens: str
     """The tokens of those that are left, and which of the tokens are supervised."""
     order: str
     """The rows that are left, in the order of their per-example values, which packing changes."""
+    answers: str = ""
+    """The expected answers of all rows, in order."""
+    dialogues: str = ""
+    """The content of all rows without their system prompts."""
+    origins: str = ""
+    """The rows as they are in their sources, before a prompt is made of their columns, with their expected answers."""
+    targets: str = ""
+    """The tokenizer with its chat template, which rows are left after tokenization, and their supervised tokens."""
+
+    @property
+    def identities(self) -> frozenset[str]:
+        """Two sets that share one of these are the same rows with the same answers, perhaps after other prompts."""
+        return frozenset({self.rows, self.dialogues, self.origins}) - {""}
+
+    @property
+    def supervised(self) -> frozenset[str]:
+        """Two sets of the same rows that share one of these have their loss over the same tokens."""
+        return frozenset({self.tokens, self.targets}) - {""}
 
     def to_json(self) -> dict[str, str]:
         return asdict(self)
@@ -43,10 +66,40 @@ def hash_validation(prepared: PreparedTraining) -> ValidationDigests:
 
     tokens = hashlib.sha256(kept.encode())
     tokens.update(table.lengths.astype(np.int64).tobytes())
+    targets = hashlib.sha256(sha256_json([hash_tokenizer(prepared.tokenizer), table.sources.tolist()]).encode())
     for example in table:
         tokens.update(example.input_ids.tobytes())
         tokens.update(example.labels.tobytes())
-    return ValidationDigests(rows, kept, tokens.hexdigest(), order)
+        targets.update(sha256_json(example.labels[example.labels >= 0].tolist()).encode())
+
+    answers, dialogues, origins = _hash_without_prompts(prepared.examples.eval)
+    return ValidationDigests(rows, kept, tokens.hexdigest(), order, answers, dialogues, origins, targets.hexdigest())
+
+
+def _hash_without_prompts(examples: Iterable[Example]) -> tuple[str, str, str]:
+    """The digests `answers`, `dialogues` and `origins`."""
+    answers = hashlib.sha256(b"answers")
+    dialogues = hashlib.sha256(b"dialogues")
+    origins = hashlib.sha256(b"origins")
+    for example in examples:
+        example = replace(example, assistant_only_loss=True)
+        rejected = example.rejected or ()
+        dialogue = serialize_content(
+            replace(example, messages=_omit_system(example.messages), rejected=_omit_system(rejected))
+        )
+        answer = serialize_content(replace(example, messages=example.messages[-1:], rejected=rejected[-1:], tools=None))
+        answers.update(answer)
+        dialogues.update(dialogue)
+
+        # Without columns, only the dialogue tells a row from another with the same answer.
+        origins.update(answer if example.columns else dialogue)
+        images = [get_digest(image) for image in example.images]
+        origins.update(json.dumps([dict(example.columns), images], default=repr).encode())
+    return answers.hexdigest(), dialogues.hexdigest(), origins.hexdigest()
+
+
+def _omit_system(turns: tuple[dict[str, Any], ...]) -> tuple[dict[str, Any], ...]:
+    return tuple(turn for turn in turns if turn["role"] != "system")
 
 
 def read_validation_digests(run: Path) -> ValidationDigests | None:

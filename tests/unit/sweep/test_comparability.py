@@ -13,9 +13,11 @@ from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job.graph import list_metrics
 from lmray.storage.store import run_folder
+from lmray.sweep.inputs import name_inputs
 from lmray.sweep.jobs import check_sweep, make_trial_job
 from lmray.sweep.record import read_trials
 from lmray.testing.jobs import tiny_rows, write_jsonl
+from lmray.train.planning.prepare import prepare_training
 from tests.support.sweeps import SerialEngine
 
 PRUNE = {"name": "prune", "multiple_of": 8}
@@ -55,6 +57,58 @@ def test_a_loss_is_refused_for_another_formula_and_the_hint_passes(make, dpo, tm
     error = refuse(make(job=dpo, space=space, objectives={}), tmp_path)
     assert "method.beta" in error.found and read_hint(error) == {"objectives": {"eval.preference_accuracy": "max"}}
     check_sweep(make(job=dpo, space=space, **read_hint(error)), tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("key", "values"),
+    [
+        ("method.name", ["dpo", "simpo"]),
+        ("method.loss", ["sigmoid", "ipo"]),
+        ("method.length_normalised", [False, True]),
+    ],
+)
+def test_accuracy_is_refused_for_another_implicit_reward(make, dpo, tmp_path, key, values):
+    space = {key: {"choice": values}}
+    error = refuse(make(job=dpo, space=space, objectives={"eval.preference_accuracy": "max"}), tmp_path)
+    assert "formula" in error.found and list(read_hint(error)["objectives"]) == ["eval.f1"]
+
+
+def test_accuracy_compares_for_the_same_implicit_reward(make, dpo, tmp_path):
+    for key, values in {"method.name": ["simpo", "orpo"], "method.loss": ["sigmoid", "hinge"]}.items():
+        sweep = make(job=dpo, space={key: {"choice": values}}, objectives={"eval.preference_accuracy": "max"})
+        check_sweep(sweep, tmp_path)
+
+
+def test_an_adapter_that_is_merged_for_its_size_reports_the_loss(make, dpo, tmp_path):
+    check_sweep(make(job=dpo, space={"output.quantize": {"choice": [None, "w8a8"]}}), tmp_path)
+
+
+def test_other_prompts_compare_but_not_other_rows_with_the_same_answers(make, tmp_path):
+    def write(name, **columns):
+        rows = [{"a": f"{name} {at}", "b": f"Say {name} {at}", "completion": "yes", **columns} for at in range(12)]
+        return str(write_jsonl(tmp_path / f"{name}{len(columns)}.jsonl", rows))
+
+    def vary(*sources):
+        choice = [[{"source": path, "mapping": {"name": "columns", **mapping}}] for path, mapping in sources]
+        job = {"evaluate__tasks": ["f1"], "data__eval": {"split": 0.25, "by": None}}
+        objectives = {"eval.f1": "max", "eval.loss": "min", "model.parameters": "min"}
+        return make(job=job, space={"data.train": {"choice": choice}}, objectives=objectives)
+
+    first = (write("one"), {"prompt": "a"})
+    check_sweep(vary(first, (write("one"), {"prompt": "b"})), tmp_path)
+    check_sweep(vary(first, (write("one", rule="Be brief."), {"prompt": "a", "system": "rule"})), tmp_path)
+    assert "validation rows" in refuse(vary(first, (write("two"), {"prompt": "a"})), tmp_path).found
+    assert "validation rows" in refuse(vary(first, (write("one"), {"prompt": "a", "completion": "b"})), tmp_path).found
+
+
+def test_jobs_whose_replay_samples_differ_are_not_expected_to_agree(make, tmp_path):
+    rows = [{"prompt": f"general {at}", "completion": "x " * (1 + at % 9)} for at in range(200)]
+    replay = {"source": str(write_jsonl(tmp_path / "general.jsonl", rows)), "fraction": 0.4}
+    job = make(job={"method": {"name": "atp", "multiple_of": 8}, "data__replay": replay}).job
+    changes = [{}, {"train.seed": 1}, {"train.seed": 2}, {"method.search_fraction": 0.4}, {"train.learning_rate": 0.5}]
+    jobs = [job.changed(change) for change in changes]
+    found = {(name_inputs(one), prepare_training(one).digest) for one in jobs}
+    assert len(found) == len(dict(found)) == 4 and len(set(dict(found).values())) > 1
 
 
 def test_no_objective_allows_other_validation_rows(make, tmp_path):
