@@ -157,7 +157,7 @@ def measure_hypervolume(trials: Sequence[Trial], worst: tuple[float, float]) -> 
 
 def front(store: Path | None, steps: int = 24) -> str:
     """Rank, alpha, rate and four pruning ratios on E2E, with the trials and rungs that `lmray new sweep` writes."""
-    job = sweep_grids.make_job("e2e") | {"method": {"name": "prune", "remaining": 0.8}}
+    job = sweep_grids.make_job("e2e") | {"method": {"name": "prune", "remaining": 0.8, "calibration_rows": 16}}
     job["train"] |= {"max_steps": steps, "eval_steps": None}
     space = {
         "train.learning_rate": {"loguniform": [1e-4, 4e-3]},

@@ -1,25 +1,22 @@
-"""Derives the jobs of trials from a sweep, and checks that a stored sweep can be resumed."""
+"""Checks that a sweep can run or resume, and derives the jobs that follow its trials."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any
 
-from lmray.config import dump
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import EvaluateJob, SweepJob, Target, TrainJob
-from lmray.job.space import check_space, value_of, with_values
+from lmray.job.space import check_space, value_of
 from lmray.job.stored import check_same, load_stored_job
-from lmray.job.sweep import QUANTIZE_KEY, SEED_KEY, SPEED_METRIC
-from lmray.methods.base import list_validation_metrics
+from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC
 from lmray.resources.spec import ONE_WORKER
 from lmray.sweep.comparability import check_comparable
 from lmray.sweep.feasibility import check_feasible
 from lmray.sweep.inputs import InputGuard, check_same_inputs, select_planned
 from lmray.sweep.record import RESULT_FILE, Trial, read_trials
+from lmray.sweep.trial_jobs import apply_values, get_train_job, make_trial_job, produces_any
 from lmray.sweep.trials import TrialStore
 
 PLACEMENT_FIELDS = (
@@ -95,56 +92,11 @@ def read_sweep(folder: Path) -> SweepJob | None:
     return load_stored_job(SweepJob, folder / "job.yaml")
 
 
-def get_train_job(sweep: SweepJob) -> TrainJob:
-    """The sweep's training job. Its store defaults to the sweep's, which holds the models it may start from."""
-    return sweep.job.model_copy(update={"storage": sweep.job.storage or sweep.storage})
-
-
-def apply_values(sweep: SweepJob, values: Mapping[str, Any]) -> TrainJob:
-    """The sweep's training job with a trial's values, as its phase has it."""
-    job = get_train_job(sweep)
-    phase = sweep.get_phase(values)
-    if phase == "tune":
-        job = job.changed({"method": "sft", "output": None})
-    elif phase is not None:  # the artifact of the dense winner includes these
-        job = job.changed({"model.revision": None, "model.rope_scaling": None})
-    return with_values(job, values)
-
-
-def make_trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) -> TrainJob:
-    """The job of one trial: it evaluates only the sweep's metrics and registers no artifact. That of a learning
-    curve runs all tasks, so that another metric needs no training, and each seed has its own subsets."""
-    wanted = {*sweep.objectives, *sweep.constraints}
-    relevant = [task for task in sweep.job.evaluate.tasks if _produces_any(task, wanted)]
-    if "eval.loss" in wanted and "eval.loss" not in list_validation_metrics(sweep.job.method):
-        relevant += [task for task in sweep.job.evaluate.tasks if task.name == "loss" and task not in relevant]
-    tasks = [dump(task) for task in relevant if not task.needs_idle_machine]
-    changes = {"name": f"trial-{trial_id}", "evaluate.tasks": tasks, "evaluate.base": False}
-    if sweep.is_learning_curve:
-        del changes["evaluate.tasks"]
-        changes["evaluate.base"] = any(task.needs_base for task in sweep.job.evaluate.tasks)
-        changes["data.seed"] = sweep.job.data.seed + values[SEED_KEY] - sweep.job.train.seed
-    job = apply_values(sweep, values)
-    if QUANTIZE_KEY in sweep.space and job.output is not None and job.result_folder == "adapter":
-        changes[QUANTIZE_KEY] = "merged"  # its size is compared with that of full models
-    if job.quantize and job.evaluate.engine is not None and "eval.loss" in wanted:
-        changes["evaluate.tasks"] = ["loss", *tasks]
-    job = job.changed(changes)
-    trackers = tuple(tracker.with_group(sweep.name) for tracker in job.report_to)
-    return job.model_copy(update={"report_to": trackers, "output": job.unregistered_output})
-
-
 def get_timed_metrics(sweep: SweepJob) -> set[str]:
     """The objectives and constraints that are evaluated after all trials, because they depend on machine load."""
     tasks = [task for task in sweep.job.evaluate.tasks if task.needs_idle_machine]
     wanted = (*sweep.objectives, *sweep.constraints)
-    return {name for name in wanted if any(_produces_any(task, {name}) for task in tasks)}
-
-
-def _produces_any(task: Any, wanted: set[str]) -> bool:
-    """Whether `task` produces one of the `wanted` metrics other than the loss, which most methods report anyway."""
-    names = [f"eval.{name}" for name in task.metrics or (task.name,)]
-    return any(fnmatchcase(metric, name) for metric in wanted - {"eval.loss"} for name in names)
+    return {name for name in wanted if any(produces_any(task, {name}) for task in tasks)}
 
 
 def make_best_job(sweep: SweepJob, trial: Trial) -> TrainJob:
@@ -155,7 +107,7 @@ def make_best_job(sweep: SweepJob, trial: Trial) -> TrainJob:
 def make_timing_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
     """The job that evaluates a finished trial's load-dependent metrics; None if the sweep needs none."""
     wanted = {*sweep.objectives, *sweep.constraints, *([SPEED_METRIC] if QUANTIZE_KEY in sweep.space else [])}
-    tasks = tuple(task for task in sweep.job.evaluate.tasks if task.needs_idle_machine and _produces_any(task, wanted))
+    tasks = tuple(task for task in sweep.job.evaluate.tasks if task.needs_idle_machine and produces_any(task, wanted))
     if not tasks or trial.details is None or value_of(sweep.job, QUANTIZE_KEY, trial.values) not in (None, "merged"):
         return None
     if sweep.get_phase(trial.values) == "tune":  # it cannot win

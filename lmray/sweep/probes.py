@@ -21,7 +21,7 @@ def list_probes(
     """Distinct points of `space`: the first value of each key, then each key varied alone, then some combinations.
     `select` gives the values to try of a key, and none for a key that does not matter."""
     listed = {key: select(key, one) for key, one in space.items()}
-    for key in reversed(space):  # a condition names only earlier keys
+    for key in reversed([*space]):  # a condition names only earlier keys
         for condition in space[key].when:
             if listed[key] and condition in space and not listed[condition]:
                 listed[condition] = space[condition].corners

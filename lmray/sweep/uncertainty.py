@@ -184,7 +184,8 @@ def _resample(run: Path, metric: str, value: float) -> Resampled | None:
     """Bootstrap resamples of `metric`; None if the run has no per-example scores behind its `value`."""
     digests = read_validation_digests(run)
     order = digests.order if digests else None
-    rows = digests.rows if digests else None
+    # Scores pair after different prompts too. That the rows are the same, the sweep's `InputGuard` has checked.
+    rows = (digests.answers or digests.rows) if digests else None
 
     values_N2 = read_example_values(run, metric)
     if values_N2 is not None:

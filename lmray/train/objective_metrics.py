@@ -6,7 +6,7 @@ Shapes: R validation rows.
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Sequence
 
 import torch
@@ -31,7 +31,7 @@ def evaluate_objective(
     dummy_rows = rows[: rows_per_rank - len(local_rows)]
 
     count = 0
-    sums = Counter[str]()
+    sums = defaultdict[str, float](float)
     tables = defaultdict[str, torch.Tensor](lambda: torch.zeros(len(rows), 2, dtype=torch.float64))
     ctx.report_progress("held-out rows", 0, rows_per_rank)
     for part, is_real in ((local_rows, True), (dummy_rows, False)):
@@ -41,7 +41,7 @@ def evaluate_objective(
             policy.model, part, collator.micro_batch, pad_token_id=collator.pad_token_id, device=ctx.device
         )
         for num_done, batch in batches:
-            for name, values in policy.evaluate_batch(batch).items():
+            for name, values in policy.evaluate_items(batch).items():
                 table_R2 = tables[name]  # also for dummies: a rank without real rows must still reduce each name
                 if is_real:
                     sums[name] += float(values.sum())
@@ -55,7 +55,7 @@ def evaluate_objective(
     means = {}
     by_row = {}
     for name in sorted(tables):  # so that all ranks reduce the same metric in the same call
-        means[name] = policy.parallel.all_reduce_sum(float(sums[name])) / total_count
+        means[name] = policy.parallel.all_reduce_sum(sums[name]) / total_count
         table_R2 = tables[name] if num_shards == 1 else policy.parallel.all_reduce_tensor(tables[name])
         if float(table_R2[:, 1].sum()) == total_count:  # else some values could not be told apart by row
             by_row[name] = [(total, round(num_items)) for total, num_items in table_R2.tolist()]

@@ -114,7 +114,11 @@ def held_out(monkeypatch):
     return put
 
 
-def test_early_stopping_returns_the_best_model(job, tmp_path, held_out):
+def test_early_stopping_returns_the_best_model(job, tmp_path, held_out, monkeypatch):
+    evaluate = loops.Trainer._evaluate
+    monkeypatch.setattr(
+        loops.Trainer, "_evaluate", lambda self: evaluate(self) | {"eval.preference_margin": self.state.step}
+    )
     changes = {"train__max_steps": 12, "train__eval_steps": 2, "train__early_stopping_patience": 2}
     real = held_out([5.0, 4.0, 4.5, 4.2, 9.0, 9.0])
     one = job(**changes, train__load_best_model_at_end=True, evaluate={"tasks": ["loss"], "base": False})
@@ -122,6 +126,7 @@ def test_early_stopping_returns_the_best_model(job, tmp_path, held_out):
     assert [event["step"] for event in read_events(run_folder(one) / "events.jsonl")][-1] == 8
     assert result.metrics["eval.loss"] == pytest.approx(real[1], rel=1e-6) != real[-1]
     assert (result.metrics["train.best_step"], result.metrics["train.steps"]) == (4, 8)
+    assert result.metrics["eval.preference_margin"] == 4, "all validation metrics are those of the best step"
     assert [path.name for path in run_folder(one).glob("best-*")] == ["best-00000004"]
     short = job(name="short", train__max_steps=12, train__save_steps=4)
     run_here(short, tmp_path / "scratch", stop_at=4)  # the same first four steps
