@@ -26,9 +26,12 @@ def evaluate_objective(
     ctx = collator.ctx
     rank, num_shards = collator.shard
     local_rows = rows[rank::num_shards]
-    # With sharded weights a forward pass is collective, so dummy rows fill every rank up to the same number.
     rows_per_rank = math.ceil(len(rows) / num_shards)
-    dummy_rows = rows[: rows_per_rank - len(local_rows)]
+    # With sharded weights a forward pass is collective. A rank has at most one row less than others; if that saves it a
+    # batch, a dummy row makes up for it.
+    batch_size = collator.micro_batch
+    num_missing = math.ceil(rows_per_rank / batch_size) - math.ceil(len(local_rows) / batch_size)
+    dummy_rows = rows[:num_missing]
 
     count = 0
     sums = defaultdict[str, float](float)
@@ -38,7 +41,7 @@ def evaluate_objective(
         first = 0
         num_before = 0 if is_real else len(local_rows)
         batches = held_out_batches(
-            policy.model, part, collator.micro_batch, pad_token_id=collator.pad_token_id, device=ctx.device
+            policy.model, part, batch_size, pad_token_id=collator.pad_token_id, device=ctx.device
         )
         for num_done, batch in batches:
             for name, values in policy.evaluate_items(batch).items():
