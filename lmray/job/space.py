@@ -14,6 +14,7 @@ from lmray.job.train import TrainJob
 
 RATIO = "adapter.alpha_over_r"
 """A virtual key: `lora_alpha` as a multiple of `r`, so that the two are searched independently."""
+CALIBRATION_KEY = "method.calibration_rows"
 MAX_VALIDATED = 256
 """Maximum number of combinations that are validated."""
 
@@ -42,6 +43,8 @@ def value_of(job: TrainJob, key: str, values: Values) -> Any:
     """The value at `key` of a trial with `values`, whether or not it is varied."""
     if key in values:
         return values[key]
+    if key == CALIBRATION_KEY and counts_calibration_tokens(job):
+        return None
     if key == RATIO:
         alpha, rank = (value_of(job, f"adapter.{name}", values) for name in ("lora_alpha", "r"))
         return alpha / rank if alpha and rank else None
@@ -49,6 +52,11 @@ def value_of(job: TrainJob, key: str, values: Values) -> Any:
     for name in key.split("."):
         found = found.get(name) if isinstance(found, Mapping) else getattr(found, YAML_NAMES.get(name, name), None)
     return _to_tree(found)
+
+
+def counts_calibration_tokens(job: TrainJob) -> bool:
+    """Whether `job` prunes, and leaves its calibration rows to the plan."""
+    return getattr(job.method, "counts_calibration_tokens", False)
 
 
 def _to_tree(value: Any) -> Any:

@@ -8,10 +8,12 @@ from pathlib import Path
 
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import EvaluateJob, SweepJob, Target, TrainJob
-from lmray.job.space import check_space, value_of
+from lmray.job.space import CALIBRATION_KEY, check_space, counts_calibration_tokens, value_of
 from lmray.job.stored import check_same, load_stored_job
 from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC
+from lmray.methods._pruning import DEFAULT_CALIBRATION_ROWS
 from lmray.resources.spec import ONE_WORKER
+from lmray.runs.archive import RESTART_HINT
 from lmray.sweep.comparability import check_comparable
 from lmray.sweep.feasibility import check_feasible
 from lmray.sweep.inputs import InputGuard, check_same_inputs, select_planned
@@ -43,6 +45,8 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
     elif sweep.is_learning_curve:
         ignore.append("objectives")
     check_same(f"sweep `{sweep.name}`", stored, sweep, ignore=ignore)
+    if stored is not None and counts_calibration_tokens(stored.job) and not counts_calibration_tokens(sweep.job):
+        raise ConfigError(f"sweep `{sweep.name}`", f"already exists without `job.{CALIBRATION_KEY}`", hint=RESTART_HINT)
 
     trials = ()
     if stored is not None:
@@ -85,6 +89,18 @@ def _omit_pruned(sweep: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
 
 def is_pruned_after_tuning(sweep: SweepJob, trial: Trial) -> bool:
     return sweep.get_phase(trial.values) in ("prune", "recover")
+
+
+def inherit_calibration(sweep: SweepJob, folder: Path) -> SweepJob:
+    """`sweep` with the calibration rows of the one stored in `folder`, if it leaves them out. Earlier releases took the
+    field's default then, and new trials must calibrate as the stored ones did."""
+    stored = read_sweep(folder)
+    if stored is None or not counts_calibration_tokens(sweep.job):
+        return sweep
+    rows = value_of(stored.job, CALIBRATION_KEY, {})
+    if rows != DEFAULT_CALIBRATION_ROWS:  # still left out, or a difference that `check_sweep` names
+        return sweep
+    return sweep.changed({f"job.{CALIBRATION_KEY}": rows})
 
 
 def read_sweep(folder: Path) -> SweepJob | None:

@@ -24,10 +24,13 @@ from lmray.sweep.pareto import find_pareto_front, pick_best, rank_trials
 from lmray.sweep.record import ERROR_FILE, RESULT_FILE, STOPPED_FILE, TIMED_METRICS_FILE, TRIAL_FILE, Trial, read_trials
 from lmray.sweep.uncertainty import compare_trials, get_margin
 from lmray.sweep.weights import REMOVED_FILE, describe_drift, find_weights, has_weights
-from lmray.train.record import EXAMPLE_LOSSES
+from lmray.train.record import EXAMPLE_LOSSES, EXAMPLE_METRICS, VALIDATION
 
 JOB_FILE = "job.yaml"
-OUTCOME_FILES = (RESULT_FILE, STOPPED_FILE, ERROR_FILE, TIMED_METRICS_FILE, EXAMPLE_LOSSES, SCORES_FILE)
+OUTCOME_FILES = (
+    *(RESULT_FILE, STOPPED_FILE, ERROR_FILE, TIMED_METRICS_FILE),
+    *(EXAMPLE_LOSSES, EXAMPLE_METRICS, SCORES_FILE, VALIDATION),
+)
 """The files of a trial on which its comparison with the others depends."""
 PROGRESS_FILES = (TRIAL_FILE, "events.jsonl", REMOVED_FILE)
 Stamps = Mapping[str, tuple[int | str, ...]]

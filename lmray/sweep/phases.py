@@ -77,10 +77,13 @@ def _get_size(job: SweepJob, trial: Trial) -> Values:
 
 
 def list_untried_sizes(job: SweepJob, trials: Sequence[Trial]) -> list[Values]:
-    """The sizes of which no pruning has ended; none in a sweep without phases."""
+    """The sizes to which the dense winner has not been pruned; none in a sweep without phases."""
     if not job.prune_after_tuning:
         return []
-    tried = [_get_size(job, trial) for trial in select_phase(job, trials, "prune") if not trial.is_open]
+    winner = find_dense_winner(job, trials)
+    tuned = {} if winner is None else {key: value for key, value in winner.values.items() if key != STEPS_KEY}
+    ended = [trial for trial in select_phase(job, trials, "prune") if not trial.is_open]
+    tried = [_get_size(job, trial) for trial in ended if tuned.items() <= trial.values.items()]
     return [dict(size) for size in list_combinations(job.job, job.pruning_space) or () if size not in tried]
 
 

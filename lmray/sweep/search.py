@@ -187,9 +187,10 @@ class SearchState:
         return trial
 
     def _make_trial(self) -> Trial | None:
-        # While Tune retries a trial, its folder says that it has failed.
-        stored = read_trials(self._folder)
-        trials = [replace(trial, state="unfinished") if trial.id in self._running else trial for trial in stored]
+        trials = []
+        for trial in read_trials(self._folder):
+            is_retried = trial.id in self._running and trial.state in ("failed", "oom")
+            trials.append(replace(trial, state="unfinished") if is_retried else trial)
 
         # A learning curve needs its whole grid, even beside trials of seeds that it no longer has. Phases count their
         # own trials.

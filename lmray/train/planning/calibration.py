@@ -11,9 +11,11 @@ from itertools import islice
 from typing import Any
 
 from lmray.data.batching.sampler import ShuffleSampler
+from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.methods._pruning import PruningMethod
 from lmray.models.shape import ModelShape
+from lmray.runs.archive import RESTART_HINT
 from lmray.train.planning.data_facts import count_sequences
 from lmray.train.planning.prepare import PreparedTraining
 
@@ -22,6 +24,8 @@ SEED_OFFSET = 2**32
 TOKENS_PER_INPUT = 4
 MIN_TOKENS = 4096
 """Importance scores need a sample of the data, however narrow the model is."""
+MIN_ROWS = 8
+"""Nor is one long document a sample."""
 
 
 def choose_calibration_rows(job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> TrainJob:
@@ -35,7 +39,7 @@ def choose_calibration_rows(job: TrainJob, prepared: PreparedTraining, shape: Mo
     for length in _iterate_lengths(job, prepared):
         num_rows += 1
         missing -= length
-        if missing <= 0:
+        if missing <= 0 and num_rows >= MIN_ROWS:
             break
     return _with_rows(job, num_rows)
 
@@ -47,6 +51,18 @@ def resume_calibration(job: TrainJob, model_facts: Mapping[str, Any]) -> TrainJo
         return job
     # Earlier releases recorded none, and took the field's value whether or not the job set it.
     return _with_rows(job, model_facts.get("calibration_rows", method.calibration_rows))
+
+
+def check_same_calibration(job: TrainJob, model_facts: Mapping[str, Any]) -> None:
+    """Raises ConfigError if `job` sets other rows than the plan with these facts has chosen. The run key cannot tell:
+    rows that are left out hash as the field's default."""
+    method = _get_calibrated_method(job)
+    if method is None or method.counts_calibration_tokens:
+        return
+    planned = model_facts.get("calibration_rows", method.calibration_rows)
+    if planned != method.calibration_rows:
+        found = f"already exists with {planned} `method.calibration_rows`, not {method.calibration_rows}"
+        raise ConfigError(f"run `{job.name}`", found, hint=RESTART_HINT)
 
 
 def record_calibration(job: TrainJob) -> dict[str, int]:

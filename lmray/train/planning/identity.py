@@ -12,7 +12,7 @@ from lmray.job import TrainJob
 from lmray.runs.archive import RESTART_HINT
 from lmray.runs.resume_check import check_same_plan
 from lmray.storage.files import read_json, sha256_json
-from lmray.train.planning.calibration import resume_calibration
+from lmray.train.planning.calibration import check_same_calibration, resume_calibration
 from lmray.train.planning.judges import hash_judges
 from lmray.train.planning.prepare import UNKNOWN, PreparedTraining
 
@@ -55,8 +55,10 @@ def load_stored_plan(job: TrainJob, prepared: PreparedTraining, folder: Path) ->
         raise ArtifactError(str(path), "is corrupt: not a valid plan", hint=hint)
     if prepared.examples.samples:  # all but the data can be compared
         check_same_plan(stored, compute_identity(job, prepared, data_digest=stored["data"]["digest"]), folder)
-        return stored | {"run_key": UNKNOWN}
-    check_same_plan(stored, compute_identity(job, prepared), folder)
+        stored["run_key"] = UNKNOWN
+    else:
+        check_same_plan(stored, compute_identity(job, prepared), folder)
+    check_same_calibration(job, stored["model"])
     return stored
 
 

@@ -72,6 +72,15 @@ def test_pruning_waits_for_a_tuning_trial_that_is_retried(make_phased):
     assert search.next_trial() is None and len(read_trials(run_folder(job))) == 2
 
 
+def test_the_searcher_sees_a_trial_that_is_being_replayed_as_finished(make):
+    InProcess(make(search={"num_trials": 1}, scheduler="none")).run()
+    states = []
+    job = make(search={"num_trials": 2}, scheduler="none")
+    search = SearchState(job, lambda trials: states.extend(one.state for one in trials), log=print, on_change=len)
+    assert search.next_trial().id == "001" and search.next_trial() is None
+    assert states == ["finished"]
+
+
 def test_a_rung_reports_every_objective(make):
     job = make(objectives={"model.parameters": "min", "eval.loss": "min"})
     trial = SearchState(job, lambda trials: {RATE: 0.03}, log=print, on_change=len).next_trial()

@@ -9,6 +9,7 @@ import pytest
 
 from lmray.config import dump
 from lmray.config.decode import dump_for_hash
+from lmray.errors import ConfigError
 from lmray.job.pipeline import PipelineJob
 from lmray.job.space import with_values
 from lmray.storage.files import write_json
@@ -17,6 +18,7 @@ from lmray.testing.jobs import run_here
 from lmray.train import recovery
 from lmray.train.callbacks.pruning import select_calibration_rows
 from lmray.train.planning import calibration
+from lmray.train.planning.identity import load_stored_plan
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.planning.shape import compute_shape
@@ -29,6 +31,7 @@ PRUNE = {"name": "prune", "remaining": 0.6, "multiple_of": 8}
 def no_minimum(monkeypatch):
     """Lets the width of the tiny model decide."""
     monkeypatch.setattr(calibration, "MIN_TOKENS", 1)
+    monkeypatch.setattr(calibration, "MIN_ROWS", 1)
     monkeypatch.setattr(calibration, "TOKENS_PER_INPUT", 1)
 
 
@@ -75,6 +78,22 @@ def test_open_rows_stay_open_and_hash_as_they_always_did(job, name, no_minimum):
     assert open_plan.run_key == fixed_plan.run_key
     assert open_plan.fields.get("method.calibration_rows") == {"prune": 32, "atp": None}[name]
     assert open_plan.model.get("calibration_rows", 32) < fixed_plan.model.get("calibration_rows", 0) == 32
+
+
+def test_long_rows_are_still_several(job, no_minimum, monkeypatch):
+    monkeypatch.setattr(calibration, "MIN_ROWS", 8)
+    monkeypatch.setattr(calibration, "TOKENS_PER_INPUT", 0)
+    assert make_plan(job(method=PRUNE)).model.get("calibration_rows") == 8
+
+
+def test_a_run_refuses_other_rows_than_it_has_counted(job, no_minimum):
+    left_open = job(method=PRUNE)
+    prepared = prepare_training(left_open)
+    folder = run_folder(left_open)
+    write_json(folder / "plan.json", make_plan(left_open, prepared).to_json())
+    assert load_stored_plan(left_open, prepared, folder)
+    with pytest.raises(ConfigError, match="calibration_rows`, not 32"):
+        load_stored_plan(job(method=PRUNE | {"calibration_rows": 32}), prepared, folder)
 
 
 def test_a_method_that_needs_no_calibration_plans_none(job):

@@ -10,10 +10,13 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import load
+from lmray.job.space import value_of
+from lmray.storage.files import write_json
 from lmray.storage.store import open_store, run_folder
 from lmray.sweep.baseline import describe_gain
 from lmray.sweep.estimate import estimate_pruning_seconds
-from lmray.sweep.phases import describe_phases, list_recoveries
+from lmray.sweep.jobs import check_sweep, inherit_calibration
+from lmray.sweep.phases import describe_phases, list_recoveries, list_untried_sizes
 from lmray.sweep.record import Trial, read_trials
 from lmray.testing.jobs import run_here
 from lmray.train import recovery
@@ -95,6 +98,26 @@ def test_the_conclusion_names_the_dense_baseline_and_a_lead_that_steps_may_expla
 
 def test_further_workers_do_not_shorten_a_phase_below_one_trial():
     assert [estimate_pruning_seconds(6, workers, 900) for workers in (1, 2, 8, 64)] == [3600, 1800, 1200, 1200]
+
+
+def test_sizes_of_an_earlier_dense_winner_do_not_count_as_tried(make_phased):
+    trials = [WINNER, *make_pruned({1.0: 1.0, 0.8: 1.1})]
+    assert list_untried_sizes(make_phased(), trials) == [{SIZE: 0.6}]
+    better = Trial("009", {RATE: 0.03}, "finished", {"eval.loss": 0.9})
+    assert len(list_untried_sizes(make_phased(), [*trials, better])) == 3
+
+
+def test_a_sweep_keeps_the_calibration_that_it_began_with(make_phased, tmp_path):
+    left_open = make_phased()
+    fixed = make_phased({"method": PRUNE | {"calibration_rows": 32}})  # as earlier releases stored the other
+    assert value_of(left_open.job, "method.calibration_rows", {}) is None
+
+    write_json(tmp_path / "job.yaml", dump(fixed))
+    assert dump(inherit_calibration(left_open, tmp_path)) == dump(fixed)
+    write_json(tmp_path / "job.yaml", dump(left_open))
+    assert inherit_calibration(left_open, tmp_path) is left_open
+    with pytest.raises(ConfigError, match="calibration_rows"):
+        check_sweep(fixed, tmp_path)
 
 
 def test_the_dump_of_other_sweeps_has_no_new_field(make):
