@@ -178,11 +178,13 @@ def test_from_a_file_to_a_cluster(reader):
 def test_a_sweep_over_rank_alpha_and_pruning_ratio(reader):
     reader.follow("sweep.md")
     with (reader.store / "runs" / "small-router" / "trials.csv").open(encoding="utf-8") as file:
-        assert [trial["state"] for trial in csv.DictReader(file)] == ["finished"] * 8
+        trials = list(csv.DictReader(file))
+    assert {trial["state"] for trial in trials} == {"finished"}
+    assert sorted(trial["step"] for trial in trials)[:7] == ["0"] * 3 + ["20"] * 4
     (accuracy,) = re.findall(r"^\S*accuracy +([\d.]+)", reader.saw("lmray evaluate"), re.MULTILINE)
 
     if reader.has_real_model:
-        assert "adapter.lora_alpha=32, method.remaining=0.7 (trial" in reader.saw("lmray run")
+        assert "adapter.lora_alpha=32, method.remaining=0.7, model.source" in reader.saw("lmray run")
         assert float(accuracy) >= 0.85
 
 
