@@ -86,7 +86,7 @@ CASES = {
         405,
         arguments=("method.num_prompts=16", "train.gradient_accumulation_steps=1", *ONE_GPU),
     ),
-    "sweep": Case("sweep/qwen3-8b", 4, 125, 770, micro_batches=2, arguments=SHORT_PRUNING),
+    "sweep": Case("sweep/qwen3-8b", 5, 125, 770, micro_batches=2, arguments=SHORT_PRUNING),
     "sweep-joint-search": Case(
         "sweep/qwen3-8b",
         22,
