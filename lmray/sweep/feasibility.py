@@ -61,13 +61,13 @@ def find_infeasible(
 
 def _check_on_one_model(trials: Sequence[TrainJob]) -> dict[int, ConfigError]:
     """The errors of `trials`, by index. They have the same model, adapter and kind of method."""
-    first = trials[0]
-    model = find_job_model(first)
-    steps = count_steps(first)
+    job = trials[0]
+    model = find_job_model(job)
+    steps = count_steps(job)
     errors = dict[int, ConfigError]()
 
     def attach(base: Any) -> Any:
-        adapted = resolve_adapter(first, steps).with_tokens(model.token_ids).attach(base, seed=0)
+        adapted = resolve_adapter(job, steps).with_tokens(model.token_ids).attach(base, seed=0)
         for index, trial in enumerate(trials):
             try:
                 check_virtual_tokens(trial)
@@ -82,10 +82,10 @@ def _check_on_one_model(trials: Sequence[TrainJob]) -> dict[int, ConfigError]:
         shape = read_shape(
             model.folder,
             attach,
-            with_head=first.method.with_head,
-            trust_remote_code=first.model.trust_remote_code,
-            rope_scaling=first.model.rope_scaling,
-            pooling=first.method.pooling,
+            with_head=job.method.with_head,
+            trust_remote_code=job.model.trust_remote_code,
+            rope_scaling=job.model.rope_scaling,
+            pooling=job.method.pooling,
         )
     except ConfigError as error:
         return dict.fromkeys(range(len(trials)), error)

@@ -39,7 +39,8 @@ function trialsPanel(name, sweep, promote, errors) {
   const numEnded = trials.filter((trial) => trial.state !== "unfinished").length;
   const overlay = h("a", { href: compareAddress(trials.slice(0, MAX_COMPARED).map(path)) }, "Compare the best curves");
   return [
-    sweep.answer.length > 0 && h(winner ? "div.notice.good" : "div.notice", sweep.answer.map((line) => h("p.text", line))),
+    sweep.answer.length > 0
+      && h(winner ? "div.notice.good" : "div.notice", sweep.answer.map((line) => h("p.text", line))),
     chart(sweep),
     h("div.row", h("p.quiet", `${numEnded} of ${count(Math.max(sweep.num_trials, trials.length), "trial")} ended`),
       overlay),
