@@ -127,7 +127,7 @@ class FakeCluster:
 
 
 @pytest.fixture
-def cluster(monkeypatch) -> Iterator[FakeCluster]:
+def cluster(monkeypatch, tmp_path) -> Iterator[FakeCluster]:
     """A node of eight CPUs. Models are not read. The threads of its endpoints end with the test, or they would go on
     with the real Ray."""
     fake = FakeCluster()
@@ -180,3 +180,6 @@ def cluster(monkeypatch) -> Iterator[FakeCluster]:
     yield fake
     for service in services:
         service._stopping.set()
+    for service in services:  # a promotion may still be writing to the audit log in `tmp_path`, and logging
+        if service._stages._thread.is_alive():
+            service._stages._thread.join(60)
