@@ -264,7 +264,9 @@ class SweepJob(Job):
                 yield f"{found}; allowed: {', '.join(PRUNING_KEYS)}; hint: {joint}"
             if any(other.startswith("method.") != is_pruning for other in space.when):
                 yield f"{where}: `{key}` is conditional on a key of another phase; hint: {joint}"
-            for value in space.corners if is_pruning else ():
+
+        for key, space in self.pruning_space.items():
+            for value in space.corners:
                 if (problem := self._find_problem({key: value, STEPS_KEY: 0})) is not None:
                     yield f"{where} sets `{key}` to {value!r} without any step: {problem}"
 

@@ -179,9 +179,11 @@ def choose_metric(job: TrainJob, probes: Sequence[Probe]) -> tuple[str, str | No
             return metric, None
 
     if job.method.pooling and not job.evaluate.tasks:
-        metric, task = "eval.ndcg_at_10", "retrieval"
+        metric = "eval.ndcg_at_10"
+        task = "retrieval"
     elif job.method.is_generative and all(probe.has_completions for probe in probes):
-        metric, task = "eval.f1", "f1"
+        metric = "eval.f1"
+        task = "f1"
     else:
         return None
     is_new = all(own.name != task for own in job.evaluate.tasks)

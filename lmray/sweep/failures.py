@@ -96,7 +96,8 @@ def list_failed_regions(job: SweepJob, trials: Sequence[Trial]) -> Iterator[Unkn
         lost = {trial.id: trial.values[key] for trial in failed if key in trial.values}
 
         if known and all(type(value) in (int, float) for value in (*known, *lost.values())):
-            lowest, highest = min(known), max(known)
+            lowest = min(known)
+            highest = max(known)
             if below := {name: value for name, value in lost.items() if value < lowest}:
                 yield UnknownRegion(key, "<=", max(below.values()), tuple(below))
             if above := {name: value for name, value in lost.items() if value > highest}:
