@@ -25,6 +25,8 @@ from lmray.models.hetero import MODEL_TYPE as HETERO
 from lmray.models.kinds import get_model_kind
 from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.quantization import get_embedding_ids, list_quantized_layers
+from lmray.models.loading.stored_weights import read_stored_headers
+from lmray.models.loading.unloaded_weights import find_unloaded_weights
 from lmray.storage.files import write_json
 
 SCHEMES = ("fp8", "w8a8", "w4a16")
@@ -86,7 +88,8 @@ def write_compressed(
 ) -> None:
     """Writes the model in `source` to the new folder `target` in `scheme`, calibrated on the token ids `sequences`.
     `progress` may end it by raising. Raises ArtifactError, with the end of its log, if the quantizer fails."""
-    widths = list_input_widths(load_empty_model(source), where=scheme)
+    model = load_empty_model(source)
+    widths = list_input_widths(model, where=scheme)
     group_size = choose_group_size(widths, where=scheme) if scheme == "w4a16" else 0
     with tempfile.TemporaryDirectory() as scratch:
         rows = Path(scratch, "sequences.json")
@@ -103,6 +106,11 @@ def write_compressed(
     copy_metadata(source, target)  # as this version of `transformers` wrote it
     config = json.loads((target / "config.json").read_text(encoding="utf-8"))
     write_json(target / "config.json", config | {"quantization_config": quantization})
+
+    unloaded = find_unloaded_weights(model)
+    if unloaded.kept and not unloaded.kept.keys() <= read_stored_headers(target).keys():
+        unloaded = unloaded.drop("llm-compressor does not write them")
+    unloaded.report(target)
 
 
 def copy_metadata(source: Path, target: Path) -> None:

@@ -32,6 +32,7 @@ from lmray.models.architectures import get_architecture, list_model_types
 from lmray.models.exporting.llama_cpp import QUANTIZE, find_program, quantize_file
 from lmray.models.loading.lazy_model import LazyModel, load_lazy_model, split_rows
 from lmray.models.loading.load import load_tokenizer
+from lmray.models.loading.unloaded_weights import find_unloaded_weights
 from lmray.models.transformers_internals import GGUF_PRE_TOKENIZER_SPLITS
 
 ROPE_TYPES = ("default", "linear", "llama3", "yarn")
@@ -112,6 +113,7 @@ def write_weights(
     writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
     add_metadata(writer, model.config.vocab_size)
     write_tensors(writer, list(_rename_tensors(lazy)), types, progress, read=lazy.read)
+    find_unloaded_weights(model).drop("a GGUF file has no place for them").warn()
 
 
 def check_architecture(folder: Path) -> str:

@@ -23,7 +23,7 @@ from lmray.models.loading.adapter_keys import match_adapter_keys
 from lmray.models.loading.lazy_model import LazyModel, Reader, load_lazy_model
 from lmray.models.loading.load import load_config, load_tokenizer, save_tokenizer
 from lmray.models.loading.progress import track_merging, track_writing
-from lmray.models.loading.weight_files import ModelWriter
+from lmray.models.loading.weight_files import ModelWriter, choose_stored_dtypes, save_model
 from lmray.models.merge_in_memory import (
     PEFT_WRAPPERS,
     check_probe_logits,
@@ -70,8 +70,9 @@ def write_merged(
     """Writes the model in `base`, with `rope_scaling` and with `adapter` merged in (None: no adapter), to `target`.
 
     Merges in float32, a weight at a time, and casts once to `dtype` (`float32`, `bfloat16`; `auto`: the base model's).
-    Uses the adapter's tokenizer if it has one, and copies the pruning record. Raises ArtifactError if the adapter is
-    not mergeable, does not match the base model, or contains NaN or infinity.
+    Uses the adapter's tokenizer if it has one. Copies the pruning record, and the tensors that `transformers` does not
+    load. Raises ArtifactError if the adapter is not mergeable, does not match the base model, or contains NaN or
+    infinity.
     """
     with quiet():
         config = load_config(base, trust_remote_code=trust_remote_code)
@@ -97,9 +98,11 @@ def _write_whole(
     if adapter is not None:
         with _blame(adapter), track_merging(attached := _attach(model, adapter), progress):
             model = merge_and_verify(attached)
-    model.to(dtype)
+    dtypes = choose_stored_dtypes(model, dtype)
+    for name, tensor in model.state_dict(keep_vars=True).items():
+        tensor.data = tensor.data.to(dtypes[name])
     with track_writing(target, sum(parameter.nbytes for parameter in model.parameters()), progress):
-        model.save_pretrained(target)
+        save_model(model, target)
 
 
 def _write_streamed(

@@ -7,7 +7,7 @@ that are those of `transformers`, applied to one weight at a time.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -21,7 +21,7 @@ from transformers import Concatenate, MergeModulelist, WeightConverter
 
 from lmray.libraries import import_bitsandbytes
 from lmray.models import transformers_internals
-from lmray.models.loading.hub_models import fetch_weights, list_shards, read_headers
+from lmray.models.loading.hub_models import TensorHeader, fetch_weights, list_shards, read_headers
 
 WEIGHTS = "model.safetensors"
 FLOATS = ("F32", "F16", "BF16")
@@ -51,10 +51,9 @@ class StoredWeights:
         self._folder = folder
         self._config = model.config
         self._expected = {name: torch.empty(item.shape, device="meta") for name, item in model.state_dict().items()}
-        headers = read_headers(folder, _list_files(folder)).values()
-        self._headers = {key: header for tensors in headers for key, header in tensors.items()}
+        self._headers = read_stored_headers(folder)
         conversions = transformers_internals.get_model_conversion_mapping(model)
-        self._sources = self._find_sources(conversions, model.base_model_prefix)
+        self._sources = _find_sources(self._headers, self._expected, conversions, model.base_model_prefix)
         self.conversions = [conversion for conversion in conversions if conversion.was_used()]
         """The conversions that these files need, which saving reverts."""
         self._shapes: dict[str, tuple[int, ...]] = {}
@@ -137,21 +136,6 @@ class StoredWeights:
         state = functional.QuantState.from_dict(parts, device=torch.device("cpu"))
         return functional.dequantize_4bit(self._read_stored(key, ALL_ROWS), state)
 
-    def _find_sources(self, conversions: list[Any], prefix: str) -> dict[str, _Source]:
-        converters = [item for item in conversions if isinstance(item, WeightConverter)]
-        renamings = [item for item in conversions if not isinstance(item, WeightConverter)]
-        by_pattern = {pattern: converter for converter in converters for pattern in converter.source_patterns}
-        sources: dict[str, _Source] = {}
-        for key in sorted(self._headers, key=transformers_internals.dot_natural_key):
-            name, pattern = transformers_internals.rename_source_key(key, renamings, converters, prefix, self._expected)
-            if name not in self._expected:
-                name = key
-                pattern = None
-            if name in self._expected:
-                source = sources.setdefault(name, _Source(name, by_pattern.get(pattern or "")))
-                source.keys.setdefault(pattern or key, []).append(key)
-        return sources
-
     def _infer_shapes(self, source: _Source) -> dict[str, tuple[int, ...]]:
         """The shapes of the weights that `source` gives; none if its tensors do not fit together."""
 
@@ -175,6 +159,38 @@ class StoredWeights:
         model = SimpleNamespace(config=self._config, get_parameter=lambda name: self._expected[name][rows])
         converted = converter.convert(source.name, model=model, config=self._config)
         return {name: item[0] if isinstance(item, list) else item for name, item in converted.items()}
+
+
+def _find_sources(
+    keys: Iterable[str], expected: Mapping[str, Any], conversions: list[Any], prefix: str
+) -> dict[str, _Source]:
+    """The stored `keys` that make up each of the weights `expected`."""
+    converters = [item for item in conversions if isinstance(item, WeightConverter)]
+    renamings = [item for item in conversions if not isinstance(item, WeightConverter)]
+    by_pattern = {pattern: converter for converter in converters for pattern in converter.source_patterns}
+    sources: dict[str, _Source] = {}
+    for key in sorted(keys, key=transformers_internals.dot_natural_key):
+        name, pattern = transformers_internals.rename_source_key(key, renamings, converters, prefix, expected)
+        if name not in expected:
+            name = key
+            pattern = None
+        if name in expected:
+            source = sources.setdefault(name, _Source(name, by_pattern.get(pattern or "")))
+            source.keys.setdefault(pattern or key, []).append(key)
+    return sources
+
+
+def list_loaded_keys(model: Any, keys: Iterable[str]) -> set[str]:
+    """Those of the stored `keys` that `transformers` loads into `model`."""
+    conversions = transformers_internals.get_model_conversion_mapping(model)
+    sources = _find_sources(keys, model.state_dict(keep_vars=True), conversions, model.base_model_prefix)
+    return {key for source in sources.values() for stored in source.keys.values() for key in stored}
+
+
+def read_stored_headers(folder: Path) -> dict[str, TensorHeader]:
+    """Dtype and shape of each tensor in the files that the model in `folder` is loaded from."""
+    headers = read_headers(folder, _list_files(folder)).values()
+    return {key: header for tensors in headers for key, header in tensors.items()}
 
 
 def _keeps_rows_apart(converter: Any) -> bool:

@@ -2,11 +2,13 @@
 
 Names, shapes and dtypes determine each file's header, so a tensor is written to its place as soon as it exists. The
 files do not depend on how many ranks write them. Callers write into a temporary folder and rename it.
+Tensors of the base model that were never loaded are copied from its files; see `lmray.models.loading.unloaded_weights`.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -20,6 +22,8 @@ import torch
 from lmray.heartbeat import HEARTBEAT
 from lmray.models import transformers_internals
 from lmray.models.loading.hub_models import INDEX, SINGLE
+from lmray.models.loading.stored_weights import open_weights
+from lmray.models.loading.unloaded_weights import find_unloaded_weights
 from lmray.models.quiet import quiet
 from lmray.storage.files import fsync, write_json
 
@@ -48,6 +52,8 @@ class WeightFile:
     """The model's weights, in the groups in which they are converted and written."""
     tensors: dict[str, torch.Tensor] = field(default_factory=dict)
     """Meta tensors under their stored names."""
+    copied: list[str] = field(default_factory=list)
+    """Those of `tensors` that are copied from the base model's files."""
 
     @property
     def num_bytes(self) -> int:
@@ -62,6 +68,7 @@ class ModelWriter:
         self._model = model
         self._dtype = dtype
         self._weights = _describe_weights(model, dtype)
+        self._unloaded = find_unloaded_weights(model)
         self.files = self._plan_files()
 
     @property
@@ -74,6 +81,8 @@ class ModelWriter:
         """Writes the model into the existing `folder`. All ranks call `read` in the same order, and the first
         `num_writers` each write a file at a time."""
         names = list(self.files)
+        # Opened before anything is written, since `folder` may be the one that they are in.
+        base_files = open_weights(self._unloaded.folder) if self._unloaded.kept else {}
         for start in range(0, len(names), num_writers):
             batch = names[start : start + num_writers]
             own = _TensorFile(folder / batch[rank], self.files[batch[rank]].tensors) if rank < len(batch) else None
@@ -84,6 +93,9 @@ class ModelWriter:
                     write(partial(own.write, self._to_stored(received)))
                 del received
             if own is not None:
+                for key in self.files[batch[rank]].copied:
+                    HEARTBEAT.beat(f"writing {own.path}")
+                    write(partial(own.copy, key, base_files[key]))
                 write(partial(fsync, own.path))
         if rank == 0:
             write(partial(self._write_metadata, folder))
@@ -107,15 +119,26 @@ class ModelWriter:
             groups.setdefault(name.rsplit(".", 2)[0], []).append(name)
         files = [WeightFile()]
         size = 0
-        for group in groups.values():
-            stored = self._to_stored({name: self._weights[name] for name in group})
+
+        def place(stored: Mapping[str, torch.Tensor]) -> WeightFile:
+            nonlocal size
             added = sum(tensor.nbytes for tensor in stored.values())
             if size and size + added > MAX_FILE_BYTES:
                 files.append(WeightFile())
                 size = 0
-            files[-1].groups.append(group)
             files[-1].tensors |= stored
             size += added
+            return files[-1]
+
+        for group in groups.values():
+            place(self._to_stored({name: self._weights[name] for name in group})).groups.append(group)
+
+        written = {key for file in files for key in file.tensors}
+        dtypes = {name: dtype for dtype, name in DTYPE_NAMES.items()}
+        for key, header in self._unloaded.kept.items():
+            if key not in written:  # a copy must never replace a trained weight
+                place({key: torch.empty(header.shape, dtype=dtypes[header.dtype], device="meta")}).copied.append(key)
+
         if len(files) == 1:
             return {SINGLE: files[0]}
         return {f"model-{number:05d}-of-{len(files):05d}.safetensors": file for number, file in enumerate(files, 1)}
@@ -132,9 +155,37 @@ class ModelWriter:
             model.config.dtype = config_dtype
             if model.can_generate():
                 model.generation_config.save_pretrained(folder)
+        self._unloaded.report(folder)
         if len(self.files) > 1:
             weight_map = {key: name for name, file in self.files.items() for key in sorted(file.tensors)}
             write_json(folder / INDEX, {"metadata": {"total_size": self.num_bytes}, "weight_map": weight_map})
+
+
+def save_model(model: Any, folder: Path) -> None:
+    """`save_pretrained` for a model in memory, which also keeps the tensors of its base model that were not loaded."""
+    unloaded = find_unloaded_weights(model)
+    if not unloaded.kept:
+        model.save_pretrained(folder)
+        unloaded.report(folder)
+        return
+    state = model.state_dict()
+    folder.mkdir(parents=True, exist_ok=True)
+    ModelWriter(model, model.dtype).write(folder, lambda name, _rank: state[name])
+
+
+def choose_stored_dtypes(model: Any, dtype: torch.dtype) -> dict[str, torch.dtype]:
+    """The dtype of each weight and buffer of `model` when it is written in `dtype`. Those that the architecture loads
+    in float32 stay so: rounding a router's bias would send tokens to other experts."""
+    patterns = [pattern.replace("*", ".*") for pattern in model._get_dtype_plan(dtype)]
+    dtypes = {}
+    for name, tensor in model.state_dict(keep_vars=True).items():
+        if not tensor.is_floating_point():
+            dtypes[name] = tensor.dtype
+        elif any(re.search(pattern, name) for pattern in patterns):
+            dtypes[name] = torch.float32
+        else:
+            dtypes[name] = dtype
+    return dtypes
 
 
 def _describe_weights(model: Any, dtype: torch.dtype) -> dict[str, torch.Tensor]:
@@ -143,11 +194,12 @@ def _describe_weights(model: Any, dtype: torch.dtype) -> dict[str, torch.Tensor]
     tied = getattr(model, "all_tied_weights_keys", {})
     skipped = {name for name, source in tied.items() if state.get(name) is state.get(source)}
     skipped |= set(model._keys_to_ignore_on_save or ())
+    dtypes = choose_stored_dtypes(model, dtype)
     described = {}
     for name in (name for name in state if name not in skipped):
         tensor = state[name]
         shape = getattr(tensor, "ds_shape", tensor.shape)  # ZeRO-3 empties its weights
-        described[name] = torch.empty(shape, dtype=dtype if tensor.is_floating_point() else tensor.dtype, device="meta")
+        described[name] = torch.empty(shape, dtype=dtypes[name], device="meta")
     return described
 
 
@@ -168,6 +220,10 @@ class _TensorFile:
         text = json.dumps(self._entries, separators=(",", ":")).encode()
         text += b" " * (-len(text) % 8)
         self._header = struct.pack("<Q", len(text)) + text
+
+    def copy(self, key: str, source: Any) -> None:
+        """Writes the tensor `key` of the open safetensors file `source`."""
+        self.write({key: source.get_tensor(key)})
 
     def write(self, tensors: Mapping[str, torch.Tensor]) -> None:
         if not self._exists:
