@@ -22,6 +22,7 @@ from lmray.errors import CheckpointError
 from lmray.models.tensors import save_tensors
 from lmray.runs.shards import assign_files, list_files
 from lmray.sharding._ranks import DistributedCollectives
+from lmray.sharding._state import list_result_weights
 from lmray.sharding.base import RetryingWrite
 
 WEIGHT = "weight"
@@ -86,13 +87,11 @@ class DeepspeedModel(DistributedCollectives):
         self.engine.empty_partition_cache()  # an evaluation prefetched weights for a backward pass that never came
 
     def full_state_dict(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
-        trained = self.trainable_parameters
+        self.reshard()
+        state = list_result_weights(self.model) if trained_only else self.model.state_dict(keep_vars=True)
         gathered: dict[str, torch.Tensor] = {}
         copies: dict[int, torch.Tensor] = {}  # tied weights are gathered once
-        self.reshard()
-        for name, tensor in self.model.state_dict(keep_vars=True).items():
-            if trained_only and name not in trained:
-                continue
+        for name, tensor in state.items():
             if id(tensor) not in copies:
                 with self._gathered(tensor):
                     copies[id(tensor)] = tensor.detach().to("cpu", copy=True) if self.rank == 0 else tensor

@@ -21,10 +21,11 @@ from torch.distributed.checkpoint.metadata import Metadata, MetadataIndex, Tenso
 from torch.distributed.checkpoint.state_dict_loader import load as load_distributed
 from torch.distributed.checkpoint.state_dict_saver import async_save
 from torch.distributed.checkpoint.state_dict_saver import save as save_distributed
-from torch.distributed.tensor import DTensor, distribute_tensor
+from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_map_only
 
 from lmray.errors import CheckpointError
+from lmray.models.loading.sharded_load import get_local_rows, place_like
 from lmray.models.tensors import check_same_shapes, save_tensors
 from lmray.optim._state import load_optimizer, save_optimizer, save_optimizer_state
 from lmray.runs.shards import assign_files, list_files
@@ -34,12 +35,21 @@ SHARDS = "shards"
 METADATA = f"{SHARDS}/.metadata"
 Weights = Mapping[str, torch.Tensor]
 SET_BY_JOB = frozenset({"lr", "initial_lr", "lr_scale", "weight_decay"})
+ADAPTER_NAME = "default"
+"""PEFT's name for a model's only adapter, which is a part of the name of each of its weights."""
 
 
 def trained_weights(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, torch.nn.Parameter]:
     """The parameters of `model` that are in `optimizer`, by name."""
     held = {id(parameter) for parameter in _parameters(optimizer)}
     return {name: parameter for name, parameter in model.named_parameters() if id(parameter) in held}
+
+
+def list_result_weights(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
+    """The parameters that a result is saved from: the trained ones, and an adapter's frozen ones, such as LoRA's A with
+    `freeze_a`. A tied parameter is listed under each of its names."""
+    named = model.named_parameters(remove_duplicate=False)
+    return {name: weight for name, weight in named if weight.requires_grad or ADAPTER_NAME in name.split(".")}
 
 
 def save_unsharded(weights: Weights, optimizer: torch.optim.Optimizer, folder: Path) -> None:
@@ -197,7 +207,7 @@ def _shard_like(tensor: torch.Tensor, like: torch.Tensor | None) -> torch.Tensor
     """This rank's shard of `tensor`, which every rank has read in full, if `like` is sharded."""
     if not isinstance(like, DTensor):
         return tensor
-    return distribute_tensor(tensor, like.device_mesh, like.placements, src_data_rank=None)
+    return place_like(tensor[get_local_rows(like)], like, like.device, tensor.dtype)
 
 
 def to_local(tensor: torch.Tensor) -> torch.Tensor:

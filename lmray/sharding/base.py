@@ -98,7 +98,7 @@ class ParallelModel(Protocol):
 
     def full_state_dict(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
         """The unsharded `state_dict` on rank 0's CPU, and None on other ranks. With `trained_only`, it holds only the
-        optimizer's parameters."""
+        trained parameters and, if the weights are sharded, all of an adapter's under each of their names."""
         ...
 
     def gather_weight(self, weight: torch.Tensor, dtype: torch.dtype, rank: int) -> torch.Tensor | None:

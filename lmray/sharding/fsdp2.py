@@ -11,14 +11,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, get_args
 
 import torch
 import torch.distributed as dist
 from pydantic import Field
-from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule, MixedPrecisionPolicy, OffloadPolicy, fully_shard
 from torch.distributed.tensor import DTensor
@@ -30,8 +29,12 @@ from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.sharded_load import get_local_rows
 from lmray.sharding._blocks import find_blocks
 from lmray.sharding._context_parallel import enable_context_parallel
-from lmray.sharding._ranks import DistributedCollectives, broadcast_weights, ensure_process_group
-from lmray.sharding._state import save_sharded, stage_sharded, trained_weights
+from lmray.sharding._ranks import (
+    DistributedCollectives,
+    broadcast_weights,
+    ensure_process_group,
+)
+from lmray.sharding._state import list_result_weights, save_sharded, stage_sharded
 from lmray.sharding._whole import BaseParallelModel
 from lmray.sharding.base import Fill, MakeOptimizer, ModelNeeds, ParallelModel, RetryingWrite, ShardedState, Sharding
 
@@ -100,6 +103,8 @@ class Fsdp2(Sharding):
             )
         if fill is not None:  # after sharding, so that each rank reads only its own rows
             fill(model, "cpu" if self.cpu_offload else device)
+        if torch.__version__ < "2.13":
+            _keep_packed_weights_uncast(model)
 
         # Gradients are summed, not averaged: the policy has already divided by the global token count.
         for module in model.modules():
@@ -122,6 +127,20 @@ def _make_mesh(device_type: str, group_size: int) -> DeviceMesh:
     if group_size == world_size:
         return init_device_mesh(device_type, (group_size,), mesh_dim_names=("group",))
     return init_device_mesh(device_type, (world_size // group_size, group_size), mesh_dim_names=("replicas", "group"))
+
+
+def _keep_packed_weights_uncast(model: torch.nn.Module) -> None:
+    """Exempts integer parameters from mixed precision, as FSDP2 itself does in torch 2.13."""
+
+    def init_without_policy(init: Callable[[MixedPrecisionPolicy], None], _policy: MixedPrecisionPolicy) -> None:
+        init(MixedPrecisionPolicy())
+
+    states: list[Any] = [module._get_fsdp_state() for module in model.modules() if isinstance(module, FSDPModule)]
+    groups = [state._fsdp_param_group for state in states if state._fsdp_param_group is not None]
+    for group in groups:
+        for parameter in group.fsdp_params:
+            if not parameter.sharded_param.is_floating_point():
+                parameter.init_dtype_attrs = partial(init_without_policy, parameter.init_dtype_attrs)
 
 
 @dataclass
@@ -173,16 +192,22 @@ class _FsdpModel(DistributedCollectives, BaseParallelModel):
 
     def full_state_dict(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
         self.reshard()
-        options = StateDictOptions(full_state_dict=True, cpu_offload=True, ignore_frozen_params=trained_only)
-        state: dict[str, Any] = get_model_state_dict(self.model, options=options)
+        state = list_result_weights(self.model) if trained_only else self.model.state_dict(keep_vars=True)
+        distinct = {id(tensor): tensor for tensor in state.values()}  # tied weights are gathered once
+        copies: dict[int, torch.Tensor] = {}
+        for key, tensor in distinct.items():
+            whole = self.gather_weight(tensor, tensor.dtype, 0)
+            if whole is not None:
+                copies[key] = whole.detach().to("cpu", copy=True)
+
         if dist.get_rank() != 0:
             return None
-
-        trained = trained_weights(self.model, self.optimizer)
-        return {name: tensor for name, tensor in state.items() if name in trained or not trained_only}
+        return {name: copies[id(tensor)] for name, tensor in state.items()}
 
     def gather_weight(self, weight: torch.Tensor, dtype: torch.dtype, rank: int) -> torch.Tensor | None:
         if isinstance(weight, DTensor):
+            if not weight.is_floating_point():  # packed weights stay bytes
+                dtype = weight.dtype
             # The shard is cast before it is gathered, and moved to the device in case it is offloaded.
             shard: Any = weight.detach().to(self.device, dtype)
             weight = shard.full_tensor()

@@ -134,10 +134,12 @@ class DeferredModel:
                 except (SafetensorError, OSError) as error:
                     raise make_load_error(self.folder, error) from None
                 values = values.to(self._dtypes[name])
+                dtype = weight.dtype
                 if isinstance(submodule, ShardedNf4Linear) and key == "weight":
                     values = submodule.quantize(values.to(self._compute_device))
-                values = values.to(device).to(weight.dtype)
-                swap_tensors(weight, torch.nn.Parameter(_wrap_like(values, weight), weight.requires_grad))
+                    dtype = values.dtype
+                placed = place_like(values, weight, device, dtype)
+                swap_tensors(weight, torch.nn.Parameter(placed, weight.requires_grad))
 
 
 @contextmanager
@@ -192,9 +194,11 @@ def get_local_rows(weight: DTensor) -> slice:
     return slice(min(first, len(weight)), min(first + chunk, len(weight)))
 
 
-def _wrap_like(values: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
+def place_like(rows: torch.Tensor, like: torch.Tensor, device: torch.device | str, dtype: torch.dtype) -> torch.Tensor:
+    """A tensor on `device` that is sharded as `like` is, if at all, and of which this rank has `rows`."""
     if not isinstance(like, DTensor):
-        return values
-    return DTensor.from_local(
-        values, like.device_mesh, like.placements, run_check=False, shape=like.shape, stride=like.stride()
-    )
+        return rows.to(device).to(dtype)
+    # Not `DTensor.from_local`, which would move an offloaded shard to the device of the mesh.
+    placed: Any = torch.empty_like(like.detach(), device=device, dtype=dtype)
+    placed.to_local().copy_(rows)
+    return placed

@@ -1,8 +1,9 @@
 """NF4 linear layers whose weights FSDP2 can shard, for QLoRA. Their values are those of bitsandbytes' `Linear4bit`.
 
-The packed weight is a plain frozen parameter with one row per output. Its bytes are labeled as the compute dtype, so
-that mixed precision does not cast them. Each rank quantizes its own rows; the block scales, a 32nd of the packed size,
-are replicated, because their second quantization runs across rows.
+The packed weight is a plain frozen `uint8` parameter with one row per output. It must never be labeled as floats:
+CUDA's fused copies go through float32, which turns every word that reads as NaN into the same NaN (PyTorch issue
+159333). Each rank quantizes its own rows; the block scales, a 32nd of the packed size, are replicated, because their
+second quantization runs across rows.
 
 Shapes: O outputs, I inputs.
 """
@@ -26,21 +27,22 @@ class ShardedNf4Linear(torch.nn.Linear):
     @classmethod
     def convert(cls, linear: torch.nn.Linear) -> None:
         """Converts `linear`, on the meta device, in place: an adapter that wraps it keeps working."""
-        weight = linear.weight
-        packed = weight.new_empty(linear.out_features, linear.in_features // 2 // weight.element_size())
+        # It becomes `uint8` only when it gets its values: older versions of FSDP2 cannot shard an integer parameter.
+        packed = linear.weight.new_empty(linear.out_features, linear.in_features // 2)
         linear.__class__ = cls
         linear.weight = torch.nn.Parameter(packed, requires_grad=False)
 
     def quantize(self, rows_OI: torch.Tensor) -> torch.Tensor:
-        """Returns this rank's rows of the sharded weight, packed. Collective: the ranks share their scales."""
+        """Returns this rank's rows of the sharded weight, packed into bytes. The layer will compute in the dtype of
+        `rows_OI`. Collective: the ranks share their scales."""
         functional = import_bitsandbytes().functional
         weight = self.weight
         assert isinstance(weight, DTensor)
         num_blocks = self.in_features // NF4_BLOCK_SIZE
-        packed = rows_OI.new_empty(0)
+        packed = rows_OI.new_empty(0, dtype=torch.uint8)
         absmax = rows_OI.new_empty(0, dtype=torch.float32)
         if len(rows_OI):
-            packed, state = functional.quantize_4bit(rows_OI, quant_type="nf4", quant_storage=weight.dtype)
+            packed, state = functional.quantize_4bit(rows_OI, quant_type="nf4")
             absmax = state.absmax
         scales = DTensor.from_local(
             absmax.view(-1, num_blocks),
@@ -58,7 +60,7 @@ class ShardedNf4Linear(torch.nn.Linear):
             code=functional.get_4bit_type("nf4", device=absmax.device),
             blocksize=NF4_BLOCK_SIZE,
             quant_type="nf4",
-            dtype=weight.dtype,
+            dtype=rows_OI.dtype,
             offset=offset,
             state2=state2,
         )
