@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import platform
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any, NamedTuple, NotRequired, TypedDict, cast
 
@@ -21,11 +21,9 @@ from lmray.models.rope import RopeScaling
 from lmray.models.shape import ModelShape
 from lmray.resources.capacity import find_eligible_nodes
 from lmray.resources.hardware import Machine, describe_machines, get_local_machine
-from lmray.sharding.base import Sharding
 from lmray.train.planning.calibration import (
     choose_calibration_rows,
     describe_calibration,
-    find_calibration_warnings,
     record_calibration,
 )
 from lmray.train.planning.data_facts import (
@@ -34,7 +32,6 @@ from lmray.train.planning.data_facts import (
     describe_images,
     describe_sample,
     describe_unread,
-    find_data_warnings,
     find_unused_columns,
     summarize_data,
 )
@@ -46,10 +43,10 @@ from lmray.train.planning.job_memory import add_evaluation_memory
 from lmray.train.planning.judges import plan_judges
 from lmray.train.planning.kernels import choose_attention
 from lmray.train.planning.memory import estimate_sequence_bytes
-from lmray.train.planning.parts import add_tower_flops, describe_parts, find_part_warnings, resume_targets
+from lmray.train.planning.parts import add_tower_flops, describe_parts, resume_targets
 from lmray.train.planning.placement import Placement, Planner
 from lmray.train.planning.pooling import describe_pooling, find_pooling_warnings
-from lmray.train.planning.precision import choose_dtype, find_precision_warnings
+from lmray.train.planning.precision import choose_dtype
 from lmray.train.planning.prefix_sharing import choose_prefix_sharing
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.quantization import add_quantized_loss, check_quantizer, describe_quantization
@@ -64,6 +61,7 @@ from lmray.train.planning.steps import (
     describe_chat_template,
     describe_steps,
 )
+from lmray.train.planning.warnings import find_warnings
 from lmray.units import human_bytes, human_count
 
 
@@ -432,7 +430,7 @@ def _assemble_plan(
     data = _describe_data(job, prepared)
     disk = estimate_disk(job, shape, placement.sharding, dtype=dtype, steps=steps, folder=prepared.model.folder)
     flops = estimate_flops(job, shape, data, rows_per_step=rows_per_step, steps=steps, teacher=micro_batch.teacher)
-    warnings = _find_warnings(job, planner, placement.sharding, data, dtype_reason=reasons["dtype"])
+    warnings = find_warnings(job, planner, placement.sharding, data, dtype_reason=reasons["dtype"])
 
     model = _describe_model(job, prepared, shape, dtype=dtype, data=data)
     model |= {"disk_bytes": disk, "host_bytes": placement.host_memory}
@@ -585,30 +583,3 @@ def _describe_model(
     if prepared.teacher is not None:
         model["teacher"] = prepared.teacher.to_record(dtype, data)
     return model | {"parameters": shape.total, "trainable_parameters": shape.trained}
-
-
-def _find_warnings(
-    job: TrainJob, planner: Planner, sharding: Sharding, data: DataFacts, *, dtype_reason: str
-) -> tuple[str, ...]:
-    return (
-        *find_precision_warnings(job, planner.machines, dtype=planner.dtype, reason=dtype_reason),
-        *_find_job_warnings(job, sharding),
-        *find_part_warnings(job, planner.prepared, planner.shape),
-        *find_calibration_warnings(job, planner.prepared, planner.shape),
-        *find_data_warnings(data),
-    )
-
-
-def _find_job_warnings(job: TrainJob, sharding: Sharding) -> Iterator[str]:
-    if job.model.trust_remote_code:
-        yield f"Python code shipped with `{job.model.source}` runs on every worker: `model.trust_remote_code` is true"
-    yield from job.method.warnings()
-
-    optimizer = job.train.optim
-    schedule = job.train.lr_scheduler_type.name
-    if optimizer.is_schedule_free and schedule != "constant":
-        found = f"`{optimizer.name}` averages weights in place of a schedule, and `{schedule}` lowers its learning rate"
-        yield f"{found}: set `train.lr_scheduler_type: constant`"
-
-    if not sharding.can_resume:
-        yield "sharding: with `nvme` a failure ends the run; with `cpu` it resumes from its checkpoint"

@@ -1,0 +1,41 @@
+"""The warnings of a training plan: settings that are valid, but probably unintended."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from lmray.job import TrainJob
+from lmray.sharding.base import Sharding
+from lmray.train.planning.calibration import find_calibration_warnings
+from lmray.train.planning.data_facts import DataFacts, find_data_warnings
+from lmray.train.planning.parts import find_part_warnings
+from lmray.train.planning.placement import Planner
+from lmray.train.planning.precision import find_precision_warnings
+
+
+def find_warnings(
+    job: TrainJob, planner: Planner, sharding: Sharding, data: DataFacts, *, dtype_reason: str
+) -> tuple[str, ...]:
+    """The plan's `warnings`. `dtype_reason`: why the plan has its dtype."""
+    return (
+        *find_precision_warnings(job, planner.machines, dtype=planner.dtype, reason=dtype_reason),
+        *_find_job_warnings(job, sharding),
+        *find_part_warnings(job, planner.prepared, planner.shape),
+        *find_calibration_warnings(job, planner.prepared, planner.shape),
+        *find_data_warnings(data),
+    )
+
+
+def _find_job_warnings(job: TrainJob, sharding: Sharding) -> Iterator[str]:
+    if job.model.trust_remote_code:
+        yield f"Python code shipped with `{job.model.source}` runs on every worker: `model.trust_remote_code` is true"
+    yield from job.method.warnings()
+
+    optimizer = job.train.optim
+    schedule = job.train.lr_scheduler_type.name
+    if optimizer.is_schedule_free and schedule != "constant":
+        found = f"`{optimizer.name}` averages weights in place of a schedule, and `{schedule}` lowers its learning rate"
+        yield f"{found}: set `train.lr_scheduler_type: constant`"
+
+    if not sharding.can_resume:
+        yield "sharding: with `nvme` a failure ends the run; with `cpu` it resumes from its checkpoint"
