@@ -16,14 +16,28 @@ _CACHE: WeakKeyDictionary[torch.nn.Module, bool] = WeakKeyDictionary()
 
 
 def find_linear_head(model: Any) -> torch.nn.Linear | None:
-    """The output head if it is an unwrapped linear layer whose output is the logits, else None. Needs no weights."""
-    head = model.get_output_embeddings()
+    """The plain linear layer whose output is now the logits, else None. Needs no weights."""
+    outer = model.get_output_embeddings()
+    head = _get_active_module(outer)
     if not isinstance(head, torch.nn.Linear) or type(head).forward is not torch.nn.Linear.forward:
         return None
     base = model.get_base_model() if isinstance(model, PeftModel) else model
     if base not in _CACHE:
-        _CACHE[base] = _returns_head_output(base, head)
+        _CACHE[base] = _returns_head_output(base, outer, head)
     return head if _CACHE[base] else None
+
+
+def _get_active_module(outer: Any) -> Any:
+    """For PEFT's wrapper of `modules_to_save`, the module that it now calls: the trained copy or, with the adapter
+    disabled, the original. Any other module itself."""
+    copies = getattr(outer, "modules_to_save", None)
+    if not isinstance(copies, torch.nn.ModuleDict):
+        return outer
+
+    names = outer.active_adapters
+    if outer.disable_adapters or not names or any(name not in copies for name in names):
+        return outer.original_module
+    return copies[names[0]]
 
 
 class _Stub(torch.nn.Module):
@@ -48,11 +62,12 @@ class _DecoderOutput:
         return None
 
 
-def _returns_head_output(base: Any, head: torch.nn.Linear) -> bool:
-    """Whether `base` returns the output of `head` unmodified; False if the stubs cannot be installed or run."""
+def _returns_head_output(base: Any, outer: torch.nn.Module, head: torch.nn.Linear) -> bool:
+    """Whether `base` returns the output of `outer`, which is `head` or its wrapper, unmodified; False if the stubs
+    cannot be installed or run."""
     names = {id(child): name for name, child in base.named_children()}
     decoder_name = names.get(id(base.get_decoder())) or names.get(id(base.base_model))  # which may hold a tower too
-    head_name = names.get(id(head))
+    head_name = names.get(id(outer))
     if decoder_name is None or head_name is None:
         return False
     device = head.weight.device

@@ -26,6 +26,7 @@ from lmray.ops.linear_cross_entropy import (
     linear_cross_entropy_sum,
     linear_cross_entropy_unreduced,
 )
+from lmray.ops.recomputed_cross_entropy import recomputed_cross_entropy
 
 IGNORE_INDEX = -100
 """Label of a token that is excluded from the loss, as in PyTorch."""
@@ -76,11 +77,14 @@ def supervised_losses(model: torch.nn.Module, inputs: Inputs, labels: Labels) ->
 
 
 def supervised_logprobs(model: torch.nn.Module, inputs: Inputs, labels: Labels) -> torch.Tensor:
-    """Log-probabilities (N,) of the supervised tokens, with gradient. A trainable head materializes all logits."""
+    """Log-probabilities (N,) of the supervised tokens, with gradient."""
     head = find_linear_head(model)
-    if head is None or any(parameter.requires_grad for parameter in head.parameters()):
+    if head is None:
         return -cross_entropy_per_token(*supervised_logits(model, inputs, labels))
-    return -_compute_in_head(model, head, inputs, labels, _split(model, linear_cross_entropy_unreduced))
+
+    is_trained = any(parameter.requires_grad for parameter in head.parameters())
+    loss = recomputed_cross_entropy if is_trained else linear_cross_entropy_unreduced
+    return -_compute_in_head(model, head, inputs, labels, _split(model, loss))
 
 
 def supervised_distillation_loss(
@@ -114,7 +118,9 @@ class LazyLogits:
 @torch.no_grad()
 def supervised_lazy_logits(model: torch.nn.Module, inputs: Inputs, labels: Labels) -> LazyLogits:
     """The logits of the supervised tokens, in row-major order, without gradient."""
-    if (head := find_linear_head(model)) is None:
+    head = find_linear_head(model)
+    # Beside a trained copy of the head, ZeRO-3 does not gather the original within the model's own loss.
+    if head is None or head is not model.get_output_embeddings():  # type: ignore[operator]
         return LazyLogits(supervised_logits(model, inputs, labels)[0], None)
     return LazyLogits(_compute_in_head(model, head, inputs, labels, lambda hidden_ND, *_: hidden_ND), head)
 
@@ -146,13 +152,27 @@ def _compute_in_head(
     targets = _as_targets(labels)
 
     def forward(hidden_BTD: torch.Tensor) -> torch.Tensor:
-        return loss(targets.select(hidden_BTD), head.weight, targets.ids_N, head.bias)
+        weight_VD, bias_V = _cast_trained_weights(head)
+        return loss(targets.select(hidden_BTD), weight_VD, targets.ids_N, bias_V)
 
     head.forward = forward  # type: ignore[method-assign]
     try:
         return forward_packed(model, inputs).logits
     finally:
         del head.forward
+
+
+def _cast_trained_weights(head: torch.nn.Linear) -> tuple[torch.Tensor, torch.Tensor | None]:
+    """The weight and bias of `head`; if it is trained, as autocast would cast them. A chunked loss multiplies in the
+    weight's dtype, and in that of float32 master weights it would not use a GPU's tensor cores."""
+    device_type = head.weight.device.type
+    is_trained = any(parameter.requires_grad for parameter in head.parameters())
+    if not is_trained or not torch.is_autocast_enabled(device_type):
+        return head.weight, head.bias
+
+    dtype = torch.get_autocast_dtype(device_type)
+    bias_V = None if head.bias is None else head.bias.to(dtype)
+    return head.weight.to(dtype), bias_V
 
 
 def supervised_logits(model: torch.nn.Module, inputs: Inputs, labels: Labels) -> tuple[torch.Tensor, torch.Tensor]:

@@ -33,8 +33,15 @@ from transformers import (
 
 from lmray.adapters.lora import Lora
 from lmray.models.kernels.head import find_linear_head
-from lmray.models.kernels.lm_loss import IGNORE_INDEX, supervised_logits, supervised_loss, supervised_losses
-from lmray.ops.cross_entropy import cross_entropy_sum
+from lmray.models.kernels.lm_loss import (
+    IGNORE_INDEX,
+    supervised_logits,
+    supervised_logprobs,
+    supervised_loss,
+    supervised_losses,
+)
+from lmray.ops.cross_entropy import cross_entropy_per_token, cross_entropy_sum
+from lmray.train.policy import disable_adapter
 
 SHAPE = {
     "vocab_size": 48,
@@ -130,3 +137,32 @@ def test_adapted_head_uses_the_models_own_logits():
     assert find_linear_head(adapted) is None
     logits, targets = supervised_logits(adapted, INPUTS, LABELS)
     assert supervised_loss(adapted, INPUTS, LABELS).item() == pytest.approx(cross_entropy_sum(logits, targets).item())
+
+
+@pytest.mark.parametrize("name", ["llama, tied", "phi, a head with a bias", "copy"])
+def test_trained_head_saves_no_logits_and_gets_their_gradient(name):
+    model = made(PLAIN.get(name, PLAIN["llama"]))
+    if name == "copy":
+        model = Lora(target_modules=("q_proj",), modules_to_save=("lm_head",)).attach(model, seed=0)
+    weights = [weight for weight in model.parameters() if weight.requires_grad]
+    factors = torch.linspace(-1, 2, 6)
+    expected = -cross_entropy_per_token(*supervised_logits(model, INPUTS, LABELS))
+
+    saved = []
+    with torch.autograd.graph.saved_tensors_hooks(lambda x: saved.append(x.shape) or x, lambda x: x):
+        found = supervised_logprobs(model, INPUTS, LABELS)
+
+    assert (6, SHAPE["vocab_size"]) not in saved
+    torch.testing.assert_close(found, expected)
+    gradients = [torch.autograd.grad(values @ factors, weights) for values in (found, expected)]
+    torch.testing.assert_close(*gradients, atol=1e-5, rtol=1e-4)
+
+
+def test_reference_model_uses_the_original_of_a_trained_head():
+    expected = supervised_losses(made(PLAIN["llama"]), INPUTS, LABELS)
+    model = Lora(target_modules=("q_proj",), modules_to_save=("lm_head",)).attach(made(PLAIN["llama"]), seed=0)
+    torch.nn.init.zeros_(find_linear_head(model).weight)
+
+    with disable_adapter(model):
+        torch.testing.assert_close(supervised_losses(model, INPUTS, LABELS), expected)
+    torch.testing.assert_close(supervised_losses(model, INPUTS, LABELS), torch.full((6,), 48.0).log())
