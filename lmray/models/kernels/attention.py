@@ -1,10 +1,12 @@
-"""Padding-free attention on GPUs: a micro-batch is one packed sequence, and no mask of its length squared is built.
+"""Attention on GPUs that stores nothing of a sequence's length squared, as attention functions of `transformers`.
 
-`varlen` is PyTorch's own FlashAttention for variable lengths, which needs no package and no compiler. FlexAttention,
-which is compiled, also covers attention sinks and soft caps. A model uses either only in `forward_packed`; in any other
-call, such as generation, it keeps the implementation that it was loaded with.
+Padding-free attention takes a micro-batch as one packed sequence, and needs no mask. `varlen` is PyTorch's own
+FlashAttention for variable lengths, which needs no package and no compiler. FlexAttention, which is compiled, also
+covers attention sinks and soft caps. A model uses either only in `forward_packed`; in any other call, such as
+generation, it keeps the implementation that it was loaded with. That is mostly `sdpa`, for which `attend_sdpa` is
+registered.
 
-Shapes: N tokens, H query heads, K key-value heads, D head size.
+Shapes: B sequences of T queries and L keys, N tokens, H query heads, K key-value heads, D head size.
 """
 
 from __future__ import annotations
@@ -20,13 +22,16 @@ from transformers import AttentionInterface
 
 from lmray.models.kinds import unwrap_peft
 from lmray.models.layers import use_attention
+from lmray.ops.efficient_attention import attend_efficiently, would_use_math_kernel
 
+SDPA = "sdpa"
 VARLEN = "varlen"
 FLEX = "flex_attention"
 PACKED_ATTENTION = (VARLEN, FLEX)
 MAX_FLEX_VARIANTS = 64
 """FlexAttention is compiled for each kind of mask, with and without gradient, for a first length and for any."""
 _ATTRIBUTE = "lmray_packed_attention"
+_STOCK_SDPA = AttentionInterface()[SDPA]
 
 
 def has_varlen_attention() -> bool:
@@ -115,4 +120,33 @@ def attend_varlen(
     return output_NHD.unsqueeze(0), None
 
 
+def attend_sdpa(
+    module: torch.nn.Module,
+    query: torch.Tensor,
+    key: torch.Tensor,
+    value: torch.Tensor,
+    attention_mask: torch.Tensor | None,
+    dropout: float = 0.0,
+    scaling: float | None = None,
+    is_causal: bool | None = None,
+    **options: Any,
+) -> tuple[torch.Tensor, None]:
+    """The `sdpa` of `transformers`, (B, T, H, D), but never on a GPU's math kernel. `query` is (B, H, T, D), `key` and
+    `value` are (B, K, L, D); some models pass them by these names."""
+    if is_causal is None:
+        is_causal = getattr(module, "is_causal", True)
+
+    # The scores of a single query are few. A learned bias is as large as the scores, and has the model's dtype.
+    is_exempt = query.shape[2] == 1 or options.get("position_bias") is not None
+    if is_exempt or not would_use_math_kernel(query, key, value, has_mask=attention_mask is not None):
+        return _STOCK_SDPA(module, query, key, value, attention_mask, dropout, scaling, is_causal, **options)
+
+    def attend(q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, mask: Any, scale: float) -> torch.Tensor:
+        # From the module it would read that the heads are grouped, which they no longer are.
+        return _STOCK_SDPA(None, q, k, v, mask, dropout, scale, is_causal, **options)[0]
+
+    return attend_efficiently(attend, query, key, value, attention_mask, scaling), None
+
+
+AttentionInterface.register(SDPA, attend_sdpa)
 AttentionInterface.register(VARLEN, attend_varlen)  # without a mask function, `transformers` builds no mask for it
