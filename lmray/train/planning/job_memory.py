@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
 from lmray.data.batching import batch
 from lmray.data.batching.concat_chunk import ChunkedDataset
 from lmray.job import TrainJob
+from lmray.models.kernels.attention import SDPA
 from lmray.models.kernels.length_buckets import round_up_to_bucket
 from lmray.models.shape import ModelShape
+from lmray.resources.hardware import Machine
 from lmray.train.planning.evaluation import list_unsharded_tasks
+from lmray.train.planning.kernels import emulates_bfloat16, has_flash_kernel
 from lmray.train.planning.memory import (
     FLOAT32_BYTES,
     PlannedBatch,
@@ -26,9 +30,16 @@ from lmray.train.planning.prepare import PreparedTraining
 
 
 def find_largest_batch(
-    job: TrainJob, prepared: PreparedTraining, shape: ModelShape, dtype: str, *, padding_free: bool = False
+    job: TrainJob,
+    prepared: PreparedTraining,
+    shape: ModelShape,
+    dtype: str,
+    *,
+    padding_free: bool = False,
+    machines: Sequence[Machine] = (),
 ) -> PlannedBatch:
-    """The micro-batch of `job` that needs the most memory, with the job's settings that affect how much."""
+    """The micro-batch of `job` that needs the most memory on `machines`, with the settings that affect how much."""
+    uses_sdpa = bool(job.resources.gpus_per_worker) and not padding_free and shape.attention == SDPA
     pads_to_bucket = bool(job.resources.gpus_per_worker) and not padding_free
 
     def find_worst(sequences: batch.PackedDataset | ChunkedDataset, count: int) -> PlannedBatch:
@@ -46,6 +57,9 @@ def find_largest_batch(
             distilled=job.method.distills,
             teacher=prepared.teacher.get_shape(dtype) if prepared.teacher else None,
             image_tokens=count_images(prepared).max_sequence_tokens,
+            lacks_flash=uses_sdpa and not has_flash_kernel(machines, dtype),
+            emulates_bfloat16=uses_sdpa and emulates_bfloat16(machines, dtype),
+            dora=getattr(job.adapter, "use_dora", False),
         )
 
     largest = find_worst(prepared.sequences, job.train.per_device_train_batch_size)
@@ -133,7 +147,14 @@ def _find_largest_eval_batch(job: TrainJob, sequences: batch.PackedDataset, trai
     if not job.method.is_generative:
         largest = replace(largest, supervised=training.supervised)
     has_mask = largest.packed and not training.padding_free
-    return replace(largest, packed=has_mask, eager=training.eager, image_tokens=training.image_tokens)
+    return replace(
+        largest,
+        packed=has_mask,
+        eager=training.eager,
+        image_tokens=training.image_tokens,
+        lacks_flash=training.lacks_flash,
+        emulates_bfloat16=training.emulates_bfloat16,
+    )
 
 
 def _estimate_completion_bytes(job: TrainJob, sequences: batch.PackedDataset, shape: ModelShape, dtype: str) -> int:

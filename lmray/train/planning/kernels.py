@@ -9,7 +9,7 @@ import torch
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.methods.base import get_data_kind
-from lmray.models.kernels.attention import FLEX, VARLEN, has_varlen_attention
+from lmray.models.kernels.attention import FLEX, SDPA, VARLEN, has_varlen_attention
 from lmray.models.kernels.packing_support import FLASH, PackingSupport
 from lmray.models.shape import ModelShape
 from lmray.resources.hardware import Machine
@@ -107,6 +107,28 @@ def _why_not_half_precision(machines: Sequence[Machine], dtype: str) -> str | No
         return f"does not support {dtype}"
     old = [machine.name for machine in machines if machine.gpus and not machine.gpu_bfloat16]
     return f"does not run on the GPU of {old[0]}: it needs an Ampere GPU or newer" if old else None
+
+
+def has_flash_kernel(machines: Sequence[Machine], dtype: str) -> bool:
+    """Whether SDPA can use its flash kernel in `dtype` on all GPUs of `machines`."""
+    return _why_not_half_precision(machines, dtype) is None
+
+
+def emulates_bfloat16(machines: Sequence[Machine], dtype: str) -> bool:
+    """Whether `dtype` is bfloat16, and a GPU of `machines` is too old to compute in it natively."""
+    return dtype == "bfloat16" and not has_flash_kernel(machines, dtype)
+
+
+def describe_gpu_attention(attention: str, machines: Sequence[Machine], dtype: str) -> str | None:
+    """What the implementation `attention` costs on the GPUs of `machines`, if that is more than a flash kernel."""
+    if attention == "eager":
+        return "it stores all attention scores, so its memory grows with the square of the length"
+    if attention != SDPA or has_flash_kernel(machines, dtype):
+        return None
+
+    upcast = " in float32" if emulates_bfloat16(machines, dtype) else ""
+    obstacle = _why_not_half_precision(machines, dtype)
+    return f"it uses the memory-efficient kernel{upcast} on repeated keys and values, as the flash kernel {obstacle}"
 
 
 def _describe_missing(package: str, machines: Sequence[Machine]) -> str | None:

@@ -43,6 +43,10 @@ NUM_WHOLE_HIDDEN_STATES = 2
 """Under context parallelism, hidden states of the whole sequence that exist at a time, or their gradients."""
 NUM_INPUTS_ON_GPU = 2
 """With activation offloading, how many of the layers' saved inputs the estimate puts on the GPU at a time."""
+NUM_SOFTMAX_TENSORS = 3
+"""Float32 tensors that exist at once in a softmax's backward pass: its output, that one's gradient, and its input's."""
+NUM_DORA_TEMPORARIES = 4
+"""Float32 tensors of the size of a DoRA layer's output that exist at once in its backward pass."""
 USABLE_FRACTION = 0.9
 """Fraction of a machine's or a GPU's memory that a worker's estimate may fill."""
 
@@ -82,6 +86,13 @@ class PlannedBatch:
     """The inputs that checkpointed layers save are in host memory."""
     context_parallel: int = 1
     """Workers that share each sequence."""
+    lacks_flash: bool = False
+    """SDPA runs on a GPU without its flash kernel, so keys and values are repeated for every query head; see
+    `lmray.ops.efficient_attention`."""
+    emulates_bfloat16: bool = False
+    """It computes in bfloat16 on a GPU that has no attention kernel for that, so attention runs in float32."""
+    dora: bool = False
+    """The adapted layers are DoRA's."""
 
 
 def estimate_memory(
@@ -178,25 +189,31 @@ def count_saved_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, 
     if micro_batch.fused:
         return tokens * shape.layers * _count_fused_bytes(shape, element_bytes)
 
-    per_token = shape.layers * _count_layer_bytes(shape, micro_batch, element_bytes, device)
+    per_token = shape.layers * _count_layer_bytes(shape, micro_batch, element_bytes)
     per_token += FLOAT32_BYTES * shape.trained_norms  # their total width: each also saves its normalized input
     per_token += _count_adapter_bytes(shape, element_bytes)
-    return tokens * per_token + _count_expert_bytes(shape, tokens, element_bytes)
+    saved = tokens * per_token + _count_expert_bytes(shape, tokens, element_bytes)
+    if micro_batch.dora:
+        saved += _count_dora_bytes(shape, tokens, element_bytes)
+    return saved
 
 
-def _count_layer_bytes(shape: ModelShape, micro_batch: PlannedBatch, element_bytes: int, device: str) -> int:
+def _count_layer_bytes(shape: ModelShape, micro_batch: PlannedBatch, element_bytes: int) -> int:
     """Bytes saved per token in one decoder layer of `transformers`, apart from its adapters and routed experts."""
-    repeats_keys = micro_batch.packed and device == "cpu"
+    repeats_keys = micro_batch.packed or micro_batch.eager or micro_batch.lacks_flash
     key_width = shape.query_width if repeats_keys else shape.key_value_width
+    attention_bytes = FLOAT32_BYTES if micro_batch.emulates_bfloat16 else element_bytes
 
-    saved = element_bytes * 2 * shape.query_width  # queries and the attention output
-    saved += element_bytes * 2 * key_width  # keys and values
+    saved = attention_bytes * 2 * shape.query_width  # queries and the attention output
+    saved += attention_bytes * 2 * key_width  # keys and values
+    if micro_batch.emulates_bfloat16:  # the output again, as the output projection reads it
+        saved += element_bytes * shape.query_width
     saved += FLOAT32_BYTES * shape.heads  # the log-sum-exp of each head's attention scores
     saved += element_bytes * 3 * shape.intermediate  # gate, activated gate and up projection
     saved += 2 * FLOAT32_BYTES * (shape.hidden + 1)  # the input and the scale of two norms
 
     if micro_batch.packed:  # this token's row of the attention mask
-        saved += element_bytes * micro_batch.tokens
+        saved += attention_bytes * micro_batch.tokens
     if micro_batch.searched:  # values, gate and up before masking
         saved += element_bytes * (shape.key_value_width + 2 * shape.intermediate)
     if micro_batch.eager:  # the attention weights, whose softmax is computed in float32 and then cast
@@ -247,8 +264,15 @@ def _count_tower_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str)
 
 def _count_teacher_bytes(teacher: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
     """Bytes of a teacher's forward pass, which holds one layer's activations at a time."""
-    is_eager = teacher.attention == "eager"
-    unpacked = PlannedBatch(micro_batch.count, micro_batch.tokens, supervised=0, packed=False, eager=is_eager)
+    unpacked = PlannedBatch(
+        micro_batch.count,
+        micro_batch.tokens,
+        supervised=0,
+        packed=False,
+        eager=teacher.attention == "eager",
+        lacks_flash=micro_batch.lacks_flash,
+        emulates_bfloat16=micro_batch.emulates_bfloat16,
+    )
     return count_saved_bytes(teacher, unpacked, dtype, device=device) // teacher.layers
 
 
@@ -289,6 +313,28 @@ def _count_adapter_bytes(shape: ModelShape, element_bytes: int) -> int:
         (linear.parent, linear.in_features) for linear in shape.adapted if not _follows_attention(linear, shape)
     }
     return low_rank_bytes + element_bytes * sum(in_features for _, in_features in distinct_inputs)
+
+
+def _count_dora_bytes(shape: ModelShape, tokens: int, element_bytes: int) -> int:
+    """Bytes that DoRA saves in all layers beyond what LoRA does."""
+    linears = [linear for linear in shape.adapted if linear.r]
+
+    # The gradient of the magnitudes needs the outputs of the base layer and of the low-rank update.
+    saved = tokens * element_bytes * sum(2 * linear.out_features for linear in linears)
+
+    # With dropout, PEFT multiplies by the base weight a second time, and that matmul saves it dequantized.
+    if shape.is_quantized:
+        saved += element_bytes * sum(linear.in_features * linear.out_features for linear in linears if linear.dropout)
+    return saved
+
+
+def _count_dora_temporary_bytes(linear: AdaptedLinear, tokens: int, element_bytes: int) -> int:
+    """Bytes that one DoRA layer holds only while it runs."""
+    # PEFT gets B A by passing an identity matrix through both factors, and takes the norm of W + s B A.
+    identity_bytes = linear.in_features**2 * (FLOAT32_BYTES + _count_cast_bytes(element_bytes))
+    norm_bytes = linear.in_features * linear.out_features * (3 * element_bytes + FLOAT32_BYTES)
+    output_bytes = NUM_DORA_TEMPORARIES * tokens * linear.out_features * FLOAT32_BYTES
+    return max(identity_bytes, norm_bytes) + output_bytes
 
 
 def _follows_attention(linear: AdaptedLinear, shape: ModelShape) -> bool:
@@ -396,11 +442,23 @@ def _count_activation_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype:
         saved = max(saved, _count_teacher_bytes(micro_batch.teacher, micro_batch, dtype, device))
     if shape.experts:  # one layer's gradient of the adapted weights, from which LoRA's is computed
         saved += element_bytes * shape.experts.adapted // shape.experts.layers
+    saved += _count_temporary_bytes(shape, micro_batch, element_bytes, device)
 
     if micro_batch.fused:
         return int(saved * (1 + FUSED_OVERHEAD[element_bytes])) + FUSED_BYTES
     overhead = CUDA_OVERHEAD if device == "cuda" else HEAP_OVERHEAD
     return int(saved * (1 + overhead))
+
+
+def _count_temporary_bytes(shape: ModelShape, micro_batch: PlannedBatch, element_bytes: int, device: str) -> int:
+    """Bytes of the temporary tensors of one layer that are too large for the allowance for fragmentation."""
+    tokens = micro_batch.count * math.ceil(micro_batch.tokens / micro_batch.context_parallel)
+    sizes = [0]
+    if micro_batch.dora:
+        sizes += [_count_dora_temporary_bytes(linear, tokens, element_bytes) for linear in shape.adapted if linear.r]
+    if micro_batch.eager and device == "cuda":  # the softmax's output is counted as saved
+        sizes.append((NUM_SOFTMAX_TENSORS - 1) * tokens * shape.heads * micro_batch.tokens * FLOAT32_BYTES)
+    return max(sizes)
 
 
 def _count_logit_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
@@ -411,14 +469,13 @@ def _count_logit_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str,
         teacher = micro_batch.teacher or shape  # without a second model, the base model is the teacher
         return _count_distillation_bytes(shape, teacher, tokens, element_bytes, device)
 
-    # Without chunking, all logits exist at once: in the compute dtype, and in float32 with their gradient.
-    cast_bytes = _count_cast_bytes(element_bytes)
+    # Without chunking, all logits exist at once: in the softmax, and as a soft cap saves them.
     if not shape.has_linear_head:
-        return tokens * shape.vocabulary * (2 * FLOAT32_BYTES + cast_bytes)
+        return tokens * shape.vocabulary * (NUM_SOFTMAX_TENSORS * FLOAT32_BYTES + element_bytes)
 
     # Chunked cross-entropy holds the logits of one chunk, and every token's hidden state with its gradient.
     chunk_tokens = min(tokens, get_chunk_rows(shape.vocabulary, device))
-    chunk_bytes = chunk_tokens * shape.vocabulary * (FLOAT32_BYTES + cast_bytes)
+    chunk_bytes = chunk_tokens * shape.vocabulary * (FLOAT32_BYTES + _count_cast_bytes(element_bytes))
     hidden_bytes = 2 * tokens * shape.hidden * element_bytes
     return chunk_bytes + hidden_bytes + _count_head_gradient_bytes(shape, element_bytes)
 
@@ -441,7 +498,8 @@ def _count_distillation_bytes(
     else:
         student_width = 4 * shape.vocabulary  # before and after a tanh that caps them (Gemma), each with its gradient
     # The teacher's exist twice, since its examples are concatenated.
-    teacher_width = 2 * teacher.hidden if teacher.has_linear_head else 2 * teacher.vocabulary
+    keeps_head_input = teacher.has_linear_head and not teacher.trained_head  # see `supervised_lazy_logits`
+    teacher_width = 2 * teacher.hidden if keeps_head_input else 2 * teacher.vocabulary
     token_bytes = tokens * element_bytes * (student_width + teacher_width)
 
     return chunk_bytes + token_bytes + _count_head_gradient_bytes(shape, element_bytes)

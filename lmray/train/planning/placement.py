@@ -61,7 +61,10 @@ class Planner:
         ConfigError or CapacityError if the job cannot run with its strategy."""
         shape = self.shape
         device = "cuda" if job.resources.gpus_per_worker else "cpu"
-        batch = find_largest_batch(job, self.prepared, shape, self.dtype, padding_free=self.attention in PADDING_FREE)
+        padding_free = self.attention in PADDING_FREE
+        batch = find_largest_batch(
+            job, self.prepared, shape, self.dtype, padding_free=padding_free, machines=self.machines
+        )
         settings = make_memory_settings(job, shape, self.dtype, device)
 
         sharding, sharding_reason = choose_sharding(job, shape, batch, settings, self.machines)

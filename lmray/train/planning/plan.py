@@ -41,7 +41,7 @@ from lmray.train.planning.evaluation import check_evaluation_engine
 from lmray.train.planning.identity import compute_identity, resume_recovery
 from lmray.train.planning.job_memory import add_evaluation_memory
 from lmray.train.planning.judges import plan_judges
-from lmray.train.planning.kernels import choose_attention
+from lmray.train.planning.kernels import choose_attention, describe_gpu_attention
 from lmray.train.planning.memory import estimate_sequence_bytes
 from lmray.train.planning.parts import add_tower_flops, describe_parts, resume_targets
 from lmray.train.planning.placement import Placement, Planner
@@ -380,6 +380,10 @@ def _build_plan(
     check_rollouts(
         job, prepared.model.folder, shape, machines, rows_per_step=schedule.rows_per_step, steps=schedule.steps
     )
+
+    attention_cost = describe_gpu_attention(attention or shape.attention, machines, dtype)
+    if device == "cuda" and attention_cost:
+        attention_reason = f"{attention_reason}; {attention_cost}"
 
     planner = Planner(prepared, shape, machines, dtype, attention)
     placement = _place(job, planner)

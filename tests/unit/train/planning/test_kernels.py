@@ -159,3 +159,19 @@ def test_gpu_plan_runs_and_matches_the_loss_of_stock_kernels(job, tmp_path, monk
         assert program.train(on_gpus, context, plan=plan).status == "succeeded"
     assert running and calls and None not in calls
     assert curve(on_gpus) == pytest.approx(curve(plain), abs=1e-4)
+
+
+def test_plan_counts_and_names_what_a_gpu_without_the_flash_kernel_costs(job):
+    t4 = replace(BARE, name="t4", gpu_bfloat16=False, gpu_float16=True)
+
+    def plan(dtype, machine, **changes):
+        settings = GPU | {"model__dtype": dtype, "train__per_device_train_batch_size": 1}
+        return make_plan(job(**settings, **changes), machines=(machine,))
+
+    flash, repeated, upcast = plan("float16", BARE), plan("float16", t4), plan("bfloat16", t4)
+    assert flash.row_bytes < repeated.row_bytes < upcast.row_bytes
+    assert "memory-efficient" not in flash.reasons["attention"]
+    assert "repeated keys" in repeated.reasons["attention"] and "GPU of t4" in repeated.reasons["attention"]
+    assert "in float32" in upcast.reasons["attention"]
+    assert "repeated keys" in plan("float32", BARE).reasons["attention"]
+    assert "square" in plan("float16", t4, model__attn_implementation="eager").reasons["attention"]

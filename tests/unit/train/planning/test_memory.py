@@ -114,6 +114,19 @@ def test_fused_layer_estimate_matches_autograd(tmp_path, dtype):
     assert sums[1] - sums[0] == pytest.approx(sizes[1] - sizes[0], rel=0.03)
 
 
+@pytest.mark.parametrize(("dtype", "dropout"), [("float32", 0.0), ("bfloat16", 0.1)])
+def test_dora_estimate_matches_autograd(tmp_path, dtype, dropout):
+    # Many tokens, because `saved_bytes` also counts the identity matrices that DoRA frees at once.
+    rows, sizes, sums = make_unpacked([example(48)] * 8), [], []
+    adapter = Lora(r=4, use_dora=True, lora_dropout=dropout)
+    for layers in (1, 2):
+        folder = tiny_model_folder(tmp_path / str(layers), num_hidden_layers=layers)
+        sizes.append(saved_bytes(folder, adapter, rows, dtype))
+        shape = read_shape(folder, lambda model: adapter.attach(model, seed=0), dtype=dtype)
+        sums.append(count_saved_bytes(shape, replace(find_worst_batch(rows, 8), dora=True), dtype))
+    assert sums[1] - sums[0] == pytest.approx(sizes[1] - sizes[0], rel=0.03)
+
+
 def test_dropout_saves_an_input_and_a_mask_per_adapted_layer(tiny_model):
     shapes = [read_shape(tiny_model, lambda model, p=p: Lora(lora_dropout=p).attach(model, seed=0)) for p in (0.0, 0.1)]
     plain, dropped = (count_saved_bytes(shape, PlannedBatch(1, 16, 4, False), "float32") for shape in shapes)
@@ -168,7 +181,7 @@ def test_chunked_loss_holds_one_chunk_of_logits(tiny_model):
     assert logits(replace(large, trained_head=1000), 4) == logits(large, 4) + 8000, (
         "the gradient, and what a chunk adds"
     )
-    assert logits(replace(large, has_linear_head=False), 200) == 200 * 2**20 * 8
+    assert logits(replace(large, has_linear_head=False), 200) == 200 * 2**20 * 16
 
 
 def test_marginal_sequence_cost_does_not_grow(tiny_model):
