@@ -19,12 +19,19 @@ if TYPE_CHECKING:
 
 
 def tokenize_retention(
-    task: Retention, tokenizer: PreTrainedTokenizerBase, *, max_positions: int | None = None
+    task: Retention,
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    max_positions: int | None = None,
+    stop_token_ids: Sequence[int] = (),
 ) -> list[TokenizedExample]:
     """The task's sequences. Plain text has no EOS: chat tuning changes its probability without any forgetting."""
     examples = _select_examples(task)
     max_length = min(task.max_length, max_positions or task.max_length)
-    table = tokenize_all(tokenizer, examples, max_length=max_length, over_long="truncate").examples
+    tokenized = tokenize_all(
+        tokenizer, examples, max_length=max_length, over_long="truncate", stop_token_ids=tuple(stop_token_ids)
+    )
+    table = tokenized.examples
     sequences = []
     for index in sample_evenly(range(len(table)), task.max_sequences):
         item = table[index]
@@ -35,13 +42,19 @@ def tokenize_retention(
     return sequences
 
 
-def check_retention(tasks: Iterable[Task], tokenizer: PreTrainedTokenizerBase, train: Sequence[Example]) -> None:
+def check_retention(
+    tasks: Iterable[Task],
+    tokenizer: PreTrainedTokenizerBase,
+    train: Sequence[Example],
+    *,
+    stop_token_ids: Sequence[int] = (),
+) -> None:
     """Raise DataError if the source of a `retention` task cannot be read or tokenized, or has rows of `train`, which
     includes replayed rows. A row counts if at least half of its text is in lines that `train` has too."""
     for task in tasks:
         if not isinstance(task, Retention) or task.source is None:
             continue
-        tokenize_retention(task, tokenizer)
+        tokenize_retention(task, tokenizer, stop_token_ids=stop_token_ids)
         rows = [(example.where, _list_lines(example)) for example in _select_examples(task)]
         wanted = {line for _, lines in rows for line in lines}
         seen = {line for example in deduplicate(train)[0] for line in _list_lines(example) if line in wanted}

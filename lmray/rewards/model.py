@@ -34,10 +34,13 @@ class Model(Reward):
         tokenizer = load_tokenizer(folder)
         model = load_classifier(folder, device=device)
         padding = get_classifier_pad_id(model.config)
+        # A classifier has no generation config, so the tokens that end a turn are in its config.
+        eos = getattr(model.config.get_text_config(), "eos_token_id", None)
+        stop_token_ids = eos if isinstance(eos, list) else ()
 
         def score_batch(completions: Sequence[RewardInput]) -> list[float]:
             texts = [_as_conversation(completion) for completion in completions]
-            rows = [tokenize_example(tokenizer, text).input_ids.tolist() for text in texts]
+            rows = [tokenize_example(tokenizer, text, stop_token_ids).input_ids.tolist() for text in texts]
             longest = max(map(len, rows))
             ids_BT = torch.tensor([row + [padding] * (longest - len(row)) for row in rows], device=device)
             mask_BT = torch.tensor([[1] * len(row) + [0] * (longest - len(row)) for row in rows], device=device)

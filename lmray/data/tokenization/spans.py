@@ -10,12 +10,15 @@ reasoning), a new document starts at that turn, with the prompt that the model w
     supervised  Hello<|im_end|>
     masked      \\n<|im_start|>user\\nBye<|im_end|>\\n<|im_start|>assistant\\n
     supervised  See you<|im_end|>
+
+Where a template has no end-of-turn token, the completion ends with the next role's token: see `turn_endings`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 from itertools import compress, takewhile
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +30,7 @@ from lmray.data.chat.template import fix_date, render
 from lmray.data.chat.template_check import check_nothing_dropped
 from lmray.data.chat.turn_weights import is_masked, strip_weights
 from lmray.data.reasoning import MARKER_TOKENS
+from lmray.data.tokenization.turn_endings import find_next_role_ending
 from lmray.errors import ArtifactError, DataError
 
 if TYPE_CHECKING:
@@ -60,6 +64,8 @@ class TokenConventions:
     and must not do so there. Empty for other tokenizers."""
     mask_after_eos: bool = True
     """Whether the whitespace after an end-of-turn token is masked. If not, it belongs to the completion."""
+    find_next_role_ending: Callable[[bool], str] = lambda calls_tools: ""
+    """The stop token that follows a turn which has none of its own. It is probed only when such a turn occurs."""
 
     @classmethod
     def probe(cls, tokenizer: PreTrainedTokenizerBase, stop_token_ids: Sequence[int] = ()) -> TokenConventions:
@@ -85,7 +91,8 @@ class TokenConventions:
         after_newline = with_newline[len(encode(tokenizer, "\n")) :]
         anchor = "" if after_newline == at_start else "\n"
 
-        return cls(stops, bos, anchor)
+        find_ending = cache(partial(find_next_role_ending, tokenizer, stops))
+        return cls(stops, bos, anchor, find_next_role_ending=find_ending)
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +181,8 @@ def _split_conversation(
             hint = "the rendered turn does not start with the generation prompt; set `model.chat_template=chatml`"
             raise DataError(turn.where, "cannot be located exactly in the chat template's output", hint=hint)
 
-        # The template has rewritten an earlier turn, so this prompt does not continue the document.
+        # The template has rewritten an earlier turn, or another role follows it than the one whose token ended it.
+        # So this prompt does not continue the document.
         if not turn.prompt.startswith(consumed):
             yield tuple(spans)
             spans = []
@@ -183,7 +191,8 @@ def _split_conversation(
             next_message = 0
 
         # Generation stops at the EOS, so what the template puts after it falls to the next prompt.
-        completion, eos = _cut_after_eos(conventions.stops, turn)
+        calls_tools = bool(example.messages[turn.index].get("tool_calls"))
+        completion, eos = _cut_after_eos(conventions, turn, calls_tools=calls_tools)
         if not conventions.mask_after_eos:
             after_eos = turn.completed[len(turn.prompt + completion) :]
             completion += "".join(takewhile(str.isspace, after_eos))
@@ -256,21 +265,27 @@ def _render_one(tokenizer: PreTrainedTokenizerBase, example: Example, end: int, 
         raise DataError(f"{example.where}, turn {end}", found, hint=hint) from None
 
 
-def _cut_after_eos(stops: Mapping[str, int], turn: RenderedTurn) -> tuple[str, str]:
-    """The completion through its EOS or end-of-turn token, and that token."""
+def _cut_after_eos(conventions: TokenConventions, turn: RenderedTurn, *, calls_tools: bool) -> tuple[str, str]:
+    """The completion through the token at which generation stops, and that token."""
     text = turn.completed[len(turn.prompt) :]
+
+    # Cut at the stop token that occurs last, so that one within the turn does not end it early.
+    occurrences = [(text.rfind(stop), stop) for stop in conventions.stops]
+    position, stop = max(occurrences, default=(-1, ""))
+    if position >= 0:
+        return text[: position + len(stop)], stop
+    if ending := conventions.find_next_role_ending(calls_tools):
+        return text + ending, ending.lstrip()
+
     if not text.strip():
         hint = "the model would learn nothing; set `model.chat_template=chatml`, which renders assistant turns"
         raise DataError(turn.where, "the chat template drops the assistant's turn", hint=hint)
-
-    # Cut at the stop token that occurs last, so that one within the turn does not end it early.
-    occurrences = [(text.rfind(stop), stop) for stop in stops]
-    position, stop = max(occurrences, default=(-1, ""))
-    if position < 0:
-        names = ", ".join(map(repr, stops)) or "(the tokenizer defines none)"
-        hint = "the model would never stop; fix the tokenizer's `eos_token`, or set `model.chat_template=chatml`"
-        raise DataError(turn.where, f"the template ends the assistant's turn without the EOS token {names}", hint=hint)
-    return text[: position + len(stop)], stop
+    names = ", ".join(map(repr, conventions.stops)) or "(the tokenizer defines none)"
+    hint = (
+        "the model would never stop; add the token that ends the turn, or opens the next, to `eos_token_id` in the "
+        "model's generation_config.json, or set `model.chat_template=chatml`"
+    )
+    raise DataError(turn.where, f"the template ends the assistant's turn without the EOS token {names}", hint=hint)
 
 
 def _split_text(example: Example, conventions: TokenConventions) -> Document:

@@ -154,9 +154,13 @@ def encode_prompt(
     return tuple(encode(tokenizer, render(tokenizer, messages, as_prompt=True, tools=tools, **template_kwargs)))
 
 
-def tokenize_example(tokenizer: PreTrainedTokenizerBase, example: Example) -> TokenizedExample:
-    """Tokenizes one example. Raises DataError if it does not become exactly one sequence."""
-    rendered = _render_chunk(tokenizer, 0, [example], TokenConventions.probe(tokenizer), mask_history=False)
+def tokenize_example(
+    tokenizer: PreTrainedTokenizerBase, example: Example, stop_token_ids: Sequence[int] = ()
+) -> TokenizedExample:
+    """Tokenizes one example. `stop_token_ids` end a completion, besides the tokenizer's EOS. Raises DataError if it
+    does not become exactly one sequence."""
+    conventions = TokenConventions.probe(tokenizer, stop_token_ids)
+    rendered = _render_chunk(tokenizer, 0, [example], conventions, mask_history=False)
     chunk = _encode_chunk(tokenizer, rendered)
 
     if chunk.encoded.straddles_D.any():
