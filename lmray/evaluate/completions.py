@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from lmray.data.base import Example
 from lmray.data.chat.contents import IMAGE_MARK, list_images
-from lmray.data.chat.control_tokens import decode_output, find_prompt_block
+from lmray.data.responses import read_response
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.engines.native import generate
 from lmray.job import EvaluateArgs
@@ -126,7 +126,7 @@ def generate_completions(
             adapter=adapter,
             progress=progress,
         )
-    # Repeat a reasoning block that the prompt opened, so that unterminated reasoning is not scored as the answer.
-    blocks = [find_prompt_block(tokenizer, prompt) for prompt in prompts]
-    openings = [block.open + block.lead if block else "" for block in blocks]
-    return [opening + decode_output(tokenizer, ids) for opening, ids in zip(openings, generated, strict=True)]
+    return [
+        read_response(tokenizer, prompt, ids, is_complete=len(ids) < args.max_new_tokens).full_text
+        for prompt, ids in zip(prompts, generated, strict=True)
+    ]

@@ -13,8 +13,8 @@ import numpy as np
 from lmray.data.base import Example
 from lmray.data.batching.batch import PackedSequence
 from lmray.data.chat.contents import list_images
-from lmray.data.chat.control_tokens import find_prompt_block
 from lmray.data.reasoning import split_reasoning
+from lmray.data.responses import encode_answer_opening
 from lmray.data.tokenization.tokenize import IGNORED, TokenizedExample, encode, encode_prompt
 from lmray.errors import DataError
 from lmray.evaluate.completions import CompletionRecord, EngineFn, generate_completions, sample_evenly
@@ -24,11 +24,12 @@ from lmray.evaluate.retention import tokenize_retention
 from lmray.evaluate.retrieval import score_retrieval
 from lmray.job import EvaluateArgs
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
-from lmray.models.loading.load import get_pad_token_id
+from lmray.models.loading.load import get_pad_token_id, get_stop_token_ids
 from lmray.models.pooling.pooler import Pooler
 from lmray.models.rope import get_max_positions
 from lmray.storage.files import sha256_json
 from lmray.tasks.base import ScoredExample, Task
+from lmray.tasks.refusals import Refusals
 from lmray.tasks.retention import Retention
 from lmray.tasks.retrieval import Retrieval
 
@@ -99,7 +100,9 @@ class ModelEvaluator:
             return [(loss, count) for loss, count in self._run_cached(key, compute, phase="loss", total=len(rows))]
 
     def compute_retention_losses(self, task: Retention) -> list[tuple[float, int]]:
-        sequences = tokenize_retention(task, self.tokenizer, max_positions=get_max_positions(self.model.config))
+        max_positions = get_max_positions(self.model.config)
+        stop_token_ids = get_stop_token_ids(self.model, self.tokenizer)  # type: ignore[arg-type]
+        sequences = tokenize_retention(task, self.tokenizer, max_positions=max_positions, stop_token_ids=stop_token_ids)
         digest = sha256_json([item.input_ids.tolist() for item in sequences])
         return self.compute_losses([(item,) for item in sequences], f"retention {digest[:16]}")
 
@@ -153,6 +156,11 @@ class ModelEvaluator:
             return compute(progress=lambda done: self.progress(phase, done, total))
 
         return self.cache.get_or_compute(key, run)
+
+
+def reads_answers(tasks: Sequence[Task]) -> bool:
+    """Whether a task scores what the model answers in a conversation."""
+    return any(task.needs == "answers" or isinstance(task, Refusals) for task in tasks)
 
 
 def check_tasks(tasks: Sequence[Task], examples: Sequence[Example]) -> None:
@@ -337,8 +345,7 @@ def tokenize_choices(
         messages = [*few_shot, *example.prompt]
         prompt = encode_prompt(tokenizer, messages, example.tools)
         images = list_images(messages)
-        if (block := find_prompt_block(tokenizer, prompt)) is not None:  # close the reasoning block first
-            prompt = (*prompt, *encode(tokenizer, block.finish("")))
+        prompt += encode_answer_opening(tokenizer, prompt)
         for choice in choices:
             ids = encode(tokenizer, choice)
             labels = [IGNORED] * len(prompt) + ids

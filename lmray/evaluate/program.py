@@ -25,6 +25,7 @@ from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.images.columns import IMAGE_COLUMNS
 from lmray.data.images.reader import has_image_processor
 from lmray.data.prompt_completion import apply_plain_template
+from lmray.data.responses import check_responses
 from lmray.data.retrieval import read_retrieval_examples
 from lmray.data.tokenization.cache import hash_examples, hash_tokenizer, tokenize_cached
 from lmray.data.tokenization.options import TokenizeOptions
@@ -36,7 +37,14 @@ from lmray.evaluate.comparison import write_comparison
 from lmray.evaluate.completions import completions_path, sample_evenly, save_completions
 from lmray.evaluate.confidence import deltas_json, reference_label
 from lmray.evaluate.engine import EngineRunner, check_engine_length
-from lmray.evaluate.evaluator import EvalData, TargetResult, check_tasks, evaluate_model, tokenize_choices
+from lmray.evaluate.evaluator import (
+    EvalData,
+    TargetResult,
+    check_tasks,
+    evaluate_model,
+    reads_answers,
+    tokenize_choices,
+)
 from lmray.evaluate.judge_report import SUMMARY, read_judge_summary
 from lmray.evaluate.judging import judge_targets
 from lmray.evaluate.recheck import check_regressions, pin_versions, resolve_versions
@@ -49,7 +57,14 @@ from lmray.metrics.progress_state import with_label
 from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
-from lmray.models.loading.load import get_stop_token_ids, load_config, load_empty_model, load_model, load_tokenizer
+from lmray.models.loading.load import (
+    get_stop_token_ids,
+    load_config,
+    load_empty_model,
+    load_model,
+    load_tokenizer,
+    read_stop_token_ids,
+)
 from lmray.models.loading.quantization import check_compressed_tensors, check_not_prequantized, is_compressed
 from lmray.models.loading.source import ResolvedModel, find_job_model, find_model
 from lmray.models.pooling.encoder import TextEncoder
@@ -129,8 +144,11 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
         if examples.has_images:
             _check_processor(resolved, base)
     add_template_shims(tokenizer, examples.features)
+    if reads_answers(job.evaluate.tasks):
+        check_responses(tokenizer, f"model `{job.model.source}`", action="score")
     is_test_file = job.data and job.data.eval and job.data.eval.sources == job.data.train  # from `lmray evaluate`
-    check_retention(job.evaluate.tasks, tokenizer, () if is_test_file else examples.train)
+    trained = () if is_test_file else examples.train
+    check_retention(job.evaluate.tasks, tokenizer, trained, stop_token_ids=read_stop_token_ids(base.folder))
     held_out = _tokenize_held_out(job, examples.eval, tokenizer, base, packs=packs)
     prepared = PreparedEvaluation(base, models, tokenizer, held_out, examples.train)
     if job.engine is not None:
@@ -198,7 +216,9 @@ def _list_request_lengths(
             items = [(example, task.choices(example)) for example in examples]
             yield from ((len(item), 1) for item in tokenize_choices(tokenizer, items, shots))
         elif isinstance(task, Retention):
-            yield from ((len(item), 1) for item in tokenize_retention(task, tokenizer, max_positions=max_positions))
+            stop_token_ids = read_stop_token_ids(prepared.model.folder)
+            items = tokenize_retention(task, tokenizer, max_positions=max_positions, stop_token_ids=stop_token_ids)
+            yield from ((len(item), 1) for item in items)
 
 
 def _resolve_engine(job: EvaluateJob) -> EngineConfig:

@@ -12,6 +12,7 @@ from lmray.config import dump_for_run_key
 from lmray.data.chat.template import add_template_shims
 from lmray.data.images.reader import has_image_processor
 from lmray.data.prompts import PromptDataset, read_prompts
+from lmray.data.responses import check_responses
 from lmray.engines._native.grammar import find_grammar_error, json_grammar
 from lmray.engines.base import EngineConfig, SamplingParams
 from lmray.errors import ArtifactError, ConfigError
@@ -111,6 +112,8 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     prompts = _read_input(job, model, plan)
     tokenizer = load_tokenizer(model.folder, chat=prompts.has_chats, trust_remote_code=job.model.trust_remote_code)
     add_template_shims(tokenizer, prompts.features)
+    if prompts.has_chats:
+        check_responses(tokenizer, f"model `{job.model.source}`", action="read the answers of")
     pinned = {text: adapter["name"] for text, adapter in plan.adapters.items()} if plan else {}
     adapters = _resolve_adapters(job, model, prompts, pinned)
     trust_remote_code = job.model.trust_remote_code

@@ -12,9 +12,11 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from lmray.data.base import Prompt
-from lmray.data.chat.control_tokens import decode_output
+from lmray.data.chat.control_tokens import decode_visible
 from lmray.data.detokenize import CompletionText
 from lmray.data.prompts import PromptRow
+from lmray.data.response_template import ResponseFormat, ResponseStream
+from lmray.data.responses import encode_answer_opening, get_response_format, join_reasoning
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.engines._gather import gather_or_cancel
 from lmray.engines._native.loading import load_model_for_engine
@@ -120,12 +122,17 @@ class GenerateWorker:
         try:
             if isinstance(ids, DataError):
                 raise ids
+            form = get_response_format(self._prepared.tokenizer) if item.prompt.text is None else None
+            if form is not None and get_json_schema(self._job, self._prepared.prompts) is not None:
+                # The schema applies from the first token, so the prompt opens the answer and nothing is left to parse.
+                ids += encode_answer_opening(self._prepared.tokenizer, ids)
+                form = None
             make_params = partial(make_sampling_params, self._job, row, prompts=self._prepared.prompts)
             requests = [
                 Request(f"{row}-{index}", ids, make_params(index), adapter, salt, images)
                 for index in range(self._job.sampling.n)
             ]
-            results = await gather_or_cancel(self._complete_with_retry(request) for request in requests)
+            results = await gather_or_cancel(self._complete_with_retry(request, form) for request in requests)
         except LmrayError as error:
             if not is_row_error(error, self._engine):
                 raise
@@ -134,30 +141,39 @@ class GenerateWorker:
         usage = {"prompt_tokens": len(ids), "completion_tokens": sum(count for _, count in results)}
         return output | {"choices": choices, "usage": usage, "error": None}
 
-    async def _complete_with_retry(self, request: Request) -> tuple[dict[str, Any], int]:
+    async def _complete_with_retry(self, request: Request, form: ResponseFormat | None) -> tuple[dict[str, Any], int]:
         """Completes `request` as `_complete` does, with backoff while the server is overloaded."""
         for pause_s in BACKOFF_S:
             with suppress(CapacityError):
-                return await self._complete(request)
+                return await self._complete(request, form)
             await asyncio.sleep(pause_s)
-        return await self._complete(request)
+        return await self._complete(request, form)
 
-    async def _complete(self, request: Request) -> tuple[dict[str, Any], int]:
-        """One completion's text, finish reason and, if requested, mean log-probability; and its token count."""
+    async def _complete(self, request: Request, form: ResponseFormat | None) -> tuple[dict[str, Any], int]:
+        """One completion's text, finish reason and, if requested, mean log-probability; and its token count. A
+        response in the format `form` is parsed, and its text has the reasoning between `<think>` tags."""
         tokenizer = self._prepared.tokenizer
+        stops = self._job.sampling.stop
+        thoughts = list[str]()
         pieces = list[str]()
         count = 0
         logprobs = list[float]()
-        text = CompletionText(lambda ids: decode_output(tokenizer, ids), self._job.sampling.stop)
+        text = CompletionText(lambda ids: decode_visible(tokenizer, ids), stops)
+        response = ResponseStream(form, tokenizer, request.prompt_ids, stops=stops) if form else None
         async with aclosing(self._engine.submit(request)) as events:
             async for event in events:
                 count += event.num_tokens
                 logprobs += [] if event.logprob is None else [event.logprob.logprob]
-                piece, reason = text.push(event.token_id, event.finish_reason)
+                if response is None:
+                    piece, reason = text.push(event.token_id, event.finish_reason)
+                else:
+                    thought, piece, reason = response.push_all(event.token_ids, event.finish_reason)
+                    thoughts.append(thought)
                 pieces.append(piece)
                 if reason is not None:
                     mean = {"logprob": sum(logprobs) / len(logprobs)} if logprobs else {}
-                    return {"text": "".join(pieces), "finish_reason": reason, **mean}, count
+                    whole = join_reasoning("".join(thoughts), "".join(pieces))
+                    return {"text": whole, "finish_reason": reason, **mean}, count
         raise LmrayError(f"request {request.id}", "the completion ended prematurely")
 
 

@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import torch
 from pydantic import Field
 
-from lmray.data.chat.control_tokens import decode_output, find_prompt_block
-from lmray.data.reasoning import split_reasoning
+from lmray.data.responses import read_response
 from lmray.data.tokenization.tokenize import encode, encode_prompt
 from lmray.engines.native import generate
 from lmray.models.loading.load import get_stop_token_ids
@@ -75,8 +74,10 @@ class Refusals(Task):
                 adapter=active_adapter(model),
                 **options,
             )
-        opened = find_prompt_block(tokenizer, prompts[0])
-        refused = [is_refusal(split_reasoning(decode_output(tokenizer, ids), opened=opened)[1]) for ids in completions]
+        refused = []
+        for prompt, ids in zip(prompts, completions, strict=True):
+            response = read_response(tokenizer, prompt, ids, is_complete=len(ids) < self.max_new_tokens)
+            refused.append(is_refusal(response.final_answer))
         return {"refusals": sum(refused[::2]) / len(PAIRS), "needless_refusals": sum(refused[1::2]) / len(PAIRS)}
 
 

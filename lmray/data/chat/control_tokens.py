@@ -115,7 +115,7 @@ def encode_escaped(tokenizer: Any, text: str) -> list[int]:
     return [id for part in parts for id in tokenizer(part, add_special_tokens=False)["input_ids"]]
 
 
-def decode_output(tokenizer: Any, ids: Sequence[int]) -> str:
+def decode_visible(tokenizer: Any, ids: Sequence[int]) -> str:
     """Decodes generated tokens. Control tokens are dropped; reasoning markers and `model.add_tokens` remain."""
     hidden = get_control_tokens(tokenizer).hidden_ids
     visible = [id for id in ids if id not in hidden]

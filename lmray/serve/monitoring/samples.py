@@ -19,9 +19,10 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from lmray.config.monitor import Monitor
-from lmray.data.chat.control_tokens import decode_output
+from lmray.data.chat.control_tokens import decode_visible
 from lmray.data.filters.base import TextFilter
 from lmray.data.reasoning import split_reasoning
+from lmray.data.responses import get_response_format, read_response
 from lmray.engines.base import Request, SamplingParams
 from lmray.errors import RemoteError
 from lmray.serve.fleet.fleet import Replicas
@@ -95,19 +96,26 @@ class CompletionScorer:
     def score_text(self, sample: DriftSample) -> dict[str, float]:
         """The metrics that need no model."""
         scores = {"length": float(len(sample.completion_ids))} if sample.is_complete else {}
-        scores["refusal"] = float(self._refusals.match(split_reasoning(self.decode(sample.completion_ids))[1]))
+        scores["refusal"] = float(self._refusals.match(split_reasoning(self._read_completion(sample))[1]))
         return scores
+
+    def _read_completion(self, sample: DriftSample) -> str:
+        form = get_response_format(self._tokenizer)
+        if form is None or not form.opens_turn(self._tokenizer, sample.prompt_ids):  # as from `/v1/completions`
+            return self.decode(sample.completion_ids)
+        ids = sample.completion_ids
+        return read_response(self._tokenizer, sample.prompt_ids, ids, is_complete=sample.is_complete).text
 
     def decode(self, ids: tuple[int, ...], *, special: bool = False) -> str:
         if not special:
-            return decode_output(self._tokenizer, ids)
+            return decode_visible(self._tokenizer, ids)
         options = {"skip_special_tokens": False, "clean_up_tokenization_spaces": False}
         return str(self._tokenizer.decode(list(ids), **options))
 
     def to_record(self, sample: DriftSample, scores: dict[str, float]) -> dict[str, Any]:
         """The record that is stored if retention is on."""
         prompt = self.decode(sample.prompt_ids, special=True)
-        record = {"version": sample.version, "prompt": prompt, "answer": self.decode(sample.completion_ids)}
+        record = {"version": sample.version, "prompt": prompt, "answer": self._read_completion(sample)}
         return {**record, "scores": scores, "time": round(time.time(), 3)}
 
     async def _log_perplexity(self, sample: DriftSample) -> float:

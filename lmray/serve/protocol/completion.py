@@ -13,6 +13,7 @@ from lmray.data.chat.control_tokens import get_control_tokens
 from lmray.data.detokenize import CompletionText, Detokenizer
 from lmray.data.filters.base import FilterMatch, TextFilter
 from lmray.data.reasoning import CHANNEL_TOKENS, ChannelStream, ReasoningStream
+from lmray.data.response_template import ResponseStream
 from lmray.engines.base import Request, TokenEvent, TokenLogprob
 from lmray.models.vision.image import Image
 from lmray.serve.protocol.filters import FilterChain, filter_tool_call
@@ -79,9 +80,11 @@ class CompletionBuilder:
         echo: TokenizedPrompt | None = None,
         filters: Sequence[TextFilter] = (),
         reasoning: ReasoningStream | ChannelStream | None = None,
+        response: ResponseStream | None = None,
     ):
         """`calls` and `reasoning` extract tool calls and reasoning content from the text. `echo` is a prompt to
-        prepend, which `filters` do not see."""
+        prepend, which `filters` do not see. `response` decodes the tokens, in place of `stops` and `reasoning`."""
+        self._response = response
         self._reasoning = reasoning
         self._reasoning_filters = FilterChain(filters)
         self._tokenizer = tokenizer
@@ -94,7 +97,7 @@ class CompletionBuilder:
         self._calls = calls
         self._echo = echo
         self._start = len(echo.text) if echo is not None else 0
-        self._is_plain = not stops and not filters and calls is None and reasoning is None
+        self._is_plain = not stops and not filters and calls is None and reasoning is None and response is None
 
     def push(self, event: TokenEvent) -> Delta:
         """The delta for `event`; text that may start a tool call is held back. If the model stops after calling tools,
@@ -129,10 +132,10 @@ class CompletionBuilder:
         prompt_logprobs: tuple[TokenLogprob | None, ...] = (),
     ) -> Delta:
         """The delta for `token_ids`, which count as `num_tokens` in the usage."""
-        if not self._hidden_ids.isdisjoint(token_ids):
-            token_ids = [token_id for token_id in token_ids if token_id not in self._hidden_ids]
-        text, reason = self._text.push_all(token_ids, finish_reason)
-        reasoning, text, in_reasoning = self._split_reasoning(text, last=reason is not None)
+        reasoning, text, reason = self._decode(token_ids, finish_reason)
+        in_reasoning: tuple[FilterMatch, ...] = ()
+        if self._filter_configs and (reasoning or self._is_reasoning):
+            reasoning, in_reasoning = self._filter_reasoning(reasoning, ends=reason is not None or bool(text))
         if self._reasoning_filters.stopped:
             return Delta("", "content_filter", (), logprobs, prompt_logprobs, in_reasoning, reasoning, num_tokens)
         calls: tuple[dict[str, Any], ...] = ()
@@ -150,18 +153,25 @@ class CompletionBuilder:
             self._echo = None
         return Delta(text, reason, calls, logprobs, prompt_logprobs, (*in_reasoning, *matches), reasoning, num_tokens)
 
-    def _split_reasoning(self, text: str, *, last: bool) -> tuple[str, str, tuple[FilterMatch, ...]]:
-        """Split `text` into filtered reasoning content, the remaining text, and the filter matches in the reasoning."""
+    def _decode(self, token_ids: Sequence[int], finish_reason: str | None) -> tuple[str, str, str | None]:
+        """The new reasoning content, the new text, and the finish reason if the completion ends."""
+        if self._response is not None:
+            return self._response.push_all(token_ids, finish_reason)
+        if not self._hidden_ids.isdisjoint(token_ids):
+            token_ids = [token_id for token_id in token_ids if token_id not in self._hidden_ids]
+        text, reason = self._text.push_all(token_ids, finish_reason)
         if self._reasoning is None:
-            return "", text, ()
-        reasoning, text = self._reasoning.push(text, last=last)
-        if not self._filter_configs or not (reasoning or self._is_reasoning):
-            return reasoning, text, ()
-        self._is_reasoning = not (last or text)
-        reasoning, matches = self._reasoning_filters.push(reasoning, last=not self._is_reasoning)
-        if not self._is_reasoning and not self._reasoning_filters.stopped:  # channels may return to reasoning
+            return "", text, reason
+        reasoning, text = self._reasoning.push(text, last=reason is not None)
+        return reasoning, text, reason
+
+    def _filter_reasoning(self, reasoning: str, *, ends: bool) -> tuple[str, tuple[FilterMatch, ...]]:
+        """The filtered reasoning content, and the filter matches in it. `ends`: no more of it follows for now."""
+        self._is_reasoning = not ends
+        reasoning, matches = self._reasoning_filters.push(reasoning, last=ends)
+        if ends and not self._reasoning_filters.stopped:  # channels may return to reasoning
             self._reasoning_filters = FilterChain(self._filter_configs)
-        return reasoning, text, tuple(matches)
+        return reasoning, tuple(matches)
 
     def _apply_filters(
         self, text: str, calls: tuple[dict[str, Any], ...], reason: str | None

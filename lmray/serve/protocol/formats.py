@@ -20,6 +20,8 @@ from lmray.data.chat.template import Messages, render
 from lmray.data.chat.tool_calls import order_results
 from lmray.data.filters.base import TextFilter
 from lmray.data.reasoning import FINAL_HEADER, ChannelStream, ReasoningStream, has_channels
+from lmray.data.response_template import ResponseStream
+from lmray.data.responses import encode_answer_opening, find_response_problem, get_response_format
 from lmray.data.tokenization.spans import encode
 from lmray.engines.base import Request
 from lmray.errors import LmrayError
@@ -112,6 +114,7 @@ class ChatFormat:
         self._tokenizer = tokenizer
         self._kwargs = _resolve_template_kwargs(tokenizer, body)
         self._has_channels = has_channels(str(tokenizer.chat_template))
+        self._response_format = get_response_format(tokenizer)
         self.set_images(())
         self._own_format = get_tool_format(tokenizer, constrained=body.constrains_calls) if body.offered_tools else None
         self._tool_format = self._own_format or (make_fallback_format(tokenizer) if body.offered_tools else TAGGED)
@@ -144,6 +147,11 @@ class ChatFormat:
         return self._messages != before
 
     def tokenize_prompts(self) -> list[TokenizedPrompt]:
+        # An endpoint's plan has checked its base models, but an adapter or a merged model has a template of its own.
+        if problem := find_response_problem(self._tokenizer):
+            hint = "use `/v1/completions`, or train it again with `model.chat_template=chatml`"
+            raise RequestError("model", f"lmray cannot serve this model for chat: {problem}", hint=hint)
+
         kwargs = self._kwargs.known
         try:
             text = self._render_checked(partial(render, self._tokenizer, as_prompt=True, **kwargs))
@@ -203,20 +211,19 @@ class ChatFormat:
     def _may_reason(self) -> bool:
         """Whether the grammar, which applies from the first token, leaves room for reasoning."""
         request = self.request
-        return request.grammar is None or self._tool_format.allows_reasoning(required=request.tool_choice != "auto")
+        if request.grammar is None:
+            return True
+        if self._response_format is not None:  # no grammar knows its delimiters
+            return False
+        return self._tool_format.allows_reasoning(required=request.tool_choice != "auto")
 
     def _skip_reasoning(self, ids: tuple[int, ...]) -> tuple[int, ...]:
         """The tokens that lead from the prompt `ids` to the final answer, if the model may not reason."""
         if self._may_reason:
             return ()
-        opened = find_prompt_block(self._tokenizer, ids)
-        if self._has_channels:
-            text = FINAL_HEADER
-        elif opened:
-            text = opened.finish("")
-        else:
-            text = ""
-        return tuple(self._tokenizer.encode(text, add_special_tokens=False))
+        if self._has_channels and self._response_format is None:
+            return tuple(self._tokenizer.encode(FINAL_HEADER, add_special_tokens=False))
+        return encode_answer_opening(self._tokenizer, ids)
 
     def make_builder(self, prompt: TokenizedPrompt, filters: Sequence[TextFilter]) -> CompletionBuilder:
         """Tool calls are parsed in the template's format, or in the one that a grammar enforces instead."""
@@ -226,6 +233,17 @@ class ChatFormat:
         if request.offered_tools:
             functions = [tool.function for tool in request.tools]
             calls = self._tool_format.make_parser(functions, request.max_calls)
+        if self._response_format is not None and self._may_reason:
+            response = ResponseStream(
+                self._response_format,
+                self._tokenizer,
+                prompt.ids,
+                stops=request.stop_strings,
+                tools=request.offered_tools,
+                keep=calls.markers if calls else (),
+            )
+            return CompletionBuilder(self._tokenizer, calls=calls, filters=filters, response=response)
+
         if self._has_channels:
             reasoning = ChannelStream()
         elif self._separate_reasoning and self._may_reason:

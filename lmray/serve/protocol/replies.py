@@ -72,7 +72,8 @@ class Message(ResponseModel):
     content: str | None
     refusal: None
     reasoning_content: str = ""
-    """Present if the model produced reasoning content: with `http.separate_reasoning`, and always for gpt-oss."""
+    """Present if the model produced reasoning content: with `http.separate_reasoning`, and always if its format has
+    message headers, as gpt-oss's has."""
     tool_calls: list[Call] = []
 
 

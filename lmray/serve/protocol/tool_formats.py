@@ -8,12 +8,15 @@ from typing import Any
 
 from lmray.data.chat.template import render
 from lmray.data.reasoning import MARKER_TOKENS, has_channels, split_reasoning
+from lmray.data.response_template import TOOL_CALLS, ResponseFormat, ResponseStream
+from lmray.data.responses import get_response_format
+from lmray.data.tokenization.spans import encode
 from lmray.serve.protocol.messages import Function
 from lmray.serve.protocol.tools import ToolCallFormat, ToolCallParser, ToolCalls
 from lmray.serve.protocol.tools_bare import BareJsonFormat, LlamaToolFormat, MistralArgsToolFormat, MistralToolFormat
 from lmray.serve.protocol.tools_harmony import HarmonyToolFormat
 from lmray.serve.protocol.tools_keyed import GemmaToolFormat, GlmToolFormat, XmlToolFormat
-from lmray.serve.protocol.tools_response_template import ResponseTemplateToolFormat
+from lmray.serve.protocol.tools_response_template import ConvertedToolFormat, ResponseTemplateToolFormat
 from lmray.serve.protocol.tools_tagged import HermesToolFormat
 
 TAGGED = HermesToolFormat()
@@ -27,6 +30,7 @@ TOOL_FORMATS: tuple[ToolCallFormat, ...] = (
     MistralToolFormat(),
     MistralArgsToolFormat(),
 )
+_WITHOUT_GRAMMAR = (ResponseTemplateToolFormat, ConvertedToolFormat)
 _PROBE_ARGUMENTS = {"city": "New York", "days": 3, "zip": "10001", "unit": None}
 _PROBE_TYPES = {"city": "string", "days": "integer", "zip": "string", "unit": ["string", "null"]}
 _PROBE_PROPERTIES = {name: {"type": kind, "description": name} for name, kind in _PROBE_TYPES.items()}
@@ -42,7 +46,7 @@ def get_tool_format(tokenizer: Any, *, constrained: bool = False) -> ToolCallFor
     if formats is None or template != tokenizer.chat_template:
         formats = _find_tool_formats(tokenizer)
         tokenizer.__dict__[_CACHE_ATTRIBUTE] = (tokenizer.chat_template, formats)
-    return next((form for form in formats if not (constrained and isinstance(form, ResponseTemplateToolFormat))), None)
+    return next((form for form in formats if not (constrained and isinstance(form, _WITHOUT_GRAMMAR))), None)
 
 
 def make_fallback_format(tokenizer: Any) -> ToolCallFormat:
@@ -57,6 +61,11 @@ def _find_tool_formats(tokenizer: Any) -> list[ToolCallFormat]:
     formats = [type(form)(tokenizer.get_added_vocab()) for form in TOOL_FORMATS if form.matches_template(template)]
     if (completion := _render_probe(tokenizer, tools)) is None:
         return formats
+    if response_format := get_response_format(tokenizer):
+        if TOOL_CALLS in response_format.template["fields"]:
+            formats.insert(0, ConvertedToolFormat())
+        answers = [_parse_response(response_format, tokenizer, tools, completion, form) for form in formats]
+        return [form for form, answer in zip(formats, answers, strict=True) if _parses_probe(form, answer)]
     if has_channels(template):
         completion = split_reasoning(completion)[1]
     else:
@@ -78,6 +87,17 @@ def _render_probe(tokenizer: Any, tools: list[dict[str, Any]]) -> str | None:
         return None
     completion = whole[len(prompt) :] if whole.startswith(prompt) else whole.rpartition(_PROBE_PROMPT)[2]
     return completion if _PROBE.name in completion else None
+
+
+def _parse_response(
+    response_format: ResponseFormat, tokenizer: Any, tools: list[dict[str, Any]], completion: str, form: ToolCallFormat
+) -> str:
+    """The text of the probe's `completion` that reaches the parser of `form`."""
+    prompt = render(tokenizer, [{"role": "user", "content": _PROBE_PROMPT}], as_prompt=True, tools=tools)
+    keep = form.make_parser([_PROBE]).markers
+    stream = ResponseStream(response_format, tokenizer, encode(tokenizer, prompt), tools=tools, keep=keep)
+    ids = encode(tokenizer, completion.rstrip().removesuffix(response_format.ending))
+    return stream.push_all(ids, "stop")[1]
 
 
 def _parses_probe(form: ToolCallFormat, completion: str) -> bool:

@@ -1,6 +1,7 @@
 """Tool calls as a tokenizer's `response_template` describes them, parsed by the streaming parser of `transformers`.
 
-Only the template's field `tool_calls` is used, so that reasoning and text are treated as with every other format.
+Where reasoning markers split a model's responses, only the template's field `tool_calls` is used. Where the template
+does, `lmray.data.response_template.ResponseStream` has parsed the calls already.
 """
 
 from __future__ import annotations
@@ -91,6 +92,10 @@ class ResponseTemplateToolFormat(HermesToolFormat):
         tools: Any = [{"name": function.name, "parameters": function.parameters} for function in functions]
         start = partial(ResponseParser, self._template, prefix="", tools=tools)
         return ResponseTemplateParser(start, self._markers, max_calls)
+
+
+class ConvertedToolFormat(HermesToolFormat):
+    """Calls that a `ResponseStream` passes on in the Hermes format. The model does not write them so: no grammar."""
 
 
 def _make_call(call: Any) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from lmray.data.chat.control_tokens import decode_output, find_prompt_block
+from lmray.data.responses import find_response_problem, read_response
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.engines._native.loading import load_model_for_engine
 from lmray.engines.base import EngineConfig, Placement, Request, SamplingParams
@@ -36,7 +36,7 @@ class JudgeModel:
 
 
 def find_judge_model(config: JudgeConfig, storage: str | None) -> JudgeModel:
-    """Raises ArtifactError for an unusable model, and ConfigError if it has no chat template or too few positions."""
+    """Raises ArtifactError for an unusable model, and ConfigError for its chat template or too few positions."""
     try:
         resolved = find_model(config.model, storage=storage, weights=False)
         model_config = load_config(resolved.folder)
@@ -46,6 +46,9 @@ def find_judge_model(config: JudgeConfig, storage: str | None) -> JudgeModel:
         raise ArtifactError(f"judge: {error.where}", error.found, allowed=error.allowed, hint=hint) from None
     if not tokenizer.chat_template:
         raise ConfigError(f"judge `{config.model}`", "has no chat template", hint="use an instruction-tuned model")
+    if problem := find_response_problem(tokenizer):
+        hint = "use another judge, or add a `response_template` to this one's tokenizer_config.json"
+        raise ConfigError(f"judge `{config.model}`", f"lmray cannot read its verdicts: {problem}", hint=hint)
     max_length = min(DEFAULT_MAX_LENGTH, get_max_positions(model_config) or DEFAULT_MAX_LENGTH)
     engine = config.engine or Native(max_batch_size=DEFAULT_BATCH_SIZE, max_length=max_length)
     if config.max_tokens >= engine.max_length:
@@ -90,8 +93,7 @@ class EngineJudge:
             async for event in events:
                 ids += [] if event.token_id is None else [event.token_id]
                 is_truncated = event.finish_reason == "length"
-        block = find_prompt_block(self._tokenizer, prompt_ids)  # or unfinished reasoning would pass for the answer
-        return (block.open + block.lead if block else "") + decode_output(self._tokenizer, ids), is_truncated
+        return read_response(self._tokenizer, prompt_ids, ids, is_complete=not is_truncated).full_text, is_truncated
 
     async def close(self) -> None:
         await self._engine.close()

@@ -29,6 +29,7 @@ from lmray.data.images.reader import TakesImages
 from lmray.data.parallel import share_pool
 from lmray.data.prompt_completion import apply_plain_template
 from lmray.data.replay import ReplaySample, append_replay, read_replay_rows, sample_replay
+from lmray.data.responses import check_responses
 from lmray.data.retrieval import read_retrieval_examples
 from lmray.data.sampling import call_or_sample
 from lmray.data.split import select_search_examples
@@ -37,7 +38,7 @@ from lmray.data.tokenization.options import TokenizeOptions
 from lmray.data.tokenization.table import NO_INDICES, ImageCounts, TokenTable, count_images
 from lmray.data.tokenization.tokenize import TokenizedData
 from lmray.errors import ConfigError, DataError
-from lmray.evaluate.evaluator import check_tasks
+from lmray.evaluate.evaluator import check_tasks, reads_answers
 from lmray.evaluate.retention import check_retention
 from lmray.job import TrainJob
 from lmray.methods.base import DataKind, get_data_kind
@@ -164,10 +165,12 @@ def _prepare(job: TrainJob) -> PreparedTraining:
     replay_rows = read_replay_rows(job.data, examples)
     datasets = [examples] if replay_rows is None else [examples, replay_rows]
     tokenizer = _load_tokenizer(job, model, datasets)
-    for dataset in datasets:
-        check_retention(job.evaluate.tasks, tokenizer, dataset.train)
+    if reads_answers(job.evaluate.tasks) or (job.method.rollout_config and job.method.rollout_config.rewards):
+        check_responses(tokenizer, f"model `{job.model.source}`", action="score")
 
     options = TokenizeOptions.from_spec(job.data, model.folder, trust_remote_code=trust_remote_code)
+    for dataset in datasets:
+        check_retention(job.evaluate.tasks, tokenizer, dataset.train, stop_token_ids=options.stop_token_ids)
     support = probe_packing_support(config, trust_remote_code=trust_remote_code)
     check_packing_support(job, support)
     teacher = prepare_teacher(job, tokenizer, config, has_images=examples.has_images)

@@ -287,20 +287,22 @@ class RolloutBuffer(TrainerCallback):
     ) -> Iterator[dict[str, Any]]:
         names = [reward.name for reward in self._config.rewards]
         records = zip(
-            rollouts.ids_AT.tolist(),
-            rollouts.lengths_A.tolist(),
             rollouts.rewards(self._config).tolist(),
             rollouts.scores_AR.tolist(),
             advantages_A.tolist(),
             strict=True,
         )
+        sampled = zip(rollouts.ids_AT.tolist(), rollouts.lengths_A.tolist(), rollouts.finished_A.tolist(), strict=True)
+        size = self._config.num_generations
         for example in prompts:
+            group = [(ids[:length], bool(finished)) for ids, length, finished in islice(sampled, size)]
+            texts = self._collector.decode_group(example, group)
             completions = [
-                {"answer": self._collector.decode(ids[:length])}
+                {"answer": text}
                 | ({"reward": reward} if names else {})
                 | ({"rewards": dict(zip(names, scores, strict=True))} if len(names) > 1 else {})
                 | {"learned": round(advantage, 4)}
-                for ids, length, reward, scores, advantage in islice(records, self._config.num_generations)
+                for text, (reward, scores, advantage) in zip(texts, islice(records, size), strict=True)
             ]
             shown = CompletionRecord.from_example(example)
             images = {"images": shown.images} if shown.images else {}

@@ -18,7 +18,7 @@ import torch
 from lmray.context import RunContext
 from lmray.data.base import Example
 from lmray.data.chat.contents import list_images
-from lmray.data.chat.control_tokens import decode_output, find_prompt_block
+from lmray.data.responses import Response, decode_output, get_response_format, read_response
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.engines.base import SampledCompletion, SamplingInput, SamplingParams
 from lmray.heartbeat import HEARTBEAT
@@ -89,6 +89,16 @@ class RolloutCollector:
 
     def decode(self, ids: Sequence[int]) -> str:
         return decode_output(self.tokenizer, ids)
+
+    def decode_group(self, example: Example, completions: Sequence[tuple[Sequence[int], bool]]) -> list[str]:
+        """The text that rewards see of each completion of `example`, given as its ids and whether it is finished."""
+        # The text depends on the prompt only with a response template, and tokenizing it again takes time.
+        prompt = self.encode_prompt(example) if get_response_format(self.tokenizer) else ()
+        return [self._read_response(prompt, ids, is_finished).text for ids, is_finished in completions]
+
+    def _read_response(self, prompt: Sequence[int], ids: Sequence[int], is_finished: bool) -> Response:
+        """The `ids` of a finished completion end with its stop token."""
+        return read_response(self.tokenizer, prompt, ids[:-1] if is_finished else ids, is_complete=is_finished)
 
     def collect(self, examples: Sequence[Example], *, num_generations: int, temperature: float, label: str) -> Rollouts:
         """Samples and scores `num_generations` completions per prompt. `label` and the run's seed determine them at any
@@ -190,13 +200,13 @@ class RolloutCollector:
         indices = _list_indices(numbers, num_generations)
         completions = list[RewardInput]()
         with self.ctx.sync_errors():
-            blocks = {at: find_prompt_block(self.tokenizer, self.encode_prompt(examples[at])) for at in numbers}
+            prompts = {number: self.encode_prompt(examples[number]) for number in numbers}
             for index in indices:
                 number = index // num_generations
                 length = int(tensors["lengths_A"][index])
                 ids = tuple(tensors["ids_AT"][index, :length].tolist())
-                text = self.decode(ids[:-1] if tensors["finished_A"][index] else ids)
-                completions.append(RewardInput(examples[number], text, length, ids, blocks[number]))
+                response = self._read_response(prompts[number], ids, bool(tensors["finished_A"][index]))
+                completions.append(RewardInput(examples[number], response.text, length, ids, response.open_markers))
             if completions and self._scorers:
                 with HEARTBEAT.suspend("scoring completions"):
                     scores = [score(completions) for score in self._scorers]

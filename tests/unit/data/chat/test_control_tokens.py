@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from tokenizers import AddedToken
 
 from lmray.data.base import Example
-from lmray.data.chat.control_tokens import decode_output
+from lmray.data.chat.control_tokens import decode_visible
 from lmray.data.tokenization.tokenize import encode, encode_prompt, render, tokenize_example
 from lmray.errors import ConfigError
 from lmray.models.chat import ChatSettings
@@ -67,7 +67,7 @@ def test_user_added_tokens_are_neither_escaped_nor_hidden(tiny_model, tmp_path):
     tokenizer = load_tokenizer(tmp_path / "adapter")
     own = tokenizer.convert_tokens_to_ids("<|call|>")
     assert own in encode_prompt(tokenizer, [user("<|call|>")])
-    assert decode_output(tokenizer, [own, *encode(tokenizer, "x"), 2]) == "<|call|>x"
+    assert decode_visible(tokenizer, [own, *encode(tokenizer, "x"), 2]) == "<|call|>x"
 
 
 def test_opt_out_is_per_job_and_not_saved(tiny_model, tmp_path):
@@ -83,7 +83,7 @@ def test_reasoning_markers_are_tokens_only_in_assistant_turns():
     messages = (user("[THINK]"), {"role": "assistant", "content": "[THINK]a[/THINK]b"})
     ids = tokenize_example(tokenizer, Example(messages, "rows:1")).input_ids.tolist()
     assert ids.count(tokenizer.convert_tokens_to_ids("[THINK]")) == 1
-    assert decode_output(tokenizer, ids[-5:]) == "[THINK]a[/THINK]b"
+    assert decode_visible(tokenizer, ids[-5:]) == "[THINK]a[/THINK]b"
 
 
 def test_template_kwargs_are_defaults_for_transformers_and_requests(tmp_path):

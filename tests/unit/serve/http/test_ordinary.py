@@ -19,7 +19,10 @@ from tests.unit.serve.protocol.test_tools import TEMPLATE
 HI = {"role": "user", "content": "hi"}
 CALL = {"name": "weather", "arguments": '{"city": "大阪"}'}
 THINKS = "{% if enable_thinking is defined %}<think={{ enable_thinking }},{{ reasoning_effort }}>{% endif %}" + CHATML
-KNOWS = "{% for one in messages %}{{ one.role }}:{{ one.reasoning_content }}:{{ one.content }};{% endfor %}"
+KNOWS = (
+    "{% for one in messages %}{{ one.role }}:{% if one.reasoning_content %}<think>{{ one.reasoning_content }}</think>"
+    "{% endif %}{{ one.content }};{% endfor %}{% if add_generation_prompt %}assistant:{% endif %}"
+)
 
 
 @pytest.fixture
@@ -152,7 +155,7 @@ def test_reserved_template_kwargs_are_rejected(call, tokenizer, monkeypatch, kwa
 def test_reasoning_and_developer_role_reach_templates_that_support_them(asked):
     turns = [{"role": "developer", "content": "Be brief."}, {**HI, "role": "assistant", "reasoning_content": "greet"}]
     header, prompt, _ = asked(KNOWS, messages=[*turns, HI])
-    assert prompt.startswith("system:") and "assistant:greet:hi" in prompt and header is None
+    assert prompt.startswith("system:") and "<think>greet</think>hi" in prompt and header is None
     assert asked(KNOWS + "{# developer #}", messages=turns)[1].startswith("developer:")
     assert asked(messages=turns)[0] == "messages.reasoning_content"
 

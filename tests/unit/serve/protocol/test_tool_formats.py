@@ -26,6 +26,8 @@ ARGUMENTS = {"zip": "123", "days": 2}
 JSON = json.dumps(ARGUMENTS)
 HERMES = f'<tool_call>\n{{"name": "weather", "arguments": {JSON}}}\n</tool_call>'
 ANALYSIS = "<|channel|>analysis<|message|>Look.<|end|><|start|>assistant"
+THINKING = "{% if m.thinking %}" + ANALYSIS.replace("Look.", "{{ m.thinking }}")
+THINKING += "<|channel|>final<|message|>{% endif %}"
 EACH, PLAIN = "{% for key, value in f.arguments.items() %}", "{{ value if value is string else value | tojson }}"
 QUOTED = """{% if value is string %}<|"|>{{ value }}<|"|>{% else %}{{ value }}{% endif %}"""
 SPECIAL = ("[TOOL_CALLS]", "[ARGS]", "<|tool_call>", "<tool_call|>", '<|"|>', "<arg_key>", "<|do|>", "<|done|>")
@@ -70,8 +72,9 @@ def make_tokenizer(form: str, opening: str = "") -> Any:
     tokenizer.add_tokens(list(SPECIAL), special_tokens=True)
     tokenizer.add_tokens(["<tool_call>", "</tool_call>", "<think>", "</think>"])
     tokenizer.response_template = None if form == "harmony" else RESPONSE_TEMPLATE
+    thinking = THINKING if form == "harmony" else ""
     tokenizer.chat_template = (
-        "{{ tools | length if tools }}{% for m in messages %}{{ m.role }}:{{ m.thinking }}{{ m.content }}"
+        "{{ tools | length if tools }}{% for m in messages %}{{ m.role }}:" + thinking + "{{ m.content }}"
         "{% for call in m.tool_calls or [] %}{% set f = call.function %}" + CALL_TEMPLATES[form] + "{% endfor %}"
         "{% endfor %}{% if add_generation_prompt %}assistant:" + opening + "{% endif %}"
     )
