@@ -16,12 +16,15 @@ from lmray.config.plugins import get_plugin
 from lmray.data.bad_rows import SkippedRows
 from lmray.data.chat.template import drops_speaker_names
 from lmray.data.replay import ReplaySample, describe_replay
+from lmray.data.responses import HINT as RESPONSE_HINT
+from lmray.data.responses import find_response_problem
 from lmray.data.sampling import SAMPLE_HINT
 from lmray.data.spec import ConcatMode
 from lmray.data.tokenization.image_spans import ImageSpan, find_image_spans
 from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
 from lmray.data.unused_columns import LIKELY_INPUT
 from lmray.job import TrainJob
+from lmray.models.loading.load import read_stop_token_ids
 from lmray.rewards._grader import Grader
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.units import human_count
@@ -69,7 +72,9 @@ class DataFacts(TypedDict):
     joined: ConcatMode | None
     prefix_sharing: NotRequired[dict[str, Any]]
     stop: dict[str, Any]
-    """The EOS token."""
+    """The EOS token that ends the most examples."""
+    response_problem: NotRequired[str]
+    """Why the model's answers cannot be served or scored."""
     bos: dict[str, Any]
     pooling: NotRequired[str]
     """The task of an embedder or a reranker. Its examples are rows; lengths are those of single texts or pairs."""
@@ -86,7 +91,7 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
     facts = {
         "digest": prepared.digest,
         "formats": [*prepared.examples.formats, *([describe_replay(prepared.replay.facts)] if prepared.replay else [])],
-        **({"replay": _summarize_replay(prepared.tokenizer, prepared.replay)} if prepared.replay else {}),
+        **({"replay": _summarize_replay(prepared, prepared.replay)} if prepared.replay else {}),
         "train_examples": len(examples),
         "eval_examples": len(prepared.eval.examples),
         **({"search_examples": len(prepared.search.examples)} if prepared.search_sequences else {}),
@@ -108,9 +113,11 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
         "supervised_share": round(supervised / tokens, 4),
         **percentiles,
         "rows": len(prepared.sequences),
-        "stop": _count_eos(prepared.tokenizer, examples),
+        "stop": _count_eos(prepared, examples),
         "bos": _count_bos(prepared.tokenizer, examples),
     }
+    if prepared.encoder is None and (problem := find_response_problem(prepared.tokenizer)):
+        facts["response_problem"] = problem
     if (encoder := prepared.encoder) is not None:
         tokens = int(prepared.sequences.lengths.sum())
         facts |= {"pooling": encoder.spec.task, "max_length": min(max_length, encoder.spec.max_length)}
@@ -163,9 +170,9 @@ def describe_sample(facts: DataFacts) -> list[str]:
     ]
 
 
-def _summarize_replay(tokenizer: Any, replay: ReplaySample) -> dict[str, Any]:
+def _summarize_replay(prepared: PreparedTraining, replay: ReplaySample) -> dict[str, Any]:
     """Pieces of a long text rightly end without the EOS token."""
-    return replay.facts | {"without_eos": len(replay.table) - _count_eos(tokenizer, replay.table)["examples"]}
+    return replay.facts | {"without_eos": len(replay.table) - _count_eos(prepared, replay.table)["examples"]}
 
 
 def _summarize_images(prepared: PreparedTraining) -> dict[str, int]:
@@ -204,11 +211,19 @@ def _count_mixture(prepared: PreparedTraining) -> dict[str, int]:
     return by_source
 
 
-def _count_eos(tokenizer: Any, examples: TokenTable) -> dict[str, Any]:
-    """The EOS token, and the number of examples that end with it, or with it and the template's line break."""
-    stop = tokenizer.eos_token_id
-    ending = int(np.count_nonzero(examples.column(lambda part: (part.borders_M4[:, 2:] == stop).any(axis=1))))
-    return {"token": tokenizer.eos_token, "id": stop, "examples": ending, "share": round(ending / len(examples), 4)}
+def _count_eos(prepared: PreparedTraining, examples: TokenTable) -> dict[str, Any]:
+    """The most common of the model's EOS tokens, and the number of examples that end with any of them, or with one and
+    the template's line break."""
+
+    def count(ids: Sequence[Any]) -> int:
+        return int(np.count_nonzero(examples.column(lambda part: np.isin(part.borders_M4[:, 2:], ids).any(axis=1))))
+
+    tokenizer: Any = prepared.tokenizer
+    stops = [tokenizer.eos_token_id, *read_stop_token_ids(prepared.model.folder)]
+    stop = max(stops, key=lambda token_id: count([token_id]))
+    token = None if stop is None else tokenizer.convert_ids_to_tokens(stop)
+    ending = count(stops)
+    return {"token": token, "id": stop, "examples": ending, "share": round(ending / len(examples), 4)}
 
 
 def _count_bos(tokenizer: Any, examples: TokenTable) -> dict[str, Any]:
@@ -231,6 +246,8 @@ def find_data_warnings(facts: DataFacts) -> list[str]:
         warnings.append(f"{facts['held_out_too']} training rows are also in the validation set and are not trained on")
     if "names_left_out" in facts:
         warnings.append("the chat template ignores the `name` of a speaker: put it in the turn's text")
+    if "response_problem" in facts:
+        warnings.append(f"lmray cannot serve or score this model: {facts['response_problem']}; {RESPONSE_HINT}")
     if "bad_rows" in facts:
         warnings.append(str(SkippedRows.from_dict(facts["bad_rows"])))
     warnings += _describe_findings(facts["findings"], facts["row_counts"])
