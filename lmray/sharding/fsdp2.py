@@ -9,7 +9,7 @@ they are reduced after every micro-batch, so that no worker ever holds the full 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import cached_property, partial
 from pathlib import Path
@@ -98,9 +98,12 @@ class Fsdp2(Sharding):
                 module,
                 mesh=mesh,
                 reshard_after_forward=self.reshard_after_forward,
-                mp_policy=mp_policy,
+                # A block takes its inputs as on one worker, where some models pass RoPE's angles in float32.
+                mp_policy=replace(mp_policy, cast_forward_inputs=module is model),
                 offload_policy=offload_policy,
             )
+            if module is not model and _trains_separate_experts(module):
+                _reduce_unused_weights(module)
         if fill is not None:  # after sharding, so that each rank reads only its own rows
             fill(model, "cpu" if self.cpu_offload else device)
         if torch.__version__ < "2.13":
@@ -240,6 +243,22 @@ def _blocks(model: torch.nn.Module) -> list[torch.nn.Module]:
         problem = f"{type(unwrap_peft(model)).__name__} does not declare its transformer blocks (`_no_split_modules`)"
         raise ConfigError("sharding", problem, allowed="ddp, single")
     return blocks
+
+
+def _trains_separate_experts(block: torch.nn.Module) -> bool:
+    """Whether `block` has a module for each expert, as remote code may, so that one without tokens gets no gradient."""
+    found = (module for name, module in block.named_modules() if name.rpartition(".")[2] == "experts")
+    separate = (module for module in found if isinstance(module, (torch.nn.ModuleList, torch.nn.ModuleDict)))
+    return any(weight.requires_grad for experts in separate for weight in experts.parameters())
+
+
+def _reduce_unused_weights(block: Any) -> None:
+    """Makes all ranks reduce the same gradients of `block`. Otherwise they hang, or add up those of different experts
+    (pytorch/pytorch#170667). Raises ConfigError if this PyTorch cannot."""
+    if not hasattr(block, "set_reduce_scatter_unused_params"):
+        found = f"`fsdp2` of PyTorch {torch.__version__} cannot train experts that are separate modules"
+        raise ConfigError("sharding", found, allowed="ddp, single", hint="pip install 'torch>=2.13'")
+    block.set_reduce_scatter_unused_params(True)
 
 
 def _precision(dtype: str) -> MixedPrecisionPolicy:

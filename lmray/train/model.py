@@ -21,6 +21,7 @@ from lmray.methods._load_balancing import LoadBalancing
 from lmray.methods._masking import make_fused_kernels
 from lmray.methods.base import ModelFinalizer
 from lmray.models.kernels.attention import set_packed_attention
+from lmray.models.kernels.empty_experts import guard_empty_experts
 from lmray.models.kernels.folded_lora import FoldedLora
 from lmray.models.kernels.fused import FusedKernels
 from lmray.models.kernels.liger import LigerKernels
@@ -69,6 +70,7 @@ def make_policy(
         else:
             adapted = _load_full_model(job, plan, prepared, sharding, ctx.device, base_deltas)
         load_initial_adapter(job, adapted)
+        guard_empty_experts(adapted, ctx.device)
         teacher = Teacher.load(prepared.teacher, dtype=plan.dtype, device=ctx.device) if prepared.teacher else None
 
     # The adapter was initialized from one seed on all ranks. From here on, each needs its own dropout masks.

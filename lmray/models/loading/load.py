@@ -17,6 +17,7 @@ from transformers import (
 
 from lmray.errors import ArtifactError, ConfigError
 from lmray.models.hetero import HeteroConfig, is_hetero
+from lmray.models.kernels.masked_sdpa import guard_sdpa
 from lmray.models.kernels.packing_support import FLASH, INSTALL_FLASH
 from lmray.models.kinds import get_model_kind
 from lmray.models.loading.hub import parse_cached_repo_id
@@ -40,6 +41,8 @@ from lmray.models.rope import RopeScaling
 from lmray.models.rope_by_example import enable_per_example_rope
 from lmray.models.vision.processor import get_image_processor
 from lmray.resources.hardware import is_out_of_memory
+
+guard_sdpa()  # after the imports, one of which registers the function that it wraps
 
 
 def load_model(

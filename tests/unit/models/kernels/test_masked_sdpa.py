@@ -1,9 +1,12 @@
 """SDPA with a mask, against a twin of the GPU kernel that has its reported faults."""
 
+from importlib import import_module
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
+from transformers import AttentionInterface
 from transformers.integrations.sdpa_attention import sdpa_attention_forward
 
 from lmray.models.kernels import masked_sdpa
@@ -71,3 +74,13 @@ def test_cudnn_is_off_only_for_a_mask_on_another_device_than_the_cpu():
     assert not attend(LAYER, *tensors, attention_mask=mask)
     assert attend(LAYER, *tensors, None)
     assert attend(LAYER, *make_inputs(64))
+
+
+def test_models_of_lmray_get_the_guard():
+    import_module("lmray.models.loading.load")
+    attend = AttentionInterface()["sdpa"]
+
+    with mock.patch.object(masked_sdpa, "sdpa_kernel", wraps=masked_sdpa.sdpa_kernel) as restrict:
+        attend(LAYER, *make_inputs(64, "meta"))
+
+    restrict.assert_called_once()
