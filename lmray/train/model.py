@@ -24,6 +24,7 @@ from lmray.models.kernels.attention import set_packed_attention
 from lmray.models.kernels.empty_experts import guard_empty_experts
 from lmray.models.kernels.folded_lora import FoldedLora
 from lmray.models.kernels.fused import FusedKernels
+from lmray.models.kernels.kept_attention import keep_attention_outputs
 from lmray.models.kernels.liger import LigerKernels
 from lmray.models.kernels.neftune import add_embedding_noise
 from lmray.models.kernels.packing_support import FLASH
@@ -82,7 +83,9 @@ def make_policy(
     fused = make_fused_kernels(parallel.model, method_callback) if plan.kernels == "fused" else None
     liger = LigerKernels(parallel.model) if plan.kernels == "liger" else None
     folded = FoldedLora(parallel.model) if folds_lora(job, plan.kernels) else None
-    loss_contexts = make_loss_contexts(job.train, parallel.model, fused, liger, folded)
+    loss_contexts = make_loss_contexts(
+        job.train, parallel.model, fused, liger, folded, keeps_attention=plan.keeps_attention
+    )
 
     release_heap()  # what loading has freed is in fragments too small for a step's tensors
     aux_loss_coef = plan.model.get("router_aux_loss_coef")
@@ -182,9 +185,12 @@ def make_loss_contexts(
     fused: FusedKernels | None,
     liger: LigerKernels | None = None,
     folded: FoldedLora | None = None,
+    *,
+    keeps_attention: bool = False,
 ) -> list[LossContext]:
     """Sets up compilation and gradient checkpointing on the parallelized `model`, and returns the contexts to enter
-    around each micro-batch's loss. `fused`, `liger`, `folded`: kernels that replace the stock ones."""
+    around each micro-batch's loss. `fused`, `liger`, `folded`: kernels that replace the stock ones. `keeps_attention`:
+    checkpointed layers, unless they are compiled, keep attention's output."""
     kernels = [kernel for kernel in (liger, folded) if kernel is not None]
     loss_contexts: list[LossContext] = [lambda _, kernel=kernel: kernel.activate() for kernel in kernels]
     if args.torch_compile:
@@ -201,6 +207,8 @@ def make_loss_contexts(
         if args.torch_compile:  # the recomputation is part of the compiled graph
             recompute = None
         enable_gradient_checkpointing(model, recompute, patches)
+        if keeps_attention and not args.torch_compile:
+            keep_attention_outputs(model)
     if args.activation_offloading:
         enable_activation_offloading(model)
     return loss_contexts

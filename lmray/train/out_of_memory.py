@@ -5,6 +5,9 @@ An OOM ends the attempt. With `resources.on_oom: halve`, the next one resumes fr
 micro-batch size. The global batch and the loss curve stay the same, because losses are sums divided by a count over the
 whole step. Only dropout masks depend on the split into micro-batches.
 
+Before that, and whatever `on_oom` says, a run whose plan keeps attention's outputs resumes without them, at the same
+micro-batch size: the job did not ask for that memory to be spent.
+
 `memory.json` in the run folder holds `micro_batch`, the size to resume with, and `history`, the OOMs so far.
 """
 
@@ -15,6 +18,7 @@ import json
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +34,7 @@ from lmray.train.planning.memory import USABLE_FRACTION, find_max_micro_batch
 from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.preflight import get_worker_memory
 from lmray.train.planning.prepare import PreparedTraining
+from lmray.train.planning.recomputation import replace_kept_memory
 from lmray.train.record import MEMORY
 from lmray.units import human_bytes
 
@@ -37,6 +42,8 @@ CPU_OOM_PATTERN = re.compile(r"you tried to allocate (\d+) bytes")
 LOADING = "loading the model"
 SAVING = "saving the trained model"
 EVALUATING = "evaluating the trained model"
+KEPT_ATTENTION = "kept_attention"
+"""The key that marks an entry of `history` if the step kept attention's outputs."""
 MEMORY_SAVING_SETTINGS: Mapping[str, Any] = {
     "train.gradient_checkpointing": True,
     "sharding": "fsdp2",
@@ -54,10 +61,13 @@ class StepOutOfMemoryError(Exception):
         self.message = message
         self.activity = activity
 
-    def to_json(self, *, micro_batch: int, rank: int) -> dict[str, Any]:
-        """This error as an entry for the `history` in `memory.json`."""
-        position = {"micro_batch": micro_batch, "step": self.step, "doing": self.activity}
-        return position | {"rank": rank, "found": self.message}
+    def to_json(self, *, micro_batch: int, rank: int, keeps_attention: bool = False) -> dict[str, Any]:
+        """This error as an entry for the `history` in `memory.json`. `keeps_attention`: that of the attempt's plan."""
+        entry = {"micro_batch": micro_batch, "step": self.step, "doing": self.activity}
+        entry |= {"rank": rank, "found": self.message}
+        if keeps_attention and self.step is not None:  # only a step holds attention's outputs
+            entry[KEPT_ATTENTION] = True
+        return entry
 
 
 @contextmanager
@@ -83,19 +93,22 @@ def _describe(error: BaseException) -> str:
 def handle_oom(
     job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext, oom: Mapping[str, Any]
 ) -> None:
-    """Frees the failed attempt's memory and records `oom`. Returns if this process can retry with half the micro-batch
-    size. Raises OutOfMemoryError if the job does not allow that, the size is 1, or other ranks must restart too."""
+    """Frees the failed attempt's memory and records `oom`. Returns if this process can retry with less memory. Raises
+    OutOfMemoryError if there is nothing to save, or other ranks must restart too."""
     gc.collect()
     if ctx.device.startswith("cuda"):
         torch.cuda.empty_cache()
     release_heap()
     _record(job, ctx, oom)
-    if _halved_size(job, oom) is None or ctx.world_size > 1:
+    if _get_retry_size(job, oom) is None or ctx.world_size > 1:
         raise _error(job, plan, prepared, ctx, oom)
 
 
-def _halved_size(job: TrainJob, oom: Mapping[str, Any]) -> int | None:
-    """The micro-batch size to try next; None if the job does not allow halving, or it would not help."""
+def _get_retry_size(job: TrainJob, oom: Mapping[str, Any]) -> int | None:
+    """The micro-batch size to try next: the same if the step kept attention's outputs, else half. None if the job does
+    not allow halving, or it would not help."""
+    if oom.get(KEPT_ATTENTION):
+        return oom["micro_batch"]
     halves = job.resources.on_oom == "halve" and oom["step"] is not None and oom["micro_batch"] > 1
     return oom["micro_batch"] // 2 if halves else None
 
@@ -106,8 +119,7 @@ def choose_micro_batch_size(job: TrainJob, ctx: RunContext) -> int:
     path = ctx.folder / MEMORY
     if job.resources.on_oom == "fail" or not path.is_file():
         return configured
-    hint = f"once {path} can be read, the same command resumes"
-    recorded = ctx.retry(f"reading {path}", lambda: _read(path), hint=hint)
+    recorded = _read_with_retries(path, ctx)
     size = min(configured, recorded["micro_batch"])
     if size < configured:
         last = recorded["history"][-1]
@@ -118,11 +130,28 @@ def choose_micro_batch_size(job: TrainJob, ctx: RunContext) -> int:
     return size
 
 
+def fall_back_to_full_recomputation(job: TrainJob, plan: TrainPlan, ctx: RunContext) -> TrainPlan:
+    """The plan for the next attempt: `plan`, but without attention's kept outputs if the run has run out of memory with
+    them. Logs a message then."""
+    path = ctx.folder / MEMORY
+    if not plan.keeps_attention or not path.is_file():
+        return plan
+    failures = [entry for entry in _read_with_retries(path, ctx)["history"] if entry.get(KEPT_ATTENTION)]
+    if not failures:
+        return plan
+
+    last = failures[-1]
+    why = f"with attention's outputs kept, it ran out of memory {describe_oom(last)}"
+    ctx.retry.log(f"run `{job.name}`: recomputes whole layers, because {why}: {last['found']}")
+    reasons = {**plan.reasons, "recomputation": f"whole layers: {why}"}
+    return replace(plan, memory_bytes=replace_kept_memory(plan.memory_bytes, 0), reasons=reasons)
+
+
 def _record(job: TrainJob, ctx: RunContext, oom: Mapping[str, Any]) -> None:
     """Appends `oom` to `memory.json`. Of ranks that fail in one step (same entry but for the rank), the last wins."""
     path = ctx.folder / MEMORY
     rows = oom["micro_batch"]
-    next_size = rows if oom["step"] is None else max(1, rows // 2)
+    next_size = rows if oom["step"] is None or oom.get(KEPT_ATTENTION) else max(1, rows // 2)
 
     def write() -> None:
         history = _read(path)["history"] if path.is_file() else []
@@ -133,6 +162,11 @@ def _record(job: TrainJob, ctx: RunContext, oom: Mapping[str, Any]) -> None:
     except CheckpointError as error:  # like the OOM itself, this happened on one rank only
         problem = f"ran out of memory {describe_oom(oom)}, and {error.where} {error.found}"
         raise OutOfMemoryError(f"run `{job.name}`", problem, hint=error.hint) from None
+
+
+def _read_with_retries(path: Path, ctx: RunContext) -> dict[str, Any]:
+    hint = f"once {path} can be read, the same command resumes"
+    return ctx.retry(f"reading {path}", lambda: _read(path), hint=hint)
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -167,7 +201,7 @@ def _error(
         f"; a worker has {human_bytes(capacity) if capacity else 'an unknown amount'} here"
     )
     error = OutOfMemoryError(f"run `{job.name}`", problem)
-    error.micro_batch = _halved_size(job, oom)
+    error.micro_batch = _get_retry_size(job, oom)
     if error.micro_batch is None:
         error.hint = _hint(job, plan, prepared, oom, capacity)
     if oom["doing"] == EVALUATING:
@@ -221,8 +255,8 @@ def suggest_settings(
 
 
 def planned_bytes(job: TrainJob, plan: TrainPlan, micro_batch: int) -> int:
-    """The memory estimate of `plan`, adjusted from the job's micro-batch size to `micro_batch`."""
-    return plan.memory_bytes["total"] - (job.train.per_device_train_batch_size - micro_batch) * plan.row_bytes
+    """The memory that `plan` requires, adjusted from the job's micro-batch size to `micro_batch`."""
+    return plan.required_bytes - (job.train.per_device_train_batch_size - micro_batch) * plan.row_bytes
 
 
 def find_smaller_micro_batch(job: TrainJob, plan: TrainPlan, micro_batch: int, capacity: int | None) -> int:
@@ -231,7 +265,7 @@ def find_smaller_micro_batch(job: TrainJob, plan: TrainPlan, micro_batch: int, c
     configured = job.train.per_device_train_batch_size
     limit = micro_batch // 2
     if capacity is not None:
-        total = plan.memory_bytes["total"]
+        total = plan.required_bytes
         fitting = find_max_micro_batch(total, rows=configured, row_bytes=plan.row_bytes, memory_bytes=capacity)
         limit = min(limit, fitting)
     per_step = configured * job.train.gradient_accumulation_steps

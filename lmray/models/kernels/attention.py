@@ -14,12 +14,14 @@ from __future__ import annotations
 import inspect
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from importlib import import_module
 from typing import Any
 
 import torch
 from transformers import AttentionInterface
 
+from lmray.models.kernels.kept_attention import call_kernel
 from lmray.models.kinds import unwrap_peft
 from lmray.models.layers import use_attention
 from lmray.ops.efficient_attention import attend_efficiently, would_use_math_kernel
@@ -105,7 +107,8 @@ def attend_varlen(
     if key_indices is not None:
         key_NKD = key_NKD.index_select(0, key_indices)
         value_NKD = value_NKD.index_select(0, key_indices)
-    output_NHD = torch.nn.attention.varlen.varlen_attn(  # type: ignore[attr-defined]
+    kernel = partial(
+        torch.nn.attention.varlen.varlen_attn,  # type: ignore[attr-defined]
         query_NHD,
         key_NKD,
         value_NKD,
@@ -117,7 +120,7 @@ def attend_varlen(
         window_size=(sliding_window - 1 if sliding_window else -1, 0),
         enable_gqa=True,
     )
-    return output_NHD.unsqueeze(0), None
+    return call_kernel(kernel).unsqueeze(0), None
 
 
 def attend_sdpa(
@@ -139,11 +142,13 @@ def attend_sdpa(
     # The scores of a single query are few. A learned bias is as large as the scores, and has the model's dtype.
     is_exempt = query.shape[2] == 1 or options.get("position_bias") is not None
     if is_exempt or not would_use_math_kernel(query, key, value, has_mask=attention_mask is not None):
-        return _STOCK_SDPA(module, query, key, value, attention_mask, dropout, scaling, is_causal, **options)
+        kernel = partial(_STOCK_SDPA, module, query, key, value, attention_mask, dropout, scaling, is_causal, **options)
+        return call_kernel(kernel, dropout=dropout)
 
     def attend(q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, mask: Any, scale: float) -> torch.Tensor:
         # From the module it would read that the heads are grouped, which they no longer are.
-        return _STOCK_SDPA(None, q, k, v, mask, dropout, scale, is_causal, **options)[0]
+        kernel = partial(_STOCK_SDPA, None, q, k, v, mask, dropout, scale, is_causal, **options)
+        return call_kernel(kernel, dropout=dropout)[0]
 
     return attend_efficiently(attend, query, key, value, attention_mask, scaling), None
 

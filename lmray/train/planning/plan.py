@@ -50,6 +50,7 @@ from lmray.train.planning.precision import choose_dtype
 from lmray.train.planning.prefix_sharing import choose_prefix_sharing
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.quantization import add_quantized_loss, check_quantizer, describe_quantization
+from lmray.train.planning.recomputation import KEPT_PART, choose_recomputation, replace_kept_memory
 from lmray.train.planning.rollouts import check_rollouts
 from lmray.train.planning.row_counts import describe_rows
 from lmray.train.planning.shape import compute_shape
@@ -152,6 +153,16 @@ class TrainPlan:
         return "checkpoint" in self.host_bytes
 
     @property
+    def keeps_attention(self) -> bool:
+        """Whether checkpointed layers keep attention's output; see `lmray.train.planning.recomputation`."""
+        return KEPT_PART in self.memory_bytes
+
+    @property
+    def required_bytes(self) -> int:
+        """The total of `memory_bytes` without attention's outputs, which are kept only where there is room."""
+        return self.memory_bytes["total"] - self.memory_bytes.get(KEPT_PART, 0)
+
+    @property
     def packed_attention(self) -> str | None:
         """The attention implementation if it is one for packed sequences only, else None. With such an implementation
         the model itself is loaded with its default attention."""
@@ -216,6 +227,7 @@ class TrainPlan:
             f"attention  {self.attention}: {self.reasons['attention']}",
             f"loss       {self.reasons['loss']}",
             f"kernels    {self.kernels}: {self.reasons['kernels']}",
+            *self._describe_reason("recompute  ", "recomputation"),
             *self._describe_reason("prefixes   ", "prefix_sharing"),
             f"sharding   {self.sharding['name']}: {self.reasons['sharding']}",
             *self._describe_reason("pruning    ", "pruning"),
@@ -342,15 +354,11 @@ def make_plan(
     common_libraries = set.intersection(*(set(node.libraries) for node in nodes))
     with assume_installed(common_libraries):
         plan = _build_plan(job, prepared, nodes, previous)
-        judges, memory = plan_judges(job, plan.memory_bytes, nodes)
 
     # The quantizer is a separate program, which can be looked for only on this machine.
     runs_here = [node.name for node in nodes] == [platform.node()]
     if runs_here:
         check_quantizer(job)
-
-    if judges:
-        plan = replace(plan, model={**plan.model, "judges": judges}, memory_bytes=memory)
     return plan
 
 
@@ -398,6 +406,8 @@ def _build_plan(
         identity=previous or identity,  # a resumed run keeps its key: the data may have moved since
         previous=previous,
     )
+    plan = _add_judges(plan, job, machines)
+    plan = _add_recomputation(plan, job, planner, placement)  # it gets only the memory that all else leaves
     if job.method.pooling:
         return _add_pooling(plan, job, prepared)
     return _add_prefix_sharing(plan, job, prepared, shape)
@@ -484,6 +494,23 @@ def _place(job: TrainJob, planner: Planner) -> Placement:
     if not change:
         return placement
     return replace(placement, reasons=placement.reasons | {"memory": change})
+
+
+def _add_judges(plan: TrainPlan, job: TrainJob, machines: Sequence[Machine]) -> TrainPlan:
+    """`plan` with the judges of the job's rewards and tasks, and their memory."""
+    judges, memory = plan_judges(job, plan.memory_bytes, machines)
+    if not judges:
+        return plan
+    return replace(plan, model={**plan.model, "judges": judges}, memory_bytes=memory)
+
+
+def _add_recomputation(plan: TrainPlan, job: TrainJob, planner: Planner, placement: Placement) -> TrainPlan:
+    """`plan` with the decision on what gradient checkpointing recomputes on a GPU, and the memory of what it keeps."""
+    if plan.device != "cuda" or not job.train.gradient_checkpointing:
+        return plan
+    choice = choose_recomputation(job, planner, placement, total_bytes=plan.memory_bytes["total"])
+    memory = replace_kept_memory(plan.memory_bytes, choice.kept_bytes)
+    return replace(plan, memory_bytes=memory, reasons={**plan.reasons, "recomputation": choice.reason})
 
 
 def _add_pooling(plan: TrainPlan, job: TrainJob, prepared: PreparedTraining) -> TrainPlan:
