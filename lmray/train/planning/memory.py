@@ -45,8 +45,8 @@ NUM_INPUTS_ON_GPU = 2
 """With activation offloading, how many of the layers' saved inputs the estimate puts on the GPU at a time."""
 NUM_SOFTMAX_TENSORS = 3
 """Float32 tensors that exist at once in a softmax's backward pass: its output, that one's gradient, and its input's."""
-NUM_DORA_TEMPORARIES = 4
-"""Float32 tensors of the size of a DoRA layer's output that exist at once in its backward pass."""
+NUM_DORA_TEMPORARIES = 3
+"""Float32 tensors of the size of a DoRA layer's output that exist at once: two scaled parts, and their sum."""
 USABLE_FRACTION = 0.9
 """Fraction of a machine's or a GPU's memory that a worker's estimate may fill."""
 
