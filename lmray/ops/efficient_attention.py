@@ -9,6 +9,7 @@ Shapes: B batch, H query heads, K key-value heads, T queries, L keys, D head siz
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 import torch
@@ -45,7 +46,7 @@ def attend_efficiently(
 ) -> Tensor:
     """The output of `attend`, which gets equivalent inputs that the memory-efficient kernel takes."""
     if scale is None:  # the default would be that of the padded head size
-        scale = 1 / query_BHTD.shape[-1] ** 0.5
+        scale = 1 / math.sqrt(query_BHTD.shape[-1])
 
     dtype = _get_dtype(query_BHTD)
     kernel_dtype = torch.float32 if _emulates_bfloat16(query_BHTD) else dtype

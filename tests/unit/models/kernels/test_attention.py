@@ -8,7 +8,7 @@ import pytest
 import torch
 from transformers import AttentionInterface
 
-from lmray.models.kernels.attention import SDPA
+from lmray.models.kernels.attention import SDPA, attend_sdpa
 from lmray.ops import efficient_attention
 
 T4 = 7
@@ -54,3 +54,15 @@ def test_kernel_gets_inputs_that_it_takes(monkeypatch, capability, dtype, head_s
     assert calls == [expected]
     tolerance = max(1e-4, 32 * torch.finfo(dtype).eps)
     torch.testing.assert_close(on_gpu, on_cpu, atol=tolerance, rtol=tolerance)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("capability", [None, T4])
+def test_compiles_without_a_graph_break(monkeypatch, capability):
+    monkeypatch.setattr(efficient_attention, "get_major_capability", lambda device: capability)
+    module = torch.nn.Module()
+    module.num_key_value_groups = 2
+    inputs = [torch.randn(2, heads, 5, 8) for heads in (4, 2, 2)]
+
+    compiled = torch.compile(attend_sdpa, backend="eager", fullgraph=True, dynamic=True)
+    torch.testing.assert_close(compiled(module, *inputs, None)[0], attend_sdpa(module, *inputs, None)[0])
