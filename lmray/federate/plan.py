@@ -62,7 +62,7 @@ class SiteCapacity:
         cls, site: Site, plan: TrainPlan, *, flops_per_s: float, memory_bytes: int | None, rows: int
     ) -> SiteCapacity:
         """A site's capacity, from the `plan` of the full job on the site's data and from the site's compute speed."""
-        total = plan.memory_bytes["total"]
+        total = plan.required_bytes
         micro = plan.fields["train.per_device_train_batch_size"]
         return cls(
             site=site,

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 import torch
 import torch.nn.functional as F
 
+from lmray.ops.efficient_attention import attend_efficiently, would_use_math_kernel
 from lmray.ops.transfer import copy_to_device
 
 MAX_VIEWS = 64
@@ -85,6 +86,15 @@ def make_prefill_chunk(
     return PrefillChunk(rows, copy_to_device(table, device), positions_L[None] <= query_positions_T[:, None])
 
 
+def _attend_causally(
+    q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, mask_TL: torch.Tensor | None, scale: float
+) -> torch.Tensor:
+    is_grouped = q.shape[1] != k.shape[1]
+    return F.scaled_dot_product_attention(
+        q, k, v, mask_TL, is_causal=mask_TL is None, scale=scale, enable_gqa=is_grouped
+    )
+
+
 class PagedAttention:
     """The KV cache of all layers, `blocks_2KBE` [2K of all layers, B, S D]. A layer's slice is viewed as [B, S, 2K, D],
     each token's keys followed by its values, so that a block is contiguous.
@@ -123,8 +133,10 @@ class PagedAttention:
         q, k, v = qkv_TED.transpose(0, 1)[None].split([qkv_TED.shape[1] - 2 * num_kv, num_kv, num_kv], dim=1)
         if chunk.table_M is not None:
             k, v = self._gather(layer, chunk.table_M, 1)
-        causal = chunk.mask_TL is None
-        output = F.scaled_dot_product_attention(q, k, v, chunk.mask_TL, is_causal=causal, scale=scale, enable_gqa=True)
+        if would_use_math_kernel(q, k, v, has_mask=chunk.mask_TL is not None):
+            output = attend_efficiently(_attend_causally, q, k, v, chunk.mask_TL, scale)
+        else:
+            output = _attend_causally(q, k, v, chunk.mask_TL, scale)
         return output[0].transpose(0, 1).flatten(1)
 
     def _gather(self, layer: slice, table_M: torch.Tensor, num_rows: int) -> tuple[torch.Tensor, torch.Tensor]:

@@ -51,7 +51,14 @@ from lmray.train.kernel_check import check_kernels
 from lmray.train.local_round import LocalRound
 from lmray.train.micro_batches import BatchSource, MicroBatchCollator, SamplerBatchSource
 from lmray.train.model import RecoveryFinalizer, TrainedModel, make_policy
-from lmray.train.out_of_memory import EVALUATING, StepOutOfMemoryError, catch_oom, choose_micro_batch_size, handle_oom
+from lmray.train.out_of_memory import (
+    EVALUATING,
+    StepOutOfMemoryError,
+    catch_oom,
+    choose_micro_batch_size,
+    fall_back_to_full_recomputation,
+    handle_oom,
+)
 from lmray.train.planning.disk import check_worker_disk
 from lmray.train.planning.evaluation import evaluates_on_shards
 from lmray.train.planning.identity import load_stored_plan, resume_recovery
@@ -142,16 +149,18 @@ def train(
     if part is not None:
         until = part.end_step
 
-    # After running out of memory, `handle_oom` either raises or lets the next attempt halve the micro-batch.
+    # After running out of memory, `handle_oom` either raises or lets the next attempt take less.
     while True:
         micro_batch = ctx.broadcast_from_rank0(lambda: choose_micro_batch_size(job, ctx))
+        if planned.keeps_attention:
+            planned = ctx.broadcast_from_rank0(partial(fall_back_to_full_recomputation, job, planned, ctx))
         options = _TrainerOptions(micro_batch, until, callbacks)
         matmul_precision = allow_tf32() if job.train.tf32 else nullcontext()
         try:
             with matmul_precision:
                 return _attempt(job, planned, prepared, ctx, options, started=started, part=part)
         except StepOutOfMemoryError as error:
-            oom = error.to_json(micro_batch=micro_batch, rank=ctx.rank)
+            oom = error.to_json(micro_batch=micro_batch, rank=ctx.rank, keeps_attention=planned.keeps_attention)
         # Handled outside `except`, where the traceback would keep the model in memory.
         handle_oom(job, planned, prepared, ctx, oom)
 

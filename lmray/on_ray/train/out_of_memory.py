@@ -24,7 +24,7 @@ class AbortOnOom(UserCallback):
 
 
 def restart_on_oom(fit: Callable[[], T]) -> T:
-    """Repeats `fit()` while the run folder holds a halved micro-batch size to try. Else raises OutOfMemoryError."""
+    """Repeats `fit()` while the run folder holds a way to take less memory. Else raises OutOfMemoryError."""
     while True:
         try:
             return fit()

@@ -96,7 +96,7 @@ def preflight(
     max_batch = None
     if memory is not None:
         count = job.train.per_device_train_batch_size
-        total_bytes = plan.memory_bytes["total"]
+        total_bytes = plan.required_bytes
         max_batch = find_max_micro_batch(total_bytes, rows=count, row_bytes=plan.row_bytes, memory_bytes=memory)
         at_min_workers = memory_at(workers=resources.workers.min) or memory
         check_weights(plan.memory_bytes["weights"], at_min_workers, hint=_advise(plan, SMALLER_MODEL))

@@ -33,6 +33,7 @@ from lmray.train.out_of_memory import (
 )
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
+from lmray.train.planning.recomputation import replace_kept_memory
 from lmray.train.policy import Policy
 
 HALVE = {"resources": {"on_oom": "halve"}}
@@ -294,3 +295,34 @@ def test_unknown_on_oom_value_is_rejected(job):
         job(resources={"on_oom": "retry"})
     assert "halve" in str(caught.value)
     assert make_plan(job()).run_key == make_plan(job(**HALVE)).run_key, "it is no part of what is computed"
+
+
+@pytest.mark.parametrize(("on_oom", "max_examples", "sizes"), [("fail", 8, [8]), ("halve", 4, [8, 8])])
+def test_run_gives_up_attentions_outputs_before_anything_else(
+    job, tmp_path, limit_memory, monkeypatch, capfd, on_oom, max_examples, sizes
+):
+    settings = {"train__gradient_checkpointing": True, "model__kernels": "plain", "train__max_steps": 3}
+    straight = job(name="straight", **settings)
+    run_here(straight, tmp_path / "scratch")
+    one = job(resources={"on_oom": on_oom}, **settings)
+    plan = make_plan(one)
+    plan = replace(plan, memory_bytes=replace_kept_memory(plan.memory_bytes, 1))  # as for a GPU with room
+    keeping, real_keep, real_make = [], model.keep_attention_outputs, program.make_policy
+
+    def keep(parallel_model):
+        keeping.append(True)
+        limit_memory(0, since=3)
+        real_keep(parallel_model)
+
+    def make_policy(*args, **options):
+        limit_memory(max_examples, since=3)
+        return real_make(*args, **options)
+
+    monkeypatch.setattr(model, "keep_attention_outputs", keep)
+    monkeypatch.setattr(program, "make_policy", make_policy)
+    result = program.train(one, LocalContext(run_folder(one), scratch=tmp_path / "scratch"), plan=plan)
+
+    assert result.status == "succeeded" and result.details["micro_batch"] == max_examples and keeping == [True]
+    assert [entry["micro_batch"] for entry in noted(one)["history"]] == sizes
+    assert curve(one) == pytest.approx(curve(straight), abs=1e-5)
+    assert "recomputes whole layers" in capfd.readouterr().err
