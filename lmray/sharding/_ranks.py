@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -13,6 +15,14 @@ def ensure_process_group(device: str = "cpu") -> None:
     if not dist.is_initialized():
         backend = "gloo" if torch.device(device).type == "cpu" else "cpu:gloo,cuda:nccl"
         dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
+
+
+def get_collective_timeout(device_type: str) -> timedelta | None:
+    """The timeout of the default process group, if its backend has one. Pass it to every new group: with torch's own
+    (NCCL: ten minutes), that would ignore `resources.step_timeout_s`, and fire before the more informative watchdog."""
+    world: Any = dist.group.WORLD
+    options = getattr(world._get_backend(torch.device(device_type)), "options", None)
+    return getattr(options, "_timeout", None)
 
 
 class DistributedCollectives:

@@ -16,8 +16,9 @@ import torch
 import torch.distributed as dist
 from safetensors.torch import load_file
 from torch.distributed.checkpoint.default_planner import create_default_local_load_plan
-from torch.distributed.checkpoint.filesystem import FileSystemReader
+from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter
 from torch.distributed.checkpoint.metadata import Metadata, MetadataIndex, TensorStorageMetadata
+from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 from torch.distributed.checkpoint.state_dict_loader import load as load_distributed
 from torch.distributed.checkpoint.state_dict_saver import async_save
 from torch.distributed.checkpoint.state_dict_saver import save as save_distributed
@@ -84,7 +85,17 @@ def stage_unsharded(weights: Weights, optimizer: torch.optim.Optimizer, folder: 
 def stage_sharded(weights: Weights, optimizer: torch.optim.Optimizer, folder: Path, group: Any) -> Callable[[], object]:
     """Copies this rank's shard to host memory, and starts to write it as `save_sharded` does. Returns the function that
     waits for that. Collective. `group`: a gloo group of all ranks that nothing else uses."""
-    future: Any = async_save(_list_entries(weights, optimizer), checkpoint_id=folder / SHARDS, process_group=group)
+    # To copy ahead, the writing thread would use its current GPU, which is GPU 0 on every rank.
+    writer = FileSystemWriter(folder / SHARDS, per_thread_copy_ahead=0)
+    # PyTorch's default without a writer. This writer's own staging would copy each shard twice.
+    options = StagingOptions(
+        use_pinned_memory=False, use_shared_memory=False, use_async_staging=False, use_non_blocking_copy=False
+    )
+    stager = DefaultStager(options)
+
+    entries = _list_entries(weights, optimizer)
+    future: Any = async_save(entries, storage_writer=writer, process_group=group, async_stager=stager)
+    future.add_done_callback(lambda _: stager.close())
     return future.result
 
 

@@ -35,7 +35,7 @@ from lmray.sharding._deepspeed_config import (
 )
 from lmray.sharding._deepspeed_nvme import check_absolute, prepare_offload, remove_with
 from lmray.sharding._deepspeed_placed import DeepspeedModel
-from lmray.sharding._ranks import ensure_process_group
+from lmray.sharding._ranks import ensure_process_group, get_collective_timeout
 from lmray.sharding.base import Fill, MakeOptimizer, ModelNeeds, ParallelModel, ShardedState, Sharding
 
 OffloadDevice = Literal["none", "cpu", "nvme"]
@@ -201,9 +201,7 @@ def _import_deepspeed(device: str) -> ModuleType:
     logging.getLogger("DeepSpeed").handlers = [_StderrHandler()]
     warnings.filterwarnings("ignore", category=FutureWarning, module=r"torch\.distributed\.c10d_logger")
     deepspeed.init_distributed(auto_mpi_discovery=False, dist_init_required=False, verbose=False)
-    # Its groups would use torch's default timeout (NCCL: ten minutes), and fire before the more informative watchdog.
-    world: Any = torch.distributed.group.WORLD
-    timeout = world._get_backend(torch.device(kind)).options._timeout
+    timeout = get_collective_timeout(kind)
     deepspeed.comm.comm.cdb.new_group = partial(torch.distributed.new_group, timeout=timeout)  # type: ignore[attr-defined]
     return deepspeed
 

@@ -33,6 +33,7 @@ from lmray.sharding._ranks import (
     DistributedCollectives,
     broadcast_weights,
     ensure_process_group,
+    get_collective_timeout,
 )
 from lmray.sharding._state import list_result_weights, save_sharded, stage_sharded
 from lmray.sharding._whole import BaseParallelModel
@@ -129,7 +130,14 @@ def _make_mesh(device_type: str, group_size: int) -> DeviceMesh:
     world_size = dist.get_world_size()
     if group_size == world_size:
         return init_device_mesh(device_type, (group_size,), mesh_dim_names=("group",))
-    return init_device_mesh(device_type, (world_size // group_size, group_size), mesh_dim_names=("replicas", "group"))
+
+    # `init_device_mesh` would make these groups without a timeout.
+    ranks = torch.arange(world_size).view(-1, group_size)
+    timeout = get_collective_timeout(device_type)
+    replicas, _ = dist.new_subgroups_by_enumeration(ranks.T.tolist(), timeout=timeout)
+    neighbors, _ = dist.new_subgroups_by_enumeration(ranks.tolist(), timeout=timeout)
+    groups: Any = [replicas, neighbors]
+    return DeviceMesh.from_group(groups, device_type, mesh=ranks, mesh_dim_names=("replicas", "group"))
 
 
 def _keep_packed_weights_uncast(model: torch.nn.Module) -> None:

@@ -11,8 +11,11 @@ import shutil
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from itertools import cycle
 from pathlib import Path
+
+import torch
 
 from lmray.context import RunContext
 from lmray.heartbeat import HEARTBEAT
@@ -54,7 +57,9 @@ class CheckpointWriter:
         self._is_async = is_async
         self._snapshots = ctx.scratch / "snapshots"
         self._folders = cycle(self._snapshots / str(turn) for turn in range(2 if is_async else 1))
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="lmray-commit")
+        # A new thread defaults to GPU 0, where its first CUDA call would take memory from another rank.
+        set_device = partial(torch.cuda.set_device, ctx.device) if ctx.device.startswith("cuda") else None
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="lmray-commit", initializer=set_device)
         self._in_flight: Future[None] | None = None
 
     def __enter__(self) -> CheckpointWriter:
