@@ -21,6 +21,7 @@ from safetensors import safe_open
 from lmray.errors import CheckpointError
 from lmray.models.tensors import save_tensors
 from lmray.runs.shards import assign_files, list_files
+from lmray.sharding._gather_check import check_gathered, choose_checked_weight
 from lmray.sharding._ranks import DistributedCollectives
 from lmray.sharding._state import list_result_weights
 from lmray.sharding.base import RetryingWrite
@@ -106,6 +107,19 @@ class DeepspeedModel(DistributedCollectives):
         with torch.no_grad(), self._gathered(weight, modifier_rank=0):
             if self.rank == 0 or self.is_replicated:
                 weight.copy_(read(slice(None)))
+
+    def check_all_gather(self, block: torch.nn.Module) -> None:
+        """Gathers one weight of `block`, and checks it against its partitions, which must be in memory."""
+        weights = dict(block.named_parameters())
+        name = choose_checked_weight(weights)
+        weight: Any = weights[name]
+
+        # Partitions are equal parts of the flattened weight, and the last ones are padded.
+        size = weight.ds_tensor.numel()
+        own = slice(min(size * self.rank, weight.ds_numel), min(size * (self.rank + 1), weight.ds_numel))
+        shard = weight.ds_tensor.detach()[: own.stop - own.start].clone()
+        with self._gathered(weight):
+            check_gathered(name, weight.detach().flatten(), shard, own=own, group=torch.distributed.group.WORLD)
 
     def _gathered(self, tensor: torch.Tensor, **changes: Any):
         """A context in which `tensor` is all-gathered, if it is a sharded weight."""

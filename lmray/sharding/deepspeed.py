@@ -163,6 +163,8 @@ class Deepspeed(Sharding):
         parallel = DeepspeedModel(deepspeed, engine, on_disk=folder is not None)
         if folder is not None:
             remove_with(parallel, folder)
+        if self.stage == 3 and self.offload_param != "nvme" and parallel.world_size > 1:
+            parallel.check_all_gather(next(iter(find_blocks(model)), model))
         return parallel
 
     def _zero(self, folder: Path | None = None) -> dict[str, Any]:

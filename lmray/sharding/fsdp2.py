@@ -29,6 +29,7 @@ from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.sharded_load import get_local_rows
 from lmray.sharding._blocks import find_blocks
 from lmray.sharding._context_parallel import enable_context_parallel
+from lmray.sharding._gather_check import check_gathered, choose_checked_weight
 from lmray.sharding._ranks import (
     DistributedCollectives,
     broadcast_weights,
@@ -94,7 +95,8 @@ class Fsdp2(Sharding):
         if fill is None:  # each rank shards its own copy, so the copies must be identical
             broadcast_weights(model)
         # The root comes last: each call takes the parameters that no earlier one has, and gathers them as a unit.
-        for module in (*_blocks(model), model):
+        blocks = _blocks(model)
+        for module in (*blocks, model):
             fully_shard(
                 module,
                 mesh=mesh,
@@ -109,6 +111,8 @@ class Fsdp2(Sharding):
             fill(model, "cpu" if self.cpu_offload else device)
         if torch.__version__ < "2.13":
             _keep_packed_weights_uncast(model)
+        if dist.get_world_size() > 1:
+            _check_all_gather(model, blocks, mesh)
 
         # Gradients are summed, not averaged: the policy has already divided by the global token count.
         for module in model.modules():
@@ -138,6 +142,25 @@ def _make_mesh(device_type: str, group_size: int) -> DeviceMesh:
     neighbors, _ = dist.new_subgroups_by_enumeration(ranks.tolist(), timeout=timeout)
     groups: Any = [replicas, neighbors]
     return DeviceMesh.from_group(groups, device_type, mesh=ranks, mesh_dim_names=("replicas", "group"))
+
+
+def _check_all_gather(model: torch.nn.Module, blocks: list[torch.nn.Module], mesh: DeviceMesh) -> None:
+    """Gathers one block as a step does, and checks one of its weights. Collective."""
+    paths = {module: path for path, module in model.named_modules()}
+    owners: dict[str, Any] = {}
+    for block in blocks:
+        for name, _ in block.named_parameters(paths[block]):
+            owners.setdefault(name, block)  # of nested blocks, the outer one has taken the parameters
+    name = choose_checked_weight({name: model.get_parameter(name) for name in owners})
+
+    sharded: Any = model.get_parameter(name)
+    owners[name].unshard()
+    try:
+        gathered = model.get_parameter(name).detach()
+        shard = sharded.detach().to_local()
+        check_gathered(name, gathered, shard, own=get_local_rows(sharded), group=mesh.get_group("group"))
+    finally:
+        owners[name].reshard()
 
 
 def _keep_packed_weights_uncast(model: torch.nn.Module) -> None:

@@ -24,13 +24,17 @@ from lmray.errors import ArtifactError, CheckpointError, LmrayError
 from lmray.models.loading.weight_files import ModelWriter
 from lmray.models.precision import get_compute_dtype
 from lmray.models.tensors import save_tensors
+from lmray.runs.archive import RESTART_HINT
 from lmray.runs.shards import list_files
+from lmray.sharding._state import METADATA
 from lmray.sharding.base import ParallelModel
 from lmray.sharding.base import RetryingWrite as RetryingWrite
 from lmray.storage.files import MANIFEST, make_temporary_path, move_folder, read_json, write_json
 from lmray.train.callbacks.base import TrainerCallback, TrainerState
 
 ADAPTER = "adapter.safetensors"
+PACKED_DTYPE = "packed_dtype"
+"""The key in `progress.json` that tells a sharded QLoRA run from one of a release that gathered its bytes as floats."""
 STEP_BITS = 20
 """The shift of the step in a new seed. Ranks' seeds differ in the bits below, so no two ranks or steps share one."""
 
@@ -52,6 +56,9 @@ def save_checkpoint(
     returned function has run, in any thread.
     """
     callback_states = {name: callback.state_dict() for name, callback in _by_state_name(callbacks)}
+    progress = state.to_json()
+    if not parallel.is_replicated and _has_packed_weights(parallel.model):
+        progress[PACKED_DTYPE] = "uint8"
 
     def clear() -> None:
         shutil.rmtree(folder, ignore_errors=True)
@@ -67,7 +74,7 @@ def save_checkpoint(
             save_tensors(adapter.resume_state(parallel.model), folder / ADAPTER)
             for name, state_dict in callback_states.items():
                 _save_callback_state(state_dict, folder, name)
-            write_json(folder / "progress.json", state.to_json())
+            write_json(folder / "progress.json", progress)
 
     if is_async:
         write(clear)
@@ -146,7 +153,11 @@ def load_checkpoint(
     steps restores neither weights nor optimizer: they belong to the model before it was pruned.
     """
     folder = _fetch_required(folder, run_key, parallel, ctx)
-    state = TrainerState.from_json(json.loads((folder / "progress.json").read_text(encoding="utf-8")))
+    progress = json.loads((folder / "progress.json").read_text(encoding="utf-8"))
+    state = TrainerState.from_json(progress)
+    if ctx.rank == 0 and PACKED_DTYPE not in progress and _was_sharded_qlora_on_gpus(folder, parallel.model):
+        problem = f"the {state.step} steps up to {folder} trained on 4-bit weights that an earlier release altered"
+        ctx.retry.log(f"warning: {problem}; the run goes on with the right ones, but is best repeated: {RESTART_HINT}")
 
     is_of_dense_model = 0 < state.step <= num_dense_steps
     if not is_of_dense_model:
@@ -160,6 +171,19 @@ def load_checkpoint(
 
     _load_rng_state(folder / _rng_file(ctx.rank), step=state.step)
     return state
+
+
+def _has_packed_weights(model: torch.nn.Module) -> bool:
+    return any(weight.dtype == torch.uint8 for weight in model.parameters())
+
+
+def _was_sharded_qlora_on_gpus(folder: Path, model: torch.nn.Module) -> bool:
+    """Whether FSDP2 on several GPUs wrote the checkpoint in `folder`, for a `model` in NF4 that computes in 16 bits."""
+    if not _has_packed_weights(model) or get_compute_dtype(model) == torch.float32:
+        return False
+    if not {METADATA, _rng_file(0), _rng_file(1)} <= set(list_files(folder)):
+        return False
+    return "cuda" in load_file(folder / _rng_file(0))
 
 
 def _by_state_name(callbacks: Sequence[TrainerCallback]) -> Iterator[tuple[str, TrainerCallback]]:

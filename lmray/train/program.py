@@ -33,6 +33,7 @@ from lmray.resources.hardware import Machine, limit_onednn_cache
 from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.storage.store import open_store
 from lmray.trackers.base import TrackedRun
+from lmray.train.allocator import enable_expandable_segments
 from lmray.train.callbacks.base import Callback, TrainerCallback
 from lmray.train.callbacks.early_stopping import EarlyStoppingCallback
 from lmray.train.callbacks.loss_scale import LossScaleCallback
@@ -73,12 +74,15 @@ from lmray.train.reference_cache import ReferenceCache
 from lmray.train.reporting.report import write_report
 from lmray.train.result import BASE_MODEL_FIELDS, evaluate_and_register, get_resume_hint
 from lmray.train.rollouts.buffer import RolloutBuffer
+from lmray.train.save_check import check_save
 from lmray.train.sharded_evaluation import evaluate_on_shards
 from lmray.train.trainer import Trainer
 from lmray.train.validation_digests import hash_validation
 from lmray.train.watchdog import archive_stack_dumps, watch_for_hangs
 
 __all__ = ["BASE_MODEL_FIELDS", "read_finished_result", "train"]
+
+GATHERING = "gathering the trained weights"
 
 
 @dataclass(frozen=True)
@@ -130,6 +134,7 @@ def train(
     started = time.time()
     torch.set_num_threads(ctx.threads)
     limit_onednn_cache()
+    enable_expandable_segments(ctx.device)
     with ctx.sync_errors():
         _check_workers(job, ctx)
         prepared = prepared or prepare_training(job)
@@ -211,6 +216,9 @@ def _train_and_finish(
     prepare_s = time.time() - started
 
     with watch_for_hangs(ctx, trainer.job.resources.step_timeout_s):
+        if part is None and trainer.plan.steps:  # otherwise nothing is saved from this model
+            with catch_oom(None, activity=GATHERING):
+                check_save(trainer.policy.parallel, trainer.job.adapter, ctx)
         with _reporting_divergence(ctx):
             is_done = trainer.train()
         if part is not None:
@@ -220,7 +228,7 @@ def _train_and_finish(
 
         peaks = trainer.gather_peak_memory()
         eval_started = time.time()
-        with catch_oom(None, activity="gathering the trained weights"):
+        with catch_oom(None, activity=GATHERING):
             trained = _make_trained_model(trainer, recovery)
         is_saved = _finish_together(trainer, trained)
 

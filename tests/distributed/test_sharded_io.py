@@ -112,7 +112,8 @@ def _train_in_parts(rank: int, job, full_disk: bool = False):
     def record(file, tensors) -> None:
         if full_disk and rank == 1:
             raise OSError(28, "No space left on device")
-        written.add(file.path.name)
+        if file.path.is_relative_to(run_folder(job)):  # not the trial save at the start
+            written.add(file.path.name)
         write(file, tensors)
 
     weight_files.MAX_FILE_BYTES, weight_files._TensorFile.write, models.load_model = 40_000, record, None
