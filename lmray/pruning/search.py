@@ -82,7 +82,7 @@ class MaskScheduler(ABC):
     """Number of training sequences that `calibrate` needs; with 0 it is not called."""
 
     def calibrate(self, gates: MaskGates, gradients_of: GradientFn) -> None:
-        """Called before the first decision. `gradients_of` runs the calibration rows, one per forward pass."""
+        """Called before the first decision. `gradients_of` runs the calibration rows."""
         raise NotImplementedError
 
     @abstractmethod

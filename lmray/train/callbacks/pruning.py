@@ -88,12 +88,14 @@ class PruningCallback(TrainerCallback):
             masking.before_step(step, lambda leaves: self._compute_gradients(self._load_micro_batches(step), leaves))
 
     def _calibrate(self, masking: Masking) -> None:
-        """Runs the calibration rows through the model one per forward pass, so that per-sequence statistics do not
-        depend on batch size or world size."""
+        """Runs the calibration rows through the model. The statistics do not depend on batch size or world size."""
         rows = self._train_rows
-        indices = select_calibration_rows(rows, self._job, masking.decider.calibration_rows)
-        micro_batches = self._collator.split(rows, indices, 1).to(self._ctx.device)
         decider = masking.decider
+        indices = select_calibration_rows(rows, self._job, decider.calibration_rows)
+        size = self._collator.micro_batch
+        if isinstance(decider, OneShot) and decider.criterion == "taylor":
+            size = 1  # its scores are absolute values by sequence, and a micro-batch may join its rows into one
+        micro_batches = self._collator.split(rows, indices, size).to(self._ctx.device)
 
         def calibrate() -> Any:
             with self._naming_divergent_rows(1, rows, lambda: indices):
