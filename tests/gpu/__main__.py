@@ -38,6 +38,7 @@ CHECKS = (
     Check("precision", "float16 with loss scaling, and TF32, against float32: losses and throughput", 120),
     Check("endpoint", "the native engine behind the endpoint: memorized responses, throughput", 150),
     Check("qlora", "QLoRA: LoRA on 4-bit weights (nf4)", 120),
+    Check("sharded", "two GPUs in 16 bits match one: with NF4, offloading, context parallelism and a resume", 240),
     Check("full", "full fine-tuning", 120),
     Check("experts", "a gpt-oss with MXFP4 weights trains on FlexAttention", 150),
     Check("pruning", "ATP: host synchronizations of the mask search, and the pruned model", 120),

@@ -25,6 +25,8 @@ from lmray.train.program import train
 
 SMALL = {"hidden_size": 256, "intermediate_size": 512, "num_attention_heads": 4, "num_key_value_heads": 2}
 """Two layers with head size 64, which all attention kernels support, and widths divisible by the NF4 block size."""
+NARROW = {"hidden_size": 64, "intermediate_size": 128, "num_attention_heads": 4, "num_key_value_heads": 2}
+"""For 16 bits on a CPU, which may have to emulate them."""
 LARGE = {
     "hidden_size": 1024,
     "intermediate_size": 2816,
@@ -66,6 +68,9 @@ class Place:
 
     def small(self) -> Path:
         return self._model("small", SMALL, std=0.1)
+
+    def small_in_16_bits(self) -> Path:
+        return self.small() if self.on_gpu else self._model("narrow", NARROW, std=0.1)
 
     def large(self) -> Path:
         return self._model("large", LARGE, std=0.02) if self.on_gpu else self.small()

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from dataclasses import replace
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 
@@ -16,6 +17,7 @@ import torch
 from lmray.data.batching.batch import collate
 from lmray.train import micro_batches
 from tests.gpu.needs import missing
+from tests.support import ranks  # noqa: F401 (its fork server has imported lmray)
 
 HERE = Path(__file__).parent
 
@@ -87,3 +89,15 @@ def test_checks_of_the_step_pass_on_a_cpu(monkeypatch, tmp_path, name, said):
     monkeypatch.syspath_prepend(str(HERE))
     figure, numbers = import_module(f"checks.{name}").check(import_module("place").Place(name, tmp_path, "cpu", 600.0))
     assert said in figure and json.dumps(numbers)
+
+
+@pytest.mark.slow
+def test_check_of_two_devices_passes_on_cpus(monkeypatch, tmp_path):
+    monkeypatch.syspath_prepend(str(HERE))
+    start = partial(torch.multiprocessing.start_processes, start_method="forkserver")
+    monkeypatch.setattr(torch.multiprocessing, "spawn", start)
+    figure, numbers = import_module("checks.sharded").check(
+        import_module("place").Place("sharded", tmp_path, "cpu", 600.0)
+    )
+    assert {"offloading", "context-parallel", "resume"} <= numbers.keys() and json.dumps(numbers)
+    assert "bfloat16" in figure
