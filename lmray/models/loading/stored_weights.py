@@ -51,6 +51,7 @@ class StoredWeights:
         self._folder = folder
         self._config = model.config
         self._expected = {name: torch.empty(item.shape, device="meta") for name, item in model.state_dict().items()}
+        self._integers = {name for name, item in model.state_dict().items() if item.dtype == torch.int64}
         self._headers = read_stored_headers(folder)
         conversions = transformers_internals.get_model_conversion_mapping(model)
         self._sources = _find_sources(self._headers, self._expected, conversions, model.base_model_prefix)
@@ -72,8 +73,9 @@ class StoredWeights:
         if name not in self._sources:
             return f"`{name}` is not in its files under this name"
         keys = [key for keys in self._sources[name].keys.values() for key in keys]
-        is_float = all(self._headers[key].dtype in FLOATS for key in keys)
-        if self._shapes.get(name) != tuple(self._expected[name].shape) or not is_float:
+        dtypes = ("I64",) if name in self._integers else FLOATS  # Qwen4 stores the constants of its n-gram hashes
+        has_dtype = all(self._headers[key].dtype in dtypes for key in keys)
+        if self._shapes.get(name) != tuple(self._expected[name].shape) or not has_dtype:
             return f"`{name}` has another shape or dtype in its files"
         return None
 
