@@ -28,7 +28,7 @@ COLUMNS = {
     "engine": "engine equals `generate`",
     "packing": "packing",
 }
-REFUSED = {(family, "packing"): "recurrent layers" for family in ("qwen3_5", "qwen3_5_moe")}
+REFUSED: dict[tuple[str, str], str] = {}
 """Cells that are refused by design, with the words of the error that give the reason."""
 
 

@@ -14,6 +14,7 @@ Feature = Literal[
     "liger_kernels",
     "prefix_sharing",
     "context_parallel",
+    "recurrence",
     "paged_engine",
     "pruning",
     "hetero_pruning",
@@ -39,6 +40,9 @@ class Architecture:
     context_parallel: bool = False
     """Whether, in addition to what `prefix_sharing` needs, the layers get positions only as rotary embeddings, so that
     each rank can run them on part of a sequence."""
+    recurrence: Literal["gated_delta_rule", "mamba2"] | None = None
+    """The kind of a hybrid's recurrent layers, if `lmray.models.kernels.recurrent` keeps packed examples apart in them
+    and checks their kernels."""
     paged_engine: bool = False
     """The native engine runs it with a paged KV cache, instead of the `transformers` forward pass."""
     embeds_images_only: bool = False
@@ -58,6 +62,7 @@ class Architecture:
 
 _DENSE: dict[str, Any] = {"liger_kernels": True, "prefix_sharing": True, "context_parallel": True}
 _LLAMA_LIKE = {**_DENSE, "paged_engine": True, "pruning": True}
+_QWEN_HYBRIDS = ("qwen3_5_moe", "qwen4", "qwen4_moe")
 _ROWS = (
     Architecture("llama", "Llama", fused_kernels=True, hetero_pruning=True, gguf="llama", **_LLAMA_LIKE),
     Architecture("mistral", "Mistral", fused_kernels=True, hetero_pruning=True, gguf="llama", **_LLAMA_LIKE),
@@ -78,6 +83,12 @@ _ROWS = (
     *(Architecture(name, prefix_sharing=True) for name in ("gemma4", "gpt2", "gpt_oss")),
     *(Architecture(name, prefix_sharing=True, context_parallel=True) for name in ("mixtral", "qwen3_moe")),
     Architecture("qwen3_vl", prefix_sharing=True, causal_images=True),
+    Architecture("qwen3_5", recurrence="gated_delta_rule", liger_kernels=True, causal_images=True),
+    Architecture("qwen3_5_text", recurrence="gated_delta_rule", liger_kernels=True),
+    *(Architecture(name, recurrence="gated_delta_rule", causal_images=True) for name in _QWEN_HYBRIDS),
+    *(Architecture(f"{name}_text", recurrence="gated_delta_rule") for name in _QWEN_HYBRIDS),
+    Architecture("qwen3_next", recurrence="gated_delta_rule"),
+    Architecture("nemotron_h", recurrence="mamba2"),
     *(Architecture(name, embeds_images_only=True) for name in ("idefics3", "smolvlm", "llava", "mistral3")),
     # The result of `shape: hetero`. Its model class is lmray's own (`hetero.py`), built of Mistral's layers.
     Architecture("nemotron-nas", paged_engine=True, hetero_pruning=True),
@@ -88,6 +99,7 @@ _HEADINGS: dict[Feature, str] = {
     "liger_kernels": "Liger kernels",
     "prefix_sharing": "prefix sharing",
     "context_parallel": "context parallelism",
+    "recurrence": "packing in recurrent layers",
     "paged_engine": "paged KV cache (native engine)",
     "pruning": "structured pruning (verified)",
     "hetero_pruning": "`shape: hetero`",

@@ -102,6 +102,10 @@ class ModelShape:
     """Size of the base model as it is loaded."""
     is_quantized: bool = False
     adapter_warnings: tuple[str, ...] = ()
+    convolved_width: int = 0
+    """The channels that a recurrent layer convolves; 0 if the model has none."""
+    recurrent_width: int = 0
+    """The width of a recurrent layer's output before its projection."""
 
     @property
     def language(self) -> int:
@@ -124,6 +128,13 @@ class ModelShape:
         """Trainable fraction of the language model's base parameters."""
         outside = self.vision.trained - self.vision.added if self.vision else 0
         return max(0, self.trained - self.added - outside) / self.language
+
+    def count_recurrent_bytes(self, element_bytes: int) -> int:
+        """Bytes that a recurrent layer saves per token for its backward pass, if it runs on its GPU kernels."""
+        saved = 3 * element_bytes * self.convolved_width  # the convolution's input and output, and the scan's inputs
+        saved += 3 * DTYPE_BYTES["float32"] * self.recurrent_width  # the gated norm's input, gate and activated gate
+        saved += 3 * element_bytes * self.recurrent_width  # its output before and after the gate, and the scan's matrix
+        return saved
 
     def kv_cache_bytes(self, dtype: str, *, rows: int, tokens: int) -> int:
         return 2 * self.layers * self.key_value_width * DTYPE_BYTES[dtype] * rows * tokens
@@ -192,6 +203,7 @@ def _measure_shape(
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     num_base = sum(base.counts.values())
     experts = read_expert_shape(model)
+    convolved_width, recurrent_width = _get_recurrent_widths(model)
     return ModelShape(
         base=num_base,
         added=sum(parameter.numel() for parameter in model.parameters()) - num_base,
@@ -217,6 +229,8 @@ def _measure_shape(
         dynamic_rope_length=text_config.max_position_embeddings if uses_dynamic_rope(config) else None,
         full_load_reason=base.full_load_reason,
         experts=experts,
+        convolved_width=convolved_width,
+        recurrent_width=recurrent_width,
         vision=read_vision_shape(model, base.counts),
         **_group_adapted(model, base.embeddings),
     )
@@ -265,6 +279,15 @@ def _get_attention_sizes(text_config: Any) -> tuple[int, int, int]:
         sizes.append((heads, heads * head_dim, (getattr(layer, "num_key_value_heads", None) or heads) * head_dim))
     heads, queries, keys = (-(-sum(column) // len(sizes)) for column in zip(*sizes, strict=True))
     return heads, queries, keys
+
+
+def _get_recurrent_widths(model: Any) -> tuple[int, int]:
+    for module in get_language_model(model).modules():
+        width = getattr(module, "conv_dim", None)
+        if isinstance(width, int) and hasattr(module, "out_proj"):
+            out_proj: Any = getattr(module.out_proj, "original_module", module.out_proj)  # of `modules_to_save`
+            return width, out_proj.in_features
+    return 0, 0
 
 
 def _get_mlp_width(text_config: Any) -> int:

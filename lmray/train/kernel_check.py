@@ -17,16 +17,20 @@ from lmray.data.batching.prefix_sharing import PrefixSharing
 from lmray.data.tokenization.table import TokenizedExample
 from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
+from lmray.libraries import is_installed
+from lmray.models.architectures import get_architecture
 from lmray.models.kernels import self_check
 from lmray.models.kernels.attention import set_packed_attention
 from lmray.models.kernels.length_buckets import PACKED_MULTIPLE
 from lmray.models.kernels.liger import LigerKernels
 from lmray.models.kernels.lm_loss import supervised_logprobs
 from lmray.models.kernels.prefix_sharing import share_prefixes
+from lmray.models.kernels.recurrent import CONVOLUTION, FLA, SCAN_PACKAGES, RecurrentKernels, set_recurrent_kernels
 from lmray.models.loading.load import load_config
 from lmray.train.model import free_memory
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
+from lmray.train.planning.recurrent import FALLBACK
 from lmray.train.planning.shape import compute_shape
 
 NUM_TOKENS = 2 * PACKED_MULTIPLE
@@ -40,7 +44,28 @@ def check_kernels(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ct
         plan = _fall_back(plan, "attention", plain, problem)
     if plan.kernels == "liger" and (problem := _run_check(_check_liger, job, plan, prepared, ctx)):
         plan = _fall_back(plan, "kernels", "plain", problem)
-    return plan
+    return _choose_recurrent_kernels(job, plan, prepared, ctx)
+
+
+def _choose_recurrent_kernels(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext) -> TrainPlan:
+    """Sets this process's kernels for recurrent layers: those that `transformers` finds installed, if they pass."""
+    if plan.device == "cpu" or get_architecture(prepared.load_config(job).model_type).recurrence is None:
+        return plan
+    if job.model.kernels == "plain":
+        set_recurrent_kernels(RecurrentKernels(uses_packages=False))
+        return plan
+
+    problem = _run_check(_check_recurrent, job, plan, prepared, ctx)
+    if problem is None:
+        set_recurrent_kernels(_find_recurrent_kernels(ctx.device))
+        return plan
+    set_recurrent_kernels(RecurrentKernels(uses_packages=False))
+    warning = f"kernels: those of the recurrent layers failed their check {problem}; on all workers, {FALLBACK}"
+    return replace(plan, warnings=(*plan.warnings, warning))
+
+
+def _find_recurrent_kernels(device: str) -> RecurrentKernels:
+    return RecurrentKernels(varlen_device=torch.device(device).type if is_installed(FLA) else None)
 
 
 def _run_check(
@@ -99,6 +124,28 @@ def _check_liger(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, dev
         dtype=plan.dtype,
         device=device,
     )
+
+
+def _check_recurrent(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, device: str) -> str | None:
+    config = prepared.load_config(job)
+    recurrence = get_architecture(config.model_type).recurrence
+    assert recurrence is not None
+    if not is_installed(SCAN_PACKAGES[recurrence]) and not is_installed(CONVOLUTION):
+        return None
+    separate = collate([(example,) for example in _make_examples()], pad_token_id=0)
+    packed = collate([_make_examples()], pad_token_id=0, pad_length=lambda _: NUM_TOKENS, return_cu_seqlens=True)
+
+    def compute_plain(model: Any) -> torch.Tensor:
+        set_recurrent_kernels(RecurrentKernels(uses_packages=False))
+        return _compute_losses(separate, model).repeat(2)
+
+    def compute_fast(model: Any) -> torch.Tensor:
+        set_recurrent_kernels(_find_recurrent_kernels(device))
+        model.train()  # Mamba has another kernel for training
+        return torch.cat([_compute_losses(batch, model) for batch in (packed, separate)])
+
+    small = self_check.make_recurrent_config(config.get_text_config(), recurrence)
+    return self_check.find_mismatch(small, compute_plain, compute_fast, dtype=plan.dtype, device=device)
 
 
 def _make_examples() -> PackedSequence:

@@ -25,10 +25,12 @@ from lmray.models.vision.processor import load_processor
 from lmray.storage.store import run_folder
 from lmray.testing.families import NEEDS_TORCHVISION, PROCESSORS, WINDOW, make_image_bytes, tiny_family_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
+from lmray.train.planning.plan import make_plan
 from tests.families import COLUMNS, FAMILIES, REFUSED
 from tests.twins import MARGIN, measure_rounding
 
 FAST = ("qwen3_5_moe", "gemma3", "idefics3")
+WITH_EXPERTS = ("qwen3_moe", "qwen3_5_moe", "qwen4_moe", "nemotron_h", "glm4_moe_lite", "mistral4", "gpt_oss")
 SIZES = {"a.png": (32, 32), "b.png": (32, 32), "c.png": (64, 32)}
 ROWS = [
     ("what is in it?", "a red square", ["a.png"]),
@@ -117,10 +119,11 @@ def test_targets_are_the_language_model_and_its_experts(trained):
     saved = load_file(trained.adapter / "adapter_model.safetensors")
     plan = json.loads((trained.adapter.parent / "plan.json").read_text())
     assert sum(tensor.numel() for tensor in saved.values()) == plan["model"]["trainable_parameters"]
-    assert all(tensor.abs().sum() > 0 for tensor in saved.values()), "every factor is trained"
+    untrained = [name for name, tensor in saved.items() if not tensor.any()]
+    assert all(".indexer." in name for name in untrained), "Qwen4's only selects tokens, which has no gradient"
     assert not [name for name in saved if any(part in name for part in ("vis", "projector", "connector", "lm_head"))]
     assert not [name for name in saved if ".router." in name or ".mlp.gate." in name]
-    assert any(".experts." in name for name in saved) == (trained.family in ("qwen3_moe", "qwen3_5_moe", "gpt_oss"))
+    assert any(".experts." in name for name in saved) == (trained.family in WITH_EXPERTS)
 
 
 def test_peft_loads_the_adapter_on_the_published_class(trained):
@@ -154,6 +157,14 @@ def test_merge_equals_the_attached_adapter(trained):
 
 
 def test_engine_equals_generate_past_the_window(trained):
+    options = {"stop_token_ids": (), "max_new_tokens": NUM_NEW, "batch_size": 3, "threads": 1}
+    if reason := REFUSED.get((trained.family, "engine")):
+        with pytest.raises(ConfigError, match=reason):
+            generate(load_model(trained.folder / "model", "float32"), [(5, 6)], **options)
+        scored = trained.make_job("lora").changed({"evaluate.tasks": ["exact_match"], "data.eval": {"split": 0.25}})
+        with pytest.raises(ConfigError, match=rf"evaluate\.engine.*{reason}"):  # before it trains
+            make_plan(scored)
+        return
     plain = PeftModel.from_pretrained(trained.load_published(), trained.adapter)
     inputs = [trained.encode(row, as_prompt=True) for row in ROWS]
     prompts = [tuple(entry["input_ids"][0].tolist()) for entry in inputs]
@@ -163,17 +174,12 @@ def test_engine_equals_generate_past_the_window(trained):
     assert (expected[0] != expected[1]) == trained.has_images, "equal questions about different images"
     images = [tuple(read_image(trained.folder / name, name) for name in row[2] * trained.has_images) for row in ROWS]
     model = PeftModel.from_pretrained(load_model(trained.folder / "model", "float32"), trained.adapter)
-    options = {"stop_token_ids": (), "max_new_tokens": NUM_NEW, "batch_size": 3, "threads": 1}
     assert generate(model, prompts, images=images, adapter="default", **options) == expected
 
 
 def test_packing_gives_the_same_losses(trained):
     unshared = {"model__kernels": "plain", "train__prefix_sharing": "off"}  # a prefix tree has its own mask
     packed = trained.make_job("packed", data__packing=True, data__max_length=512, **unshared)
-    if reason := REFUSED.get((trained.family, "packing")):
-        with pytest.raises(ConfigError, match=reason):
-            run_here(packed, trained.folder / "scratch")
-        return
     run_here(packed, trained.folder / "scratch")
     assert json.loads((run_folder(packed) / "plan.json").read_text())["data"]["rows"] < len(ROWS)
     assert curve(packed) == pytest.approx(curve(trained.make_job("lora")), abs=1e-4)

@@ -35,6 +35,7 @@ def find_unsupported_reason(model: torch.nn.Module) -> str | None:
 
 
 def _get_activation(config: Any) -> str | None:
+    config = config.get_text_config()
     return getattr(config, "hidden_activation", None) or getattr(config, "hidden_act", None)
 
 
@@ -78,7 +79,9 @@ class LigerKernels:
                     vars(module)[name] = attributes[name]
                 elif name == "forward" and new is not None:
                     self.forwards[module] = new
-        return {name: new for name, new in changed.items() if name in before and not isinstance(new, type)}
+        functions = {name: new for name, new in changed.items() if name in before and not isinstance(new, type)}
+        functions.pop("apply_rotary_pos_emb_vision", None)  # the self-check covers only the decoder
+        return functions
 
     def activate(self) -> AbstractContextManager[None]:
         """Applies the patches within the block."""

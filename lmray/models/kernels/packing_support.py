@@ -2,7 +2,7 @@
 
 `transformers` masks other examples where position ids restart, if the model's code passes them on. FlashAttention takes
 no mask: it needs `cu_seqlens` and a batch of one sequence; in a larger batch it treats each sequence as one example.
-Recurrent and convolutional layers respect neither.
+Recurrent and convolutional layers respect neither, unless `lmray.models.kernels.recurrent` knows them.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from transformers import AttentionInterface, AttentionMaskInterface
 
 from lmray.models.architectures import get_architecture
 from lmray.models.kernels.attention import PACKED_ATTENTION, get_packed_attention
-from lmray.models.kinds import get_model_kind
-from lmray.models.layers import get_language_model, use_attention
+from lmray.models.kernels.recurrent import can_isolate
+from lmray.models.kinds import get_model_kind, unwrap_peft
+from lmray.models.layers import find_decoder_layers, get_language_model, use_attention
 from lmray.models.quiet import quiet
 from lmray.models.transformers_internals import is_flash_attention_requested
 
@@ -64,7 +65,7 @@ class PackingSupport:
     """Whether the architecture supports FlashAttention, and passes it the boundaries of packed examples."""
     has_flash: bool = True
     is_recurrent: bool = False
-    """Whether layers other than attention mix the tokens of a sequence."""
+    """Whether layers other than attention mix the tokens of a sequence, across the boundaries of examples."""
     flash_limitation: str | None = None
     """A property of its attention that FlashAttention 2 does not support."""
     traits: AttentionTraits | None = field(default=None, compare=False)
@@ -131,13 +132,15 @@ def probe_packing_support(config: Any, *, trust_remote_code: bool = False) -> Pa
         model: Any = auto_class.from_config(deepcopy(config), trust_remote_code=trust_remote_code).eval()
         probe = _run_probe(model)
     by_mask, by_starts = probe.received or (bool(probe.masks) and all(probe.masks), False)
+    if can_isolate(model) and probe.received is None:  # it has no attention, or Qwen4's, which is isolated with it
+        by_mask = _ATTENTION_LAYER_TYPES.isdisjoint(model.config.get_text_config().layer_types)
     has_flash = bool(getattr(model, "_supports_flash_attn", False))
     architecture = get_architecture(config.model_type)
     support = PackingSupport(
         isolates_by_mask=by_mask,
         isolates_by_cu_seqlens=by_mask and by_starts and has_flash,
         has_flash=has_flash,
-        is_recurrent=has_recurrent_layers(model),
+        is_recurrent=_leaks_state(model),
         flash_limitation=_find_flash_limitation(model, probe.traits.head_dim if probe.traits else 0),
         traits=probe.traits and replace(probe.traits, head_dim=_get_widest_head(model, probe.traits.head_dim)),
         has_causal_images=architecture.embeds_images_only or architecture.causal_images,
@@ -195,6 +198,10 @@ def _run_probe(model: Any) -> _AttentionProbe:
     for module in model.modules():
         if getattr(module, "rope_type", None) == "dynamic":  # it reads position values, which fake tensors lack
             module.rope_type = "default"
+    if can_isolate(model):  # the probe must get to an attention layer, and those before it read values
+        for layer, kind in zip(find_decoder_layers(model), model.config.get_text_config().layer_types, strict=True):
+            if kind not in _ATTENTION_LAYER_TYPES:
+                layer.forward = lambda hidden_states, *_, **__: hidden_states
     # Some code cannot run on fake tensors.
     with use_attention(model.config, _PROBE), FakeTensorMode(allow_non_fake_inputs=True), suppress(Exception):
         zeros_1T = torch.zeros(1, 8, dtype=torch.int64, device="meta")
@@ -213,11 +220,15 @@ def has_recurrent_layers(model: Any) -> bool:
     return any(isinstance(module, torch.nn.Conv1d) for module in layers.modules())
 
 
+def _leaks_state(model: Any) -> bool:
+    return has_recurrent_layers(model) and not can_isolate(unwrap_peft(model))
+
+
 def is_padding_free(model: Any) -> bool:
     """Whether `model` runs a micro-batch as one packed sequence with `cu_seqlens`."""
     if get_packed_attention(model) is not None:
         return True
-    if not is_flash_attention_requested(model.config.get_text_config()) or has_recurrent_layers(model):
+    if not is_flash_attention_requested(model.config.get_text_config()) or _leaks_state(model):
         return False
     return not getattr(getattr(model, "active_peft_config", None), "num_virtual_tokens", 0)
 

@@ -15,6 +15,7 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from lmray.models.kernels.packing_support import AttentionTraits
+from lmray.models.kernels.recurrent import isolate_recurrent_layers
 from lmray.models.precision import cast_weights, mixed_precision
 from lmray.models.quiet import quiet
 
@@ -26,6 +27,14 @@ MARGIN = 4.0
 MAX_COMPARED_ELEMENTS = 2**22
 """Larger weights get no gradient, to save memory; the gradients of the weights before them pass through them."""
 _TOKENS: dict[str, Any] = {"vocab_size": VOCAB_SIZE, "pad_token_id": None, "bos_token_id": 1, "eos_token_id": 2}
+_RECURRENT_SIZES = {
+    "gated_delta_rule": (
+        "qwen3_5_text",
+        "linear_num_key_heads linear_num_value_heads linear_key_head_dim linear_value_head_dim linear_conv_kernel_dim",
+    ),
+    "mamba2": ("nemotron_h", "mamba_num_heads mamba_head_dim ssm_state_size n_groups conv_kernel chunk_size"),
+}
+"""For each kind of recurrent layer, an architecture that has it, and the config fields of its sizes."""
 
 ComputeLosses = Callable[[Any], torch.Tensor]
 """A model's loss for each supervised token of the batch."""
@@ -54,12 +63,24 @@ def make_attention_config(traits: AttentionTraits) -> Any:
     )
 
 
+def make_recurrent_config(config: Any, recurrence: str) -> Any:
+    """One recurrent layer with the heads of the text model `config`, which its kernels are compiled for."""
+    model_type, names = _RECURRENT_SIZES[recurrence]
+    layer = {"num_hidden_layers": 1, "layer_types": ["linear_attention"]}
+    small = AutoConfig.for_model(model_type, **_TOKENS, **layer, hidden_size=64, intermediate_size=64)
+    small.update({name: getattr(config, name) for name in names.split()})
+    return small
+
+
 def make_one_layer_config(config: Any) -> Any:
-    """The model of `config` with one layer and a small vocabulary. Its widths stay: kernels are compiled for them."""
+    """The decoder of `config` with one layer and a small vocabulary. Its widths stay: kernels are compiled for them."""
+    config = config.get_text_config()
     changes = {**_TOKENS, "num_hidden_layers": 1}
     changes |= {
         name: values[:1] for name in ("layer_types", "no_rope_layers") if (values := getattr(config, name, None))
     }
+    if changes.get("layer_types") == ["linear_attention"]:  # it has no RoPE, and its kernels have their own check
+        changes["layer_types"] = ["full_attention"]
     small = deepcopy(config)
     small.update(changes)
     return small
@@ -92,10 +113,13 @@ def _make_random_model(config: Any, dtype: torch.dtype, device: str) -> Any:
     """A model with random weights whose activations are of order one, so that attention is far from uniform."""
     with quiet(), torch.device(device):
         model: Any = AutoModelForCausalLM.from_config(config, dtype=dtype, attn_implementation="eager")
-    for weight in model.parameters():
+    isolate_recurrent_layers(model)
+    for name, weight in model.named_parameters():
         weight.requires_grad_(weight.numel() <= MAX_COMPARED_ELEMENTS)
         if weight.dim() > 1:
             torch.nn.init.normal_(weight, std=weight.shape[-1] ** -0.5)
+        if name.endswith("A_log"):  # a recurrent state that fades at once would hide a leak into the next example
+            torch.nn.init.constant_(weight, -3.0)
     return model.eval()
 
 

@@ -19,6 +19,7 @@ from lmray.errors import ArtifactError, ConfigError
 from lmray.models.hetero import HeteroConfig, is_hetero
 from lmray.models.kernels.masked_sdpa import guard_sdpa
 from lmray.models.kernels.packing_support import FLASH, INSTALL_FLASH
+from lmray.models.kernels.recurrent import isolate_recurrent_layers
 from lmray.models.kinds import get_model_kind
 from lmray.models.loading.hub import parse_cached_repo_id
 from lmray.models.loading.hub_models import fetch_weights
@@ -122,8 +123,9 @@ def _load_pretrained(
 
 
 def _prepare(model: Any, *, trust_remote_code: bool) -> Any:
-    """Makes `dynamic` RoPE per-example, and lets the model's kind adapt it; both change `model` in place."""
+    """Makes `dynamic` RoPE and recurrent layers per-example, and lets the model's kind adapt it, all in place."""
     enable_per_example_rope(model)
+    isolate_recurrent_layers(model)
     get_model_kind(model.config).prepare(model, trust_remote_code=trust_remote_code)
     return model
 

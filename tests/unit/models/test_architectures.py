@@ -22,7 +22,8 @@ SMALL |= {"num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": 8}
 def test_kernels_and_paged_engine_match_table(model_type):
     row = get_architecture(model_type)
     no_window = {"sliding_window": None} if model_type == "mistral" else {}
-    model = AutoModelForCausalLM.from_config(AutoConfig.for_model(model_type, **SMALL, **no_window))
+    sizes = {"text_config": SMALL} if model_type == "qwen3_5" else SMALL
+    model = AutoModelForCausalLM.from_config(AutoConfig.for_model(model_type, **sizes, **no_window))
     if row.class_prefix:
         assert type(model).__name__ == f"{row.class_prefix}ForCausalLM"
     assert (decoder.find_unsupported_reason(model.eval()) is None) == row.paged_engine
@@ -44,5 +45,5 @@ def test_gguf_export_matches_table(model_type, tmp_path):
 def test_support_matrix_has_a_row_per_architecture_and_one_for_the_rest():
     _, _, *rows = render_support_matrix().splitlines()
     assert len(rows) == len(ARCHITECTURES) + 1
-    assert "| `qwen3` | no | yes | yes | yes | yes | yes | no | yes | yes |" in rows
-    assert rows[-1] == "| any other | no | no | no | no | no | no | no | no | yes |"
+    assert "| `qwen3` | no | yes | yes | yes | no | yes | yes | no | yes | yes |" in rows
+    assert rows[-1] == "| any other | no | no | no | no | no | no | no | no | no | yes |"

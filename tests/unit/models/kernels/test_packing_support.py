@@ -7,6 +7,7 @@ from transformers import (
     BartConfig,
     GPT2Config,
     GPTNeoConfig,
+    Lfm2Config,
     LlamaConfig,
     MambaConfig,
     MistralConfig,
@@ -16,6 +17,7 @@ from transformers import (
 )
 
 from lmray.models.kernels.packing_support import PackingSupport, probe_packing_support
+from lmray.models.kernels.recurrent import isolate_recurrent_layers
 
 SHAPE = {
     "vocab_size": 99,
@@ -44,7 +46,11 @@ FOUND = {
     ),
     "linear attention in between": (
         Qwen3NextConfig(**SHAPE, layer_types=["linear_attention", "full_attention"], num_experts=16, head_dim=8),
-        PackingSupport(isolates_by_mask=True, isolates_by_cu_seqlens=False, has_flash=True, is_recurrent=True),
+        BY_BOTH,
+    ),
+    "a convolution in between": (
+        Lfm2Config(**SHAPE, layer_types=["conv", "full_attention"]),
+        PackingSupport(isolates_by_mask=True, isolates_by_cu_seqlens=True, has_flash=True, is_recurrent=True),
     ),
     "no attention": (
         MambaConfig(vocab_size=99, hidden_size=32, num_hidden_layers=2),
@@ -64,6 +70,7 @@ def test_packing_support_is_probed_without_weights(config, expected):
 def test_probe_agrees_with_logits(name):
     config, expected = FOUND[name]
     model = AutoModelForCausalLM.from_config(config).eval()
+    isolate_recurrent_layers(model)
     for parameter in model.parameters():
         if parameter.dim() > 1:
             torch.nn.init.normal_(parameter, std=0.15)

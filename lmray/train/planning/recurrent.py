@@ -1,0 +1,33 @@
+"""What a plan says about the kernels of a hybrid model's recurrent layers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from lmray.job import TrainJob
+from lmray.models.architectures import get_architecture
+from lmray.models.kernels.recurrent import SCAN_PACKAGES
+from lmray.resources.hardware import Machine
+
+INSTALL = {
+    "fla": ("flash-linear-attention", "pip install 'lmray[gpu]'"),
+    "mamba_ssm": ("mamba-ssm", "pip install mamba-ssm --no-build-isolation"),
+}
+"""For each import name, the package's name and the command that installs it."""
+FALLBACK = "the recurrent layers run in plain PyTorch, which is much slower and needs more memory than planned"
+
+
+def find_recurrent_warnings(job: TrainJob, model_type: str, machines: Sequence[Machine]) -> Iterator[str]:
+    """A warning if the recurrent layers of a model of `model_type` would run on GPUs without their kernels."""
+    recurrence = get_architecture(model_type).recurrence
+    if recurrence is None or not job.resources.gpus_per_worker:
+        return
+    if job.model.kernels == "plain":
+        yield f"with `model.kernels: plain`, {FALLBACK}: set `model.kernels: auto`"
+        return
+
+    package = SCAN_PACKAGES[recurrence]
+    lacking = [machine.name for machine in machines if package not in machine.libraries]
+    if lacking:
+        name, command = INSTALL[package]
+        yield f"`{name}` is not installed on {lacking[0]}, so {FALLBACK}: run `{command}` there"
