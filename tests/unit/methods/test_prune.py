@@ -71,7 +71,7 @@ def test_recovery_trains_on_all_rows_and_resumes_with_its_curve(job, tmp_path, m
     result = run_here(whole, tmp_path / "scratch")
     assert run_here(parts, tmp_path / "scratch", stop_at=3).status == "stopped"
     assert run_here(parts, tmp_path / "scratch").status == "succeeded"
-    assert [len(batch.example_lengths) for batch in passes] == [1] * 10, "each run calibrates once"
+    assert [len(batch.row_indices) for batch in passes] == [4, 1] * 2, "each run calibrates once"
     assert curve(parts) == curve(whole) and logged(parts) == logged(whole)
     torch.testing.assert_close(weights(parts), weights(whole), rtol=0, atol=0)
     assert {line["phase"] for line in logged(whole)} == {"frozen"} and max(curve(whole, "prune.remaining")) <= 0.6
