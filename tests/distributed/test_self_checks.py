@@ -197,6 +197,7 @@ def _write_without_a_gpu(parallel, folder: Path) -> None:
     assert copies_ahead == [0]
 
 
+@pytest.mark.slow
 def test_the_groups_of_a_mesh_have_the_timeout_of_the_run(tiny_model, tmp_path):
     found = run_ranks(4, _describe_mesh, tiny_model, tmp_path, pool="pytorch")
     assert found == [[[0, 2], [0, 1]], [[1, 3], [0, 1]], [[0, 2], [2, 3]], [[1, 3], [2, 3]]]

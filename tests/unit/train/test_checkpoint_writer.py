@@ -336,7 +336,7 @@ def test_collective_save_is_not_retried_by_one_rank(tmp_path, alone, ranks, time
         if len(calls) == 1:
             raise OSError(28, "No space left on device")
 
-    placed = SimpleNamespace(saves_independently=alone, save=save, model=None)
+    placed = SimpleNamespace(is_replicated=True, saves_independently=alone, save=save, model=None)
     ctx = SimpleNamespace(rank=0, world_size=ranks)
     patience = Retry(log=lambda text: None, sleep=lambda _: None)
     if times == 1:
@@ -357,7 +357,7 @@ def test_failed_local_write_is_retried_without_a_collective(tmp_path, monkeypatc
         write_json(path, value)
 
     monkeypatch.setattr("lmray.train.checkpoint.write_json", full_once)
-    placed = SimpleNamespace(saves_independently=False, save=met.append, model=None)
+    placed = SimpleNamespace(is_replicated=True, saves_independently=False, save=met.append, model=None)
     ctx = SimpleNamespace(rank=0, world_size=2)
     save_as(ctx, placed, Retry(log=messages.append, sleep=lambda _: None), tmp_path / "part")
     assert met == [tmp_path / "part"] and (tmp_path / "part" / "progress.json").is_file() and len(messages) == 2
