@@ -1,17 +1,20 @@
-"""Structured pruning at equal CPU seconds, on tasks that the dense model learns, and quantized exports.
+"""Structured pruning on tasks that the dense model learns, and quantized exports.
 
     LMRAY_BENCH_DATA=FOLDER lmray bench prune [--data e2e,banking77] [--remaining 0.8,0.6] [--seeds 0,1]
-        [--methods dense,wanda_sp,prune,tune-prune,atp,depth] [--parts quality,speed,loss,quantize] [--seconds 75]
-        [--rows FILE] [--out FILE] [--quick]
+        [--methods dense,wanda_sp,prune,tune-prune,atp,depth] [--parts quality,speed,loss,quantize] [--steps 24]
+        [--seconds 180] [--rows FILE] [--out FILE] [--quick]
 
-`quality`: the task score, as a share of the tuned dense model's. Every run gets the same CPU seconds on one thread,
-from loading the model to its last step, so what a method spends on calibration, search and reconstruction it loses in
-steps. The learning rate falls linearly with that time. `wanda_sp` is `prune` without reconstruction, and `depth` drops
-layers; METHODS has the others. Those named `tune-` first tune the dense model for a third of their seconds: that is
-done once, and charged to each. Intervals are paired over the validation rows, and include the spread between seeds.
-`loss`: the validation loss of such runs. `speed`: single-request decoding, once for each shape that `quality` has
-produced; it needs an idle machine. `quantize`: one tuned model in each scheme, evaluated as saved; it needs
-llm-compressor (docs/quantization.md).
+`wanda_sp` is `prune` without reconstruction, and `depth` drops layers; METHODS has the others. Those named `tune-`
+first tune the dense model: that is done once, and charged to each. Intervals are paired over the validation rows, and
+include the spread between seeds.
+
+`quality`: the task score as a share of the tuned dense model's, after the same optimizer steps, as papers report it. As
+in a sweep, a `tune-` method starts from a model that has had all those steps, and recovers for a third as many.
+`loss`: the validation loss after the same CPU seconds on one thread, from loading the model to its last step, so what a
+method spends on calibration, search and reconstruction it loses in steps. The learning rate falls linearly with that
+time, and a `tune-` method tunes for a third of it.
+`speed`: single-request decoding, once for each shape that `quality` has produced; it needs an idle machine.
+`quantize`: one tuned model in each scheme, evaluated as saved; it needs llm-compressor (docs/quantization.md).
 
 With `--rows`, each measurement is appended to that file, and the same command resumes. Several processes may share it,
 each with its own `--data` or `--seeds`. All runs of a seed come before those of the next.
@@ -63,13 +66,15 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 from machine import describe
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-SECONDS = 75.0
+STEPS = 24
+SECONDS = 180.0
 NUM_WARMUP_STEPS = 2
 MAX_STEPS = 1000
 SECONDS_PER_SEARCH_STEP = 12
 """A search gets one step for so many seconds of the run; on the Xeon of docs/benchmarks.md, a third of the run."""
 TUNE_FIRST = "tune-"
 TUNING_FRACTION = 1 / 3
+RECOVERY_FRACTION = 1 / 3
 RECOVERY_SEED_OFFSET = 1000
 """Gives the recovery of a tuned model other batches than those that it was tuned on."""
 ATP = {"name": "atp"}
@@ -160,17 +165,32 @@ class Run(NamedTuple):
     method: str
     remaining: float
     seed: int
-    seconds: float
+    budget: float
+    """Optimizer steps in `quality`, and CPU seconds in `loss`."""
 
 
-class Clock(TrainerCallback):
+class Stopwatch(TrainerCallback):
+    """Counts the CPU seconds of a run up to its last step."""
+
+    def __init__(self) -> None:
+        self.started = time.process_time()
+        self.spent = 0.0
+
+    def on_step_end(self, state: Any, metrics: dict[str, float], control: Any) -> None:
+        self.spent = time.process_time() - self.started
+
+    def on_evaluate(self, state: Any, metrics: dict[str, float], control: Any) -> None:
+        """A joint search ends with an evaluation, for which no other method is charged."""
+        self.started = time.process_time() - self.spent
+
+
+class Clock(Stopwatch):
     """Ends the run when its CPU seconds are spent, and decays the learning rate over those that the first step left."""
 
     def __init__(self, seconds: float):
-        self.started = time.process_time()
+        super().__init__()
         self.seconds = seconds
         self.first_step_s: float | None = None
-        self.spent = 0.0
 
     def compute_learning_rate(self, schedule: Any, step: int, *, peak: float, **_: Any) -> float:
         self.spent = time.process_time() - self.started
@@ -180,12 +200,8 @@ class Clock(TrainerCallback):
 
     def on_step_end(self, state: Any, metrics: dict[str, float], control: Any) -> None:
         before = self.spent
-        self.spent = time.process_time() - self.started
+        super().on_step_end(state, metrics, control)
         control.should_stop = self.spent + (self.spent - before) / 2 >= self.seconds and control.is_loss_comparable
-
-    def on_evaluate(self, state: Any, metrics: dict[str, float], control: Any) -> None:
-        """A joint search ends with an evaluation, for which no other method is charged."""
-        self.started = time.process_time() - self.spent
 
 
 def read_pairs(data: Data, file: str) -> list[tuple[str, str]]:
@@ -227,6 +243,8 @@ def make_job(store: Path, data: str, name: str, changes: dict[str, Any]) -> Trai
         "train": {
             "per_device_train_batch_size": batch_size,
             "learning_rate": 1e-3,
+            "lr_scheduler_type": "linear",
+            "warmup_steps": NUM_WARMUP_STEPS,
             "max_steps": MAX_STEPS,
             "save_steps": MAX_STEPS,
             "divergence_factor": None,  # a short label's loss jumps from batch to batch
@@ -240,34 +258,39 @@ def run(job: TrainJob) -> Result:
         return train(job, LocalContext(run_folder(job), scratch=Path(scratch), has_report=False))
 
 
-def run_for(job: TrainJob, seconds: float) -> tuple[Result, Clock]:
-    """Runs `job` from its start, until its steps have taken `seconds` of CPU time."""
+def run_for(job: TrainJob, part: str, budget: float) -> tuple[Result, Stopwatch]:
+    """Runs `job` from its start, for the `budget` of a run of `part`."""
+    if part == "quality":
+        job = job.changed({"train.max_steps": max(1, round(budget))})
     shutil.rmtree(run_folder(job), ignore_errors=True)  # an interrupted run has lost its clock
     # Off the clock: the first run alone would pay for filling the caches of tokens and shapes.
     prepared = prepare_training(job)
     plan = make_plan(job, prepared)
     torch.optim.AdamW([torch.zeros(1)])  # nor for the modules that the first optimizer imports
 
-    clock = Clock(seconds)
     with ExitStack() as stack:
-        stack.enter_context(patch("lmray.train.trainer.compute_learning_rate", clock.compute_learning_rate))
-        if job.evaluate.tasks:  # its table has no validation loss, which would take a tenth of the benchmark's time
+        if part == "quality":
+            clock = Stopwatch()
+            # Its table has no validation loss, which would take a tenth of the benchmark's time.
             stack.enter_context(patch.object(Trainer, "_should_evaluate", return_value=False))
+        else:
+            clock = Clock(budget)
+            stack.enter_context(patch("lmray.train.trainer.compute_learning_rate", clock.compute_learning_rate))
         scratch = stack.enter_context(tempfile.TemporaryDirectory())
         ctx = LocalContext(run_folder(job), scratch=Path(scratch), has_report=False)
         return train(job, ctx, plan=plan, prepared=prepared, callbacks=[clock]), clock
 
 
 @cache
-def tune_dense(store: Path, data: str, seed: int, seconds: float) -> Row:
+def tune_dense(store: Path, part: str, data: str, seed: int, budget: float) -> Row:
     """Tunes the dense model and merges its adapter, once for a store. Returns its `source`, `seconds` and `steps`."""
-    name = f"tuned-{seed}-{round(1000 * seconds)}"
+    name = f"tuned-{part}-{seed}-{round(1000 * budget)}"
     note = store / f"{data}-{name}.json"
     if note.is_file():
         return json.loads(note.read_text(encoding="utf-8"))
 
     job = make_job(store, data, name, {"train.seed": seed, "data.eval": None, "output": {"artifact": f"{data}-{name}"}})
-    result, clock = run_for(job, seconds)
+    result, clock = run_for(job, part, budget)
     started = time.process_time()
     merged = find_model(f"artifact:{data}-{name}", storage=str(store))
     merge_s = time.process_time() - started
@@ -285,11 +308,11 @@ def make_method(store: Path, arm: Run) -> dict[str, Any]:
 
     fields["remaining"] = arm.remaining
     fields["calibration_rows"] = DATA[arm.data].calibration_rows
-    if fields["name"] == "atp":
-        num_search_steps = max(1, round(arm.seconds / SECONDS_PER_SEARCH_STEP))
+    if fields["name"] == "atp" and arm.part == "loss":
+        num_search_steps = max(1, round(arm.budget / SECONDS_PER_SEARCH_STEP))
         fields["freeze_after"] = (num_search_steps + 0.5) / MAX_STEPS  # the method rounds down
     if "teacher" in fields:
-        fields["teacher"] = {"source": tune_dense(store, arm.data, arm.seed, arm.seconds)["source"]}
+        fields["teacher"] = {"source": tune_dense(store, arm.part, arm.data, arm.seed, arm.budget)["source"]}
     return fields
 
 
@@ -297,8 +320,14 @@ def measure_quality(store: Path, arm: Run) -> Row:
     data = DATA[arm.data]
     changes: dict[str, Any] = {"method": make_method(store, arm), "train.seed": arm.seed}
     tuned = {"seconds": 0.0, "steps": 0}
+    budget = arm.budget
     if arm.method.startswith(TUNE_FIRST):
-        tuned = tune_dense(store, arm.data, arm.seed, TUNING_FRACTION * arm.seconds)
+        if arm.part == "quality":
+            tuned = tune_dense(store, arm.part, arm.data, arm.seed, budget)
+            budget *= RECOVERY_FRACTION
+        else:
+            tuned = tune_dense(store, arm.part, arm.data, arm.seed, TUNING_FRACTION * budget)
+            budget -= tuned["seconds"]
         changes["model.source"] = tuned["source"]
         changes["train.seed"] = arm.seed + RECOVERY_SEED_OFFSET
     if arm.part == "quality":
@@ -307,17 +336,14 @@ def measure_quality(store: Path, arm: Run) -> Row:
         changes["evaluate.max_new_tokens"] = data.max_new_tokens
         changes["evaluate.batch_size"] = data.num_validation_rows
 
-    started = time.process_time()
     job = make_job(store, arm.data, f"{arm.method}-{round(100 * arm.remaining)}-{arm.seed}", changes)
-    result, clock = run_for(job, arm.seconds - tuned["seconds"])
+    result, clock = run_for(job, arm.part, budget)
     folder = run_folder(job)
     model = folder / "model" if job.method.prunes else find_model(MODEL).folder
     config = json.loads((model / "config.json").read_text(encoding="utf-8"))
     row = {
         "seconds": tuned["seconds"] + clock.spent,
         "tuning_s": tuned["seconds"],
-        "setup_s": clock.first_step_s,
-        "evaluation_s": time.process_time() - started - clock.spent,
         "steps": tuned["steps"] + result.metrics["train.steps"],
         "shape": [config[name] for name in SHAPE_FIELDS],
     }
@@ -385,7 +411,8 @@ def list_arms(arguments: argparse.Namespace) -> list[tuple[str, float]]:
 def list_runs(part: str, arguments: argparse.Namespace) -> list[Run]:
     """All runs of a seed come before those of the next, so that an interrupted benchmark has whole tables."""
     combinations = product(arguments.seeds, arguments.data, list_arms(arguments))
-    return [Run(part, data, *arm, seed, arguments.seconds) for seed, data, arm in combinations]
+    budget = arguments.steps if part == "quality" else arguments.seconds
+    return [Run(part, data, *arm, seed, budget) for seed, data, arm in combinations]
 
 
 def combine_seeds(rows: Sequence[Row]) -> Resampled:
@@ -467,7 +494,7 @@ def compare_speed(store: Path, rows: Measurements, arguments: argparse.Namespace
 
 
 def compare_schemes(store: Path, rows: Measurements, arguments: argparse.Namespace) -> Iterator[str]:
-    steps = arguments.steps // 4
+    steps = arguments.steps
     yield f"| E2E, {steps} steps | MB | loss | ROUGE-L |\n|---|---|---|---|"
     for scheme in SCHEMES:
         row = rows.get(("quantize", scheme, steps), lambda scheme=scheme: measure_scheme(store, scheme, steps))
@@ -508,8 +535,8 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seeds", type=_list(int), default=[0, 1])
     parser.add_argument("--methods", type=_list(str), default=DEFAULT_METHODS, help=f"of: {', '.join(METHODS)}")
     parser.add_argument("--parts", type=_list(str), default=["quality", "speed"], help=f"of: {', '.join(PARTS)}")
-    parser.add_argument("--seconds", type=float, default=SECONDS, help="CPU seconds of a run in `quality` and `loss`")
-    parser.add_argument("--steps", type=int, default=64, help="the run in `quantize` has a quarter of them")
+    parser.add_argument("--seconds", type=float, default=SECONDS, help="CPU seconds of a run in `loss`")
+    parser.add_argument("--steps", type=int, default=STEPS, help="of a run in `quality` and `quantize`")
     parser.add_argument("--rows", type=Path, help="JSON lines to append each measurement to, and to resume from")
     parser.add_argument("--out", type=Path, help="Markdown file to append the tables to")
     parser.add_argument("--work", type=Path, help="store for the runs; default: a temporary one")
