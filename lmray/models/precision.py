@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from peft import PeftModel
+from torch.distributed.tensor import DTensor
 
 from lmray.models.patches import Patches
 from lmray.models.peft_internals import BaseTunerLayer
@@ -63,11 +64,13 @@ def mixed_precision(model: torch.nn.Module) -> Iterator[None]:
     upcasts every adapter input to float32, which costs most of a step's time and memory.
     """
     weight = model.get_input_embeddings().weight  # type: ignore[operator]
+    # An offloaded shard is on the CPU, but computes on the device of its mesh.
+    device_type = weight.device_mesh.device_type if isinstance(weight, DTensor) else weight.device.type
     dtype = get_compute_dtype(model)
     autocast_dtype = dtype if dtype == torch.float16 else torch.bfloat16
     with (
         disable_input_casts(model).activate(),
-        torch.autocast(weight.device.type, dtype=autocast_dtype, enabled=dtype != torch.float32),
+        torch.autocast(device_type, dtype=autocast_dtype, enabled=dtype != torch.float32),
     ):
         yield
 

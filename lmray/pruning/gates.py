@@ -192,6 +192,7 @@ class _LoraSlices:
         if isinstance(self.weight, DTensor):
             mesh = self.weight.device_mesh
             factors = DTensor.from_local(factors, mesh, [Replicate()] * mesh.ndim)
+            factors = factors.to(self.weight.device)  # they went to the mesh's device, but the shard may be offloaded
         self.weight.mul_(factors)
 
 
