@@ -88,6 +88,7 @@ METHODS: dict[str, dict[str, Any]] = {
     "depth": {"name": "prune", "criterion": "depth"},
     "tune-atp": ATP,
     "tune-taylor": {"name": "prune", "criterion": "taylor"},
+    "tune-taylor-hetero": {"name": "prune", "criterion": "taylor", "shape": "hetero", "multiple_of": 16},
     "atp-all-tokens": ATP | {"search_loss": "all_tokens"},
     "atp-teacher": ATP | {"teacher": {}},
     "atp-joint": JOINT,
