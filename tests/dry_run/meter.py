@@ -21,8 +21,20 @@ from torch.distributed.tensor import DTensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from tests.dry_run.shape_cache import ShapeCache
+
+HERE = str(Path(__file__).parent)
+GET_DEVICE = torch.ops.prim.device.default
 NO_KERNEL = ("empty", "new_empty", "detach", "_unsafe_view", "set_", "record_stream", "lift_fresh", "sym_", "is_")
 MATMULS = ("mm", "addmm", "addmm_", "bmm", "baddbmm", "_grouped_mm")
+ATTENTION_KERNELS = {
+    "_scaled_dot_product_cudnn_attention": "cudnn",
+    "_scaled_dot_product_flash_attention": "flash",
+    "_scaled_dot_product_efficient_attention": "efficient",
+    "_safe_softmax": "math",
+    "_varlen_attn": "varlen",
+    "flex_attention": "flex",
+}
 READS = ("_local_scalar_dense", "equal", "nonzero", "masked_select", "_unique2", "bincount")
 """Operators whose result, or its shape, the host must read from the device."""
 MAX_KNOWN_INTEGERS = 2**22
@@ -40,8 +52,13 @@ class Counts:
     syncs: Counter[str] = field(default_factory=Counter)
     """By caller."""
     matmul_flops: float = 0.0
+    engine_flops: float = 0.0
+    """The part of `matmul_flops` that generates completions."""
     attention_flops: float = 0.0
     collective_bytes: int = 0
+    attention_kernels: set[str] = field(default_factory=set)
+    lookups: list[tuple[int, int, int, bool]] = field(default_factory=list)
+    """Of each embedding of a batch: the table's rows, the batch's rows and their length, and whether autograd is on."""
     quadratic: set[str] = field(default_factory=set)
     """Tensors whose last two of at least three dimensions are one long length: dense masks and attention scores."""
 
@@ -50,12 +67,18 @@ class Meter(TorchDispatchMode):
     def __init__(self):
         super().__init__()
         self.fake = FakeTensorMode(allow_non_fake_inputs=True)
+        self.shapes = ShapeCache(self.fake)
+        self.max_known_floats = MAX_KNOWN_FLOATS
         self.live_bytes = 0
         self.open_counts: list[Counts] = []
         self.invent: Callable[[torch.Tensor, str], None] = lambda values, caller: None
         """May overwrite the ones that the host reads in `caller`."""
         self._sizes: dict[int, int] = {}
         self._values: dict[int, torch.UntypedStorage] = {}
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # nothing is compiled, and the guard would be paid for on every operator
 
     def begin(self) -> Counts:
         self.open_counts.append(counts := Counts(self.live_bytes))
@@ -100,12 +123,14 @@ class Meter(TorchDispatchMode):
         self._values.pop(key, None)
 
     def __torch_dispatch__(self, op, types, args=(), kwargs=None):
+        if op is GET_DEVICE and isinstance(args[0], FakeTensor):  # most calls
+            return args[0].device
         kwargs = kwargs or {}
         if any(issubclass(kind, DTensor) for kind in types):
             return NotImplemented
-        if op is torch.ops.prim.device.default or torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE):
+        if op is GET_DEVICE or torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE):
             return op(*args, **kwargs)  # the latter: the shape propagation of DTensor, or a probe of lmray
-        inputs = [value for value in tree_leaves((args, kwargs)) if isinstance(value, torch.Tensor)]
+        inputs = _list_tensors((args, tuple(kwargs.values())))
         target = torch.device(kwargs["device"]).type if kwargs.get("device") is not None else None
         if target != "cuda" and not any(isinstance(tensor, FakeTensor) for tensor in inputs):
             return op(*args, **kwargs)
@@ -139,9 +164,8 @@ class Meter(TorchDispatchMode):
         reads_shape = name in READS or _indexes_by_mask(name, args) or name == "repeat_interleave"
         if reads_shape and not name.endswith("_") and kwargs.get("output_size") is None:
             return tree_map_only(torch.Tensor, self._upload, op(*tree_map_only(FakeTensor, self._read, args), **kwargs))
-        with self.fake:
-            result = op(*args, **kwargs)
-        outputs = [tensor for tensor in tree_leaves(result) if isinstance(tensor, FakeTensor) and tensor.is_cuda]
+        result = self.shapes.run(op, args, kwargs, inputs)
+        outputs = [x for x in _list_tensors(result) if isinstance(x, FakeTensor) and x.device.type == "cuda"]
         for output in outputs:
             self.track(output.untyped_storage(), name)
         if not op.is_view and name not in ("detach", "record_stream"):
@@ -150,7 +174,7 @@ class Meter(TorchDispatchMode):
 
     def _propagate_values(self, op, name: str, args, kwargs, inputs, outputs) -> None:
         is_small = all(
-            x.numel() <= (MAX_KNOWN_FLOATS if x.is_floating_point() else MAX_KNOWN_INTEGERS) for x in outputs
+            x.numel() <= (self.max_known_floats if x.is_floating_point() else MAX_KNOWN_INTEGERS) for x in outputs
         )
         is_known = all(not isinstance(x, FakeTensor) or x.untyped_storage()._cdata in self._values for x in inputs)
         if outputs and is_small and is_known and op.namespace == "aten" and "empty" not in name:
@@ -186,22 +210,27 @@ class Meter(TorchDispatchMode):
             return
         if op.is_view or name.startswith(NO_KERNEL):
             return
-        outputs = [tensor for tensor in tree_leaves(result) if isinstance(tensor, torch.Tensor)]
+        outputs = _list_tensors(result)
         for shape in (tensor.shape for tensor in outputs if tensor.dim() > 2 and not tensor.requires_grad):
             if shape[-1] == shape[-2] >= MIN_QUADRATIC_LENGTH and (len(shape) == 4 or outputs[0].dtype == torch.bool):
                 for counts in self.open_counts:
                     counts.quadratic.add(f"{list(shape)} from {name} in {_find_caller()}")
+        for counts in self.open_counts:
+            if name == "embedding" and args[1].dim() == 2:
+                counts.lookups.append((len(args[0]), *args[1].shape, torch.is_grad_enabled()))
+            if name in ATTENTION_KERNELS:
+                counts.attention_kernels.add(ATTENTION_KERNELS[name])
         if name in MATMULS:
             left, right = args[1:3] if "add" in name else args[:2]
             self.launch(name, matmul_flops=2 * left.numel() * right.shape[-1])
         elif name == "gemm_4bit":
             self.launch(name, matmul_flops=2 * args[0].numel() * outputs[0].shape[-1])
         elif "attention" in name or "varlen_attn" in name:
-            self.launch(name, attention_flops=self._count_attention_flops(name, args))
+            self.launch(name, attention_flops=self._count_attention_flops(op, name, args))
         else:
             self.launch(name)
 
-    def _count_attention_flops(self, name: str, args) -> float:
+    def _count_attention_flops(self, op, name: str, args) -> float:
         """Two matmuls forward and five backward, over the pairs of query and key that the kernel does not skip."""
         is_backward = "backward" in name
         q, k = args[is_backward : is_backward + 2]
@@ -212,8 +241,15 @@ class Meter(TorchDispatchMode):
         elif "flex" in name:
             pairs = q.shape[1] * args[-1]
         else:
-            pairs = q.shape[:3].numel() * k.shape[2] / (2 if "flash" in name else 1)
+            arguments = dict(zip((argument.name for argument in op._schema.arguments), args, strict=False))
+            pairs = q.shape[:3].numel() * k.shape[2] / (2 if arguments.get("is_causal") else 1)
         return (10 if is_backward else 4) * pairs * q.shape[-1]
+
+
+def _list_tensors(value) -> list[torch.Tensor]:
+    if isinstance(value, (list, tuple)):
+        return [tensor for item in value for tensor in _list_tensors(item)]
+    return [value] if isinstance(value, torch.Tensor) else []
 
 
 def _count_causal_pairs(num_queries: torch.Tensor, num_keys: torch.Tensor, window_left: int) -> int:
@@ -240,7 +276,7 @@ def _synchronizes(name: str, args, kwargs, target: str | None) -> bool:
 
 
 def _find_caller() -> str:
-    frame, here = sys._getframe(1), str(Path(__file__).parent)
-    while frame and ("/torch/" in frame.f_code.co_filename or frame.f_code.co_filename.startswith(here)):
+    frame = sys._getframe(1)
+    while frame and ("/torch/" in frame.f_code.co_filename or frame.f_code.co_filename.startswith(HERE)):
         frame = frame.f_back
     return f"{Path(frame.f_code.co_filename).name}:{frame.f_code.co_name}" if frame else "the backward pass"
