@@ -1,4 +1,4 @@
-"""Plans a GPU config for H100s, runs it as rank 0 on a fake GPU, and prints what each phase would cost, as JSON.
+"""Plans a GPU config for its GPUs, runs it as rank 0 on a fake one, and prints what each phase would cost, as JSON.
 
     PYTHONPATH=.venv/dry-run python -m tests.dry_run CONFIG [a.b=value ...] [--lengths LOW HIGH] [--layers N]
 
@@ -8,12 +8,11 @@
 
 import argparse
 import json
-import os
 import sys
 import tempfile
 from pathlib import Path
 
-from tests.dry_run.shim import load_shim
+from tests.dry_run.shim import load_shim, set_environment
 
 
 def main() -> None:
@@ -25,8 +24,7 @@ def main() -> None:
     parser.add_argument("--peer", action="store_true")
     args = parser.parse_intermixed_args()
     with tempfile.TemporaryDirectory() as folder:
-        os.environ |= {"HF_HUB_CACHE": f"{folder}/hub", "HF_HUB_OFFLINE": "1", "LMRAY_CACHE": f"{folder}/cache"}
-        os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"  # the meter sees its own thread, and those of autograd
+        set_environment(folder)
         load_shim()
         from tests.dry_run import fake_gpu, meter  # noqa: PLC0415
 

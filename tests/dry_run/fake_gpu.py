@@ -1,4 +1,4 @@
-"""A fake H100 for this process. Everything that is replaced here belongs to another library,
+"""A fake GPU for this process. Everything that is replaced here belongs to another library,
 and would need a real GPU or the real weights; nothing belongs to lmray."""
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ import math
 import shutil
 import struct
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -19,23 +20,45 @@ from torch.distributed.tensor import DTensor
 from torch.optim import optimizer
 from torch.utils import _foreach_utils
 
+from tests.dry_run.gpus import GPUS, Gpu, SdpaCall, choose_sdpa_kernel
 from tests.dry_run.meter import Meter
 
 DEVICE = "cuda:0"
 FLEX_BLOCK_SIZE = 128
 MAX_WRITTEN_BYTES = 2**28
 DTYPE_NAMES = {torch.float32: "F32", torch.bfloat16: "BF16", torch.uint8: "U8"}
+STOCK_SDPA = torch.nn.functional.scaled_dot_product_attention
 
 
 def install(meter: Meter) -> None:
-    """Call before transformers is imported."""
+    """Call before transformers is imported. The GPU is an H100 until another is selected."""
     _fake_cuda_module()
+    select_gpu(GPUS["H100"])
     _fake_tensor_methods(meter)
-    _fake_sdpa()
     _fake_triton(meter)
     _write_large_files_sparsely()
     _fake_flex_attention(meter)
     _fake_4bit_parameters()
+
+
+def select_gpu(gpu: Gpu) -> None:
+    major, minor = gpu.capability
+    properties = SimpleNamespace(
+        name=gpu.device_name,
+        major=major,
+        minor=minor,
+        total_memory=gpu.memory_bytes,
+        multi_processor_count=gpu.num_multiprocessors,
+        memory_clock_rate=2619000,
+        memory_bus_width=5120,
+    )
+    cuda = torch.cuda
+    cuda.is_bf16_supported = lambda including_emulation=True: including_emulation or gpu.is_ampere_or_newer
+    cuda.get_device_capability = lambda *_: gpu.capability
+    cuda.get_device_name = lambda *_: gpu.device_name
+    cuda.get_device_properties = lambda *_: properties
+    cuda.mem_get_info = lambda *_: (gpu.memory_bytes, gpu.memory_bytes)
+    torch.nn.functional.scaled_dot_product_attention = partial(_attend, gpu)
 
 
 def _fake_cuda_module() -> None:
@@ -50,27 +73,27 @@ def _fake_cuda_module() -> None:
     for name in ("_lazy_init", "set_device", "synchronize", "set_rng_state", "empty_cache"):
         setattr(cuda, name, lambda *_, **__: None)
     cuda.Stream = cuda.Event = cuda.stream = cuda.current_stream = cuda.device = torch.Event = Nothing
+    torch.accelerator.current_stream = Nothing
+    cuda.get_rng_state = lambda *_: torch.zeros(16, dtype=torch.uint8)
     cuda.current_device = lambda: 0
     cuda.device_count = lambda: 8
-    cuda.is_bf16_supported = lambda *_, **__: True
-    cuda.get_device_capability = lambda *_: (9, 0)
-    cuda.get_device_name = lambda *_: "NVIDIA H100 80GB HBM3"
     cuda.max_memory_allocated = cuda.max_memory_reserved = cuda.memory_allocated = cuda.memory_reserved = lambda *_: 0
-    cuda.mem_get_info = lambda *_: (79 * 2**30, 79 * 2**30)
-    facts = {"multi_processor_count": 132, "memory_clock_rate": 2619000, "memory_bus_width": 5120}
-    cuda.get_device_properties = lambda *_: SimpleNamespace(major=9, minor=0, total_memory=79 * 2**30, **facts)
     cuda.amp.common.amp_definitely_not_available = lambda: False
     torch._C._set_only_lift_cpu_tensors(True)
 
 
 def _fake_tensor_methods(meter: Meter) -> None:
     resize = torch.UntypedStorage.resize_
+    data_ptr = torch.UntypedStorage.data_ptr
 
     def resize_and_track(storage, size):  # FSDP2 frees gathered weights this way
         result = resize(storage, size)
         if meter.is_tracked(storage):
             meter.track(storage, "resize_")
         return result
+
+    def get_address(storage):  # by which libraries find the weights that share memory
+        return storage._cdata << 40 if meter.is_tracked(storage) else data_ptr(storage)
 
     @torch.no_grad()
     def convert(model, fn, recurse=True):  # the stock one swaps tensors in place, which fake ones refuse
@@ -98,28 +121,49 @@ def _fake_tensor_methods(meter: Meter) -> None:
     for types in (_foreach_utils._foreach_supported_types, optimizer._foreach_supported_types):
         types.append(FakeTensor)
     torch.UntypedStorage.resize_ = resize_and_track
+    torch.UntypedStorage.data_ptr = get_address
+    FakeTensor.data_ptr = lambda self: self.untyped_storage().data_ptr() + self.storage_offset() * self.element_size()
     torch.nn.Module._apply = convert
     torch.Tensor.pin_memory = lambda self: self
     FakeTensor.tolist = lambda self: self.cpu().tolist()
 
 
-def _fake_sdpa() -> None:
-    """A CPU build has no kernel selection for CUDA. As on a GPU, a mask rules out the flash kernel."""
-    stock, aten = torch.nn.functional.scaled_dot_product_attention, torch.ops.aten
+def _attend(
+    gpu: Gpu, query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False, *, scale=None, enable_gqa=False
+):
+    """`scaled_dot_product_attention` with the kernel that `gpu` would run."""
+    if not query.is_cuda:
+        return STOCK_SDPA(query, key, value, attn_mask, dropout_p, is_causal, scale=scale, enable_gqa=enable_gqa)
+    inputs = query, key, value
+    if torch.is_autocast_enabled("cuda"):
+        inputs = tuple(tensor.to(torch.get_autocast_dtype("cuda")) for tensor in inputs)
+    dtype = inputs[0].dtype
+    call = SdpaCall(
+        dtype=str(dtype).removeprefix("torch."),
+        head_size=query.shape[-1],
+        has_mask=attn_mask is not None,
+        has_grouped_queries=query.shape[-3] != key.shape[-3],
+        is_causal_with_more_keys=is_causal and query.shape[-2] != key.shape[-2],
+        needs_gradient=any(tensor.requires_grad for tensor in inputs),
+    )
+    assert enable_gqa or not call.has_grouped_queries
 
-    def attend(q, k, v, attn_mask=None, dropout_p=0.0, is_causal=False, *, scale=None, enable_gqa=False):
-        if not q.is_cuda:
-            return stock(q, k, v, attn_mask, dropout_p, is_causal, scale=scale, enable_gqa=enable_gqa)
-        if torch.is_autocast_enabled("cuda"):
-            q, k, v = (tensor.to(torch.get_autocast_dtype("cuda")) for tensor in (q, k, v))
-        if attn_mask is None:
-            return aten._scaled_dot_product_flash_attention(q, k, v, 0.0, is_causal, scale=scale)[0]
-        if attn_mask.dtype == torch.bool:
-            attn_mask = torch.where(attn_mask, q.new_zeros(()), -torch.inf)
-        bias = attn_mask.expand(*q.shape[:3], k.shape[2])
-        return aten._scaled_dot_product_efficient_attention(q, k, v, bias, q.requires_grad, scale=scale)[0]
+    bias = attn_mask
+    if bias is not None:
+        if bias.dtype == torch.bool:
+            bias = torch.where(bias, inputs[0].new_zeros(()), -torch.inf)
+        bias = bias.to(dtype).expand(*query.shape[:3], key.shape[2])
 
-    torch.nn.functional.scaled_dot_product_attention = attend
+    aten = torch.ops.aten
+    kernel = choose_sdpa_kernel(gpu, call)
+    if kernel == "flash":
+        return aten._scaled_dot_product_flash_attention(*inputs, 0.0, is_causal, scale=scale)[0]
+    if kernel == "math":
+        with torch.autocast("cuda", enabled=False):
+            math_kernel = aten._scaled_dot_product_attention_math
+            return math_kernel(*inputs, bias, 0.0, is_causal, scale=scale, enable_gqa=enable_gqa)[0]
+    fused = getattr(aten, f"_scaled_dot_product_{kernel}_attention")
+    return fused(*inputs, bias, call.needs_gradient, 0.0, is_causal, scale=scale)[0]
 
 
 def _fake_triton(meter: Meter) -> None:

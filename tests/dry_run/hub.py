@@ -8,6 +8,7 @@ from copy import deepcopy
 from pathlib import Path
 
 import torch
+import transformers
 from transformers import GptOssConfig
 
 from lmray.models.kinds import get_model_kind
@@ -33,12 +34,8 @@ def publish(cache: Path, repo: str, *, num_layers: int | None = None) -> str:
         text_config.num_hidden_layers = num_layers
         if getattr(text_config, "layer_types", None):
             text_config.layer_types = text_config.layer_types[:num_layers]
-    root = cache / f"models--{repo.replace('/', '--')}"
-    folder = root / "snapshots" / COMMIT
-    for directory in (folder, root / "blobs", root / "refs"):
-        directory.mkdir(parents=True)
-    (root / "refs" / "main").write_text(COMMIT)
-    _write_shards(folder, root / "blobs", _list_tensors(config))
+    folder = write_repo(cache, repo, config)
+    root = folder.parents[1]
     tokenizer = tiny_tokenizer()
     tokenizer.chat_template += "{% if enable_thinking %}{% endif %}"
     if processor := PROCESSORS.get(config.model_type):
@@ -50,6 +47,18 @@ def publish(cache: Path, repo: str, *, num_layers: int | None = None) -> str:
     tokenizer.save_pretrained(folder)
     config.save_pretrained(folder)
     return repo
+
+
+def write_repo(cache: Path, repo: str, config) -> Path:
+    """Writes config and weights, and returns their folder."""
+    root = cache / f"models--{repo.replace('/', '--')}"
+    folder = root / "snapshots" / COMMIT
+    for directory in (folder, root / "blobs", root / "refs"):
+        directory.mkdir(parents=True)
+    (root / "refs" / "main").write_text(COMMIT)
+    _write_shards(folder, root / "blobs", _list_tensors(config))
+    config.save_pretrained(folder)
+    return folder
 
 
 def _write_shards(folder: Path, blobs: Path, tensors: dict) -> None:
@@ -67,7 +76,10 @@ def _write_shards(folder: Path, blobs: Path, tensors: dict) -> None:
 
 def _list_tensors(config) -> dict[str, tuple[torch.dtype, tuple[int, ...]]]:
     with torch.device("meta"):
-        model = get_model_kind(config).auto_class.from_config(deepcopy(config))
+        if config.architectures:
+            model = getattr(transformers, config.architectures[0])(deepcopy(config))
+        else:
+            model = get_model_kind(config).auto_class.from_config(deepcopy(config))
     state = (
         revert_weight_conversion(model, model.state_dict()) if config.model_type == "qwen3_moe" else model.state_dict()
     )

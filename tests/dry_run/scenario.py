@@ -11,8 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import torch.distributed as dist
-from torch.testing._internal.distributed.fake_pg import FakeStore
 
 import lmray
 from lmray.context import LocalContext
@@ -24,23 +22,25 @@ from lmray.resources.hardware import Machine
 from lmray.testing.families import make_image_bytes
 from lmray.testing.jobs import write_jsonl
 from lmray.train.callbacks.base import TrainerCallback
+from lmray.train.planning.memory import CUDA_OVERHEAD
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.program import train
-from tests.dry_run.fake_gpu import DEVICE
+from tests.dry_run.fake_gpu import DEVICE, select_gpu
+from tests.dry_run.fake_ranks import join_fake_group
+from tests.dry_run.gpus import GPUS, Gpu
 from tests.dry_run.hub import publish
 from tests.dry_run.meter import Counts, Meter
 from tests.dry_run.peer import run_peer
 
 LIBRARIES = ("bitsandbytes", "liger_kernel")
-GPU_BYTES = {"H100": 79 * 2**30, "L4": 22 * 2**30}
+PLAN_FIELDS = ("dtype", "attention", "kernels", "sharding", "memory_bytes", "reasons", "warnings")
 TEMPLATE_TOKENS = 24
-NUM_DECODE_STEPS = 3
 EOS_ID = 2
 
 
 class _StoppedError(Exception):
-    """Ends a sharded run before its checkpoint, which needs the other ranks."""
+    """Ends a large sharded run before its checkpoint, whose gigabytes would be written to disk."""
 
 
 class Phases(TrainerCallback):
@@ -49,7 +49,8 @@ class Phases(TrainerCallback):
     def __init__(self, meter: Meter, *, last_step: int, stops: bool):
         self.meter, self.last_step, self.stops = meter, last_step, stops
         self.counts = {"loading": meter.begin()}
-        self.batch_tokens = 0
+        self.supervised_tokens = 0
+        """Of the last step, on this rank; divided by the ranks of a context-parallel group."""
 
     def switch(self, name: str) -> None:
         self.meter.end(list(self.counts.values())[-1])
@@ -59,7 +60,7 @@ class Phases(TrainerCallback):
         self.switch("step 1")
 
     def on_step_end(self, state, metrics, control):
-        self.batch_tokens = metrics["train.tokens"]
+        self.supervised_tokens = metrics["train.supervised_tokens"]
         self.switch("validation" if state.step == self.last_step else f"step {state.step + 1}")
 
     def on_log(self, state, metrics):
@@ -77,28 +78,63 @@ def run_scenario(args, meter: Meter, folder: Path) -> dict[str, Any]:
     if args.layers:
         job = job.changed({"model.source": publish(cache, job.model.source, num_layers=args.layers)})
     prepared = prepare_training(job)
-    size = GPU_BYTES[job.resources.accelerator_type or "H100"]
-    nodes = [Machine(f"node-{n}", 96, 8, 10**12, size, gpu_bfloat16=True, libraries=LIBRARIES) for n in range(4)]
+    gpu = GPUS[job.resources.accelerator_type or "H100"]
+    select_gpu(gpu)
+    nodes = make_nodes(gpu)
     plan = make_plan(job, prepared, machines=nodes)
     if args.peer:
         with meter:
             return {"phases": {"peer": _describe(run_peer(job, prepared, meter))}}
+
+    report = run_job(job, plan, prepared, meter, folder, stops=plan.sharding["name"] == "fsdp2")
+    shipped_nodes = make_nodes(GPUS[shipped.resources.accelerator_type or "H100"])
+    shipped_plan = make_plan(shipped.changed({"train.max_steps": 100}), machines=shipped_nodes)
+    return report | {
+        "shipped_bytes": shipped_plan.memory_bytes["total"],
+        "shipped_sharding": shipped_plan.sharding["name"],
+    }
+
+
+def count_planned_tensor_bytes(parts: dict[str, int]) -> int:
+    """The plan's memory without its reserve: the CUDA context, and the allocator's fragmentation."""
+    saved = parts["activations"] + parts.get("attention", 0)
+    fragmentation = saved * CUDA_OVERHEAD / (1 + CUDA_OVERHEAD)
+    return round(parts["total"] - parts["process"] - fragmentation)
+
+
+def make_nodes(gpu: Gpu) -> list[Machine]:
+    return [
+        Machine(
+            f"node-{number}",
+            cpus=96,
+            gpus=8,
+            memory_bytes=10**12,
+            gpu_memory_bytes=gpu.memory_bytes,
+            gpu_bfloat16=gpu.is_ampere_or_newer,
+            gpu_float16=True,
+            libraries=LIBRARIES,
+        )
+        for number in range(4)
+    ]
+
+
+def run_job(
+    job, plan, prepared, meter: Meter, folder: Path, *, stops: bool, num_decode_steps: int = 3
+) -> dict[str, Any]:
+    """Trains as rank 0 in `folder / "run"`. `stops`: after the last step's validation."""
     world_size = job.resources.workers.max
-    dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=world_size)
-    dist.all_gather_object = lambda found, own: None  # the caller has filled it with its own
+    join_fake_group(world_size)
     ctx = LocalContext(folder / "run", scratch=folder / "scratch", device=DEVICE, has_report=False)
     ctx.world_size = world_size
     ctx.remote_sampler = _invent_rollouts if job.resources.rollout_workers else None
-    decodes = _observe_engine(meter)
-    phases = Phases(meter, last_step=plan.steps, stops=plan.sharding["name"] == "fsdp2")
+    decodes = _observe_engine(meter, num_decode_steps)
+    phases = Phases(meter, last_step=plan.steps, stops=stops)
     with meter, suppress(_StoppedError):
         assert train(job, ctx, plan=plan, prepared=prepared, callbacks=[phases]).status == "succeeded"
     ran = json.loads((ctx.folder / "plan.json").read_text())
-    shipped_plan = make_plan(shipped.changed({"train.max_steps": 100}), machines=nodes)
     return {
-        "plan": {name: ran[name] for name in ("attention", "kernels", "sharding", "memory_bytes", "warnings")},
-        "shipped_bytes": shipped_plan.memory_bytes["total"],
-        "shipped_sharding": shipped_plan.sharding["name"],
+        "plan": {name: ran[name] for name in PLAN_FIELDS},
+        "supervised_tokens": phases.supervised_tokens,
         "shares_prefixes": plan.prefix_sharing is not None,
         "decodes": decodes,
         "phases": {name: _describe(counts) for name, counts in phases.counts.items()},
@@ -107,10 +143,11 @@ def run_scenario(args, meter: Meter, folder: Path) -> dict[str, Any]:
 
 def _describe(counts: Counts) -> dict[str, Any]:
     facts = vars(counts) | {"num_launches": counts.launches.total(), "num_syncs": counts.syncs.total()}
-    return facts | {"launches": dict(counts.launches.most_common(12)), "quadratic": sorted(counts.quadratic)}
+    facts |= {"attention_kernels": sorted(counts.attention_kernels), "quadratic": sorted(counts.quadratic)}
+    return facts | {"launches": dict(counts.launches.most_common(12))}
 
 
-def _observe_engine(meter: Meter) -> list[dict[str, Any]]:
+def _observe_engine(meter: Meter, num_decode_steps: int) -> list[dict[str, Any]]:
     """The counts of every step that only decodes. Completions are random bytes, and end after a few tokens."""
     decodes: list[dict[str, Any]] = []
     generator = torch.Generator().manual_seed(0)
@@ -120,7 +157,7 @@ def _observe_engine(meter: Meter) -> list[dict[str, Any]]:
         if caller == "sampling.py:sample_batch":
             table[:, 1] = torch.randint(60, 100, (len(table),), generator=generator)
             table[:, 2:] = -1.0
-            if num_decoded >= NUM_DECODE_STEPS:
+            if num_decoded >= num_decode_steps:
                 table[:, 1] = EOS_ID
 
     def observe(stock):
@@ -133,6 +170,8 @@ def _observe_engine(meter: Meter) -> list[dict[str, Any]]:
             counts = meter.begin()
             outputs = stock(core)
             meter.end(counts)
+            for outer in meter.open_counts:
+                outer.engine_flops += counts.matmul_flops
             if only_decodes:
                 decodes.append({"core": before["forward"], "num_sequences": len(outputs), **_describe(counts)})
             return outputs

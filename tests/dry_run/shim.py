@@ -14,6 +14,12 @@ from pathlib import Path
 SOURCE = Path(__file__).with_name("fake_cuda.cpp")
 
 
+def set_environment(folder: str) -> None:
+    """Points the caches into `folder`. Libraries read these variables when they are imported."""
+    os.environ |= {"HF_HUB_CACHE": f"{folder}/hub", "HF_HUB_OFFLINE": "1", "LMRAY_CACHE": f"{folder}/cache"}
+    os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"  # the meter sees its own thread, and those of autograd
+
+
 def load_shim() -> None:
     assert "torch" not in sys.modules, "PyTorch has already looked for CUDA"
     root = Path(find_spec("torch").origin).parent
