@@ -1,4 +1,4 @@
-"""Every shipped GPU config on a fake H100: counts, never times. `python -m tests.dry_run --help` runs one.
+"""Every shipped GPU config on a fake GPU: counts, never times. `python -m tests.dry_run --help` runs one.
 
 Most models are cut to two layers of full width, unless pytest gets `--full-size`.
 A device mismatch raises, and so fails the test of its config.
@@ -101,14 +101,18 @@ CASES = {
 }
 
 
-def run_module(module: str, *arguments: str) -> dict:
+def make_environment() -> dict[str, str]:
+    """That of a process with a fake GPU. Skips the test if there can be none."""
     if torch.version.cuda:
         pytest.skip("needs a CPU build of PyTorch: the CUDA build cannot pretend to have a device")
     if not (PACKAGES / "liger_kernel").is_dir():
         pytest.skip("needs Liger and Triton: `make test-dry-run` installs them")
-    environment = {**os.environ, "PYTHONPATH": str(PACKAGES), "OMP_NUM_THREADS": "1"}
+    return {**os.environ, "PYTHONPATH": str(PACKAGES), "OMP_NUM_THREADS": "1"}
+
+
+def run_module(module: str, *arguments: str) -> dict:
     command = [sys.executable, "-m", module, *arguments]
-    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, cwd=ROOT, env=make_environment(), capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-4000:]
     return json.loads(done.stdout)
 
@@ -141,6 +145,15 @@ def check_memory(case: Case, report: dict, *, is_cut: bool) -> None:
     assert int(re.search(r"Planned memory: (\d+) GB", text)[1]) == pytest.approx(report["shipped_bytes"] / 1e9, abs=1)
 
 
+def make_table_row(name: str, report: dict) -> list:
+    """For `table.py`."""
+    case = CASES[name]
+    step = report["phases"][case.step]
+    peak = max(counts["peak_bytes"] for counts in report["phases"].values())
+    launches = step["num_launches"] / (case.num_layers * case.micro_batches)
+    return [name, report["plan"]["memory_bytes"]["total"], peak, launches, step["num_syncs"]]
+
+
 @pytest.mark.parametrize("name", CASES)
 def test_config_stays_within_its_plan_and_its_budgets(name, record_property, pytestconfig):
     case = CASES[name]
@@ -148,6 +161,7 @@ def test_config_stays_within_its_plan_and_its_budgets(name, record_property, pyt
     report = run_case(case, is_cut=is_cut)
     record_property("report", json.dumps(report))
     plan, step = report["plan"], report["phases"][case.step]
+    record_property("row", json.dumps(make_table_row(name, report)))
     assert plan["attention"] == ("flex_attention" if name == "gpt-oss-20b" else "varlen")
     assert plan["sharding"]["name"] == report["shipped_sharding"] or set(ONE_GPU) <= set(case.arguments)
     assert not [warning for warning in plan["warnings"] if "failed its check" in warning]
