@@ -99,6 +99,7 @@ def _iterate_chunks(
             losses_M = torch.where(valid_M1, sum_M1.log() - target_M1, 0.0)[:, 0]
             exp_MV.scatter_add_(1, targets_M1, -sum_M1)
             yield rows, losses_M, exp_MV, valid_M1 / sum_M1
+            del exp_MV  # as the caller must, or it would live beside the next chunk's logits
 
 
 def _shift_logits(hidden_MD: Tensor, weight_VD: Tensor, bias_V: Tensor | None) -> Tensor:
@@ -127,6 +128,7 @@ class _ChunkedLoss(torch.autograd.Function):
                 dhidden_ND[rows] = torch.mm(dlogits_cast_MV, weight_VD) * inv_sum_M1
             if dweight_VD is not None:
                 dweight_VD += torch.mm(dlogits_cast_MV.T, (hidden_ND[rows] * inv_sum_M1).to(dlogits_cast_MV.dtype))
+            del dlogits_MV, dlogits_cast_MV
         ctx.save_for_backward(dhidden_ND, dweight_VD, dbias_V)
         ctx.types = weight_VD.dtype, None if bias_V is None else bias_V.dtype
         return loss
@@ -155,6 +157,7 @@ class _UnreducedCrossEntropy(torch.autograd.Function):
             losses.append(losses_M)
             if jacobian_ND is not None:
                 jacobian_ND[rows] = torch.mm(dlogits_MV.to(weight_VD.dtype), weight_VD) * inv_sum_M1
+            del dlogits_MV
         ctx.save_for_backward(jacobian_ND)
         ctx.dtype = hidden_ND.dtype
         return torch.cat(losses)

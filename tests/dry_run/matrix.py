@@ -79,6 +79,7 @@ REFUSED: dict[str, tuple[Collection[str], ...]] = {
     "no weights to prune, or to merge into": (PRUNING, ("qlora", *VIRTUAL_TOKENS)),
     "pooling takes LoRA or all weights": (POOLING, ("qlora", "adalora", "ia3", "partial", "lisa", *VIRTUAL_TOKENS)),
     "the adapter needs unsharded weights": (("adalora", "lisa"), SHARDED),
+    "checkpointed layers would not see the prefix": (("prefix_tuning",), ("checkpointing", "activation_offloading")),
     "no packing": ((*POOLING, *VIRTUAL_TOKENS), ("packing",)),
     "no context parallelism": ((*ONLINE, *PRUNING, *POOLING, *VIRTUAL_TOKENS), ("context_parallel",)),
     "an option of FSDP2": (("single", "ddp"), ("context_parallel", "hsdp")),
@@ -87,11 +88,62 @@ REFUSED: dict[str, tuple[Collection[str], ...]] = {
 """By reason, the jobs that lmray refuses: those with a word of each group."""
 
 TABLE = """
+T4   sft      lora          single
 A10G sft      full          cpu_offload
+H100 sft      partial       fsdp2       activation_offloading context_parallel packing completions
+A10G sft      prompt_tuning ddp
+H100 sft      prefix_tuning fsdp2       accumulation more_workers hsdp
+A10G sft      prefix_tuning single
+H100 pretrain lora          ddp         accumulation activation_offloading more_workers packing
+A10G pretrain partial       fsdp2       context_parallel hsdp
+T4   pretrain prefix_tuning cpu_offload
+A10G distill  ia3           fsdp2       accumulation activation_offloading context_parallel more_workers hsdp packing
+T4   distill  lisa          ddp         accumulation activation_offloading more_workers packing completions
+H100 distill  prompt_tuning cpu_offload
+H100 dpo      qlora         cpu_offload accumulation activation_offloading context_parallel hsdp packing completions
+T4   dpo      qlora         ddp         more_workers
+A10G dpo      dora          fsdp2
+A10G orpo     ia3           ddp         packing completions
 H100 orpo     full          fsdp2       checkpointing large_batch
+A10G orpo     partial       cpu_offload context_parallel
+H100 orpo     lisa          single
+T4   orpo     prompt_tuning cpu_offload accumulation activation_offloading more_workers hsdp
+H100 orpo     prefix_tuning ddp
+H100 simpo    lora          fsdp2       context_parallel hsdp
+T4   simpo    full     cpu_offload accumulation activation_offloading context_parallel more_workers packing completions
+A10G simpo    prompt_tuning single
+A10G simpo    prompt_tuning fsdp2
+A10G kto      lora          cpu_offload context_parallel
+A10G kto      qlora         single
+T4   kto      dora          fsdp2       accumulation activation_offloading more_workers hsdp packing completions
+H100 kto      ia3           single
+T4   reward   lora          fsdp2
 H100 reward   dora          cpu_offload accumulation activation_offloading context_parallel more_workers hsdp packing
+A10G reward   full          single
+H100 reward   partial       single
+A10G grpo     qlora         fsdp2       more_workers hsdp
+H100 grpo     ia3           cpu_offload
+T4   grpo     partial       ddp         accumulation activation_offloading more_workers packing completions
+A10G raft     lora          fsdp2
 A10G raft     adalora       single      accumulation activation_offloading packing completions
+T4   raft     ia3           cpu_offload hsdp
+H100 raft     full          ddp         more_workers
+A10G raft     lisa          single
+A10G prune    lora          cpu_offload accumulation activation_offloading more_workers hsdp packing completions
+T4   prune    dora          fsdp2
+H100 prune    adalora       ddp         more_workers
+H100 prune    full          fsdp2
+H100 atp      lora          cpu_offload hsdp
+H100 atp      lora          fsdp2
+A10G atp      dora          ddp         accumulation activation_offloading more_workers packing completions
 T4   atp      adalora       ddp
+A10G atp      partial       single
+T4   embed    lora          fsdp2
+A10G embed    dora          single
+H100 embed    full          cpu_offload accumulation activation_offloading more_workers hsdp
+H100 rerank   dora          fsdp2       hsdp
+T4   rerank   full          ddp         accumulation activation_offloading more_workers
+A10G rerank   full          cpu_offload
 """
 
 

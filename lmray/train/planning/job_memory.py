@@ -60,6 +60,8 @@ def find_largest_batch(
             lacks_flash=uses_sdpa and not has_flash_kernel(machines, dtype),
             emulates_bfloat16=uses_sdpa and emulates_bfloat16(machines, dtype),
             dora=getattr(job.adapter, "use_dora", False),
+            ia3=job.adapter.name == "ia3",
+            pooled=job.method.pooling is not None,
         )
 
     largest = find_worst(prepared.sequences, job.train.per_device_train_batch_size)
@@ -129,6 +131,10 @@ def add_evaluation_memory(
     tasks = list_unsharded_tasks(job, loading)
     if any(task.needs == "answers" for task in tasks):
         needed = max(needed, _estimate_completion_bytes(job, sequences, shape, dtype))
+    if tasks and job.method.pooling:  # retrieval has a batch size of its own
+        longest = int(max(prepared.train.examples.lengths.max(), prepared.eval.examples.lengths.max()))
+        texts = replace(eval_batch, count=job.evaluate.batch_size, tokens=longest)
+        needed = max(needed, estimate_forward_bytes(shape, texts, dtype))
     if tasks:
         was_sharded = "gathered" in parts
         weights = shape.loaded_bytes if was_sharded and job.kept == "model" else shape.weights_bytes

@@ -40,13 +40,17 @@ CUDA_PROCESS_BYTES = 512 * 2**20
 SAMPLING_BYTES = 48
 """Bytes per logit of the temporary tensors of sampling, most of which are float64: room for six of those."""
 NUM_WHOLE_HIDDEN_STATES = 2
-"""Under context parallelism, hidden states of the whole sequence that exist at a time, or their gradients."""
+"""Hidden states of the whole sequence outside the layers that exist at a time, or their gradients."""
 NUM_INPUTS_ON_GPU = 2
 """With activation offloading, how many of the layers' saved inputs the estimate puts on the GPU at a time."""
 NUM_SOFTMAX_TENSORS = 3
 """Float32 tensors that exist at once in a softmax's backward pass: its output, that one's gradient, and its input's."""
 NUM_DORA_TEMPORARIES = 3
 """Float32 tensors of the size of a DoRA layer's output that exist at once: two scaled parts, and their sum."""
+NUM_IA3_TEMPORARIES = 3
+"""Float32 tensors of an MLP's width in the backward pass of its scaling: a gradient, and its two products."""
+NUM_POOLING_TEMPORARIES = 4
+"""Tensors of an MLP's width, and float32 ones of the model's, that an embedder holds beyond what its layers save."""
 USABLE_FRACTION = 0.9
 """Fraction of a machine's or a GPU's memory that a worker's estimate may fill."""
 
@@ -93,6 +97,10 @@ class PlannedBatch:
     """It computes in bfloat16 on a GPU that has no attention kernel for that, so attention runs in float32."""
     dora: bool = False
     """The adapted layers are DoRA's."""
+    ia3: bool = False
+    """The trained weights are IA3's vectors."""
+    pooled: bool = False
+    """The model is an embedder or a reranker. It has no logits, in whose place its backward pass would find room."""
 
 
 def estimate_memory(
@@ -142,15 +150,24 @@ def estimate_memory(
         parts["search"] = _count_search_bytes(shape, micro_batch, dtype, device)
     parts["process"] = CUDA_PROCESS_BYTES if device == "cuda" else process_bytes
 
-    # These two peaks come before there are activations, so only their excess over the peak of a step counts.
+    # These two peaks do not coincide with that of a step, so only their excess over it counts.
     if shards_weights and device == "cuda":  # at the start of a pass, embedding and head are also in a buffer
         buffer_bytes = shape.embedding * DTYPE_BYTES[dtype]
-        parts["gathered"] += max(0, buffer_bytes - parts["activations"] - parts["logits"])
+        held_bytes = _count_held_bytes(shape, micro_batch, dtype, parts["activations"])
+        parts["gathered"] += max(0, buffer_bytes + held_bytes - parts["activations"] - parts["logits"])
     if shards_weights and loads_unsharded and device == "cpu":
         loading_peak = shape.weights_bytes + parts["process"] + parts.get("teacher", 0)
         parts["loading"] = max(0, loading_peak - sum(parts.values()))
 
     return parts | {"total": sum(parts.values())}
+
+
+def _count_held_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, activation_bytes: int) -> int:
+    """The part of a GPU's `activation_bytes` that exists when the backward pass starts: all but a recomputed layer."""
+    if not micro_batch.checkpointed:
+        return activation_bytes
+    all_layers = count_saved_bytes(shape, replace(micro_batch, checkpointed=False), dtype, device="cuda")
+    return max(0, activation_bytes - all_layers // shape.layers // micro_batch.context_parallel)
 
 
 def find_worst_batch(
@@ -192,6 +209,8 @@ def count_saved_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, 
     per_token = shape.layers * _count_layer_bytes(shape, micro_batch, element_bytes)
     per_token += FLOAT32_BYTES * shape.trained_norms  # their total width: each also saves its normalized input
     per_token += _count_adapter_bytes(shape, element_bytes)
+    if micro_batch.ia3:  # the gradient of a vector needs what it scales, which PEFT casts to float32
+        per_token += FLOAT32_BYTES * shape.trained
     saved = tokens * per_token + _count_expert_bytes(shape, tokens, element_bytes)
     if micro_batch.dora:
         saved += _count_dora_bytes(shape, tokens, element_bytes)
@@ -443,11 +462,13 @@ def _count_activation_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype:
     saved = count_saved_bytes(shape, micro_batch, dtype, device=device)
 
     # Context parallelism divides what the layers save, but masks, embeddings and last hidden states stay whole.
+    hidden_state = micro_batch.count * micro_batch.tokens * shape.hidden * element_bytes
     if micro_batch.context_parallel > 1:
         divisible = count_saved_bytes(shape, replace(micro_batch, packed=False), dtype, device=device)
         masks = saved - divisible
-        hidden_state = micro_batch.count * micro_batch.tokens * shape.hidden * element_bytes
         saved = divisible // micro_batch.context_parallel + masks + NUM_WHOLE_HIDDEN_STATES * hidden_state
+    elif device == "cuda":  # the last norm's input and output
+        saved += NUM_WHOLE_HIDDEN_STATES * hidden_state
 
     saved += _count_tower_bytes(shape, micro_batch, dtype)
     if micro_batch.teacher:  # its pass is over before the student's begins
@@ -470,6 +491,11 @@ def _count_temporary_bytes(shape: ModelShape, micro_batch: PlannedBatch, element
         sizes += [_count_dora_temporary_bytes(linear, tokens, element_bytes) for linear in shape.adapted if linear.r]
     if micro_batch.eager and device == "cuda":  # the softmax's output is counted as saved
         sizes.append((NUM_SOFTMAX_TENSORS - 1) * tokens * shape.heads * micro_batch.tokens * FLOAT32_BYTES)
+    if micro_batch.ia3:
+        sizes.append(NUM_IA3_TEMPORARIES * tokens * shape.intermediate * FLOAT32_BYTES)
+    if micro_batch.pooled and device == "cuda":  # gradients in an MLP, and the last hidden states with theirs
+        width = NUM_POOLING_TEMPORARIES * (element_bytes * shape.intermediate + FLOAT32_BYTES * shape.hidden)
+        sizes = [size + tokens * width for size in sizes]
     return max(sizes)
 
 

@@ -92,8 +92,9 @@ class Planner:
         return Placement(sharding, kernels, loading, reasons, batch, memory, host | staged, fits)
 
     def _check(self, job: TrainJob, sharding: Sharding, loading: str, *, is_eager: bool) -> None:
-        """Runs the checks that depend on the sharding strategy."""
+        """Runs the checks that depend on the sharding strategy, or on another setting that a remedy changes."""
         steps.check_sharding(job, sharding)
+        steps.check_checkpointed_prefix(job)
         steps.check_loftq(job, self.shape)
         steps.check_context_parallel(job, self.shape, sharding, has_images=self.prepared.has_images, is_eager=is_eager)
         steps.check_resumable(job, sharding)

@@ -94,6 +94,15 @@ def check_virtual_tokens(job: TrainJob) -> None:
             raise ConfigError("evaluate.tasks", found, hint="`loss` and multiple-choice tasks need none")
 
 
+def check_checkpointed_prefix(job: TrainJob) -> None:
+    """Raises ConfigError for prefix tuning with gradient checkpointing. The prefix reaches a layer as its KV cache,
+    which `transformers` withholds from checkpointed layers."""
+    if job.adapter.name == "prefix_tuning" and job.train.gradient_checkpointing:
+        found = "checkpointed layers would not see the keys and values of `prefix_tuning`"
+        hint = "set `train.gradient_checkpointing=false train.activation_offloading=false`, or `adapter=prompt_tuning`"
+        raise ConfigError("train.gradient_checkpointing", found, allowed="false", hint=hint)
+
+
 def check_reference(job: TrainJob) -> None:
     """Raises ConfigError if the method needs a reference model and disabling the adapter does not restore it."""
     if not job.method.needs_reference:

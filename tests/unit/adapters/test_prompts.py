@@ -35,6 +35,16 @@ def test_plan_rejects_packing_and_generation(job):
     assert caught.value.where == "evaluate.tasks"
 
 
+def test_plan_rejects_gradient_checkpointing_with_a_prefix_only(job):
+    checkpointed = job(train__gradient_checkpointing=True)
+    if checkpointed.adapter.name == "prompt_tuning":
+        assert make_plan(checkpointed).steps
+        return
+    with pytest.raises(ConfigError, match="prefix_tuning") as caught:
+        make_plan(checkpointed)
+    assert caught.value.where == "train.gradient_checkpointing"
+
+
 def test_plan_counts_the_virtual_tokens(job):
     plan = make_plan(job())
     wider = make_plan(job(adapter__num_virtual_tokens=40))
