@@ -15,11 +15,14 @@ from typing import Any
 OPTIONAL = (
     "apollo_torch",
     "bitsandbytes",
+    "causal_conv1d",
     "compressed_tensors",
     "deepspeed",
+    "fla",
     "flash_attn",
     "galore_torch",
     "liger_kernel",
+    "mamba_ssm",
     "schedulefree",
 )
 """Import names of the packages that a training plan depends on."""

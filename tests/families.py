@@ -11,8 +11,15 @@ FAMILIES = {
     "qwen3_vl": "Qwen3-VL",
     "qwen3_5": "Qwen3.5",
     "qwen3_5_moe": "Qwen3.5-MoE",
+    "qwen4": "Qwen4",
+    "qwen4_moe": "Qwen4-MoE",
+    "nemotron_h": "Nemotron-H",
     "gemma3": "Gemma 3",
     "gemma4": "Gemma 4",
+    "gemma4_unified": "Gemma 4 12B",
+    "muse_glimmer": "Muse Glimmer",
+    "glm4_moe_lite": "GLM-4 MoE Lite",
+    "mistral4": "Mistral 4",
     "gpt_oss": "gpt-oss",
     "mistral3": "Mistral 3",
     "phi3": "Phi",
@@ -28,7 +35,7 @@ COLUMNS = {
     "engine": "engine equals `generate`",
     "packing": "packing",
 }
-REFUSED: dict[tuple[str, str], str] = {}
+REFUSED = {(family, "engine"): "indexed_attention" for family in ("qwen4", "qwen4_moe")}
 """Cells that are refused by design, with the words of the error that give the reason."""
 
 

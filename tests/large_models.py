@@ -1,6 +1,6 @@
 """The published dimensions of the models in the GPU configs."""
 
-from transformers import GptOssConfig, LlamaConfig, Qwen3Config, Qwen3MoeConfig, Qwen3VLConfig
+from transformers import GptOssConfig, LlamaConfig, Qwen3_5Config, Qwen3Config, Qwen3MoeConfig, Qwen3VLConfig
 
 SHARED = {"num_key_value_heads": 8, "head_dim": 128, "tie_word_embeddings": False, "dtype": "bfloat16"}
 MODELS = {
@@ -21,6 +21,7 @@ MODELS = {
         text_config={"hidden_size": 4096, "intermediate_size": 12288, "num_hidden_layers": 36, **SHARED},
         vision_config={"out_hidden_size": 4096}, dtype="bfloat16",
     ),
+    "Qwen/Qwen3.5-9B": Qwen3_5Config(vision_config={"out_hidden_size": 4096}, dtype="bfloat16"),
     "openai/gpt-oss-20b": GptOssConfig(
         num_hidden_layers=24, num_local_experts=32, dtype="bfloat16", quantization_config={
             "quant_method": "mxfp4",

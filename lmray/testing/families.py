@@ -1,6 +1,6 @@
 """Tiny random models of today's architectures, saved like published ones: with a tokenizer and, if any, a processor.
 
-All have two layers of width 32 over the byte vocabulary. Sliding windows are `WINDOW` tokens wide.
+Nearly all have two layers of width 32 over the byte vocabulary. Sliding windows are `WINDOW` tokens wide.
 """
 
 from __future__ import annotations
@@ -110,6 +110,36 @@ def _make_llava(ids: dict[str, int]) -> Any:
     return _make_config("llava", text_config=text, vision_config=tower, image_token_index=ids["image_token"])
 
 
+def _make_gemma4_unified(ids: dict[str, int]) -> Any:
+    text = {**_TEXT, **_SLIDING, "global_head_dim": 16, "final_logit_softcapping": 30.0}
+    tower = {"patch_size": 2, "pooling_kernel_size": 2, "mm_embed_dim": 32, "output_proj_dims": 32}
+    return _make_config("gemma4_unified", text_config=text, vision_config=tower, audio_config=None)
+
+
+def _make_muse_glimmer(ids: dict[str, int]) -> Any:
+    tower = {**_SIZES, "patch_size": 8, "pos_emb_height": 4, "pos_emb_width": 4}
+    projector = {"out_hidden_size": 128, "projector_hidden_size": 32}
+    return _make_config("muse_glimmer", text_config={**_TEXT, **_SLIDING}, vision_config=tower, **projector)
+
+
+def _make_mistral4(ids: dict[str, int]) -> Any:
+    """`transformers` has no causal language model of this type: it is the decoder of a `mistral3`."""
+    tower = {**_TOWER, "model_type": "pixtral", "head_dim": 8}
+    return _make_config("mistral3", text_config={**_LATENT, "model_type": "mistral4"}, vision_config=tower)
+
+
+def _make_nemotron_h(ids: dict[str, int]) -> Any:
+    """Each of its layers has only one part, so it takes four."""
+    layers = {"num_hidden_layers": 4, "layers_block_type": ["linear_attention", "moe", "full_attention", "mlp"]}
+    mamba = {"mamba_num_heads": 4, "mamba_head_dim": 8, "ssm_state_size": 8, "n_groups": 2, "chunk_size": 16}
+    return _make_config("nemotron_h", **_TEXT | layers, **mamba, **_ROUTED, moe_shared_expert_intermediate_size=16)
+
+
+_ROUTED = {"n_routed_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16}
+_LATENT = {**_IDS, **_SIZES, **_ROUTED, "num_key_value_heads": 4, "max_position_embeddings": 1024}
+_LATENT |= {"kv_lora_rank": 16, "q_lora_rank": 16, "qk_rope_head_dim": 8, "qk_nope_head_dim": 8, "v_head_dim": 16}
+_INDEXER = {"indexer_n_heads": 8, "indexer_head_dim": 8, "indexer_budget": WINDOW, "hc_count": 2, "hc_lowrank": 8}
+_NGRAMS = {"ple_layer_ids": [1], "heads_per_ngram": 2, "ngram_vocab_size_base": 64, "split_ngram_parts": 2}
 _HYBRID_MOE = {**_HYBRID, **_EXPERTS, "shared_expert_intermediate_size": 16}
 CONFIGS: dict[str, Callable[[dict[str, int]], Any]] = {
     "llama": lambda _: _make_config("llama", **_TEXT),
@@ -118,8 +148,15 @@ CONFIGS: dict[str, Callable[[dict[str, int]], Any]] = {
     "qwen3_vl": _make_qwen("qwen3_vl", {**_TEXT, "rope_parameters": _MROPE}, deepstack_visual_indexes=[0]),
     "qwen3_5": _make_qwen("qwen3_5", _HYBRID),
     "qwen3_5_moe": _make_qwen("qwen3_5_moe", _HYBRID_MOE),
+    "qwen4": _make_qwen("qwen4", _HYBRID | _INDEXER),
+    "qwen4_moe": _make_qwen("qwen4_moe", _HYBRID_MOE | _INDEXER | _NGRAMS),
+    "nemotron_h": _make_nemotron_h,
     "gemma3": _make_gemma3,
     "gemma4": _make_gemma4,
+    "gemma4_unified": _make_gemma4_unified,
+    "muse_glimmer": _make_muse_glimmer,
+    "glm4_moe_lite": lambda _: _make_config("glm4_moe_lite", **_LATENT),
+    "mistral4": _make_mistral4,
     "gpt_oss": lambda _: _make_config("gpt_oss", **_TEXT, **_SLIDING, num_local_experts=4, num_experts_per_tok=2),
     "mistral3": _make_mistral3,
     "phi3": lambda _: _make_config("phi3", **_TEXT, sliding_window=WINDOW),
@@ -139,7 +176,7 @@ _QWEN_PROCESSOR = TinyProcessor(
 )
 _TILE_TOKENS = tuple(f"<row_{row}_col_{column}>" for row in (1, 2) for column in (1, 2))
 PROCESSORS = {
-    **dict.fromkeys(("qwen3_vl", "qwen3_5", "qwen3_5_moe"), _QWEN_PROCESSOR),
+    **dict.fromkeys(("qwen3_vl", "qwen3_5", "qwen3_5_moe", "qwen4", "qwen4_moe"), _QWEN_PROCESSOR),
     "gemma3": TinyProcessor(
         {"boi_token": "<start_of_image>", "eoi_token": "<end_of_image>", "image_token": "<image_soft_token>"},
         "<start_of_image>",

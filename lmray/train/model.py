@@ -33,6 +33,7 @@ from lmray.models.layers import CompiledLayers, enable_activation_offloading, en
 from lmray.models.loading.load import load_empty_model, load_model
 from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.loading.sharded_load import DeferredModel
+from lmray.models.loading.weight_files import save_model
 from lmray.models.lora_delta import LoraDeltas, apply_deltas
 from lmray.models.merge_in_memory import merge_and_round
 from lmray.models.precision import cast_weights, disable_input_casts, get_stored_dtype
@@ -345,7 +346,7 @@ class TrainedModel:
             model = self._finalize()
             compute_dtype = model.dtype
             with quiet():
-                cast_weights(model, self._save_dtype).save_pretrained(folder)
+                save_model(cast_weights(model, self._save_dtype), folder)
             cast_weights(model, compute_dtype)  # back, because this model is evaluated next
             parent = {name: value for name, value in self.plan.model.items() if name not in SIZE_FACTS}
             self.finalizer.write_metadata(folder, model, parent)

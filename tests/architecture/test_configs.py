@@ -23,6 +23,7 @@ BANKING77 = "https://raw.githubusercontent.com/PolyAI-LDN/task-specific-datasets
 """Where its authors publish it; no package has it."""
 HUB = {
     "8b": {"Qwen/Qwen3-8B", "Qwen/Qwen3-VL-8B-Instruct"},
+    "9b": {"Qwen/Qwen3.5-9B"},
     "gpus": {"Qwen/Qwen3-8B"},
     "20b": {"openai/gpt-oss-20b"},
     "a3b": {"Qwen/Qwen3-30B-A3B"},

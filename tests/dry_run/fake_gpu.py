@@ -20,6 +20,7 @@ from torch.distributed.tensor import DTensor
 from torch.optim import optimizer
 from torch.utils import _foreach_utils
 
+from tests.dry_run.fake_fla import install_fla
 from tests.dry_run.gpus import GPUS, Gpu, SdpaCall, choose_sdpa_kernel
 from tests.dry_run.meter import Meter
 
@@ -36,6 +37,7 @@ def install(meter: Meter) -> None:
     select_gpu(GPUS["H100"])
     _fake_tensor_methods(meter)
     _fake_triton(meter)
+    install_fla(meter)
     _write_large_files_sparsely()
     _fake_flex_attention(meter)
     _fake_4bit_parameters()

@@ -33,17 +33,17 @@ def publish(cache: Path, repo: str, *, num_layers: int | None = None) -> str:
         text_config = config.get_text_config()
         text_config.num_hidden_layers = num_layers
         if getattr(text_config, "layer_types", None):
-            text_config.layer_types = text_config.layer_types[:num_layers]
+            text_config.layer_types = text_config.layer_types[-num_layers:]  # a hybrid's attention is last
     folder = write_repo(cache, repo, config)
     root = folder.parents[1]
     tokenizer = tiny_tokenizer()
-    tokenizer.chat_template += "{% if enable_thinking %}{% endif %}"
     if processor := PROCESSORS.get(config.model_type):
         tokenizer = load_tokenizer(tiny_family_folder(root / "tiny", config.model_type))
         write_json(folder / "processor_config.json", processor.settings)
         write_json(folder / "preprocessor_config.json", processor.image_settings | {"patch_size": 16})
         tiny = type(config).from_pretrained(root / "tiny")
         config.update({name: value for name, value in vars(tiny).items() if name.endswith("_token_id")})
+    tokenizer.chat_template += "{% if enable_thinking %}{% endif %}"
     tokenizer.save_pretrained(folder)
     config.save_pretrained(folder)
     return repo

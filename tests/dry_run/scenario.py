@@ -33,7 +33,7 @@ from tests.dry_run.hub import publish
 from tests.dry_run.meter import Counts, Meter
 from tests.dry_run.peer import run_peer
 
-LIBRARIES = ("bitsandbytes", "liger_kernel")
+LIBRARIES = ("bitsandbytes", "fla", "liger_kernel")
 PLAN_FIELDS = ("dtype", "attention", "kernels", "sharding", "memory_bytes", "reasons", "warnings")
 TEMPLATE_TOKENS = 24
 EOS_ID = 2

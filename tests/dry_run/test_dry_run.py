@@ -60,6 +60,8 @@ class Case:
 
 CASES = {
     "sft-8b": Case("train/sft-8b", 13, 125, None, arguments=('evaluate.tasks=["loss", "exact_match"]',)),
+    # `flash-linear-attention` reads the boundaries of the examples, once in a micro-batch.
+    "hybrid-9b": Case("train/hybrid-9b", 6.4, 270, 740, num_layers=32, syncs=2),
     "qlora-70b": Case("train/qlora-70b", 13, 150, 385, num_layers=80),
     "full-70b": Case("train/full-70b", 16, 72, None, num_layers=80),
     "qlora-70b-24gb": Case("train/qlora-70b-24gb", 17, 165, 420, num_layers=80, arguments=(SHARDED,)),
@@ -196,7 +198,7 @@ def test_the_meter_sees_a_dense_mask():
 
 
 def test_ligers_kernels_match_the_plain_modules_in_tritons_interpreter():
-    found = run_module("tests.dry_run.liger_interpreted", "llama", "qwen3")
+    found = run_module("tests.dry_run.liger_interpreted", "llama", "qwen3", "qwen3_5")
     assert all(0 < difference < 1e-5 for difference in found["differences"].values()), found
     assert found["right"][0] == "liger"
     assert found["wrong"][0] == "plain" and "differs" in found["wrong"][1]

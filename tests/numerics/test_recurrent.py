@@ -173,6 +173,15 @@ def test_the_check_of_mamba_passes_a_right_kernel(planned, monkeypatch):
     assert kernel_check.check_kernels(job, plan, prepared, ALONE).warnings == plan.warnings
 
 
+@pytest.mark.integration
+def test_a_plan_for_gpus_packs_without_padding_and_has_the_warning(planned):
+    job, _, prepared = planned
+    on_gpus = job.changed({"resources.gpus_per_worker": 1, "model.dtype": "bfloat16"})
+    plan = make_plan(on_gpus, prepared, machines=[Machine("bare", 8, 1, 10**11, 10**10, gpu_bfloat16=True)])
+    assert plan.attention == VARLEN or not has_varlen_attention()
+    assert "flash-linear-attention" in "".join(plan.warnings)
+
+
 def test_the_plan_warns_where_the_slow_fallback_would_run(tmp_path):
     on_cpus = tiny_job(tmp_path, tmp_path / "rows.jsonl", tmp_path)
     job = on_cpus.changed({"resources.gpus_per_worker": 1})

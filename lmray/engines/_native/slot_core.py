@@ -209,6 +209,14 @@ def _find_length_stride(config: Any) -> int | None:
     return config.floor_scale if getattr(config, "attn_temperature_tuning", False) else None  # Llama 4
 
 
+def check_layer_types(config: Any, name: str, where: str) -> None:
+    """Raise ConfigError if the model `name` of `config` has a kind of layer that the slot cache cannot hold."""
+    for layer_type in get_layer_types_and_kwargs(config.get_text_config(decoder=True))[0]:
+        if DYNAMIC_LAYER_TYPE_MAPPING.get(layer_type) not in SUPPORTED_LAYERS:
+            problem = f"`native` cannot run {name}: it cannot cache `{layer_type}` layers"
+            raise ConfigError(where, problem, hint="use `engine: {name: vllm}`")
+
+
 def check_model(model: PreTrainedModel, max_length: int) -> None:
     """Raise ConfigError if the slot cache would change the model's output: missing inputs, state other than keys,
     values and recurrent states, or too few positions."""
@@ -222,10 +230,7 @@ def check_model(model: PreTrainedModel, max_length: int) -> None:
     if attention not in SUPPORTED_ATTENTION:
         allowed = ", ".join(SUPPORTED_ATTENTION)
         raise ConfigError("engine.name", f"`native` cannot run attention `{attention}`", allowed=allowed)
-    for layer_type in get_layer_types_and_kwargs(model.config.get_text_config(decoder=True))[0]:
-        if DYNAMIC_LAYER_TYPE_MAPPING.get(layer_type) not in SUPPORTED_LAYERS:
-            problem = f"`native` cannot run {name}: it cannot cache `{layer_type}` layers"
-            raise ConfigError("engine.name", problem, hint="use `engine: {name: vllm}`")
+    check_layer_types(model.config, name, "engine.name")
     if not model._supports_default_dynamic_cache():  # type: ignore[attr-defined]
         problem = f"`native` cannot run {name}: it has its own kind of cache"
         raise ConfigError("engine.name", problem, hint="use `engine: {name: vllm}`")

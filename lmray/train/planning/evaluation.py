@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from lmray.engines._native.slot_core import check_layer_types
 from lmray.errors import CapacityError, ConfigError
 from lmray.evaluate.engine import check_engine_length
 from lmray.job import TrainJob
@@ -47,7 +48,11 @@ def list_unsharded_tasks(job: TrainJob, loading: str) -> list[Task]:
 
 def check_evaluation_engine(job: TrainJob, prepared: PreparedTraining) -> None:
     """Raises ConfigError if `evaluate.engine` cannot run the result."""
-    if (engine := job.evaluate.engine) is None:
+    engine = job.evaluate.engine
+    generates = any(task.needs == "answers" for task in job.evaluate.tasks)
+    if generates and (engine is None or engine.name == "native"):
+        check_layer_types(prepared.load_config(job), f"`{job.model.source}`", "evaluate.engine")
+    if engine is None:
         return
     try:
         engine.check_spec(job.model)

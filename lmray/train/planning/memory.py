@@ -230,6 +230,7 @@ def _count_layer_bytes(shape: ModelShape, micro_batch: PlannedBatch, element_byt
     saved += FLOAT32_BYTES * shape.heads  # the log-sum-exp of each head's attention scores
     saved += element_bytes * 3 * shape.intermediate  # gate, activated gate and up projection
     saved += 2 * FLOAT32_BYTES * (shape.hidden + 1)  # the input and the scale of two norms
+    saved += shape.count_recurrent_bytes(element_bytes)
 
     if micro_batch.packed:  # this token's row of the attention mask
         saved += attention_bytes * micro_batch.tokens

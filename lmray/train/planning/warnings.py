@@ -11,6 +11,7 @@ from lmray.train.planning.data_facts import DataFacts, find_data_warnings
 from lmray.train.planning.parts import find_part_warnings
 from lmray.train.planning.placement import Planner
 from lmray.train.planning.precision import find_precision_warnings
+from lmray.train.planning.recurrent import find_recurrent_warnings
 
 
 def find_warnings(
@@ -21,6 +22,7 @@ def find_warnings(
         *find_precision_warnings(job, planner.machines, dtype=planner.dtype, reason=dtype_reason),
         *_find_job_warnings(job, sharding),
         *find_part_warnings(job, planner.prepared, planner.shape),
+        *find_recurrent_warnings(job, planner.shape.model_type, planner.machines),
         *find_calibration_warnings(job, planner.prepared, planner.shape),
         *find_data_warnings(data),
     )

@@ -15,6 +15,7 @@ from lmray.engines._footprint import count_cache_bytes
 from lmray.models.loading.adapter_folder import read_adapter_folder
 from lmray.models.loading.load import load_model
 from lmray.testing.families import CONFIGS, WINDOW, tiny_family_folder
+from tests.families import REFUSED
 from tests.unit.engines.families import (
     NUM_NEW,
     generate_plain,
@@ -81,10 +82,12 @@ def check_mixed_batches(core, folder: Path, adapters: dict[str, Path], lengths=L
         assert outcomes[name] != score_plain(models[None], inputs), f"adapter {adapter} proves nothing"
 
 
-@pytest.mark.parametrize("family", mark_slow(CONFIGS))
+@pytest.mark.parametrize("family", mark_slow(name for name in CONFIGS if (name, "engine") not in REFUSED))
 def test_ragged_batches_with_mixed_adapters_equal_generate(family, tmp_path):
     folder = tiny_family_folder(tmp_path / "model", family)
     targets = r"(?!.*vis).*\.(h|layers)\.\d+\.(self_attn|linear_attn|attn)\.(o_proj|out_proj|c_proj)"
+    if family == "nemotron_h":  # PEFT refuses Mamba's `out_proj`
+        targets = r".*\.mixer\.(in_proj|o_proj)"
     settings = {"target_modules": targets, "fan_in_fan_out": family == "gpt2"}
     adapters = {name: save_adapter(folder, tmp_path / name, seed, **settings) for seed, name in enumerate("ab")}
     check_mixed_batches(make_core(folder, adapters), folder, adapters)

@@ -19,6 +19,7 @@ from lmray.models.loading.load import load_model
 from lmray.models.vision.feature_cache import FeatureCache
 from lmray.models.vision.image import read_image
 from lmray.testing.families import NEEDS_TORCHVISION, PROCESSORS, make_image_bytes, tiny_family_folder
+from tests.families import REFUSED
 from tests.unit.engines.families import (
     NUM_NEW,
     generate_plain,
@@ -37,7 +38,7 @@ from tests.unit.engines.families import (
 FAMILIES = [
     pytest.param(family, marks=() if family == "qwen3_vl" else pytest.mark.slow)
     for family in PROCESSORS
-    if family not in NEEDS_TORCHVISION
+    if family not in NEEDS_TORCHVISION and (family, "engine") not in REFUSED
 ]
 A, B, WIDE = make_image(1), make_image(2), make_image(3, (64, 32))
 VISION = (

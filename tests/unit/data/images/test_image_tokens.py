@@ -29,7 +29,9 @@ from lmray.train.planning.prepare import prepare_training
 from lmray.train.scaffold import scaffold_train_job
 
 A, B = read_image(make_image_bytes(0), "a"), read_image(make_image_bytes(1, (64, 32)), "b")
-FAMILIES = [family for family in PROCESSORS if family not in (*NEEDS_TORCHVISION, "qwen3_5", "qwen3_5_moe")]
+FAMILIES = [
+    family for family in PROCESSORS if family not in NEEDS_TORCHVISION and not family.startswith(("qwen3_5", "qwen4"))
+]
 """Qwen3.5 has the processor of Qwen3-VL."""
 
 
