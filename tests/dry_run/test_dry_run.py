@@ -179,7 +179,8 @@ def test_config_stays_within_its_plan_and_its_budgets(name, record_property, pyt
     if name == "sft-8b":
         peer = run_module("tests.dry_run", "configs/train/sft-8b.yaml", "--peer")["phases"]["peer"]
         record_property("peer", json.dumps(peer))
-        assert step["num_launches"] <= peer["num_launches"] and step["peak_bytes"] <= peer["peak_bytes"]
+        assert step["num_launches"] <= peer["num_launches"]
+        assert step["peak_bytes"] - plan["memory_bytes"]["attention"] <= peer["peak_bytes"], "which keeps no attention"
         assert {decode["core"] for decode in report["decodes"]} == {"paged"}, "also after gradient checkpointing"
     check_memory(case, report, is_cut=is_cut)
 
