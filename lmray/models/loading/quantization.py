@@ -9,6 +9,7 @@ norms always compute in float32.
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Collection
 from copy import deepcopy
 from pathlib import Path
@@ -155,11 +156,20 @@ def get_embedding_ids(model: Any) -> set[int]:
 
 
 def list_quantized_layers(model: torch.nn.Module, embeddings: Collection[int]) -> dict[str, torch.nn.Linear]:
-    """The linear layers of the language model, without those whose weight's id is in `embeddings`."""
+    """The linear layers of the language model, without those whose weight's id is in `embeddings`, and those that
+    `transformers` leaves unquantized: their models may cast activations to the dtype of their weights."""
     parts = find_parts(model)
     linear = {name: module for name, module in model.named_modules() if isinstance(module, torch.nn.Linear)}
     inner = {name: module for name, module in linear.items() if id(module.weight) not in embeddings}
-    return {name: module for name, module in inner.items() if parts.find_part(name) == "language"}
+    language = {name: module for name, module in inner.items() if parts.find_part(name) == "language"}
+    return {name: module for name, module in language.items() if not _is_kept_unquantized(model, name)}
+
+
+def _is_kept_unquantized(model: torch.nn.Module, name: str) -> bool:
+    """Whether `model` exempts its module `name`. As in the quantizers of `transformers`, a pattern matches the end of
+    the name, or, as a regular expression, its first components. `_keep_in_fp32_modules_strict` exempts nothing."""
+    patterns = getattr(model, "_keep_in_fp32_modules", None) or ()
+    return any(name.endswith(key) or re.match(rf"(?:{key})(?:(?<=\.)|\.|$)", name) for key in patterns)
 
 
 def count_saved_bytes(model: torch.nn.Module, quantization: str, embeddings: Collection[int]) -> int:

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch.distributed.tensor import DTensor
 
+from lmray.errors import ConfigError
 from lmray.libraries import import_bitsandbytes
 from lmray.models.loading.quantization import NF4_BLOCK_SIZE, NF4_BLOCKS_PER_SCALE
 
@@ -67,6 +68,10 @@ class ShardedNf4Linear(torch.nn.Linear):
         return packed.view(-1, weight.shape[1])
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:
+        if not input.is_floating_point():
+            found = f"`nf4` does not suit this model: it casts activations to {input.dtype}, a packed weight's dtype"
+            raise ConfigError("model.quantization", found, hint="set `model.quantization=null`")
+
         dtype = self.quant_state.dtype
         bias = None if self.bias is None else self.bias.to(dtype)
         output = import_bitsandbytes().matmul_4bit(input.to(dtype), self.weight, self.quant_state, bias=bias)

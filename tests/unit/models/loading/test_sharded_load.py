@@ -11,10 +11,11 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from lmray.errors import ArtifactError
+from lmray.errors import ArtifactError, ConfigError
 from lmray.models.loading import weight_files
 from lmray.models.loading.load import load_config, load_model, make_model
 from lmray.models.loading.sharded_load import DeferredModel, find_full_load_reason
+from lmray.models.loading.sharded_nf4 import ShardedNf4Linear
 from lmray.models.loading.weight_files import ModelWriter
 from lmray.models.rope import RopeScaling
 from lmray.storage.files import folder_digests
@@ -227,3 +228,26 @@ def test_unreadable_headers_need_a_full_load(tmp_path):
         deferred.materialize(deferred.model, "cpu")
     path.unlink()
     assert "headers cannot be read" in full_load_reason(folder)
+
+
+def test_nf4_skips_the_layers_that_transformers_skips(tmp_path):
+    bitsandbytes = pytest.importorskip("bitsandbytes")
+    sizes = SMALL | {"hidden_size": 64, "num_key_value_heads": 4, "q_lora_rank": 64, "kv_lora_rank": 64}
+    heads = {"qk_rope_head_dim": 8, "qk_nope_head_dim": 8, "v_head_dim": 16, "index_head_dim": 16, "index_n_heads": 4}
+    config = AutoConfig.for_model("deepseek_v32", **sizes, **heads, first_k_dense_replace=2)
+    AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path)
+
+    deferred = DeferredModel(tmp_path, "bfloat16")
+    deferred.quantize_to_nf4("cpu")
+    whole = load_model(tmp_path, "bfloat16", quantization="nf4")
+
+    found = {name for name, module in deferred.model.named_modules() if isinstance(module, ShardedNf4Linear)}
+    assert found == {name for name, module in whole.named_modules() if isinstance(module, bitsandbytes.nn.Linear4bit)}
+    assert type(deferred.model.get_submodule("model.layers.0.self_attn.indexer.weights_proj")) is torch.nn.Linear
+
+
+def test_activations_cast_to_the_dtype_of_a_packed_weight_are_refused():
+    linear = torch.nn.Linear(64, 8, device="meta")
+    ShardedNf4Linear.convert(linear)
+    with pytest.raises(ConfigError, match=r"casts activations to torch\.uint8"):
+        linear(torch.ones(1, 64, dtype=torch.uint8))
