@@ -105,7 +105,7 @@ class Fsdp2(Sharding):
                 mp_policy=replace(mp_policy, cast_forward_inputs=module is model),
                 offload_policy=offload_policy,
             )
-            if module is not model and _trains_separate_experts(module):
+            if dist.get_world_size() > 1 and module is not model and _trains_separate_experts(module):
                 _reduce_unused_weights(module)
         if fill is not None:  # after sharding, so that each rank reads only its own rows
             fill(model, "cpu" if self.cpu_offload else device)
@@ -286,10 +286,15 @@ def _trains_separate_experts(block: torch.nn.Module) -> bool:
 def _reduce_unused_weights(block: Any) -> None:
     """Makes all ranks reduce the same gradients of `block`. Otherwise they hang, or add up those of different experts
     (pytorch/pytorch#170667). Raises ConfigError if this PyTorch cannot."""
-    if not hasattr(block, "set_reduce_scatter_unused_params"):
+    check_separate_experts_supported()
+    block.set_reduce_scatter_unused_params(True)
+
+
+def check_separate_experts_supported() -> None:
+    """Raises ConfigError if this PyTorch cannot train experts that are separate modules on several workers."""
+    if not hasattr(FSDPModule, "set_reduce_scatter_unused_params"):
         found = f"`fsdp2` of PyTorch {torch.__version__} cannot train experts that are separate modules"
         raise ConfigError("sharding", found, allowed="ddp, single", hint="pip install 'torch>=2.13'")
-    block.set_reduce_scatter_unused_params(True)
 
 
 def _precision(dtype: str) -> MixedPrecisionPolicy:

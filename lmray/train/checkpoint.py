@@ -35,6 +35,8 @@ from lmray.train.callbacks.base import TrainerCallback, TrainerState
 ADAPTER = "adapter.safetensors"
 PACKED_DTYPE = "packed_dtype"
 """The key in `progress.json` that tells a sharded QLoRA run from one of a release that gathered its bytes as floats."""
+WARNINGS = "warnings"
+"""The key in `progress.json` of the warnings about the steps so far, which each checkpoint passes on to the next."""
 STEP_BITS = 20
 """The shift of the step in a new seed. Ranks' seeds differ in the bits below, so no two ranks or steps share one."""
 
@@ -49,6 +51,7 @@ def save_checkpoint(
     write: RetryingWrite,
     callbacks: Sequence[TrainerCallback] = (),
     is_async: bool = False,
+    warnings: Sequence[str] = (),
 ) -> Callable[[], object]:
     """Replaces the contents of `folder` with this rank's part of a checkpoint, for `RunContext.commit`. Collective.
 
@@ -59,6 +62,8 @@ def save_checkpoint(
     progress = state.to_json()
     if not parallel.is_replicated and _has_packed_weights(parallel.model):
         progress[PACKED_DTYPE] = "uint8"
+    if warnings:
+        progress[WARNINGS] = list(warnings)
 
     def clear() -> None:
         shutil.rmtree(folder, ignore_errors=True)
@@ -145,19 +150,23 @@ def load_checkpoint(
     *,
     callbacks: Sequence[TrainerCallback] = (),
     num_dense_steps: int = 0,
+    warn: Callable[[str], object] | None = None,
 ) -> TrainerState:
     """Restores model, optimizer, callbacks and RNG state from the `folder` that `resume_from` has verified. Collective.
 
     Falls back to the previous checkpoint if a file in a bucket turns out to be corrupt. Raises CheckpointError if the
     checkpoint is from another run or another sharding strategy. A checkpoint of one of the first `num_dense_steps`
-    steps restores neither weights nor optimizer: they belong to the model before it was pruned.
+    steps restores neither weights nor optimizer: they belong to the model before it was pruned. Rank 0 logs each
+    warning about the steps so far, and passes it to `warn`.
     """
     folder = _fetch_required(folder, run_key, parallel, ctx)
     progress = json.loads((folder / "progress.json").read_text(encoding="utf-8"))
     state = TrainerState.from_json(progress)
-    if ctx.rank == 0 and PACKED_DTYPE not in progress and _was_sharded_qlora_on_gpus(folder, parallel.model):
-        problem = f"the {state.step} steps up to {folder} trained on 4-bit weights that an earlier release altered"
-        ctx.retry.log(f"warning: {problem}; the run goes on with the right ones, but is best repeated: {RESTART_HINT}")
+    if ctx.rank == 0:
+        for warning in _find_warnings(folder, progress, parallel.model):
+            ctx.retry.log(f"warning: {warning}")
+            if warn is not None:
+                warn(warning)
 
     is_of_dense_model = 0 < state.step <= num_dense_steps
     if not is_of_dense_model:
@@ -171,6 +180,16 @@ def load_checkpoint(
 
     _load_rng_state(folder / _rng_file(ctx.rank), step=state.step)
     return state
+
+
+def _find_warnings(folder: Path, progress: Mapping[str, Any], model: torch.nn.Module) -> list[str]:
+    """The warnings about the steps up to the checkpoint in `folder`, whose `progress.json` holds `progress`."""
+    if WARNINGS in progress:
+        return progress[WARNINGS]
+    if PACKED_DTYPE in progress or not _was_sharded_qlora_on_gpus(folder, model):
+        return []
+    problem = f"the first {progress['step']} steps trained on 4-bit weights that an earlier release altered"
+    return [f"{problem}; later steps have the right ones, but the run is best repeated: {RESTART_HINT}"]
 
 
 def _has_packed_weights(model: torch.nn.Module) -> bool:

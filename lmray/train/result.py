@@ -202,6 +202,8 @@ def _collect_details(
     }
     if job.quantize:
         details["quantize"] = job.quantization_settings
+    if trainer.warnings:
+        details["warnings"] = list(trainer.warnings)
 
     origin = {
         "datasets": trainer.prepared.examples.findings.get("commits"),

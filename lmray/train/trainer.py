@@ -87,6 +87,8 @@ class Trainer:
         """The final model's summed loss and token count for each held-out example, if they are known."""
         self._example_values: ExampleValues = {}
 
+        self.warnings = list[str]()
+        """On rank 0, what was wrong with the steps of earlier attempts. Checkpoints and the result keep it."""
         self.state = self._resume(num_dense_steps)
         self._saved_state = self.state
         self.monitor = LossMonitor(**self.state.monitor)
@@ -440,6 +442,7 @@ class Trainer:
                 write=write,
                 callbacks=self.callbacks,
                 is_async=self.plan.stages_checkpoints,
+                warnings=self.warnings,
             )
         self._writer.submit(replace(snapshot, finish=finish))
 
@@ -480,6 +483,7 @@ class Trainer:
             self.ctx,
             callbacks=self.callbacks,
             num_dense_steps=num_dense_steps,
+            warn=self.warnings.append,
         )
 
     @property

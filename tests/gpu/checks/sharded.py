@@ -19,6 +19,7 @@ from place import WORDS, NotHereError, Place, curve
 from lmray.context import Result
 from lmray.storage.store import run_folder
 from lmray.testing.listening import free_port
+from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.group import torchrun_context
 from lmray.train.program import train
 
@@ -50,6 +51,14 @@ CASES = (
     Case("context-parallel", sharded=("sharding.context_parallel=2", f"train.per_device_train_batch_size={ROWS}")),
     Case("resume", sharded=("resources.async_checkpoints=true",), resumes=True),
 )
+
+
+class RecordStart(TrainerCallback):
+    step: int | None = None
+    """The steps that were done when this attempt began."""
+
+    def on_train_begin(self, state: TrainerState, control: TrainerControl) -> None:
+        self.step = state.step
 
 
 def check(place: Place) -> tuple[str, dict[str, Any]]:
@@ -84,15 +93,17 @@ def check(place: Place) -> tuple[str, dict[str, Any]]:
         found[case.name] = max(differences)
         if not (differences[0] < ALLOWED_FIRST and all(difference < ALLOWED for difference in differences)):
             failed.append(f"{case.name}: {losses} instead of {alone}")
+    facts = json.loads(report.read_text(encoding="utf-8"))
+    if facts["uses_gpu_0"]:
+        failed.append("the second worker took memory on GPU 0")
     assert not failed, "; ".join(failed)
 
     figure = f"in {dtype}, losses differ from one device's: "
     figure += ", ".join(f"{name} {difference:.1e}" for name, difference in found.items())
     if len(cases) < len(CASES):
         figure += "; nf4 needs bitsandbytes"
-    facts = json.loads(report.read_text(encoding="utf-8"))
-    if facts["uses_gpu_0"]:
-        figure += "; the second worker also took memory on GPU 0"
+    if place.on_gpu and facts["uses_gpu_0"] is None:
+        figure += "; this PyTorch does not tell whether the second worker took memory on GPU 0"
     return figure, found | facts
 
 
@@ -102,12 +113,20 @@ def train_rank(rank: int, runs: Sequence[tuple[Any, int | None, int]], on_gpu: b
     if not on_gpu:
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
 
+    stopped_at: dict[str, int] = {}
     for job, stop_at, port in runs:
+        start = RecordStart()
         os.environ["MASTER_PORT"] = str(port)
         with torchrun_context(run_folder(job), has_report=False) as context:
-            result = train(job, context, until=stop_at)
+            result = train(job, context, until=stop_at, callbacks=[start])
         assert result.status == ("stopped" if stop_at else "succeeded"), f"{job.name}: {result.status}"
+        expected = stopped_at.get(job.name, 0)
+        assert start.step == expected, f"{job.name}: began after step {start.step} instead of {expected}"
+        if stop_at:
+            stopped_at[job.name] = stop_at
 
     if rank == 1:
-        uses_gpu_0 = on_gpu and torch._C._cuda_hasPrimaryContext(0)
+        uses_gpu_0 = None  # cannot be told
+        if on_gpu and hasattr(torch._C, "_cuda_hasPrimaryContext"):
+            uses_gpu_0 = torch._C._cuda_hasPrimaryContext(0)  # a context takes memory even without a tensor
         report.write_text(json.dumps({"uses_gpu_0": uses_gpu_0}), encoding="utf-8")
