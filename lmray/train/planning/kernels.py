@@ -143,14 +143,21 @@ def check_packing_support(job: TrainJob, support: PackingSupport) -> None:
     if requested == FLASH and not (support.isolates_by_cu_seqlens or support.is_recurrent):
         found = f"`{requested}` cannot be used: {support.flash_unsupported_reason}"
         raise ConfigError("model.attn_implementation", found, hint="`auto` picks one that the model supports")
-    isolates_documents = job.method.concat_mode == "apart"
-    if support.is_isolated_with(requested) or not (isolates_documents or job.data.packing):
+    if support.is_isolated_with(requested):
         return
-    field, allowed = ("method.cross_document_attention", "true") if isolates_documents else ("data.packing", "false")
+
     found = "the model's code does not pass the boundaries of packed examples to attention"
     if support.is_recurrent:
         found = "the model has recurrent layers, which carry state from one packed example into the next"
-    raise ConfigError(field, found, allowed=allowed)
+    if get_data_kind(job.method) in ("pairs", "unpaired"):  # whatever `data.packing` says
+        found = f"`{job.method.name}` packs two completions into each sequence, and {found}"
+        allowed = "a method that reads one completion at a time, such as `sft` or `grpo`"
+        hint = "use a `model.source` that supports packing: see the support matrix in docs/models.md"
+        raise ConfigError("method", found, allowed=allowed, hint=hint)
+    if job.method.concat_mode == "apart":
+        raise ConfigError("method.cross_document_attention", found, allowed="true")
+    if job.data.packing:
+        raise ConfigError("data.packing", found, allowed="false")
 
 
 def find_fused_conflict(job: TrainJob) -> str | None:

@@ -12,7 +12,7 @@ from lmray.config import Document, decode
 from lmray.errors import ConfigError
 from lmray.evaluate import program as evaluating
 from lmray.job import EvaluateJob
-from lmray.models.kernels.packing_support import probe_packing_support
+from lmray.models.kernels.packing_support import PackingSupport, probe_packing_support
 from lmray.testing.jobs import tiny_job
 from lmray.testing.tiny import tiny_config, tiny_tokenizer
 from lmray.train.planning.kernels import check_packing_support
@@ -54,6 +54,14 @@ def test_packing_is_rejected_with_the_allowed_setting(job, changes, refused):
     (field,) = changes
     works = {"data__packing": False} if field == "data__packing" else {"method": {"name": "pretrain"}}
     assert make_plan(job(**works)).steps == 6
+
+
+@pytest.mark.parametrize("method", ["dpo", "orpo", "simpo", "kto", "reward"])
+@pytest.mark.parametrize("support", [PackingSupport(is_recurrent=True), PackingSupport(isolates_by_mask=False)])
+def test_two_completions_share_a_sequence_only_if_they_are_isolated(job, method, support):
+    with pytest.raises(ConfigError, match=f"method: `{method}` packs two completions"):
+        check_packing_support(job(method=method), support)
+    check_packing_support(job(method=method), PackingSupport())
 
 
 def test_held_out_examples_are_not_packed(job, convolving, tiny_model, tiny_data, tmp_path):
