@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
@@ -23,6 +23,7 @@ from lmray.models.loading.adapter_keys import match_adapter_keys
 from lmray.models.loading.lazy_model import LazyModel, Reader, load_lazy_model
 from lmray.models.loading.load import load_config, load_tokenizer, save_tokenizer
 from lmray.models.loading.progress import track_merging, track_writing
+from lmray.models.loading.stored_weights import StoredWeights
 from lmray.models.loading.weight_files import ModelWriter, choose_stored_dtypes, save_model
 from lmray.models.merge_in_memory import (
     PEFT_WRAPPERS,
@@ -69,10 +70,10 @@ def write_merged(
 ) -> None:
     """Writes the model in `base`, with `rope_scaling` and with `adapter` merged in (None: no adapter), to `target`.
 
-    Merges in float32, a weight at a time, and casts once to `dtype` (`float32`, `bfloat16`; `auto`: the base model's).
-    Uses the adapter's tokenizer if it has one. Copies the pruning record, and the tensors that `transformers` does not
-    load. Raises ArtifactError if the adapter is not mergeable, does not match the base model, or contains NaN or
-    infinity.
+    Merges in float32, a weight at a time, and casts once to `dtype` (`float32`, `bfloat16`; `auto`: the base model's,
+    and float32 for the tensors that it stores so). Uses the adapter's tokenizer if it has one. Copies the pruning
+    record, and the tensors that `transformers` does not load. Raises ArtifactError if the adapter is not mergeable,
+    does not match the base model, or contains NaN or infinity.
     """
     with quiet():
         config = load_config(base, trust_remote_code=trust_remote_code)
@@ -80,10 +81,14 @@ def write_merged(
         lazy = load_lazy_model(
             base, "float32", trust_remote_code=trust_remote_code, rope_scaling=rope_scaling, progress=progress
         )
+        in_float32 = set[str]()
+        if dtype == "auto" and written_dtype != torch.float32:  # such as the decay rates of a hybrid's recurrent layers
+            in_float32 = StoredWeights(lazy.model, base).list_float32()
+
         if lazy.has_lazy_weights:
-            _write_streamed(lazy, adapter, target, written_dtype, progress)
+            _write_streamed(lazy, adapter, target, written_dtype, in_float32, progress)
         else:
-            _write_whole(lazy.model, adapter, target, written_dtype, progress)
+            _write_whole(lazy.model, adapter, target, written_dtype, in_float32, progress)
         tokenizer_from = adapter if adapter is not None and (adapter / "tokenizer_config.json").is_file() else base
         save_tokenizer(load_tokenizer(tokenizer_from, chat=False, trust_remote_code=trust_remote_code), target)
     if processor := ImageProcessor.find(base):  # an imported adapter may have a tokenizer only
@@ -93,20 +98,35 @@ def write_merged(
 
 
 def _write_whole(
-    model: Any, adapter: Path | None, target: Path, dtype: torch.dtype, progress: ProgressCallback
+    model: Any,
+    adapter: Path | None,
+    target: Path,
+    dtype: torch.dtype,
+    in_float32: Collection[str],
+    progress: ProgressCallback,
 ) -> None:
     if adapter is not None:
         with _blame(adapter), track_merging(attached := _attach(model, adapter), progress):
             model = merge_and_verify(attached)
-    dtypes = choose_stored_dtypes(model, dtype)
+    dtypes = choose_stored_dtypes(model, dtype, in_float32)
     for name, tensor in model.state_dict(keep_vars=True).items():
         tensor.data = tensor.data.to(dtypes[name])
     with track_writing(target, sum(parameter.nbytes for parameter in model.parameters()), progress):
-        save_model(model, target)
+        if in_float32:  # `save_model` would take one dtype for all, that of the first weight
+            weights = model.state_dict()
+            target.mkdir(parents=True, exist_ok=True)
+            ModelWriter(model, dtype, in_float32=in_float32).write(target, lambda name, _rank: weights[name])
+        else:
+            save_model(model, target)
 
 
 def _write_streamed(
-    lazy: LazyModel, adapter: Path | None, target: Path, dtype: torch.dtype, progress: ProgressCallback
+    lazy: LazyModel,
+    adapter: Path | None,
+    target: Path,
+    dtype: torch.dtype,
+    in_float32: Collection[str],
+    progress: ProgressCallback,
 ) -> None:
     if adapter is not None:
         with _blame(adapter):
@@ -114,7 +134,8 @@ def _write_streamed(
     weights = lazy.model.state_dict()
     target.mkdir(parents=True, exist_ok=True)
     with lazy.report_reads("writing weights", progress):
-        ModelWriter(lazy.model, dtype).write(target, lambda name, _rank: lazy.read(weights[name]))
+        writer = ModelWriter(lazy.model, dtype, in_float32=in_float32)
+        writer.write(target, lambda name, _rank: lazy.read(weights[name]))
 
 
 def _merge_lazily(lazy: LazyModel, adapter: Path, progress: ProgressCallback) -> None:

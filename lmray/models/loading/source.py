@@ -39,8 +39,10 @@ WEIGHTS = (".gguf", ".safetensors")
 PICKLES = ("*.bin", "*.pt", "*.pth", "*.pkl", "*.ckpt")
 CONVERTED = "converted-2"
 """The cache subfolder of converted models; bump its number when the conversion changes."""
-MERGED = "merged-1"
+MERGED = "merged-3"
 """The cache subfolder of merged models; bump its number when the merge changes."""
+MERGED_VERSION = "merged-1"
+"""Version in the digest of a merged model. Run keys and artifacts hold that digest, so it does not follow `MERGED`."""
 MERGED_UNTIED = "merged-2"
 """Version in the digest of a merged model with untied embeddings, which differs from what earlier merges produced."""
 ARTIFACT_PREFIX = "artifact:"
@@ -213,7 +215,7 @@ def _from_registry(artifacts: Artifacts, source: str, *, trust_remote_code: bool
     base = find_merge_base(artifacts, artifact, trust_remote_code=trust_remote_code)
     adapter = artifacts.checkout(artifact)
     scaling = RopeScaling.from_record(artifact.base)
-    version = MERGED_UNTIED if changes_tied_embeddings(base.folder, adapter) else MERGED
+    version = MERGED_UNTIED if changes_tied_embeddings(base.folder, adapter) else MERGED_VERSION
     digest = sha256_json([version, base.digest, artifact.files])
     folder = build_once(
         cache_root() / "models" / MERGED / digest,

@@ -66,6 +66,14 @@ class StoredWeights:
     def __contains__(self, name: str) -> bool:
         return name in self._sources
 
+    def list_float32(self) -> set[str]:
+        """The model's weights and buffers that are stored in float32."""
+        names = set()
+        for name, source in self._sources.items():
+            if any(self._headers[key].dtype == "F32" for keys in source.keys.values() for key in keys):
+                names.add(name)
+        return names
+
     def find_mismatch(self, name: str) -> str | None:
         """Why `read` cannot give the model's weight or buffer `name`, or None."""
         if self._is_mxfp4(name) or self._find_bnb_key(name):

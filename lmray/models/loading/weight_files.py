@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import re
 import struct
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import zip_longest
@@ -61,13 +61,13 @@ class WeightFile:
 
 
 class ModelWriter:
-    """Writes `model` with its floating-point weights in `dtype`. Needs only the model's shapes: the weights may be
-    sharded or on the meta device."""
+    """Writes `model` with its floating-point weights in `dtype`, but those named `in_float32`. Needs only the model's
+    shapes: the weights may be sharded or on the meta device."""
 
-    def __init__(self, model: Any, dtype: torch.dtype):
+    def __init__(self, model: Any, dtype: torch.dtype, *, in_float32: Collection[str] = ()):
         self._model = model
         self._dtype = dtype
-        self._weights = _describe_weights(model, dtype)
+        self._weights = _describe_weights(model, dtype, in_float32)
         self._unloaded = find_unloaded_weights(model)
         self.files = self._plan_files()
 
@@ -173,28 +173,28 @@ def save_model(model: Any, folder: Path) -> None:
     ModelWriter(model, model.dtype).write(folder, lambda name, _rank: state[name])
 
 
-def choose_stored_dtypes(model: Any, dtype: torch.dtype) -> dict[str, torch.dtype]:
+def choose_stored_dtypes(model: Any, dtype: torch.dtype, in_float32: Collection[str] = ()) -> dict[str, torch.dtype]:
     """The dtype of each weight and buffer of `model` when it is written in `dtype`. Those that the architecture loads
-    in float32 stay so: rounding a router's bias would send tokens to other experts."""
+    in float32 stay so: rounding a router's bias would send tokens to other experts. So do those named `in_float32`."""
     patterns = [pattern.replace("*", ".*") for pattern in model._get_dtype_plan(dtype)]
     dtypes = {}
     for name, tensor in model.state_dict(keep_vars=True).items():
         if not tensor.is_floating_point():
             dtypes[name] = tensor.dtype
-        elif any(re.search(pattern, name) for pattern in patterns):
+        elif name in in_float32 or any(re.search(pattern, name) for pattern in patterns):
             dtypes[name] = torch.float32
         else:
             dtypes[name] = dtype
     return dtypes
 
 
-def _describe_weights(model: Any, dtype: torch.dtype) -> dict[str, torch.Tensor]:
+def _describe_weights(model: Any, dtype: torch.dtype, in_float32: Collection[str]) -> dict[str, torch.Tensor]:
     """The weights and buffers that are saved, as meta tensors. A tied weight is saved under its source's name only."""
     state = model.state_dict(keep_vars=True)
     tied = getattr(model, "all_tied_weights_keys", {})
     skipped = {name for name, source in tied.items() if state.get(name) is state.get(source)}
     skipped |= set(model._keys_to_ignore_on_save or ())
-    dtypes = choose_stored_dtypes(model, dtype)
+    dtypes = choose_stored_dtypes(model, dtype, in_float32)
     described = {}
     for name in (name for name in state if name not in skipped):
         tensor = state[name]

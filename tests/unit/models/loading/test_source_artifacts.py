@@ -13,6 +13,7 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
 from lmray.models.exporting.export import export
 from lmray.models.loading.source import ResolvedModel, find_model
+from lmray.storage.files import sha256_json
 from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from tests.support.kills import Killed, file_operations
@@ -60,6 +61,13 @@ def test_adapter_is_merged_once(artifacts, tiny_model, tmp_path, monkeypatch):
     assert found.parents == (artifacts.find("calls").ref,)
     monkeypatch.setattr("lmray.models.loading.merge_to_disk.write_merged", lambda *_, **__: pytest.fail("merged again"))
     assert find_model("artifact:calls") == found
+
+
+def test_an_earlier_merge_is_not_reused_but_has_the_same_digest(artifacts, tiny_model):
+    digest = sha256_json(["merged-1", find_model(str(tiny_model)).digest, artifacts.find("calls").files])
+    found = find_model("artifact:calls")
+    assert found.digest == digest
+    assert found.folder.parent.name != "merged-1"
 
 
 def test_digest_follows_the_version_in_a_stage(artifacts, tiny_model, tmp_path):
