@@ -26,6 +26,7 @@ from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling, uses_dynamic_rope
 
 DTYPE_BYTES = {"float32": 4, "bfloat16": 2, "float16": 2}
+_LAYER_TYPES_WITHOUT_ATTENTION = ("linear_attention", "mamba", "conv", "mlp", "moe")
 
 
 @dataclass(frozen=True)
@@ -106,6 +107,8 @@ class ModelShape:
     """The channels that a recurrent layer convolves; 0 if the model has none."""
     recurrent_width: int = 0
     """The width of a recurrent layer's output before its projection."""
+    num_layers_without_attention: int = 0
+    """A hybrid's recurrent layers, and those that are only an MLP."""
 
     @property
     def language(self) -> int:
@@ -204,6 +207,7 @@ def _measure_shape(
     num_base = sum(base.counts.values())
     experts = read_expert_shape(model)
     convolved_width, recurrent_width = _get_recurrent_widths(model)
+    layer_types = getattr(text_config, "layer_types", None) or ()
     return ModelShape(
         base=num_base,
         added=sum(parameter.numel() for parameter in model.parameters()) - num_base,
@@ -231,6 +235,7 @@ def _measure_shape(
         experts=experts,
         convolved_width=convolved_width,
         recurrent_width=recurrent_width,
+        num_layers_without_attention=sum(kind in _LAYER_TYPES_WITHOUT_ATTENTION for kind in layer_types),
         vision=read_vision_shape(model, base.counts),
         **_group_adapted(model, base.embeddings),
     )

@@ -49,7 +49,7 @@ def check_kernels(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ct
 
 def _choose_recurrent_kernels(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext) -> TrainPlan:
     """Sets this process's kernels for recurrent layers: those that `transformers` finds installed, if they pass."""
-    if plan.device == "cpu" or get_architecture(prepared.load_config(job).model_type).recurrence is None:
+    if plan.device == "cpu" or not _list_hybrid_configs(job, prepared):
         return plan
     if job.model.kernels == "plain":
         set_recurrent_kernels(RecurrentKernels(uses_packages=False))
@@ -62,6 +62,14 @@ def _choose_recurrent_kernels(job: TrainJob, plan: TrainPlan, prepared: Prepared
     set_recurrent_kernels(RecurrentKernels(uses_packages=False))
     warning = f"kernels: those of the recurrent layers failed their check {problem}; on all workers, {FALLBACK}"
     return replace(plan, warnings=(*plan.warnings, warning))
+
+
+def _list_hybrid_configs(job: TrainJob, prepared: PreparedTraining) -> list[Any]:
+    """The configs of the run's hybrid models. The trained model and its teacher share the process's kernels."""
+    configs = [prepared.load_config(job)]
+    if prepared.teacher is not None:
+        configs.append(load_config(prepared.teacher.model.folder, trust_remote_code=job.model.trust_remote_code))
+    return [config for config in configs if get_architecture(config.model_type).recurrence is not None]
 
 
 def _find_recurrent_kernels(device: str) -> RecurrentKernels:
@@ -127,7 +135,13 @@ def _check_liger(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, dev
 
 
 def _check_recurrent(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, device: str) -> str | None:
-    config = prepared.load_config(job)
+    for config in _list_hybrid_configs(job, prepared):
+        if problem := _check_recurrent_layer(config, plan.dtype, device):
+            return problem
+    return None
+
+
+def _check_recurrent_layer(config: Any, dtype: str, device: str) -> str | None:
     recurrence = get_architecture(config.model_type).recurrence
     assert recurrence is not None
     if not is_installed(SCAN_PACKAGES[recurrence]) and not is_installed(CONVOLUTION):
@@ -141,11 +155,11 @@ def _check_recurrent(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining,
 
     def compute_fast(model: Any) -> torch.Tensor:
         set_recurrent_kernels(_find_recurrent_kernels(device))
-        model.train()  # Mamba has another kernel for training
+        model.train()  # a layer may choose its kernel by its mode
         return torch.cat([_compute_losses(batch, model) for batch in (packed, separate)])
 
     small = self_check.make_recurrent_config(config.get_text_config(), recurrence)
-    return self_check.find_mismatch(small, compute_plain, compute_fast, dtype=plan.dtype, device=device)
+    return self_check.find_mismatch(small, compute_plain, compute_fast, dtype=dtype, device=device)
 
 
 def _make_examples() -> PackedSequence:

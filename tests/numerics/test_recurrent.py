@@ -11,7 +11,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from transformers import NemotronHConfig
+from transformers import LlamaConfig, NemotronHConfig
+from transformers.models.nemotron_h import modeling_nemotron_h
 
 from lmray.data.batching.batch import collate
 from lmray.data.tokenization.table import TokenizedExample
@@ -22,11 +23,13 @@ from lmray.models.kernels.lm_loss import supervised_logprobs
 from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.models.kinds import get_model_kind
 from lmray.models.layers import enable_gradient_checkpointing
-from lmray.models.loading.load import make_model
+from lmray.models.loading.load import load_config, make_model
+from lmray.models.shape import read_shape
 from lmray.resources.hardware import Machine
 from lmray.testing.families import CONFIGS, tiny_family_folder
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.train import kernel_check
+from lmray.train.planning.memory import PlannedBatch, estimate_kept_attention_bytes
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.planning.recurrent import find_recurrent_warnings
@@ -164,12 +167,47 @@ def test_plain_kernels_turn_the_package_off(planned, monkeypatch):
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize("kernels", ["auto", "plain"])
+def test_a_hybrid_teacher_does_not_run_a_failing_kernel(planned, monkeypatch, kernels):
+    job, plan, hybrid = planned
+    teacher, stock = make_models("qwen3_5")
+    install_fla(monkeypatch, "raises")
+    prepared = SimpleNamespace(load_config=lambda job: LlamaConfig(), teacher=hybrid)
+    checked = kernel_check.check_kernels(job.changed({"model.kernels": kernels}), plan, prepared, ALONE)
+    assert ("shared memory" in "".join(checked.warnings)) == (kernels == "auto")
+    check_isolated(teacher, stock, collate([tuple(EXAMPLES)], pad_token_id=0))
+
+
+@pytest.mark.integration
+def test_mamba_never_runs_fused(monkeypatch):
+    def run_fused(*args, **kwargs):
+        pytest.fail("it bypasses the module `out_proj`")
+
+    monkeypatch.setattr(modeling_nemotron_h, "mamba2_split_conv1d_scan_combined", run_fused)
+    model, _ = make_models("nemotron_h")
+    compute(model.train(), [collate([(EXAMPLES[0],)], pad_token_id=0), collate([tuple(EXAMPLES)], pad_token_id=0)])
+
+
+@pytest.mark.integration
+def test_only_attention_layers_keep_their_output(planned):
+    _, _, prepared = planned
+    shape = read_shape(prepared.model.folder)
+    num_attending = load_config(prepared.model.folder).get_text_config().layer_types.count("full_attention")
+    dense = replace(shape, layers=num_attending, num_layers_without_attention=0)
+    batch = PlannedBatch(count=2, tokens=64, supervised=64, packed=True)
+    assert num_attending < shape.layers
+    assert estimate_kept_attention_bytes(shape, batch, "bfloat16") == estimate_kept_attention_bytes(
+        dense, batch, "bfloat16"
+    )
+
+
+@pytest.mark.integration
 def test_the_check_of_mamba_passes_a_right_kernel(planned, monkeypatch):
     job, plan, _ = planned
     sizes = {"mamba_num_heads": 4, "mamba_head_dim": 8, "ssm_state_size": 8, "n_groups": 2, "chunk_size": 16}
     config = NemotronHConfig(**sizes)
     monkeypatch.setattr(kernel_check, "is_installed", lambda name: name == "mamba_ssm")
-    prepared = SimpleNamespace(load_config=lambda job: config)
+    prepared = SimpleNamespace(load_config=lambda job: config, teacher=None)
     assert kernel_check.check_kernels(job, plan, prepared, ALONE).warnings == plan.warnings
 
 
@@ -188,9 +226,11 @@ def test_the_plan_warns_where_the_slow_fallback_would_run(tmp_path):
     bare = Machine("bare", 8, 1, 10**11, 10**10)
     ready = replace(bare, name="ready", libraries=("fla",))
 
-    def warn(job, model_type, *machines) -> str:
-        return "".join(find_recurrent_warnings(job, model_type, machines))
+    def warn(job, model_type, *machines, teacher_type=None) -> str:
+        return "".join(find_recurrent_warnings(job, model_type, machines, teacher_type=teacher_type))
 
+    for student in ("llama", "qwen3_5"):
+        assert warn(job, student, bare, teacher_type="qwen3_5") == warn(job, "qwen3_5", bare)
     assert "on bare" in warn(job, "qwen3_5", ready, bare) and "lmray[gpu]" in warn(job, "qwen4", bare)
     assert "mamba-ssm" in warn(job, "nemotron_h", ready)
     assert "model.kernels: auto" in warn(job.changed({"model.kernels": "plain"}), "qwen3_5", ready)

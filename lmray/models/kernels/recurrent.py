@@ -8,7 +8,8 @@ compiled. So the functions that mix tokens are replaced in the architecture's Py
   `flash-linear-attention` has passed its self-check;
 - the indexer of Qwen4's sparse attention once for each sequence, since it takes the boundaries of only one.
 
-A hook on the decoder finds the boundaries, and passes them down as an argument. Without it the functions are stock.
+A hook on the decoder finds the boundaries, and passes them down as an argument. Without it the functions are stock,
+but for Mamba's fused layer.
 
 Shapes: B sequences, T tokens of each, N = B * T, E examples, C channels, S tokens with the zeros between examples.
 """
@@ -32,6 +33,9 @@ FLA = "fla"
 CONVOLUTION = "causal_conv1d"
 SCAN_PACKAGES = {"gated_delta_rule": FLA, "mamba2": "mamba_ssm"}
 """The import name of the package whose GPU kernel `transformers` uses for each kind of recurrent layer."""
+_FUSED_MAMBA = "mamba2_split_conv1d_scan_combined"
+"""Never run, even without boundaries: it needs `causal-conv1d` too, and reads `out_proj.weight` itself, which bypasses
+that layer's adapter and fails on a quantized one."""
 _BOUNDARIES = "lmray_boundaries"
 """The keyword argument that carries `Boundaries` from the decoder to its layers."""
 
@@ -82,6 +86,8 @@ def isolate_recurrent_layers(model: Any) -> None:
     for name, replace in _REPLACEMENTS.items():
         if name in namespace and not isinstance(namespace[name], _Replacement):
             namespace[name] = _Replacement(namespace[name], replace)
+    if _FUSED_MAMBA in namespace:
+        namespace[_FUSED_MAMBA] = _skip_fused_mamba
     decoder.register_forward_pre_hook(_pass_boundaries, with_kwargs=True)
 
 
@@ -248,7 +254,6 @@ _REPLACEMENTS: dict[str, Callable[..., Any] | None] = {
     "causal_conv1d_fn": _convolve_apart,
     "torch_chunk_gated_delta_rule": _apply_delta_rule_apart,
     "mamba2_chunk_scan": _scan_mamba_apart,
-    "mamba2_split_conv1d_scan_combined": _skip_fused_mamba,
     "create_compression_mask": _count_tokens_by_sequence,
     "prepare_compression_groups": _group_tokens_by_sequence,
     # Those of generation see one example a sequence, and only follow the choice of kernels.

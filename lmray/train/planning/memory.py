@@ -411,13 +411,14 @@ def _count_gathered_bytes(shape: ModelShape, dtype: str) -> int:
 
 
 def estimate_kept_attention_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str) -> int:
-    """A GPU's bytes for attention's outputs in all layers, with the log-sum-exp of each head's scores."""
+    """A GPU's bytes for attention's outputs in the layers that have it, with the log-sum-exp of each head's scores."""
     tokens = micro_batch.count * micro_batch.tokens
     if micro_batch.search:
         tokens = max(tokens, get_search_batch_size(micro_batch.count) * micro_batch.search.tokens)
 
     element_bytes = FLOAT32_BYTES if micro_batch.emulates_bfloat16 else DTYPE_BYTES[dtype]
-    per_token = shape.layers * (element_bytes * shape.query_width + FLOAT32_BYTES * shape.heads)
+    num_layers = shape.layers - shape.num_layers_without_attention
+    per_token = num_layers * (element_bytes * shape.query_width + FLOAT32_BYTES * shape.heads)
     kept = tokens * per_token // micro_batch.context_parallel  # each worker of a group has its share of the heads
     return int(kept * (1 + CUDA_OVERHEAD))
 

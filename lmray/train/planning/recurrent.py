@@ -17,17 +17,21 @@ INSTALL = {
 FALLBACK = "the recurrent layers run in plain PyTorch, which is much slower and needs more memory than planned"
 
 
-def find_recurrent_warnings(job: TrainJob, model_type: str, machines: Sequence[Machine]) -> Iterator[str]:
-    """A warning if the recurrent layers of a model of `model_type` would run on GPUs without their kernels."""
-    recurrence = get_architecture(model_type).recurrence
-    if recurrence is None or not job.resources.gpus_per_worker:
+def find_recurrent_warnings(
+    job: TrainJob, model_type: str, machines: Sequence[Machine], *, teacher_type: str | None = None
+) -> Iterator[str]:
+    """Warnings if the recurrent layers of a model of `model_type`, or of its teacher, would run on GPUs without their
+    kernels."""
+    recurrences = [get_architecture(name).recurrence for name in (model_type, teacher_type) if name is not None]
+    packages = {SCAN_PACKAGES[recurrence] for recurrence in recurrences if recurrence is not None}
+    if not packages or not job.resources.gpus_per_worker:
         return
     if job.model.kernels == "plain":
         yield f"with `model.kernels: plain`, {FALLBACK}: set `model.kernels: auto`"
         return
 
-    package = SCAN_PACKAGES[recurrence]
-    lacking = [machine.name for machine in machines if package not in machine.libraries]
-    if lacking:
-        name, command = INSTALL[package]
-        yield f"`{name}` is not installed on {lacking[0]}, so {FALLBACK}: run `{command}` there"
+    for package in sorted(packages):
+        lacking = [machine.name for machine in machines if package not in machine.libraries]
+        if lacking:
+            name, command = INSTALL[package]
+            yield f"`{name}` is not installed on {lacking[0]}, so {FALLBACK}: run `{command}` there"
