@@ -1,8 +1,9 @@
 """Streaming parser for the responses of a model whose tokenizer describes them in a `response_template`.
 
 The template names a response's fields and their delimiters, and transformers' `ResponseParser` finds them. What lies
-between fields, such as the header of a message, is dropped. A tool call joins the answer in the Hermes format, as in
-`lmray.data.reasoning.ChannelStream`, so that the code that reads an answer needs no knowledge of the model's format.
+between fields, such as the header of a message, is dropped; a response without any field is all answer. A tool call
+joins the answer in the Hermes format, as in `lmray.data.reasoning.ChannelStream`, so that the code that reads an answer
+needs no knowledge of the model's format.
 """
 
 from __future__ import annotations
@@ -48,6 +49,8 @@ class ResponseFormat:
     """The end-of-turn token. Engines do not return it, but the delimiter that closes a field may include it."""
     infers_types: bool = False
     """Whether the arguments of a call are plain text, each of which is JSON if it looks like it."""
+    needs_field: bool = False
+    """Whether a response without any field is empty. That tests whether the template describes a sample."""
 
     @classmethod
     def from_tokenizer(cls, tokenizer: Any, *, opening: str, ending: str) -> ResponseFormat:
@@ -110,6 +113,7 @@ class ResponseStream:
         """White space that the parser gets with the next piece."""
         self._call: str | None = None
         """The body so far of the call that is open."""
+        self._has_field = False
 
         fields = form.template["fields"]
         self._texts = {name: _TextField(fields[name]) for name in (CONTENT, *REASONING_FIELDS) if name in fields}
@@ -150,12 +154,17 @@ class ResponseStream:
             return
 
         yield from self._feed(self._detokenizer.finish())
+        unread = self._unread
         if finish_reason == "stop":
             yield from self._feed(self._form.ending)
         elif self._call is not None:  # the template might take it for a call with fewer arguments
             yield CONTENT, self._clean(self._unread)
             return
         yield from self._feed("", last=True)
+
+        # An untuned model may ignore the format. Until its response ends, that text could still be a header.
+        if not self._has_field and not self._form.needs_field:
+            yield CONTENT, self._clean(unread).strip()
 
     def _feed(self, piece: str, *, last: bool = False) -> Iterator[tuple[str, str]]:
         self._unread += piece
@@ -169,11 +178,13 @@ class ResponseStream:
             if last:
                 events += self._parser.finalize()[1]
             for event in events:
+                self._has_field = True
                 if event["field"] == TOOL_CALLS:
                     yield CONTENT, self._read_call(event)
                 else:
                     yield event["field"], self._read_text(event)
         except PARSE_ERRORS:  # a malformed call stays text
+            self._has_field = True
             yield CONTENT, self._clean(self._unread)
             self._unread = ""
             self._space = ""

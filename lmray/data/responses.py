@@ -3,18 +3,23 @@
 There are two parsers. That of `lmray.data.reasoning` drops control tokens and knows the common reasoning markers. That
 of `lmray.data.response_template` follows the tokenizer's `response_template`. The second is used unless the first gives
 the same fields, for a fraction of the time per token, or the `response_template` describes another chat template, as it
-does after `model.chat_template`. A model that neither reads is refused wherever its answers are needed.
+does after `model.chat_template`.
+
+If neither reads the turn, and dropping control tokens runs its parts together, the model is refused wherever its
+answers are needed. Other text that a template writes only causes a warning: a stop string or a reward may expect it.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import Any
 
 from lmray.data.base import Example
-from lmray.data.chat.control_tokens import decode_visible, find_prompt_block
+from lmray.data.chat.control_tokens import decode_visible, find_prompt_block, get_control_tokens
+from lmray.data.chat.template import render
 from lmray.data.reasoning import MARKERS, ReasoningMarkers, has_channels, split_reasoning
 from lmray.data.response_template import (
     CONTENT,
@@ -31,7 +36,16 @@ HINT = (
     "add a `response_template` that describes the turn to the model's tokenizer_config.json, "
     "or fine-tune and serve it with `model.chat_template=chatml`"
 )
-_QUESTION = "Which city is it?"
+_PROMPT_HINT = (
+    "add a generation prompt that opens the assistant's turn to the chat template: "
+    "`{% if add_generation_prompt %}...{% endif %}`"
+)
+_SPACE_HINT = "its generation prompt also differs from the start of that turn in white space: make them the same"
+_TEXT_HINT = (
+    "if clients and tasks should not get that text, cut it off with a stop string, "
+    "or add a `response_template` that describes the turn to the model's tokenizer_config.json"
+)
+_QUESTION = {"role": "user", "content": "Which city is it?"}
 _ANSWER = "It is Oslo."
 _REASONING = "Think of Norway."
 _CACHE_ATTRIBUTE = "_lmray_response_probe"
@@ -94,13 +108,18 @@ def encode_answer_opening(tokenizer: Any, prompt_ids: Sequence[int]) -> tuple[in
 
 
 def find_response_problem(tokenizer: Any) -> str | None:
-    """What goes wrong when a turn that the chat template has written is parsed; None if nothing does."""
+    """Why the model's answers cannot be told from the rest of its responses; None if they can."""
     return _get_probe_result(tokenizer).problem
+
+
+def find_response_warning(tokenizer: Any) -> str | None:
+    """What text of the chat template stays in the answers of a model that is not refused, with a hint; None if none."""
+    return _get_probe_result(tokenizer).warning
 
 
 def check_responses(tokenizer: Any, where: str, *, action: str) -> None:
     """Raises ArtifactError if the model's answers cannot be told from the rest of its responses. `action` is what
-    they are needed for, such as `serve` or `score`."""
+    they are needed for, such as `score`."""
     if problem := find_response_problem(tokenizer):
         raise ArtifactError(where, f"lmray cannot {action} this model: {problem}", hint=HINT)
 
@@ -120,6 +139,7 @@ class _ProbeResult:
     form: ResponseFormat | None = None
     prompt_ids: Sequence[int] = ()
     problem: str | None = None
+    warning: str | None = None
 
 
 @dataclass(frozen=True)
@@ -134,6 +154,8 @@ class _ProbeTurn:
     """The turn's text after the answer."""
     is_exact: bool
     """False if the turn does not start with the generation prompt. The model may then write it in another way."""
+    differs_in_space: bool
+    """Whether only white space keeps the turn from being exact."""
 
 
 def _get_probe_result(tokenizer: Any) -> _ProbeResult:
@@ -160,14 +182,50 @@ def _probe(tokenizer: Any) -> _ProbeResult:
         if form is not None:
             return _ProbeResult(form, turns[0].prompt_ids)
 
+    return _judge_failures(tokenizer, failures, added)
+
+
+def _judge_failures(tokenizer: Any, failures: Sequence[tuple[_ProbeTurn, str]], added: dict[str, int]) -> _ProbeResult:
+    """The problem or the warning for turns that no parser reads. `failures`: each with what it is read as."""
+    warning = None
     for turn, found in failures:
-        if turn.is_exact:
-            written = turn.head + _ANSWER + turn.tail
-            problem = f"its chat template writes the answer {_ANSWER!r} as {written!r}, which is read as {found}"
-            if has_template:
-                problem += "; its `response_template` does not parse that turn either"
+        if not turn.is_exact and not turn.differs_in_space:
+            continue
+        written = turn.head + _ANSWER + turn.tail
+        problem = f"its chat template writes the answer {_ANSWER!r} as {written!r}, which is read as {found}"
+        if _lacks_generation_prompt(tokenizer, turn):
+            return _ProbeResult(warning=f"{problem}; {_PROMPT_HINT}")
+
+        if getattr(tokenizer, "response_template", None):
+            problem += "; its `response_template` does not parse that turn either"
+        if turn.differs_in_space:
+            warning = warning or f"{problem}; {_SPACE_HINT}"
+        elif _has_inner_control_token(tokenizer, turn.head + _ANSWER + _cut_tail(turn, added)):
             return _ProbeResult(problem=problem)
-    return _ProbeResult()
+        else:
+            warning = warning or f"{problem}; {_TEXT_HINT}"
+    return _ProbeResult(warning=warning)
+
+
+def _lacks_generation_prompt(tokenizer: Any, turn: _ProbeTurn) -> bool:
+    """Whether the model has to open `turn` itself. A template whose user's turn does that needs no such prompt."""
+    if turn.reasoning or not _decode_again(tokenizer, turn.head):
+        return False
+    try:
+        return render(tokenizer, [_QUESTION], as_prompt=True) == render(tokenizer, [_QUESTION], as_prompt=False)
+    except Exception:  # a template can raise anything
+        return False
+
+
+def _has_inner_control_token(tokenizer: Any, text: str) -> bool:
+    """Whether a token that decoding drops has visible text on both sides."""
+    hidden_ids = get_control_tokens(tokenizer).hidden_ids
+    ids = encode(tokenizer, text)
+    for index, token_id in enumerate(ids):
+        sides = (ids[:index], ids[index:])
+        if token_id in hidden_ids and all(decode_visible(tokenizer, side).strip() for side in sides):
+            return True
+    return False
 
 
 def _write_turn(tokenizer: Any, reasoning: str) -> _ProbeTurn | None:
@@ -175,30 +233,50 @@ def _write_turn(tokenizer: Any, reasoning: str) -> _ProbeTurn | None:
     message = {"role": "assistant", "content": _ANSWER}
     if reasoning:
         message["reasoning_content"] = reasoning
-    example = Example(({"role": "user", "content": _QUESTION}, message), "a sample conversation")
+    example = Example((_QUESTION, message), "a sample conversation")
     try:
         ((turn,),) = render_turns(tokenizer, [example], mask_history=False)
     except LmrayError:
         return None
 
-    prompt_ids = encode(tokenizer, turn.prompt)
-    text = turn.completed[len(turn.prompt) :]
-    is_exact = turn.completed.startswith(turn.prompt)
-    if not is_exact:
+    end = _find_prompt_end(turn.prompt, turn.completed)
+    if end is not None:
+        prompt_ids = encode(tokenizer, turn.completed[:end])
+        text = turn.completed[end:]
+    else:
+        prompt_ids = encode(tokenizer, turn.prompt)
         ids = encode(tokenizer, turn.completed)
         shared = takewhile(lambda pair: pair[0] == pair[1], zip(prompt_ids, ids, strict=False))
         prompt_ids = [token_id for token_id, _ in shared]
         text = str(tokenizer.decode(ids[len(prompt_ids) :], clean_up_tokenization_spaces=False))
 
     head, answer, tail = text.rpartition(_ANSWER)
-    return _ProbeTurn(reasoning, prompt_ids, head, tail, is_exact) if answer else None
+    if not answer:
+        return None
+    is_exact = turn.completed.startswith(turn.prompt)
+    return _ProbeTurn(reasoning, prompt_ids, head, tail, is_exact, differs_in_space=end is not None and not is_exact)
+
+
+def _find_prompt_end(prompt: str, completed: str) -> int | None:
+    """Where `prompt` ends in `completed`; None if that does not start with it, white space aside."""
+    characters = "".join(prompt.split())
+    match = re.match(rf"(?:\s*\S){{{len(characters)}}}", completed)
+    if match is None or "".join(match[0].split()) != characters:
+        return None
+    shared = takewhile(lambda pair: pair[0] == pair[1], zip(prompt, completed, strict=False))
+    return max(match.end(), len(list(shared)))
 
 
 def _misread_by_markers(tokenizer: Any, turn: _ProbeTurn, added: dict[str, int]) -> str | None:
+    return _misread(None, tokenizer, turn, _cut_tail(turn, added))
+
+
+def _cut_tail(turn: _ProbeTurn, added: dict[str, int]) -> str:
+    """The text between the answer and the token that stops generation."""
     # Which tokens stop generation is in the model's generation config, so any added token is taken to. Without one,
     # the end is left to the next role's token or to stop strings.
     end = min((turn.tail.find(token) for token in added if token.strip() and token in turn.tail), default=0)
-    return _misread(None, tokenizer, turn, turn.tail[:end])
+    return turn.tail[:end]
 
 
 def _fit_response_template(tokenizer: Any, turns: Sequence[_ProbeTurn], added: dict[str, int]) -> ResponseFormat | None:
@@ -208,10 +286,11 @@ def _fit_response_template(tokenizer: Any, turns: Sequence[_ProbeTurn], added: d
     opening = "" if turns[0].reasoning else turns[0].head
     try:
         form = ResponseFormat.from_tokenizer(tokenizer, opening=opening, ending=ending)
+        strict = replace(form, needs_field=True)
         for turn in turns:
             if not form.opens_turn(tokenizer, turn.prompt_ids):
                 return None
-            if _misread(form, tokenizer, turn, turn.tail.rstrip().removesuffix(ending)):
+            if _misread(strict, tokenizer, turn, turn.tail.rstrip().removesuffix(ending)):
                 return None
     except PARSE_ERRORS:
         return None

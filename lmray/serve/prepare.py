@@ -239,7 +239,6 @@ def _prepare_model(
 ) -> ServePlan:
     """The plan of one base model. Without a `name`, it is named after its source. `pinned`: the `source` and `revision`
     to take in place of the job's. `gpus`: from `list_possible_gpus`."""
-    from lmray.data.responses import check_responses
     from lmray.models.loading.tokenizer import get_tokenizer_class_name, load_tokenizer
 
     _check_unsupported_fields(job)
@@ -249,8 +248,6 @@ def _prepare_model(
     base = find_job_model(job, _get_chat_adapters(job))
     pooling = _plan_pooling(job, base)
     tokenizer = load_tokenizer(base.folder, chat=pooling is None)
-    if pooling is None:
-        check_responses(tokenizer, f"model `{job.model.source}`", action="serve")
     draft = None if job.engine.draft is None else find_model(job.engine.draft, storage=job.storage, weights=False)
     store = open_store(job.storage)
     model_name = name or _get_model_name(job, base)
@@ -373,11 +370,7 @@ def plan_merged_model(served: ServedAdapter, plan: ServePlan) -> ServePlan:
 
 
 def _plan_merged_source(source: str, stage: str, plan: ServePlan) -> ServePlan:
-    from lmray.data.responses import check_responses
-    from lmray.models.loading.tokenizer import load_tokenizer
-
     model = find_model(source, storage=plan.store)
-    check_responses(load_tokenizer(model.folder, chat=False), f"model `{source}`", action="serve")
     overrides: dict[str, Any] = {"served": (), "adapters": {}, "merged": {}, "chat": model.chat}
     overrides["rope_scaling"] = None  # in the weights' config
     overrides["tokenizer_class"] = None  # it has the adapter's tokenizer

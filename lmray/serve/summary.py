@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from lmray.data.responses import HINT, find_response_problem, find_response_warning
 from lmray.job.serve import ServeJob, SingleModelJob
+from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.serve.gpu_defaults import describe_defaults
 from lmray.serve.keys import count_keys, requires_key
-from lmray.serve.plan import ServePlan
+from lmray.serve.plan import ServePlan, check_out
 from lmray.units import human_bytes
 
 
@@ -28,11 +30,26 @@ def describe_model(job: SingleModelJob, plan: ServePlan) -> tuple[dict[str, Any]
     if job.engine.num_nodes > 1:
         lines[-1] += f", each on {job.engine.num_nodes} nodes"
     defaults, defaults_lines = describe_defaults(plan.gpu_defaults)
-    return {
-        "model": plan.model_name,
-        "digest": plan.digest,
-        "adapters": plan.adapters,
-    } | defaults, lines + defaults_lines
+    value: dict[str, Any] = {"model": plan.model_name, "digest": plan.digest, "adapters": plan.adapters}
+    lines += defaults_lines
+    if warnings := _find_chat_warnings(plan):
+        value["chat_warnings"] = warnings
+        lines += [f"warning    {warning}" for warning in warnings]
+    return value | defaults, lines
+
+
+def _find_chat_warnings(plan: ServePlan) -> list[str]:
+    """What goes wrong in reading the responses of the base model and of its merged models."""
+    if plan.pooling is not None:
+        return []
+    warnings = []
+    for name, model in ({plan.model_name: plan} | plan.merged).items():
+        tokenizer = load_tokenizer(check_out(model), chat=False)
+        if problem := find_response_problem(tokenizer):
+            warnings.append(f"`{name}` refuses chat requests, and serves only `/v1/completions`: {problem}; {HINT}")
+        elif warning := find_response_warning(tokenizer):
+            warnings.append(f"the answers of `{name}` include other text: {warning}")
+    return warnings
 
 
 def describe_endpoint(job: ServeJob, plan: ServePlan) -> tuple[dict[str, Any], list[str]]:

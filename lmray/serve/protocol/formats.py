@@ -147,7 +147,6 @@ class ChatFormat:
         return self._messages != before
 
     def tokenize_prompts(self) -> list[TokenizedPrompt]:
-        # An endpoint's plan has checked its base models, but an adapter or a merged model has a template of its own.
         if problem := find_response_problem(self._tokenizer):
             hint = "use `/v1/completions`, or train it again with `model.chat_template=chatml`"
             raise RequestError("model", f"lmray cannot serve this model for chat: {problem}", hint=hint)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 from lmray.data.chat.template import render
@@ -95,7 +96,8 @@ def _parse_response(
     """The text of the probe's `completion` that reaches the parser of `form`."""
     prompt = render(tokenizer, [{"role": "user", "content": _PROBE_PROMPT}], as_prompt=True, tools=tools)
     keep = form.make_parser([_PROBE]).markers
-    stream = ResponseStream(response_format, tokenizer, encode(tokenizer, prompt), tools=tools, keep=keep)
+    strict = replace(response_format, needs_field=True)
+    stream = ResponseStream(strict, tokenizer, encode(tokenizer, prompt), tools=tools, keep=keep)
     ids = encode(tokenizer, completion.rstrip().removesuffix(response_format.ending))
     return stream.push_all(ids, "stop")[1]
 

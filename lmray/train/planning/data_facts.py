@@ -17,7 +17,7 @@ from lmray.data.bad_rows import SkippedRows
 from lmray.data.chat.template import drops_speaker_names
 from lmray.data.replay import ReplaySample, describe_replay
 from lmray.data.responses import HINT as RESPONSE_HINT
-from lmray.data.responses import find_response_problem
+from lmray.data.responses import find_response_problem, find_response_warning
 from lmray.data.sampling import SAMPLE_HINT
 from lmray.data.spec import ConcatMode
 from lmray.data.tokenization.image_spans import ImageSpan, find_image_spans
@@ -75,6 +75,8 @@ class DataFacts(TypedDict):
     """The EOS token that ends the most examples."""
     response_problem: NotRequired[str]
     """Why the model's answers cannot be served or scored."""
+    response_warning: NotRequired[str]
+    """What text of the chat template stays in the model's answers, with a hint."""
     bos: dict[str, Any]
     pooling: NotRequired[str]
     """The task of an embedder or a reranker. Its examples are rows; lengths are those of single texts or pairs."""
@@ -118,6 +120,8 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
     }
     if prepared.encoder is None and (problem := find_response_problem(prepared.tokenizer)):
         facts["response_problem"] = problem
+    if prepared.encoder is None and (warning := find_response_warning(prepared.tokenizer)):
+        facts["response_warning"] = warning
     if (encoder := prepared.encoder) is not None:
         tokens = int(prepared.sequences.lengths.sum())
         facts |= {"pooling": encoder.spec.task, "max_length": min(max_length, encoder.spec.max_length)}
@@ -247,7 +251,11 @@ def find_data_warnings(facts: DataFacts) -> list[str]:
     if "names_left_out" in facts:
         warnings.append("the chat template ignores the `name` of a speaker: put it in the turn's text")
     if "response_problem" in facts:
-        warnings.append(f"lmray cannot serve or score this model: {facts['response_problem']}; {RESPONSE_HINT}")
+        warnings.append(
+            f"lmray cannot score this model or serve its chat: {facts['response_problem']}; {RESPONSE_HINT}"
+        )
+    if "response_warning" in facts:
+        warnings.append(f"the model's answers will include other text: {facts['response_warning']}")
     if "bad_rows" in facts:
         warnings.append(str(SkippedRows.from_dict(facts["bad_rows"])))
     warnings += _describe_findings(facts["findings"], facts["row_counts"])

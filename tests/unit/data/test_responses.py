@@ -1,4 +1,4 @@
-"""Responses are read by markers or by the tokenizer's `response_template`; a format that neither reads is refused."""
+"""Responses are read by markers or by the tokenizer's `response_template`; other formats are refused or warned of."""
 
 from __future__ import annotations
 
@@ -9,7 +9,13 @@ import pytest
 from lmray.data import responses
 from lmray.data.chat.template import add_template_shims
 from lmray.data.response_template import ResponseStream
-from lmray.data.responses import check_responses, find_response_problem, get_response_format, read_response
+from lmray.data.responses import (
+    check_responses,
+    find_response_problem,
+    find_response_warning,
+    get_response_format,
+    read_response,
+)
 from lmray.data.tokenization.tokenize import encode, encode_prompt
 from lmray.errors import ArtifactError
 from lmray.models.templates.alpaca import Alpaca
@@ -58,6 +64,8 @@ def tokenizer():
         (ANSWER, True, "Oslo", "Oslo"),
         (THOUGHT + ANSWER, True, "<think>\nNorway.\n</think>\n\nOslo", "Oslo"),
         (" for me<|body|>Oslo, or", False, "<think>\nOslo, or", ""),
+        (" Oslo<|body|>, I say", True, "Oslo, I say", "Oslo, I say"),
+        ("Oslo, or", False, "Oslo, or", "Oslo, or"),
         (THOUGHT + " for y", False, "<think>\nNorway.", ""),
         (" for you<|body|> Tromsø <|endoftext|><|body|>北 \n", True, "Tromsø 北", "Tromsø 北"),
         (f"{ANSWER} <|more|><|head|>assistant{ANSWER}", True, "Oslo\n\nOslo", "Oslo\n\nOslo"),
@@ -133,7 +141,40 @@ def test_response_template_of_another_chat_template_is_not_used():
 def test_ordinary_templates_are_accepted(template):
     tokenizer = make_tokenizer(template, ROLE_TOKENS)
     tokenizer.add_tokens(["<stop>"])
-    assert find_response_problem(tokenizer) is None
+    assert find_response_problem(tokenizer) is None and find_response_warning(tokenizer) is None
+
+
+def test_response_template_whose_fields_never_open_is_not_used():
+    fields = {"thinking": {"open": "<|head|>", "close": "<|more|>"}, "content": {"open": "<|body|>"}}
+    tokenizer = make_tokenizer(with_body("{{ m.content }}"), HEADER_TOKENS, {**ANCHOR, "fields": fields})
+    assert get_response_format(tokenizer) is None
+
+
+def with_prompt(template: str, prompt: str) -> str:
+    return template.replace("<|im_start|>assistant:", prompt)
+
+
+TAGS = with_body("<answer>{{ m.content }}</answer>")
+
+
+@pytest.mark.parametrize(
+    ("template", "hint"),
+    [
+        (with_body("{{ m.content }}\n### End"), "stop string"),
+        (TAGS, "`response_template`"),
+        (with_body("<|body|><answer>{{ m.content }}</answer>"), "`response_template`"),
+        (with_reasoning("<thought>", "</thought>"), "<thought>Think of Norway."),
+        (with_prompt(with_body("<|body|>{{ m.content }}"), ""), "add a generation prompt"),
+        (with_prompt(TAGS, "<|im_start|>assistant:\n"), "white space"),
+        (with_prompt(TAGS, " <|im_start|>assistant:"), "white space"),
+    ],
+    ids=["suffix", "tags", "tags after a token", "reasoning", "no prompt", "space after", "space before"],
+)
+def test_visible_text_of_a_template_stays_with_a_warning(template, hint):
+    tokenizer = make_tokenizer(template, HEADER_TOKENS)
+    check_responses(tokenizer, "model `own`", action="score")
+    assert hint in str(find_response_warning(tokenizer))
+    assert read(tokenizer, "<answer>Oslo</answer>").final_answer == "<answer>Oslo</answer>"
 
 
 @pytest.mark.parametrize(
@@ -143,14 +184,13 @@ def test_ordinary_templates_are_accepted(template):
         (HEADERS, {"fields": 3}, "`response_template` does not parse"),
         (HEADERS, {**RESPONSE_TEMPLATE, "fields": {"content": {}}}, "`response_template` does not parse"),
         (with_reasoning("<|head|>", "<|more|>"), None, "'Think of Norway.It is Oslo.'"),
-        (with_body("{{ m.content }} over"), None, "'It is Oslo. over'"),
     ],
-    ids=["headers", "malformed", "leaky", "reasoning", "suffix"],
+    ids=["headers", "malformed", "leaky", "reasoning"],
 )
 def test_turn_that_does_not_parse_back_is_refused(template, response_template, found):
     tokenizer = make_tokenizer(template, HEADER_TOKENS, response_template)
-    with pytest.raises(ArtifactError, match="cannot serve") as caught:
-        check_responses(tokenizer, "model `own`", action="serve")
+    with pytest.raises(ArtifactError, match="cannot score") as caught:
+        check_responses(tokenizer, "model `own`", action="score")
     assert found in caught.value.found
 
 

@@ -19,10 +19,12 @@ from lmray.generate.plan import make_plan, prepare_generation
 from lmray.generate.program import generate, generate_in_process
 from lmray.job import EvaluateArgs, EvaluateJob, ServeJob
 from lmray.serve.prepare import prepare_endpoint
+from lmray.serve.summary import describe_model
 from lmray.storage.store import run_folder
 from lmray.tasks._judge.config import JudgeConfig
 from lmray.tasks._judge.engine import find_judge_model
 from lmray.testing.jobs import run_here, tiny_generate_job, tiny_job, write_jsonl
+from lmray.train.planning.data_facts import find_data_warnings, summarize_data
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.policy import Policy
 from lmray.train.record import ROUNDS
@@ -104,7 +106,6 @@ def test_jobs_that_need_answers_refuse_an_unreadable_format_and_the_hints_work(m
         (prepare_training, tiny_job(unreadable, data, store, method=grpo)),
         (prepare_generation, tiny_generate_job(unreadable, data, store)),
         (prepare_evaluation, decode(EvaluateJob, Document("test", common | evaluation))),
-        (prepare_endpoint, decode(ServeJob, Document("test", common | {"kind": "serve", "engine": "native"}))),
     ]
     for prepare, job in checks:
         with pytest.raises(ArtifactError, match="lmray cannot") as caught:
@@ -118,6 +119,27 @@ def test_jobs_that_need_answers_refuse_an_unreadable_format_and_the_hints_work(m
     with pytest.raises(ConfigError, match="cannot read its verdicts"):
         find_judge_model(JudgeConfig(model=str(unreadable)), str(store))
     prepare_training(tiny_job(unreadable, data, store, evaluate__tasks=["loss"]))
+
+    serve = decode(ServeJob, Document("test", common | {"kind": "serve", "engine": "native"}))
+    assert "refuses chat requests" in check_endpoint(serve)
+    assert "warning" not in check_endpoint(serve.changed({"model.chat_template": "chatml"}))
+
+
+def check_endpoint(job: ServeJob) -> str:
+    [one] = job.split().values()
+    return "\n".join(describe_model(one, prepare_endpoint(job, is_running=True))[1])
+
+
+@pytest.mark.integration
+def test_plans_warn_of_visible_text_around_the_answer(data, tmp_path):
+    template = "{% for m in messages %}{{ m.role }}:<answer>{{ m.content }}</answer><|im_end|>{% endfor %}"
+    template += "{% if add_generation_prompt %}assistant:{% endif %}"
+    folder = write_model(tmp_path / "tags", make_tokenizer(template, []))
+    prepared = prepare_training(tiny_job(folder, data, tmp_path / "store", evaluate__tasks=["f1"]))
+    assert "<answer>It is Oslo." in "".join(find_data_warnings(summarize_data(prepared, max_length=256)))
+
+    serve = {"kind": "serve", "name": "own", "storage": str(tmp_path / "store"), "model": {"source": str(folder)}}
+    assert "include other text" in check_endpoint(decode(ServeJob, Document("test", serve | {"engine": "native"})))
 
 
 @pytest.mark.integration

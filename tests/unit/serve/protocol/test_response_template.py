@@ -68,10 +68,19 @@ def test_grammar_starts_inside_the_answer(chat, ids, tokenizer):
     assert chat(FakeBackend(), tools=[STRICT]).status_code == 400
 
 
-def test_chat_is_refused_without_the_response_template(chat, tokenizer, monkeypatch):
+def test_chat_is_refused_without_the_response_template(chat, call, ids, tokenizer, monkeypatch):
     monkeypatch.setattr(tokenizer, "response_template", None)
     response = chat(FakeBackend())
     assert response.status_code == 400 and "cannot serve" in response.json()["error"]["message"]
+    plain = call(FakeBackend(ids("Oslo")), "POST", "/v1/completions", json={"model": "tiny", "prompt": "In"})
+    assert plain.json()["choices"][0]["text"] == "Oslo"
+
+
+def test_response_without_any_field_is_the_content(chat, ids):
+    backend = FakeBackend(ids("Oslo. Or not"))
+    assert chat(backend, stop=["."]).json()["choices"][0]["message"]["content"] == "Oslo"
+    deltas = [event["choices"][0]["delta"] for event in sse(chat(backend, stream=True).text)[:-1]]
+    assert "".join(delta.get("content") or "" for delta in deltas) == "Oslo. Or not"
 
 
 def test_drift_samples_hold_the_parsed_answer(ids, tokenizer):
