@@ -158,7 +158,7 @@ def train(
     while True:
         micro_batch = ctx.broadcast_from_rank0(lambda: choose_micro_batch_size(job, ctx))
         if planned.keeps_attention:
-            planned = ctx.broadcast_from_rank0(partial(fall_back_to_full_recomputation, job, planned, ctx))
+            planned = ctx.broadcast_from_rank0(partial(_choose_recomputation, job, planned, ctx))
         options = _TrainerOptions(micro_batch, until, callbacks)
         matmul_precision = allow_tf32() if job.train.tf32 else nullcontext()
         try:
@@ -396,12 +396,24 @@ def _check_kernels(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, c
     def record() -> None:
         for warning in checked.warnings[len(plan.warnings) :]:
             ctx.retry.log(f"run `{job.name}`: warning: {warning}")
-        write = partial(write_json, ctx.folder / PLAN, checked.to_json())
-        ctx.retry(f"writing {ctx.folder / PLAN}", write, hint=get_resume_hint(ctx))
+        _rewrite_plan(checked, ctx)
 
     if checked is not plan:
         ctx.broadcast_from_rank0(record)
     return checked
+
+
+def _choose_recomputation(job: TrainJob, plan: TrainPlan, ctx: RunContext) -> TrainPlan:
+    """The plan of the next attempt, which `plan.json` then holds. On rank 0."""
+    chosen = fall_back_to_full_recomputation(job, plan, ctx)
+    if chosen is not plan:
+        _rewrite_plan(chosen, ctx)
+    return chosen
+
+
+def _rewrite_plan(plan: TrainPlan, ctx: RunContext) -> None:
+    write = partial(write_json, ctx.folder / PLAN, plan.to_json())
+    ctx.retry(f"writing {ctx.folder / PLAN}", write, hint=get_resume_hint(ctx))
 
 
 def _check_workers(job: TrainJob, ctx: RunContext) -> None:

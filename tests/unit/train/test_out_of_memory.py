@@ -326,3 +326,5 @@ def test_run_gives_up_attentions_outputs_before_anything_else(
     assert [entry["micro_batch"] for entry in noted(one)["history"]] == sizes
     assert curve(one) == pytest.approx(curve(straight), abs=1e-5)
     assert "recomputes whole layers" in capfd.readouterr().err
+    stored = json.loads((run_folder(one) / "plan.json").read_text())
+    assert stored["reasons"]["recomputation"].startswith("whole layers")
