@@ -242,9 +242,10 @@ class _TextField:
 
     def __init__(self, field: Mapping[str, Any]):
         self._strips = field.get("content_args", {}).get("strip", True)
-        self._separator = field.get("join")
-        if self._separator is None:
-            self._separator = "\n\n" if self._strips else ""
+        separator = field.get("join")
+        if separator is None:
+            separator = "\n\n" if self._strips else ""
+        self._separator: str = separator
         self._is_at_start = True
         self._held = ""
         """White space, or a separator, that is sent only if more text follows."""

@@ -71,6 +71,7 @@ POOLING = ("embed", "rerank")
 
 REFUSED: dict[str, tuple[Collection[str], ...]] = {
     "no reference model": (("dpo", "kto"), (*WHOLE_WEIGHTS, *VIRTUAL_TOKENS)),
+    "no pairs with virtual tokens": (("orpo", "simpo"), VIRTUAL_TOKENS),
     "no new head": (("reward",), ("adalora", "ia3", "lisa", *VIRTUAL_TOKENS)),
     "a new head is not loaded by part": (("reward",), (*WHOLE_WEIGHTS, "qlora"), SHARDED),
     "rollout workers take adapters only": (ONLINE, WHOLE_WEIGHTS, SHARDED),
@@ -94,6 +95,10 @@ H100 sft      partial       fsdp2       activation_offloading context_parallel p
 A10G sft      prompt_tuning ddp
 H100 sft      prefix_tuning fsdp2       accumulation more_workers hsdp
 A10G sft      prefix_tuning single
+T4   sft      prompt_tuning cpu_offload accumulation activation_offloading more_workers hsdp
+H100 sft      prefix_tuning ddp
+A10G sft      prompt_tuning single
+A10G sft      prompt_tuning fsdp2
 H100 pretrain lora          ddp         accumulation activation_offloading more_workers packing
 A10G pretrain partial       fsdp2       context_parallel hsdp
 T4   pretrain prefix_tuning cpu_offload
@@ -107,12 +112,10 @@ A10G orpo     ia3           ddp         packing completions
 H100 orpo     full          fsdp2       checkpointing large_batch
 A10G orpo     partial       cpu_offload context_parallel
 H100 orpo     lisa          single
-T4   orpo     prompt_tuning cpu_offload accumulation activation_offloading more_workers hsdp
-H100 orpo     prefix_tuning ddp
+T4   orpo     lora          cpu_offload accumulation activation_offloading more_workers hsdp
 H100 simpo    lora          fsdp2       context_parallel hsdp
 T4   simpo    full     cpu_offload accumulation activation_offloading context_parallel more_workers packing completions
-A10G simpo    prompt_tuning single
-A10G simpo    prompt_tuning fsdp2
+A10G simpo    lora          single
 A10G kto      lora          cpu_offload context_parallel
 A10G kto      qlora         single
 T4   kto      dora          fsdp2       accumulation activation_offloading more_workers hsdp packing completions

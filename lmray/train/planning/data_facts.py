@@ -220,7 +220,8 @@ def _count_eos(prepared: PreparedTraining, examples: TokenTable) -> dict[str, An
     the template's line break."""
 
     def count(ids: Sequence[Any]) -> int:
-        return int(np.count_nonzero(examples.column(lambda part: np.isin(part.borders_M4[:, 2:], ids).any(axis=1))))
+        matches = examples.column(lambda part: np.isin(part.borders_M4[:, 2:], ids).sum(axis=1))
+        return int(np.count_nonzero(matches))
 
     tokenizer: Any = prepared.tokenizer
     stops = [tokenizer.eos_token_id, *read_stop_token_ids(prepared.model.folder)]

@@ -97,6 +97,7 @@ class Planner:
         steps.check_checkpointed_prefix(job)
         steps.check_loftq(job, self.shape)
         steps.check_context_parallel(job, self.shape, sharding, has_images=self.prepared.has_images, is_eager=is_eager)
+        steps.check_separate_experts(job, self.shape, sharding)
         steps.check_resumable(job, sharding)
         steps.check_pruning(job, sharding)
         if job.model.quantization:

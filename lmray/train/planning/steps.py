@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import re
+
 from lmray.errors import ConfigError
 from lmray.job import TrainArgs, TrainJob
+from lmray.methods.base import get_data_kind
 from lmray.models.architectures import get_architecture, list_model_types
 from lmray.models.chat import ChatSettings, is_template_name
 from lmray.models.loading.quantization import check_bitsandbytes
 from lmray.models.shape import ModelShape
 from lmray.sharding.base import Sharding
+from lmray.sharding.fsdp2 import Fsdp2, check_separate_experts_supported
 
 QUANTIZATION_LABELS = {
     "nf4": "nf4 with double quantization in the linear layers, frozen",
@@ -81,6 +85,9 @@ def check_virtual_tokens(job: TrainJob) -> None:
         return
 
     found = f"the virtual tokens of `{job.adapter.name}` would precede only the first example of a packed sequence"
+    if get_data_kind(job.method) in ("pairs", "unpaired"):  # PEFT also drops the position ids that keep them apart
+        found = f"`{job.method.name}` packs two completions into each sequence, and {found}"
+        raise ConfigError("adapter.name", found, hint="`adapter: {name: lora}`")
     if job.method.concat_mode == "apart":
         raise ConfigError("method.cross_document_attention", found, allowed="true")
     if job.data.packing:
@@ -124,6 +131,13 @@ def check_sharding(job: TrainJob, sharding: Sharding) -> None:
     _check_rollouts(job, sharding)
     _check_sharded_optimizer(job, sharding)
     _check_head(job, sharding)
+
+
+def check_separate_experts(job: TrainJob, shape: ModelShape, sharding: Sharding) -> None:
+    """Raises ConfigError if the job trains experts that are separate modules, and this PyTorch's FSDP2 cannot."""
+    trains_them = any(re.search(r"\.experts\.\d+\.", layer.name) for layer in shape.adapted)
+    if trains_them and isinstance(sharding, Fsdp2) and job.resources.workers.max > 1:
+        check_separate_experts_supported()
 
 
 def _check_rollouts(job: TrainJob, sharding: Sharding) -> None:

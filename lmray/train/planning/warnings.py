@@ -18,11 +18,15 @@ def find_warnings(
     job: TrainJob, planner: Planner, sharding: Sharding, data: DataFacts, *, dtype_reason: str
 ) -> tuple[str, ...]:
     """The plan's `warnings`. `dtype_reason`: why the plan has its dtype."""
+    teacher_type = None
+    if planner.prepared.teacher is not None:
+        teacher_type = planner.prepared.teacher.get_shape(planner.dtype).model_type
+
     return (
         *find_precision_warnings(job, planner.machines, dtype=planner.dtype, reason=dtype_reason),
         *_find_job_warnings(job, sharding),
         *find_part_warnings(job, planner.prepared, planner.shape),
-        *find_recurrent_warnings(job, planner.shape.model_type, planner.machines),
+        *find_recurrent_warnings(job, planner.shape.model_type, planner.machines, teacher_type=teacher_type),
         *find_calibration_warnings(job, planner.prepared, planner.shape),
         *find_data_warnings(data),
     )
