@@ -13,7 +13,7 @@ in a sweep, a `tune-` method starts from a model that has had all those steps, a
 `loss`: the validation loss after the same CPU seconds on one thread, from loading the model to its last step, so what a
 method spends on calibration, search and reconstruction it loses in steps. The learning rate falls linearly with that
 time, and a `tune-` method tunes for a third of it.
-`speed`: single-request decoding, once for each shape that `quality` has produced; it needs an idle machine.
+`speed`: single-request decoding, once for each uniform shape that `quality` has produced; it needs an idle machine.
 `quantize`: one tuned model in each scheme, evaluated as saved; it needs llm-compressor (docs/quantization.md).
 
 With `--rows`, each measurement is appended to that file, and the same command resumes. Several processes may share it,
@@ -478,7 +478,8 @@ def compare_methods(part: str, store: Path, rows: Measurements, arguments: argpa
 def compare_speed(store: Path, rows: Measurements, arguments: argparse.Namespace) -> Iterator[str]:
     users: dict[tuple[Any, ...], list[str]] = {}
     for arm in list_runs("quality", arguments):
-        if row := rows.find(arm):
+        # SHAPE_FIELDS cannot describe layers of different widths.
+        if METHODS[arm.method].get("shape") != "hetero" and (row := rows.find(arm)):
             users.setdefault(tuple(row["shape"]), []).append(f"`{arm.method}` {arm.remaining:g}")
     if not users:
         raise SystemExit("`speed` measures the shapes that `quality` has stored: run that first, with the same --rows")
@@ -544,7 +545,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--quick", action="store_true", help="smoke test: one seed, size and task, a few steps")
     arguments = parser.parse_args()
     if arguments.quick:
-        vars(arguments).update(data=arguments.data[:1], remaining=[0.6], seeds=[0], seconds=10, steps=4)
+        vars(arguments).update(data=arguments.data[:1], remaining=[0.6], seeds=[0], seconds=10, steps=6)
     for name, known in (("data", DATA), ("methods", METHODS), ("parts", PARTS)):
         if unknown := [item for item in getattr(arguments, name) if item not in known]:
             parser.error(f"--{name}: `{unknown[0]}` is not one of {', '.join(known)}")

@@ -15,6 +15,7 @@ from lmray.models.kernels.lm_loss import supervised_loss
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
+from lmray.train.planning.steps import check_virtual_tokens
 
 
 @pytest.fixture(params=["prompt_tuning", "prefix_tuning"])
@@ -33,6 +34,13 @@ def test_plan_rejects_packing_and_generation(job):
     with pytest.raises(ConfigError, match="`json_match` needs completions") as caught:
         make_plan(job(evaluate={"tasks": ["loss", "json_match"]}))
     assert caught.value.where == "evaluate.tasks"
+
+
+@pytest.mark.parametrize("method", ["orpo", "simpo"])
+def test_pairs_are_refused(job, method):
+    with pytest.raises(ConfigError, match="packs two completions") as caught:
+        check_virtual_tokens(job(method=method))
+    assert caught.value.where == "adapter.name"
 
 
 def test_plan_rejects_gradient_checkpointing_with_a_prefix_only(job):

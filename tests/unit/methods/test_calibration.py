@@ -126,4 +126,5 @@ def test_a_run_calibrates_on_the_rows_of_its_first_plan(job, tmp_path, monkeypat
 
     plan = json.loads((run_folder(one) / "plan.json").read_text())
     assert plan["model"]["calibration_rows"] == (stored_rows or 32)
-    assert len(passes) == len(refitted) == min(stored_rows or 32, plan["data"]["rows"])
+    num_scored = sum(len(batch.row_indices) for batch in passes)
+    assert num_scored == len(refitted) == min(stored_rows or 32, plan["data"]["rows"])

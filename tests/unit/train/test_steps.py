@@ -87,10 +87,12 @@ def test_gradient_checkpointing_saves_only_layer_inputs(tmp_path):
     assert again == kept // 6 + 6 * 2 * inputs
 
 
-def test_eager_attention_saves_its_attention_weights(tiny_model):
+def test_eager_attention_saves_its_attention_weights_and_repeated_keys(tiny_model):
     shape = read_shape(tiny_model)
     sdpa, eager = (count_saved_bytes(shape, PlannedBatch(1, 40, 4, False, eager=on), "float32") for on in (False, True))
-    assert eager - sdpa == 2 * 40 * 4 * 40 * 4
+    weights = 2 * 40 * 4 * 40 * 4
+    repeated_keys_and_values = 2 * 40 * 2 * (shape.query_width - shape.key_value_width) * 4
+    assert eager - sdpa == weights + repeated_keys_and_values
 
 
 def test_neftune_noise_scales_with_each_examples_length(tiny_model):
