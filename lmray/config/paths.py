@@ -58,17 +58,44 @@ def exists_in(folder: Path, text: str) -> bool:
 
 
 def glob_files(pattern: Path) -> list[Path]:
-    """The sorted files that match `pattern`; if none do, brackets in the names of existing folders are taken
-    literally."""
+    """The files among `glob_paths`."""
+    return [path for path in glob_paths(pattern) if path.is_file()]
+
+
+def glob_paths(pattern: Path) -> list[Path]:
+    """The sorted files and folders that match `pattern`, and all that is in a partition folder among them. If no file
+    matches, brackets in the names of existing folders are taken literally."""
     if not glob.has_magic(str(pattern)):
         return []
     root = next((parent for parent in pattern.parents if parent.exists()), Path())
     inside = str(pattern.relative_to(root))
+    paths = set[Path]()
     for candidate in (str(pattern), str(Path(glob.escape(str(root)), inside))):
-        files = sorted(Path(file) for file in glob.glob(candidate, recursive=True) if Path(file).is_file())
-        if files:
-            return files
-    return []
+        matches = [Path(path) for path in glob.glob(candidate, recursive=True)]
+        paths.update(matches)
+        for folder in matches:
+            if is_partition(folder.name):
+                paths.update(map(Path, glob.glob(f"{glob.escape(str(folder))}/**/*", recursive=True)))
+        if any(path.is_file() for path in paths):
+            break
+    return sorted(paths)
+
+
+def is_partition(name: str) -> bool:
+    """Whether a folder of this name, `COLUMN=VALUE`, holds a column of the rows below it."""
+    return "=" in name[1:]
+
+
+def leave_partitions(folder: Path) -> Path:
+    """`folder` without the partition folders that its path ends with."""
+    while is_partition(folder.name):
+        folder = folder.parent
+    return folder
+
+
+def is_reserved(name: str) -> bool:
+    """Whether a file or folder is a data platform's own, like `_SUCCESS` and `_temporary`, and holds no data."""
+    return name.startswith("_") and not is_partition(name)
 
 
 def list_paths(config: Config) -> Iterator[tuple[str, str, HoldsPath]]:

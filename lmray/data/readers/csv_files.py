@@ -92,7 +92,7 @@ def _read_records(reader: Any, file: DataFile) -> Iterator[Record]:
         except csv.Error as error:
             if "field limit" in str(error):
                 raise make_size_error(where) from None
-            problem = _make_malformed_error(where, error, reader.line_num - line)
+            problem = _make_malformed_error(file, where, error, reader.line_num - line)
             if "end of data" in str(error):  # an unclosed quote has consumed the rest of the file
                 raise problem from None
             file.bad_row(problem)
@@ -107,7 +107,9 @@ def _read_records(reader: Any, file: DataFile) -> Iterator[Record]:
         follows_blank = is_blank
 
 
-def _make_malformed_error(where: str, error: csv.Error, extra_lines: int) -> DataError:
+def _make_malformed_error(file: DataFile, where: str, error: csv.Error, extra_lines: int) -> DataError:
     hint = 'quote cells that contain a comma, a quote or a line break, and double the quotes inside: "say ""hi"""'
+    if file.name.rpartition("/")[2].startswith("part-"):  # Spark escapes quotes with a backslash
+        hint += """; Spark does with `.write.csv(PATH, header=True, escape='"')`"""
     extent = f" in {extra_lines + 1} lines" if extra_lines > 0 else ""
     return DataError(where, f"malformed CSV{extent}: {error}", hint=hint)

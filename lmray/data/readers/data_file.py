@@ -9,6 +9,7 @@ from typing import BinaryIO
 
 from lmray.data.limits import MAX_ROW_BYTES, MAX_UNPACKED_BYTES, LimitError
 from lmray.data.readers.encodings import BLANK, get_file_type, open_utf8
+from lmray.data.readers.partitions import Partition
 from lmray.errors import DataError
 from lmray.units import human_bytes
 
@@ -50,6 +51,8 @@ class DataFile:
     """Called with a note about content that is not read."""
     header_row: int | None = None
     """The row or line number of a table's header. Default: found by the table's shape."""
+    partitions: tuple[Partition, ...] = ()
+    """The columns that the names of its folders add."""
 
     @property
     def kind(self) -> str:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
@@ -12,9 +14,14 @@ from urllib.parse import unquote, urlsplit
 import fsspec
 from filelock import FileLock
 
+from lmray.config.paths import is_partition
 from lmray.config.places import data_cache_root
 from lmray.data.readers.encodings import get_file_type
-from lmray.data.readers.files import SUFFIXES, TABLES
+from lmray.data.readers.files import SUFFIXES
+from lmray.data.readers.folder_splits import Split
+from lmray.data.readers.folders import Listing, find_glob_root, select_in_folder, select_matches
+from lmray.data.readers.partitions import find_partitions
+from lmray.data.readers.table_formats import check_not_in_table
 from lmray.errors import DataError
 from lmray.storage.cache_use import mark_in_use
 from lmray.storage.files import make_temporary_path
@@ -28,8 +35,8 @@ def is_url(source: str) -> bool:
     return bool(_URL.match(source))
 
 
-def download(url: str) -> dict[Path, str]:
-    """Downloads `url` and returns local path -> URL. Except over http, `url` may be a glob or a folder.
+def download(url: str, split: Split | None = None) -> Listing:
+    """Downloads the files of `url`. Except over http, it may be a glob, or a folder of which `split` selects files.
 
     Files are cached by URL and version (ETag, date, size), so changed data is downloaded again. Raises DataError if the
     download fails.
@@ -37,8 +44,11 @@ def download(url: str) -> dict[Path, str]:
     where = f"data source `{url}`"
     try:
         filesystem, path = fsspec.url_to_fs(url)
-        files = _list_files(filesystem, path, where)
-        return {_download_cached(filesystem, file, where): filesystem.unstrip_protocol(file) for file in files}
+        remote = _list_files(url, filesystem, path, split)
+        copies = {file: _download_cached(filesystem, remote.urls[file], where) for file in remote.files}
+        partitions = {copy: remote.partitions[file] for file, copy in copies.items()}
+        urls = {copy: filesystem.unstrip_protocol(remote.urls[file]) for file, copy in copies.items()}
+        return Listing(tuple(copies.values()), remote.notes, partitions, urls)
     except DataError:
         raise
     except ImportError as error:
@@ -49,17 +59,51 @@ def download(url: str) -> dict[Path, str]:
         raise DataError(where, f"could not be downloaded: {type(error).__name__}: {reason}", hint=hint) from None
 
 
-def _list_files(filesystem: Any, path: str, where: str) -> list[str]:
-    """The files that `path` names, sorted. A web server has no listings, so there `path` is a single file."""
-    if _get_suffix(path) in SUFFIXES and "*" not in path:
-        return [path]
-    if path.startswith(("http://", "https://")):
-        raise DataError(where, f"unknown file type `{_get_suffix(path)}`", allowed=" ".join(SUFFIXES))
-    listed = filesystem.glob(path) if "*" in path else filesystem.find(path)
-    files = sorted(file for file in listed if _get_suffix(file) in (SUFFIXES if "*" in path else TABLES))
-    if not files:
-        raise DataError(where, "names no data files", allowed=" ".join(SUFFIXES))
-    return files
+def _list_files(url: str, filesystem: Any, path: str, split: Split | None) -> Listing:
+    """The remote files that `path` names. Their `urls` are as `filesystem` spells them, which a Path may not keep."""
+    if _is_web(path):  # a web server has no listings
+        if _get_suffix(path) not in SUFFIXES:
+            found = f"unknown file type `{_get_suffix(path)}`"
+            raise DataError(f"data source `{url}`", found, allowed=" ".join(SUFFIXES))
+        file = Path(unquote(urlsplit(path).path))
+        return Listing((file,), (), find_partitions(file.parent, [file]), {file: path})
+
+    if "*" in path:
+        root = find_glob_root(Path(path))
+        names, folders = _glob(filesystem, path)
+        listing = select_matches(url, Path(path), list(names), folders, only_known_types=True)
+    elif names := _list_folder(filesystem, path):
+        root = Path(path)
+        listing = select_in_folder(url, root, list(names), split)
+    else:
+        root = Path(path).parent
+        names = {Path(path): path}
+        listing = Listing((Path(path),))
+    check_not_in_table(url, filesystem, root, listing.files)
+    in_order = tuple(sorted(listing.files, key=names.__getitem__))  # as texts: the order of rows is in a run's digest
+    return replace(listing, files=in_order, partitions=find_partitions(root, in_order), urls=names)
+
+
+def _glob(filesystem: Any, pattern: str) -> tuple[dict[Path, str], list[Path]]:
+    """The files that match, with those in the partition folders that do; and the folders that match."""
+    matches = filesystem.glob(pattern, detail=True)
+    folders = [name for name, info in matches.items() if info["type"] == "directory"]
+    files = matches.keys() - set(folders)
+    for folder in folders:
+        if is_partition(Path(folder).name):
+            files.update(filesystem.find(folder))
+    return _index_files(files), [Path(folder) for folder in folders]
+
+
+def _list_folder(filesystem: Any, path: str) -> dict[Path, str]:
+    """All files below `path`; none if it is a file. Spark's folders often have a file's name, like `out.parquet`."""
+    if _get_suffix(path) in SUFFIXES and filesystem.isfile(path):
+        return {}
+    return _index_files(name for name in filesystem.find(path) if Path(name) != Path(path))
+
+
+def _index_files(names: Iterable[str]) -> dict[Path, str]:
+    return {Path(name): name for name in names if not name.endswith("/")}  # some tools write an object for a folder
 
 
 def _download_cached(filesystem: Any, path: str, where: str) -> Path:
@@ -88,5 +132,11 @@ def _fetch(filesystem: Any, path: str, file: Path, where: str) -> None:
         temporary.unlink(missing_ok=True)
 
 
+def _is_web(path: str) -> bool:
+    return path.startswith(("http://", "https://"))
+
+
 def _get_suffix(path: str) -> str:
-    return get_file_type(unquote(urlsplit(path).path))
+    """In a bucket, `#` and `?` may be part of a folder's name."""
+    suffix = get_file_type(path)
+    return suffix if suffix in SUFFIXES and not _is_web(path) else get_file_type(unquote(urlsplit(path).path))

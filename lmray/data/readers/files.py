@@ -6,12 +6,15 @@ JSON other than JSON lines is loaded at once; other formats hold one row or reco
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
@@ -23,6 +26,7 @@ from lmray.data.readers.data_file import KNOWN_COLUMNS, DataFile, raise_error
 from lmray.data.readers.encodings import DECOMPRESSION_ERRORS, detect_encoding, iter_lines
 from lmray.data.readers.excel import read_excel
 from lmray.data.readers.json_files import read_json_pieces, read_json_rows
+from lmray.data.readers.partitions import Partition, PartitionColumns
 from lmray.data.values import drop_nulls
 from lmray.errors import DataError
 
@@ -38,6 +42,8 @@ BINARY_BATCH_ROWS = 16
 """Rows per batch of a table that may have embedded images."""
 TEXT_CHUNK_CHARS = 65_536
 """After this many characters, the next blank line ends a text row; after four times as many, any line does."""
+_MAY_HOLD_NAN = re.compile(r"float|double|timestamp|extension")
+"""Matches the name of an Arrow type that has NaN or NaT, at any depth."""
 
 
 def read_rows(
@@ -50,6 +56,7 @@ def read_rows(
     sheet: str | None = None,
     note: Callable[[str], None] = lambda text: None,
     header_row: int | None = None,
+    partitions: tuple[Partition, ...] = (),
 ) -> Iterator[DataRow]:
     """Yields the records of `path` with their locations: `file:line` for JSON lines, text and CSV, else `file:row`.
 
@@ -58,7 +65,7 @@ def read_rows(
     streamed. Raises DataError; errors of single rows go to `bad_row`.
     """
     columns = (*KNOWN_COLUMNS, *columns)
-    file = DataFile(path, display_name or str(path), encoding, columns, bad_row, sheet, note, header_row)
+    file = DataFile(path, display_name or str(path), encoding, columns, bad_row, sheet, note, header_row, partitions)
     return parse_pieces(read_pieces(file), bad_row)
 
 
@@ -70,6 +77,8 @@ def read_pieces(file: DataFile) -> Iterator[DataRow | RowBlock]:
         allowed = " ".join(WITH_HEADER)
         raise DataError(file.name, "has no header row", allowed=allowed, hint="remove `header_row`")
     read = _READERS.get(file.kind)
+    if read is None and _is_parquet(file.path):  # Hive's files have no suffix
+        read = _read_parquet
     if read is None:
         hint = None
         if file.kind in SPREADSHEETS:
@@ -78,7 +87,16 @@ def read_pieces(file: DataFile) -> Iterator[DataRow | RowBlock]:
             hint = "extract it"
         raise DataError(file.name, f"unknown file type `{file.kind}`", allowed=" ".join(SUFFIXES), hint=hint)
     with _explain_file_errors(file.name):
-        yield from read(file)
+        pieces = read(file)
+        if file.partitions:
+            pieces = PartitionColumns(file.partitions, file.columns).add_to_pieces(pieces, file.bad_row)
+        yield from pieces
+
+
+def _is_parquet(path: Path) -> bool:
+    with suppress(OSError), open(path, "rb") as file:
+        return file.read(4) == b"PAR1"
+    return False
 
 
 @contextmanager
@@ -211,6 +229,8 @@ class ArrowRows:
                 values = self.batch.to_pylist()
             except pa.ArrowException as error:
                 raise _make_corrupt_error(self.name, self.kind, self.first, error) from None
+        if any(_MAY_HOLD_NAN.search(str(field.type)) for field in self.batch.schema):
+            values = replace_nans(values)
         nested = any(pa.types.is_nested(field.type) for field in self.batch.schema)
         for number, value in enumerate(values, start=self.first + 1):
             yield DataRow(f"{self.name}:{number}", drop_nested_nulls(value) if nested else value)
@@ -225,6 +245,16 @@ class ArrowRows:
 
 def _load_arrow_rows(name: str, kind: str, first: int, stream: bytes) -> ArrowRows:
     return ArrowRows(name, kind, first, pa.ipc.open_stream(stream).read_next_batch())
+
+
+def replace_nans(value: Any) -> Any:
+    """`value` with null for NaN and NaT, pandas' missing values, at any depth."""
+    if isinstance(value, dict):
+        return {key: replace_nans(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):  # the entries of a map are tuples
+        return type(value)(map(replace_nans, value))
+    is_missing = isinstance(value, float | np.floating | datetime) and value != value
+    return None if is_missing else value
 
 
 def drop_nested_nulls(value: dict[str, Any]) -> dict[str, Any]:

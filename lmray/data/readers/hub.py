@@ -11,7 +11,7 @@ from typing import Any
 import datasets
 
 from lmray.data.base import DataRow
-from lmray.data.readers.files import drop_nested_nulls
+from lmray.data.readers.files import drop_nested_nulls, replace_nans
 from lmray.errors import DataError, did_you_mean
 
 _ID = re.compile(
@@ -89,4 +89,4 @@ def _disable_image_decoding(feature: Any) -> None:
 def _iter_rows(dataset: Any, name: str) -> Iterator[DataRow]:
     _disable_image_decoding(dataset.info.features)
     for number, value in enumerate(dataset, start=1):
-        yield DataRow(f"{name}:{number}", drop_nested_nulls(value))
+        yield DataRow(f"{name}:{number}", drop_nested_nulls(replace_nans(value)))

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import ast
+import os
 import re
 import sys
 import sysconfig
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from importlib import import_module
 from itertools import chain
@@ -15,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.config import dump
-from lmray.config.paths import JOB_FOLDER, glob_files, is_relative
+from lmray.config.paths import JOB_FOLDER, glob_paths, is_relative
 from lmray.data.base import DataRow, Mapping
 from lmray.data.readers import digits
 from lmray.data.readers.blocks import RowBlock
@@ -23,14 +24,16 @@ from lmray.data.readers.data_file import KNOWN_COLUMNS, DataFile, raise_error
 from lmray.data.readers.dataset_info import is_entry, read_entry
 from lmray.data.readers.downloads import download, is_url
 from lmray.data.readers.encodings import get_file_type
-from lmray.data.readers.files import SUFFIXES, TABLES, TEXTS, read_pieces, read_rows
-from lmray.data.readers.folder_splits import Split, select_split
+from lmray.data.readers.files import SUFFIXES, read_pieces, read_rows
+from lmray.data.readers.folder_splits import Split
+from lmray.data.readers.folders import Listing, find_glob_root, select_in_folder, select_matches
+from lmray.data.readers.partitions import find_partitions
+from lmray.data.readers.table_formats import check_local_files
 from lmray.errors import ArtifactError, DataError, did_you_mean
 from lmray.storage.files import sha256_file
 from lmray.storage.wheels import fetch_wheel
 
 HUB_PREFIX = "hf:"
-METADATA_FILES = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json")
 MODULE_PREFIX = "python:"
 _MODULE = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
 
@@ -103,24 +106,6 @@ def open_source(
     )
 
 
-def _select_files(source: str, found: tuple[Path, ...], split: Split | None) -> tuple[tuple[Path, ...], list[str]]:
-    """The files to read among those `found` for `source`, and notes on the files of a folder that are left out."""
-    folder = Path(source).expanduser()
-    if is_url(source) or not folder.is_dir():
-        return found, []
-
-    files = found if split is None else tuple(select_split(folder, found, split))
-    notes = []
-    all_found = set(found)
-    others = sorted(all_found.difference(files))
-    if others:
-        notes.append(f"{source}: read as `{split}` split, without {_format_files(others, folder)}")
-    workbooks = [file for file in _list_files(folder) if get_file_type(file) == ".xlsx" and file not in all_found]
-    if workbooks:
-        notes.append(f"{source}: workbooks next to other tables are not read: {_format_files(workbooks, folder)}")
-    return files, notes
-
-
 def _open_files(
     source: str,
     mapping: Mapping | None,
@@ -133,10 +118,14 @@ def _open_files(
     header_row: int | None,
 ) -> OpenedSource:
     """Opens a `source` that consists of files, local or downloaded; the arguments are those of `open_source`."""
-    urls = download(source) if is_url(source) else dict.fromkeys(find_files(source, mapping))
-    files, notes = _select_files(source, tuple(urls), split)
+    listing = download(source, split) if is_url(source) else _list_local_files(source, mapping, split)
+    files = listing.files
+    urls = listing.urls
+    notes = list(listing.notes)
     input_files = mapping.list_input_files(files) if mapping else files
     inputs = tuple((urls.get(path) or str(path), _hash_file(path, urls.get(path))) for path in input_files)
+    # A relative path does not show the partition folders that it starts in.
+    partitions = sorted({repr(found) for found in listing.partitions.values() if found})
 
     columns = (*columns, *_list_columns(mapping))
 
@@ -151,6 +140,7 @@ def _open_files(
             sheet=sheet,
             header_row=header_row,
             note=notes.append,
+            partitions=listing.partitions.get(path, ()),
         )
 
     def split_file(path: Path) -> Iterator[DataRow | RowBlock]:
@@ -163,18 +153,14 @@ def _open_files(
             sheet=sheet,
             header_row=header_row,
             note=notes.append,
+            partitions=listing.partitions.get(path, ()),
         )
         return read_pieces(file)
 
     rows = mapping.read_rows(files, read) if mapping else chain.from_iterable(map(read, files))
     joins_files = mapping is not None and type(mapping).read_rows is not Mapping.read_rows
     pieces = None if joins_files else chain.from_iterable(map(split_file, files))
-    return OpenedSource(iter(rows), mapping, (*inputs, *notes), notes, pieces=pieces)
-
-
-def _format_files(files: list[Path], folder: Path) -> str:
-    named = ", ".join(str(file.relative_to(folder)) for file in files[:4])
-    return named + (f" and {len(files) - 4} more" if len(files) > 4 else "")
+    return OpenedSource(iter(rows), mapping, (*inputs, *partitions, *notes), notes, pieces=pieces)
 
 
 def _list_columns(mapping: Mapping | None, definition: dict[str, Any] | None = None) -> tuple[str, ...]:
@@ -193,47 +179,31 @@ def _hash_file(path: Path, url: str | None) -> str:
 
 def find_files(source: str, mapping: Mapping | None) -> tuple[Path, ...]:
     """The sorted files of `source`: a path, a glob, a folder, or `pypi:PACKAGE[==VERSION][/PATH IN THE WHEEL]`.
+    Raises DataError if nothing is found, and for the files of a table such as Delta Lake's."""
+    return _list_local_files(source, mapping, None).files
 
-    In a folder, text files count only if there are no tables, so that a README.txt is not read as data. Raises
-    DataError if nothing is found.
-    """
+
+def _list_local_files(source: str, mapping: Mapping | None, split: Split | None) -> Listing:
     if source.startswith("pypi:"):
-        return _find_in_wheel(source, mapping)
+        return Listing(_find_in_wheel(source, mapping))
+
     path = Path(source).expanduser()
     if path.is_dir():
-        files = _find_in_folder(path)
+        root = path
+        listing = select_in_folder(source, root, [file for file in path.rglob("*") if file.is_file()], split)
+    elif path.is_file():
+        root = path.parent
+        listing = Listing((path,))
+    elif matches := glob_paths(path):
+        root = find_glob_root(path)
+        files = [match for match in matches if match.is_file()]
+        listing = select_matches(source, path, files, [match for match in matches if match.is_dir()])
     else:
-        files = [path] if path.is_file() else glob_files(path)
-    if not files:
-        where = f"data source `{source}`"
-        allowed = " ".join(SUFFIXES)
-        if path.is_dir():
-            raise DataError(where, "holds no data files", allowed=allowed, hint="give a folder with such files in it")
         hint = _suggest_file(path) or "use a file, folder, glob, URL, pypi:PACKAGE, hf:OWNER/NAME or python:MODULE"
         searched = f", looked in {Path.cwd()} and in {JOB_FOLDER}" if is_relative(source) else ""
-        raise DataError(where, f"no such file{searched}", allowed=allowed, hint=hint)
-    return tuple(files)
-
-
-def _list_files(folder: Path) -> list[Path]:
-    def is_visible(file: Path) -> bool:
-        return file.is_file() and not any(part.startswith((".", "~$")) for part in file.relative_to(folder).parts)
-
-    return sorted(file for file in folder.rglob("*") if is_visible(file) and file.name not in METADATA_FILES)
-
-
-def _find_in_folder(folder: Path) -> list[Path]:
-    files = _list_files(folder)
-    saved = {file.parent for file in files if file.name == "state.json" and any(file.parent.glob("*.arrow"))}
-    # `save_to_disk` also writes its state and the cached results of `map`.
-    files = [
-        file
-        for file in files
-        if file.parent not in saved or (file.suffix == ".arrow" and not file.name.startswith("cache-"))
-    ]
-    tables = [file for file in files if get_file_type(file) in TABLES]
-    plain = [file for file in tables if get_file_type(file) != ".xlsx"]  # a workbook beside them is likely their origin
-    return plain or tables or [file for file in files if get_file_type(file) in TEXTS]
+        raise DataError(f"data source `{source}`", f"no such file{searched}", allowed=" ".join(SUFFIXES), hint=hint)
+    check_local_files(source, root, listing.files)
+    return replace(listing, partitions=find_partitions(root, listing.files, full_root=Path(os.path.abspath(root))))
 
 
 def _suggest_file(path: Path) -> str | None:
