@@ -197,6 +197,7 @@ def _check_size(transfer: Transfer) -> None:
 def _add_input(text: str, transfer: Transfer) -> str:
     """Adds the files of a relative path, folder or glob to `transfer`, and returns what names them on the cluster.
     Any other text, such as a URL, stays as it is."""
+    from lmray.data.readers.table_formats import check_before_upload
     from lmray.launcher.input_files import is_local_path, list_source_files
 
     if text.startswith(("/", "~")) or not is_local_path(text):
@@ -204,6 +205,7 @@ def _add_input(text: str, transfer: Transfer) -> str:
     files = list_source_files(text, Path.cwd())
     if not files:
         raise ConfigError("--address", f"`{text}` names no file in {Path.cwd()}", hint="a cluster's path is absolute")
+    check_before_upload(text, files)
 
     for file in files:
         transfer.inputs[_to_inner_name(os.path.relpath(file))] = file

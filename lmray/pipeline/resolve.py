@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from lmray.config import Config, Document, decode, dump, dump_for_run_key
-from lmray.config.paths import entry_file, glob_files, list_paths
+from lmray.config.paths import entry_file, glob_files, is_partition, list_paths
 from lmray.config.uploaded import find_uploaded_root
 from lmray.context import Result
 from lmray.job import Job, PipelineJob
@@ -74,16 +74,23 @@ def _file_stamps(config: Config) -> list[tuple[str, int, int]]:
         if not annotation.is_output and not text.startswith("${"):
             files = path.rglob("*") if path.is_dir() else [path, *glob_files(path)]
             is_uploaded = find_uploaded_root(path) is not None
-            stamps += [_stamp(file, by_content=is_uploaded) for file in files if file.is_file()]
+            for file in filter(Path.is_file, files):
+                name = file.name if annotation.or_name else _name_with_partitions(file)
+                stamps.append((name, *_stamp(file, by_content=is_uploaded)))
     return sorted(stamps)
 
 
-def _stamp(file: Path, *, by_content: bool) -> tuple[str, int, int]:
-    """The version is the modification time. An uploaded file gets a new one on each cluster, and is small: its content
-    stands in, so that a resumed pipeline does not repeat its finished steps."""
+def _name_with_partitions(file: Path) -> str:
+    """The names of a data file's partition folders are cells of its rows."""
+    return "/".join([*filter(is_partition, file.parent.parts), file.name])
+
+
+def _stamp(file: Path, *, by_content: bool) -> tuple[int, int]:
+    """Size and version, which is the modification time. An uploaded file gets a new one on each cluster, and is small:
+    its content stands in, so that a resumed pipeline does not repeat its finished steps."""
     stat = file.stat()
     version = int(sha256_file(file), 16) if by_content else stat.st_mtime_ns
-    return file.name, stat.st_size, version
+    return stat.st_size, version
 
 
 def export_folder(job: PipelineJob, name: str) -> Path:

@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from lmray.config.annotations import HoldsPath
-from lmray.config.paths import entry_file, is_relative, list_paths
+from lmray.config.paths import entry_file, is_relative, leave_partitions, list_paths
+from lmray.data.readers.table_formats import check_before_upload
 from lmray.errors import ConfigError
 from lmray.job import Job, PipelineJob, SweepJob
 from lmray.job.space import with_values
@@ -49,7 +50,7 @@ def plan_upload(job: Job) -> tuple[Any, dict[str, Path]]:
     """`job` with its local data named by paths in the working directory, and the file for each such path. The paths
     hold a digest of the content, so that the same job with other data is another job. Models and files with secrets
     stay where they are, under absolute paths. Raises ConfigError above MAX_UPLOAD_BYTES, for a missing file, and
-    for a sweep over local data."""
+    for a sweep over local data; DataError for the files of a table such as Delta Lake's."""
     _check_choices(job)
     secrets = list_secret_files(job)
     sources = {}
@@ -117,7 +118,11 @@ def _find_source(key: str, text: str, secrets: set[Path]) -> _Source:
     entry_name = text.removeprefix(path_text)
     files = [Path(os.path.abspath(file)) for file in list_source_files(f"{path}{entry_name}", folder)]
     inside = [file for file in files if file.is_relative_to(folder)]
-    return _Source(folder, path.relative_to(folder).as_posix() + entry_name, select_inputs(key, inside, secrets))
+    selected = select_inputs(key, inside, secrets)
+    check_before_upload(text, selected)
+
+    folder = leave_partitions(folder)  # their names are columns, so they go along
+    return _Source(folder, path.relative_to(folder).as_posix() + entry_name, selected)
 
 
 def _check_size(job: Job, sources: dict[str, _Source]) -> None:

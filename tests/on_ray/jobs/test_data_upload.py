@@ -6,7 +6,8 @@ import pytest
 import yaml
 
 from lmray.config import dump
-from lmray.errors import ConfigError
+from lmray.data.readers.sources import open_source
+from lmray.errors import ConfigError, DataError
 from lmray.job import load
 from lmray.launcher.input_files import list_source_files, list_uploaded_inputs
 from lmray.on_ray.jobs import data_upload
@@ -39,6 +40,23 @@ def test_each_kind_of_source_finds_its_files_in_the_upload(laptop, tmp_path):
     assert [[file.name for file in list_source_files(text, cluster)] for text in local] == list(expected.values())
     assert (hub, remote) == ("hf:owner/rows", "/only/on/the/cluster.jsonl")
     assert len(uploads) == 6 and not any("laptop" in text for text in local)
+
+
+@pytest.mark.parametrize("source", ["out", "out/*", "out/a=1/b=2", "out/a=1/b=2/*.csv", "out/a=1/b=2/part-0.csv"])
+def test_partition_folders_go_along(laptop, tmp_path, source):
+    write(laptop, "out/a=1/b=2/part-0.csv", "out/_SUCCESS")
+    (laptop / "out/a=1/b=2/part-0.csv").write_text("text\nhello\n")
+    job, uploads = plan_upload(make_job(source))
+    copy_uploads(uploads, cluster := tmp_path / "cluster")
+    (row,) = open_source(str(cluster / job.data.train[0].source), None).rows
+    assert row.value == {"text": "hello", "a": "1", "b": "2"}
+
+
+@pytest.mark.parametrize("source", ["table", "table/day=1", "table/*/*.parquet"])
+def test_a_table_is_refused_before_it_is_sent_without_its_log(laptop, source):
+    write(laptop, "table/day=1/a.parquet", "table/.hoodie/hoodie.properties")
+    with pytest.raises(DataError, match="Hudi"):
+        plan_upload(make_job(source))
 
 
 def test_other_data_is_another_job(laptop):

@@ -167,6 +167,13 @@ def test_relative_inputs_are_sent_and_outputs_come_back(cli, cluster, monkeypatc
     assert (tmp_path / "sheet.html").read_bytes() == b"\xff page"
 
 
+def test_a_table_is_not_sent_without_its_log(cli, cluster):
+    Path("table/.hoodie").mkdir(parents=True)
+    Path("table/a.parquet").write_text("a")
+    result = cli("evaluate", "x", "--data", "table", "--address", URL)
+    assert result.code == 2 and "Hudi" in result.err and not cluster.calls
+
+
 def test_too_large_inputs_are_refused(cli, cluster, monkeypatch):
     monkeypatch.setattr("lmray.on_ray.jobs.data_upload.MAX_UPLOAD_BYTES", 10)
     Path("a.csv").write_text("x" * 11)

@@ -101,6 +101,14 @@ def test_a_local_job_keeps_its_folder_and_no_data(store, tmp_path, monkeypatch, 
     assert not restored.files and restored.folder == (str(tmp_path) if is_relative else ".")
 
 
+def test_a_pipelines_step_gets_another_key_when_a_partition_is_renamed(tmp_path):
+    write(tmp_path, "out/label=true/part-0.jsonl")
+    job = make_job(str(tmp_path / "out"))
+    key = compute_step_key(job, {})
+    (tmp_path / "out/label=true").rename(tmp_path / "out/label=false")
+    assert compute_step_key(job, {}) != key
+
+
 def test_a_pipelines_step_keeps_its_key_when_its_data_is_uploaded_again(uploaded):
     write(uploaded, "rows.jsonl")
     key = compute_step_key(make_job("rows.jsonl"), {})
