@@ -13,13 +13,15 @@ import numpy as np
 import torch
 
 from lmray.engines.base import Capabilities, EngineConfig, Request, TokenEvent, check_pooling_request
-from lmray.errors import CapacityError, LmrayError
+from lmray.errors import CapacityError, ConfigError, LmrayError
 from lmray.models.pooling.encoder import EncodedInput, TextEncoder
 from lmray.models.pooling.pooler import Pooler, group_by_length
 from lmray.models.pooling.spec import get_pooling_task, read_pooling_spec
 from lmray.resources.hardware import is_out_of_memory
 
 WHERE = "engine `pooling`"
+PROBE_LENGTH = 8
+"""Tokens of the input that shows, after an error, whether the model still runs."""
 
 
 @dataclass(eq=False)
@@ -31,10 +33,15 @@ class _Pending:
     size: int = 0
 
 
+_Item = tuple[_Pending, int, EncodedInput]
+"""An input, with its request and its position there."""
+
+
 class PoolingEngine:
     """See `lmray.engines.base.Engine`."""
 
     def __init__(self, config: EngineConfig, model: Any, tokenizer: Any, *, threads: int):
+        """Raises ConfigError if the model cannot run an input of `config.max_length` tokens."""
         folder = Path(model.name_or_path)
         task = get_pooling_task(model.config)
         assert task is not None
@@ -42,11 +49,29 @@ class PoolingEngine:
         self._pooler = Pooler(folder, TextEncoder(read_pooling_spec(folder, task), tokenizer))
         self.capabilities = Capabilities(config.max_batch_size, 0, config.max_length, model.config.vocab_size)
         self._thread = ThreadPoolExecutor(1, "lmray-pooling", initializer=torch.set_num_threads, initargs=(threads,))
-        self._waiting: list[tuple[_Pending, int, EncodedInput]] = []
-        """Oldest first, each with its position in its request."""
+        self._waiting: list[_Item] = []
+        """Oldest first."""
         self._worker: asyncio.Task[None] | None = None
         self._num_running = 0
-        self._failure = None
+        self._failure: LmrayError | None = None
+        self._check_length(config.max_length)
+
+    def _check_length(self, max_length: int) -> None:
+        """A config may promise more positions than its model has. On a GPU, such an input would stop the replica."""
+        try:
+            self._thread.submit(self._probe, max_length).result()
+        except Exception as error:
+            self._thread.shutdown()
+            found = f"the model fails on an input of {max_length} tokens: {_summarize(error)}"
+            raise ConfigError("engine.max_length", found, hint="set it to what the model can run") from None
+
+    def _probe(self, length: int) -> None:
+        """Runs the model on `length` tokens, none of which is padding: RoBERTa gives padding no position."""
+        token_id = 0 if self._model.config.pad_token_id else 1
+        ids_1T = torch.full((1, length), token_id, device=self._model.device)
+        with torch.inference_mode():
+            outputs = self._model(input_ids=ids_1T, attention_mask=torch.ones_like(ids_1T))
+        outputs[0].sum().item()  # waits for a GPU, which reports errors only then
 
     async def submit(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
         inputs = check_pooling_request(request, self.capabilities)
@@ -64,19 +89,39 @@ class PoolingEngine:
         while batch := self._take_batch():
             self._num_running = len(batch)
             try:
-                inputs = [one for _, _, one in batch]
-                outputs = await asyncio.get_running_loop().run_in_executor(self._thread, self._run, inputs)
-            except Exception as error:
-                self._fail([pending for pending, _, _ in batch], error)
-                continue
+                await self._answer(batch)
             finally:
                 self._num_running = 0
+
+    async def _answer(self, batch: list[_Item]) -> None:
+        """Fills in the outputs of `batch`. An error fails only the requests that cause it, if the model still runs."""
+        loop = asyncio.get_running_loop()
+        try:
+            outputs = await loop.run_in_executor(self._thread, self._run, [one for _, _, one in batch])
+        except Exception as error:
+            failure = _translate_error(error)  # the error itself would keep the tensors of the pass alive
+        else:
             for (pending, position, _), output in zip(batch, outputs, strict=True):
                 pending.outputs[position] = output
                 if len(pending.outputs) == pending.size and not pending.done.done():
                     pending.done.set_result(None)
+            return
 
-    def _take_batch(self) -> list[tuple[_Pending, int, EncodedInput]]:
+        requests = list(dict.fromkeys(pending for pending, _, _ in batch))
+        try:
+            await loop.run_in_executor(self._thread, self._probe, min(PROBE_LENGTH, self.capabilities.max_length))
+        except Exception as error:
+            if not is_out_of_memory(error):  # the device is unusable, as a GPU is after a failed assertion
+                self._stop(failure)
+        if len(requests) == 1 or self._failure is not None:
+            _fail(requests, failure)
+            return
+
+        for request in requests:
+            if not request.done.done():
+                await self._answer([item for item in batch if item[0] is request])
+
+    def _take_batch(self) -> list[_Item]:
         """The oldest input, and those that are about as long."""
         waiting = [item for item in self._waiting if not item[0].done.done()]
         lengths = [len(one.ids) for _, _, one in waiting]
@@ -90,16 +135,10 @@ class PoolingEngine:
         with torch.inference_mode():
             return self._pooler.pool_inputs(self._model, inputs, batch_size=len(inputs), device=device).cpu().numpy()
 
-    def _fail(self, requests: list[_Pending], error: Exception) -> None:
-        """Running out of memory fails only these requests. Anything else may have left the device unusable."""
-        if is_out_of_memory(error):
-            failure = LmrayError(WHERE, "ran out of memory", hint="lower `engine.max_batch_size` or `max_length`")
-        else:
-            failure = self._failure = LmrayError(WHERE, f"failed: {type(error).__name__}: {str(error)[:200]}")
-            requests = [*requests, *(pending for pending, _, _ in self._waiting)]
-        for pending in requests:
-            if not pending.done.done():
-                pending.done.set_exception(failure)
+    def _stop(self, failure: LmrayError) -> None:
+        """Fails the waiting requests, and all later ones."""
+        self._failure = failure
+        _fail([pending for pending, _, _ in self._waiting], failure)
 
     async def add_adapter(self, handle: str, folder: Path) -> None:
         raise CapacityError(f"adapter `{handle}`", f"{WHERE} takes no adapters")
@@ -112,7 +151,23 @@ class PoolingEngine:
         return counts | {"failure": self._failure and str(self._failure), "forward": "pooling: transformers"}
 
     async def close(self) -> None:
-        self._fail([], RuntimeError("it is closed"))
+        self._stop(LmrayError(WHERE, "is closed"))
         if self._worker is not None and not self._worker.done():
             await self._worker
         self._thread.shutdown()
+
+
+def _fail(requests: list[_Pending], failure: LmrayError) -> None:
+    for pending in requests:
+        if not pending.done.done():
+            pending.done.set_exception(failure)
+
+
+def _translate_error(error: Exception) -> LmrayError:
+    if is_out_of_memory(error):
+        return LmrayError(WHERE, "ran out of memory", hint="lower `engine.max_batch_size` or `max_length`")
+    return LmrayError(WHERE, f"failed: {_summarize(error)}")
+
+
+def _summarize(error: Exception) -> str:
+    return f"{type(error).__name__}: {str(error)[:200]}"
