@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import shutil
 import string
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -70,6 +72,15 @@ def save_model(folder: Path, kind: str, *, seed: int = 0) -> Path:
     if kind == "decoder":
         write_json(folder / "config_sentence_transformers.json", {"prompts": PROMPTS})
     return folder
+
+
+def copy_with(source: Path, target: Path, changes: dict[str, dict | list]) -> Path:
+    """A copy of a model, with other keys in the JSON files that `changes` names. A list replaces its file."""
+    shutil.copytree(source, target)
+    for name, keys in changes.items():
+        saved = json.loads((target / name).read_text()) if (target / name).is_file() else {}
+        write_json(target / name, keys if isinstance(keys, list) else saved | keys)
+    return target
 
 
 def make_rows(count: int = 24) -> list[dict[str, str]]:

@@ -7,7 +7,6 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch.nn.functional import normalize
 
 from lmray.data.base import Example
 from lmray.data.retrieval import Query
@@ -54,12 +53,12 @@ def score_retrieval(
 def _search(
     pooler: Pooler, pool: Pool, queries: Sequence[Query], corpus: Sequence[str], *, depth: int, is_symmetric: bool
 ) -> list[list[str]]:
-    """Ranks `corpus` for each query by cosine similarity. Among texts with classes, a query does not find itself."""
+    """Ranks `corpus` for each query by the model's similarity. A text with a class does not find itself."""
     encode = partial(pooler.encoder.encode_texts, max_length=pooler.encoder.spec.max_length)
-    documents_CD = normalize(pool("documents", encode(corpus, "query" if is_symmetric else "document")), dim=1)
-    queries_QD = normalize(pool("queries", encode([query.text for query in queries], "query")), dim=1)
+    documents_CD = pool("documents", encode(corpus, "query" if is_symmetric else "document"))
+    queries_QD = pool("queries", encode([query.text for query in queries], "query"))
     count = min(depth + 1, len(corpus))
-    parts = [(part @ documents_CD.T).topk(count).indices for part in queries_QD.split(QUERIES_AT_ONCE)]
+    parts = [pooler.compare(part, documents_CD).topk(count).indices for part in queries_QD.split(QUERIES_AT_ONCE)]
     best: list[list[int]] = torch.cat(parts).tolist()
     return [
         [corpus[index] for index in row if not (is_symmetric and corpus[index] == query.text)]

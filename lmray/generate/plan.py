@@ -24,6 +24,7 @@ from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
 from lmray.models.loading.load import load_empty_model, load_tokenizer
 from lmray.models.loading.quantization import check_not_prequantized, check_quantizable
 from lmray.models.loading.source import ResolvedModel, find_job_model, find_model
+from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, read_pooling_spec
 from lmray.models.vision.processor import require_image_processor
 from lmray.recipes._pairs import SCHEMA as PAIR_SCHEMA
@@ -111,6 +112,8 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     pooling = _plan_pooling(job, model)
     prompts = _read_input(job, model, plan)
     tokenizer = load_tokenizer(model.folder, chat=prompts.has_chats, trust_remote_code=job.model.trust_remote_code)
+    if pooling is not None:
+        TextEncoder(pooling, tokenizer)  # refuses here a tokenizer that the workers would refuse
     add_template_shims(tokenizer, prompts.features)
     if prompts.has_chats:
         check_responses(tokenizer, f"model `{job.model.source}`", action="read the answers of")

@@ -20,6 +20,7 @@ from lmray.job import ScheduledEvaluation, ServeJob
 from lmray.job.serve import SingleModelJob
 from lmray.logs import get_logger
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
+from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, find_pooling_task, read_pooling_spec
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve.access import check_access, refresh_keys
@@ -248,6 +249,8 @@ def _prepare_model(
     base = find_job_model(job, _get_chat_adapters(job))
     pooling = _plan_pooling(job, base)
     tokenizer = load_tokenizer(base.folder, chat=pooling is None)
+    if pooling is not None:
+        TextEncoder(pooling, tokenizer)  # refuses here a tokenizer that the gateway would refuse
     draft = None if job.engine.draft is None else find_model(job.engine.draft, storage=job.storage, weights=False)
     store = open_store(job.storage)
     model_name = name or _get_model_name(job, base)

@@ -124,7 +124,7 @@ def tokenize_rows(
     shards = cache_shards(key, lambda: _tokenize_chunks(encoder, distinct, max_length, over_long)) if examples else []
     sizes = np.bincount(TokenTable(shards).sources, minlength=len(distinct))
     if examples and not sizes.any():
-        found = f"every row has a text of over {max_length} tokens"
+        found = f"every row has a text of over {min([max_length, *encoder.spec.lengths.values()])} tokens"
         raise DataError(distinct[0].where, found, hint="set `data.over_long: truncate`")
     data = TokenizedData(TokenTable([]))
     if examples:
@@ -145,13 +145,13 @@ def _tokenize_chunks(
             for source, (example, row) in enumerate(
                 zip(chunk, _encode_rows(encoder, chunk, max_length), strict=True), first
             ):
-                if (longest := max(one.full_length for one in row)) > max_length:
+                if cut := next((one for one in row if one.is_truncated), None):
                     if over_long == "error":
-                        found = f"has a text of {longest} tokens"
+                        found = f"has a text of {cut.full_length} tokens"
                         hint = "set `data.over_long: truncate`"
-                        raise DataError(example.where, found, allowed=f"up to {max_length}", hint=hint)
+                        raise DataError(example.where, found, allowed=f"up to {len(cut.ids)}", hint=hint)
                     too_long.append(source)
-                if longest <= max_length or over_long == "truncate":
+                if cut is None or over_long == "truncate":
                     kept += [
                         TokenizedExample(np.array(one.ids), np.arange(len(one.ids)) >= one.first_length) for one in row
                     ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import re
@@ -39,7 +40,8 @@ from lmray.models.experts import find_expert_layers
 from lmray.models.hetero import HeteroConfig
 from lmray.models.loading.adapter_folder import read_adapter_folder
 from lmray.models.loading.hub_models import fetch_weights
-from lmray.models.pooling.spec import get_pooling_task
+from lmray.models.loading.tokenizer import load_tokenizer
+from lmray.models.pooling.spec import PoolingTask, get_pooling_task, read_pooling_spec
 
 BASE_NAME = "lmray-base"
 """The base model's name on the server."""
@@ -53,6 +55,8 @@ _IMAGE_OPTIONS = {
 }
 _STACKED_EXPERTS = ("gpt_oss", "qwen3_5_moe", "qwen3_vl_moe", "gemma4")
 """Model types for which vLLM reads PEFT's LoRA on stacked experts without `--enable-mixed-moe-lora-format`."""
+_POOLING_TYPES: dict[tuple[str, ...], str] = {("cls",): "CLS", ("mean",): "MEAN", ("lasttoken",): "LAST"}
+"""vLLM's name for each pooling that it has. For any other it would silently take one of these."""
 _MISSING_KERNELS = re.compile(rb"WARNING.*?\] (.*download-kernels.*)")
 logger = get_logger(__name__)
 
@@ -63,10 +67,25 @@ def check(engine: Any, model: Any, adapters: Mapping[str, Path]) -> None:
         problem = "the model's layers differ in width, and vLLM cannot read such a config without custom code"
         raise ConfigError("engine.name", problem, hint="`engine: native`, or prune with another `shape`")
     check_heads(model.config.get_text_config(), read_sizes(engine.arguments).get("tensor", 1))
+    if task := get_pooling_task(model.config):
+        _check_pooling(Path(model.name_or_path), task)
     for folder in adapters.values():
         adapter = read_adapter_folder(folder, model)
         check_rank(adapter, engine.max_lora_rank)
         check_applied(adapter, model)
+
+
+def _check_pooling(folder: Path, task: PoolingTask) -> None:
+    """Raises ConfigError for an embedder or a reranker whose outputs would not be those of sentence-transformers."""
+    spec = read_pooling_spec(folder, task)
+    hint = "use `engine: pooling`"
+    if spec.modes and spec.modes not in _POOLING_TYPES:
+        found = f"the model pools by {' and '.join(spec.modes)}, which vLLM cannot"
+        raise ConfigError("engine.name", found, allowed="one of cls, mean and lasttoken", hint=hint)
+    # vLLM tokenizes a reranker's pairs itself.
+    if task == "rerank" and (spec.lowercases or load_tokenizer(folder, chat=False).truncation_side == "left"):
+        setting = "do_lower_case" if spec.lowercases else "truncation_side: left"
+        raise ConfigError("engine.name", f"the reranker has `{setting}`, which vLLM does not apply", hint=hint)
 
 
 def start(
@@ -159,6 +178,12 @@ def _list_defaults(
         defaults["--no-enable-chunked-prefill"] = ()  # vLLM 0.32 crashes on a partial prefill of a seeded request
     if ImageTokens(model).processor is not None:
         defaults |= _IMAGE_OPTIONS
+    if get_pooling_task(model.config) == "embed":
+        # vLLM reads only some of the forms in which sentence-transformers saves its modules.
+        spec = read_pooling_spec(Path(model.name_or_path), "embed")
+        if spec.modes in _POOLING_TYPES:
+            pooler = {"pooling_type": _POOLING_TYPES[spec.modes], "use_activation": spec.normalizes}
+            defaults["--pooler-config"] = (json.dumps(pooler),)
     is_known = model.config.model_type.removesuffix("_text") in _STACKED_EXPERTS
     if engine.max_adapters and not is_known and find_expert_layers(model):
         defaults["--enable-mixed-moe-lora-format"] = ()

@@ -20,7 +20,7 @@ from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.merge_to_disk import PRUNING_FILE, write_merged
 from lmray.models.loading.progress import track_writing
 from lmray.models.loading.source import find_base, find_merge_base
-from lmray.models.pooling.spec import find_pooling_task
+from lmray.models.pooling.spec import find_pooling_task, save_prompts
 from lmray.models.rope import RopeScaling
 from lmray.storage.files import move_folder, write_json
 
@@ -73,6 +73,7 @@ def export(
             folder = _checkout_adapter(artifacts, artifact) if format == "peft" else artifacts.checkout(artifact)
             with track_writing(written, artifact.num_bytes, progress):
                 shutil.copytree(folder, written)
+            save_prompts(written, {})  # an imported embedder, or one of an earlier release, may lack `document`
         else:
             _write_full_model(artifacts, artifact, written, dtype, progress)
         move_folder(written, target)

@@ -1,6 +1,7 @@
 """Runs a pooling model: pads texts of similar length together, and pools with the modules of sentence-transformers.
 
-Shapes: E texts or pairs, N their tokens, T tokens of the longest in a pass, D the embedding, or 1 for a score.
+Shapes: E texts or pairs, N their tokens, T tokens of the longest in a pass, D the embedding, or 1 for a score,
+Q queries, C documents.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ import torch
 
 from lmray.errors import ConfigError
 from lmray.models.pooling.encoder import EncodedInput, TextEncoder
-from lmray.models.pooling.spec import PoolingTask, list_modules
+from lmray.models.pooling.layout import list_modules
+from lmray.models.pooling.spec import PoolingTask
 from lmray.ops.transfer import copy_to_device
 
 PASS_TOKENS = {"cpu": 48, "cuda": 2048}
@@ -74,6 +76,12 @@ class Pooler:
             outputs.append(self._forward(model, ids_N, spans))
             progress(num_done := num_done + len(group))
         return torch.cat(outputs)[torch.from_numpy(np.argsort(np.concatenate(groups)))]
+
+    def compare(self, queries_QD: torch.Tensor, documents_CD: torch.Tensor) -> torch.Tensor:
+        """(Q, C) the similarities of embeddings, by the model's own function, on the dimensions that it keeps."""
+        spec = self.encoder.spec
+        similarity = import_module("sentence_transformers.util").SimilarityFunction.to_similarity_fn(spec.similarity)
+        return similarity(queries_QD[:, : spec.truncate_dim], documents_CD[:, : spec.truncate_dim])
 
     def _forward(self, model: Any, ids_N: torch.Tensor, spans: Sequence[tuple[int, int, int]]) -> torch.Tensor:
         starts_E1, lengths_E1, firsts_E1 = copy_to_device(torch.tensor(spans), ids_N.device).split(1, dim=1)

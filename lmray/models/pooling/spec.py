@@ -4,25 +4,44 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from importlib import import_module
 from pathlib import Path
-from typing import Any, Literal, cast
+from typing import Any, Literal
 
 from lmray.errors import ArtifactError, ConfigError
+from lmray.models.pooling.layout import (
+    LAYOUT_FILES,
+    SETTINGS,
+    EmbedderSettings,
+    Layout,
+    PoolingMode,
+    Similarity,
+    TransformerSettings,
+    list_module_files,
+    list_modules,
+    read_embedder_layout,
+    read_file,
+    read_reranker_layout,
+)
 from lmray.models.spec import ModelSpec, Role
-from lmray.storage.files import read_json, write_json
+from lmray.storage.files import write_json
 
 PoolingTask = Literal["embed", "rerank"]
 LABELS = {"embed": "an embedder", "rerank": "a reranker"}
 CONFIG_KEY = "lmray_pooling"
 """The attribute of a model's config that has its task, if it was loaded as a pooling model."""
-MODULES = "modules.json"
-SETTINGS = "config_sentence_transformers.json"
-ENCODER = "sentence_bert_config.json"
 TOKENIZER = "tokenizer_config.json"
-HEADS = ("Pooling", "Normalize")
-"""The modules that may follow the transformer."""
 NO_LIMIT = 2**20
+DOCUMENT_PROMPTS = ("document", "passage", "corpus")
+"""The names of the prompt for documents. The first that has a text counts."""
+OFFSET_MODEL_TYPES = (
+    "camembert", "data2vec-text", "esm", "ibert", "layoutlmv3", "lilt", "longformer", "luke", "markuplm", "mpnet",
+    "roberta", "roberta-prelayernorm", "xlm-roberta", "xlm-roberta-xl", "xmod",
+)  # fmt: skip
+"""Model types whose first position is the one after the padding token's id."""
+ENCODER_ONLY_MODEL_TYPES = ("t5", "mt5", "umt5", "longt5", "t5gemma", "t5gemma2", "m2m_100", "marian", "pegasus")
+"""Encoder-decoder models of which sentence-transformers runs only the encoder."""
 
 
 @dataclass(frozen=True)
@@ -31,13 +50,22 @@ class PoolingSpec:
 
     task: PoolingTask
     max_length: int
-    """Tokens of a text or a pair, with its prompt and special tokens."""
+    """Tokens of the longest text or pair, with its prompt and special tokens."""
     prompts: Mapping[Role | None, str]
     """The prompt for each role of a text; None is for a text without one."""
     lowercases: bool = False
     normalizes: bool = False
     has_sigmoid: bool = False
     """Whether a reranker's score is the sigmoid of its logit."""
+    lengths: Mapping[Role | None, int] = field(default_factory=dict)
+    """The tokens of a text in each role. Default: `max_length`."""
+    truncates_left: bool = False
+    """Whether a long text loses its start. Only the loaded tokenizer knows, so `TextEncoder` fills it in."""
+    modes: tuple[PoolingMode, ...] = ()
+    """How an embedder pools its tokens."""
+    truncate_dim: int | None = None
+    """The leading dimensions of an embedding that are kept. They are not normalized again."""
+    similarity: Similarity = "cosine"
 
 
 def get_pooling_task(config: Any) -> PoolingTask | None:
@@ -46,11 +74,10 @@ def get_pooling_task(config: Any) -> PoolingTask | None:
 
 def find_pooling_task(folder: Path) -> PoolingTask | None:
     """What the model in `folder` can be loaded as; None for a model that only generates."""
-    if any(
-        name.endswith("ForSequenceClassification") for name in _read(folder, "config.json").get("architectures", ())
-    ):
-        return "rerank"
-    return "embed" if "Pooling" in list_modules(folder) else None
+    if "Pooling" in list_modules(folder):  # whichever head its transformer once had
+        return "embed"
+    architectures = read_file(folder, "config.json").get("architectures", ())
+    return "rerank" if any(name.endswith("ForSequenceClassification") for name in architectures) else None
 
 
 def require_pooling_task(folder: Path, source: str, wanted: PoolingTask | None = None) -> PoolingTask:
@@ -65,49 +92,150 @@ def require_pooling_task(folder: Path, source: str, wanted: PoolingTask | None =
     raise ArtifactError(f"model `{source}`", found, allowed=allowed, hint=hint)
 
 
-def list_modules(folder: Path) -> dict[str, str]:
-    """The subfolder of each module after the transformer, by its class name."""
-    return {module["type"].rpartition(".")[2]: module["path"] for module in list(_read(folder, MODULES))[1:]}
-
-
 def read_pooling_spec(folder: Path, task: PoolingTask, model: ModelSpec | None = None) -> PoolingSpec:
     """`model`: the job's section, whose prompts replace the folder's. Raises ArtifactError for a model that needs more
     of sentence-transformers than lmray runs, and ConfigError for a setting that does not apply."""
-    config, settings, encoder = (_read(folder, name) for name in ("config.json", SETTINGS, ENCODER))
-    modules = list_modules(folder)
-    own = settings.get("prompts") or {}
-    document = next((own[name] for name in ("document", "passage", "corpus") if own.get(name)), "")
-    prompts: dict[Role | None, str] = {"query": own.get("query") or "", "document": document}
-    prompts[None] = own.get(settings.get("default_prompt_name")) or ""
+    where = f"model `{model.source if model else folder}`"
     if model is not None:
         _check_model_spec(model, task)
-        prompts |= cast(dict[Role | None, str], model.prompts)
-    activation = settings.get("activation_fn") or config.get("sentence_transformers", {}).get("activation_fn")
-    activation = (activation or config.get("sbert_ce_default_activation_function") or "Sigmoid").rpartition(".")[2]
-    pooling = _read(folder / modules["Pooling"], "config.json") if "Pooling" in modules else {}
-    has_template = (folder / "chat_template.jinja").is_file() or "chat_template" in _read(folder, TOKENIZER)
-    for applies, what in (
-        (modules.keys() - set(HEADS), f"has the module {', '.join(sorted(modules.keys() - set(HEADS)))}"),
-        ("message" in encoder.get("modality_config", ()), "renders its inputs with a chat template"),
-        (not pooling.get("include_prompt", True) and any(prompts.values()), "leaves its prompt out of the pooling"),
-        (task == "rerank" and has_template, "has a chat template, like a reward model"),
-        (task == "rerank" and len(config.get("id2label") or "01") != 1, "is a classifier with several outputs"),
-        (task == "rerank" and activation not in ("Sigmoid", "Identity"), f"applies {activation} to its score"),
-    ):
-        if applies:
-            allowed = "a transformer with Pooling and Normalize, or a classifier with one output"
-            raise ArtifactError(f"model `{model.source if model else folder}`", what, allowed=allowed)
-    limits = _read(folder, TOKENIZER).get("model_max_length"), config.get("max_position_embeddings")
-    max_length = encoder.get("max_seq_length") or min(int(limit or NO_LIMIT) for limit in limits)
-    flags = encoder.get("do_lower_case", False), "Normalize" in modules, task == "rerank" and activation == "Sigmoid"
-    return PoolingSpec(task, max_length, prompts, *flags)
+    check_merged(folder, where)
+    config = read_file(folder, "config.json")
+    layout = read_embedder_layout(folder, where) if task == "embed" else read_reranker_layout(folder, where)
+    settings = layout.model
+    _check_requirements(settings.requirements, where)
+
+    named = _resolve_prompts(settings.prompts, model.prompts if model else {})
+    default = settings.default_prompt_name
+    if default is not None and default not in named:
+        found = f"has `default_prompt_name: {default}` in {SETTINGS}, but no such prompt"
+        raise ArtifactError(where, found, allowed=", ".join(named))
+    prompts: dict[Role | None, str] = {"query": named["query"], "document": named["document"]}
+    prompts[None] = "" if default is None else named[default]
+    lengths = _find_lengths(layout.transformer, config, read_file(folder, TOKENIZER))
+    lowercases = layout.transformer.do_lower_case
+
+    if not isinstance(settings, EmbedderSettings):
+        _check_reranker(folder, config, where)
+        has_sigmoid = _has_sigmoid(settings.activation_fn, config, where)
+        return PoolingSpec(task, lengths[None], prompts, lowercases=lowercases, has_sigmoid=has_sigmoid)
+    _check_embedder(layout, config, where, has_prompts=any(prompts.values()))
+    return PoolingSpec(
+        task,
+        max(lengths.values()),
+        prompts,
+        lowercases=lowercases,
+        normalizes=layout.normalizes,
+        lengths=lengths,
+        modes=layout.pooling.modes if layout.pooling else (),
+        truncate_dim=settings.truncate_dim,
+        similarity=settings.similarity_fn_name,
+    )
+
+
+def _resolve_prompts(saved: Mapping[str, str | None], changes: Mapping[Role, str]) -> dict[str, str]:
+    """The prompts by name, among them always `query` and `document`, after a job's `changes`."""
+    prompts = {"query": "", "document": ""} | {name: text or "" for name, text in saved.items()}
+    if "query" in changes:
+        prompts["query"] = changes["query"]
+    if "document" in changes:  # under all its names, or an empty one would give way to the next
+        prompts |= {name: changes["document"] for name in DOCUMENT_PROMPTS if name in prompts}
+    prompts["document"] = next((prompts[name] for name in DOCUMENT_PROMPTS if prompts.get(name)), "")
+    return prompts
+
+
+def _find_lengths(
+    saved: TransformerSettings, config: Mapping[str, Any], tokenizer: Mapping[str, Any]
+) -> dict[Role | None, int]:
+    """The tokens of a text in each role: as in sentence-transformers, but never more than the model can run."""
+    num_positions = _count_positions(config)
+    tokenizer_length = tokenizer.get("model_max_length") or tokenizer.get("max_len") or NO_LIMIT
+    default = saved.processor_kwargs.model_max_length or saved.max_seq_length or min(tokenizer_length, num_positions)
+    forced = saved.processing_kwargs.common.max_length or saved.processing_kwargs.text.max_length
+    lengths: dict[Role | None, int] = {
+        None: forced or default,
+        "query": forced or saved.query_length or default,
+        "document": forced or saved.document_length or default,
+    }
+    limit = num_positions if _has_position_table(config) else NO_LIMIT
+    return {role: int(min(length, limit)) for role, length in lengths.items()}
+
+
+def _count_positions(config: Mapping[str, Any]) -> int:
+    """The positions that tokens can have."""
+    num_positions = config.get("max_position_embeddings") or config.get("n_positions") or -1
+    if num_positions < 0:
+        return NO_LIMIT
+    if config.get("model_type") in OFFSET_MODEL_TYPES and _has_position_table(config):
+        padding_id = 1 if config["model_type"] == "mpnet" else config.get("pad_token_id", 1)
+        return num_positions - padding_id - 1
+    return num_positions
+
+
+def _has_position_table(config: Mapping[str, Any]) -> bool:
+    """Whether each position has a learned embedding. Rotary and relative positions go on beyond the trained ones."""
+    is_absolute = config.get("position_embedding_type", "absolute") == "absolute"
+    if config.get("model_type") in OFFSET_MODEL_TYPES:  # ESM saves `rope_theta` even if it does not use it
+        return is_absolute
+    is_rotary = any("rope" in key or "rotary" in key for key in config)  # ModernBERT says `absolute` beside them
+    return not is_rotary and is_absolute and config.get("position_biased_input", True)
+
+
+def _has_sigmoid(saved: str | None, config: Mapping[str, Any], where: str) -> bool:
+    """Whether a reranker's activation is the sigmoid. Raises ArtifactError unless it is that or none."""
+    in_config = config.get("sentence_transformers", {}).get("activation_fn")  # as versions 4 and 5 saved it
+    activation = saved or in_config or config.get("sbert_ce_default_activation_function") or "torch.nn.Sigmoid"
+    name = activation.rpartition(".")[2]
+    if not activation.startswith("torch.") or name not in ("Sigmoid", "Identity"):
+        raise ArtifactError(where, f"applies {activation} to its score", allowed="torch's Sigmoid or Identity")
+    return name == "Sigmoid"
+
+
+def _check_embedder(layout: Layout, config: Mapping[str, Any], where: str, *, has_prompts: bool) -> None:
+    if config.get("model_type") in ENCODER_ONLY_MODEL_TYPES:
+        found = f"is the encoder of an encoder-decoder model (`{config['model_type']}`)"
+        raise ArtifactError(where, found, allowed="an encoder like BERT, or a decoder like Qwen3")
+    if has_prompts and layout.pooling is not None and not layout.pooling.include_prompt:
+        found = "leaves its prompt out of the pooling: `include_prompt: false`"
+        raise ArtifactError(where, found, allowed="a model that pools its prompt, or has none")
+
+
+def _check_reranker(folder: Path, config: Mapping[str, Any], where: str) -> None:
+    allowed = "a classifier with one output, which takes plain text"
+    if (folder / "chat_template.jinja").is_file() or "chat_template" in read_file(folder, TOKENIZER):
+        raise ArtifactError(where, "has a chat template, like a reward model", allowed=allowed)
+    num_labels = len(config["id2label"]) if "id2label" in config else config.get("num_labels", 2)
+    if num_labels != 1:
+        raise ArtifactError(where, "is a classifier with several outputs", allowed=allowed)
+
+
+def _check_requirements(requirements: Mapping[str, Any], where: str) -> None:
+    """Raises ArtifactError unless the libraries have the versions that the model's authors ask for."""
+    if not requirements:
+        return
+    try:
+        import_module("sentence_transformers.util").check_version_requirements(requirements)
+    except ImportError as error:
+        found = f"has `requirements` in {SETTINGS} that are not met: {' '.join(str(error).split())[:300]}"
+        raise ArtifactError(where, found, hint="install them, and `lmray[embeddings]`") from None
+
+
+def check_merged(folder: Path, where: str) -> None:
+    """Raises ArtifactError if the pooling model in `folder` has a PEFT adapter."""
+    if (folder / "adapter_config.json").is_file():
+        merge = "PeftModel.from_pretrained(AutoModel.from_pretrained(BASE), FOLDER).merge_and_unload()"
+        hint = f"save `{merge}` into a copy of the folder, in place of the files adapter_*"
+        raise ArtifactError(where, "is a PEFT adapter of an embedder or a reranker", allowed="a full model", hint=hint)
 
 
 def _check_model_spec(model: ModelSpec, task: PoolingTask) -> None:
     names = ("quantization", "rope_scaling", "chat_template", "add_tokens", "chat_template_kwargs", "vocabulary")
-    for name in (*names, *(["prompts"] if task == "rerank" else [])):
-        if getattr(model, name):
-            raise ConfigError(f"model.{name}", f"does not apply to {LABELS[task]}", hint="remove it")
+    unused = [name for name in names if getattr(model, name)]
+    if model.prompts and task == "rerank":
+        unused.append("prompts")
+    if not model.split_special_tokens:
+        unused.append("split_special_tokens")
+    if unused:
+        raise ConfigError(f"model.{unused[0]}", f"does not apply to {LABELS[task]}", hint="remove it")
 
 
 def check_no_prompts(model: ModelSpec) -> None:
@@ -117,16 +245,21 @@ def check_no_prompts(model: ModelSpec) -> None:
 
 
 def save_layout(source: Path, target: Path, prompts: Mapping[Role, str]) -> None:
-    """Gives the transformer in `target` the modules and settings of the model in `source`, and `prompts`."""
-    for name in (MODULES, SETTINGS, ENCODER, *(f"{path}/config.json" for path in list_modules(source).values())):
-        if (source / name).is_file() and (target / name).resolve().is_relative_to(target.resolve()):
+    """Gives the transformer in `target` the modules and settings of the model in `source`, with a job's `prompts`."""
+    for name in (*LAYOUT_FILES, *list_module_files(source)):
+        if (source / name).is_file():
             (target / name).parent.mkdir(exist_ok=True)
             shutil.copyfile(source / name, target / name)
-    if prompts:
-        settings = _read(source, SETTINGS)
-        write_json(target / SETTINGS, settings | {"prompts": (settings.get("prompts") or {}) | dict(prompts)})
+    save_prompts(target, prompts)
 
 
-def _read(folder: Path, name: str) -> Any:
-    found = read_json(folder / name, hint="download the model again") if (folder / name).is_file() else {}
-    return {key: value for key, value in found.items() if value is not None} if isinstance(found, dict) else found
+def save_prompts(folder: Path, changes: Mapping[Role, str]) -> None:
+    """Saves the prompts that lmray uses for the embedder in `folder`, after a job's `changes`, under the names that
+    `encode_query` and `encode_document` read. The latter takes an empty `document` before a `passage`."""
+    if find_pooling_task(folder) != "embed":
+        return
+    settings = read_file(folder, SETTINGS)
+    saved = settings.get("prompts", {})
+    prompts = _resolve_prompts(saved, changes)
+    if any(text != (saved.get(name) or "") for name, text in prompts.items()):
+        write_json(folder / SETTINGS, settings | {"prompts": prompts})

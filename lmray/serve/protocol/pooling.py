@@ -64,14 +64,18 @@ class PoolingRequest(RequestModel):
             raise RequestError(self.field, f"has {count} items", allowed=f"1 to {limits.max_inputs}", hint=hint)
         inputs = self.encode(encoder, limit, rewrite)
         for index, one in enumerate(inputs):
-            if one.full_length > limit and cut is None and limits.over_long == "error":
+            if one.is_truncated and cut is None and limits.over_long == "error":
                 found = f"has {one.full_length} tokens"
                 if self.task == "rerank":
                     found += " with the query"
                 hint = 'split it, or send `"truncate_prompt_tokens": -1`'
-                raise RequestError(f"{self.field}.{index}", found, allowed=f"up to {limit}", hint=hint)
+                raise RequestError(f"{self.field}.{index}", found, allowed=f"up to {len(one.ids)}", hint=hint)
         id = f"{self.task}-{uuid.uuid4().hex}"
-        return [self._join(f"{id}-{first}", inputs, slice(first, first + size)) for first in range(0, count, size)]
+        pairs = [(encoder.spec.prompts[None] + query, document) for query, document in self._list_pairs()]
+        return [
+            _join(f"{id}-{first}", inputs[first : first + size], pairs[first : first + size])
+            for first in range(0, count, size)
+        ]
 
     def _list_inputs(self) -> Sequence[Any]:
         return getattr(self, self.field)
@@ -79,11 +83,11 @@ class PoolingRequest(RequestModel):
     def _list_pairs(self) -> Sequence[tuple[str, str]]:
         return ()
 
-    def _join(self, id: str, inputs: Sequence[EncodedInput], part: slice) -> Request:
-        lengths = tuple((len(one.ids), one.first_length) for one in inputs[part])
-        pooling = PoolingInputs(lengths, tuple(self._list_pairs()[part]))
-        ids = tuple(token for one in inputs[part] for token in one.ids)
-        return Request(id, ids, SamplingParams(max_tokens=0), pooling=pooling)
+
+def _join(id: str, inputs: Sequence[EncodedInput], pairs: Sequence[tuple[str, str]]) -> Request:
+    lengths = tuple((len(one.ids), one.first_length) for one in inputs)
+    ids = tuple(token for one in inputs for token in one.ids)
+    return Request(id, ids, SamplingParams(max_tokens=0), pooling=PoolingInputs(lengths, tuple(pairs)))
 
 
 class EmbeddingRequest(PoolingRequest):
@@ -117,7 +121,9 @@ class EmbeddingRequest(PoolingRequest):
     def render(self, outputs_ED: np.ndarray, spec: PoolingSpec) -> dict[str, Any]:
         if (width := self.dimensions or outputs_ED.shape[1]) > outputs_ED.shape[1]:
             raise RequestError("dimensions", f"is {width}", allowed=f"up to {outputs_ED.shape[1]}")
-        if width < outputs_ED.shape[1]:
+        if self.dimensions is None:
+            outputs_ED = outputs_ED[:, : spec.truncate_dim]
+        elif width < outputs_ED.shape[1]:
             outputs_ED = outputs_ED[:, :width]
             if spec.normalizes:
                 outputs_ED = outputs_ED / np.linalg.norm(outputs_ED, axis=1, keepdims=True).clip(1e-12)

@@ -45,7 +45,7 @@ from lmray.train.planning.kernels import choose_attention, describe_gpu_attentio
 from lmray.train.planning.memory import estimate_sequence_bytes
 from lmray.train.planning.parts import add_tower_flops, describe_parts, resume_targets
 from lmray.train.planning.placement import Placement, Planner
-from lmray.train.planning.pooling import describe_pooling, find_pooling_warnings
+from lmray.train.planning.pooling import describe_pooling, find_pooling_warnings, find_setting_warnings
 from lmray.train.planning.precision import choose_dtype
 from lmray.train.planning.prefix_sharing import choose_prefix_sharing
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
@@ -517,7 +517,8 @@ def _add_pooling(plan: TrainPlan, job: TrainJob, prepared: PreparedTraining) -> 
     """`plan` with the reasons and warnings of an embedder or a reranker."""
     assert prepared.encoder is not None
     reasons = describe_pooling(prepared.encoder, prepared.sequences, plan.rows_per_step)
-    warnings = find_pooling_warnings(job, prepared.sequences, plan.rows_per_step)
+    warnings = list(find_pooling_warnings(job, prepared.sequences, plan.rows_per_step))
+    warnings += find_setting_warnings(job, prepared.encoder)
     return replace(plan, reasons={**plan.reasons, **reasons}, warnings=(*plan.warnings, *warnings))
 
 

@@ -70,3 +70,13 @@ def find_pooling_warnings(job: TrainJob, rows: Any, rows_per_step: int) -> Itera
         yield f"{rows_per_step} rows in a step are few negatives: raise `train.gradient_accumulation_steps`"
     if alone := [name for name, members in cast(PoolingDataset, rows).classes.items() if len(members) == 1]:
         yield f"{len(alone)} class(es) have one text, and so no positive but itself, such as {alone[0][:60]!r}"
+
+
+def find_setting_warnings(job: TrainJob, encoder: TextEncoder) -> Iterator[str]:
+    """The model's settings that evaluation and serving apply, but the loss does not, as in sentence-transformers."""
+    spec = encoder.spec
+    if spec.truncate_dim and spec.truncate_dim not in getattr(job.method, "matryoshka_dims", ()):
+        found = f"the model keeps {spec.truncate_dim} dimensions, and the loss compares whole vectors"
+        yield f"{found}: add {spec.truncate_dim} to `method.matryoshka_dims`"
+    if spec.similarity != "cosine" and not spec.normalizes:
+        yield f"the model ranks by the similarity `{spec.similarity}`, and the loss by cosine"
