@@ -61,7 +61,10 @@ def show(artifact: ArtifactArgument, store: StoreOption = None, as_json: AsJson 
 def add(
     source: Annotated[
         str,
-        typer.Argument(metavar="FOLDER|hf:OWNER/NAME[@REVISION]", help="An adapter in PEFT format, or a full model."),
+        typer.Argument(
+            metavar="FOLDER|hf:OWNER/NAME[@REVISION]",
+            help="An adapter in PEFT format, or a full model, also an embedder or a reranker.",
+        ),
     ],
     name: Annotated[str, typer.Option(help="Name to register it under.")],
     base: Annotated[
@@ -76,6 +79,7 @@ def add(
     from lmray.models.importing.add import import_artifact
     from lmray.models.importing.folder import ImportRequest
     from lmray.models.loading.adapter_folder import read_adapter_folder
+    from lmray.models.pooling.spec import LABELS
 
     if stage is not None:
         check_stage(stage)
@@ -91,6 +95,8 @@ def add(
         print_stderr(f"note: {note}")
     summary = _summarize(added.artifact, registry.stages(name)) | {"notes": list(added.notes)}
     kind_text = f", an adapter of {summary['base']}" if added.artifact.kind == "adapter" else ", a full model"
+    if added.pooling is not None:
+        kind_text = f", {LABELS[added.pooling]}"
     stage_text = f", now {name}@{stage}" if stage else ""
     emit(summary, f"{added.artifact.ref}{kind_text}{stage_text}", as_json=as_json)
 

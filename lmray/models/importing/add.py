@@ -7,7 +7,7 @@ import re
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,8 +26,11 @@ from lmray.models.importing.folder import FolderContent, ImportRequest, find_con
 from lmray.models.loading.adapter_keys import match_adapter_to_base
 from lmray.models.loading.adapter_vocabulary import read_vocabulary
 from lmray.models.loading.hub import HUB_PREFIX, HubLocation
-from lmray.models.loading.load import load_config, load_tokenizer
+from lmray.models.loading.load import load_config, load_empty_model, load_tokenizer
 from lmray.models.loading.source import ResolvedModel, find_model
+from lmray.models.pooling.encoder import TextEncoder
+from lmray.models.pooling.layout import MODULES, list_module_files
+from lmray.models.pooling.spec import PoolingTask, check_merged, find_pooling_task, read_pooling_spec
 from lmray.models.rope import RopeScaling
 from lmray.models.shape import read_shape
 
@@ -46,6 +49,8 @@ class ImportResult:
 
     artifact: Artifact
     notes: tuple[str, ...]
+    pooling: PoolingTask | None = None
+    """The task of an embedder or a reranker."""
 
 
 def import_artifact(artifacts: Artifacts, request: ImportRequest, *, check_served: CheckServed) -> ImportResult:
@@ -53,13 +58,17 @@ def import_artifact(artifacts: Artifacts, request: ImportRequest, *, check_serve
 
     `check_served` gets an adapter folder and its base model on the meta device, and raises ArtifactError if multi-LoRA
     serving does not support the adapter. It is then still registered, with a note on how to use it. Raises
-    ArtifactError for corrupt, pickled or mismatched files, and RemoteError if the Hub is unreachable.
+    ArtifactError for corrupt, pickled or mismatched files and for an embedder or a reranker that lmray cannot run, and
+    RemoteError if the Hub is unreachable.
     """
     if ArtifactRef.parse(request.name).at is not None:
         raise ArtifactError(f"--name {request.name}", "names a version", allowed="a name without `@`")
     folder, origin, content = _fetch(request)
+    if MODULES in content.files:
+        check_merged(folder, origin)
+    pooling = find_pooling_task(folder) if content.kind == "model" else None
     if content.kind == "model":
-        _check_model(folder)
+        _check_model(folder, pooling)
         base = find_named_base(request, storage=artifacts.store.location) if request.base else None
         record = _make_base_record(base)
         notes = []
@@ -85,7 +94,7 @@ def import_artifact(artifacts: Artifacts, request: ImportRequest, *, check_serve
         artifact = artifacts.register(
             request.name, files, kind=content.kind, base=record, parents=parents, origin={"source": origin}
         )
-    return ImportResult(artifact, tuple(notes))
+    return ImportResult(artifact, tuple(notes), pooling)
 
 
 def _fetch(request: ImportRequest) -> tuple[Path, str, FolderContent]:
@@ -94,7 +103,10 @@ def _fetch(request: ImportRequest) -> tuple[Path, str, FolderContent]:
         location, names = HubLocation.parse(request.source).resolve()
         content = find_content(names, request)
         location = location.subfolder(content.folder)
-        return location.download(content.files), str(location), content
+        folder = location.download(content.files)
+        if module_files := list_module_files(folder):
+            location.download(module_files)
+        return folder, str(location), _add_module_files(content, folder)
     root = Path(request.source).expanduser().absolute()
     if not root.is_dir():
         is_id = re.fullmatch(r"[\w.\-]+/[\w.\-]+", request.source) and not root.parent.exists()
@@ -102,7 +114,14 @@ def _fetch(request: ImportRequest) -> tuple[Path, str, FolderContent]:
         found = "is a file" if root.is_file() else "no such folder"
         raise ArtifactError(str(root), found, allowed="a folder, hf:OWNER/NAME", hint=hint)
     content = find_content(list_source_files(root), request)
-    return root / content.folder, str(root / content.folder), content
+    folder = root / content.folder
+    return folder, str(folder), _add_module_files(content, folder)
+
+
+def _add_module_files(content: FolderContent, folder: Path) -> FolderContent:
+    """`content` with the files in the folders that its `modules.json` names."""
+    names = [name for name in list_module_files(folder) if (folder / name).is_file()]
+    return replace(content, files=(*content.files, *names))
 
 
 @contextmanager
@@ -154,13 +173,21 @@ def _read_base_changes(folder: Path, base: ResolvedModel) -> dict[str, Any]:
     return ({"rope_scaling": dump(scaling)} if scaling else {}) | ({"chat_template": template} if template else {})
 
 
-def _check_model(folder: Path) -> None:
-    """Raises ArtifactError if weights or the tokenizer are missing or corrupt."""
+def _check_model(folder: Path, pooling: PoolingTask | None) -> None:
+    """Raises ArtifactError if weights or the tokenizer are missing or corrupt, or a setting of a pooling model is not
+    supported."""
     find_model(str(folder))
-    load_tokenizer(folder, chat=False)
-    if getattr(load_config(folder), "quantization_config", None) is not None:  # packed weights have other shapes
+    tokenizer = load_tokenizer(folder, chat=False)
+    if pooling is not None:
+        TextEncoder(read_pooling_spec(folder, pooling), tokenizer)
+    config = load_config(folder, pooling=pooling)
+    if getattr(config, "quantization_config", None) is not None:  # packed weights have other shapes
         return
-    num_expected = read_shape(folder).base
+
+    num_expected = read_shape(folder, pooling=pooling).base
+    if pooling == "embed":  # BERT's own pooler is not used, and often not saved
+        parameters = load_empty_model(folder, pooling=pooling).named_parameters()
+        num_expected -= sum(parameter.numel() for name, parameter in parameters if name.startswith("pooler."))
     num_saved = 0
     for path in folder.glob("model*.safetensors"):
         with safe_open(path, framework="pt") as file:

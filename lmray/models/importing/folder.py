@@ -13,6 +13,8 @@ from typing import Literal
 
 from lmray.errors import ArtifactError
 from lmray.models.loading.hub import HUB_PREFIX, HubLocation
+from lmray.models.pooling.layout import LAYOUT_FILES, MODULES
+from lmray.models.pooling.spec import find_pooling_task
 from lmray.models.vision.processor import PROCESSOR_FILES
 
 TEMPLATES_FOLDER = "additional_chat_templates"
@@ -119,11 +121,13 @@ def _find_content_in(folder: str, names: Iterable[str], request: ImportRequest) 
         if kind.config not in candidates:
             continue
         patterns = (kind.config, *kind.file_patterns, *TOKENIZER_FILES, *PROCESSOR_FILES)
+        if MODULES in candidates:
+            patterns += LAYOUT_FILES
         files = sorted({name for pattern in patterns for name in fnmatch.filter(candidates, pattern)})
         if fnmatch.filter(files, kind.file_patterns[0]):
             return FolderContent(kind.name, folder, tuple(files))
         if pickled := fnmatch.filter(candidates, kind.pickle_pattern):
-            raise _make_pickle_error(kind, request, folder, pickled[0])
+            raise _make_pickle_error(kind, request, folder, pickled[0], has_modules=MODULES in candidates)
     return None
 
 
@@ -132,7 +136,9 @@ def quote_path(*path: str | Path) -> str:
     return json.dumps(str(Path(*path)), ensure_ascii=False)
 
 
-def _make_pickle_error(kind: FolderLayout, request: ImportRequest, folder: str, file: str) -> ArtifactError:
+def _make_pickle_error(
+    kind: FolderLayout, request: ImportRequest, folder: str, file: str, *, has_modules: bool
+) -> ArtifactError:
     """The error for pickled weights, which are never loaded here. Its hint converts them without running their code."""
     where = request.subfolder(folder) if folder else request.source
     source = where
@@ -142,6 +148,7 @@ def _make_pickle_error(kind: FolderLayout, request: ImportRequest, folder: str, 
         source = str(Path(hub.repo.rpartition("/")[2], hub.folder))
         revision = ("--revision", hub.revision) if hub.revision else ()
         fetch = shlex.join(["hf", "download", hub.repo, *revision, "--local-dir", source]) + " && "
+    is_reranker = find_pooling_task(Path(source).expanduser()) == "rerank"
     if kind.name == "adapter":
         program = (
             "import torch; from safetensors.torch import save_file; "
@@ -149,9 +156,15 @@ def _make_pickle_error(kind: FolderLayout, request: ImportRequest, folder: str, 
             "save_file({name: tensor.clone().contiguous() for name, tensor in tensors.items()}, "
             f'{quote_path(source, kind.file_patterns[0])}, metadata={{"format": "pt"}})'
         )
-    else:
+    elif has_modules and not is_reranker:
         program = (
-            "from transformers import AutoModelForCausalLM as M, AutoTokenizer as T; "
+            "from sentence_transformers import SentenceTransformer as M; "
+            f"M({quote_path(source)}).save({quote_path(f'{source}-safe')})"
+        )
+    else:
+        model_class = "AutoModelForSequenceClassification" if is_reranker else "AutoModelForCausalLM"
+        program = (
+            f"from transformers import {model_class} as M, AutoTokenizer as T; "
             f"M.from_pretrained({quote_path(source)}).save_pretrained({quote_path(f'{source}-safe')}); "
             f"T.from_pretrained({quote_path(source)}).save_pretrained({quote_path(f'{source}-safe')})"
         )
