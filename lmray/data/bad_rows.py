@@ -1,4 +1,4 @@
-"""Unreadable rows: reported together in one error, or skipped and counted."""
+"""Unreadable rows: reported together in one error, or skipped and counted. Unusable rows are only counted."""
 
 from __future__ import annotations
 
@@ -31,6 +31,36 @@ class SkippedRows:
     def __str__(self) -> str:
         more = self.count - len(self.named)
         return f"bad rows skipped: {self.count}: {'; '.join(self.named)}{f'; and {more} more' if more else ''}"
+
+
+class UnusableRowError(DataError):
+    """A valid row with nothing to learn from, such as a failed request in a log. It is left out and counted under
+    `reason`, whatever `data.bad_rows` says. `turns` and `tools`: its conversation, if the response can be read."""
+
+    def __init__(
+        self,
+        where: str,
+        reason: str,
+        *,
+        turns: Sequence[dict[str, Any]] = (),
+        tools: Sequence[dict[str, Any]] | None = None,
+    ):
+        super().__init__(where, f"is left out: {reason}")
+        self.reason = reason
+        self.turns = turns
+        self.tools = tools
+
+
+def describe_counts(counts: Mapping[str, int]) -> str:
+    """For example `2 cut off, 1 failed`. Sorted, so that it does not depend on the order of the rows."""
+    return ", ".join(f"{count} {reason}" for reason, count in sorted(counts.items()))
+
+
+def make_all_unusable_error(source: str, reasons: Mapping[str, int]) -> DataError:
+    allowed = "requests with `messages`, and responses with `choices[].message`"
+    hint = "the gateway must log whole messages; for other columns, set `mapping: {prompt: COLUMN, completion: COLUMN}`"
+    found = f"has only rows that are left out: {describe_counts(reasons)}"
+    return DataError(f"data source `{source}`", found, allowed=allowed, hint=hint)
 
 
 class BadRowsError(DataError):

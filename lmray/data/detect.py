@@ -11,6 +11,7 @@ from lmray.data.base import DataRow, Mapping
 from lmray.data.chat.turns import SHAREGPT, detect_dialect, parse_list
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
+from lmray.data.mappings.gateway_log import GatewayLog
 from lmray.data.mappings.gemini import Gemini
 from lmray.data.mappings.lmflow import LMFLOW_TYPES, Lmflow
 from lmray.data.mappings.messages import Messages
@@ -25,7 +26,10 @@ HEAD_ROWS = 20
 """Number of leading rows used for detection."""
 TOKEN_IDS_COLUMN = "input_ids"
 ALLOWED_FOR_PROMPTS = "`messages`, `conversations`, `instruction`, `prompt`, or `text`"
-ALLOWED = "`messages`, `conversations`, `instruction`+`output`, `prompt`+`completion`, `chosen`+`rejected`, or `text`"
+ALLOWED = (
+    "`messages`, `conversations`, `instruction`+`output`, `prompt`+`completion`, `chosen`+`rejected`, "
+    "`request`+`response` in OpenAI's format, or `text`"
+)
 
 
 @dataclass(frozen=True)
@@ -47,6 +51,8 @@ def detect(head: Sequence[DataRow], *, require_completion: bool = True) -> Detec
 
 def find_format(head: Sequence[DataRow], *, require_completion: bool = True) -> DetectedFormat:
     """The format of the first readable row in `head`; other rows may differ. Raises DataError if no mapping fits."""
+    if log := next(filter(None, map(_find_log, head)), None):  # any row decides: failed requests lack telling cells
+        return DetectedFormat(log)
     fitting = [(row, mappings) for row in head if (mappings := _find_mappings(row, require_completion))]
     if not fitting:
         raise _make_unknown_format_error(head[0], require_completion)
@@ -77,6 +83,8 @@ def _make_unknown_format_error(row: DataRow, require_completion: bool) -> DataEr
 def check_format(row: DataRow, mapping: Mapping, *, require_completion: bool = True) -> None:
     """Raises DataError if `row` is in a different format than `mapping`. A row that fits no format is left to
     `mapping`, which can say what is missing."""
+    if isinstance(mapping, GatewayLog) and mapping.has_request(row):
+        return
     mappings = _find_mappings(row, require_completion)
     if mappings and mapping not in mappings:
         problem = f"is in the format `{mappings[0].name}`, the rows before it in `{mapping.name}`"
@@ -84,8 +92,20 @@ def check_format(row: DataRow, mapping: Mapping, *, require_completion: bool = T
         raise DataError(row.where, problem, hint=hint)
 
 
+def _find_log(row: DataRow) -> GatewayLog | None:
+    names = {column.casefold(): column for column in row.value if column.casefold() not in row.value}
+    log = GatewayLog(request=names.get("request", "request"), response=names.get("response", "response"))
+    if not log.fits(row):
+        return None
+    # A dataset that was made from a log may keep the calls beside its own columns.
+    others = _match_columns(row.value, require_completion=True)
+    return log if all(isinstance(other, Messages | Sharegpt | Text) for other in others) else None
+
+
 def _find_mappings(row: DataRow, require_completion: bool) -> tuple[Mapping, ...]:
     """All mappings that fit the columns of `row`, most specific first. Column names are case-insensitive."""
+    if log := _find_log(row):
+        return (log,)
     value = {column: value for column, value in row.value.items() if value is not None}
     names = {column.casefold(): column for column in value if column.casefold() not in value}
     if not names:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import pickle
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -19,17 +20,19 @@ import numpy as np
 
 from lmray.config import dump
 from lmray.data import parallel
-from lmray.data.bad_rows import BadRowCollector, SkippedRows
+from lmray.data.bad_rows import BadRowCollector, SkippedRows, describe_counts, make_all_unusable_error
 from lmray.data.base import DataRow, Example
 from lmray.data.caching.digests import hash_splits
 from lmray.data.caching.entries import get_shard_folder, load_or_build, map_arrays, save_arrays
 from lmray.data.caching.examples import ExampleStore, ExampleStoreWriter, StoredExamples
 from lmray.data.chat.template import find_features
 from lmray.data.chat.turn_weights import find_label_columns
+from lmray.data.conversations import is_among
 from lmray.data.detect import HEAD_ROWS, DetectedFormat, find_format
 from lmray.data.group_ids import hash_prompt
 from lmray.data.images.files import check_unchanged
 from lmray.data.images.reader import ImageReader, TakesImages, list_key_inputs, make_image_files
+from lmray.data.mappings.gateway_log import GatewayLog, describe_unread
 from lmray.data.provenance import COLUMN as PROVENANCE
 from lmray.data.readers.blocks import Piece, ReadFailure, iter_batches, measure_piece, parse_pieces
 from lmray.data.readers.folder_splits import Split
@@ -77,7 +80,7 @@ class DatasetSplits:
     findings: Mapping[str, Any] = field(default_factory=dict)
     """`unused_columns` by source, `empty_rows`, `notes` on unread files, `commits` of Hub datasets by source,
     `overlap`: the number of validation rows whose prompt also occurs in training, and that of `generated` rows;
-    warnings of `unseen_images`."""
+    warnings of `unseen_images`, and of the rows of logs that are `left_out`."""
     samples: Sequence[Mapping[str, Any]] = ()
     """Empty unless the rows are a sample. For each `source`: its `rows`, those `sampled`, and its `files`."""
 
@@ -167,6 +170,7 @@ class _DatasetReader:
         self.unreadable = list[DataError]()
         self.num_shards = 0
         self.samples = list[dict[str, Any]]()
+        self.redundant = np.zeros(0, dtype=np.int64)
         self.fraction = spec.train_fraction
         self.seed = spec.seed
         self.max_rows = max_rows
@@ -202,8 +206,8 @@ class _DatasetReader:
         """Fills `folder` and returns the metadata that `_load_splits` needs."""
         with ProgressCounter("read", None, unit="rows") as self.counter, ExampleStoreWriter(folder) as writer:
             self.mapper = RowMapper(self.options, writer, self.bad_rows)
-            sources = zip(self.opened, (*self.train, *self.eval_sources), strict=True)
-            counts = [self._read_source(opened, source) for opened, source in sources]
+            counts = self._read_part(self.opened[: len(self.train)], self.train)
+            counts += self._read_part(self.opened[len(self.train) :], self.eval_sources)
             self.counter.update(len(writer))
             self.bad_rows.check(num_good=len(writer))
             metadata = writer.finish()
@@ -216,6 +220,17 @@ class _DatasetReader:
         if self.image_files is not None:
             self.image_files.save(folder)
         return metadata | summary | content | {"bad_rows": self.bad_rows.to_dict(), "samples": self.samples}
+
+    def _read_part(self, opened: Sequence[OpenedSource], sources: Sequence[DataSource]) -> list[SourceStats]:
+        """Reads the training or the validation sources. A logged conversation may grow from one into another."""
+        start = len(self.mapper.writer)
+        counts = [self._read_source(*source) for source in zip(opened, sources, strict=True)]
+        bounds = np.cumsum([start, *(stats.accepted for stats in counts)])
+        for reason, indices in self.mapper.take_redundant().items():
+            self.redundant = np.concatenate([self.redundant, indices])
+            for stats, count in zip(counts, np.diff(np.searchsorted(indices, bounds)).tolist(), strict=True):
+                stats.redundant += Counter({reason: count})
+        return counts
 
     def _read_source(self, opened: OpenedSource, source: DataSource) -> SourceStats:
         num_bad_before = self.bad_rows.count
@@ -300,7 +315,10 @@ class _DatasetReader:
         """Accounts for every row read. The reasons are keys in `plan.json`."""
         reasons = {"skipped": "not taken by the mapping", "undesirable": "labeled as bad", "unreadable": "unreadable"}
         dropped = {reason: sum(getattr(item, name) for item in counts) for name, reason in reasons.items()}
-        num_accepted = sum(stats.accepted for stats in counts)
+        for stats in counts:
+            for reason, count in sorted(stats.left_out.items()):
+                dropped[reason] = dropped.get(reason, 0) + count
+        num_accepted = sum(stats.accepted for stats in counts) - len(self.redundant)
         num_used = _count_distinct(parts["train"]) + len(parts["eval"])
         read = num_accepted + sum(dropped.values())
         dropped["empty completion"] = len(self.mapper.empty)
@@ -310,14 +328,15 @@ class _DatasetReader:
             dropped["by `train_fraction`"] = omitted
         dropped["by a weight below 1"] = num_accepted - len(self.mapper.empty) - excluded - omitted - num_used
         prompts = np.array(self.mapper.prompts)
+        overlap = is_among(prompts[parts["eval"]], prompts[parts["train"]]).sum() if len(prompts) else 0
         names = [item.source for item in (*self.train, *self.eval_sources)]
         unused = {name: item.unused_columns for name, item in zip(names, counts, strict=True) if item.unused_columns}
-        findings = {
+        findings: dict[str, Any] = {
             "unused_columns": unused,
             "empty_rows": self.mapper.empty_rows,
             "notes": list(dict.fromkeys(note for item in self.opened for note in item.notes)),
             "commits": {name: item.commit for name, item in zip(names, self.opened, strict=True) if item.commit},
-            "overlap": _count_among(prompts[parts["eval"]], prompts[parts["train"]]) if len(prompts) else 0,
+            "overlap": int(overlap),
         }
         warnings = (
             f"{name}: {text}"
@@ -325,6 +344,10 @@ class _DatasetReader:
             for text in item.images.describe_unseen()
         )
         findings |= {"unseen_images": unseen} if (unseen := list(warnings)) else {}
+        for name, stats in zip(names, counts, strict=True):
+            if stats.left_out:
+                note = f"{name}: {stats.left_out.total()} rows are left out ({describe_counts(stats.left_out)})"
+                findings.setdefault("left_out", []).append(note)
         findings |= {"generated": len(self.mapper.parents)} if self.mapper.parents else {}
         return {"read": read, "dropped": dropped, "findings": findings}
 
@@ -336,20 +359,20 @@ class _DatasetReader:
         num_eval = sum(stats.accepted for stats in counts[len(self.train) :])
         is_eval = np.zeros(ends[-1] - num_eval, dtype=bool)
         generated = np.array([*self.mapper.parents], dtype=np.int64)
-        empty = np.array(self.mapper.empty, dtype=np.int64)
+        dropped = np.concatenate([np.array(self.mapper.empty, dtype=np.int64), self.redundant])
         groups = np.array(self.mapper.groups, dtype=np.uint64)
         if self.split:
-            is_eval = select_real_validation(groups[: len(is_eval)], generated, self.split)
+            is_eval = select_real_validation(groups[: len(is_eval)], np.append(generated, self.redundant), self.split)
         held_out = np.concatenate([np.flatnonzero(is_eval), np.arange(len(is_eval), ends[-1])])
-        eval_indices = np.setdiff1d(held_out, np.union1d(empty, generated))
-        unused = empty
+        eval_indices = np.setdiff1d(held_out, np.union1d(dropped, generated))
+        unused = dropped
         if self.mapper.parents:
             relatives = find_relatives(self.mapper.parents, eval_indices, open_store().__getitem__)
             in_group = generated[np.isin(groups[generated], groups[eval_indices])] if self.split else relatives
-            excluded = np.setdiff1d(np.concatenate([relatives, in_group, np.intersect1d(generated, held_out)]), empty)
+            excluded = np.setdiff1d(np.concatenate([relatives, in_group, np.intersect1d(generated, held_out)]), dropped)
             for stats, end in zip(counts, ends, strict=True):
                 stats.excluded = int(((end - stats.accepted <= excluded) & (excluded < end)).sum())
-            unused = np.union1d(empty, excluded)
+            unused = np.union1d(dropped, excluded)
         train = []
         formats = []
         mixture = []
@@ -395,12 +418,6 @@ def _count_distinct(indices: np.ndarray) -> int:
     return int(np.count_nonzero(np.bincount(indices)))
 
 
-def _count_among(values: np.ndarray, others: np.ndarray) -> int:
-    """The number of `values` that are in `others`. `np.isin` would build such a hash table of `others`."""
-    others = np.sort(others)
-    return int(np.count_nonzero(np.searchsorted(others, values, side="right") - np.searchsorted(others, values)))
-
-
 @cache
 def code_digest() -> str:
     """Digest of this package's source, so that a code change invalidates the cache."""
@@ -423,6 +440,8 @@ def _iter_pieces(rows: Iterable[Piece], unreadable: list[DataError]) -> Iterator
 
 
 def make_no_examples_error(source: DataSource, stats: SourceStats) -> DataError:
+    if stats.unusable:
+        return make_all_unusable_error(source.source, stats.unusable)
     if stats.empty:
         found = f"has an empty completion in all {stats.empty} rows"
         hint = "name the completion column in `mapping`"
@@ -445,7 +464,13 @@ def describe_source(stats: SourceStats, source: DataSource, *, num_held_out: int
         (stats.undesirable, "more dropped as labeled undesirable"),
         (stats.unreadable, "unreadable skipped"),
     )
-    parts = [f"{stats.accepted} rows", *(f"{count} {note}" for count, note in notes if count)]
+    parts = [f"{stats.accepted - stats.redundant.total()} rows"]
+    parts += [f"{count} {note}" for count, note in notes if count]
+    if left_out := stats.left_out:
+        parts.append(f"{left_out.total()} more left out ({describe_counts(left_out)})")
+    if is_sampling() and isinstance(stats.detected.mapping, GatewayLog):
+        parts.append("a sample misses most rows that a longer one continues")
+    parts += describe_unread(stats.unread_fields)
     if stats.unread:
         parts.append(stats.unread)
     if num_held_out:

@@ -9,6 +9,7 @@ import hashlib
 import json
 import os
 from array import array
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from itertools import chain, islice
@@ -18,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from lmray.config import dump
-from lmray.data.bad_rows import BadRowCollector
+from lmray.data.bad_rows import BadRowCollector, UnusableRowError, describe_counts, make_all_unusable_error
 from lmray.data.base import DataRow, Prompt
 from lmray.data.base import Mapping as RowMapping
 from lmray.data.caching.entries import load_or_build, map_arrays, save_arrays
@@ -31,6 +32,7 @@ from lmray.data.examples import code_digest
 from lmray.data.images.columns import find_named_columns
 from lmray.data.images.files import ImageFiles, check_unchanged, dump_turns, load_turns
 from lmray.data.images.reader import ImageReader, list_key_inputs
+from lmray.data.mappings.gateway_log import GatewayLog, describe_unread
 from lmray.data.readers.sources import OpenedSource, open_source
 from lmray.data.spec import READER_FIELDS, PromptSource, PromptSpec
 from lmray.data.unused_columns import UnusedColumns
@@ -130,20 +132,37 @@ class _PromptReader:
         images = ImageReader(mapping, head, source=source, opened=opened, files=self.image_files)
         named = dict[str, None]()
         columns = UnusedColumns(mapping.to_prompt, used=filter(None, (self.spec.id, self.spec.adapter)))
+        unusable = Counter[str]()
+        unread_fields = Counter[str]()
+
         for row in chain(head, opened.rows):
             if self._is_full():
                 break
-            if mapping.accepts(row):
-                named |= {column: None for column in find_named_columns(row) if row.value[column]}
-                self._add(row, _map_row(row, mapping, is_detected=opened.mapping is None), images)
-                columns.add(row)
+            if not mapping.accepts(row):
+                continue
+            try:
+                prompt = _map_row(row, mapping, is_detected=opened.mapping is None)
+            except UnusableRowError as error:
+                unusable[error.reason] += 1
+                continue
+            named |= {column: None for column in find_named_columns(row) if row.value[column]}
+            self._add(row, prompt, images)
+            columns.add(row)
+            if isinstance(mapping, GatewayLog):
+                unread_fields.update(mapping.list_unread(row))
+
         images.check_column_seen()
         self.bad_rows.check(num_good=len(self.starts) - 1)
         count = len(self.starts) - before
         if not count and not self._is_full():
+            if unusable:
+                raise make_all_unusable_error(source.source, unusable)
             found = f"has no row that the mapping `{mapping.name}` accepts"
             raise DataError(where, found, hint="check whether the rows are blank")
-        line = f"{source.source}: {mapping.name}{images.describe()}; {count} rows{self._describe_unread(images, named)}"
+
+        left_out = [f"{unusable.total()} more left out ({describe_counts(unusable)})"] if unusable else []
+        counts = ", ".join([f"{count} rows", *left_out, *describe_unread(unread_fields)])
+        line = f"{source.source}: {mapping.name}{images.describe()}; {counts}{self._describe_unread(images, named)}"
         known = {*named, *images.used_columns, *(value for _, value in mapping if isinstance(value, str))}
         unused = [f"column `{name}`" for name in columns.names if name not in known] + opened.notes
         line = "; ".join([line, *images.describe_unseen()])

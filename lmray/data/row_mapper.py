@@ -5,22 +5,25 @@ from __future__ import annotations
 import os
 import tempfile
 from array import array
+from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import numpy as np
 
 from lmray.config.places import data_cache_root
-from lmray.data.bad_rows import BadRowCollector
+from lmray.data.bad_rows import BadRowCollector, UnusableRowError
 from lmray.data.base import DataRow, Example, check_pair_differs
 from lmray.data.base import Mapping as RowMapping
 from lmray.data.caching.examples import ExampleStoreWriter, set_loss_mask
 from lmray.data.chat.template import TOOL_CALLS, TOOL_RESULT, TOOLS, find_features
 from lmray.data.chat.turn_weights import has_false_label
+from lmray.data.conversations import ConversationIndex
 from lmray.data.detect import HEAD_ROWS, DetectedFormat, check_format
 from lmray.data.group_ids import hash64
 from lmray.data.images.reader import ImageReader
+from lmray.data.mappings.gateway_log import GatewayLog
 from lmray.data.parallel import Arrays, decode_json, encode_json
 from lmray.data.provenance import read_parents
 from lmray.data.readers.blocks import Piece, parse_pieces
@@ -75,6 +78,8 @@ class RowMapper:
         self.empty_rows = list[str]()
         self.parents = dict[int, tuple[int, ...]]()
         """The parents of each model-generated example, by its index."""
+        self.conversations = ConversationIndex()
+        """The rows of logs since the last `take_redundant`."""
 
     def add(self, row: DataRow, state: SourceState) -> None:
         stats = state.stats
@@ -84,6 +89,10 @@ class RowMapper:
             return
         try:
             example = self._to_example(row, state)
+        except UnusableRowError as error:
+            stats.unusable[error.reason] += 1
+            self.conversations.add_flawed(error.turns, error.tools)
+            return
         except DataError as error:
             self.bad_rows.add(error)
             if stats.num_rows >= HEAD_ROWS and not stats.accepted:
@@ -95,7 +104,16 @@ class RowMapper:
         example = set_loss_mask(example, assistant_only_loss=state.source.assistant_only_loss)
         state.columns.add(row)
         self._track_example(example, stats)
+        if isinstance(stats.detected.mapping, GatewayLog):
+            stats.unread_fields.update(stats.detected.mapping.list_unread(row))
+            self.conversations.add(len(self.writer), example)
         self.writer.add(row, example)
+
+    def take_redundant(self) -> dict[str, np.ndarray]:
+        """The indices of the logs' examples that add nothing to others, by reason. Later rows are compared anew."""
+        redundant = self.conversations.find_redundant()
+        self.conversations = ConversationIndex()
+        return redundant
 
     def _to_example(self, row: DataRow, state: SourceState) -> Example | None:
         """The example of `row`; None for a row that is labeled as undesirable."""
@@ -136,6 +154,8 @@ class RowMapper:
         """All that was found in one shard, for `merge`."""
         facts = {
             "counts": {name: getattr(state.stats, name) for name in _COUNTS},
+            "unusable": state.stats.unusable,
+            "unread_fields": state.stats.unread_fields,
             "has_tools": state.stats.has_tools,
             "has_chats": self.has_chats,
             "features": sorted(self.features),
@@ -147,7 +167,7 @@ class RowMapper:
             "folders": _list_folders(state.source),
         }
         arrays = {"groups": np.array(self.groups), "prompts": np.array(self.prompts), "empty": np.array(self.empty)}
-        return self.writer.export() | arrays | {"facts": encode_json(facts)}
+        return self.writer.export() | self.conversations.export() | arrays | {"facts": encode_json(facts)}
 
     def merge(self, shard: Arrays, state: SourceState) -> bool:
         """Adds the next `shard` of the source. False, and nothing is added, if its rows must be mapped here: the worker
@@ -162,6 +182,8 @@ class RowMapper:
             return False
         for name, count in facts["counts"].items():
             setattr(stats, name, getattr(stats, name) + count)
+        stats.unusable.update(facts["unusable"])
+        stats.unread_fields.update(facts["unread_fields"])
         stats.has_tools = stats.has_tools or facts["has_tools"]
         self.has_chats = self.has_chats or facts["has_chats"]
         self.features.update(facts["features"])
@@ -171,6 +193,7 @@ class RowMapper:
         self.groups.extend(shard["groups"].tolist())
         self.prompts.extend(shard["prompts"].tolist())
         self.empty.extend((first + shard["empty"]).tolist())
+        self.conversations.merge(shard, first)
         self.writer.extend(shard)
         return True
 
@@ -222,6 +245,10 @@ class SourceStats:
     undesirable: int = 0
     """Rows labeled as undesirable."""
     unreadable: int = 0
+    unusable: Counter[str] = field(default_factory=Counter)
+    """Rows that the mapping leaves out, by reason."""
+    redundant: Counter[str] = field(default_factory=Counter)
+    """Accepted rows of a log that add nothing to others, by reason. They are dropped before the split."""
     empty: int = 0
     """Accepted rows with an empty completion. They are dropped after the split, so that they do not shift it."""
     generated: int = 0
@@ -234,10 +261,16 @@ class SourceStats:
     has_tools: bool = False
     unread: str | None = None
     """A note on content that the mapping ignores."""
+    unread_fields: Counter[str] = field(default_factory=Counter)
+    """The accepted rows of a log with a field that the model does not see, by field."""
+
+    @property
+    def left_out(self) -> Counter[str]:
+        return self.unusable + self.redundant
 
     @property
     def usable(self) -> int:
-        return self.accepted - self.empty - self.excluded - self.omitted
+        return self.accepted - self.redundant.total() - self.empty - self.excluded - self.omitted
 
     @property
     def format(self) -> str:

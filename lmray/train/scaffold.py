@@ -144,6 +144,7 @@ def draft_data(sources: Sequence[str], model: str, **options: Any) -> DataDraft:
         f"read       {source.source}: {num_rows} rows, {description}"
         for (source, description), (_, num_rows) in zip(guesses, examples.mixture, strict=True)
     ]
+    notes += [f"unused     {note}" for note in examples.findings.get("left_out", ())]
     section, resolved = _resolve_model(examples, model, found, on_gpu=on_gpu)
     values: dict[str, Any] = {"model": section, "gpus": int(on_gpu), "sources": list(map(format_source, specs))}
     values |= {"method": "sft" if examples.has_chats else "pretrain", **choose_data_settings(examples, resolved)}

@@ -22,6 +22,7 @@ EXPECTED = {
     "ShareGPT": ("sharegpt", CHAT),
     "Alpaca": ("alpaca", CHAT | {"prompt": ({"role": "user", "content": "Add the numbers.\n2, 2"},)}),
     "Gemini": ("gemini", CHAT),
+    "a gateway's log": ("gateway_log", CHAT),
     "LMFlow (a whole file)": ("lmflow", CHAT),
     "plain text": ("text", {"messages": (), "text": "Two and two make 4."}),
     "preference pair": ("preference", CHAT | {"rejected": (*QUESTION, {"role": "assistant", "content": "5"})}),

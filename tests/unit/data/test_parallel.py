@@ -104,6 +104,20 @@ def test_shards_give_the_cache_and_the_errors_of_one_process(tmp_path):
         assert isinstance(expected, kind) and any(pool.results), name
 
 
+def test_logged_conversations_grow_across_shards(tmp_path):
+    def log(topic: int, length: int) -> dict:
+        turns = [{"role": ("user", "assistant")[n % 2], "content": f"{topic} {n}"} for n in range(2 * length)]
+        choice = {"message": turns[-1], "finish_reason": "length" if topic % 10 == 0 and length == 2 else "stop"}
+        return {"request": {"messages": turns[:-1], "tool_choice": "none"}, "response": {"choices": [choice]}}
+
+    rows = [log(topic, length) for length in (1, 2, 3, 1) for topic in range(30)]
+    data = {"train": [{"source": str(write_jsonl(tmp_path / "x.jsonl", rows))}], **SPLIT}
+    pool = Pool()
+    manifests = prepare(tmp_path / "1", data, pool)
+    assert manifests == prepare(tmp_path / "2", data) and any(pool.results)
+    assert any("; 30 rows, 90 more left out" in manifest for manifest in manifests.values())
+
+
 def test_pairs_are_tokenized_in_shards(tmp_path):
     rows = [{"prompt": f"q{n}", "chosen": "yes", "rejected": "no"} for n in range(70)]
     data = {"train": [{"source": str(write_jsonl(tmp_path / "x.jsonl", rows))}]}
