@@ -18,6 +18,7 @@ from lmray.engines.base import EngineConfig, SamplingParams
 from lmray.errors import ArtifactError, ConfigError
 from lmray.generate.requests import RequestFile
 from lmray.generate.teacher import TeacherPrompts, describe_synthesis
+from lmray.generate.tool_calls import check_tool_format
 from lmray.job import BatchJob, GenerateJob, SynthesizeJob
 from lmray.models.kinds import get_image_inputs
 from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
@@ -117,6 +118,8 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     add_template_shims(tokenizer, prompts.features)
     if prompts.has_chats:
         check_responses(tokenizer, f"model `{job.model.source}`", action="read the answers of")
+    if isinstance(prompts, TeacherPrompts) and prompts.first_with_tools is not None:
+        check_tool_format(tokenizer, f"model `{job.model.source}`", row=prompts.first_with_tools)
     pinned = {text: adapter["name"] for text, adapter in plan.adapters.items()} if plan else {}
     adapters = _resolve_adapters(job, model, prompts, pinned)
     trust_remote_code = job.model.trust_remote_code

@@ -15,6 +15,7 @@ from lmray.generate.filters import NewRow, apply_filters
 from lmray.generate.plan import GeneratePlan, check_worker_plan, make_plan, output_folder, prepare_generation
 from lmray.generate.shards import OutputRow
 from lmray.generate.teacher import TeacherPrompts
+from lmray.generate.tool_calls import split_calls
 from lmray.job import SynthesizeJob
 from lmray.metrics.page import (
     number_cell,
@@ -52,7 +53,10 @@ def write_rows(
     rows = list[NewRow]()
     num_samples = 0
     for request, output in zip(prompts.requests, outputs, strict=True):
-        rows += _make_rows(job, plan, request, _read_samples(output, job.sampling.n))
+        samples = _read_samples(output, job.sampling.n)
+        if tools := request.prompt.tools:
+            samples = [item if item.failure else split_calls(item, prepared.tokenizer, tools) for item in samples]
+        rows += _make_rows(job, plan, request, samples)
         num_samples += len(output["choices"])
     apply_filters(rows, job, train=prompts.train, held_out=prompts.held_out, tokenizer=prepared.tokenizer)
     kept = [row for row in rows if row.reason is None]

@@ -55,8 +55,10 @@ class TeacherPrompts(LazySequence[PromptRow]):
         self.formats = tuple(data.lines)
         self.skipped = data.skipped
         self.adapters = dict[str, str]()
-        self.digest = hash_splits([(Example(request.prompt.messages, "") for request in self.requests)])
-        self.features = frozenset(name for item in self.requests for name in find_features(item.prompt.messages, None))
+        prompts = [request.prompt for request in self.requests]
+        self.digest = hash_splits([(Example(prompt.messages, "", tools=prompt.tools) for prompt in prompts)])
+        self.features = frozenset(name for prompt in prompts for name in find_features(prompt.messages, prompt.tools))
+        self.first_with_tools = next((prompt.where for prompt in prompts if prompt.tools), None)
 
     def __len__(self) -> int:
         return len(self.requests)

@@ -36,7 +36,8 @@ from lmray.generate.plan import (
 from lmray.generate.requests import RequestFile
 from lmray.generate.responder import BACKOFF_S, Responder, is_row_error
 from lmray.generate.shards import OutputRow, ShardRecord, ShardStore
-from lmray.job import BatchJob, GenerateJob
+from lmray.generate.tool_calls import Tools, make_call_parser
+from lmray.job import BatchJob, GenerateJob, SynthesizeJob
 from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.loading.source import format_version
@@ -132,7 +133,8 @@ class GenerateWorker:
                 Request(f"{row}-{index}", ids, make_params(index), adapter, salt, images)
                 for index in range(self._job.sampling.n)
             ]
-            results = await gather_or_cancel(self._complete_with_retry(request, form) for request in requests)
+            tools = item.prompt.tools if isinstance(self._job, SynthesizeJob) else None
+            results = await gather_or_cancel(self._complete_with_retry(request, form, tools) for request in requests)
         except LmrayError as error:
             if not is_row_error(error, self._engine):
                 raise
@@ -141,25 +143,34 @@ class GenerateWorker:
         usage = {"prompt_tokens": len(ids), "completion_tokens": sum(count for _, count in results)}
         return output | {"choices": choices, "usage": usage, "error": None}
 
-    async def _complete_with_retry(self, request: Request, form: ResponseFormat | None) -> tuple[dict[str, Any], int]:
+    async def _complete_with_retry(
+        self, request: Request, form: ResponseFormat | None, tools: Tools | None
+    ) -> tuple[dict[str, Any], int]:
         """Completes `request` as `_complete` does, with backoff while the server is overloaded."""
         for pause_s in BACKOFF_S:
             with suppress(CapacityError):
-                return await self._complete(request, form)
+                return await self._complete(request, form, tools)
             await asyncio.sleep(pause_s)
-        return await self._complete(request, form)
+        return await self._complete(request, form, tools)
 
-    async def _complete(self, request: Request, form: ResponseFormat | None) -> tuple[dict[str, Any], int]:
+    async def _complete(
+        self, request: Request, form: ResponseFormat | None, tools: Tools | None
+    ) -> tuple[dict[str, Any], int]:
         """One completion's text, finish reason and, if requested, mean log-probability; and its token count. A
-        response in the format `form` is parsed, and its text has the reasoning between `<think>` tags."""
+        response in the format `form` is parsed, and its text has the reasoning between `<think>` tags. With
+        `tools`, the text keeps the control tokens that mark their calls, which are parsed later."""
         tokenizer = self._prepared.tokenizer
         stops = self._job.sampling.stop
         thoughts = list[str]()
         pieces = list[str]()
         count = 0
         logprobs = list[float]()
-        text = CompletionText(lambda ids: decode_visible(tokenizer, ids), stops)
-        response = ResponseStream(form, tokenizer, request.prompt_ids, stops=stops) if form else None
+        markers = make_call_parser(tokenizer, tools).markers if tools else ()
+        marker_ids = {tokenizer.convert_tokens_to_ids(marker) for marker in markers} - {tokenizer.unk_token_id}
+        text = CompletionText(lambda ids: decode_visible(tokenizer, ids, keep=marker_ids), stops)
+        response = None
+        if form is not None:
+            response = ResponseStream(form, tokenizer, request.prompt_ids, stops=stops, tools=tools, keep=markers)
         async with aclosing(self._engine.submit(request)) as events:
             async for event in events:
                 count += event.num_tokens

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from lmray.config import Document
 from lmray.config.reader import parse_value
 from lmray.config.writer import Scaffold, fill_template
-from lmray.data.base import Example
+from lmray.data.base import Example, Prompt
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.guess import guess_prompt_source, has_images
 from lmray.data.prompts import read_prompts
@@ -24,7 +24,7 @@ from lmray.models.loading.load import has_template, load_config
 from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.pooling.spec import require_pooling_task
 from lmray.models.rope import get_max_positions
-from lmray.recipes.base import RecipeInput, Turns
+from lmray.recipes.base import RecipeInput
 from lmray.recipes.document_qa import DocumentQa
 from lmray.resources.hardware import get_local_machine
 from lmray.train.scaffold import (
@@ -256,7 +256,7 @@ def _draft_questions(sources: Sequence[str], teacher: ResolvedModel, shared: Map
     documents = tuple(DocumentSource(source=source) for source in sources)
     data = RecipeInput(())
     requests = DocumentQa(documents=documents, max_passage_chars=PASSAGE_CHARS).make_requests(data)
-    length = _measure_prompts([request.prompt.messages for request in _sample(requests)], teacher)
+    length = _measure_prompts([request.prompt for request in _sample(requests)], teacher)
     job = fill_template(
         QUESTIONS,
         **shared,
@@ -281,7 +281,7 @@ def _draft_labels(
         hint = "write one prompt per row of a `.csv` or `.jsonl` file; for running text, use `--documents`"
         raise DataError(f"data source `{sources[0]}`", "holds a single prompt", hint=hint)
     max_tokens = real.values["max_length"] if real else MAX_LABEL_TOKENS
-    length = _measure_prompts([row.prompt.messages for row in _sample(rows)], teacher) + max_tokens
+    length = _measure_prompts([row.prompt for row in _sample(rows)], teacher) + max_tokens
     unlabeled = [format_source(spec) for spec in specs]
     engine_length = _limit_length(length, teacher)
     job = fill_template(LABELS, **shared, unlabeled=unlabeled, max_tokens=max_tokens, engine_length=engine_length)
@@ -292,7 +292,8 @@ def _sample(items: Sequence[T]) -> Sequence[T]:
     return items[:: math.ceil(len(items) / SAMPLE_SIZE)]
 
 
-def _measure_prompts(prompts: Sequence[Turns], teacher: ResolvedModel) -> int:
+def _measure_prompts(prompts: Sequence[Prompt], teacher: ResolvedModel) -> int:
     """A length in tokens that covers `prompts`."""
-    examples = [Example((*turns, {"role": "assistant", "content": "."}), "a prompt") for turns in prompts]
+    completion = {"role": "assistant", "content": "."}
+    examples = [Example((*prompt.messages, completion), "a prompt", tools=prompt.tools) for prompt in prompts]
     return measure_max_length(DatasetSplits(examples, (), ()), teacher) + MARGIN_TOKENS

@@ -41,6 +41,8 @@ class TeacherSample:
     """The reason why the completion is of no use, if there is one."""
     logprob: float | None = None
     """Mean log-probability of its tokens, if the recipe asks for it."""
+    tool_calls: tuple[dict[str, Any], ...] = ()
+    """Its calls, if the prompt has tools. `text` is then what it says beside them."""
 
 
 @dataclass(frozen=True)

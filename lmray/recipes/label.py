@@ -5,13 +5,15 @@ With the student's own adapter as the teacher it is self-training, with a larger
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Iterator, Sequence
-from typing import Annotated, ClassVar
+from typing import Annotated, Any, ClassVar
 
 from pydantic import Field
 
 from lmray.data.base import Example, Prompt
+from lmray.data.conversations import normalize_json
 from lmray.data.prompts import read_prompts
 from lmray.data.spec import PromptSource, PromptSpec
 from lmray.recipes.base import (
@@ -30,12 +32,14 @@ Fraction = Annotated[float, Field(gt=0.0, le=1.0)]
 
 
 class Label(Recipe):
-    """Completes each prompt. Of its `sampling.n` completions, the most frequent one becomes the row."""
+    """Completes each prompt. Of its `sampling.n` completions, the most frequent one becomes the row. A prompt's tools
+    are offered to the teacher, and stay in the row."""
 
     unlabeled: Annotated[tuple[PromptSource, ...], Field(min_length=1)]
     """The prompts. Completions in these files are ignored."""
     min_agreement: Fraction | None = None
-    """Minimum fraction of a prompt's completions that equal the chosen one, as in the task `exact_match`."""
+    """Minimum fraction of a prompt's completions that equal the chosen one, as in the task `exact_match`. Tool calls
+    are equal if their functions and arguments are."""
     min_confidence: Fraction | None = None
     """Minimum geometric mean of the probabilities of the chosen completion's tokens."""
     prompt: str = "{prompt}"
@@ -56,21 +60,21 @@ class Label(Recipe):
     def make_requests(self, data: RecipeInput) -> list[TeacherRequest]:
         rows = read_prompts(PromptSpec(sources=self.unlabeled), takes_images=True)
         data.lines += rows.formats
-        seeds = data.select((_to_example(row.prompt) for row in rows), lambda seed: "has tools" if seed.tools else None)
+        seeds = data.select((_to_example(row.prompt) for row in rows), lambda seed: None)
         return [TeacherRequest(self._rewrite(seed), list_parents(seed), seed) for seed in seeds]
 
     def _rewrite(self, seed: Example) -> Prompt:
         turns = replace_user_text(seed.prompt, self.fill(prompt=find_user_text(seed.prompt)))
         if self.system is not None:
             turns = ({"role": "system", "content": self.system}, *(turn for turn in turns if turn["role"] != "system"))
-        return Prompt(turns, seed.where)
+        return Prompt(turns, seed.where, tools=seed.tools)
 
     def make_candidates(self, request: TeacherRequest, samples: Sequence[TeacherSample]) -> Iterator[Candidate]:
         assert request.seed is not None
         votes = dict[tuple[str, ...], list[TeacherSample]]()
         for sample in samples:
             if sample.failure is None:
-                votes.setdefault(tuple(tokenize_answer(sample.text)) or (sample.text,), []).append(sample)
+                votes.setdefault(_get_vote(sample), []).append(sample)
         if not votes:
             yield Candidate(reason=samples[0].failure, detail=samples[0].text)
             return
@@ -84,9 +88,19 @@ class Label(Recipe):
             reason = "low agreement"
         elif self.min_confidence is not None and facts["confidence"] < self.min_confidence:
             reason = "low confidence"
-        messages = (*request.seed.prompt, {"role": "assistant", "content": chosen.text})
+        completion: dict[str, Any] = {"role": "assistant", "content": chosen.text}
+        if chosen.tool_calls:
+            completion["tool_calls"] = list(chosen.tool_calls)
+        messages = (*request.seed.prompt, completion)
         detail = ", ".join(f"{name} {value:.3g}" for name, value in facts.items())
-        yield Candidate(messages, facts=facts, reason=reason, detail=detail)
+        yield Candidate(messages, request.seed.tools, facts=facts, reason=reason, detail=detail)
+
+
+def _get_vote(sample: TeacherSample) -> tuple[str, ...]:
+    """Equal for completions that agree. Calls agree in any order, and whatever the text beside them says."""
+    if sample.tool_calls:
+        return tuple(sorted(json.dumps(normalize_json(call["function"]), sort_keys=True) for call in sample.tool_calls))
+    return tuple(tokenize_answer(sample.text)) or (sample.text,)
 
 
 def _to_example(prompt: Prompt) -> Example:

@@ -8,7 +8,7 @@ special tokens, and therefore encodes the text exactly like ordinary text.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -115,10 +115,11 @@ def encode_escaped(tokenizer: Any, text: str) -> list[int]:
     return [id for part in parts for id in tokenizer(part, add_special_tokens=False)["input_ids"]]
 
 
-def decode_visible(tokenizer: Any, ids: Sequence[int]) -> str:
-    """Decodes generated tokens. Control tokens are dropped; reasoning markers and `model.add_tokens` remain."""
+def decode_visible(tokenizer: Any, ids: Sequence[int], *, keep: Container[object] = ()) -> str:
+    """Decodes generated tokens. Control tokens are dropped, except the ids in `keep`; reasoning markers and
+    `model.add_tokens` remain."""
     hidden = get_control_tokens(tokenizer).hidden_ids
-    visible = [id for id in ids if id not in hidden]
+    visible = [id for id in ids if id not in hidden or id in keep]
     return str(tokenizer.decode(visible, skip_special_tokens=False, clean_up_tokenization_spaces=False))
 
 

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import math
 import random
+import shutil
 from pathlib import Path
 
 import pytest
 import torch
 from fastapi import Response
 from PIL import Image
-from transformers import AutoModelForCausalLM
+from transformers import AutoConfig, AutoModelForCausalLM
 
 from lmray.cli.preflight import check_synthesize
 from lmray.config import Document, decode, dump
@@ -20,7 +22,7 @@ from lmray.data.base import Example
 from lmray.data.examples import read_examples
 from lmray.data.spec import DataSpec
 from lmray.data.tokenization.tokenize import encode_prompt
-from lmray.errors import CapacityError, ConfigError, DataError, RemoteError
+from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, RemoteError
 from lmray.generate.filters import SimilarityIndex
 from lmray.generate.plan import make_plan, make_sampling_params, output_folder, prepare_generation
 from lmray.job import PipelineJob
@@ -33,6 +35,7 @@ from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_tokenizer
 from tests.unit.generate.teacher import HANG, Teacher, list_pairs, make_job, read_rows
+from tests.unit.serve.protocol import test_tool_formats as tool_formats
 
 FAQ = {"canteen": "At noon.", "parking": "Behind B.", "wifi": "Ask IT.", "休暇": "人事へ。", "badge": "Gate 1."}
 PARAPHRASE = {"name": "paraphrase", "prompt": "[{prompt}]"}
@@ -118,6 +121,59 @@ def test_every_candidate_is_kept_or_counted_with_its_reason(synthesis, teacher, 
     )
     page = (Path(result.run) / "report.html").read_text(encoding="utf-8")
     assert "&lt;b&gt;a new wording" in page and "11%" in page and all(f"Dropped: {name}" in page for name in reasons)
+
+
+def test_label_offers_the_tools_of_logged_requests_and_writes_calls(synthesis, teacher, tmp_path):
+    def call(arguments: str, name: str = "open") -> str:
+        return f'<tool_call>{{"name": "{name}", "arguments": {arguments}}}</tool_call>'
+
+    replies = {
+        "agreed": [call('{"door": -1, "by": "key"}'), call('{"door": 1}'), "Ok." + call('{"by":"key","door":-1}')],
+        "split": [call('{"door": 1}'), call('{"door": -1}'), call('{"door": 2}')],
+        "invalid": [call("{}"), call('{"door": 1}', "shut"), call('{"door": ')],
+        "text": ["No door."] * 3,
+    }
+    parameters = {"type": "object", "properties": {"door": {"type": "integer"}}, "required": ["door"]}
+    tools = [{"type": "function", "function": {"name": "open", "parameters": parameters}}]
+    requests = [{"messages": [{"role": "user", "content": topic}], "tools": tools} for topic in replies]
+    path = write_jsonl(tmp_path / "log.jsonl", [{"request": request, "response": None} for request in requests])
+    recipe = {"name": "label", "unlabeled": [{"source": str(path)}], "prompt": "<<{prompt}>>", "min_agreement": 0.6}
+    job = synthesis(data={}, recipe=recipe, sampling={"n": 3, "temperature": 1.0, "max_tokens": 200})
+    teacher.reply = lambda prompt: replies[prompt.partition("<<")[2].partition(">>")[0]].pop(0)
+
+    result = run_in_process(job)
+    assert len(teacher.prompts) == 12 and all('"required": ["door"]' in prompt for prompt in teacher.prompts)
+    assert result.details["dropped"] == {"low agreement": 1, "invalid tool call": 1}
+    called, answered = read_examples(DataSpec(train=[{"source": result.details["data"]}])).train
+    function = {"name": "open", "arguments": {"door": -1, "by": "key"}}
+    assert called.messages[-1]["tool_calls"] == [{"type": "function", "function": function}]
+    assert answered.completion == "No door." and called.tools == answered.tools == tuple(tools)
+
+    parameters["required"] = []
+    write_jsonl(path, [{"request": request, "response": None} for request in requests])
+    with pytest.raises(ConfigError, match="data"):  # completions for other tools are not reused
+        run_in_process(job)
+
+
+@pytest.mark.parametrize("form", ["mistral_args", "gemma", "harmony", "described", "unknown"])
+def test_label_reads_calls_between_control_tokens_or_refuses_the_teacher(tiny_model, teacher, tmp_path, form):
+    model = shutil.copytree(tiny_model, tmp_path / "model")
+    tokenizer = copy.deepcopy(tool_formats.make_tokenizer(form))
+    tokenizer.chat_template = tokenizer.chat_template.replace("tools | length", "tools | tojson")
+    tokenizer.save_pretrained(model)
+    AutoConfig.from_pretrained(model, vocab_size=len(tokenizer)).save_pretrained(model)
+    row = {"messages": [{"role": "user", "content": "Rain?"}], "tools": [tool_formats.TOOL]}
+    recipe = {"name": "label", "unlabeled": [{"source": str(write_jsonl(tmp_path / "prompts.jsonl", [row]))}]}
+    job = make_job(model, tmp_path / "store", teacher.url, {"recipe": recipe})
+    if form == "unknown":
+        with pytest.raises(ArtifactError, match=r"prompts\.jsonl:1 has tools"):
+            prepare_generation(job)
+        return
+
+    teacher.reply = lambda prompt: tool_formats.CALLS[form]
+    (written,) = read_rows(run_in_process(job))
+    call = {"type": "function", "function": {"name": "weather", "arguments": tool_formats.ARGUMENTS}}
+    assert written["messages"][-1] == {"role": "assistant", "content": "", "tool_calls": [call]}
 
 
 def test_other_filters_reuse_the_completions_and_other_prompts_do_not(synthesis, teacher):
