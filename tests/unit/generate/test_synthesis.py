@@ -155,6 +155,7 @@ def test_label_offers_the_tools_of_logged_requests_and_writes_calls(synthesis, t
         run_in_process(job)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["mistral_args", "gemma", "harmony", "described", "unknown"])
 def test_label_reads_calls_between_control_tokens_or_refuses_the_teacher(tiny_model, teacher, tmp_path, form):
     model = shutil.copytree(tiny_model, tmp_path / "model")

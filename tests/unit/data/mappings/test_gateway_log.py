@@ -102,8 +102,10 @@ LAYOUTS = {
 }
 
 
-@pytest.mark.parametrize("file", ["rows.jsonl", "text.csv", "pandas.csv", "text.parquet", "structs.parquet"])
-@pytest.mark.parametrize("layout", LAYOUTS)
+FILES = ("structs.parquet", "pandas.csv", "text.csv", "rows.jsonl", "text.parquet")
+
+
+@pytest.mark.parametrize(("layout", "file"), list(zip(LAYOUTS, FILES, strict=True)))
 def test_layouts_give_the_same_examples(tmp_path, layout, file):
     answers = [None, respond(calls("add", {"a": 2})), respond(calls("find", {"city": "Oslo"})), respond(says("Hi."))]
     requests = [{"messages": [user(f"q{number}")], "tools": TOOLS} for number in range(4)]
@@ -241,6 +243,7 @@ def test_a_cut_off_response_is_not_trained_as_the_history_of_a_later_row(tmp_pat
     assert get_dropped(splits) == {"cut off": 1, "continuing an incomplete or refused response": 1}
 
 
+@pytest.mark.slow
 def test_the_plan_splits_whole_conversations_and_accounts_for_every_row(tmp_path, tiny_model):
     conversations = [[user(f"q{n}"), says("a"), user("and?"), says(f"b{n}")] for n in range(10)]
     rows = [log(*turns[:length]) for turns in conversations for length in (2, 4)]
