@@ -23,6 +23,10 @@ KNOWN_COLUMNS = (
     "chosen",
     "rejected",
     "text",
+    "query",
+    "anchor",
+    "document",
+    "passage",
 )
 """The column names that identify a format."""
 

@@ -21,6 +21,7 @@ SEPARATOR_LINE = "sep="
 """Excel's delimiter declaration, on a line above the header."""
 _NUMBER = re.compile(r"[^\w]*\d[\d\W]*")
 """Matches a number, and also a date or an amount."""
+_ALSO_VALUES = ("positive", "negative", "chosen", "rejected")
 
 
 @dataclass(frozen=True)
@@ -77,9 +78,12 @@ def _split_header(records: Iterator[Record], file: DataFile) -> tuple[Record | N
             hint = f"the next row with text: `header_row: {header.number}`" if header else "remove `header_row`"
             raise DataError(f"{file.name}:{number}", "is `header_row`, but is empty", hint=hint)
         return header, records
-    if (first := next(records, None)) is None or file.count_known(first.cells):
-        return first, records
-    head = [first, *islice(records, 2 * MAX_HEADER_SEARCH)]
+    head = list(islice(records, 2))
+    if not head:
+        return None, records
+    if file.count_known(head[0].cells) and not _is_above_header(head, 0, file):
+        return head[0], chain(head[1:], records)
+    head += islice(records, 2 * MAX_HEADER_SEARCH - 1)
     index = find_header(head, file)
     if index and not head[index - 1].cells[0].lower().startswith(SEPARATOR_LINE):
         found = f"row {head[index].number} is the header, and the rows above it are not read"
@@ -92,12 +96,30 @@ def find_header(records: Sequence[Record], file: DataFile) -> int:
     last that has only titles and notes above it. In doubt, the first."""
     candidates = range(min(len(records), MAX_HEADER_SEARCH))
     for index in candidates:
-        if file.count_known(records[index].cells):
-            width = len(records[index].filled)
-            is_set_apart = records[index].follows_blank
-            if all(len(above.filled) < width + (is_set_apart and width == 1) for above in records[:index]):
+        width = len(records[index].filled)
+        is_set_apart = records[index].follows_blank
+        if all(len(above.filled) < width + (is_set_apart and width == 1) for above in records[:index]):
+            if _is_above_header(records, index, file):
+                return index + 1
+            if file.count_known(records[index].cells) and not _follows_index_header(records, index):
                 return index
     return next((index for index in reversed(candidates) if _is_header(records, index)), 0)
+
+
+def _is_above_header(records: Sequence[Record], index: int, file: DataFile) -> bool:
+    """Whether the next record has more known names, as `query,document,score` has below `Input,,Output`. Classes like
+    `positive` and `negative` are known names too, so it needs one that is no such value."""
+    if index + 1 >= len(records):
+        return False
+    below = records[index + 1].cells
+    names = [cell for cell in below if cell.strip().casefold() not in _ALSO_VALUES]
+    return file.count_known(names) > 0 and file.count_known(below) > max(1, file.count_known(records[index].cells))
+
+
+def _follows_index_header(records: Sequence[Record], index: int) -> bool:
+    """Whether the record is the first row below a header whose first column, pandas' index, has no name."""
+    cells = records[index].cells
+    return index > 0 and not records[index - 1].cells[0] and _NUMBER.fullmatch(cells[0]) is not None
 
 
 def _is_header(records: Sequence[Record], index: int) -> bool:
