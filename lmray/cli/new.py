@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -22,6 +22,7 @@ DEFAULT_VISION_MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
 MODEL_HELP = f"Base model: a Hub id, or a folder. Default: {DEFAULT_MODEL}; for images, {DEFAULT_VISION_MODEL}."
 DEFAULT_EMBEDDER = "sentence-transformers/all-MiniLM-L6-v2"
 EMBED_HELP = f"Train an embedder, by default {DEFAULT_EMBEDDER}, or the reranker that --model names."
+MAPPING_HELP = "With --embed: the columns of DATA, as in a job: '{name: retrieval, query: COLUMN, document: COLUMN}'."
 DEFAULT_TEACHER = "HuggingFaceTB/SmolLM2-360M-Instruct"
 TEACHER_HELP = f"The model that writes new rows. Default: {DEFAULT_TEACHER}; with --model, that model."
 app = typer.Typer(
@@ -42,6 +43,7 @@ def train(
     name: NameOption = None,
     *,
     embed: Annotated[bool, typer.Option("--embed", help=EMBED_HELP)] = False,
+    mapping: Annotated[str | None, typer.Option(help=MAPPING_HELP)] = None,
     documents: Annotated[
         list[str] | None,
         typer.Option(metavar="FOLDER", help="Documents that a teacher writes questions and answers about."),
@@ -72,14 +74,20 @@ def train(
         raise ConfigError("--teacher", "has nothing to work on", hint="add `--documents FOLDER` or `--unlabeled FILE`")
     if embed and unlabeled:
         raise ConfigError("--unlabeled", "does not apply with `--embed`", hint="pass the texts as `--documents`")
-    options = {"sheet": sheet, "header_row": header_row, "encoding": encoding}
+    if mapping is not None and not (embed and data):
+        raise ConfigError("--mapping", "applies only to the DATA of `--embed`", hint="leave it out")
+    options: dict[str, Any] = {"sheet": sheet, "header_row": header_row, "encoding": encoding}
     with clean_stdout(True):
         from lmray.config import Document, decode
+        from lmray.config.reader import parse_value
         from lmray.data.spec import DataSource
         from lmray.pipeline.scaffold import PipelineInputs
         from lmray.train.scaffold import derive_name
 
-        decode(DataSource, Document("command line", {"source": "DATA", **options}))  # refuses an unknown encoding
+        fields = {"source": "DATA", "mapping": mapping and parse_value(mapping, "--mapping"), **options}
+        source = decode(DataSource, Document("command line", fields))  # refuses an unknown encoding too
+        if source.mapping is not None:
+            options["mapping"] = source.mapping
         name = name or derive_name([*data, *documents, *unlabeled][0])
         scaffold = _scaffold_training(
             PipelineInputs(data, documents, unlabeled, options), model, teacher, name, embed=embed

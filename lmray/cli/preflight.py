@@ -203,10 +203,14 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
     from lmray.data.examples import read_examples
     from lmray.data.retrieval import read_retrieval_examples
     from lmray.evaluate.program import prepare_evaluation
+    from lmray.models.pooling.spec import require_pooling_task
 
     prepared = prepare_evaluation(job)
     takes_images = prepared.model.find_image_processor(trust_remote_code=job.model.trust_remote_code)
-    read = read_retrieval_examples if job.evaluate.is_pooling else partial(read_examples, takes_images=takes_images)
+    read = partial(read_examples, takes_images=takes_images)
+    if job.evaluate.is_pooling:
+        task = require_pooling_task(prepared.model.folder, prepared.model.source)
+        read = partial(read_retrieval_examples, is_reranker=task == "rerank")
     dataset = read(job.data) if job.data else None  # from the cache
     skipped = dataset and dataset.skipped_rows
     empty = dataset and dataset.findings["empty_rows"]

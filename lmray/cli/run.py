@@ -249,6 +249,7 @@ def _format_base_vs_tuned(metrics: Mapping[str, float], deltas: Mapping[str, Any
         return []
     from lmray.evaluate.comparison import comparison_rows
 
+    names += [f"{name}_chance" for name in names if f"{name}_chance" in metrics]
     base = {name: metrics[name.replace("eval.", "base.", 1)] for name in names}
     targets = {"base": base, "tuned": {name: metrics[name] for name in names}}
     return ["", format_table(*comparison_rows({"targets": targets, "reference": "base", "deltas": {"tuned": deltas}}))]

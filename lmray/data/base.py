@@ -49,11 +49,18 @@ class Example:
     """The relevance of that document, from 0 to 1. None: it is a positive."""
     is_class: bool = False
     """Whether the completion is not a document, but the class of the prompt."""
+    other_documents: tuple[tuple[str, float], ...] = ()
+    """More documents of the query with their relevance, the most relevant first. None is above the completion's."""
 
     @property
     def retrieval_fields(self) -> dict[str, Any]:
-        """Those of the three above that are set."""
-        fields = {"negatives": self.negatives or None, "relevance": self.relevance, "is_class": self.is_class or None}
+        """Those of the four above that are set."""
+        fields = {
+            "negatives": self.negatives or None,
+            "relevance": self.relevance,
+            "is_class": self.is_class or None,
+            "other_documents": self.other_documents or None,
+        }
         return {name: value for name, value in fields.items() if value is not None}
 
     @property

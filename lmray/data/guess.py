@@ -53,7 +53,7 @@ def read_head(source: str, **options: Any) -> tuple[OpenedSource, list[DataRow]]
 def check_not_batch_file(row: DataRow) -> None:
     """Raises DataError for a row of a batch API's requests or results, in which a guess would find two texts."""
     nested = [name for name in BATCH_COLUMNS if isinstance(row.value.get(name), dict)]
-    if nested and row.value.keys() & {"custom_id", "recordId", "key"} and _try_detect([row]) is None:
+    if nested and row.value.keys() & {"custom_id", "recordId", "key"} and try_detect([row]) is None:
         found = f"is from a batch job, not an example to train on: it has the columns {', '.join(row.value)}"
         hint = "join each request's messages with its answer"
         raise DataError(row.where, found, allowed="`messages`, or a prompt and a completion", hint=hint)
@@ -71,7 +71,7 @@ def has_images(source: str, **options: Any) -> bool:
     opened, head = read_head(source, **options, split="train")
     if _find_image_column(head) or getattr(opened.mapping, "image", None):
         return True
-    mapping = opened.mapping or _try_detect(head) or guess_mapping(head)
+    mapping = opened.mapping or try_detect(head) or guess_mapping(head)
     if not mapping:
         return False
     for row in chain(head, islice(opened.rows, IMAGE_SEARCH_ROWS)):
@@ -96,7 +96,7 @@ def guess_source(source: str, *, takes_images: bool = False, **options: Any) -> 
     Raises DataError if there is nothing to train on."""
     opened, head = read_head(source, **options, split="train")
     check_not_batch_file(head[0])
-    detected = opened.mapping or _try_detect(head)
+    detected = opened.mapping or try_detect(head)
     image = _find_image_column(head) if takes_images else None
     texts = [DataRow(row.where, {name: cell for name, cell in row.value.items() if name != image}) for row in head]
     mapping = detected or guess_mapping(texts) or detect(head).mapping  # raises the error
@@ -130,7 +130,7 @@ def guess_prompt_source(source: str, known: Iterable[Mapping | None] = ()) -> Pr
     return PromptSource(source=source, mapping=Columns(prompt=column))
 
 
-def _try_detect(head: Sequence[DataRow]) -> Mapping | None:
+def try_detect(head: Sequence[DataRow]) -> Mapping | None:
     """The detected mapping. None if there is none, or if a `text` column sits beside a likely completion column."""
     try:
         detect(head[:1])
@@ -185,12 +185,12 @@ def _mean_length(head: Sequence[DataRow], column: str) -> float:
 def _find_by_name(columns: Iterable[str], words: str) -> str | None:
     """The column whose name has the most indicative of `words`; ties go to the name with the fewest words."""
     order = {word: rank for rank, word in enumerate(words.split())}
-    split = {column: _split_words(column) for column in columns}
+    split = {column: split_words(column) for column in columns}
     candidates = [(order[word], len(parts), name) for name, parts in split.items() for word in parts if word in order]
     return min(candidates)[-1] if candidates else None
 
 
-def _split_words(column: str) -> list[str]:
+def split_words(column: str) -> list[str]:
     """`userQuestion_1` -> `user`, `question`."""
     spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", column)
     return [word.casefold() for word in re.findall(r"[^\W\d_]+", spaced)]

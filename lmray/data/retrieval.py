@@ -1,23 +1,28 @@
-"""Reads the data of an embedder or a reranker, and finds which column is what."""
+"""Reads the data of an embedder or a reranker."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
 
 from lmray.data.base import DataRow, Example
 from lmray.data.examples import DatasetSplits, read_examples
-from lmray.data.guess import guess_source, read_head
+from lmray.data.guess import guess_mapping, read_head, split_words, try_detect
+from lmray.data.guess_retrieval import HEADER_NAMES, ROLE_WORDS, guess_retrieval_mapping
+from lmray.data.mappings.beir import QRELS_COLUMNS, Beir
 from lmray.data.mappings.retrieval import Retrieval
-from lmray.data.provenance import COLUMN as PROVENANCE
+from lmray.data.mappings.text import Text
+from lmray.data.readers.sources import OpenedSource
+from lmray.data.retrieval_cells import read_document
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec
 from lmray.errors import DataError
 
-QUERY_COLUMNS = ("query", "anchor", "question", "sentence1", "text", "sentence", "utterance")
-DOCUMENT_COLUMNS = ("positive", "pos", "document", "passage", "sentence2", "answer", "response")
-LABEL_COLUMNS = ("label", "relevance", "score", "category", "intent", "class")
-NEGATIVE_COLUMN = re.compile(r"(hard_)?(neg|negatives?)(_?\d+)?")
+GUESS_ROWS = 1000
+"""The first rows of a source, from which the roles of its columns are guessed."""
+MIN_RELEVANCE = 0.5
+"""The least relevance of a document that counts as relevant."""
 
 
 @dataclass(frozen=True)
@@ -27,36 +32,76 @@ class Query:
     """The documents that are judged for it, with their relevance."""
 
 
-def read_retrieval_examples(spec: DataSpec) -> DatasetSplits:
-    """`read_examples`, with the mapping of `map_source` for each source that names none."""
-    held_out = spec.eval and spec.eval.model_copy(update={"sources": tuple(map(map_source, spec.eval.sources))})
-    return read_examples(spec.model_copy(update={"train": tuple(map(map_source, spec.train)), "eval": held_out}))
+def read_retrieval_examples(spec: DataSpec, *, is_reranker: bool = False) -> DatasetSplits:
+    """`read_examples`, with the mapping of `map_source` for each source that names none. A reranker's rows are split by
+    query, unless `eval.by` names a column: it can only be scored on a query with all its documents."""
+    held_out = spec.eval
+    used = [held_out.by] if held_out and held_out.by else []
+    train = tuple(map_source(source, used=used) for source in spec.train)
+    if held_out is not None:
+        held_out = held_out.model_copy(update={"sources": tuple(map(map_source, held_out.sources))})
+        if is_reranker and held_out.split is not None and held_out.by is None:
+            held_out = held_out.model_copy(update={"by_prompt": True})
+    return read_examples(spec.model_copy(update={"train": train, "eval": held_out}))
 
 
-def map_source(source: DataSource) -> DataSource:
-    """`source` with a mapping: `retrieval` by its column names, else as for a language model, whose prompt is then the
-    query, and whose completion the positive. Raises DataError."""
+def map_source(source: DataSource, *, used: Collection[str] = ()) -> DataSource:
+    """`source` with a mapping, unless it is in a chat format, whose prompt is the query and whose completion the
+    positive. The job reads the columns `used` itself. Raises DataError if the columns leave a doubt."""
     if source.mapping is not None:
         return source
+    if _is_beir_folder(source):
+        return source.model_copy(update={"mapping": Beir()})
+
+    opened, rows = read_first_rows(source)
+    if opened.mapping is not None:
+        return source
+    is_qrels = rows[0].value.keys() >= set(QRELS_COLUMNS) and Path(source.source).expanduser().is_file()
+    mapping = Beir() if is_qrels and len(rows[0].value) == 3 else guess_retrieval_mapping(rows, used=used)
+    return source.model_copy(update={"mapping": mapping})
+
+
+def _is_beir_folder(source: DataSource) -> bool:
+    folder = Path(source.source).expanduser()
+    return folder.is_dir() and any(folder.glob("qrels*")) and any(folder.glob("corpus.*"))
+
+
+def read_first_rows(source: DataSource) -> tuple[OpenedSource, list[DataRow]]:
+    """`source` without its mapping, opened, and its first rows. Raises DataError if it has none."""
     options = source.model_dump(include=READER_FIELDS)
-    mapping = _guess_mapping(read_head(source.source, **options, split="train")[1])
-    return source.model_copy(update={"mapping": mapping or guess_source(source.source, **options)[0].mapping})
+    opened, head = read_head(source.source, **options, columns=HEADER_NAMES, split="train")
+    rows = [*head, *islice(opened.rows, GUESS_ROWS - len(head))]
+    return opened, rows[: source.max_rows]
 
 
-def _guess_mapping(head: Sequence[DataRow]) -> Retrieval | None:
-    if isinstance(provenance := head[0].value.get(PROVENANCE), dict) and "passage" in provenance:
-        return Retrieval(query="messages", document=f"{PROVENANCE}.passage")
-    names = {name.casefold(): name for row in head for name in row.value}
-    query, document, label = (
-        next((names[name] for name in known if name in names), None)
-        for known in (QUERY_COLUMNS, DOCUMENT_COLUMNS, LABEL_COLUMNS)
-    )
-    if query is None or (document is None and label is None):
-        return None
-    negatives = tuple(name for folded, name in names.items() if NEGATIVE_COLUMN.fullmatch(folded))
-    is_graded = label is not None and label.casefold() in LABEL_COLUMNS[:3] and not negatives
-    label = label if document is None or is_graded else None
-    return Retrieval(query=query, document=document, negatives=negatives if document else (), label=label)
+def keep_positives(source: DataSource) -> DataSource:
+    """The mapped `source` as an embedder needs it: of judged pairs, only the relevant ones."""
+    mapping = source.mapping
+    if not (isinstance(mapping, Retrieval) and mapping.document and mapping.label) or mapping.min_relevance:
+        return source
+    return source.model_copy(update={"mapping": mapping.model_copy(update={"min_relevance": MIN_RELEVANCE})})
+
+
+def read_corpus(location: str) -> Sequence[Example]:
+    """The rows of a source of plain documents, or of one that is like training data. Raises DataError."""
+    source = DataSource(source=location)
+    if not _is_beir_folder(source):
+        rows = read_first_rows(source)[1]
+        mapping = try_detect(rows[:1]) or guess_mapping(rows)
+        words = {word for name in rows[0].value for word in split_words(name)}
+        has_pairs = not words.isdisjoint(f"{ROLE_WORDS['query']} {ROLE_WORDS['positive']}".split())
+        if isinstance(mapping, Text) and not has_pairs:
+            source = source.model_copy(update={"mapping": mapping})
+    return read_examples(DataSpec(train=(map_source(source),))).train
+
+
+def list_searched_texts(row: Example) -> list[str]:
+    """What a row adds to a corpus. A plain document follows its title, as it does in Tevatron's and BEIR's rows."""
+    if row.text:
+        return [read_document({"title": row.columns.get("title"), "text": row.text}, row.where)]
+    if row.is_class:
+        return [get_query(row)]
+    return [text for text, _ in list_documents(row)]
 
 
 def get_query(example: Example) -> str:
@@ -70,6 +115,11 @@ def get_query(example: Example) -> str:
 
 
 def list_documents(example: Example) -> list[tuple[str, float]]:
-    """The documents of a row with their relevance, its own first."""
+    """The documents of a row with their relevance: its own first, and none after a less relevant one."""
     relevance = 1.0 if example.relevance is None else example.relevance
-    return [(example.messages[-1]["content"], relevance), *((text, 0.0) for text in example.negatives)]
+    own = example.messages[-1]["content"], relevance
+    return [own, *example.other_documents, *((text, 0.0) for text in example.negatives)]
+
+
+def list_positives(example: Example) -> list[str]:
+    return [text for text, relevance in list_documents(example) if relevance == 1]

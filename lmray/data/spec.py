@@ -66,7 +66,8 @@ class EvalData(Config):
     split: Annotated[float, Field(gt=0.0, lt=1.0)] | None = None
     """Fraction of the training rows held out as the validation set. Mutually exclusive with `sources`."""
     by: str | None = None
-    """Column to group the split by: rows with the same value stay in the same set. Default: split by row."""
+    """Column to group the split by: rows with the same value stay in the same set. Default: split by row;
+    for a reranker, by query."""
     by_prompt: Annotated[bool, OmitDefaultFromRunKey()] = False
     """Groups the split by prompt: rows with the same prompt stay in the same set. No effect if all prompts differ."""
     sources: tuple[DataSource, ...] = ()

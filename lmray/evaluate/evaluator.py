@@ -21,7 +21,7 @@ from lmray.evaluate.completions import CompletionRecord, EngineFn, generate_comp
 from lmray.evaluate.loss import example_losses
 from lmray.evaluate.result_cache import ResultCache
 from lmray.evaluate.retention import tokenize_retention
-from lmray.evaluate.retrieval import score_retrieval
+from lmray.evaluate.retrieval import RetrievalScores, score_retrieval
 from lmray.job import EvaluateArgs
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.loading.load import get_pad_token_id, get_stop_token_ids
@@ -219,9 +219,11 @@ def evaluate_model(
     scores = _score_losses(evaluator, tasks, held_out, loss)
     records, scored = _score_examples(evaluator, tasks, sample_evenly(held_out.examples, args.max_examples), args)
     scores += scored
-    scores += _score_retrieval_tasks(evaluator, tasks, held_out, args)
+    rankings = _score_retrieval_tasks(evaluator, tasks, held_out, args)
+    scores += [(task, ranked.queries) for task, ranked in rankings]
 
     metrics = {f"{prefix}.{name}": value for task, items in scores for name, value in task.aggregate(items).items()}
+    metrics |= {f"{prefix}.{name}": value for _, ranked in rankings for name, value in ranked.context.items()}
     for task in tasks:
         if task.needs == "model":
             results = evaluator.run_benchmarks(task, batch_size=args.batch_size)
@@ -247,20 +249,21 @@ def _score_losses(
 
 def _score_retrieval_tasks(
     evaluator: ModelEvaluator, tasks: Sequence[Task], held_out: EvalData, args: EvaluateArgs
-) -> list[tuple[Task, tuple[ScoredExample, ...]]]:
+) -> list[tuple[Task, RetrievalScores]]:
     """Each retrieval task with the scores of its queries; empty unless the model is an embedder or a reranker."""
-    scores: list[tuple[Task, tuple[ScoredExample, ...]]] = []
+    scores: list[tuple[Task, RetrievalScores]] = []
     for task in tasks:
         if isinstance(task, Retrieval) and held_out.pooler is not None:
             scored = score_retrieval(
                 task,
                 evaluator.model,
                 held_out.pooler,
-                sample_evenly(held_out.examples, args.max_examples),
+                held_out.examples,
                 held_out.train,
                 batch_size=args.batch_size,
                 device=evaluator.device,
                 progress=evaluator.progress,
+                max_queries=args.max_examples,
             )
             scores.append((task, scored))
     return scores

@@ -26,8 +26,8 @@ def format_delta(delta: Mapping[str, float]) -> str:
 
 
 def select_table_metrics(metrics: Mapping[str, float]) -> list[str]:
-    """The metrics that get a table row; standard errors appear next to their metric."""
-    return [name for name in metrics if not name.endswith("_stderr")]
+    """The metrics that get a table row; standard errors and chance appear next to their metric."""
+    return [name for name in metrics if not name.endswith(("_stderr", "_chance"))]
 
 
 def format_name(name: str) -> str:
@@ -36,11 +36,15 @@ def format_name(name: str) -> str:
 
 
 def format_metric(name: str, metrics: Mapping[str, float]) -> str:
-    """Format as `0.75`, or `0.75 ± 0.02` if the standard error is known."""
+    """Format as `0.75`, or `0.75 ± 0.02` or `0.75 (chance 0.25)` if the standard error or chance is known."""
     if name not in metrics:  # a judge's consistency, for a target without judged pairs
         return "-"
-    error = metrics.get(f"{name}_stderr")
-    return f"{metrics[name]:.4g}" + (f" ± {error:.2g}" if error is not None else "")
+    text = f"{metrics[name]:.4g}"
+    if (error := metrics.get(f"{name}_stderr")) is not None:
+        text += f" ± {error:.2g}"
+    if (chance := metrics.get(f"{name}_chance")) is not None:
+        text += f" (chance {chance:.3g})"
+    return text
 
 
 def get_change_style(name: str, *, low: float, high: float) -> str:

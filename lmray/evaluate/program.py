@@ -50,6 +50,7 @@ from lmray.evaluate.judging import judge_targets
 from lmray.evaluate.recheck import check_regressions, pin_versions, resolve_versions
 from lmray.evaluate.result_cache import ResultCache, clear_result_cache, make_processor_key, result_cache_path
 from lmray.evaluate.retention import check_retention, tokenize_retention
+from lmray.evaluate.retrieval import check_queries
 from lmray.evaluate.thumbnails import save_thumbnails
 from lmray.job import EvaluateJob, Target
 from lmray.logs import get_logger
@@ -160,9 +161,9 @@ def _prepare_retrieval(job: EvaluateJob) -> PreparedEvaluation:
     """The targets may have different tokenizers, but are all embedders or all rerankers."""
     assert job.data is not None
     base = find_job_model(job)
-    examples = read_retrieval_examples(job.data)
-    _warn_of_unread(job, examples, base)
     task = require_pooling_task(base.folder, base.source)
+    examples = read_retrieval_examples(job.data, is_reranker=task == "rerank")
+    _warn_of_unread(job, examples, base)
     models = {target.label: _resolve_model(job, target, base) for target in job.targets}
     for target in job.targets:
         if target.adapter or target.num_fewshot:
@@ -174,6 +175,7 @@ def _prepare_retrieval(job: EvaluateJob) -> PreparedEvaluation:
     if not examples.eval:
         raise DataError("data.eval", "has no examples to evaluate on", hint="add `eval: {split: 0.1}`")
     check_tasks(job.evaluate.tasks, examples.eval)
+    check_queries(job.evaluate.tasks, examples, is_reranker=task == "rerank")
     return PreparedEvaluation(base, models, None, EvalData(examples.eval, (), examples.train), ())
 
 

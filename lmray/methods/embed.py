@@ -3,7 +3,8 @@
 Henderson et al., "Efficient Natural Language Response Suggestion for Smart Reply", arXiv 1705.00652, section 4.4, which
 is `MultipleNegativesRankingLoss` in sentence-transformers; Kusupati et al., "Matryoshka Representation Learning", arXiv
 2205.13147, equation 1. Differs from the papers in: known false negatives are masked.
-Shapes: E texts of the step, Q queries, C candidates (all positives and hard negatives), D the embedding.
+Shapes: E texts of the step, Q queries, C candidates (all positives and hard negatives), D the embedding,
+P pairs of a query and one of its positives.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class Embed(PoolingMethod):
         queries_Q, candidates_C, targets_Q = (
             copy_to_device(torch.tensor(indices), outputs_ED.device) for indices in (starts, others, targets)
         )
-        is_masked_QC = _find_false_negatives(extras["text_id"], extras["group_id"], queries_Q, candidates_C)
+        is_masked_QC = _find_false_negatives(extras, queries_Q, candidates_C)
         is_masked_QC &= torch.arange(len(others), device=outputs_ED.device) != targets_Q[:, None]
         losses = []
         with torch.autocast(outputs_ED.device.type, enabled=False):
@@ -62,11 +63,27 @@ class Embed(PoolingMethod):
 
 
 def _find_false_negatives(
-    texts_E: torch.Tensor, groups_E: torch.Tensor, queries_Q: torch.Tensor, candidates_C: torch.Tensor
+    extras: Mapping[str, torch.Tensor], queries_Q: torch.Tensor, candidates_C: torch.Tensor
 ) -> torch.Tensor:
-    """(Q, C) whether a candidate has the text of the query, or of any positive of the query's group."""
+    """(Q, C) whether a candidate has the text of the query, or of any positive of its group, in this step or not."""
+    texts_E = extras["text_id"]
+    groups_E = extras["group_id"]
     texts_C = texts_E[candidates_C]
-    is_positive_QC = groups_E[queries_Q, None] == groups_E[candidates_C]
-    slots_C = torch.searchsorted(texts_C.sort().values, texts_C)  # equal for equal texts
-    counts_QC = torch.zeros_like(is_positive_QC, dtype=torch.float32).index_add_(1, slots_C, is_positive_QC.float())
-    return (counts_QC[:, slots_C] > 0) | (texts_E[queries_Q, None] == texts_C)
+    pairs_P2 = torch.stack([groups_E[candidates_C], texts_C], dim=1)
+    if "positive_ids" in extras:
+        pairs_P2 = torch.cat([pairs_P2, extras["positive_ids"]])
+
+    # A table of the pairs, by group and text. Selecting those that are in the step would wait for the device.
+    rows_P, rows_Q = _find_slots(pairs_P2[:, 0], groups_E[queries_Q])
+    columns_P, columns_C = _find_slots(pairs_P2[:, 1], texts_C)
+    width = len(texts_C) + 1
+    is_positive = torch.zeros((len(queries_Q) + 1) * width, dtype=torch.bool, device=texts_C.device)
+    is_positive.index_fill_(0, rows_P * width + columns_P, True)
+    return is_positive.view(-1, width)[rows_Q][:, columns_C] | (texts_E[queries_Q, None] == texts_C)
+
+
+def _find_slots(ids: torch.Tensor, known: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """A slot for each of `ids` and of `known`, equal for equal ids. Ids that are not known share the last slot."""
+    ordered = known.sort().values
+    slots = torch.searchsorted(ordered, ids.contiguous()).clamp(max=len(known) - 1)
+    return slots.masked_fill(ordered[slots] != ids, len(known)), torch.searchsorted(ordered, known)

@@ -97,6 +97,10 @@ METRICS = {
     "eval.retention_loss": Metric("nats/token", "Loss on general text; its rise measures forgetting.", "min"),
     "eval.mrr": Metric("fraction", "Mean reciprocal rank of the first relevant document, within the first ten.", "max"),
     "eval.ndcg_at_10": Metric("fraction", "Normalized discounted cumulative gain of the first ten documents.", "max"),
+    "eval.mrr_chance": Metric("fraction", "The MRR of a random ranking."),
+    "eval.ndcg_at_10_chance": Metric("fraction", "The nDCG@10 of a random ranking."),
+    "eval.queries": Metric("queries", "Validation queries whose rankings are scored."),
+    "eval.queries_left_out": Metric("queries", "Validation queries that lack a relevant or an irrelevant document."),
     "generate.rows": Metric("rows", "Dataset rows processed, including those that failed."),
     "generate.errors": Metric("rows", "Rows for which generation failed.", "min"),
     "generate.prompt_tokens": Metric("tokens", "Tokens of all prompts, each counted once."),
@@ -202,6 +206,7 @@ METRIC_PATTERNS = {
     "eval.lm_eval.*.brier_score*": Metric("", "Brier score on a benchmark of the lm-evaluation-harness.", "min"),
     "eval.lm_eval.*.ter*": Metric("", "Translation edit rate on a benchmark of the lm-evaluation-harness.", "min"),
     "eval.lm_eval.*.*": Metric("", "Metric of a benchmark of the lm-evaluation-harness.", "max"),
+    "eval.recall_at_*_chance": Metric("fraction", "The recall at K of a random ranking."),
     "eval.recall_at_*": Metric(
         "fraction", "Relevant documents among the first K, of as many as could be there.", "max"
     ),

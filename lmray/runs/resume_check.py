@@ -39,7 +39,10 @@ def check_same_plan(
     changed = [f"{key}: {old.get(key)} -> {new.get(key)}" for key in keys if old.get(key) != new.get(key)]
     changed += [f"{part} digest" for part in DIGESTED_PARTS if stored[part]["digest"] != current[part]["digest"]]
     changed += [key for key in extra_keys if stored[key] != current[key]]
-    if changed == ["data digest"] and re.search(r"\.(xlsx|[ct]sv)\b", str(new), re.IGNORECASE):
+    if changed == ["data digest"] and new.get("method.name") in ("embed", "rerank"):
+        reasons = "its columns or lists are now read differently, or a reranker's rows are now split by query"
+        changed = [f"data digest; the data changed, {reasons}"]
+    elif changed == ["data digest"] and re.search(r"\.(xlsx|[ct]sv)\b", str(new), re.IGNORECASE):
         changed = ["data digest; the file changed, or its cells or header are now read as a spreadsheet shows them"]
     only_longer = all(change.startswith(DURATION_FIELDS) for change in changed)
     hint = (only_longer and _further_training_hint(current["name"], folder)) or RESTART_HINT

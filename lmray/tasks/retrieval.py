@@ -6,22 +6,19 @@ Thakur et al., "BEIR", arXiv 2104.08663, section 3.3 and appendix G (capped reca
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Annotated
 
 from pydantic import Field
 
 from lmray.config import HoldsPath
 from lmray.data.base import Example
-from lmray.data.examples import read_examples
-from lmray.data.retrieval import Query, get_query, list_documents, map_source
-from lmray.data.spec import DataSource, DataSpec
+from lmray.data.retrieval import MIN_RELEVANCE, Query, get_query, list_documents, list_searched_texts, read_corpus
 from lmray.errors import DataError
 from lmray.logs import get_logger
 from lmray.tasks.base import Task
 
 CUTOFF = 10
-MIN_RELEVANCE = 0.5
 logger = get_logger(__name__)
 
 
@@ -38,7 +35,7 @@ class Retrieval(Task):
     """The most rows of `corpus` that are used, spread evenly."""
 
     needs = "pooling"
-    metrics = ("recall_at_*", "mrr", "ndcg_at_10")
+    metrics = ("recall_at_*", "mrr", "ndcg_at_10", "mrr_chance", "ndcg_at_10_chance", "queries", "queries_left_out")
 
     def for_examples(self, examples: Sequence[Example]) -> Retrieval:
         """Raises DataError for rows that are not queries, or that mix documents and classes."""
@@ -53,25 +50,22 @@ class Retrieval(Task):
     def check(self) -> None:
         self._read_corpus(())
 
-    def build_queries(self, held_out: Sequence[Example], train: Sequence[Example]) -> tuple[list[Query], list[str]]:
-        """The distinct queries that have a relevant document, and the corpus. Raises DataError if there is none."""
-        rows = self._read_corpus(train)
-        if len(rows) > self.max_corpus_rows:
-            logger.warning(f"retrieval: {self.max_corpus_rows} of {len(rows)} corpus rows are used (`max_corpus_rows`)")
-            rows = [rows[index * len(rows) // self.max_corpus_rows] for index in range(self.max_corpus_rows)]
+    def build_queries(
+        self, held_out: Sequence[Example], train: Sequence[Example], *, is_reranker: bool = False
+    ) -> tuple[list[Query], list[str]]:
+        """The distinct queries that can be ranked rightly and wrongly, and the corpus, of which a reranker has none.
+        Raises DataError if there is no such query."""
+        rows = [] if is_reranker else self._sample_corpus(train)
         corpus = dict[str, None]()
+        if not is_reranker:
+            for row in (*(row for row in held_out if not row.is_class), *rows):
+                corpus |= dict.fromkeys(list_searched_texts(row))
         classes = dict[str, dict[str, float]]()
-        judged = dict[str, dict[str, float]]()
-        for row in (*(row for row in held_out if not row.is_class), *rows):
-            if row.text:
-                texts = [row.text]
-            elif row.is_class:
-                texts = [get_query(row)]
-            else:
-                texts = [text for text, _ in list_documents(row)]
-            corpus |= dict.fromkeys(texts)
+        for row in rows:
             if row.is_class:
                 classes.setdefault(row.completion, {})[get_query(row)] = 1.0
+
+        judged = dict[str, dict[str, float]]()
         for row in held_out:
             gains = judged.setdefault(get_query(row), {})
             documents = classes.get(row.completion, {}).items() if row.is_class else list_documents(row)
@@ -79,34 +73,63 @@ class Retrieval(Task):
                 gains[text] = max(gain, gains.get(text, 0.0))
             if row.is_class:
                 gains.pop(get_query(row), None)
-        queries = [
-            Query(text, gains) for text, gains in judged.items() if max(gains.values(), default=0) >= MIN_RELEVANCE
-        ]
+
+        queries = []
+        for text, gains in judged.items():
+            is_skipped = held_out[0].is_class and text in corpus  # a text with a class does not find itself
+            num_candidates = len(gains) if is_reranker else len(corpus) - is_skipped
+            if 0 < _count_relevant(gains) < num_candidates:
+                queries.append(Query(text, gains))
         if not queries:
-            raise DataError("data.eval", "has no query with a relevant document", hint="hold out more rows")
-        if len(queries) < len(judged):
-            logger.warning(
-                f"retrieval: {len(judged) - len(queries)} queries have no relevant document, and are left out"
-            )
+            found = f"none of its {len(judged)} queries has both a relevant and an irrelevant document to rank"
+            hint = "give the queries negatives, hold out more rows, or score only the loss with `evaluate.tasks=[]`"
+            raise DataError("data.eval", found, hint=hint)
         return queries, list(corpus)
 
     def score_ranking(self, query: Query, ranking: Sequence[str]) -> dict[str, float]:
         """The scores of `query`, whose best documents are `ranking`: at least `depth` of them, if there are as many."""
         gains = [query.gains.get(text, 0.0) for text in ranking]
         hits = [gain >= MIN_RELEVANCE for gain in gains]
-        num_relevant = sum(gain >= MIN_RELEVANCE for gain in query.gains.values())
+        num_relevant = _count_relevant(query.gains)
         scores = {f"recall_at_{k}": sum(hits[:k]) / min(k, num_relevant) for k in self.k}
         scores["mrr"] = 1 / (hits.index(True) + 1) if any(hits[:CUTOFF]) else 0.0
         return scores | {"ndcg_at_10": _discount(gains) / _discount(sorted(query.gains.values(), reverse=True))}
+
+    def score_chance(self, query: Query, num_candidates: int) -> dict[str, float]:
+        """The mean of `score_ranking` over all orders of `num_candidates` documents, among which are the query's."""
+        num_relevant = _count_relevant(query.gains)
+        share = num_relevant / num_candidates
+        scores = {f"recall_at_{k}": min(k, num_candidates) * share / min(k, num_relevant) for k in self.k}
+
+        depth = min(CUTOFF, num_candidates)
+        scores["mrr"] = 0.0
+        none_yet = 1.0  # the probability that no earlier rank has a relevant document
+        for rank in range(1, depth + 1):
+            hit = min(1.0, num_relevant / (num_candidates - rank + 1))
+            scores["mrr"] += none_yet * hit / rank
+            none_yet *= 1 - hit
+
+        mean_gain = sum(query.gains.values()) / num_candidates
+        scores["ndcg_at_10"] = _discount([mean_gain] * depth) / _discount(sorted(query.gains.values(), reverse=True))
+        return scores
 
     @property
     def depth(self) -> int:
         return max(CUTOFF, *self.k)
 
     def _read_corpus(self, train: Sequence[Example]) -> Sequence[Example]:
-        if self.corpus is None:
-            return train
-        return read_examples(DataSpec(train=(map_source(DataSource(source=self.corpus)),))).train
+        return train if self.corpus is None else read_corpus(self.corpus)
+
+    def _sample_corpus(self, train: Sequence[Example]) -> Sequence[Example]:
+        rows = self._read_corpus(train)
+        if len(rows) <= self.max_corpus_rows:
+            return rows
+        logger.warning(f"retrieval: {self.max_corpus_rows} of {len(rows)} corpus rows are used (`max_corpus_rows`)")
+        return [rows[index * len(rows) // self.max_corpus_rows] for index in range(self.max_corpus_rows)]
+
+
+def _count_relevant(gains: Mapping[str, float]) -> int:
+    return sum(gain >= MIN_RELEVANCE for gain in gains.values())
 
 
 def _discount(gains: Sequence[float]) -> float:

@@ -37,8 +37,10 @@ def iterate_surrogate_losses(
     num_texts = int(sizes.sum())
     all_sizes, _ = _gather(sizes, parallel)
     outputs_AD, start = _gather(torch.cat(outputs).detach()[:num_texts], parallel)
-    local = {name: torch.cat([batch.extras[name] for batch in batches])[:num_texts] for name in last.extras}
-    extras = {name: _gather(values, parallel)[0] for name, values in local.items()}
+    extras = {}
+    for name in last.extras:  # not all have one value for each text
+        num_values = sum(len(batch.extras[name]) for batch in batches[:num_real])
+        extras[name], _ = _gather(torch.cat([batch.extras[name] for batch in batches])[:num_values], parallel)
     loss = step_losses(outputs_AD.requires_grad_(), all_sizes.tolist(), extras).sum()
     gradients_ED = outputs_AD.new_zeros(sum(map(len, outputs)), outputs_AD.shape[1])
     gradients_ED[:num_texts] = torch.autograd.grad(loss, outputs_AD)[0][start : start + num_texts]

@@ -3,20 +3,37 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from lmray.config import Document
 from lmray.config.reader import parse_value
 from lmray.config.writer import Scaffold, fill_template, to_inline_yaml
-from lmray.data.retrieval import map_source, read_retrieval_examples
-from lmray.data.spec import DataSource, DataSpec
+from lmray.data.base import Example
+from lmray.data.examples import DatasetSplits
+from lmray.data.guess_retrieval import list_roles
+from lmray.data.mappings.retrieval import Retrieval as RetrievalMapping
+from lmray.data.retrieval import (
+    get_query,
+    keep_positives,
+    list_documents,
+    list_positives,
+    map_source,
+    read_first_rows,
+    read_retrieval_examples,
+)
+from lmray.data.spec import DataSource, DataSpec, EvalData
+from lmray.errors import DataError
+from lmray.evaluate.completions import sample_evenly
+from lmray.evaluate.retrieval import check_queries
 from lmray.job import decode_job
 from lmray.job.hyperparameters import MAX_EPOCHS, MIN_STEPS, choose_eval_split
 from lmray.models.loading.source import find_model
-from lmray.models.pooling.spec import require_pooling_task
+from lmray.models.pooling.spec import PoolingSpec, require_pooling_task
 from lmray.models.shape import read_shape
 from lmray.resources.hardware import get_local_machine
+from lmray.tasks.retrieval import Retrieval
+from lmray.train.planning.data_facts import describe_unread, make_visible
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.scaffold import HEAD, MODEL, TAIL, format_source
@@ -42,11 +59,25 @@ BATCH_SIZE = 64
 """Rows of a step, which are each other's negatives."""
 MAX_FULL_BYTES = 2 * 2**30
 """The weights of the largest model that is trained whole."""
+TRIPLET = 3
+"""The texts of a row for which the micro-batch sizes are chosen."""
+MAX_SHOWN_DOCUMENTS = 4
+MAX_SHOWN_CHARS = 100
 
 
-def render_embed_job(sources: Sequence[Any], held_out: Any, *, model: str, name: str, num_rows: int) -> str:
-    """The job for about `num_rows` rows of `sources`, without `kind` and `name`. Raises ArtifactError unless `model` is
-    an embedder or a reranker."""
+def render_embed_job(
+    sources: Sequence[Any],
+    held_out: Any,
+    *,
+    model: str,
+    name: str,
+    num_rows: int,
+    texts_per_row: int = TRIPLET,
+    instruction: str | None = None,
+    ranks: bool = True,
+) -> str:
+    """The job for about `num_rows` rows of `sources`, without `kind` and `name`. `instruction` precedes each query;
+    `ranks`: it has the task `retrieval`. Raises ArtifactError unless `model` is an embedder or a reranker."""
     found = find_model(model, weights=False)
     on_gpu = get_local_machine().gpus > 0
     task = require_pooling_task(found.folder, model)
@@ -58,9 +89,12 @@ def render_embed_job(sources: Sequence[Any], held_out: Any, *, model: str, name:
         rows = BATCH_SIZE
     else:
         rows = 32
+    max_texts = rows * TRIPLET
+    while rows > 1 and rows * texts_per_row > max_texts:
+        rows //= 2
 
     values = {
-        "model": {"source": model},
+        "model": {"source": model, "prompts": {"query": instruction}} if instruction else {"source": model},
         "name": name,
         "gpus": int(on_gpu),
         "eval": held_out,
@@ -72,24 +106,125 @@ def render_embed_job(sources: Sequence[Any], held_out: Any, *, model: str, name:
         "epochs": min(MAX_EPOCHS, math.ceil(MIN_STEPS * BATCH_SIZE / num_rows)),
     }
     listed = "".join(f"    - {to_inline_yaml(source)}\n" for source in sources)
-    rest = VALIDATION + TRAIN + EVALUATE if held_out else TRAIN
+    rest = VALIDATION + TRAIN if held_out else TRAIN
+    if held_out and ranks:
+        rest += EVALUATE
     return fill_template(MODEL, **values) + listed + fill_template(rest + TAIL, **values)
 
 
 def scaffold_embed_job(sources: Sequence[str], *, model: str, name: str, **options: Any) -> Scaffold:
-    """A job file that trains the embedder or reranker `model` on `sources`, whose reader fields are `options`. Raises
+    """A job file that trains the embedder or reranker `model` on `sources`, whose other fields are `options`. Raises
     DataError for unusable data and ArtifactError for an unusable model."""
-    specs = tuple(map_source(DataSource(source=source, **options)) for source in sources)
-    examples = read_retrieval_examples(DataSpec(train=specs))
-    num_rows = len(examples.train)
-    held_out = (split := choose_eval_split(num_rows)) and {"split": split, "by_prompt": True}
-    job = render_embed_job(list(map(format_source, specs)), held_out, model=model, name=name, num_rows=num_rows)
+    is_reranker = require_pooling_task(find_model(model, weights=False).folder, model) == "rerank"
+    specs = tuple(DataSource(source=source, **options) for source in sources)
+    instruction = _find_instruction(specs)
+    specs = tuple(map_source(spec, used=["prompt"] if instruction else []) for spec in specs)
+    if not is_reranker:
+        specs = tuple(map(keep_positives, specs))
+    rows = read_retrieval_examples(DataSpec(train=specs)).train
+
+    split = choose_eval_split(len(rows))
+    ranks = split is not None and _can_rank(specs, split, is_reranker=is_reranker)
+    job = render_embed_job(
+        list(map(format_source, specs)),
+        split and {"split": split, "by_prompt": True},
+        model=model,
+        name=name,
+        num_rows=len(rows),
+        texts_per_row=max(_count_texts(row, is_reranker=is_reranker) for row in sample_evenly(rows, 100)),
+        instruction=None if is_reranker else instruction,  # FlagEmbedding gives it only to rerankers that generate
+        ranks=ranks,
+    )
     text = fill_template(HEAD, name=name) + job
+
     decoded = decode_job(Document("the draft", parse_value(text, "the draft")))
-    plan = make_plan(decoded, prepare_training(decoded))
-    notes = [f"read       {source}: {count} rows" for source, (_, count) in zip(sources, examples.mixture, strict=True)]
-    notes += [
+    prepared = prepare_training(decoded)
+    assert prepared.encoder is not None
+    plan = make_plan(decoded, prepared)
+    notes = [
+        *_describe_sources(specs, prepared.examples, has_prompt=bool(decoded.model.prompts)),
+        *_describe_example(prepared.examples.train[0], prepared.encoder.spec),
         f"loss       {plan.reasons['loss']}",
         f"steps      {plan.steps}, {plan.data['eval_examples']} rows held out",
     ]
+    if split and not ranks:
+        notes.append("warning    only the loss is evaluated: no validation query has relevant and irrelevant documents")
     return Scaffold(text, (*notes, *(f"warning    {line}" for line in plan.warnings)))
+
+
+def _find_instruction(sources: Sequence[DataSource]) -> str | None:
+    """The `prompt` of rows in FlagEmbedding's layout, if all have the same."""
+    prompts = set()
+    for source in sources:
+        if source.mapping is not None:
+            return None
+        for row in read_first_rows(source)[1]:
+            prompt = row.value.get("prompt")
+            if not (row.value.keys() >= {"query", "pos"} and isinstance(prompt, str)):
+                return None
+            prompts.add(prompt)
+    return prompts.pop() if len(prompts) == 1 else None
+
+
+def _can_rank(sources: tuple[DataSource, ...], split: float, *, is_reranker: bool) -> bool:
+    examples = read_retrieval_examples(DataSpec(train=sources, eval=EvalData(split=split, by_prompt=True)))
+    try:
+        check_queries([Retrieval()], examples, is_reranker=is_reranker)
+    except DataError:
+        return False
+    return True
+
+
+def _count_texts(row: Example, *, is_reranker: bool) -> int:
+    """The texts or pairs of `row` in a step. An embedder takes the query and one of the positives."""
+    num_documents = len(list_documents(row))
+    return num_documents if is_reranker else 2 + num_documents - len(list_positives(row))
+
+
+def _describe_sources(sources: Sequence[DataSource], examples: DatasetSplits, *, has_prompt: bool) -> Iterator[str]:
+    """Each source's rows and the role of each of its columns. `has_prompt`: `prompt` became the model's prompt."""
+    for source, line in zip(sources, examples.formats, strict=True):
+        yield f"read       {line}"
+        mapping = source.mapping
+        if not isinstance(mapping, RetrievalMapping):
+            is_beir = mapping is not None and mapping.name == "beir"
+            chat = "the prompt is the query, and the completion its positive"
+            yield f"columns    {'a `score` above 0 is a positive, any other a negative' if is_beir else chat}"
+            continue
+
+        roles = list_roles(mapping) | ({"prompt": "instruction"} if has_prompt else {})
+        yield f"columns    {', '.join(f'{role} `{make_visible(column)}`' for column, role in roles.items())}"
+        if mapping.document and mapping.label:
+            worst, best = mapping.label_range
+            scale = f"from {worst:g}, irrelevant, to {best:g}, relevant"
+            if mapping.min_relevance:
+                least = worst + mapping.min_relevance * (best - worst)
+                scale += f"; a positive needs {least:g}, and rows without one are skipped (`min_relevance`)"
+            yield f"labels     {scale}"
+
+    unused = examples.findings["unused_columns"]
+    if has_prompt:
+        unused = {source: rest for source, names in unused.items() if (rest := sorted(set(names) - {"prompt"}))}
+    yield from describe_unread({**examples.findings, "unused_columns": unused})
+
+
+def _describe_example(row: Example, spec: PoolingSpec) -> Iterator[str]:
+    """The texts of `row` by their roles, each after the model's prompt."""
+    is_reranker = spec.task == "rerank"
+    query = spec.prompts[None if is_reranker else "query"] + get_query(row)
+    if row.is_class:
+        lines = [("text", query), ("positive", f"another text of the class {row.messages[-1]['content']}")]
+    elif is_reranker:
+        lines = [("query", query), *((f"label {label:.2g}", text) for text, label in list_documents(row))]
+    else:
+        lines = [("query", query)]
+        for text, relevance in list_documents(row):
+            lines.append(("positive" if relevance else "negative", spec.prompts["document"] + text))
+
+    has_choice = not is_reranker and len(list_positives(row)) > 1
+    yield f"example    {row.where}{'; each step draws one of its positives' if has_choice else ''}"
+    for role, text in lines[: 1 + MAX_SHOWN_DOCUMENTS]:
+        shown = make_visible(text[:MAX_SHOWN_CHARS]).replace("\n", "")
+        yield f"           {role:<10} {shown}{' …' if len(text) > MAX_SHOWN_CHARS else ''}"
+    if (num_more := len(lines) - 1 - MAX_SHOWN_DOCUMENTS) > 0:
+        yield f"           and {num_more} more documents"

@@ -10,6 +10,7 @@ from lmray.testing.contracts import check_mapping
 ASKED, ANSWERED = {"role": "user", "content": "2+2?"}, {"role": "assistant", "content": "4"}
 ROWS = {
     "alpaca": {"instruction": "2+2?", "input": "", "output": "4"},
+    "beir": {"query": ["2+2?"], "positive": ["4"], "negative": ["5"]},
     "bfcl": {
         "id": "simple_0",
         "question": [[{"role": "user", "content": "2+2?"}]],

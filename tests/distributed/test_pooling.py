@@ -12,10 +12,11 @@ from tests.support.ranks import train_ranks
 
 pytestmark = pytest.mark.slow
 CLASSES = [{"text": row["positive"], "label": str(index % 5)} for index, row in enumerate(make_rows(30))]
+LISTS = [row | {"positive": [row["positive"], f"fee {n % 4}", f"top {n % 3}"]} for n, row in enumerate(make_rows(26))]
 
 
 @pytest.mark.parametrize(
-    ("kind", "adapter", "rows"), [("encoder", "full", CLASSES), ("decoder", "lora", None), ("reranker", "lora", None)]
+    ("kind", "adapter", "rows"), [("encoder", "full", CLASSES), ("decoder", "lora", LISTS), ("reranker", "lora", None)]
 )
 def test_two_ranks_match_one(tmp_path, kind, adapter, rows):
     model = save_model(tmp_path / "model", kind)

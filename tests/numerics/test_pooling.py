@@ -12,6 +12,7 @@ from safetensors.torch import load_file
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.config import Document, dump
+from lmray.data.retrieval import read_retrieval_examples as split_by_row
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import decode_job
 from lmray.methods.embed import Embed
@@ -145,6 +146,7 @@ def test_duplicates_and_texts_of_the_same_class_are_no_negatives(models, tmp_pat
         ("encoder", [{"query": "a " * 60, "positive": "b"}], {}, DataError, "over 48 tokens"),
         ("reranker", [{"query": "a", "positive": "b"}], {}, DataError, "only positives"),
         ("reranker", [{"query": "a", "document": "b", "label": 3}], {}, DataError, "from 0 to 1"),
+        ("reranker", [{"query": "a", "document": "b", "label": 0}], {}, DataError, "no relevant document"),
         ("reranker", None, {"method": "embed"}, ArtifactError, "is a reranker"),
         ("encoder", None, {"method": "sft"}, ArtifactError, "is an embedder.*\n.*method: embed"),
         ("encoder", None, {"data__packing": True}, ConfigError, "does not work with `data.packing`"),
@@ -184,3 +186,81 @@ def test_validation_rows_that_are_sorted_by_class_have_negatives(models, tmp_pat
     held_out = {"sources": [{"source": str(tmp_path / "rows.jsonl")}], "split": None, "by": None}
     job = make_job(models["encoder"], tmp_path, rows, data__eval=held_out, train__max_steps=1)
     assert run_here(job, tmp_path / "scratch").metrics["eval.loss"] > 0.1
+
+
+def make_lists(count):
+    """Rows with three positives, of which the last is also the first of the next query."""
+    return [
+        {"query": f"card {index}", "pos": [f"fee {2 * index + step}" for step in range(3)], "neg": [f"pin {index}"]}
+        for index in range(count)
+    ]
+
+
+def test_each_step_draws_one_positive_and_the_others_are_no_negatives(models, tmp_path):
+    rows = [
+        {"query": "card", "pos": ["fee", "rate cash"], "neg": ["pin"]},
+        {"query": "bank", "pos": ["loan"], "neg": ["fee", "rate cash", "top"]},
+        {"query": "card", "pos": ["top"], "neg": []},  # it is not in the step
+    ]
+    prepared = prepare_training(make_job(models["encoder"], tmp_path, rows, data__eval=None))
+    assert prepared.sequences.sizes.tolist() == [3, 5, 2]
+    drawn = set()
+    for number in range(16):
+        step = prepared.sequences.redraw(number)[:2]
+        texts = [text for row in step for text in row]
+        drawn.add(prepared.tokenizer.decode(texts[1].input_ids, skip_special_tokens=True))
+        extras = {name: torch.tensor(np.concatenate([one.extras[name] for one in texts])) for name in texts[0].extras}
+        losses = Embed().losses(torch.ones(len(texts), 4), [len(row) for row in step], extras)
+        assert [round(math.exp(loss)) for loss in losses.tolist()] == [3, 6]  # the drawn positive, `pin` and `loan`
+    assert drawn == {"fee", "rate cash"}
+
+
+def test_drawn_positives_are_the_same_after_a_resume_and_in_other_micro_batches(models, tmp_path):
+    whole = make_job(models["encoder"], tmp_path / "whole", make_lists(16))
+    changes = {"train__per_device_train_batch_size": 2, "train__gradient_accumulation_steps": 4}
+    split = make_job(models["encoder"], tmp_path / "split", make_lists(16), **changes)
+    run_here(whole, tmp_path / "scratch")
+    run_here(split, tmp_path / "scratch", stop_at=2)
+    run_here(split, tmp_path / "scratch")
+    assert curve(split) == pytest.approx(curve(whole), abs=1e-5)
+
+
+def test_a_reranker_gets_all_positives(models, tmp_path):
+    dataset = prepare_training(make_job(models["reranker"], tmp_path, make_lists(2), data__eval=None)).sequences
+    assert [[pair.extras["label"][0] for pair in row] for row in dataset] == [[1, 1, 1, 0]] * 2
+
+
+def make_judgments():
+    """Twenty queries with four documents, and twenty with only a relevant one."""
+    judged = [{"query": f"card {n // 4}", "document": f"fee {n}", "label": int(n % 4 == 0)} for n in range(80)]
+    return judged + [{"query": f"bank {n}", "document": f"loan {n}", "label": 1} for n in range(20)]
+
+
+def test_a_reranker_is_scored_on_whole_queries_beside_chance(models, tmp_path):
+    changes = {"evaluate": {"tasks": ["retrieval"], "max_examples": 3}, "train__max_steps": 1}
+    job = make_job(models["reranker"], tmp_path, make_judgments(), **changes)
+    examples = prepare_training(job).examples
+    trained, held_out = ({row.columns["query"] for row in part} for part in (examples.train, examples.eval))
+    assert trained.isdisjoint(held_out)
+    num_lone = sum(query.startswith("bank") for query in held_out)
+    assert num_lone and f"{num_lone} validation queries lack" in examples.findings["notes"][0]
+
+    metrics = run_here(job, tmp_path / "scratch").metrics
+    assert (metrics["eval.queries"], metrics["eval.queries_left_out"]) == (3, num_lone)
+    assert (metrics["eval.recall_at_1_chance"], metrics["base.recall_at_10_chance"]) == (0.25, 1)
+    assert "(chance 0.25)" in (run_folder(job) / "report.html").read_text()
+
+
+def test_a_reranker_without_a_query_to_rank_is_refused_before_training(models, tmp_path):
+    rows = [{"query": f"card {n}", "document": f"fee {n}", "label": n % 2} for n in range(20)]
+    with pytest.raises(DataError, match=r"(?s)relevant and an irrelevant.*evaluate.tasks=\[\]"):
+        prepare_training(make_job(models["reranker"], tmp_path, rows, evaluate={"tasks": ["retrieval"]}))
+
+
+def test_a_reranker_that_was_split_by_row_does_not_resume(models, tmp_path, monkeypatch):
+    job = make_job(models["reranker"], tmp_path, make_judgments())
+    with monkeypatch.context() as earlier:
+        earlier.setattr("lmray.train.planning.pooling.read_retrieval_examples", lambda data, **_: split_by_row(data))
+        run_here(job, tmp_path / "scratch", stop_at=1)
+    with pytest.raises(ConfigError, match=r"(?s)split by query.*--restart"):
+        run_here(job, tmp_path / "scratch")

@@ -1,37 +1,45 @@
 """The rows of an embedder or a reranker, tokenized. A row is a sequence whose examples are pooled one by one.
 
-An embedder's row is a query, its positive and its hard negatives; a text with a class gets another text of that class
-as its positive, drawn again for each step. A reranker's row has a pair for each of its documents.
+An embedder's row is a query, one of its positives and its hard negatives; a text with a class gets another text of that
+class as its positive. Both are drawn again for each step. A reranker's row has a pair for each of its documents.
+Shapes: R rows, N texts, M examples, P pairs of a query and a positive.
 """
 
 from __future__ import annotations
 
+from array import array
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from copy import copy
 from dataclasses import astuple, replace
-from functools import cached_property
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 from lmray.data.base import Example
 from lmray.data.batching.batch import PackedDataset, PackedSequence
+from lmray.data.caching.entries import load_or_build, map_arrays, save_arrays
 from lmray.data.caching.examples import deduplicate, get_locations, hash_examples
 from lmray.data.group_ids import hash64
-from lmray.data.retrieval import get_query, list_documents
+from lmray.data.retrieval import get_query, list_documents, list_positives
 from lmray.data.tokenization.cache import cache_shards, hash_tokenizer
 from lmray.data.tokenization.table import TokenizedExample, TokenShard, TokenTable
 from lmray.data.tokenization.tokenize import CHUNK_EXAMPLES, TokenizedData
 from lmray.errors import DataError
 from lmray.metrics.counter import ProgressCounter
 from lmray.models.pooling.encoder import EncodedInput, TextEncoder
+from lmray.storage.files import sha256_json
 
 NO_GROUP = 0
+POSITIVES_FILE = "positives.safetensors"
 
 
 class PoolingDataset(PackedDataset):
     """The examples have these `extras`. `first_length`, as in `EncodedInput`. A reranker's: `label`. An embedder's:
-    `text_id`, equal for equal texts, and `group_id`, equal for a query and all its positives."""
+    `text_id`, equal for equal texts; `group_id`, equal for a query and all its positives; and `positive_ids`, in which
+    a query has the `group_id` and `text_id` of each of its positives in the whole data, and other texts nothing."""
 
     def __init__(self, table: TokenTable, sizes_R: np.ndarray, examples: Sequence[Example], *, is_reranker: bool):
         """`table` has the texts of all rows in order, `sizes_R` of each. Its sources are indices into `examples`."""
@@ -41,8 +49,15 @@ class PoolingDataset(PackedDataset):
         self._sources_R = table.sources[starts_R]
         self._is_reranker = is_reranker
         counts_N = np.ones(len(table), np.int64)
-        if not is_reranker:  # the text itself stands in for its positive, for the plan's sizes
+        if not is_reranker:
+            self._index = _index_positives(examples)
+            # For the plan's sizes, a text with a class stands in for its positive, and the longest positive for all.
             counts_N[starts_R[sizes_R == 1]] = 2
+            lengths_N = table.lengths
+            num_positives_R = self._index["counts"][self._sources_R]
+            for row in np.flatnonzero(num_positives_R > 1).tolist():
+                own = slice(starts_R[row] + 1, starts_R[row] + 1 + num_positives_R[row])
+                counts_N[own] = np.arange(num_positives_R[row]) == lengths_N[own].argmax()
         super().__init__(
             table, np.repeat(np.arange(len(table)), counts_N), np.append(0, np.cumsum(counts_N))[self._texts.offsets_R]
         )
@@ -51,7 +66,7 @@ class PoolingDataset(PackedDataset):
         self._draw = 0
 
     def redraw(self, number: int) -> PoolingDataset:
-        """A copy of the dataset with other positives for texts with a class; the same for the same `number`."""
+        """A copy of the dataset with other positives, where there is a choice; the same for the same `number`."""
         changed = copy(self)
         changed._draw = number
         return changed
@@ -73,16 +88,35 @@ class PoolingDataset(PackedDataset):
         documents = list_documents(example)
         if self._is_reranker:
             return tuple(_label(one, label=np.float32(label)) for one, (_, label) in zip(texts, documents, strict=True))
+
         contents = [query, *(text for text, _ in documents)]
-        group = _to_id(query)
         if example.is_class:
             group = _to_id(f"class {contents[1]}")
             rows, row = self._draw_positive(index, contents[1])
             contents[1] = get_query(rows._get_example(row))
             texts = (*texts, *rows._texts[row])
-        groups = [group, group, *[NO_GROUP] * len(example.negatives)]
+        else:
+            group = _to_id(query)
+            num_positives = len(list_positives(example))
+            drawn = 1 + hash64(f"{self._draw} {index}") % num_positives
+            kept = [0, drawn, *range(1 + num_positives, len(contents))]
+            contents = [contents[position] for position in kept]
+            texts = [texts[position] for position in kept]
+
+        groups = [group, group, *[NO_GROUP] * (len(contents) - 2)]
         parts = zip(texts, contents, groups, strict=True)
-        return tuple(_label(one, text_id=_to_id(text), group_id=group) for one, text, group in parts)
+        labeled = [_label(one, text_id=_to_id(text), group_id=group) for one, text, group in parts]
+        known_P2 = self._list_positive_ids(group, contents[1])
+        return tuple(
+            replace(one, extras={**one.extras, "positive_ids": known_P2[:0] if position else known_P2})
+            for position, one in enumerate(labeled)
+        )
+
+    def _list_positive_ids(self, group: int, drawn: str) -> np.ndarray:
+        """(P, 2) `group` with the id of each of its positives, of which `drawn` is one."""
+        groups_P = self._index["groups"]
+        ids = self._index["texts"][groups_P.searchsorted(group) : groups_P.searchsorted(group, side="right")]
+        return np.array([(group, text_id) for text_id in ids.tolist() or [_to_id(drawn)]], np.int64)
 
     def _get_example(self, row: int) -> Example:
         return self._examples[int(self._sources_R[row])]
@@ -96,6 +130,36 @@ class PoolingDataset(PackedDataset):
             return (rows, members[draw % len(members)]) if members else (self, index)
         other = members[draw % max(1, len(members) - 1)]
         return rows, members[-1] if other == index else other
+
+
+def _index_positives(examples: Sequence[Example]) -> dict[str, np.ndarray]:
+    """`counts` (M): the positives of each example. `groups` and `texts` (P), sorted: the ids of the queries that have
+    several positives, in one row or in several, and of those positives."""
+    if not examples:
+        return {name: np.zeros(0, np.int64) for name in ("counts", "groups", "texts")}
+    key = sha256_json([POSITIVES_FILE, hash_examples(examples)])
+    return load_or_build("tokenised", key, make=partial(_save_positives, examples), read=_load_positives)
+
+
+def _save_positives(examples: Sequence[Example], folder: Path) -> dict[str, Any]:
+    counts = array("q")
+    ids = array("q")
+    for example in examples:
+        positives = [] if example.is_class else list_positives(example)
+        counts.append(len(positives))
+        group = _to_id(get_query(example))
+        for text in positives:
+            ids.extend((group, _to_id(text)))
+
+    groups_P, texts_P = np.unique(np.array(ids, np.int64).reshape(-1, 2), axis=0).T
+    has_others_P = groups_P.searchsorted(groups_P, side="right") - groups_P.searchsorted(groups_P) > 1
+    arrays = {"counts": np.array(counts, np.int64), "groups": groups_P[has_others_P], "texts": texts_P[has_others_P]}
+    save_arrays(arrays, folder / POSITIVES_FILE)
+    return {}
+
+
+def _load_positives(folder: Path, metadata: object) -> dict[str, np.ndarray]:
+    return map_arrays(folder / POSITIVES_FILE)
 
 
 def _to_id(text: str) -> int:
@@ -171,9 +235,8 @@ def _encode_rows(encoder: TextEncoder, rows: Sequence[Example], max_length: int)
             raise DataError(
                 row.where, "is a text with a class, not a query with a document", hint="use `method: embed`"
             )
-        if not is_reranker and row.relevance not in (None, 1.0):
-            hint = "use `method: rerank`, or put the document into the column `negative` of a row with a positive"
-            raise DataError(row.where, f"has no positive: its document's label is {row.relevance:g}", hint=hint)
+        if not is_reranker:
+            _check_binary(row)
     queries = [get_query(row) for row in rows]
     documents = [[] if row.is_class else [text for text, _ in list_documents(row)] for row in rows]
     pairs = [(query, text) for query, own in zip(queries, documents, strict=True) for text in own]
@@ -183,3 +246,18 @@ def _encode_rows(encoder: TextEncoder, rows: Sequence[Example], max_length: int)
     encoded = iter(encoder.encode_texts([text for _, text in pairs], "document", max_length))
     heads = encoder.encode_texts(queries, "query", max_length)
     return [[head, *(next(encoded) for _ in own)] for head, own in zip(heads, documents, strict=True)]
+
+
+def _check_binary(row: Example) -> None:
+    """Raises DataError unless `row` has a positive, and no document that is relevant in part."""
+    relevances = [relevance for _, relevance in list_documents(row)]
+    if relevances[0] == 1 and set(relevances) <= {0, 1}:
+        return
+    found = f"has no positive: its document's relevance is {relevances[0]:g}"
+    if relevances[0] == 1:
+        found = "has documents that are relevant in part, and an embedder takes only positives and negatives"
+    hint = (
+        "use `method: rerank`; or keep only the relevant documents with `min_relevance: 0.5` in the source's mapping, "
+        "which `lmray new train --embed FILE` writes"
+    )
+    raise DataError(row.where, found, hint=hint)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any, cast
 
 from lmray.data.batching.pooling_rows import PoolingDataset, tokenize_rows
@@ -11,6 +12,7 @@ from lmray.data.tokenization.table import TokenTable
 from lmray.data.tokenization.tokenize import TokenizedData
 from lmray.errors import DataError
 from lmray.evaluate.evaluator import check_tasks
+from lmray.evaluate.retrieval import check_queries
 from lmray.job import TrainJob
 from lmray.models.kernels.packing_support import PackingSupport
 from lmray.models.loading.source import ResolvedModel
@@ -29,7 +31,7 @@ def prepare_pooling(job: TrainJob, model: ResolvedModel) -> dict[str, Any]:
     check_sentence_transformers(task)
     tokenizer = load_tokenizer(model.folder, chat=False, trust_remote_code=job.model.trust_remote_code)
     encoder = TextEncoder(read_pooling_spec(model.folder, task, job.model), tokenizer)
-    examples = read_retrieval_examples(job.data)
+    examples = read_retrieval_examples(job.data, is_reranker=task == "rerank")
     check_tasks(job.evaluate.tasks, examples.eval)
     max_length = min(job.data.max_length, encoder.spec.max_length)
     train, rows = tokenize_rows(encoder, examples.train, max_length=max_length, over_long=job.data.over_long)
@@ -40,6 +42,12 @@ def prepare_pooling(job: TrainJob, model: ResolvedModel) -> dict[str, Any]:
         raise DataError("data.train", "has only positives, from which a reranker learns nothing", hint=hint)
     if len(rows.classes) == 1 and len(*rows.classes.values()) == len(rows):
         raise DataError("data.train", "has only one class, and so no negatives", hint="name the right `label` column")
+    if task == "rerank" and all(label == 0 for row in examples.train for _, label in list_documents(row)):
+        hint = "name the right `label` column, and its `label_range`"
+        raise DataError("data.train", "has no relevant document, and so a reranker learns nothing", hint=hint)
+    if num_left_out := check_queries(job.evaluate.tasks, examples, is_reranker=task == "rerank"):
+        note = f"{num_left_out} validation queries lack a relevant or an irrelevant document, and are not ranked"
+        examples = replace(examples, findings={**examples.findings, "notes": [*examples.findings["notes"], note]})
     return {
         "model": model,
         "tokenizer": tokenizer,

@@ -323,7 +323,7 @@ def _check_merge_base(job: TrainJob, model: ResolvedModel) -> None:
 def read_job_examples(job: TrainJob, *, takes_images: TakesImages = False) -> DatasetSplits:
     """Reads the job's data in the form that its method needs."""
     if job.method.pooling:
-        return call_or_sample(partial(read_retrieval_examples, job.data))
+        return call_or_sample(partial(read_retrieval_examples, job.data, is_reranker=job.method.pooling == "rerank"))
 
     kind = get_data_kind(job.method)
     read = partial(

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import csv
 import json
+import re
+import shlex
 import socket
 import subprocess
 import sys
@@ -209,3 +211,31 @@ def test_embed_job_runs_and_its_result_is_served(cli, tmp_path, kind):
     assert load(written(cli("new", "serve"))).engine.name == "pooling"
     checked = cli("check", "job.yaml")
     assert checked.code == 0, checked.err
+
+
+@pytest.mark.integration
+def test_embed_prints_the_roles_and_an_example_and_trains_no_mismatch(cli, tmp_path):
+    rows = [{"id": n, "question1": f"card {n}", "question2": f"fee {n}", "is_duplicate": n % 2} for n in range(20)]
+    write_jsonl(Path("pairs.jsonl"), rows)
+    result = cli("new", "train", "--embed", "pairs.jsonl", "--model", save_model(tmp_path / "encoder", "encoder"))
+    assert "query `question1`, document `question2`, label `is_duplicate`" in result.err
+    assert "10 more skipped" in result.err and "pairs.jsonl: column id" in result.err
+    assert re.search(r"query +card (\d*[13579])\n +positive +fee \1\n", result.err)
+    assert load(written(result)).data.train[0].mapping.min_relevance == 0.5
+
+    result = cli("new", "train", "--embed", "pairs.jsonl", "--model", save_model(tmp_path / "reranker", "reranker"))
+    assert "only the loss is evaluated" in result.err and not load(written(result)).evaluate.tasks
+
+
+@pytest.mark.integration
+def test_embed_takes_the_mapping_of_its_refusal_and_the_instruction_of_flag_embedding(cli, tmp_path):
+    command = "new", "train", "--embed", "rows.jsonl", "--model", save_model(tmp_path / "encoder", "encoder")
+    rows = [{"query": f"card {n}", "pos": [f"fee {n}"], "neg": [f"pin {n}"], "prompt": "app: "} for n in range(20)]
+    write_jsonl(Path("rows.jsonl"), rows)
+    assert load(written(cli(*command))).model.prompts == {"query": "app: "}
+
+    write_jsonl(Path("rows.jsonl"), [row | {"prompt": row["query"]} for row in rows])
+    refused = cli(*command)
+    assert refused.code == 2 and "`prompt` holds text" in refused.err
+    option = shlex.split(re.search(r"`(--mapping .*?)`", refused.err)[1])
+    assert load(written(cli(*command, *option))).data.train[0].mapping.negatives == ("neg",)

@@ -1,0 +1,433 @@
+"""Guesses which column of retrieval data is what. It refuses whenever a column that may matter would stay unread."""
+
+from __future__ import annotations
+
+import math
+import re
+import shlex
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+from lmray.data.base import DataRow, Mapping
+from lmray.data.guess import guess_mapping, split_words, try_detect
+from lmray.data.mappings.columns import Columns
+from lmray.data.mappings.preference import Preference
+from lmray.data.mappings.retrieval import Retrieval, format_mapping
+from lmray.data.mappings.text import Text
+from lmray.data.provenance import COLUMN as PROVENANCE
+from lmray.data.retrieval_cells import is_blank, is_conversation, parse_labels, parse_texts
+from lmray.data.unused_columns import UnusedColumns
+from lmray.errors import DataError
+
+ROLE_WORDS = {
+    "negative": "negative negatives neg negs rejected irrelevant wrong incorrect distractor distractors",
+    "positive": "positive positives pos relevant chosen correct gold",
+    "query": "query queries anchor question prompt",
+    "document": """
+        document documents doc docs passage passages answer answers response completion
+        context contexts ctx ctxs paragraph chunk candidate candidates
+    """,
+    "text": "text texts sentence utterance content messages",
+}
+"""The words in the names of text columns. The first role that a name has a word of counts, and its first word wins."""
+FILLER_WORDS = "hard easy mined random user search input sample example list"
+LABEL_WORDS = """
+    label labels relevance relevances relevancy score scores rel qrel relevant duplicate dup match matches similar
+    similarity sim related relatedness paraphrase grade rating judgment judgement target y selected clicked click
+    correct same positive
+"""
+LABEL_FILLER_WORDS = "is has binary gold human true"
+CLASS_WORDS = "label category intent class topic sentiment tag target"
+CLASS_FILLER_WORDS = "name text id"
+ID_WORDS = "id ids idx index uuid guid qid pid docid docno"
+LAYOUT_COLUMNS = {"pos": "type", "positive_passages": "answers"}
+"""By the column of the positives: one of FlagEmbedding's or Tevatron's layout that their own training does not need."""
+HEADER_NAMES = tuple(" ".join([*ROLE_WORDS.values(), LABEL_WORDS, CLASS_WORDS, "is_duplicate"]).split())
+"""Names that tell a table's header from a title above it."""
+PLACEHOLDER = "COLUMN"
+MAX_GRADE = 5
+"""The top of the widest scale that is guessed. Wider ones are more often a search engine's scores."""
+_ID_VALUE = re.compile(r"[\w.:/#-]*\d[\w.:/#-]*", re.ASCII)
+_SEPARATOR = re.compile(r"[\n|;]")
+
+
+@dataclass(frozen=True)
+class _Column:
+    """A column with its cells that are not blank. A list in a cell is parsed."""
+
+    name: str
+    cells: Sequence[Any]
+
+    @cached_property
+    def words(self) -> list[str]:
+        return split_words(self.name)
+
+    @cached_property
+    def labels(self) -> set[float]:
+        """Its values as numbers, if most are numbers or yes and no. The others are left to be refused as bad rows."""
+        parsed = [labels for cell in self.cells if (labels := parse_labels(cell))]
+        if len(parsed) <= 0.8 * len(self.cells):
+            return set()
+
+        # A typo or a total among zeros and ones must not stretch the scale, which would make every 1 irrelevant.
+        values = [label for labels in parsed for label in labels]
+        flags = [label for label in values if label in (0, 1)]
+        has_strays = len(flags) > MAX_GRADE and len(values) - len(flags) <= max(1, len(values) // 100)
+        return set(flags if has_strays else values)
+
+    @cached_property
+    def is_id(self) -> bool:
+        if self.words[:1] in ([], ["unnamed"]):  # pandas' index, but also a label whose name is missing
+            return len(self.labels) == len(self.cells)
+        is_named = self.words[-1] in ID_WORDS.split() or "index" in self.words
+        has_spaces = any(isinstance(cell, str) and " " in cell.strip() for cell in self.cells)
+        return is_named and not has_spaces and self.rank(f"{CLASS_WORDS} relevance") is None
+
+    @cached_property
+    def has_id_values(self) -> bool:
+        items = (item for cell in self.cells for item in (cell if isinstance(cell, list) else [cell]))
+        return all(isinstance(item, str) and len(item) <= 64 and _ID_VALUE.fullmatch(item) for item in items)
+
+    @cached_property
+    def is_text(self) -> bool:
+        return not self.labels and not self.is_id and any(map(_has_letters, self.cells))
+
+    @cached_property
+    def role(self) -> str | None:
+        """That of a text column, if every word of its name is known: `negative_reason` holds no negatives."""
+        known = " ".join([*ROLE_WORDS.values(), FILLER_WORDS]).split()
+        if self.is_text and set(self.words) <= set(known):
+            return next((role for role, words in ROLE_WORDS.items() if self.rank(words) is not None), None)
+        return None
+
+    def rank(self, words: str) -> int | None:
+        """The position of the first of `words` that its name has."""
+        return next((rank for rank, word in enumerate(words.split()) if word in self.words), None)
+
+    def is_named(self, words: str, filler: str) -> bool:
+        return self.rank(words) is not None and set(self.words) <= {*words.split(), *filler.split()}
+
+    @property
+    def num_distinct(self) -> int:
+        return len(set(map(str, self.cells)))
+
+    @property
+    def repeats(self) -> bool:
+        """Whether its values repeat as classes do."""
+        return 3 * self.num_distinct <= len(self.cells)
+
+
+def guess_retrieval_mapping(rows: Sequence[DataRow], *, used: Collection[str] = ()) -> Mapping | None:
+    """The mapping of a source that begins with `rows`; None if it is in a chat format that is detected. The job reads
+    the columns `used` itself. Raises DataError with a mapping to fill in."""
+    provenance = rows[0].value.get(PROVENANCE)
+    if isinstance(provenance, dict) and "passage" in provenance:
+        return Retrieval(query="messages", document=f"{PROVENANCE}.passage")
+
+    columns = _list_columns(rows)
+    others = [column for column in columns if column.name not in used]
+    is_judged = _find_label(columns) or any(column.role in ("positive", "negative") for column in columns)
+    chat = None if is_judged else _find_chat_format(rows)
+    if chat is not None:
+        unread = _list_unread_by_chat(chat, rows)
+        problem = _describe_unread([column for column in others if column.name in unread], may_be_graded=True)
+        if problem is None:
+            return None if chat == try_detect(rows[:1]) else chat
+        raise _make_error(rows[0], problem, _assign_roles(columns), columns)
+
+    mapping = _assign_roles(columns)
+    problem = _find_problem(mapping, columns, used)
+    if problem is not None:
+        raise _make_error(rows[0], problem, mapping, columns)
+    return mapping
+
+
+def list_roles(mapping: Retrieval) -> dict[str, str]:
+    """The role of each column that `mapping` reads."""
+    roles = {mapping.query: "query" if mapping.document else "text"}
+    if mapping.document:
+        role = "document" if mapping.label else "positive"
+        roles[mapping.document] = f"query and {role}" if mapping.document == mapping.query else role
+    if mapping.label:
+        roles[mapping.label] = "label" if mapping.document else "class"
+    return roles | dict.fromkeys(mapping.positives, "positive") | dict.fromkeys(mapping.negatives, "negative")
+
+
+def _list_columns(rows: Sequence[DataRow]) -> list[_Column]:
+    cells = dict[str, list[Any]]()
+    for row in rows:
+        for name, cell in row.value.items():
+            with suppress(DataError):  # reported when the data is read
+                cell = parse_texts(cell, row.where)
+            cells.setdefault(name, [])
+            if not is_blank(cell):
+                cells[name].append(cell)
+    return [_Column(name, own) for name, own in cells.items() if name != PROVENANCE]
+
+
+def _has_letters(cell: Any) -> bool:
+    """Whether `cell` has text, which a date, a time or an amount has not."""
+    if isinstance(cell, list | dict):
+        return any(map(_has_letters, cell.values() if isinstance(cell, dict) else cell))
+    return isinstance(cell, str) and any(map(str.isalpha, cell)) and not re.match(r"\d{4}-\d\d-\d\dT", cell)
+
+
+def _find_chat_format(rows: Sequence[DataRow]) -> Mapping | None:
+    """The format of conversations, whose prompt is the query and whose completion the positive."""
+    detected = try_detect(rows[:1])
+    if detected is not None and not isinstance(detected, Columns | Preference | Text):
+        return detected
+    guessed = guess_mapping(rows[:1])
+    if guessed is not None and guessed.name in ("messages", "sharegpt"):
+        with suppress(DataError):  # the turns may be only the query
+            guessed.to_example(rows[0])
+            return guessed
+    return None
+
+
+def _list_unread_by_chat(chat: Mapping, rows: Sequence[DataRow]) -> list[str]:
+    tracker = UnusedColumns(chat.to_example)
+    for row in rows:
+        with suppress(DataError):  # reported when the data is read
+            tracker.add(row)
+    return tracker.names
+
+
+def _assign_roles(columns: Sequence[_Column]) -> Retrieval:
+    """The likeliest mapping, with `PLACEHOLDER` for a column that is not found."""
+    negatives = _list_negatives(columns)
+    texts = [column for column in columns if column.is_text and column.name not in negatives]
+    label = _find_label(columns)
+    category = _find_class(columns)
+
+    query = _find_by_role(texts, "query")
+    document = _find_by_role(texts, "positive") or _find_by_role(texts, "document")
+    neutral = [column for column in texts if column.role == "text"]
+    if query is None and document is not None and len(neutral) == 1:
+        query = neutral[0]
+    elif document is None and query is not None and len(neutral) == 1:
+        document = neutral[0]
+
+    if query is None or document is None:
+        candidates = [column for column in texts if column is not category]
+        is_dialogue = len(candidates) == 1 and _has_replies(candidates[0])
+        if len(candidates) == 2 and not _are_classes(candidates, category) and all(map(_may_be_paired, candidates)):
+            query, document = _order_pair(candidates, query, document)
+        elif is_dialogue:
+            query = document = candidates[0]
+        elif category is not None and not negatives and (only := _find_classified(candidates, category)):
+            return Retrieval(query=only.name, document=None, label=category.name)
+
+    fields: dict[str, Any] = {
+        "query": query.name if query else PLACEHOLDER,
+        "document": document.name if document else PLACEHOLDER,
+    }
+    positives = _list_more_positives(document, texts)
+    if negatives or positives or label is None:
+        return Retrieval(**fields, positives=positives, negatives=negatives)
+    return Retrieval(**fields, label=label.name, label_range=_find_range(label.labels))
+
+
+def _list_negatives(columns: Sequence[_Column]) -> tuple[str, ...]:
+    """Also those that are still blank in the first rows."""
+    blank = [_Column(column.name, ["text"]) for column in columns if not column.cells]
+    names = {column.name for column in (*columns, *blank) if column.role == "negative"}
+    return tuple(column.name for column in columns if column.name in names)
+
+
+def _list_more_positives(document: _Column | None, texts: Sequence[_Column]) -> tuple[str, ...]:
+    """The columns `positive_2`, `positive_3` and so on."""
+    if document is None or document.role != "positive":
+        return ()
+    return tuple(column.name for column in texts if column is not document and column.words == document.words)
+
+
+def _find_by_role(columns: Sequence[_Column], role: str) -> _Column | None:
+    found = [column for column in columns if column.role == role]
+    return min(found, key=lambda column: (column.rank(ROLE_WORDS[role]), len(column.words)), default=None)
+
+
+def _find_label(columns: Sequence[_Column]) -> _Column | None:
+    # `positive` with numbers holds ids, unless they are only 0 and 1.
+    found = [
+        column
+        for column in columns
+        if column.labels
+        and column.is_named(LABEL_WORDS, LABEL_FILLER_WORDS)
+        and (column.rank(ROLE_WORDS["positive"]) is None or column.labels <= {0, 1})
+    ]
+    return min(found, key=lambda column: (not column.labels <= {0, 1}, column.rank(LABEL_WORDS)), default=None)
+
+
+def _find_class(columns: Sequence[_Column]) -> _Column | None:
+    found = [column for column in columns if column.cells and column.is_named(CLASS_WORDS, CLASS_FILLER_WORDS)]
+    # A `target` whose texts do not repeat is a translation or an answer.
+    found = [column for column in found if "target" not in column.words or column.labels or column.repeats]
+    return min(found, key=lambda column: (len(column.words), column.rank(CLASS_WORDS)), default=None)
+
+
+def _find_classified(candidates: Sequence[_Column], category: _Column) -> _Column | None:
+    """The column of the texts that have the classes in `category`."""
+    texts = [column for column in candidates if not _names_classes(column, category)]
+    return texts[0] if len(texts) == 1 else None
+
+
+def _are_classes(candidates: Sequence[_Column], category: _Column | None) -> bool:
+    return category is not None and any(_names_classes(column, category) for column in candidates)
+
+
+def _names_classes(column: _Column, category: _Column) -> bool:
+    """Whether `column` has the same classes in other words, as `label_text` has those of `label`."""
+    if not column.is_named(CLASS_WORDS, CLASS_FILLER_WORDS) or len(column.cells) != len(category.cells):
+        return False
+    pairs = set(zip(map(str, column.cells), map(str, category.cells), strict=True))
+    return len(pairs) == column.num_distinct == category.num_distinct
+
+
+def _has_replies(column: _Column) -> bool:
+    return all(is_conversation(cell) and len(cell) > 1 and cell[-1]["role"] == "assistant" for cell in column.cells)
+
+
+def _may_be_paired(column: _Column) -> bool:
+    """Whether a column may be a query or a positive merely because it is one of two with text."""
+    if column.role is not None:
+        return True
+    says_otherwise = column.rank(f"{ROLE_WORDS['negative']} not non bad {CLASS_WORDS.removesuffix('target')}")
+    is_first_row = len(column.words) > 3 or column.name.endswith((".", "?", "!"))  # of a table without a header
+    has_few_words = all(isinstance(cell, str) and len(cell) < 40 and len(cell.split()) < 4 for cell in column.cells)
+    has_classes = has_few_words and column.repeats
+    is_url = all(isinstance(cell, str) and re.fullmatch(r"\w+://\S+", cell) for cell in column.cells)
+    return says_otherwise is None and not (is_first_row or column.has_id_values or has_classes or is_url)
+
+
+def _order_pair(pair: Sequence[_Column], query: _Column | None, document: _Column | None) -> tuple[_Column, _Column]:
+    """The query and the document among two columns, of which one may be known."""
+    first, second = pair
+    if first.words[:1] == second.words[:1]:  # `question1` and `question2`, `text_a` and `text_b`
+        return first, second
+    if query is None and document is None:
+        guessed = guess_mapping([DataRow("", {first.name: "text", second.name: "text"})])
+        is_swapped = isinstance(guessed, Columns) and guessed.prompt == second.name
+    else:
+        is_swapped = query is second or document is first
+    return (second, first) if is_swapped else (first, second)
+
+
+def _find_range(labels: Collection[float]) -> tuple[float, float]:
+    low = math.floor(min(labels))
+    high = math.ceil(max(labels))
+    if low >= 0 and high <= 1:
+        return 0.0, 1.0
+    if low > 1 or low == high:
+        low = min(low, 0)
+    return float(low), float(max(high, 1))
+
+
+def _find_problem(mapping: Retrieval, columns: Sequence[_Column], used: Collection[str]) -> str | None:
+    """Why `mapping` is not certain."""
+    by_name = {column.name: column for column in columns}
+    if {"_id", "text"} <= by_name.keys() <= {"_id", "text", "title", "metadata"}:
+        return "it is a corpus or the queries of BEIR, whose folder with `qrels/` must be local, and be the source"
+    if mapping.query == PLACEHOLDER or mapping.document == PLACEHOLDER:
+        return f"no column is known to hold the text of the {'query' if mapping.query == PLACEHOLDER else 'document'}"
+
+    read = {*list_roles(mapping), *used, LAYOUT_COLUMNS.get(mapping.document or "")}
+    unread = [column for column in columns if column.name not in read]
+    query = by_name[mapping.query]
+    if mapping.document is None:
+        category = by_name[mapping.label or ""]
+        unread = [column for column in unread if not _names_classes(column, category)]
+        return _describe_unread(unread, may_be_graded=False) or _doubt_classes(query, category, unread)
+
+    document = by_name[mapping.document]
+    if document.has_id_values and not query.has_id_values:
+        return f"`{document.name}` seems to hold ids, not texts"
+    is_judged = mapping.label or mapping.negatives or document.role == "positive"
+    if problem := _describe_unread(unread, may_be_graded=not is_judged):
+        return problem
+    for name in (mapping.document, *mapping.negatives):
+        if _has_joined_texts(by_name[name]):
+            return f"`{name}` may hold several texts in a cell, which need to be a JSON list"
+    if mapping.label is not None and "hypothesis" in document.words:
+        return f"`{mapping.label}` may be 0 for entailment; `label_range` names the worst and the best label"
+    if mapping.label is not None:
+        return _doubt_scale(by_name[mapping.label], mapping.label_range, is_search=query.role != document.role)
+    if document.role != "positive" and any(map(_may_hold_negatives, document.cells)):
+        return f"`{document.name}` holds lists or objects, and nothing says which of them are positives"
+    return None
+
+
+def _describe_unread(unread: Sequence[_Column], *, may_be_graded: bool) -> str | None:
+    """`may_be_graded`: nothing has said yet that the documents are positives, so small numbers may be their grades."""
+    for column in unread:
+        if column.is_text:
+            return f"`{column.name}` holds text, and would not be read"
+        if _may_be_label(column, may_be_graded=may_be_graded):
+            return f"`{column.name}` may be a label, and would not be read"
+    return None
+
+
+def _may_be_label(column: _Column, *, may_be_graded: bool) -> bool:
+    if not column.labels or column.is_id or column.name in ("pos_scores", "neg_scores"):
+        return False
+    is_grade = min(column.labels) >= -1 and max(column.labels) <= 2 * MAX_GRADE
+    return column.labels <= {0, 1} or (may_be_graded and is_grade)
+
+
+def _doubt_classes(text: _Column, category: _Column, unread: Sequence[_Column]) -> str | None:
+    """A label may judge a pair of which only an id is in the row."""
+    query_words = f"{ROLE_WORDS['query']} qid"
+    document_words = f"{ROLE_WORDS['positive']} {ROLE_WORDS['document']} corpus pid docid docno product"
+    other_side = document_words if text.role == "query" else query_words
+    for column in unread:
+        if category.labels and column.rank(other_side) is not None:
+            return f"`{category.name}` may judge a pair, of which `{column.name}` is only the id"
+    if any(label % 1 for label in category.labels):
+        return f"`{category.name}` holds scores, but no column holds the documents that they are for"
+    return None
+
+
+def _doubt_scale(label: _Column, scale: tuple[float, float], *, is_search: bool) -> str | None:
+    """`is_search`: the texts are a query and a document, not two of a kind, whose `label` 0 may mean entailment."""
+    low, high = scale
+    if scale == (0, 1) or label.labels == {-1, 1}:
+        return None
+    may_be_classes = label.rank(f"{CLASS_WORDS} labels y") is not None and not any(one % 1 for one in label.labels)
+    is_usual = low >= 0 and high - low >= 2 and high <= MAX_GRADE and len(label.labels) > 1
+    if is_usual and (is_search or not may_be_classes):
+        return None
+    found = f"`{label.name}` holds {min(label.labels):g} to {max(label.labels):g}"
+    return f"{found}, not a relevance from 0 to 1; `label_range` names the worst and the best label"
+
+
+def _has_joined_texts(column: _Column) -> bool:
+    is_plural = any(word.endswith("s") and word != "pos" for word in column.words)
+    num_joined = sum(isinstance(cell, str) and bool(_SEPARATOR.search(cell.strip())) for cell in column.cells)
+    return is_plural and 2 * num_joined > len(column.cells)
+
+
+def _may_hold_negatives(cell: Any) -> bool:
+    if is_conversation(cell):
+        return False
+    items = cell if isinstance(cell, list) else [cell]
+    keys = {key for item in items if isinstance(item, dict) for key in item}
+    return len(items) > 1 or not keys <= {"id", "_id", "docid", "title", "text"}
+
+
+def _make_error(row: DataRow, problem: str, mapping: Retrieval, columns: Sequence[_Column]) -> DataError:
+    """Its mapping reads a column that may be a label as one: pasted as it is, it trains no 0 as a positive."""
+    if mapping.label is None and not (mapping.positives or mapping.negatives):
+        label = next((column for column in columns if _may_be_label(column, may_be_graded=True)), None)
+        if label is not None:
+            mapping = mapping.model_copy(update={"label": label.name, "label_range": _find_range(label.labels)})
+
+    text = format_mapping(mapping)
+    hint = f"check and complete `mapping: {text}`; for `lmray new train --embed`, `--mapping {shlex.quote(text)}`"
+    if mapping.document == "pos" and "prompt" in row.value:
+        hint += "; an instruction for queries belongs in `model.prompts`"
+    allowed = "a `query` with a `document`, and `negatives: [COLUMN]` or a `label`; for classes, `document: null`"
+    found = f"the roles of the columns {', '.join(row.value)} are not certain: {problem}"
+    return DataError(row.where, found, allowed=allowed, hint=hint)
