@@ -72,11 +72,11 @@ class _Column:
         if len(parsed) <= 0.8 * len(self.cells):
             return set()
 
-        # A typo or a total among zeros and ones must not stretch the scale, which would make every 1 irrelevant.
+        # A typo or a total among labels from 0 to 1 must not stretch the scale, which would make a 1 irrelevant.
         values = [label for labels in parsed for label in labels]
-        flags = [label for label in values if label in (0, 1)]
-        has_strays = len(flags) > MAX_GRADE and len(values) - len(flags) <= max(1, len(values) // 100)
-        return set(flags if has_strays else values)
+        usual = [label for label in values if 0 <= label <= 1]
+        has_strays = len(usual) > MAX_GRADE and len(values) - len(usual) <= max(1, len(values) // 100)
+        return set(usual if has_strays else values)
 
     @cached_property
     def is_id(self) -> bool:
@@ -385,6 +385,9 @@ def _doubt_classes(text: _Column, category: _Column, unread: Sequence[_Column]) 
     for column in unread:
         if category.labels and column.rank(other_side) is not None:
             return f"`{category.name}` may judge a pair, of which `{column.name}` is only the id"
+    num_pairs = len(set(zip(map(str, text.cells), map(str, category.cells), strict=False)))
+    if category.labels and num_pairs > 1.5 * text.num_distinct:
+        return f"the same `{text.name}` has several values of `{category.name}`, as if it judged missing documents"
     if any(label % 1 for label in category.labels):
         return f"`{category.name}` holds scores, but no column holds the documents that they are for"
     return None

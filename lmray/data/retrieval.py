@@ -57,7 +57,11 @@ def map_source(source: DataSource, *, used: Collection[str] = ()) -> DataSource:
     if opened.mapping is not None:
         return source
     is_qrels = rows[0].value.keys() >= set(QRELS_COLUMNS) and Path(source.source).expanduser().is_file()
-    mapping = Beir() if is_qrels and len(rows[0].value) == 3 else guess_retrieval_mapping(rows, used=used)
+    try:
+        mapping = Beir() if is_qrels and len(rows[0].value) == 3 else guess_retrieval_mapping(rows, used=used)
+    except DataError as error:  # the cause may be another sheet or header row
+        error.hint = "; ".join([*opened.notes, error.hint or ""])
+        raise
     return source.model_copy(update={"mapping": mapping})
 
 

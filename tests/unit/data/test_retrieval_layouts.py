@@ -143,6 +143,7 @@ def test_texts_with_classes(cycles):
         ({"query": ASK, "doc_id": "d@"}, {"label": [0, 1]}, "`doc_id` is only the id"),
         ({"query": ASK, "document": "d@"}, {"label": [0, 1]}, "`document` seems to hold ids"),
         ({"query": ASK, "positive_document_ids": ["d@"]}, {}, "text of the document"),
+        ({}, {"query": ["ask a", "ask b", "ask c"], "label": [0, 1]}, "missing documents"),
         ({"query": ASK, "negative": BAD}, {}, "text of the document"),
         ({"review": ASK}, {"mood": ["sad", "glad"]}, "text of the query"),
         ({"query": ASK, "candidates": [GOOD, BAD]}, {}, "which of them are positives"),
