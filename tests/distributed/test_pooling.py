@@ -16,7 +16,8 @@ LISTS = [row | {"positive": [row["positive"], f"fee {n % 4}", f"top {n % 3}"]} f
 
 
 @pytest.mark.parametrize(
-    ("kind", "adapter", "rows"), [("encoder", "full", CLASSES), ("decoder", "lora", LISTS), ("reranker", "lora", None)]
+    ("kind", "adapter", "rows"),
+    [("encoder", "full", CLASSES), ("decoder", "lora", None), ("reranker", "lora", None), ("encoder", "full", LISTS)],
 )
 def test_two_ranks_match_one(tmp_path, kind, adapter, rows):
     model = save_model(tmp_path / "model", kind)
