@@ -150,11 +150,13 @@ def estimate_memory(
         parts["search"] = _count_search_bytes(shape, micro_batch, dtype, device)
     parts["process"] = CUDA_PROCESS_BYTES if device == "cuda" else process_bytes
 
-    # These two peaks do not coincide with that of a step, so only their excess over it counts.
-    if shards_weights and device == "cuda":  # at the start of a pass, embedding and head are also in a buffer
+    # These peaks do not coincide with that of the loss, so only their excess over it counts.
+    if shards_weights and device == "cuda":
+        # At the start of a pass, embedding and head are also in a buffer.
         buffer_bytes = shape.embedding * DTYPE_BYTES[dtype]
-        held_bytes = _count_held_bytes(shape, micro_batch, dtype, parts["activations"])
-        parts["gathered"] += max(0, buffer_bytes + held_bytes - parts["activations"] - parts["logits"])
+        at_start = buffer_bytes + _count_held_bytes(shape, micro_batch, dtype, parts["activations"])
+        in_layers = _count_unreduced_bytes(shape, dtype) + parts["activations"]
+        parts["gathered"] += max(0, max(at_start, in_layers) - parts["activations"] - parts["logits"])
     if shards_weights and loads_unsharded and device == "cpu":
         loading_peak = shape.weights_bytes + parts["process"] + parts.get("teacher", 0)
         parts["loading"] = max(0, loading_peak - sum(parts.values()))
@@ -168,6 +170,15 @@ def _count_held_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, 
         return activation_bytes
     all_layers = count_saved_bytes(shape, replace(micro_batch, checkpointed=False), dtype, device="cuda")
     return max(0, activation_bytes - all_layers // shape.layers // micro_batch.context_parallel)
+
+
+def _count_unreduced_bytes(shape: ModelShape, dtype: str) -> int:
+    """Bytes of a trained layer's unsharded gradient, and of the float32 buffer in which the previous layer's is still
+    being reduced. An adapter's gradients are too small to count."""
+    if all(linear.r for linear in shape.adapted):
+        return 0
+    layer_parameters = (shape.language - shape.embedding) // shape.layers
+    return min(layer_parameters, shape.trained) * (DTYPE_BYTES[dtype] + FLOAT32_BYTES)
 
 
 def find_worst_batch(

@@ -64,6 +64,8 @@ def _find_obstacle(job: TrainJob, planner: Planner, placement: Placement) -> str
         return f"`{placement.sharding.name}` runs the backward pass"
     if attention not in (VARLEN, SDPA):
         return f"the outputs of `{attention}` cannot be kept"
+    if job.method.pooling:
+        return "keeping attention's outputs is not verified for embedders and rerankers"
     if planner.prepared.packing_support.traits is None:
         return "the model's code does not use the attention functions of `transformers`"
 
