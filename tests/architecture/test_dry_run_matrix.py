@@ -45,6 +45,7 @@ def test_grouped_queries_get_the_math_kernel_where_there_is_no_flash_kernel():
         ("T4", grouped): "math",
         ("A10G", grouped): "flash",
         ("H100", grouped): "cudnn",
+        ("H100", replace(grouped, has_mask=True, allows_cudnn=False)): "math",
         ("H100", replace(grouped, dtype="float32")): "math",
         ("A10G", replace(grouped, has_mask=True)): "math",
         ("A10G", SdpaCall("bfloat16", has_mask=True)): "efficient",

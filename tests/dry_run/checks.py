@@ -23,6 +23,7 @@ TOLERANCE = 0.03
 SMALL_COLLECTIVE_BYTES = 2**14
 """For a step's scalars, and an embedder's vectors."""
 PADDING_MULTIPLE = 128
+EVALUATING_PHASES = ("validation", "result and evaluation")
 
 
 def list_faults(case: Case, report: Report) -> list[str]:
@@ -34,6 +35,7 @@ def list_faults(case: Case, report: Report) -> list[str]:
     counts = report["phases"]["step 2"]
     return [
         *_check_attention(report),
+        *_check_recomputation(case, report),
         *_check_memory(report),
         *_check_batches(step),
         *_compare("matmul FLOPs", counts["matmul_flops"] - counts["engine_flops"], count_matmul_flops(step)),
@@ -52,9 +54,21 @@ def _check_attention(report: Report) -> Iterator[str]:
             yield f"{phase}: attention runs in the math kernel, which stores all scores"
 
 
+def _check_recomputation(case: Case, report: Report) -> Iterator[str]:
+    """The model is small, so there is always room for attention's outputs."""
+    if ("attention" in report["plan"]["memory_bytes"]) != case.keeps_attention:
+        yield f"the plan recomputes {report['plan']['reasons'].get('recomputation')}"
+
+    num_recomputed = report["phases"]["step 2"]["num_recomputed_attention"]
+    if bool(num_recomputed) != (case.is_checkpointed and not case.keeps_attention):
+        yield f"step 2: {num_recomputed} attention kernels are recomputed"
+
+
 def _check_memory(report: Report) -> Iterator[str]:
-    planned = report["planned_tensor_bytes"]
     for phase, counts in report["phases"].items():
+        planned = report["planned_tensor_bytes"]
+        if phase not in EVALUATING_PHASES:
+            planned -= report["plan"]["memory_bytes"].get("evaluation", 0)
         if counts["peak_bytes"] > planned:
             yield f"{phase}: {counts['peak_bytes']:,} bytes at {counts['peak_at']}, {planned:,} planned for tensors"
 

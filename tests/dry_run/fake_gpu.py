@@ -147,6 +147,7 @@ def _attend(
         has_grouped_queries=query.shape[-3] != key.shape[-3],
         is_causal_with_more_keys=is_causal and query.shape[-2] != key.shape[-2],
         needs_gradient=any(tensor.requires_grad for tensor in inputs),
+        allows_cudnn=torch.backends.cuda.cudnn_sdp_enabled(),
     )
     assert enable_gqa or not call.has_grouped_queries
 
@@ -158,6 +159,7 @@ def _attend(
 
     aten = torch.ops.aten
     kernel = choose_sdpa_kernel(gpu, call)
+    assert not (kernel == "cudnn" and call.has_mask and call.needs_gradient), "may return NaN: pytorch/pytorch#196678"
     if kernel == "flash":
         return aten._scaled_dot_product_flash_attention(*inputs, 0.0, is_causal, scale=scale)[0]
     if kernel == "math":

@@ -39,6 +39,8 @@ class Step:
     num_micro_batches: int
     num_tokens: int
     """With padding and virtual tokens; a shared prefix counts once."""
+    num_scores: int
+    """Pairs of a query and a key, whether masked or not."""
     num_supervised: int
     element_bytes: int
     matrices: dict[str, tuple[int, int]]
@@ -61,6 +63,7 @@ class Step:
             case,
             num_micro_batches=len(batches),
             num_tokens=sum(rows * (length + num_virtual) for rows, length in batches),
+            num_scores=sum(rows * (length + num_virtual) ** 2 for rows, length in batches),
             num_supervised=report["supervised_tokens"] * case.context_parallel,
             element_bytes=4 if report["plan"]["dtype"] == "float32" else 2,
             matrices=matrices,
@@ -116,8 +119,15 @@ def count_matmul_flops(step: Step) -> Range:
 
     per_weight = 2 * step.num_tokens / case.context_parallel
     head = _count_head_flops(step)
-    teacher = _count_teacher_flops(step)
-    return Range(per_weight * (most - skipped) + head.least + teacher, per_weight * most + head.most + teacher)
+    others = _count_teacher_flops(step) + _count_eager_attention_flops(step)
+    return Range(per_weight * (most - skipped) + head.least + others, per_weight * most + head.most + others)
+
+
+def _count_eager_attention_flops(step: Step) -> float:
+    """Two matmuls forward and four backward, which are no matmuls of their own in a fused kernel."""
+    if "eager" not in step.case.options:
+        return 0
+    return (2 + 4) * 2 * step.num_scores * HIDDEN * NUM_LAYERS
 
 
 def _count_head_flops(step: Step) -> Range:

@@ -36,6 +36,8 @@ class SdpaCall:
     """There are fewer key-value heads than query heads."""
     is_causal_with_more_keys: bool = False
     needs_gradient: bool = True
+    allows_cudnn: bool = True
+    """`sdpa_kernel` can rule it out."""
 
 
 def choose_sdpa_kernel(gpu: Gpu, call: SdpaCall) -> str:
@@ -44,7 +46,7 @@ def choose_sdpa_kernel(gpu: Gpu, call: SdpaCall) -> str:
     is_half = call.dtype in ("float16", "bfloat16")
     is_aligned = call.head_size % 8 == 0
 
-    if gpu.capability == (9, 0) and is_half and is_aligned and call.head_size <= 128:
+    if call.allows_cudnn and gpu.capability == (9, 0) and is_half and is_aligned and call.head_size <= 128:
         return "cudnn"
 
     # The backward pass of some head sizes needs more shared memory than these GPUs have.

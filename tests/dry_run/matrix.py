@@ -52,8 +52,17 @@ OPTIONS: dict[str, dict[str, Any]] = REMEDIES | {
     "packing": {"data.packing": True},
     "completions": {"evaluate.tasks": ["loss", "exact_match"]},
 }
-UNPAIRED_OPTIONS: dict[str, dict[str, Any]] = {"large_batch": {"train.per_device_train_batch_size": 6}}
-"""With it, logits that a loss keeps outgrow everything else that the plan counts."""
+PROJECTIONS = ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"]
+UNPAIRED_OPTIONS: dict[str, dict[str, Any]] = {
+    # Logits that a loss keeps outgrow everything else that the plan counts.
+    "large_batch": {"train.per_device_train_batch_size": 6},
+    # Neither has a flash kernel: the first on no GPU, the second on a T4.
+    "float32": {"model.dtype": "float32"},
+    "bfloat16": {"model.dtype": "bfloat16"},
+    "eager": {"model.attn_implementation": "eager"},
+    # The loss cannot be chunked.
+    "adapted_head": {"adapter.target_modules": [*PROJECTIONS, "lm_head"]},
+}
 NOT_RUN = {
     "auto": "the plan resolves it to one of the others",
     "deepspeed": "ZeRO moves weights between host and GPU by assigning to `.data`, which a fake tensor cannot follow",
@@ -98,55 +107,59 @@ A10G sft      prefix_tuning single
 T4   sft      prompt_tuning cpu_offload accumulation activation_offloading more_workers hsdp
 H100 sft      prefix_tuning ddp
 A10G sft      prompt_tuning single
-A10G sft      prompt_tuning fsdp2
+A10G sft      prompt_tuning fsdp2       checkpointing
 H100 pretrain lora          ddp         accumulation activation_offloading more_workers packing
-A10G pretrain partial       fsdp2       context_parallel hsdp
+A10G pretrain partial       fsdp2       checkpointing context_parallel hsdp
 T4   pretrain prefix_tuning cpu_offload
 A10G distill  ia3           fsdp2       accumulation activation_offloading context_parallel more_workers hsdp packing
 T4   distill  lisa          ddp         accumulation activation_offloading more_workers packing completions
-H100 distill  prompt_tuning cpu_offload
+H100 distill  prompt_tuning cpu_offload checkpointing
 H100 dpo      qlora         cpu_offload accumulation activation_offloading context_parallel hsdp packing completions
-T4   dpo      qlora         ddp         more_workers
+T4   dpo      qlora         ddp         checkpointing more_workers
 A10G dpo      dora          fsdp2
-A10G orpo     ia3           ddp         packing completions
+A10G orpo     ia3           ddp         checkpointing packing completions
 H100 orpo     full          fsdp2       checkpointing large_batch
 A10G orpo     partial       cpu_offload context_parallel
-H100 orpo     lisa          single
+H100 orpo     lisa          single      checkpointing
 T4   orpo     lora          cpu_offload accumulation activation_offloading more_workers hsdp
-H100 simpo    lora          fsdp2       context_parallel hsdp
+H100 simpo    lora          fsdp2       checkpointing context_parallel hsdp
 T4   simpo    full     cpu_offload accumulation activation_offloading context_parallel more_workers packing completions
 A10G simpo    lora          single
 A10G kto      lora          cpu_offload context_parallel
-A10G kto      qlora         single
+A10G kto      qlora         single      accumulation checkpointing
 T4   kto      dora          fsdp2       accumulation activation_offloading more_workers hsdp packing completions
 H100 kto      ia3           single
-T4   reward   lora          fsdp2
+T4   reward   lora          fsdp2       checkpointing
 H100 reward   dora          cpu_offload accumulation activation_offloading context_parallel more_workers hsdp packing
 A10G reward   full          single
 H100 reward   partial       single
-A10G grpo     qlora         fsdp2       more_workers hsdp
+A10G grpo     qlora         fsdp2       checkpointing more_workers hsdp
 H100 grpo     ia3           cpu_offload
 T4   grpo     partial       ddp         accumulation activation_offloading more_workers packing completions
-A10G raft     lora          fsdp2
+A10G raft     lora          fsdp2       checkpointing
 A10G raft     adalora       single      accumulation activation_offloading packing completions
 T4   raft     ia3           cpu_offload hsdp
 H100 raft     full          ddp         more_workers
 A10G raft     lisa          single
 A10G prune    lora          cpu_offload accumulation activation_offloading more_workers hsdp packing completions
 T4   prune    dora          fsdp2
-H100 prune    adalora       ddp         more_workers
+H100 prune    adalora       ddp         checkpointing more_workers
 H100 prune    full          fsdp2
 H100 atp      lora          cpu_offload hsdp
-H100 atp      lora          fsdp2
+H100 atp      lora          fsdp2       checkpointing
 A10G atp      dora          ddp         accumulation activation_offloading more_workers packing completions
 T4   atp      adalora       ddp
 A10G atp      partial       single
 T4   embed    lora          fsdp2
-A10G embed    dora          single
+A10G embed    dora          single      checkpointing
 H100 embed    full          cpu_offload accumulation activation_offloading more_workers hsdp
-H100 rerank   dora          fsdp2       hsdp
+H100 rerank   dora          fsdp2       checkpointing hsdp
 T4   rerank   full          ddp         accumulation activation_offloading more_workers
 A10G rerank   full          cpu_offload
+H100 sft      lora          fsdp2       packing float32
+T4   sft      qlora         fsdp2       checkpointing bfloat16
+A10G sft      lora          single      eager
+A10G dpo      lora          single      checkpointing adapted_head
 """
 
 
@@ -185,6 +198,10 @@ class Case:
         return self.settings.get("train.gradient_checkpointing", False)
 
     @property
+    def keeps_attention(self) -> bool:
+        return self.is_checkpointed and "activation_offloading" not in self.options and self.method not in POOLING
+
+    @property
     def context_parallel(self) -> int:
         return self.settings.get("sharding.context_parallel", 1)
 
@@ -213,8 +230,8 @@ def iterate_refused_cases() -> Iterator[tuple[str, Case]]:
 def list_pairs(case: Case) -> set[tuple[str, str]]:
     """The pairs of words that `case` covers."""
     others = {case.gpu, case.adapter, case.sharding, *case.options}
-    if case.is_checkpointed:
-        others.add("checkpointing")
+    if "activation_offloading" in others:  # with it, a checkpointed layer keeps no attention
+        others.discard("checkpointing")
     groups = {word: " or ".join(group) for group in ALIKE for word in group}
     return {*combinations(sorted(others), 2), *((case.method, groups.get(word, word)) for word in others)}
 
@@ -225,8 +242,9 @@ def list_missing_pairs(cases: Collection[Case]) -> set[tuple[str, str]]:
     for words in product(METHODS, ADAPTERS, SHARDINGS):
         if list_refusals(words):
             continue
-        # No option rules out another, so one case has all that these words allow.
+        # Only offloading hides another option, so two cases have all that these words allow.
         options = tuple(option for option in OPTIONS if not list_refusals((*words, option)))
-        for gpu in GPUS:
-            wanted |= list_pairs(Case(gpu, *words, options))
+        without_offloading = tuple(option for option in options if option != "activation_offloading")
+        for gpu, chosen in product(GPUS, (options, without_offloading)):
+            wanted |= list_pairs(Case(gpu, *words, chosen))
     return wanted.difference(*map(list_pairs, cases))

@@ -55,6 +55,8 @@ class Counts:
     engine_flops: float = 0.0
     """The part of `matmul_flops` that generates completions."""
     attention_flops: float = 0.0
+    num_recomputed_attention: int = 0
+    """Forward kernels of attention that run within a backward pass."""
     collective_bytes: int = 0
     attention_kernels: set[str] = field(default_factory=set)
     lookups: list[tuple[int, int, int, bool]] = field(default_factory=list)
@@ -220,6 +222,7 @@ class Meter(TorchDispatchMode):
                 counts.lookups.append((len(args[0]), *args[1].shape, torch.is_grad_enabled()))
             if name in ATTENTION_KERNELS:
                 counts.attention_kernels.add(ATTENTION_KERNELS[name])
+                counts.num_recomputed_attention += _is_in_backward()
         if name in MATMULS:
             left, right = args[1:3] if "add" in name else args[:2]
             self.launch(name, matmul_flops=2 * left.numel() * right.shape[-1])
@@ -244,6 +247,10 @@ class Meter(TorchDispatchMode):
             arguments = dict(zip((argument.name for argument in op._schema.arguments), args, strict=False))
             pairs = q.shape[:3].numel() * k.shape[2] / (2 if arguments.get("is_causal") else 1)
         return (10 if is_backward else 4) * pairs * q.shape[-1]
+
+
+def _is_in_backward() -> bool:
+    return torch._C._current_graph_task_id() != -1
 
 
 def _list_tensors(value) -> list[torch.Tensor]:

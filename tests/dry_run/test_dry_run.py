@@ -169,6 +169,8 @@ def test_config_stays_within_its_plan_and_its_budgets(name, record_property, pyt
     assert not [warning for warning in plan["warnings"] if "failed its check" in warning]
     assert [tensor for counts in report["phases"].values() for tensor in counts["quadratic"]] == []
     check_costs(case, step, is_cut=is_cut)
+    if "attention" in plan["memory_bytes"]:
+        assert step["num_recomputed_attention"] == 0
     if name in ("dpo-8b", "reward-8b", "grpo-8b", "grpo-8b-colocated"):
         assert report["shares_prefixes"]
     if name in ("grpo-8b", "raft-8b"):
