@@ -244,7 +244,7 @@ def _warn_of_unread(job: EvaluateJob, examples: DatasetSplits, model: ResolvedMo
             logger.warning(f"{source}: column {unused} is unused; {hint}")
     for warning in examples.findings.get("unseen_images", ()):
         logger.warning(warning)
-    for note in examples.findings["notes"]:
+    for note in (*examples.findings["notes"], *examples.findings.get("left_out", ())):
         logger.warning(f"unused: {note}")
     if examples.skipped_rows:
         logger.warning(str(examples.skipped_rows))

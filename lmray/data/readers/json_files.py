@@ -23,7 +23,7 @@ _DECODER = json.JSONDecoder(parse_constant=lambda name: None if name == "NaN" el
 """pandas writes missing values as `NaN`."""
 _SPACE = re.compile(r"\s*")
 PANDAS_HINT = 'pandas writes rows with `to_json(path, orient="records", lines=True)`'
-_CELL_KEYS = {"role", "from", "content", "value", "text", "type"}
+_CELL_KEYS = {"role", "from", "content", "value", "text", "type", "messages", "choices"}
 """Keys that mark an object as a cell of one row rather than a column of a table."""
 BLOCK_LINES = 250
 BLOCK_BYTES = 2**16
@@ -121,7 +121,8 @@ def _read_objects(file: DataFile) -> Iterator[DataRow]:
         offset = _skip_whitespace(text, offset)
     first = values[0]
     rows = extract_rows(first, file, file.name) if len(values) == 1 else values
-    if rows is None and not file.count_known(first):
+    is_logged_call = rows is None and "response" in first  # gateways may write a file for each call
+    if rows is None and not file.count_known(first) and not is_logged_call:
         found = f"is one JSON object with {', '.join(first) or 'no keys'}"
         hint = "write the rows as an array, or one object per line"
         raise DataError(file.name, found, allowed="an array, JSON lines, or {type, instances}", hint=hint)

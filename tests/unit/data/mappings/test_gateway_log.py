@@ -251,3 +251,10 @@ def test_the_plan_splits_whole_conversations_and_accounts_for_every_row(tmp_path
     job = tiny_job(tiny_model, path, tmp_path / "store", data__eval__split=0.2, data__eval__by=None)
     text = "\n".join(make_plan(job).lines())
     assert "45 rows = 8 trained + 2 held out + 35 dropped (10 continued by a longer row, 25 failed)" in text
+
+
+@pytest.mark.parametrize("indent", [None, 2])
+def test_a_file_of_one_call_is_one_row(tmp_path, indent):
+    path = tmp_path / "call.json"
+    path.write_text(json.dumps({"request": GOOD["request"], "response": GOOD["response"]}, indent=indent), "utf-8")
+    assert [example.completion for example in read(path).train] == ["a"]
