@@ -14,7 +14,7 @@ from lmray.data.base import Example, Prompt
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.guess import guess_prompt_source, has_images
 from lmray.data.prompts import read_prompts
-from lmray.data.retrieval import map_source
+from lmray.data.retrieval import keep_positives, map_source
 from lmray.data.spec import DataSource, DataSpec, DocumentSource, PromptSpec
 from lmray.errors import ArtifactError, DataError
 from lmray.generate.teacher import describe_skipped
@@ -191,7 +191,8 @@ def scaffold_embed_pipeline(inputs: PipelineInputs, *, model: str, teacher: str,
     require_pooling_task(find_model(model, weights=False).folder, model, "embed")
     shared = {"teacher": teacher, "gpus": int(get_local_machine().gpus > 0)}
     draft = _draft_questions(inputs.documents, _find_teacher(teacher), shared)
-    real = [format_source(map_source(DataSource(source=source, **inputs.options))) for source in inputs.labeled]
+    labeled = [map_source(DataSource(source=source, **inputs.options)) for source in inputs.labeled]
+    real = [format_source(keep_positives(source)) for source in labeled]
     sources = [{"source": "${steps.questions.data}"}]
     job = render_embed_job(sources, real and {"sources": real}, model=model, name=name, num_rows=draft.num_rows)
     steps = _render_step("questions:", "synthesize", draft.job) + YIELD_GATE + _render_step("train:", "train", job)

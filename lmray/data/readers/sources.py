@@ -166,7 +166,7 @@ def _open_files(
 def _list_columns(mapping: Mapping | None, definition: dict[str, Any] | None = None) -> tuple[str, ...]:
     """The column names that `mapping` reads or a LLaMA-Factory entry lists."""
     named = (definition or {}).get("columns") or {}
-    fields = [value for _, value in mapping or ()]
+    fields = [item for _, value in mapping or () for item in (value if isinstance(value, tuple) else [value])]
     return tuple(value for value in (*fields, *named.values()) if isinstance(value, str))
 
 
