@@ -18,7 +18,8 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
@@ -58,6 +59,17 @@ def set_recurrent_kernels(kernels: RecurrentKernels) -> None:
     """Chooses the kernels for all models of this process, as `transformers` does when it is imported."""
     global _kernels
     _kernels = kernels
+
+
+@contextmanager
+def use_plain_kernels() -> Iterator[None]:
+    """Within the block, recurrent layers use PyTorch's operators. The kernels of the packages run on GPUs only."""
+    before = _kernels
+    set_recurrent_kernels(RecurrentKernels(uses_packages=False))
+    try:
+        yield
+    finally:
+        set_recurrent_kernels(before)
 
 
 class Boundaries:

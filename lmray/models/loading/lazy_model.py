@@ -21,6 +21,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from lmray.heartbeat import HEARTBEAT
 from lmray.logs import get_logger
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.models.kernels.recurrent import use_plain_kernels
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.load import load_empty_model, load_model, make_load_error
 from lmray.models.loading.progress import track_loading
@@ -80,9 +81,9 @@ class LazyModel:
         return self.get_reader(weight)()
 
     @contextmanager
-    def activate(self) -> Iterator[None]:
-        """Lets the block compute with lazy weights, without gradients."""
-        with torch.no_grad(), _ReadOnUse(self), _UpcastInChunks(self):
+    def activate(self, device: str = "cpu") -> Iterator[None]:
+        """Lets the block compute with lazy weights, without gradients. Linear layers multiply on `device`."""
+        with torch.no_grad(), use_plain_kernels(), _ReadOnUse(self), _UpcastInChunks(self, device):
             yield
 
     @contextmanager
@@ -138,9 +139,10 @@ class _ReadOnUse(TorchDispatchMode):
 class _UpcastInChunks(TorchFunctionMode):
     """Runs embeddings and linear layers without a float32 copy of their matrix, which can be a third of a model."""
 
-    def __init__(self, lazy: LazyModel):
+    def __init__(self, lazy: LazyModel, device: str):
         super().__init__()
         self._lazy = lazy
+        self._device = device
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         is_known = func in (torch.nn.functional.embedding, torch.nn.functional.linear) and len(args) > 1
@@ -149,7 +151,9 @@ class _UpcastInChunks(TorchFunctionMode):
         inputs, weight, *rest = args
         if func is torch.nn.functional.embedding:
             return func(inputs, self._lazy.read(weight), *rest, **(kwargs or {})).to(weight.dtype)
-        outputs = torch.cat([func(inputs, rows.to(weight.dtype)) for rows in split_rows(self._lazy.read(weight))], -1)
+        inputs = inputs.to(self._device)
+        chunks = (rows.to(self._device).to(weight.dtype) for rows in split_rows(self._lazy.read(weight)))
+        outputs = torch.cat([func(inputs, rows) for rows in chunks], -1).cpu()
         bias = rest[0] if rest else (kwargs or {}).get("bias")
         return outputs if bias is None else outputs + bias
 

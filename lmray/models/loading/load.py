@@ -56,10 +56,12 @@ def load_model(
     trust_remote_code: bool = False,
     rope_scaling: RopeScaling | None = None,
     pooling: PoolingTask | None = None,
+    keep_compressed: bool = False,
 ) -> PreTrainedModel:
     """Loads the model in `folder` in `dtype` (`float32`, `bfloat16`) onto `device`, with optional RoPE scaling and
     `quantization` (`nf4`, `int8`) of its linear layers. On a GPU, weights are loaded straight from the files, so host
-    memory never holds the model. Missing weights of a Hub model are downloaded first.
+    memory never holds the model. Missing weights of a Hub model are downloaded first. With `keep_compressed`, weights
+    in the compressed-tensors format stay so, and the caller has to decompress them.
 
     Raises ArtifactError for unreadable weights or config and for untrusted remote code, and ConfigError for unsupported
     RoPE scaling, pre-quantized weights, or an unavailable attention implementation.
@@ -89,7 +91,9 @@ def load_model(
     )
 
     disable_cpu_repacking(model)
-    if decompresses:  # the hook of compressed-tensors does so only in the outermost forward pass
+    if decompresses and keep_compressed:
+        model.hf_quantizer.compressor.remove_decompression_hook(model)
+    elif decompresses:  # the hook of compressed-tensors does so only in the outermost forward pass
         model.hf_quantizer.compressor.decompress_model(model)
     if is_stored_bnb and not quantization:
         model = model.dequantize().eval()
