@@ -199,7 +199,7 @@ def export(
     ] = None,
     compare: Annotated[
         bool,
-        typer.Option(help="Compare a quantized model with the original: by validation loss, GGUF by KL divergence."),
+        typer.Option(help="Compare a quantized model with the original, and refuse one that is far from it."),
     ] = True,
     push: Annotated[
         str | None,
@@ -244,13 +244,23 @@ def _write_folder(
 ) -> dict[str, Any]:
     """Writes `version` to `target`, and returns what the command prints as JSON."""
     from lmray.audit.log import record
+    from lmray.cli.quantize import find_gguf_sequences
     from lmray.metrics.display import display_progress
     from lmray.models.exporting.export import export as write
 
     print_stderr(f"writing {version.ref} as {format} to {target}")
+    sequences = find_gguf_sequences(registry, version, gguf_type, compare=compare)
     with display_progress() as progress:
         fidelity = write(
-            registry, version, target, format, dtype=dtype, gguf_type=gguf_type, compare=compare, progress=progress
+            registry,
+            version,
+            target,
+            format,
+            dtype=dtype,
+            gguf_type=gguf_type,
+            compare=compare,
+            sequences=sequences,
+            progress=progress,
         )
     record(registry.store, "artifact.export", version.ref, folder=str(target.absolute()), format=format)
     value: dict[str, Any] = {"artifact": version.ref, "folder": str(target), "format": format}
@@ -273,10 +283,12 @@ def _publish(
 ) -> str:
     """Pushes `version` to the Hub, and returns its URL."""
     from lmray.audit.log import record
+    from lmray.cli.quantize import find_gguf_sequences
     from lmray.metrics.display import display_progress
     from lmray.models.exporting.publish import publish
 
     print_stderr(f"publishing {version.ref} as {repository}")
+    sequences = find_gguf_sequences(registry, version, gguf_type, compare=compare)
     with clean_stdout(True), display_progress() as progress:
         url = publish(
             registry,
@@ -287,6 +299,7 @@ def _publish(
             dtype=dtype,
             gguf_type=gguf_type,
             compare=compare,
+            sequences=sequences,
             progress=progress,
         )
     record(registry.store, "artifact.export", version.ref, repository=repository, private=private)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import fields
 from pathlib import Path
 from typing import Any, get_args
 
@@ -14,7 +15,9 @@ from lmray.job import TrainJob, load
 from lmray.job.base import GgufType
 from lmray.metrics.display import display_progress
 from lmray.models.exporting.compressed_tensors import SCHEMES
-from lmray.train.quantization import export_quantized
+from lmray.models.exporting.export import QUANTIZED_TYPES
+from lmray.models.exporting.fidelity import Fidelity
+from lmray.train.quantization import export_quantized, find_comparison_sequences
 
 
 def check_quantize_options(
@@ -36,6 +39,13 @@ def check_quantize_options(
     return is_compressed
 
 
+def find_gguf_sequences(artifacts: Artifacts, artifact: Artifact, gguf_type: str, *, compare: bool) -> list[list[int]]:
+    """The token ids on which a GGUF file of `gguf_type` is compared with `artifact`; none if it is not compared."""
+    if not compare or gguf_type not in QUANTIZED_TYPES:
+        return []
+    return find_comparison_sequences(artifacts, artifact)
+
+
 def export_compressed(
     artifacts: Artifacts, artifact: Artifact, target: Path, scheme: str, *, job_file: Path | None, compare: bool
 ) -> dict[str, Any]:
@@ -47,6 +57,9 @@ def export_compressed(
     with display_progress() as progress:
         facts = export_quantized(artifacts, artifact, target, scheme, job=job, compare=compare, progress=progress)
     record(artifacts.store, "artifact.export", artifact.ref, folder=str(target.absolute()), format=scheme)
+    if "kl" in facts:
+        fidelity = Fidelity(**{field.name: facts[field.name] for field in fields(Fidelity)})
+        print_stderr(f"{scheme} against the original: {fidelity}")
     if "loss" in facts:
         print_stderr(f"validation loss {facts['loss']:.4f} in {scheme}, {facts['unquantized_loss']:.4f} unquantized")
     return {"artifact": artifact.ref, "folder": str(target), "format": "hf", "quantization": facts}

@@ -19,6 +19,7 @@ Feature = Literal[
     "pruning",
     "hetero_pruning",
     "gguf",
+    "smoothquant",
     "vllm_float16",
 ]
 
@@ -56,12 +57,15 @@ class Architecture:
     """A pruned model can be saved with a different MLP width in each layer (`shape: hetero`)."""
     gguf: str | None = None
     """The model's architecture name in GGUF; None if it cannot be exported."""
+    smoothquant: bool = False
+    """`w8a8` smooths it: `input_layernorm` feeds only the attention's projections, `post_attention_layernorm` only the
+    MLP's, and both multiply by their weight. Gemma's multiply by one plus it, and OLMo 2 has them after each block."""
     vllm_float16: bool = True
     """False if vLLM 0.35 refuses to run it in float16."""
 
 
 _DENSE: dict[str, Any] = {"liger_kernels": True, "prefix_sharing": True, "context_parallel": True}
-_LLAMA_LIKE = {**_DENSE, "paged_engine": True, "pruning": True}
+_LLAMA_LIKE = {**_DENSE, "paged_engine": True, "pruning": True, "smoothquant": True}
 _QWEN_HYBRIDS = ("qwen3_5_moe", "qwen4", "qwen4_moe")
 _ROWS = (
     Architecture("llama", "Llama", fused_kernels=True, hetero_pruning=True, gguf="llama", **_LLAMA_LIKE),
@@ -72,13 +76,13 @@ _ROWS = (
     Architecture("gemma2", pruning=True, vllm_float16=False, liger_kernels=True, prefix_sharing=True),
     Architecture("gemma3_text", pruning=True, vllm_float16=False, **_DENSE),
     Architecture("exaone4", **_DENSE),
-    Architecture("granite", **_DENSE),
+    Architecture("granite", smoothquant=True, **_DENSE),
     Architecture("olmo2", **_DENSE),
     Architecture("olmo3", **_DENSE),
-    Architecture("phi3", **_DENSE),
-    Architecture("smollm3", **_DENSE),
+    Architecture("phi3", smoothquant=True, **_DENSE),
+    Architecture("smollm3", smoothquant=True, **_DENSE),
     Architecture("gemma3", prefix_sharing=True, vllm_float16=False),
-    Architecture("glm4", prefix_sharing=True, context_parallel=True, vllm_float16=False),
+    Architecture("glm4", prefix_sharing=True, context_parallel=True, smoothquant=True, vllm_float16=False),
     Architecture("shieldgemma2", vllm_float16=False),
     *(Architecture(name, prefix_sharing=True) for name in ("gemma4", "gpt2", "gpt_oss")),
     *(Architecture(name, prefix_sharing=True, context_parallel=True) for name in ("mixtral", "qwen3_moe")),
@@ -104,6 +108,7 @@ _HEADINGS: dict[Feature, str] = {
     "pruning": "structured pruning (verified)",
     "hetero_pruning": "`shape: hetero`",
     "gguf": "GGUF export",
+    "smoothquant": "SmoothQuant in `w8a8`",
     "vllm_float16": "vLLM in float16",
 }
 

@@ -380,8 +380,8 @@ def _plan_run(
     if finished is not None:
         return finished
 
-    check_quantizer(job)
     final_plan = plan or make_plan(job, prepared, machines=machines, previous=stored_plan)
+    check_quantizer(job, prepared)
 
     write = partial(_init_run_folder, job, final_plan, prepared, ctx.folder)
     ctx.retry(f"writing {ctx.folder}/plan.json", write, hint=get_resume_hint(ctx))

@@ -1,12 +1,11 @@
-"""Quantizes a trained model, calibrated on its job's training rows: at the end of a run, or from the registry."""
+"""Quantizes a trained model, calibrated and checked on its job's rows: at the end of a run, or from the registry."""
 
 from __future__ import annotations
 
 import json
 import shutil
 import tempfile
-from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -15,26 +14,30 @@ import torch
 
 from lmray.artifacts.artifact import GGUF_FILE, Artifact, Artifacts, name_unquantized
 from lmray.context import RunContext
-from lmray.errors import ArtifactError, ConfigError
+from lmray.errors import ArtifactError, ConfigError, LmrayError
 from lmray.evaluate.loss import held_out_loss
 from lmray.job import TrainJob
 from lmray.job.base import Output
 from lmray.job.stored import load_stored_job
+from lmray.logs import get_logger
 from lmray.metrics.progress_state import ProgressCallback
 from lmray.models.exporting.compressed_tensors import (
     CALIBRATED_SCHEMES,
     SCHEMES,
+    check_quantizer_environment,
     copy_metadata,
     find_quantizer,
+    list_input_widths,
     write_compressed,
 )
-from lmray.models.exporting.export import FIDELITY_FILE, check_new_folder, export
-from lmray.models.exporting.fidelity import load_dequantized
+from lmray.models.exporting.export import FIDELITY_FILE, REFUSED_HINT, check_new_folder, export
+from lmray.models.exporting.fidelity import MAX_SEQUENCES, Fidelity, check_fidelity, load_dequantized
 from lmray.models.exporting.gguf_writer import write_gguf
-from lmray.models.loading.load import get_pad_token_id, load_config, load_model
+from lmray.models.loading.load import get_pad_token_id, load_config, load_empty_model, load_model, load_tokenizer
 from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.loading.quantization import check_compressed_tensors, is_compressed
 from lmray.models.loading.source import find_model
+from lmray.resources.hardware import is_out_of_memory
 from lmray.runs.listing import list_run_names
 from lmray.storage.files import (
     MANIFEST,
@@ -48,11 +51,33 @@ from lmray.train.callbacks.pruning import select_calibration_rows
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.record import JOB, PLAN
 
+logger = get_logger(__name__)
+
 
 def list_calibration_sequences(job: TrainJob, prepared: PreparedTraining) -> list[list[int]]:
     rows = prepared.sequences
     indices = select_calibration_rows(rows, job, (job.output or Output(artifact="default")).calibration_rows)
     return [example.input_ids.tolist() for index in indices for example in rows[index]]
+
+
+def list_comparison_sequences(job: TrainJob, prepared: PreparedTraining) -> list[list[int]]:
+    """A sample of the validation rows, to which no calibration has fitted the weights; without any, of the training
+    rows."""
+    rows = prepared.chosen_sequences or prepared.eval_sequences or prepared.sequences
+    indices = select_calibration_rows(rows, job, MAX_SEQUENCES)
+    return [example.input_ids.tolist() for index in indices for example in rows[index]]
+
+
+def find_comparison_sequences(artifacts: Artifacts, artifact: Artifact) -> list[list[int]]:
+    """`list_comparison_sequences` of the job that trained `artifact`; none if that job or its data is gone."""
+    try:
+        job = _find_job(artifacts, artifact)
+        if job is None or not job.method.is_generative:
+            return []
+        return list_comparison_sequences(job, prepare_training(job))
+    except LmrayError as error:
+        logger.warning("comparing on general texts, as the job's rows cannot be read: %s: %s", error.where, error.found)
+        return []
 
 
 @dataclass
@@ -92,11 +117,42 @@ class QuantizedResult:
         return merged
 
     def write(self, step: int) -> None:
-        """Writes the weights of `step` atomically, unless an earlier attempt has."""
-        scheme = str(self.job.quantize)
+        """Writes the weights of `step` and compares them with the unquantized ones, as far as no earlier attempt has.
+        Raises ArtifactError, and removes them, if they are far off."""
         facts = {"step": step, "quantize": self.job.quantization_settings}
-        if (path := self.folder / MANIFEST).is_file() and facts.items() <= json.loads(path.read_bytes()).items():
-            return
+        path = self.folder / MANIFEST
+        manifest = json.loads(path.read_bytes()) if path.is_file() else {}
+
+        # `fidelity` is null until the comparison has passed. Releases that made none left it out, and are not trusted.
+        if not (facts.items() <= manifest.items() and "fidelity" in manifest):
+            self._write_weights(facts | {"fidelity": None})
+            manifest = json.loads(path.read_bytes())
+        if manifest["fidelity"] is None and self.job.quantize != "merged":  # a merge checks its own logits
+            write_json(path, manifest | {"fidelity": asdict(self._check())})
+
+    def _check(self) -> Fidelity:
+        scheme = str(self.job.quantize)
+        source = self._unquantized
+        try:
+            fidelity = check_fidelity(
+                source,
+                self.folder if scheme in SCHEMES else self.folder / GGUF_FILE,
+                scheme,
+                list_comparison_sequences(self.job, self.prepared),
+                where="output.quantize",
+                hint="with another scheme, or `output.quantize=null`, the same command finishes without training",
+                device=self.ctx.device,
+                progress=self.progress,
+            )
+        except ArtifactError:
+            shutil.rmtree(self.folder)
+            raise
+        logger.info("%s against the unquantized model: %s", scheme, fidelity)
+        return fidelity
+
+    def _write_weights(self, facts: dict[str, Any]) -> None:
+        """Writes the folder atomically, with `facts` in its manifest."""
+        scheme = str(self.job.quantize)
         source = self._unquantized
         staging = make_temporary_path(self.folder)
         try:
@@ -136,7 +192,8 @@ def export_quantized(
     progress: ProgressCallback,
 ) -> dict[str, Any]:
     """Writes `artifact` to the new folder `target` in a compressed-tensors `scheme`, atomically. The data is that of
-    `job`, by default the one that trained it. With `compare`, returns the validation loss before and after."""
+    `job`, by default the one that trained it. With `compare`, returns its fidelity and the validation loss before and
+    after, and raises ArtifactError if it is far from the original."""
     check_new_folder(target)
     check_compressed_tensors("--quantize")
     find_quantizer()
@@ -151,20 +208,45 @@ def export_quantized(
         source = Path(scratch, "merged")
         written = Path(scratch, "quantized")
         export(artifacts, artifact, source, progress=progress)
-        if is_compressed(load_config(source)):
-            hint = f"export `{name_unquantized(artifact.name)}` instead"
-            raise ArtifactError(f"artifact `{artifact.ref}`", "is quantized already", hint=hint)
-        sequences = list_calibration_sequences(job, prepared) if job and prepared else []
-        write_compressed(source, written, scheme, sequences, device=device, progress=progress)
+        _check_source(artifact, source, prepared)
+        calibration = list_calibration_sequences(job, prepared) if job and prepared else []
+        write_compressed(source, written, scheme, calibration, device=device, progress=progress)
+
+        if compare:
+            sequences = list_comparison_sequences(job, prepared) if job and prepared else []
+            where = f"artifact `{artifact.ref}`"
+            fidelity = check_fidelity(
+                source, written, scheme, sequences, where=where, hint=REFUSED_HINT, device=device, progress=progress
+            )
+            facts |= asdict(fidelity)
         if compare and prepared and prepared.eval_sequences:
-            measure = _make_loss_fn(prepared, device, progress)
-            facts |= {"unquantized_loss": measure(source), "loss": measure(written)}
+            facts |= _measure_losses(source, written, prepared, device, progress)
         write_json(written / FIDELITY_FILE, facts)
         move_folder(written, target)
     return facts
 
 
-def _make_loss_fn(prepared: PreparedTraining, device: str, progress: ProgressCallback) -> Callable[[Path], float]:
+def _check_source(artifact: Artifact, source: Path, prepared: PreparedTraining | None) -> None:
+    """Raises unless the full model of `artifact`, in `source`, can be quantized here on the rows of `prepared`."""
+    config = load_config(source)
+    if is_compressed(config):
+        hint = f"export `{name_unquantized(artifact.name)}` instead"
+        raise ArtifactError(f"artifact `{artifact.ref}`", "is quantized already", hint=hint)
+    list_input_widths(load_empty_model(source), where="--quantize")
+    check_quantizer_environment(config, where="--quantize")
+    if (
+        prepared
+        and not prepared.tokenizer.get_vocab().items() <= load_tokenizer(source, chat=False).get_vocab().items()
+    ):
+        found = f"its model has other tokens than `{artifact.ref}`, so its rows would mean something else"
+        raise ConfigError("--job", found, hint="give a job whose `model.source` is the artifact's base model")
+
+
+def _measure_losses(
+    source: Path, quantized: Path, prepared: PreparedTraining, device: str, progress: ProgressCallback
+) -> dict[str, float]:
+    """The validation loss of both models, one after the other; nothing if one does not fit on `device`."""
+
     def measure(folder: Path) -> float:
         model = load_model(folder, "float32" if device == "cpu" else "bfloat16", device=device)
         return held_out_loss(
@@ -176,7 +258,13 @@ def _make_loss_fn(prepared: PreparedTraining, device: str, progress: ProgressCal
             progress=lambda done, total: progress(f"validation loss, {folder.name}", done, total),
         )
 
-    return measure
+    try:
+        return {"unquantized_loss": measure(source), "loss": measure(quantized)}
+    except RuntimeError as error:
+        if not is_out_of_memory(error):
+            raise
+        logger.warning("the validation loss is left out: the unquantized model does not fit on `%s`", device)
+        return {}
 
 
 def _find_job(artifacts: Artifacts, artifact: Artifact) -> TrainJob | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from statistics import median_high
@@ -12,6 +12,7 @@ from typing import Any
 from lmray.artifacts.artifact import Artifact, Artifacts, name_unquantized
 from lmray.config import dump
 from lmray.context import Result, RunContext
+from lmray.errors import ArtifactError
 from lmray.evaluate.completions import completions_path, save_completions
 from lmray.evaluate.confidence import deltas_json
 from lmray.evaluate.evaluator import TargetResult
@@ -48,7 +49,7 @@ def evaluate_and_register(
     """Quantizes the saved model if the job asks for that, evaluates it, and saves the run's result. Rank 0 only."""
     ctx = trainer.ctx
     if trainer.job.quantize:
-        quantize_final_model(trainer, trained)
+        _quantize(trainer, trained, peaks)
     evaluations = evaluate_final_model(trainer, trained)
 
     events = EventLog(ctx.folder / "events.jsonl").read()
@@ -61,6 +62,18 @@ def evaluate_and_register(
 
     save = partial(_save_result, trainer, trained, evaluations=evaluations, peaks=peaks, times=times, started=started)
     return ctx.retry(f"saving the result of {ctx.folder}", save, hint=get_resume_hint(ctx))
+
+
+def _quantize(trainer: Trainer, trained: TrainedModel, peaks: Sequence[float]) -> None:
+    """If the quantizer fails, or its model is refused, what was trained is registered all the same."""
+    job = trainer.job
+    try:
+        quantize_final_model(trainer, trained)
+    except ArtifactError as error:
+        if job.output is not None and job.output.registry:
+            unquantized = _register_unquantized(job, trainer.ctx.folder, _collect_details(trainer, {}, peaks))
+            error.hint = f"{error.hint}; it is registered as `{unquantized.ref}`"
+        raise
 
 
 def get_resume_hint(ctx: RunContext) -> str:
@@ -223,13 +236,23 @@ def _count_model_bytes(folder: Path) -> int:
 def _register(job: TrainJob, folder: Path, metrics: Mapping[str, float], details: Mapping[str, Any]) -> Artifact:
     """Registers the model in the run folder `folder` as the job's artifact, with the lineage in its `details`."""
     assert job.output is not None
-    name = job.output.artifact
-    base = job.output.extend_base(details["base"])
-    artifacts = Artifacts(open_store(job.storage))
-    register = partial(artifacts.register, base=base, run_key=details["run_key"], origin=details["origin"], link=True)
-
     parents = details["parents"]
     if job.quantize:  # what was trained becomes an artifact too, and the parent of the quantized model
-        unquantized = register(name_unquantized(name), folder / job.kept, kind=job.kept, parents=parents)
-        parents = (unquantized.ref,)
-    return register(name, folder / job.result_folder, kind=details["kind"], parents=parents, metrics=metrics)
+        parents = (_register_unquantized(job, folder, details).ref,)
+    register = _bind_lineage(job, details)
+    result = folder / job.result_folder
+    return register(job.output.artifact, result, kind=details["kind"], parents=parents, metrics=metrics)
+
+
+def _register_unquantized(job: TrainJob, folder: Path, details: Mapping[str, Any]) -> Artifact:
+    assert job.output is not None
+    register = _bind_lineage(job, details)
+    return register(name_unquantized(job.output.artifact), folder / job.kept, kind=job.kept, parents=details["parents"])
+
+
+def _bind_lineage(job: TrainJob, details: Mapping[str, Any]) -> Callable[..., Artifact]:
+    """`Artifacts.register` of the job's store, with what all artifacts of the run have in common."""
+    assert job.output is not None
+    base = job.output.extend_base(details["base"])
+    artifacts = Artifacts(open_store(job.storage))
+    return partial(artifacts.register, base=base, run_key=details["run_key"], origin=details["origin"], link=True)

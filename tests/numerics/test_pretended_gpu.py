@@ -12,6 +12,8 @@ from transformers import PreTrainedModel
 
 from lmray.context import LocalContext
 from lmray.engines.native import generate
+from lmray.models.exporting.fidelity import Comparison
+from lmray.models.exporting.gguf_writer import write_gguf
 from lmray.models.loading.load import load_model
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, tiny_job, tiny_rows, write_jsonl
@@ -100,6 +102,19 @@ def answers(rank: int, folder: Path) -> list[list[list[int]]]:
 def test_generation_on_simulated_gpu_matches_cpu(tiny_model):
     ((expected, found),) = run_ranks(1, answers, tiny_model)
     assert [len(one) for one in expected] == [5, 5, 5] and found == expected
+
+
+def divergences(rank: int, folder: Path, file: Path) -> list[float]:
+    from tests.pretended_gpu import DEVICE  # noqa: PLC0415
+
+    return [Comparison(folder, PROMPTS, device=device).measure(file).kl for device in ("cpu", DEVICE)]
+
+
+@pytest.mark.slow
+def test_comparison_of_a_quantized_model_on_simulated_gpu_matches_cpu(tiny_model, tmp_path):
+    write_gguf(tiny_model, tmp_path / "model.gguf", type="q8_0", name="model")
+    ((expected, found),) = run_ranks(1, divergences, tiny_model, tmp_path / "model.gguf")
+    assert expected > 0 and found == pytest.approx(expected, rel=1e-4)
 
 
 def mixed(rank: int) -> str:

@@ -10,14 +10,15 @@ from pathlib import Path
 from lmray.artifacts.artifact import Artifact, Artifacts, name_unquantized
 from lmray.errors import ArtifactError, LmrayError
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
-from lmray.models.exporting.fidelity import Fidelity, measure_fidelity
+from lmray.models.exporting.compressed_tensors import copy_metadata
+from lmray.models.exporting.fidelity import Fidelity, Sequences, check_fidelity
 from lmray.models.exporting.gguf_adapter import ADAPTER_TYPES, write_gguf_adapter
 from lmray.models.exporting.gguf_writer import K_QUANT_TYPES, TENSOR_TYPES, check_architecture, write_gguf
 from lmray.models.exporting.llama_cpp import QUANTIZE, find_program
 from lmray.models.exporting.modelfile import MODELFILE, render_modelfile
 from lmray.models.loading.adapter_keys import match_adapter_to_base
 from lmray.models.loading.load import load_empty_model
-from lmray.models.loading.merge_to_disk import PRUNING_FILE, write_merged
+from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.loading.progress import track_writing
 from lmray.models.loading.source import find_base, find_merge_base
 from lmray.models.pooling.spec import find_pooling_task, save_prompts
@@ -30,6 +31,7 @@ DTYPES = ("auto", "float32", "bfloat16")
 GGUF_TYPES = ("auto", *TENSOR_TYPES, *K_QUANT_TYPES)
 QUANTIZED_TYPES = ("q8_0", *K_QUANT_TYPES)
 FIDELITY_FILE = "quantization.json"
+REFUSED_HINT = "choose another scheme; `--no-compare` writes this one as it is"
 
 
 def export(
@@ -41,17 +43,20 @@ def export(
     dtype: str = "auto",
     gguf_type: str = "auto",
     compare: bool = True,
+    sequences: Sequences = (),
     progress: ProgressCallback = ignore_progress,
 ) -> Fidelity | None:
     """Writes `artifact` to the folder `target`, atomically.
 
     `hf`: model, tokenizer and chat template for `from_pretrained`; an adapter is merged into its base model in float32,
     and weights are cast once to `dtype` (`auto`: their own, or the base model's). `peft`: the adapter's files. `gguf`:
-    a single file with matrices of `gguf_type`, and a Modelfile for Ollama. `gguf-lora`: the adapter as a GGUF file.
-    With `compare`, a quantized file is compared with the original; the result is returned and written beside it.
+    a single file with matrices of `gguf_type`, a Modelfile for Ollama, and the model's files that are no weights.
+    `gguf-lora`: the adapter as a GGUF file. With `compare`, a quantized file is compared with the original on the token
+    ids `sequences`, or else on general texts; the result is returned and written beside it.
 
-    Raises ArtifactError for an unknown or unsuitable format or dtype, a non-empty folder, or a base model that is
-    missing or has changed since training; CapacityError if `gguf_type` needs `llama-quantize` and there is none.
+    Raises ArtifactError for an unknown or unsuitable format or dtype, a non-empty folder, a base model that is missing
+    or has changed since training, or a quantized file that is far from the original; CapacityError if `gguf_type` needs
+    `llama-quantize` and there is none.
     """
     check_export_options(artifact, format, dtype, gguf_type)
     is_converted = artifact.kind == "model" and artifact.gguf_file is None and (format, dtype) != ("hf", "auto")
@@ -66,7 +71,9 @@ def export(
             shutil.copytree(artifacts.checkout(artifact), written)
             (written / MODELFILE).write_text(render_modelfile(written, artifact.gguf_file), encoding="utf-8")
         elif format == "gguf":
-            fidelity = _write_gguf(artifacts, artifact, written, type=gguf_type, compare=compare, progress=progress)
+            fidelity = _write_gguf(
+                artifacts, artifact, written, type=gguf_type, compare=compare, sequences=sequences, progress=progress
+            )
         elif format == "gguf-lora":
             _write_gguf_adapter(artifacts, artifact, written, gguf_type)
         elif format == "peft" or (artifact.kind == "model" and dtype == "auto"):
@@ -151,9 +158,16 @@ def _write_gguf_adapter(artifacts: Artifacts, artifact: Artifact, target: Path, 
 
 
 def _write_gguf(
-    artifacts: Artifacts, artifact: Artifact, target: Path, *, type: str, compare: bool, progress: ProgressCallback
+    artifacts: Artifacts,
+    artifact: Artifact,
+    target: Path,
+    *,
+    type: str,
+    compare: bool,
+    sequences: Sequences,
+    progress: ProgressCallback,
 ) -> Fidelity | None:
-    """Writes a folder with the GGUF file, its Modelfile, its fidelity if measured, and a pruned model's record."""
+    """Writes a folder with the GGUF file, its Modelfile, its fidelity if measured, and the model's other files."""
     model = target.with_name("model")
     if artifact.kind == "adapter":
         check_architecture(find_base(artifacts, artifact).folder)
@@ -165,10 +179,11 @@ def _write_gguf(
     file = target / f"{artifact.name}.gguf"
     write_gguf(model, file, type=type, name=artifact.name, progress=progress)
     (target / MODELFILE).write_text(render_modelfile(model, file.name), encoding="utf-8")
-    if (model / PRUNING_FILE).is_file():
-        shutil.copy(model / PRUNING_FILE, target)
+    copy_metadata(model, target)
     if not compare or type not in QUANTIZED_TYPES:
         return None
-    fidelity = measure_fidelity(model, file, progress=progress)
+    fidelity = check_fidelity(
+        model, file, type, sequences, where=f"artifact `{artifact.ref}`", hint=REFUSED_HINT, progress=progress
+    )
     write_json(target / FIDELITY_FILE, {"type": type, **asdict(fidelity)})
     return fidelity

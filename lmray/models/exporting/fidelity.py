@@ -1,46 +1,71 @@
-"""How far a quantized GGUF file is from its original: KL divergence and top-1 agreement of next-token distributions.
+"""Compares a quantized model with its source by their next-token distributions, and refuses one that is far off.
 
-Both are measured on completions that the original samples for a few general prompts. The file's weights are dequantized
-into the same `transformers` model, so the figures leave out llama.cpp's rounding of activations and of the KV cache.
+Each model runs once, in float32, and holds one of its matrices in that dtype at a time. Both are read from their files
+as saved. A GGUF file is dequantized into the `transformers` model, which leaves out llama.cpp's rounding of activations
+and of the KV cache.
 
-Shapes: B prompts, T sampled tokens, V the vocabulary.
+Shapes: B sequences, T tokens of the longest, N compared positions, V the vocabulary.
 """
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import count
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 from gguf import GGUFReader, ReaderTensor, dequantize
-from transformers import GenerationConfig
 
+from lmray.errors import ArtifactError
 from lmray.heartbeat import HEARTBEAT
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.exporting.gguf_writer import make_name_map, reorder_rows
-from lmray.models.loading.lazy_model import LazyModel, load_lazy_model
-from lmray.models.loading.load import get_stop_token_ids, load_empty_model, load_model, load_tokenizer
+from lmray.models.loading.lazy_model import LazyModel, Reader, load_lazy_model
+from lmray.models.loading.load import load_model, load_tokenizer
+from lmray.models.loading.quantization import get_embedding_ids, list_quantized_layers
 from lmray.models.quiet import quiet
 
-PROMPTS = (
-    "Explain why the sky is blue.",
-    "Write a Python function that merges two sorted lists.",
-    "A train covers 180 km in 2.5 hours. What is its average speed? Show your steps.",
-    "Write a short story about a lighthouse keeper.",
-    "Describe a book as a JSON object with title, author, year and summary.",
-    "Translate into French: We will meet at the station tomorrow morning.",
-    "What were the main causes of the French Revolution?",
-    "Write an email that asks a colleague to move a meeting.",
+Sequences = Sequence[Sequence[int]]
+GENERAL_TEXTS = (
+    "Why is the sky blue? Air scatters short wavelengths more than long ones, so blue light reaches us from all sides.",
+    "def merge(first, second):\n    result = []\n    while first and second:\n        result.append(first.pop(0))",
+    "A train covers 180 km in 2.5 hours. Its average speed is the distance over the time: 180 / 2.5 = 72 km/h.",
+    "The keeper climbed the stairs of the lighthouse at dusk, as he had for thirty years, and found the lamp lit.",
+    '{"title": "Frankenstein", "author": "Mary Shelley", "year": 1818, "summary": "A student creates a living being."}',
+    "We will meet at the station tomorrow morning. In French: Nous nous retrouverons à la gare demain matin.",
+    "The French Revolution had several causes: the debts of the state, unequal taxes, and the high price of bread.",
+    "Dear Anna, could we move our meeting from Tuesday to Thursday afternoon? I have to visit a customer. Regards, Tom",
 )
-NUM_NEW_TOKENS = 64
-MAX_LOADED_BYTES = 2**30
-"""A model that is larger in float32 is not loaded: its weights are read again for every sampled token."""
-_STAGE = "comparing with the original"
+"""What a model without rows of its own is compared on."""
+MAX_SEQUENCES = 32
+MAX_LENGTH = 1024
+MAX_BATCH_TOKENS = 2048
+"""Padding included."""
+MAX_POSITIONS = 512
+"""Positions whose logits are kept: the last ones of each sequence, where its completion is."""
+
+
+@dataclass(frozen=True)
+class Tolerance:
+    """How much a scheme may cost. The figures behind these are in docs/quantization.md."""
+
+    max_relative_kl: float
+    noise: float
+    """A model may also lose as much as it does when each weight is off by this fraction, which is one to three times
+    the scheme's rounding error. Random and barely trained models amplify any error far more than published ones."""
+
+
+TOLERANCES = {
+    **dict.fromkeys(("f32", "f16", "bf16", "q8_0"), Tolerance(max_relative_kl=0.01, noise=0.02)),
+    "w8a8": Tolerance(max_relative_kl=0.03, noise=0.03),
+    "fp8": Tolerance(max_relative_kl=0.03, noise=0.08),
+    **dict.fromkeys(("w4a16", "q4_k_m"), Tolerance(max_relative_kl=0.15, noise=0.13)),
+}
 
 
 @dataclass(frozen=True)
@@ -52,48 +77,154 @@ class Fidelity:
     num_tokens: int
     dtype: str
     """The dtype in which both models were run."""
+    relative_kl: float
+    """`kl` as a fraction of that of a uniform guess. Unlike `kl`, it does not depend on how confident the model is."""
 
     def __str__(self) -> str:
-        return f"KL {self.kl:.2g}, top-1 agreement {self.top1_agreement:.1%}, on {self.num_tokens} sampled tokens"
+        divergence = f"KL {self.kl:.2g} (relative KL {self.relative_kl:.2g})"
+        return f"{divergence}, top-1 agreement {self.top1_agreement:.1%}, on {self.num_tokens} tokens"
 
 
-@torch.no_grad()
+class Comparison:
+    """The logits of the model in `source` on some of `sequences`, or on general texts if there are none, against which
+    changed models are measured. Matrices are multiplied on `device`."""
+
+    def __init__(
+        self,
+        source: Path,
+        sequences: Sequences = (),
+        *,
+        device: str = "cpu",
+        progress: ProgressCallback = ignore_progress,
+    ):
+        self._source = source
+        self._sequences = _select_batch(sequences or _encode_general_texts(source))
+        self._device = device
+        self._progress = progress
+        self._original_NV = self._compute_logits(self._load_source(), "running the original")
+
+    def measure(self, quantized: Path) -> Fidelity:
+        """The fidelity of `quantized`: a GGUF file, or a folder in the compressed-tensors format."""
+        if quantized.is_dir():
+            lazy = _load_compressed(quantized)
+        else:
+            lazy = self._load_source()
+            load_dequantized(lazy.model, quantized, lazy=lazy)
+        return self._compare(self._compute_logits(lazy, "comparing with the original"))
+
+    def measure_noise(self, noise: float) -> Fidelity:
+        """The fidelity of the source when the weights of its linear layers have a relative error of `noise`."""
+        lazy = self._load_source()
+        layers = list_quantized_layers(lazy.model, get_embedding_ids(lazy.model))
+        for seed, layer in enumerate(layers.values()):
+            lazy.set_reader(layer.weight, partial(_read_with_noise, lazy.get_reader(layer.weight), noise, seed))
+        return self._compare(self._compute_logits(lazy, "measuring the original's sensitivity"))
+
+    def _load_source(self) -> LazyModel:
+        with quiet():
+            return load_lazy_model(self._source, "float32")
+
+    def _compute_logits(self, lazy: LazyModel, activity: str) -> torch.Tensor:
+        """One batch, so that each weight is read once. Padding is on the right, where a causal model needs no mask."""
+        sequences = self._sequences
+        ids_BT = torch.zeros(len(sequences), max(map(len, sequences)), dtype=torch.long)
+        is_compared_BT = torch.zeros_like(ids_BT, dtype=torch.bool)
+        for row, ids in enumerate(sequences):
+            first_compared = max(len(ids) - MAX_POSITIONS // len(sequences), 0)
+            ids_BT[row, : len(ids)] = torch.tensor(ids)
+            is_compared_BT[row, first_compared : len(ids)] = True
+
+        head = lazy.model.get_output_embeddings()
+        with (
+            head.register_forward_pre_hook(lambda _, inputs: inputs[0][is_compared_BT][None]),
+            lazy.activate(self._device),
+            lazy.report_reads(activity, self._progress),
+        ):
+            return lazy.model(input_ids=ids_BT, use_cache=False).logits[0]
+
+    def _compare(self, other_NV: torch.Tensor) -> Fidelity:
+        kl, top1_agreement = compare_logits(self._original_NV, other_NV)
+        uniform_kl, _ = compare_logits(self._original_NV, torch.zeros_like(other_NV))
+        relative_kl = kl / max(uniform_kl, torch.finfo(torch.float32).eps)
+        return Fidelity(kl, top1_agreement, len(other_NV), "float32", relative_kl)
+
+
 def measure_fidelity(folder: Path, file: Path, *, progress: ProgressCallback = ignore_progress) -> Fidelity:
-    """Compares the GGUF `file` with the model in `folder`, from which it was written."""
-    is_small = 4 * load_empty_model(folder).num_parameters() <= MAX_LOADED_BYTES
-    with quiet():
-        lazy = LazyModel(load_model(folder, "float32")) if is_small else load_lazy_model(folder, "float32")
-        with lazy.activate() if lazy.has_lazy_weights else nullcontext():  # it slows every operator down
-            samples = _sample(lazy.model, load_tokenizer(folder, chat=False), progress)
-    load_dequantized(lazy.model, file, lazy=None if is_small else lazy)
-    with lazy.activate(), lazy.report_reads(_STAGE, progress):
-        quantized_TV = _compute_completion_logits(lazy.model, samples)
-    original_TV = torch.cat([logits_TV for _, logits_TV in samples])
-    return Fidelity(*compare_logits(original_TV, quantized_TV), len(original_TV), "float32")
+    """Compares the GGUF `file` with the model in `folder`, from which it was written, on general texts."""
+    return Comparison(folder, progress=progress).measure(file)
 
 
-def _compute_completion_logits(model: Any, samples: list[tuple[list[int], torch.Tensor]]) -> torch.Tensor:
-    """The logits of `model` for the completions in `samples`. One batch, so that each weight is read once."""
-    ids, mask = _pad_left([tokens[:-1] for tokens, _ in samples])
-    lengths = [len(logits_TV) for _, logits_TV in samples]
-    positions = (mask.cumsum(dim=1) - 1).clamp(min=0)
-    output = model(ids, attention_mask=mask, position_ids=positions, logits_to_keep=max(lengths), use_cache=False)
-    return torch.cat([logits_TV[-length:] for logits_TV, length in zip(output.logits, lengths, strict=True)])
+def check_fidelity(
+    source: Path,
+    quantized: Path,
+    scheme: str,
+    sequences: Sequences,
+    *,
+    where: str,
+    hint: str,
+    device: str = "cpu",
+    progress: ProgressCallback = ignore_progress,
+) -> Fidelity:
+    """The fidelity of `quantized` to `source`; see `Comparison`. Raises ArtifactError at `where`, with `hint`, if it is
+    far outside what `scheme` usually costs."""
+    comparison = Comparison(source, sequences, device=device, progress=progress)
+    fidelity = comparison.measure(quantized)
+    tolerance = TOLERANCES[scheme]
+    limit = tolerance.max_relative_kl
+    if limit < fidelity.relative_kl < math.inf:  # only then is a third pass over the weights needed
+        limit = max(limit, comparison.measure_noise(tolerance.noise).relative_kl)
+    if not fidelity.relative_kl <= limit:  # NaN fails too
+        found = f"`{scheme}` changes this model far more than it usually does: {fidelity}"
+        raise ArtifactError(where, found, allowed=f"a relative KL of up to {limit:.2g}", hint=hint)
+    return fidelity
 
 
-def _pad_left(sequences: list[list[int]]) -> tuple[torch.Tensor, torch.Tensor]:
-    """Token ids and attention mask."""
-    width = max(map(len, sequences))
-    ids = torch.tensor([[0] * (width - len(tokens)) + tokens for tokens in sequences])
-    return ids, torch.tensor([[0] * (width - len(tokens)) + [1] * len(tokens) for tokens in sequences])
-
-
-def compare_logits(original_TV: torch.Tensor, other_TV: torch.Tensor) -> tuple[float, float]:
+def compare_logits(original_NV: torch.Tensor, other_NV: torch.Tensor) -> tuple[float, float]:
     """Mean KL(original || other), and top-1 agreement."""
-    first_TV = original_TV.float().log_softmax(-1)
-    second_TV = other_TV.float().log_softmax(-1)
-    kl = torch.nn.functional.kl_div(second_TV, first_TV, reduction="batchmean", log_target=True)
-    return max(float(kl), 0.0), float((first_TV.argmax(-1) == second_TV.argmax(-1)).double().mean())
+    first_NV = original_NV.float().log_softmax(-1)
+    second_NV = other_NV.float().log_softmax(-1)
+    kl = torch.nn.functional.kl_div(second_NV, first_NV, reduction="batchmean", log_target=True)
+    return float(kl.clamp(min=0.0)), float((first_NV.argmax(-1) == second_NV.argmax(-1)).double().mean())
+
+
+def _encode_general_texts(source: Path) -> Sequences:
+    tokenizer = load_tokenizer(source, chat=False)
+    return [tokenizer(text)["input_ids"] for text in GENERAL_TEXTS]
+
+
+def _select_batch(sequences: Sequences) -> Sequences:
+    """The beginnings of as many of `sequences` as fit one padded batch."""
+    batch: list[Sequence[int]] = []
+    for ids in sequences[:MAX_SEQUENCES]:
+        extended = [*batch, ids[:MAX_LENGTH]]
+        if len(extended) * max(map(len, extended)) <= MAX_BATCH_TOKENS:
+            batch = extended
+    return batch
+
+
+def _read_with_noise(read: Reader, noise: float, seed: int) -> torch.Tensor:
+    weight = read().float()
+    return weight * torch.normal(1.0, noise, weight.shape, generator=torch.Generator().manual_seed(seed))
+
+
+def _load_compressed(folder: Path) -> LazyModel:
+    """The model as `transformers` loads it, rounding of activations included. Its matrices stay compressed, and each is
+    decompressed when it is used."""
+    compressors = import_module("compressed_tensors.compressors")
+    lazy = LazyModel(load_model(folder, "float32", keep_compressed=True))
+    for layer in lazy.model.modules():
+        scheme = getattr(layer, "quantization_scheme", None)
+        if scheme is None:
+            continue
+        compressor = compressors.BaseCompressor.get_value_from_registry(scheme.format)
+        stored = dict(layer.named_parameters(recurse=False))
+        like = torch.empty(layer.out_features, layer.in_features, device="meta")
+        layer.weight = lazy.make_weight(like, partial(_read_decompressed, compressor, stored, scheme))
+    return lazy
+
+
+def _read_decompressed(compressor: Any, stored: dict[str, torch.Tensor], scheme: Any) -> torch.Tensor:
+    return compressor.decompress(stored, scheme)["weight"]
 
 
 @torch.no_grad()
@@ -116,39 +247,3 @@ def _read_dequantized(file: Path, tensor: ReaderTensor, rows: torch.Tensor) -> t
     HEARTBEAT.beat(f"reading {tensor.name}")
     data = np.fromfile(file, tensor.data.dtype, tensor.data.size, offset=tensor.data_offset).reshape(tensor.data.shape)
     return torch.from_numpy(dequantize(data[rows.numpy()], tensor.tensor_type))
-
-
-def _sample(model: Any, tokenizer: Any, progress: ProgressCallback) -> list[tuple[list[int], torch.Tensor]]:
-    """For each prompt, its tokens with those of a completion, and the logits [T, V] of the completion's tokens."""
-    limit = model.config.max_position_embeddings // 2
-    prompts = [_encode(tokenizer, prompt)[-limit:] for prompt in PROMPTS]
-    ids, mask = _pad_left(prompts)
-    width = ids.shape[1]
-    stops = get_stop_token_ids(model, tokenizer)
-    model.generation_config = GenerationConfig(
-        do_sample=True, top_k=0, eos_token_id=list(stops) or None, pad_token_id=0
-    )
-    options = {"max_new_tokens": min(NUM_NEW_TOKENS, limit), "output_logits": True, "return_dict_in_generate": True}
-    steps = count(1)
-
-    def report(*_: Any) -> None:
-        HEARTBEAT.beat(_STAGE)
-        progress("sampling from the original", next(steps), options["max_new_tokens"])
-
-    with torch.random.fork_rng(devices=[]), model.register_forward_hook(report):
-        torch.manual_seed(0)
-        output = model.generate(ids, attention_mask=mask, **options)
-    logits_BTV = torch.stack(output.logits, dim=1)
-    samples = []
-    for prompt, completion, logits_TV in zip(prompts, output.sequences[:, width:].tolist(), logits_BTV, strict=True):
-        length = next((index + 1 for index, token in enumerate(completion) if token in stops), len(completion))
-        samples.append((prompt + completion[:length], logits_TV[:length]))
-    return samples
-
-
-def _encode(tokenizer: Any, prompt: str) -> list[int]:
-    if not tokenizer.chat_template:
-        return tokenizer(prompt)["input_ids"]
-    messages = [{"role": "user", "content": prompt}]
-    text = tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)
-    return tokenizer(text, add_special_tokens=False)["input_ids"]

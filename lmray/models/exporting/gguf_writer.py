@@ -290,20 +290,30 @@ def add_vocabulary(writer: GGUFWriter, folder: Path, *, rows: int) -> None:
     """Writes the tokenizer in `folder`, with special tokens and chat template, for an embedding of `rows` rows. Raises
     ArtifactError for other tokenizer types, and for a pre-tokenizer that GGUF has no name for."""
     tokenizer: Any = load_tokenizer(folder, chat=False)
-    spec = json.loads(tokenizer.backend_tokenizer.to_str())
-    model = spec["model"]
-    if model["type"] != "BPE" or model.get("byte_fallback") or (spec.get("decoder") or {}).get("type") != "ByteLevel":
-        found = f"is {model['type']} over characters, which cannot be written as GGUF"
-        raise ArtifactError(f"tokenizer in {folder}", found, allowed="byte-level BPE", hint="`--format hf` exports it")
+    spec = check_tokenizer(tokenizer, folder)
     writer.add_tokenizer_model("gpt2")
     writer.add_tokenizer_pre(_name_pre_tokenizer(spec, folder))
     tokens, types = _list_tokens(tokenizer, rows)
     writer.add_token_list(tokens)
     writer.add_token_types(types)
-    special = SpecialVocab(folder, load_merges=bool(model["merges"]), n_vocab=rows)
+    special = SpecialVocab(folder, load_merges=bool(spec["model"]["merges"]), n_vocab=rows)
     special.add_special_token.update(_detect_added_tokens(tokenizer))
     special.add_to_gguf(writer, quiet=True)
     writer.add_add_space_prefix(False)
+
+
+def check_tokenizer(tokenizer: Any, folder: Path) -> dict[str, Any]:
+    """The `tokenizer.json` of `tokenizer`, which is from `folder`. Raises ArtifactError if GGUF cannot hold it."""
+    if not hasattr(tokenizer, "backend_tokenizer"):
+        found = f"is a `{type(tokenizer).__name__}`, which cannot be written as GGUF"
+        raise ArtifactError(f"tokenizer in {folder}", found, allowed="byte-level BPE", hint=_HF_HINT)
+    spec = json.loads(tokenizer.backend_tokenizer.to_str())
+    model = spec["model"]
+    if model["type"] != "BPE" or model.get("byte_fallback") or (spec.get("decoder") or {}).get("type") != "ByteLevel":
+        found = f"is {model['type']} over characters, which cannot be written as GGUF"
+        raise ArtifactError(f"tokenizer in {folder}", found, allowed="byte-level BPE", hint=_HF_HINT)
+    _name_pre_tokenizer(spec, folder)
+    return spec
 
 
 def _list_tokens(tokenizer: Any, rows: int) -> tuple[list[str], list[TokenType]]:

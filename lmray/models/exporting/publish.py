@@ -15,6 +15,7 @@ from lmray.logs import get_logger
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.exporting.card import ModelCard
 from lmray.models.exporting.export import FIDELITY_FILE, check_export_options, export
+from lmray.models.exporting.fidelity import Sequences
 from lmray.models.exporting.modelfile import MODELFILE
 from lmray.models.importing.folder import FOLDER_LAYOUTS, TOKENIZER_FILES
 from lmray.models.loading.hub import HUB_PREFIX, LOGIN_HINT, XET_HINT, HubLocation, translate_hub_errors
@@ -41,6 +42,7 @@ def publish(
     dtype: str = "auto",
     gguf_type: str = "auto",
     compare: bool = True,
+    sequences: Sequences = (),
     progress: ProgressCallback = ignore_progress,
 ) -> str:
     """Uploads `artifact` to the repository `target` (`hf:OWNER/NAME`), creating it if needed, and returns its URL.
@@ -65,7 +67,15 @@ def publish(
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch, "files")
         fidelity = export(
-            artifacts, artifact, folder, format, dtype=dtype, gguf_type=gguf_type, compare=compare, progress=progress
+            artifacts,
+            artifact,
+            folder,
+            format,
+            dtype=dtype,
+            gguf_type=gguf_type,
+            compare=compare,
+            sequences=sequences,
+            progress=progress,
         )
         if fidelity is not None:
             logger.info(f"{gguf_type} against the original: {fidelity}")

@@ -358,7 +358,7 @@ def make_plan(
     # The quantizer is a separate program, which can be looked for only on this machine.
     runs_here = [node.name for node in nodes] == [platform.node()]
     if runs_here:
-        check_quantizer(job)
+        check_quantizer(job, prepared)
     return plan
 
 

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import cast
 
-from lmray.errors import ConfigError
+from lmray.errors import ArtifactError, ConfigError
 from lmray.job import TrainJob
 from lmray.methods._pruning import PruningMethod
 from lmray.models.exporting.compressed_tensors import (
     CALIBRATED_SCHEMES,
     SCHEMES,
+    check_quantizer_environment,
     choose_group_size,
-    find_quantizer,
+    is_smoothed,
     list_input_widths,
 )
-from lmray.models.exporting.gguf_writer import K_QUANT_TYPES, check_architecture
+from lmray.models.exporting.gguf_writer import K_QUANT_TYPES, check_architecture, check_rope, check_tokenizer
 from lmray.models.exporting.llama_cpp import QUANTIZE, find_program
-from lmray.models.loading.load import load_empty_model
+from lmray.models.loading.load import load_config, load_empty_model, load_tokenizer
 from lmray.models.loading.quantization import check_compressed_tensors
 from lmray.pruning.structure import find_structure
 from lmray.tasks.loss import Loss
@@ -26,20 +28,31 @@ WHERE = "output.quantize"
 
 
 def describe_quantization(job: TrainJob, prepared: PreparedTraining) -> dict[str, str]:
-    """The plan's reason `result`, if the job quantizes. Raises ConfigError or ArtifactError if it cannot."""
+    """The plan's reason `result`, if the job quantizes. Raises ConfigError if it cannot."""
+    text = check_scheme(job, prepared.model.folder)
+    if job.quantize in SCHEMES:
+        check_compressed_tensors(WHERE)
+    return {"result": text} if text else {}
+
+
+def check_scheme(job: TrainJob, folder: Path) -> str | None:
+    """How `job` quantizes the model in `folder` once it is trained, if it does. Raises ConfigError if its scheme cannot
+    hold that model."""
     scheme = job.quantize
     method = cast(PruningMethod, job.method)
     if job.output is None or scheme in (None, "merged"):
-        return {}
+        return None
     if job.method.prunes and method.shape == "hetero":
         raise ConfigError(WHERE, f"`{scheme}` cannot hold layers of different widths", hint="`method.shape=uniform`")
     if scheme not in SCHEMES:
-        check_architecture(prepared.model.folder)
-        return {"result": f"a GGUF file in {scheme}"}
-    check_compressed_tensors(WHERE)
-    model = load_empty_model(prepared.model.folder, trust_remote_code=job.model.trust_remote_code)
+        _check_gguf(job, folder)
+        return f"a GGUF file in {scheme}"
+
+    model = load_empty_model(folder, trust_remote_code=job.model.trust_remote_code)
     widths = list_input_widths(model, where=WHERE)
     text = f"compressed-tensors, {scheme}"
+    if scheme == "w8a8":
+        text += " by SmoothQuant and GPTQ" if is_smoothed(scheme, model.config) else " by GPTQ alone"
     if scheme == "w4a16":
         size = choose_group_size(widths, where=WHERE)
         if job.method.prunes:
@@ -52,13 +65,26 @@ def describe_quantization(job: TrainJob, prepared: PreparedTraining) -> dict[str
             text += f" in groups of {size}"
     if scheme in CALIBRATED_SCHEMES:
         text += f", calibrated on up to {job.output.calibration_rows} training sequences"
-    return {"result": text}
+    return text
 
 
-def check_quantizer(job: TrainJob) -> None:
-    """Raises CapacityError if this machine lacks the program that quantizes the job's result."""
+def _check_gguf(job: TrainJob, folder: Path) -> None:
+    trust_remote_code = job.model.trust_remote_code
+    try:
+        check_architecture(folder)
+        config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=job.model.rope_scaling)
+        check_rope(config, folder)
+        check_tokenizer(load_tokenizer(folder, chat=False, trust_remote_code=trust_remote_code), folder)
+    except ArtifactError as error:  # its hint is for `lmray artifacts export`
+        hint = "`output.quantize=merged` keeps it unquantized"
+        raise ConfigError(WHERE, f"the {error.where} {error.found}", allowed=error.allowed, hint=hint) from None
+
+
+def check_quantizer(job: TrainJob, prepared: PreparedTraining) -> None:
+    """Raises CapacityError if this machine lacks the program that quantizes the job's result, and ConfigError if that
+    program does not know the model."""
     if job.quantize in SCHEMES:
-        find_quantizer()
+        check_quantizer_environment(prepared.load_config(job), where=WHERE)
     elif job.quantize in K_QUANT_TYPES:
         find_program(QUANTIZE, where=WHERE)
 

@@ -39,9 +39,8 @@ def folders(tmp_path_factory) -> tuple[Path, Path]:
 
 
 @pytest.fixture
-def write(folders, tmp_path, monkeypatch):
+def write(folders, tmp_path):
     """Exports the artifact `base` or `tuned` to a folder of this test."""
-    monkeypatch.setattr(fidelity, "NUM_NEW_TOKENS", 8)
     artifacts, base = Artifacts(open_store()), {"source": str(folders[0]), "digest": find_model(str(folders[0])).digest}
     artifacts.register("base", folders[0], base=base, kind="model")
     artifacts.register("tuned", folders[1], base=base)
@@ -83,7 +82,7 @@ def test_fewer_bits_diverge_more(write, tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", find_llama_cpp())
     eight, four = (write("tuned", type, "gguf", gguf_type=type) for type in ("q8_0", "q4_k_m"))
     assert 0 < 10 * eight.kl < four.kl and eight.top1_agreement > four.top1_agreement
-    assert {path.name for path in (tmp_path / "q4_k_m").iterdir()} == {"tuned.gguf", "Modelfile", "quantization.json"}
+    assert {path.name for path in (tmp_path / "q4_k_m").iterdir()} > {"tuned.gguf", "Modelfile", "quantization.json"}
     assert json.loads((tmp_path / "q4_k_m" / "quantization.json").read_text())["kl"] == four.kl
     types = {tensor.tensor_type.name for tensor in gguf.GGUFReader(tmp_path / "q4_k_m" / "tuned.gguf").tensors}
     assert "Q4_K" in types
@@ -101,8 +100,7 @@ def test_missing_or_failing_llama_quantize_is_named(write, tmp_path, monkeypatch
     assert not (tmp_path / "out").exists()
 
 
-def test_unquantized_file_does_not_diverge(folders, tmp_path, monkeypatch):
-    monkeypatch.setattr(fidelity, "NUM_NEW_TOKENS", 8)
+def test_unquantized_file_does_not_diverge(folders, tmp_path):
     write_gguf(folders[0], tmp_path / "model.gguf", type="f32", name="model")
     measured = fidelity.measure_fidelity(folders[0], tmp_path / "model.gguf")
     assert measured.kl < 1e-5 and measured.top1_agreement == 1.0 and measured.num_tokens > 32

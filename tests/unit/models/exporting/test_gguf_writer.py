@@ -327,7 +327,8 @@ def test_adapter_is_exported_merged(artifacts, tmp_path: Path):
     again = logits(tmp_path / "gguf", gguf_file="合わせた.gguf")
     assert torch.allclose(again, logits(tmp_path / "hf"), atol=1e-4)
     assert (again - logits(tmp_path / "parent")).abs().max() > 0.1, "the adapter must show"
-    assert {path.name for path in (tmp_path / "gguf").iterdir()} == {"合わせた.gguf", "Modelfile"}
+    others = {path.name for path in (tmp_path / "hf").iterdir()} - {"model.safetensors"}
+    assert {path.name for path in (tmp_path / "gguf").iterdir()} == {"合わせた.gguf", "Modelfile", *others}
 
 
 def test_incompatible_export_options_are_rejected(artifacts, tmp_path: Path):

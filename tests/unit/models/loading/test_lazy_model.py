@@ -73,16 +73,6 @@ def test_model_that_cannot_stream_is_loaded_whole_with_a_warning(tmp_path, monke
 
 
 @pytest.mark.integration
-def test_streamed_comparison_gives_the_same_fidelity(tiny_model, tmp_path, monkeypatch):
-    monkeypatch.setattr(fidelity, "NUM_NEW_TOKENS", 4)
-    write_gguf(tiny_model, tmp_path / "whole.gguf", type="q8_0", name="model")
-    loaded = fidelity.measure_fidelity(tiny_model, tmp_path / "whole.gguf")
-    monkeypatch.setattr(fidelity, "MAX_LOADED_BYTES", 0)
-    streamed = fidelity.measure_fidelity(tiny_model, tmp_path / "whole.gguf")
-    assert (streamed.num_tokens, streamed.top1_agreement) == (loaded.num_tokens, loaded.top1_agreement)
-    assert loaded.kl > 0 and streamed.kl == pytest.approx(loaded.kl, abs=torch.finfo(torch.float32).eps)
-
-
 def test_chunks_change_neither_logits_nor_gguf(tiny_model, tmp_path, monkeypatch):
     ids = torch.arange(20)[None]
     write_gguf(tiny_model, tmp_path / "whole.gguf", type="q8_0", name="model")
@@ -119,4 +109,5 @@ def test_merge_and_gguf_hold_at_most_a_quarter_of_the_model(tmp_path):
     with PeakMemory() as memory:
         write_merged(base, adapter, tmp_path / "merged")
         write_gguf(tmp_path / "merged", tmp_path / "model.gguf", type="f16", name="model")
+        fidelity.Comparison(tmp_path / "merged", [[5, 6, 7, 8]]).measure(tmp_path / "model.gguf")
     assert 0 < memory.peak_bytes < (base / "model.safetensors").stat().st_size / 4
