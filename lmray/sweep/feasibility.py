@@ -14,14 +14,16 @@ from lmray.config import dump
 from lmray.config.search import Space
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
+from lmray.job.sweep import QUANTIZE_KEY
 from lmray.models.loading.source import find_job_model
 from lmray.models.shape import read_shape
 from lmray.sweep.probes import list_probes, make_probe_job, make_space_error, spread_values
 from lmray.train.planning.plan import count_steps
+from lmray.train.planning.quantization import check_scheme
 from lmray.train.planning.shape import resolve_adapter
 from lmray.train.planning.steps import check_layers, check_pruning, check_reference, check_virtual_tokens
 
-MODEL_KEYS = ("model*", "method*", "adapter*", "train.gradient_checkpointing", "train.torch_compile")
+MODEL_KEYS = ("model*", "method*", "adapter*", "train.gradient_checkpointing", "train.torch_compile", QUANTIZE_KEY)
 """Keys whose values may not suit the model."""
 SCALE_KEYS = ("adapter.*alpha*", "adapter.*dropout")
 """Those among them that any model takes."""
@@ -93,6 +95,7 @@ def _check_on_one_model(trials: Sequence[TrainJob]) -> dict[int, ConfigError]:
     for index, trial in enumerate(trials):
         try:
             check_layers(trial.train, shape)
+            check_scheme(trial, model.folder)
         except ConfigError as error:
             errors.setdefault(index, error)
     return errors

@@ -15,12 +15,14 @@ from lmray.job.space import with_values
 from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC, get_default_objectives
 from lmray.methods.prune import Prune
 from lmray.metrics.names import get_metric
+from lmray.models.loading.source import find_job_model
 from lmray.resources.hardware import get_local_machine
 from lmray.sweep.comparability import choose_metric, find_mismatch, prepare_probes
 from lmray.sweep.estimate import estimate_pruning_seconds
 from lmray.sweep.feasibility import find_infeasible
 from lmray.sweep.staged import ALPHA, RANK, RATE, SIZE
 from lmray.train.planning.plan import count_steps
+from lmray.train.planning.quantization import check_scheme
 from lmray.units import human_seconds
 
 NUM_TRIALS = 8
@@ -102,12 +104,21 @@ def scaffold_compression(job: TrainJob, path: str, *, name: str | None, bases: S
     changes = _list_changes(job, prune=prunes, remaining=1.0)
     if job.output is None:
         changes.append(("  output", {"artifact": f"{job.name[:58]}-small"}, "the winner is registered under this name"))
-    space: list[Line] = [(f"  {QUANTIZE_KEY}", _grid(SCHEMES), "these share one training; fp8 suits Hopper and newer")]
+    changed = _apply_changes(job, changes).changed({QUANTIZE_KEY: None})
+    models = [{}, *({"model.source": base} for base in bases)]
+
+    refused = _find_refused_schemes(changed, models)
+    schemes = [scheme for scheme in SCHEMES if scheme not in refused]
+    findings = [f"{scheme:<10} left out: {reason}" for scheme, reason in refused.items()]
+    if not prunes:
+        findings.append("pruning    left out: it needs `method: sft`, unquantized")
+    if schemes == [None] and not prunes and not bases:
+        found = f"finds nothing to compare: the job cannot prune, and {refused[SCHEMES[1]]}"
+        raise ConfigError("--compress", found, hint="name a smaller model with `--base`")
+
+    space: list[Line] = [(f"  {QUANTIZE_KEY}", _grid(schemes), "these share one training; fp8 suits Hopper and newer")]
     if bases:
         space.append(("  model.source", _grid([job.model.source, *bases]), "a smaller base often beats a pruned one"))
-
-    changed = _apply_changes(job, changes)
-    models = [{}, *({"model.source": base} for base in bases)]
     if prunes:
         sizes = [1.0, 0.8, 0.6]
         for model in models:
@@ -129,7 +140,21 @@ def scaffold_compression(job: TrainJob, path: str, *, name: str | None, bases: S
         ("scheduler", "none", "quantization shows only at the end"),
         ("max_concurrent_trials", _count_workers(job), "what this machine holds; raise it on a cluster"),
     ]
-    return Scaffold(_render(lines), () if prunes else ("pruning    left out: it needs `method: sft`, unquantized",))
+    return Scaffold(_render(lines), tuple(findings))
+
+
+def _find_refused_schemes(job: TrainJob, models: Sequence[Mapping[str, Any]]) -> dict[str | None, str]:
+    """Those of SCHEMES that cannot hold one of `models`, with the reason."""
+    refused = dict[str | None, str]()
+    for model in models:
+        trial = with_values(job, model)
+        folder = find_job_model(trial).folder
+        for scheme in SCHEMES:
+            try:
+                check_scheme(trial.changed({QUANTIZE_KEY: scheme}), folder)
+            except ConfigError as error:
+                refused[scheme] = error.found
+    return refused
 
 
 def _choose_compression_metric(job: TrainJob, models: Sequence[Mapping[str, Any]]) -> tuple[str, str | None]:

@@ -52,7 +52,7 @@ def test_the_budget_is_trials_or_time(scaffold):
         scaffold({"model__quantization": "nf4"}, prune=True)
 
 
-@pytest.mark.parametrize(("changes", "num_trials"), [({"method": PRUNE}, 18), ({"model__quantization": "nf4"}, 6)])
+@pytest.mark.parametrize(("changes", "num_trials"), [({"method": PRUNE}, 12), ({"model__quantization": "nf4"}, 6)])
 def test_compression_is_a_grid_of_score_against_bytes(tiny_model, tiny_data, tmp_path, changes, num_trials):
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store", evaluate__tasks=["loss", "f1"], **changes)
     (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(job)))
@@ -61,6 +61,21 @@ def test_compression_is_a_grid_of_score_against_bytes(tiny_model, tiny_data, tmp
     sweep = load(tmp_path / "sweep.yaml")
     assert sweep.objectives == {"eval.f1": "max", "model.bytes": "min"} and sweep.num_trials == num_trials
     assert is_baseline(sweep, Trial("001", sample_next_values(sweep, []), "finished"))
+
+
+def test_compression_leaves_out_the_schemes_that_a_model_cannot_have(tiny_model, tiny_data, tmp_path):
+    job = tiny_job(tiny_model, tiny_data, tmp_path / "store", model__quantization="nf4", evaluate__tasks=["f1"])
+    (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(job)))
+    bases = [str(tiny_model_folder(tmp_path / "odd", intermediate_size=40))]
+    scaffold = scaffold_compression(job, "job.yaml", name=None, bases=bases)
+    (tmp_path / "sweep.yaml").write_text(scaffold.text)
+    sweep = load(tmp_path / "sweep.yaml")
+    assert list(sweep.space["output.quantize"].choice) == [None, "w8a8"]
+    assert any("w4a16" in line and "40" in line for line in scaffold.findings)
+
+    (tmp_path / "sweep.yaml").write_text(scaffold.text.replace("w8a8", "w4a16"))
+    with pytest.raises(ConfigError, match=r"output.quantize=w4a16.*40"):
+        check_sweep(load(tmp_path / "sweep.yaml").changed({"job.model.quantization": None}), tmp_path / "none")
 
 
 def test_only_sizes_that_the_model_can_have_are_written(scaffold, tmp_path):
