@@ -166,7 +166,7 @@ $(DRY_RUN)/liger_kernel: | $(READY)
 	  --target $(DRY_RUN) liger-kernel $(TRITON)
 
 # LMRAY_VLLM_PYTHON names the interpreter of another vLLM, such as the official build on a GPU.
-test-vllm: $(READY) $(if $(LMRAY_VLLM_PYTHON),,$(VLLM)/.ready) .venv/ollama/bin/ollama $(QUANTIZER)/.ready  ## against a real vLLM, llm-compressor and Ollama
+test-vllm: $(READY) $(if $(LMRAY_VLLM_PYTHON),,$(VLLM)/.ready) .venv/ollama/bin/ollama llama-cpp $(QUANTIZER)/.ready  ## against a real vLLM, llm-compressor and Ollama
 	@LMRAY_QUANTIZER_PYTHON=$(CURDIR)/$(QUANTIZER)/bin/python $(GROUP)vllm --numprocesses 2 $(ARGS)
 
 $(QUANTIZER)/.ready: | $(READY)
