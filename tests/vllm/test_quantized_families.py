@@ -110,7 +110,6 @@ def test_each_scheme_is_right_or_refused_by_the_check(family, tmp_path, caplog):
 
     merged = logits["merged"]
     changes = {scheme: float((one - merged).norm() / merged.norm()) for scheme, one in logits.items()}
-    print(family, changes)
     assert all(change <= MAX_CHANGES[scheme] for scheme, change in changes.items()), changes
     assert all(names == files["merged"] for names in files.values()), files
     assert "GPTQ alone" not in caplog.text, "smoothing changed the logits"
