@@ -22,6 +22,8 @@ from lmray.resources.hardware import is_out_of_memory
 WHERE = "engine `pooling`"
 PROBE_LENGTH = 8
 """Tokens of the input that shows, after an error, whether the model still runs."""
+MAX_CHECKED_LENGTH = 1024
+"""A greater `max_length` is not tried at the start: one such input takes a large model minutes on a CPU."""
 
 
 @dataclass(eq=False)
@@ -41,7 +43,7 @@ class PoolingEngine:
     """See `lmray.engines.base.Engine`."""
 
     def __init__(self, config: EngineConfig, model: Any, tokenizer: Any, *, threads: int):
-        """Raises ConfigError if the model cannot run an input of `config.max_length` tokens."""
+        """Raises ConfigError if the model fails on an input of `config.max_length` tokens, where that is tried."""
         folder = Path(model.name_or_path)
         task = get_pooling_task(model.config)
         assert task is not None
@@ -54,7 +56,8 @@ class PoolingEngine:
         self._worker: asyncio.Task[None] | None = None
         self._num_running = 0
         self._failure: LmrayError | None = None
-        self._check_length(config.max_length)
+        if config.max_length <= MAX_CHECKED_LENGTH:
+            self._check_length(config.max_length)
 
     def _check_length(self, max_length: int) -> None:
         """A config may promise more positions than its model has. On a GPU, such an input would stop the replica."""

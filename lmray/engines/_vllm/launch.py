@@ -41,6 +41,7 @@ from lmray.models.hetero import HeteroConfig
 from lmray.models.loading.adapter_folder import read_adapter_folder
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.tokenizer import load_tokenizer
+from lmray.models.pooling.layout import MODULES, list_modules
 from lmray.models.pooling.spec import PoolingTask, get_pooling_task, read_pooling_spec
 
 BASE_NAME = "lmray-base"
@@ -82,6 +83,9 @@ def _check_pooling(folder: Path, task: PoolingTask) -> None:
     if spec.modes and spec.modes not in _POOLING_TYPES:
         found = f"the model pools by {' and '.join(spec.modes)}, which vLLM cannot"
         raise ConfigError("engine.name", found, allowed="one of cls, mean and lasttoken", hint=hint)
+    if task == "rerank" and "Pooling" in list_modules(folder):
+        found = f"the reranker has an embedder's `Pooling` in {MODULES}, by which vLLM would pool"
+        raise ConfigError("engine.name", found, hint=f"{hint}, or remove that file")
     # vLLM tokenizes a reranker's pairs itself.
     if task == "rerank" and (spec.lowercases or load_tokenizer(folder, chat=False).truncation_side == "left"):
         setting = "do_lower_case" if spec.lowercases else "truncation_side: left"

@@ -14,13 +14,13 @@ from typing import Literal
 from lmray.errors import ArtifactError
 from lmray.models.loading.hub import HUB_PREFIX, HubLocation
 from lmray.models.pooling.layout import LAYOUT_FILES, MODULES
-from lmray.models.pooling.spec import find_pooling_task
+from lmray.models.pooling.spec import PoolingTask, find_pooling_task
 from lmray.models.vision.processor import PROCESSOR_FILES
 
 TEMPLATES_FOLDER = "additional_chat_templates"
 TOKENIZER_FILES = (
     "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json", "vocab.json",
-    "merges.txt", "vocab.txt", "tokenizer.model", "spiece.model", "sentencepiece.bpe.model",
+    "merges.txt", "vocab.txt", "tokenizer.model", "spiece.model", "spm.model", "sentencepiece.bpe.model",
     "chat_template.jinja", "chat_template.json", f"{TEMPLATES_FOLDER}/*.jinja",
 )  # fmt: skip
 _CHECKPOINT = re.compile(r"checkpoint-(\d+)")
@@ -127,7 +127,7 @@ def _find_content_in(folder: str, names: Iterable[str], request: ImportRequest) 
         if fnmatch.filter(files, kind.file_patterns[0]):
             return FolderContent(kind.name, folder, tuple(files))
         if pickled := fnmatch.filter(candidates, kind.pickle_pattern):
-            raise _make_pickle_error(kind, request, folder, pickled[0], has_modules=MODULES in candidates)
+            raise _make_pickle_error(kind, request, folder, pickled[0])
     return None
 
 
@@ -136,9 +136,14 @@ def quote_path(*path: str | Path) -> str:
     return json.dumps(str(Path(*path)), ensure_ascii=False)
 
 
-def _make_pickle_error(
-    kind: FolderLayout, request: ImportRequest, folder: str, file: str, *, has_modules: bool
-) -> ArtifactError:
+def _find_task(source: str) -> PoolingTask | None:
+    """The pooling task of the model in a folder, or on the Hub."""
+    if source.startswith(HUB_PREFIX):
+        return find_pooling_task(HubLocation.parse(source).download(["config.json", MODULES]))
+    return find_pooling_task(Path(source).expanduser())
+
+
+def _make_pickle_error(kind: FolderLayout, request: ImportRequest, folder: str, file: str) -> ArtifactError:
     """The error for pickled weights, which are never loaded here. Its hint converts them without running their code."""
     where = request.subfolder(folder) if folder else request.source
     source = where
@@ -148,7 +153,7 @@ def _make_pickle_error(
         source = str(Path(hub.repo.rpartition("/")[2], hub.folder))
         revision = ("--revision", hub.revision) if hub.revision else ()
         fetch = shlex.join(["hf", "download", hub.repo, *revision, "--local-dir", source]) + " && "
-    is_reranker = find_pooling_task(Path(source).expanduser()) == "rerank"
+    task = _find_task(where) if kind.name == "model" else None
     if kind.name == "adapter":
         program = (
             "import torch; from safetensors.torch import save_file; "
@@ -156,13 +161,13 @@ def _make_pickle_error(
             "save_file({name: tensor.clone().contiguous() for name, tensor in tensors.items()}, "
             f'{quote_path(source, kind.file_patterns[0])}, metadata={{"format": "pt"}})'
         )
-    elif has_modules and not is_reranker:
+    elif task == "embed":
         program = (
             "from sentence_transformers import SentenceTransformer as M; "
             f"M({quote_path(source)}).save({quote_path(f'{source}-safe')})"
         )
     else:
-        model_class = "AutoModelForSequenceClassification" if is_reranker else "AutoModelForCausalLM"
+        model_class = "AutoModelForSequenceClassification" if task == "rerank" else "AutoModelForCausalLM"
         program = (
             f"from transformers import {model_class} as M, AutoTokenizer as T; "
             f"M.from_pretrained({quote_path(source)}).save_pretrained({quote_path(f'{source}-safe')}); "

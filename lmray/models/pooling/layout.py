@@ -213,10 +213,10 @@ def read_embedder_layout(folder: Path, where: str) -> Layout:
 
 def read_reranker_layout(folder: Path, where: str) -> Layout:
     """Raises ArtifactError for a module or a setting that lmray does not apply."""
-    paths = _check_modules(folder, where, ("Transformer",))
-    # `CrossEncoder` reads the settings only of a folder that it saved itself, with its modules.
-    if not paths or read_file(folder, SETTINGS).get("model_type") != "CrossEncoder":
+    # `CrossEncoder` reads the modules and settings only of a folder that it saved itself.
+    if not _read_modules(folder) or read_file(folder, SETTINGS).get("model_type") != "CrossEncoder":
         return Layout(RerankerSettings(), TransformerSettings())
+    _check_modules(folder, where, ("Transformer",))
     model = _read_section(RerankerSettings, folder, SETTINGS, where)
     return Layout(model, _read_section(_RerankerTransformer, folder, _find_transformer_file(folder), where))
 

@@ -40,7 +40,8 @@ class Pooler:
         self.task = encoder.spec.task
         check_sentence_transformers(self.task)
         self._heads = []
-        for name, path in list_modules(folder).items():
+        modules = list_modules(folder) if self.task == "embed" else {}
+        for name, path in modules.items():
             head = getattr(import_module("sentence_transformers.sentence_transformer.modules"), name)
             self._heads.append(head.load(str(folder), subfolder=path, local_files_only=True))
 

@@ -74,10 +74,17 @@ def get_pooling_task(config: Any) -> PoolingTask | None:
 
 def find_pooling_task(folder: Path) -> PoolingTask | None:
     """What the model in `folder` can be loaded as; None for a model that only generates."""
-    if "Pooling" in list_modules(folder):  # whichever head its transformer once had
+    config = read_file(folder, "config.json")
+    is_classifier = any(name.endswith("ForSequenceClassification") for name in config.get("architectures", ()))
+    if is_classifier and _count_labels(config) == 1:  # also beside the modules of the embedder that it was tuned from
+        return "rerank"
+    if "Pooling" in list_modules(folder):
         return "embed"
-    architectures = read_file(folder, "config.json").get("architectures", ())
-    return "rerank" if any(name.endswith("ForSequenceClassification") for name in architectures) else None
+    return "rerank" if is_classifier else None
+
+
+def _count_labels(config: Mapping[str, Any]) -> int:
+    return len(config["id2label"]) if "id2label" in config else config.get("num_labels", 2)
 
 
 def require_pooling_task(folder: Path, source: str, wanted: PoolingTask | None = None) -> PoolingTask:
@@ -203,8 +210,7 @@ def _check_reranker(folder: Path, config: Mapping[str, Any], where: str) -> None
     allowed = "a classifier with one output, which takes plain text"
     if (folder / "chat_template.jinja").is_file() or "chat_template" in read_file(folder, TOKENIZER):
         raise ArtifactError(where, "has a chat template, like a reward model", allowed=allowed)
-    num_labels = len(config["id2label"]) if "id2label" in config else config.get("num_labels", 2)
-    if num_labels != 1:
+    if _count_labels(config) != 1:
         raise ArtifactError(where, "is a classifier with several outputs", allowed=allowed)
 
 

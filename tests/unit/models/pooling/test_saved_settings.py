@@ -20,7 +20,7 @@ from lmray.errors import ArtifactError, ConfigError, DataError, LmrayError
 from lmray.job import ServeJob
 from lmray.models.exporting.export import export
 from lmray.models.importing.add import import_artifact
-from lmray.models.importing.folder import ImportRequest
+from lmray.models.importing.folder import ImportRequest, find_content
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.layout import MODULES, SETTINGS
@@ -121,6 +121,13 @@ def test_served_outputs_follow_the_setting_as_theirs_do(models, tmp_path, kind, 
     np.testing.assert_allclose(served, compute_theirs(folder), atol=1e-5)
 
 
+def test_reranker_beside_the_files_of_an_embedder_is_a_reranker(models, tmp_path):
+    left = {name: json.loads((models["encoder"] / name).read_text()) for name in (MODULES, POOLING)}
+    folder = copy_with(models["reranker"], tmp_path / "copy", left)
+    with serving(folder, tmp_path / "store") as ask:
+        np.testing.assert_allclose(compute_served(ask, is_reranker=True), compute_theirs(folder), atol=1e-5)
+
+
 def test_request_meets_the_saved_length_and_width(models, tmp_path):
     changes = {TRANSFORMER: {"query_length": 6}, SETTINGS: {"truncate_dim": 8}}
     with serving(copy_with(models["encoder"], tmp_path / "copy", changes), tmp_path / "store") as ask:
@@ -206,6 +213,20 @@ def test_embedder_from_the_hub_keeps_its_modules_and_needs_no_pooler_of_bert(mod
     assert set(added.artifact.files) == set(files) - {"onnx/config.json"}
 
 
+def test_import_keeps_the_vocabulary_file_of_deberta():
+    names = ["config.json", "model.safetensors", "spm.model", "tokenizer_config.json"]
+    assert find_content(names, ImportRequest("folder", "outside")).files == tuple(names)
+
+
+def test_hint_for_a_pickled_reranker_on_the_hub_keeps_its_head(models, tmp_path, monkeypatch):
+    files = {"config.json": (models["reranker"] / "config.json").read_bytes(), "pytorch_model.bin": b""}
+    with standing_in(monkeypatch, tmp_path / "hub") as hub:
+        hub.put("someone/ranker", files)
+        with pytest.raises(ArtifactError, match="pickled") as caught:
+            add(Artifacts(open_store()), "hf:someone/ranker")
+    assert "AutoModelForSequenceClassification" in caught.value.hint
+
+
 def test_import_refuses_what_could_not_be_served(models, tmp_path):
     artifacts = Artifacts(open_store())
     with pytest.raises(ArtifactError, match="query_prefix"):
@@ -231,6 +252,16 @@ def test_engine_does_not_start_with_a_length_that_its_model_fails_on(models):
     model = load_model(models["encoder"], "float32", pooling="embed")
     with pytest.raises(ConfigError, match=r"engine\.max_length.*513 tokens"):
         PoolingEngine(Pooling(max_length=513), model, load_tokenizer(models["encoder"], chat=False), threads=1)
+
+
+def test_engine_starts_without_running_a_long_input(tmp_path):
+    folder = save_model(tmp_path, "decoder")
+    model = load_model(folder, "float32", pooling="embed")
+    passes = []
+    model.register_forward_pre_hook(lambda module, arguments: passes.append(True))
+    engine = PoolingEngine(Pooling(max_length=2048), model, load_tokenizer(folder, chat=False), threads=1)
+    asyncio.run(engine.close())
+    assert not passes
 
 
 @pytest.mark.parametrize("breaks_device", [False, True])

@@ -173,6 +173,7 @@ def test_saved_model_has_the_prompts_of_its_job(models, tmp_path, changes):
         ("encoder", {POOLING: {"pooling_mode": "mean_sqrt_len_tokens"}}, "mean_sqrt_len_tokens"),
         ("encoder", {POOLING: {"pooling_mode_cls_token": True}}, "cls and mean"),
         ("reranker", {TOKENIZER: {"truncation_side": "left"}}, "truncation_side"),
+        ("reranker", {MODULES: list_modules("Transformer", "Pooling")}, "Pooling"),
     ],
 )
 def test_vllm_refuses_what_it_would_compute_differently(models, tmp_path, kind, changes, named):
