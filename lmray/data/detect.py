@@ -98,8 +98,21 @@ def _find_log(row: DataRow) -> GatewayLog | None:
     if not log.fits(row):
         return None
     # A dataset that was made from a log may keep the calls beside its own columns.
-    others = _match_columns(row.value, require_completion=True)
-    return log if all(isinstance(other, Messages | Sharegpt | Text) for other in others) else None
+    for other in _match_columns(row.value, require_completion=True):
+        if isinstance(other, Messages | Sharegpt):
+            if log.request in row.value and _is_readable(row, other):  # LiteLLM's `messages` are the request
+                return None
+        elif not isinstance(other, Text):
+            return None
+    return log
+
+
+def _is_readable(row: DataRow, mapping: Mapping) -> bool:
+    try:
+        mapping.to_example(row)
+    except DataError:
+        return False
+    return True
 
 
 def _find_mappings(row: DataRow, require_completion: bool) -> tuple[Mapping, ...]:

@@ -27,7 +27,7 @@ from lmray.data.chat.turn_weights import Turn, strip_weights
 from lmray.data.chat.turns import get_tools, prepend_system, read_column, read_turns, strip_completion
 from lmray.data.conversations import is_same_turn
 from lmray.data.reasoning import split_reasoning
-from lmray.data.values import describe_type, drop_nulls, parse_list
+from lmray.data.values import describe_type, parse_list
 from lmray.errors import DataError
 
 # Why a row is left out. These are keys in `plan.json`.
@@ -98,8 +98,8 @@ class GatewayLog(ChatMapping):
         where = row.locate(self.response)
         choice = _select_choice(response, where)
         if reason := _find_flaw(choice):
-            raise UnusableRowError(where, reason, turns=_read_flawed(prompt, choice, tools), tools=tools)
-        message = _read_message(choice, tools, where)
+            raise UnusableRowError(where, reason, turns=_read_flawed(prompt, choice), tools=tools)
+        message = _read_message(choice, where)
         if not message.get("tool_calls") and not split_reasoning(message["content"])[1].strip():
             raise UnusableRowError(where, EMPTY, turns=(*prompt, message), tools=tools)
 
@@ -261,7 +261,7 @@ def _read_request(request: dict[str, Any], where: str) -> tuple[tuple[Turn, ...]
     _check_not_redacted([request.get(key) for key in ("system", "messages", "tools", "functions")], where)
 
     tools = get_tools(DataRow(where, request), "tools")
-    turns = _read_turns(request["messages"], tools, where)
+    turns = _read_turns(request["messages"], where)
     return prepend_system(turns, read_content(request.get("system") or "", where)), tools
 
 
@@ -288,33 +288,29 @@ def _find_flaw(choice: dict[str, Any]) -> str | None:
     return None if finish_reason in _COMPLETE else CUT_OFF
 
 
-def _read_message(choice: dict[str, Any], tools: Tools, where: str) -> Turn:
+def _read_message(choice: dict[str, Any], where: str) -> Turn:
     message = choice["message"]
     _check_not_redacted(message, where)
     content = message.get("content") or message.get("refusal") or ""
-    return _read_turns([message | {"role": "assistant", "content": content}], tools, where)[-1]
+    return _read_turns([message | {"role": "assistant", "content": content}], where)[-1]
 
 
-def _read_flawed(prompt: tuple[Turn, ...], choice: dict[str, Any], tools: Tools) -> tuple[Turn, ...]:
+def _read_flawed(prompt: tuple[Turn, ...], choice: dict[str, Any]) -> tuple[Turn, ...]:
     """The conversation through a response that is left out; empty if that cannot be read, as a cut-off call."""
     try:
-        return (*prompt, _read_message(choice, tools, ""))
+        return (*prompt, _read_message(choice, ""))
     except DataError:
         return ()
 
 
-def _read_turns(value: Any, tools: Tools, where: str) -> tuple[Turn, ...]:
+def _read_turns(value: Any, where: str) -> tuple[Turn, ...]:
     """Like `read_turns`, but a call that the logged model got wrong raises UnusableRowError."""
     try:
-        turns = read_turns(value, where)
+        return read_turns(value, where)
     except DataError:
         if isinstance(value, list) and any(map(_has_malformed_call, value)):
             raise UnusableRowError(where, MALFORMED_CALL) from None
         raise
-    for turn in turns:
-        for call in turn.get("tool_calls", ()):
-            _drop_padding(call["function"], tools)
-    return turns
 
 
 def _has_malformed_call(turn: Any) -> bool:
@@ -324,16 +320,6 @@ def _has_malformed_call(turn: Any) -> bool:
         except DataError:
             return True
     return False
-
-
-def _drop_padding(function: dict[str, Any], tools: Tools) -> None:
-    """Parquet pads arguments that are logged as an object with a null for each argument of the other functions."""
-    schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in tools or ()}
-    schema = schemas.get(function["name"])
-    declared = schema.get("properties") if isinstance(schema, dict) else None
-    known = declared if isinstance(declared, dict) else {}
-    if any(value is None and name not in known for name, value in function["arguments"].items()):
-        function["arguments"] = drop_nulls(function["arguments"])
 
 
 def describe_unread(counts: Mapping[str, int]) -> list[str]:

@@ -23,8 +23,9 @@ _DECODER = json.JSONDecoder(parse_constant=lambda name: None if name == "NaN" el
 """pandas writes missing values as `NaN`."""
 _SPACE = re.compile(r"\s*")
 PANDAS_HINT = 'pandas writes rows with `to_json(path, orient="records", lines=True)`'
-_CELL_KEYS = {"role", "from", "content", "value", "text", "type", "messages", "choices"}
+_CELL_KEYS = {"role", "from", "content", "value", "text", "type"}
 """Keys that mark an object as a cell of one row rather than a column of a table."""
+_CALL_COLUMNS = ("request", "proxy_server_request", "body", "response")
 BLOCK_LINES = 250
 BLOCK_BYTES = 2**16
 
@@ -121,8 +122,7 @@ def _read_objects(file: DataFile) -> Iterator[DataRow]:
         offset = _skip_whitespace(text, offset)
     first = values[0]
     rows = extract_rows(first, file, file.name) if len(values) == 1 else values
-    is_logged_call = rows is None and "response" in first  # gateways may write a file for each call
-    if rows is None and not file.count_known(first) and not is_logged_call:
+    if rows is None and not file.count_known(first) and not _is_logged_call(first):
         found = f"is one JSON object with {', '.join(first) or 'no keys'}"
         hint = "write the rows as an array, or one object per line"
         raise DataError(file.name, found, allowed="an array, JSON lines, or {type, instances}", hint=hint)
@@ -170,6 +170,8 @@ def extract_rows(value: dict[str, Any], file: DataFile, where: str) -> Iterable[
     """The rows in `value`; None if it is itself a row."""
     if is_lmflow(value):
         return _read_instances(value, where)
+    if _is_logged_call(value):
+        return None
     data = value.get("data") or []
     columns = value.get("columns")
     parts = list(value.values())
@@ -183,6 +185,12 @@ def extract_rows(value: dict[str, Any], file: DataFile, where: str) -> Iterable[
     if len(sizes) == 1 and any(sizes):  # columns of cells, not one row with a list of turns
         return [dict(zip(value, row, strict=True)) for row in zip(*parts, strict=True)]
     return None
+
+
+def _is_logged_call(value: dict[str, Any]) -> bool:
+    """Gateways may write a file for each call."""
+    parts = [part for name, part in value.items() if name.casefold() in _CALL_COLUMNS and isinstance(part, dict)]
+    return any(part.keys() & {"model", "messages", "choices"} for part in parts)
 
 
 def is_lmflow(value: dict[str, Any]) -> bool:

@@ -194,6 +194,8 @@ def test_other_data_with_such_columns_is_no_log(tmp_path):
     texts = write_jsonl(tmp_path / "texts.jsonl", [{"request": "q", "response": '{"choices": "a"}'}] * 2)
     assert guess_source(str(texts))[0].mapping.name == "columns"
     rows = [{"messages": [user("q"), says("b")], "response": "b"}, GOOD | {"prompt": "q", "completion": "b"}]
+    rows.append(GOOD | {"messages": [user("q"), says("b")]})
+    rows.append(GOOD | {"conversations": [{"from": "human", "value": "q"}, {"from": "gpt", "value": "b"}]})
     for number, row in enumerate(rows):
         assert [example.completion for example in read(tmp_path / f"{number}.jsonl", [row] * 2).train] == ["b", "b"]
 
@@ -255,6 +257,18 @@ def test_the_plan_splits_whole_conversations_and_accounts_for_every_row(tmp_path
 
 @pytest.mark.parametrize("indent", [None, 2])
 def test_a_file_of_one_call_is_one_row(tmp_path, indent):
-    path = tmp_path / "call.json"
-    path.write_text(json.dumps({"request": GOOD["request"], "response": GOOD["response"]}, indent=indent), "utf-8")
-    assert [example.completion for example in read(path).train] == ["a"]
+    rows = [
+        {"request": GOOD["request"], "response": GOOD["response"]},
+        {"timestamp": 1, "request": GOOD["request"], "error": "busy"},
+        LEFT_OUT["not a chat completion"][0],
+    ]
+    for number, row in enumerate(rows):
+        (tmp_path / f"call-{number}.json").write_text(json.dumps(row, indent=indent), "utf-8")
+    splits = read(tmp_path / "call-*.json")
+    assert [example.completion for example in splits.train] == ["a"]
+    assert get_dropped(splits) == {"failed": 1, "not a chat completion": 1}
+
+
+def test_a_null_argument_stays(tmp_path):
+    (example,) = read(tmp_path / "log.jsonl", [log(user("q"), calls("find", '{"city": null}'))]).train
+    assert example.messages[-1]["tool_calls"][0]["function"]["arguments"] == {"city": None}
