@@ -229,8 +229,10 @@ class ArrowRows:
                 values = self.batch.to_pylist()
             except pa.ArrowException as error:
                 raise _make_corrupt_error(self.name, self.kind, self.first, error) from None
-        if any(_MAY_HOLD_NAN.search(str(field.type)) for field in self.batch.schema):
-            values = replace_nans(values)
+        for name, column in zip(self.batch.schema.names, self.batch.columns, strict=True):
+            if _may_hold_nan(column):
+                for value in values:
+                    value[name] = replace_nans(value[name])
         nested = any(pa.types.is_nested(field.type) for field in self.batch.schema)
         for number, value in enumerate(values, start=self.first + 1):
             yield DataRow(f"{self.name}:{number}", drop_nested_nulls(value) if nested else value)
@@ -245,6 +247,15 @@ class ArrowRows:
 
 def _load_arrow_rows(name: str, kind: str, first: int, stream: bytes) -> ArrowRows:
     return ArrowRows(name, kind, first, pa.ipc.open_stream(stream).read_next_batch())
+
+
+def _may_hold_nan(column: pa.Array) -> bool:
+    """Spares `replace_nans` the columns of vectors, whose numbers it would visit one by one."""
+    while isinstance(column.type, pa.LargeListType | pa.FixedSizeListType) or pa.types.is_list(column.type):
+        column = column.flatten()
+    if pa.types.is_floating(column.type):
+        return bool(np.isnan(column.to_numpy(zero_copy_only=False)).any())
+    return _MAY_HOLD_NAN.search(str(column.type)) is not None
 
 
 def replace_nans(value: Any) -> Any:

@@ -134,6 +134,8 @@ class PartitionColumns:
         for partition in self.partitions:
             cell = cells.get(partition.column)
             is_written_nan = partition.value is None and cell in ("nan", "NaN")  # in a CSV file
+            if partition.column in cells and not partition.is_inside_source and not is_written_nan:
+                continue  # also an empty cell stays: `input=raw/` may be only a name
             if cell is None or cell == "" or is_written_nan:
                 cells[partition.column] = partition.value
             else:
@@ -141,7 +143,7 @@ class PartitionColumns:
         return DataRow(row.where, cells)
 
     def _check_cell(self, row: DataRow, cell: Any, partition: Partition) -> None:
-        if partition.value is None or not partition.is_inside_source or _agrees(cell, partition.value):
+        if partition.value is None or _agrees(cell, partition.value):
             return
         if partition.column.casefold() in {name.casefold() for name in (*self.expected, *LIKELY_INPUT)}:
             found = f"is {str(cell)[:40]!r}, but the name of its folder says {partition.value!r}"

@@ -128,9 +128,10 @@ def _open_files(
     partitions = sorted({repr(found) for found in listing.partitions.values() if found})
 
     columns = (*columns, *_list_columns(mapping))
+    hashed = set(input_files)
 
     def read(path: Path) -> Iterator[DataRow]:
-        assert path in input_files, f"the mapping's input files omit {path}"
+        assert path in hashed, f"the mapping's input files omit {path}"
         return read_rows(
             path,
             urls.get(path),

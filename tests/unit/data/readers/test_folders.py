@@ -181,6 +181,11 @@ def test_a_row_that_contradicts_its_folder_is_bad_if_the_column_is_read(disk):
     assert disk.read("other", "lang") == ["English"]
 
 
+def test_the_folder_of_a_source_fills_no_empty_cell(disk):
+    disk.write("input=raw/a.jsonl", [{"input": ""}, {"input": None}])
+    assert disk.read("input=raw/a.jsonl", "input") == ["", None]
+
+
 def test_a_folder_far_above_the_source_is_no_partition(place):
     place.write("system=prod/project/a.jsonl")
     assert [list(row.value) for row in place.open("system=prod/project").rows] == [["text"]]
@@ -277,11 +282,12 @@ def test_nat_and_nan_in_other_types_are_null(tmp_path):
     columns = {
         "time": pa.array([pd.NaT.value], pa.int64()).cast(pa.timestamp("ns")),
         "half": pa.array([NAN], pa.float32()).cast(pa.float16()),
+        "vector": pa.array([[1.0, NAN]], pa.list_(pa.float32(), 2)),
         "map": pa.array([[("a", NAN)]], pa.map_(pa.string(), pa.float32())),
     }
     pq.write_table(pa.table(columns), tmp_path / "a.parquet")
     (row,) = open_source(str(tmp_path / "a.parquet"), None).rows
-    assert row.value == {"time": None, "half": None, "map": [("a", None)]}
+    assert row.value == {"time": None, "half": None, "vector": [1.0, None], "map": [("a", None)]}
 
 
 def test_a_nan_cell_is_no_text():
