@@ -40,6 +40,7 @@ LABEL_WORDS = """
     correct same positive
 """
 LABEL_FILLER_WORDS = "is has binary gold human true"
+NEGATING_WORDS = f"{ROLE_WORDS['negative']} not non bad"
 CLASS_WORDS = "label category intent class topic sentiment tag target"
 CLASS_FILLER_WORDS = "name text id"
 ID_WORDS = "id ids idx index uuid guid qid pid docid docno"
@@ -118,6 +119,12 @@ class _Column:
     def repeats(self) -> bool:
         """Whether its values repeat as classes do."""
         return 3 * self.num_distinct <= len(self.cells)
+
+    @property
+    def has_marks(self) -> bool:
+        """Whether it holds a few short values that repeat, like `✓` and `✗`, or `4/5`."""
+        are_short = all(len(str(cell)) <= MAX_GRADE for cell in self.cells)
+        return are_short and self.repeats and 0 < self.num_distinct <= MAX_GRADE + 1
 
 
 def guess_retrieval_mapping(rows: Sequence[DataRow], *, used: Collection[str] = ()) -> Mapping | None:
@@ -295,7 +302,7 @@ def _may_be_paired(column: _Column) -> bool:
     """Whether a column may be a query or a positive merely because it is one of two with text."""
     if column.role is not None:
         return True
-    says_otherwise = column.rank(f"{ROLE_WORDS['negative']} not non bad {CLASS_WORDS.removesuffix('target')}")
+    says_otherwise = column.rank(f"{NEGATING_WORDS} {CLASS_WORDS.removesuffix('target')}")
     is_first_row = len(column.words) > 3 or column.name.endswith((".", "?", "!"))  # of a table without a header
     has_few_words = all(isinstance(cell, str) and len(cell) < 40 and len(cell.split()) < 4 for cell in column.cells)
     has_classes = has_few_words and column.repeats
@@ -317,8 +324,8 @@ def _order_pair(pair: Sequence[_Column], query: _Column | None, document: _Colum
 
 
 def _find_range(labels: Collection[float]) -> tuple[float, float]:
-    low = math.floor(min(labels))
-    high = math.ceil(max(labels))
+    low = math.floor(min(labels, default=0))
+    high = math.ceil(max(labels, default=1))
     if low >= 0 and high <= 1:
         return 0.0, 1.0
     if low > 1 or low == high:
@@ -348,6 +355,8 @@ def _find_problem(mapping: Retrieval, columns: Sequence[_Column], used: Collecti
     is_judged = mapping.label or mapping.negatives or document.role == "positive"
     if problem := _describe_unread(unread, may_be_graded=not is_judged):
         return problem
+    if mapping.label and not by_name[mapping.label].labels <= {0, 1} and (other := _find_label(unread)):
+        return f"`{other.name}` may be the label as well as `{mapping.label}`, and would not be read"
     for name in (mapping.document, *mapping.negatives):
         if _has_joined_texts(by_name[name]):
             return f"`{name}` may hold several texts in a cell, which need to be a JSON list"
@@ -371,10 +380,12 @@ def _describe_unread(unread: Sequence[_Column], *, may_be_graded: bool) -> str |
 
 
 def _may_be_label(column: _Column, *, may_be_graded: bool) -> bool:
-    if not column.labels or column.is_id or column.name in ("pos_scores", "neg_scores"):
+    if column.is_text or column.is_id or column.name in ("pos_scores", "neg_scores"):
         return False
+    if not column.labels:
+        return column.has_marks or (may_be_graded and column.is_named(LABEL_WORDS, LABEL_FILLER_WORDS))
     is_grade = min(column.labels) >= -1 and max(column.labels) <= 2 * MAX_GRADE
-    return column.labels <= {0, 1} or (may_be_graded and is_grade)
+    return column.labels <= {-1, 0, 1} or (may_be_graded and (is_grade or column.rank(LABEL_WORDS) is not None))
 
 
 def _doubt_classes(text: _Column, category: _Column, unread: Sequence[_Column]) -> str | None:
@@ -425,7 +436,10 @@ def _make_error(row: DataRow, problem: str, mapping: Retrieval, columns: Sequenc
     if mapping.label is None and not (mapping.positives or mapping.negatives):
         label = next((column for column in columns if _may_be_label(column, may_be_graded=True)), None)
         if label is not None:
-            mapping = mapping.model_copy(update={"label": label.name, "label_range": _find_range(label.labels)})
+            scale = _find_range(label.labels)
+            if label.rank(f"{NEGATING_WORDS} distance rank") is not None:  # the lowest is the best
+                scale = scale[::-1]
+            mapping = mapping.model_copy(update={"label": label.name, "label_range": scale})
 
     text = format_mapping(mapping)
     hint = f"check and complete `mapping: {text}`; for `lmray new train --embed`, `--mapping {shlex.quote(text)}`"

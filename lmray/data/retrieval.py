@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -15,7 +16,7 @@ from lmray.data.mappings.beir import QRELS_COLUMNS, Beir
 from lmray.data.mappings.retrieval import Retrieval
 from lmray.data.mappings.text import Text
 from lmray.data.readers.sources import OpenedSource
-from lmray.data.retrieval_cells import read_document
+from lmray.data.retrieval_cells import TEXT_KEYS, read_document
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec
 from lmray.errors import DataError
 
@@ -23,6 +24,8 @@ GUESS_ROWS = 1000
 """The first rows of a source, from which the roles of its columns are guessed."""
 MIN_RELEVANCE = 0.5
 """The least relevance of a document that counts as relevant."""
+CORPUS_COLUMNS = (*ROLE_WORDS["document"].split(), *TEXT_KEYS, "body")
+"""The names under which a corpus without queries has its documents; the first counts."""
 
 
 @dataclass(frozen=True)
@@ -88,15 +91,32 @@ def keep_positives(source: DataSource) -> DataSource:
 
 def read_corpus(location: str) -> Sequence[Example]:
     """The rows of a source of plain documents, or of one that is like training data. Raises DataError."""
-    source = DataSource(source=location)
-    if not _is_beir_folder(source):
-        rows = read_first_rows(source)[1]
-        mapping = try_detect(rows[:1]) or guess_mapping(rows)
-        words = {word for name in rows[0].value for word in split_words(name)}
-        has_pairs = not words.isdisjoint(f"{ROLE_WORDS['query']} {ROLE_WORDS['positive']}".split())
-        if isinstance(mapping, Text) and not has_pairs:
-            source = source.model_copy(update={"mapping": mapping})
-    return read_examples(DataSpec(train=(map_source(source),))).train
+    return read_examples(DataSpec(train=(_map_corpus(DataSource(source=location)),))).train
+
+
+def _map_corpus(source: DataSource) -> DataSource:
+    """A job cannot give its corpus a mapping, and only the documents count: other columns may stay unread."""
+    if _is_beir_folder(source):
+        return map_source(source)
+    rows = read_first_rows(source)[1]
+    first = rows[0].value
+    mapping = try_detect(rows[:1]) or guess_mapping(rows)
+    words = {word for name in first for word in split_words(name)}
+    has_pairs = not words.isdisjoint(f"{ROLE_WORDS['query']} {ROLE_WORDS['positive']}".split())
+    if isinstance(mapping, Text) and not has_pairs:
+        return source.model_copy(update={"mapping": mapping})
+    with suppress(DataError):
+        return map_source(source)
+
+    column = next((name for name in CORPUS_COLUMNS if isinstance(first.get(name), str)), None)
+    if column is not None and not has_pairs:
+        return source.model_copy(update={"mapping": Text(column=column)})
+    try:
+        return map_source(source, used={name for row in rows for name in row.value})
+    except DataError as error:
+        error.allowed = "a corpus with the column `text`, or with `query` and `positive`"
+        error.hint = "rename its columns"
+        raise
 
 
 def list_searched_texts(row: Example) -> list[str]:

@@ -135,6 +135,12 @@ def test_texts_with_classes(cycles):
         ({"query": ASK, "document": GOOD}, {"verified": [0, 1]}, "`verified` may be a label"),
         ({"query": ASK, "document": GOOD}, {"unnamed C": ["0", "1"]}, "`unnamed C` may be a label"),
         ({"query": ASK, "document": GOOD}, {"stars": [2, 4]}, "`stars` may be a label"),
+        ({"query": ASK, "document": GOOD}, {"ok": ["✓", "✗"]}, "`ok` may be a label"),
+        ({"query": ASK, "document": GOOD}, {"label": ["1", "0", "?"]}, "`label` may be a label"),
+        ({"query": ASK, "document": GOOD}, {"label": [None]}, "`label` may be a label"),
+        ({"query": ASK, "document": GOOD}, {"match_percent": [95, 12]}, "`match_percent` may be a label"),
+        ({"query": ASK, "document": GOOD}, {"score": [0.7, 0.8], "grade": [0, 3]}, "`grade` may be the label"),
+        ({"query": ASK, "positive": GOOD}, {"verified": [1, -1]}, "`verified` may be a label"),
         ({"query": ASK, "positive": GOOD, "negative": BAD}, {"label": [1, 0]}, "`label` may be a label"),
         ({"instruction": ASK, "output": GOOD}, {"ok": ["yes", "no"]}, "`ok` may be a label"),
         ({"sentence1": ASK, "sentence2": GOOD}, {"label": [0, 1, 2]}, "`label` holds 0 to 2"),
@@ -158,6 +164,25 @@ def test_a_doubt_is_refused_with_a_valid_mapping(template, cycles, named):
     mapping = decode(DataSource, Document("hint", {"source": "rows", "mapping": fields})).mapping
     if "document" in template and cycles:  # pasted as it is, it makes no mismatch a positive
         assert mapping.label == next(iter(cycles))
+
+
+def test_the_hint_reverses_the_scale_of_a_label_that_negates():
+    with pytest.raises(DataError) as caught:
+        guess_retrieval_mapping(make_rows({"query": ASK, "document": GOOD}, is_irrelevant=[0, 1]))
+    assert "label: is_irrelevant, label_range: [1.0, 0.0]" in caught.value.hint
+
+
+@pytest.mark.parametrize(
+    ("template", "searched"),
+    [
+        ({"query": ASK, "positive": GOOD, "topic": "cars"}, "good 0"),
+        ({"text": GOOD, "title": "On @", "category": "cars"}, "On 0 good 0"),
+        ({"id": "d@", "contents": GOOD}, "good 0"),
+    ],
+)
+def test_a_corpus_may_have_unread_columns(tmp_path, template, searched):
+    path = write_jsonl(tmp_path / "corpus.jsonl", [row.value for row in make_rows(template)])
+    assert list_searched_texts(read_corpus(str(path))[0]) == [searched]
 
 
 TEXTS = ["it's, here", 'say "hi" [1]\nthere ' * 9, "大阪"]
