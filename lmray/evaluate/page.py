@@ -27,7 +27,8 @@ def format_delta(delta: Mapping[str, float]) -> str:
 
 def select_table_metrics(metrics: Mapping[str, float]) -> list[str]:
     """The metrics that get a table row; standard errors and chance appear next to their metric."""
-    return [name for name in metrics if not name.endswith(("_stderr", "_chance"))]
+    chances = {f"{name}_chance" for name in metrics}
+    return [name for name in metrics if not name.endswith("_stderr") and name not in chances]
 
 
 def format_name(name: str) -> str:

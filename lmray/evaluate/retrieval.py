@@ -105,8 +105,8 @@ def _search(
 
 
 def _rerank(pooler: Pooler, pool: Pool, queries: Sequence[Query]) -> list[list[str]]:
-    """A tie goes against the model."""
+    """A tie goes against the model, and so does NaN, which would leave the positives first."""
     pairs = [(query.text, document) for query in queries for document in query.gains]
-    logits = pool("pairs", pooler.encoder.encode_pairs(pairs, pooler.encoder.spec.max_length))[:, 0].tolist()
-    scores = dict(zip(pairs, logits, strict=True))
+    logits = pool("pairs", pooler.encoder.encode_pairs(pairs, pooler.encoder.spec.max_length))[:, 0]
+    scores = dict(zip(pairs, logits.nan_to_num(nan=-torch.inf).tolist(), strict=True))
     return [sorted(one.gains, key=lambda text: (-scores[one.text, text], one.gains[text])) for one in queries]
