@@ -19,6 +19,7 @@ DURATION_FIELDS = ("train.max_steps:", "train.num_train_epochs:")
 """Fields that users change to train for longer."""
 SOURCE_FIELD = "source"
 """Fields of this name hold the location of content that is compared by digest instead."""
+POOLING_METHODS = ("embed", "rerank")
 
 
 def is_same_plan(plan: Mapping[str, Any], other: Mapping[str, Any], *, extra_keys: Sequence[str] = ()) -> bool:
@@ -39,7 +40,7 @@ def check_same_plan(
     changed = [f"{key}: {old.get(key)} -> {new.get(key)}" for key in keys if old.get(key) != new.get(key)]
     changed += [f"{part} digest" for part in DIGESTED_PARTS if stored[part]["digest"] != current[part]["digest"]]
     changed += [key for key in extra_keys if stored[key] != current[key]]
-    if changed == ["data digest"] and new.get("method.name") in ("embed", "rerank"):
+    if changed == ["data digest"] and new.get("method.name") in POOLING_METHODS:
         reasons = "its columns or lists are now read differently, or a reranker's rows are now split by query"
         changed = [f"data digest; the data changed, {reasons}"]
     elif changed == ["data digest"] and re.search(r"\.(xlsx|[ct]sv)\b", str(new), re.IGNORECASE):
@@ -60,11 +61,14 @@ def _further_training_hint(name: str, folder: Path) -> str | None:
 
 def _content(plan: Mapping[str, Any], extra_keys: Sequence[str]) -> list[Any]:
     digests = [plan[part]["digest"] for part in DIGESTED_PARTS]
-    return [_without_sources(plan["fields"]), digests, [plan[key] for key in extra_keys]]
+    ignored = [SOURCE_FIELD]
+    if plan["fields"].get("method.name") in POOLING_METHODS:
+        ignored.append("mapping")  # a job must name the columns that an earlier release guessed
+    return [_without_fields(plan["fields"], ignored), digests, [plan[key] for key in extra_keys]]
 
 
-def _without_sources(value: Any) -> Any:
+def _without_fields(value: Any, names: Sequence[str]) -> Any:
     if isinstance(value, Mapping):
-        remaining = {key: inner for key, inner in value.items() if key.rpartition(".")[2] != SOURCE_FIELD}
-        return {key: _without_sources(inner) for key, inner in remaining.items()}
-    return [_without_sources(inner) for inner in value] if isinstance(value, (list, tuple)) else value
+        remaining = {key: inner for key, inner in value.items() if key.rpartition(".")[2] not in names}
+        return {key: _without_fields(inner, names) for key, inner in remaining.items()}
+    return [_without_fields(inner, names) for inner in value] if isinstance(value, (list, tuple)) else value

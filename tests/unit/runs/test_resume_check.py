@@ -34,3 +34,13 @@ def test_more_steps_on_finished_run_hints_at_training_from_artifact(tmp_path):
     with pytest.raises(ConfigError) as caught:
         check_same_plan(plan("x"), plan("y", digest="e"), tmp_path)
     assert "artifact:" not in str(caught.value)
+
+
+def test_an_embedder_resumes_with_a_mapping_that_reads_the_same_rows(tmp_path):
+    def embed(key: str, mapping: dict | None, digest: str = "d") -> dict:
+        fields = {"method.name": "embed", "data.train": [{"source": "a.csv", "mapping": mapping}]}
+        return plan(key, digest=digest) | {"fields": fields}
+
+    check_same_plan(embed("x", None), embed("y", {"name": "retrieval"}), tmp_path)
+    with pytest.raises(ConfigError, match="data digest"):
+        check_same_plan(embed("x", None), embed("y", {"name": "retrieval"}, "e"), tmp_path)
