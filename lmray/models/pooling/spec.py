@@ -67,6 +67,15 @@ class PoolingSpec:
     """The leading dimensions of an embedding that are kept. They are not normalized again."""
     similarity: Similarity = "cosine"
 
+    def format_for_run_key(self) -> str:
+        """Stored run keys depend on this text, so a later field is in it only where it changes the tokens."""
+        names = ["task", "max_length", "prompts", "lowercases", "normalizes", "has_sigmoid"]
+        if any(length != self.max_length for length in self.lengths.values()):
+            names.append("lengths")
+        if self.truncates_left:
+            names.append("truncates_left")
+        return f"PoolingSpec({', '.join(f'{name}={getattr(self, name)!r}' for name in names)})"
+
 
 def get_pooling_task(config: Any) -> PoolingTask | None:
     return getattr(config, CONFIG_KEY, None)

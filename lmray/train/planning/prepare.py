@@ -116,7 +116,7 @@ class PreparedTraining:
         if processor:
             digests.append(processor.digest)
         if self.encoder:
-            digests.append(repr(self.encoder.spec))
+            digests.append(self.encoder.spec.format_for_run_key())
         if self.replay:
             digests.append(self.replay.facts["digest"])
         return sha256_json(digests)
