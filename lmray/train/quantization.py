@@ -37,6 +37,7 @@ from lmray.models.loading.load import get_pad_token_id, load_config, load_empty_
 from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.loading.quantization import check_compressed_tensors, is_compressed
 from lmray.models.loading.source import find_model
+from lmray.models.pooling.spec import find_pooling_task
 from lmray.resources.hardware import is_out_of_memory
 from lmray.runs.listing import list_run_names
 from lmray.storage.files import (
@@ -195,6 +196,7 @@ def export_quantized(
     `job`, by default the one that trained it. With `compare`, returns its fidelity and the validation loss before and
     after, and raises ArtifactError if it is far from the original."""
     check_new_folder(target)
+    _check_language_model(artifacts, artifact)
     check_compressed_tensors("--quantize")
     find_quantizer()
     job = job or _find_job(artifacts, artifact)
@@ -224,6 +226,14 @@ def export_quantized(
         write_json(written / FIDELITY_FILE, facts)
         move_folder(written, target)
     return facts
+
+
+def _check_language_model(artifacts: Artifacts, artifact: Artifact) -> None:
+    """Raises ArtifactError for an embedder, a reranker or a reward model. An embedder may load as a language model, and
+    would pass the accuracy check as one, though the weights of its other modules are lost."""
+    if artifact.kind == "model" and find_pooling_task(artifacts.checkout(artifact)):
+        hint = "export it as it is, without `--quantize`"
+        raise ArtifactError(f"artifact `{artifact.ref}`", "generates no text, and is not quantized", hint=hint)
 
 
 def _check_source(artifact: Artifact, source: Path, prepared: PreparedTraining | None) -> None:

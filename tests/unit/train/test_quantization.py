@@ -8,7 +8,7 @@ import sys
 
 import pytest
 from safetensors.torch import load_file, save_file
-from transformers import AutoTokenizer
+from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.cli.quantize import find_gguf_sequences
@@ -17,10 +17,12 @@ from lmray.context import LocalContext
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.job import SweepJob
 from lmray.metrics.events import read_events
+from lmray.metrics.progress_state import ignore_progress
 from lmray.models.exporting import export as export_module
 from lmray.models.exporting.compressed_tensors import PYTHON_VARIABLE, write_compressed
 from lmray.models.exporting.export import export
 from lmray.models.exporting.gguf_writer import write_gguf
+from lmray.storage.files import write_json
 from lmray.storage.store import open_store, run_folder
 from lmray.sweep.record import read_trials
 from lmray.sweep.sampler import sample_next_values
@@ -33,6 +35,7 @@ from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.policy import Policy
 from lmray.train.program import train
+from lmray.train.quantization import export_quantized
 
 PRUNE = {"name": "prune", "remaining": 0.8, "multiple_of": 32, "calibration_rows": 4}
 
@@ -161,6 +164,20 @@ def test_smoothing_that_changes_the_logits_is_given_up(tiny_model, tmp_path, mon
     monkeypatch.setenv(PYTHON_VARIABLE, str(script))
     write_compressed(tiny_model, tmp_path / "out", "w8a8", [[5, 6]])
     assert "GPTQ alone" in caplog.text and (tmp_path / "out" / "model.safetensors").is_file()
+
+
+@pytest.mark.parametrize("task", ["embed", "rerank"])
+def test_a_model_that_generates_no_text_is_not_quantized(tiny_model, tmp_path, dying_quantizer, task):
+    model = shutil.copytree(tiny_model, tmp_path / "model")
+    if task == "embed":
+        modules = [{"type": f"sentence_transformers.models.{name}"} for name in ("Transformer", "Pooling")]
+        write_json(model / "modules.json", modules)
+    else:
+        AutoModelForSequenceClassification.from_pretrained(tiny_model, num_labels=1).save_pretrained(model)
+    artifacts = Artifacts(open_store(str(tmp_path / "store")))
+    artifact = artifacts.register("scorer", model, base={}, kind="model")
+    with pytest.raises(ArtifactError, match="generates no text"):
+        export_quantized(artifacts, artifact, tmp_path / "out", "fp8", job=None, compare=True, progress=ignore_progress)
 
 
 def test_what_gguf_cannot_hold_is_refused_before_training(job, tiny_model, tmp_path):
