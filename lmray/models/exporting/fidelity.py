@@ -149,11 +149,6 @@ class Comparison:
         return Fidelity(kl, top1_agreement, len(other_NV), "float32", relative_kl)
 
 
-def measure_fidelity(folder: Path, file: Path, *, progress: ProgressCallback = ignore_progress) -> Fidelity:
-    """Compares the GGUF `file` with the model in `folder`, from which it was written, on general texts."""
-    return Comparison(folder, progress=progress).measure(file)
-
-
 def check_fidelity(
     source: Path,
     quantized: Path,

@@ -102,7 +102,7 @@ def test_missing_or_failing_llama_quantize_is_named(write, tmp_path, monkeypatch
 
 def test_unquantized_file_does_not_diverge(folders, tmp_path):
     write_gguf(folders[0], tmp_path / "model.gguf", type="f32", name="model")
-    measured = fidelity.measure_fidelity(folders[0], tmp_path / "model.gguf")
+    measured = fidelity.Comparison(folders[0]).measure(tmp_path / "model.gguf")
     assert measured.kl < 1e-5 and measured.top1_agreement == 1.0 and measured.num_tokens > 32
 
 
