@@ -8,6 +8,9 @@ from typing import Any
 from lmray.data.limits import check_depth
 from lmray.errors import DataError
 
+ERROR_VALUES = frozenset(("#N/A", "#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#NULL!", "#SPILL!", "#CALC!"))
+"""What a spreadsheet saves for a formula that failed."""
+
 
 def parse_list(value: Any, where: str) -> Any:
     """Parses a JSON list or object from a string; any other value is returned unchanged."""

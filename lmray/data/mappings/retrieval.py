@@ -9,8 +9,8 @@ from pydantic import Field, model_validator
 from lmray.config import OmitDefaultFromRunKey
 from lmray.config.writer import to_inline_yaml
 from lmray.data.base import DataRow, Example, Mapping
-from lmray.data.readers.csv_files import ERROR_VALUES
 from lmray.data.retrieval_cells import is_blank, is_conversation, parse_labels, parse_texts, read_document, read_texts
+from lmray.data.values import ERROR_VALUES
 from lmray.errors import DataError
 
 MISSING_TEXTS = ("nan", "NaN", "None", "null", "NULL", "<NA>", "NA", "N/A", "n/a", "\\N", "-")

@@ -16,13 +16,12 @@ from lmray.data.limits import MAX_ROW_BYTES, make_size_error
 from lmray.data.readers.data_file import DataFile, raise_error
 from lmray.data.readers.encodings import iter_lines
 from lmray.data.readers.tables import MAX_HEADER_SEARCH, SEPARATOR_LINE, Record, convert_records, find_header
+from lmray.data.values import ERROR_VALUES
 from lmray.errors import DataError
 
 DELIMITERS = (",", ";", "\t", "|")
 _SAMPLE_BYTES = 1 << 16
 """Bytes sampled to detect the delimiter."""
-ERROR_VALUES = frozenset(("#N/A", "#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#NULL!", "#SPILL!", "#CALC!"))
-"""What a spreadsheet saves for a formula that failed."""
 
 
 @dataclass(frozen=True)
