@@ -27,7 +27,16 @@ from tests.dry_run.meter import Meter
 DEVICE = "cuda:0"
 FLEX_BLOCK_SIZE = 128
 MAX_WRITTEN_BYTES = 2**28
-DTYPE_NAMES = {torch.float32: "F32", torch.bfloat16: "BF16", torch.uint8: "U8"}
+DTYPE_NAMES = {
+    torch.float64: "F64",
+    torch.float32: "F32",
+    torch.float16: "F16",
+    torch.bfloat16: "BF16",
+    torch.int64: "I64",
+    torch.int32: "I32",
+    torch.uint8: "U8",
+    torch.bool: "BOOL",
+}
 STOCK_SDPA = torch.nn.functional.scaled_dot_product_attention
 
 

@@ -137,9 +137,13 @@ def check_costs(case: Case, step: dict, *, is_cut: bool) -> None:
 
 
 def check_memory(case: Case, report: dict, *, is_cut: bool) -> None:
-    planned = report["plan"]["memory_bytes"]["total"]
+    parts = report["plan"]["memory_bytes"]
+    planned = parts["total"]
     peak = max(counts["peak_bytes"] for counts in report["phases"].values())
     assert peak <= planned
+    # Here a micro-batch's completions share one prompt, which halves its tokens. The plan cannot count on that.
+    if case.config == "train/grpo-8b":
+        planned -= (parts["activations"] + parts.get("attention", 0)) / 2
     if not is_cut:  # with two layers, what the plan keeps in reserve is up to a third of it
         assert peak >= 0.75 * planned
 
@@ -197,7 +201,7 @@ def test_the_meter_sees_a_dense_mask():
     """Otherwise the counts above would prove nothing."""
     arguments = ("configs/train/sft-8b.yaml", 'model.attn_implementation="sdpa"', "--layers", "2")
     step = run_module("tests.dry_run", *arguments)["phases"]["step 2"]
-    assert step["quadratic"] and step["attention_flops"] * 36 / 2 > 170e12
+    assert step["quadratic"] and step["attention_flops"] * 36 / 2 > 10 * CASES["sft-8b"].attention_tflop * 1e12
 
 
 def test_ligers_kernels_match_the_plain_modules_in_tritons_interpreter():
