@@ -86,7 +86,8 @@ def _to_python(text: str) -> str:
     """`text` as a Python literal. NumPy writes no commas, without which Python would join the texts into one."""
     parts = list[str]()
     follows_item = False
-    for token in _TOKEN.findall(text):
+    tokens: list[str] = _TOKEN.findall(text)
+    for token in tokens:
         if token == "...":
             raise ValueError("NumPy left out the middle of a long array")
         if token.startswith("dtype="):
