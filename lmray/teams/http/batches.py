@@ -15,7 +15,7 @@ from lmray.serve.http.audit import audit, get_actor
 from lmray.serve.http.auth import get_auth
 from lmray.serve.http.body import parse_body, read_body
 from lmray.serve.http.extension import GatewayParts
-from lmray.serve.http.gateway import check_task
+from lmray.serve.http.intake import check_task
 from lmray.serve.http.routing import ModelRouter, Route
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import find_merged_source

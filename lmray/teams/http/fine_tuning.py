@@ -12,7 +12,7 @@ from lmray.serve.http.audit import audit, get_actor
 from lmray.serve.http.auth import get_auth
 from lmray.serve.http.body import parse_body, read_body
 from lmray.serve.http.extension import GatewayParts
-from lmray.serve.http.gateway import resolve_model
+from lmray.serve.http.intake import resolve_model
 from lmray.serve.http.routing import ModelRouter
 from lmray.serve.protocol.failures import RequestError
 from lmray.storage.store import Store

@@ -10,7 +10,7 @@ import pytest
 
 from lmray.errors import CapacityError
 from lmray.serve.fleet.request_queue import QueueFullError
-from lmray.serve.http import gateway, overload
+from lmray.serve.http import intake, overload
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.http.overload import MAX_THREAD_WAIT_S, PROBE_INTERVAL_S, LoadShedder
 from tests.unit.serve.conftest import MAX_LENGTH
@@ -98,7 +98,7 @@ def test_threads_are_behind_while_old_work_has_not_started():
 
 def test_gateway_that_is_behind_refuses_inference_unread_and_uncharged(tokenizer, ids, monkeypatch):
     machine = Machine()
-    monkeypatch.setattr(gateway, "LoadShedder", lambda: machine.shedder)
+    monkeypatch.setattr(intake, "LoadShedder", lambda: machine.shedder)
     monkeypatch.setattr(machine.shedder, "_schedule_probe", lambda loop: None)
     keys = (key("one", requests_per_minute=1, metrics=True),)
     app = make_app(FakeBackend(ids("x")), tokenizer, GatewaySettings("tiny", MAX_LENGTH, keys=keys, sheds_load=True))
@@ -130,12 +130,12 @@ def test_gateway_that_is_behind_refuses_inference_unread_and_uncharged(tokenizer
 
 def test_threads_that_are_behind_refuse_long_bodies_but_no_finished_work(tokenizer, monkeypatch):
     machine = Machine()
-    monkeypatch.setattr(gateway, "LoadShedder", lambda: machine.shedder)
+    monkeypatch.setattr(intake, "LoadShedder", lambda: machine.shedder)
     monkeypatch.setattr(machine.shedder, "_schedule_probe", lambda loop: None)
     machine.shedder.track_work(Future())
     machine.now_s += MAX_THREAD_WAIT_S + 1
     backend = FakeEmbedder()
-    backend.dimensions = gateway.MAX_INLINE_SIZE + 1  # so that it is rendered on a thread
+    backend.dimensions = intake.MAX_INLINE_SIZE + 1  # so that it is rendered on a thread
     app = make_app(backend, tokenizer, GatewaySettings("tiny", MAX_LENGTH, pooling=EMBEDS, sheds_load=True))
 
     async def main() -> None:

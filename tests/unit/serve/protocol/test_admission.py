@@ -12,8 +12,9 @@ import httpx
 import pytest
 
 from lmray.data.filters.regex import Regex
-from lmray.serve.http import gateway
-from lmray.serve.http.gateway import MAX_INLINE_SIZE, NUM_TOKENIZER_THREADS, GatewaySettings, make_app
+from lmray.serve.http import generation
+from lmray.serve.http.gateway import GatewaySettings, make_app
+from lmray.serve.http.intake import MAX_INLINE_SIZE, NUM_TOKENIZER_THREADS
 from tests.unit.serve.asgi import post
 from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import FakeBackend
@@ -97,7 +98,7 @@ def test_slow_tokenization_does_not_block_other_requests(gate, ids):
     ],
 )
 def test_only_work_that_is_known_to_be_short_skips_the_threads(gate, ids, monkeypatch, settings, fields, is_inline):
-    monkeypatch.setattr(gateway, "check_grammar", lambda grammar, where: None)
+    monkeypatch.setattr(generation, "check_grammar", lambda grammar, where: None)
     app = make_app(FakeBackend(ids("x")), gate, GatewaySettings("tiny", MAX_LENGTH, **settings))
 
     async def main(client: httpx.AsyncClient):
@@ -110,14 +111,14 @@ def test_only_work_that_is_known_to_be_short_skips_the_threads(gate, ids, monkey
 
 def test_slow_body_parsing_does_not_block_other_requests(tokenizer, ids, monkeypatch):
     app = make_app(FakeBackend(ids("x")), tokenizer, GatewaySettings("tiny", MAX_LENGTH))
-    entered, opened, read = threading.Event(), threading.Event(), gateway.parse_request
+    entered, opened, read = threading.Event(), threading.Event(), generation.parse_request
 
     def held(kind: Any, body: Any) -> Any:
         entered.set()
         assert opened.wait(60)
         return read(kind, body)
 
-    monkeypatch.setattr(gateway, "parse_request", held)
+    monkeypatch.setattr(generation, "parse_request", held)
 
     async def main(client: httpx.AsyncClient):
         slow = asyncio.ensure_future(completion(client, "x"))
