@@ -91,6 +91,10 @@ class DataError(LmrayError):
     exit_code = 2
 
 
+class ContextLengthError(DataError):
+    """A prompt, or an input of an embedder or a reranker, that has more tokens than the engine or its server takes."""
+
+
 class ArtifactError(LmrayError):
     """An artifact, model or stage that is unknown, corrupted or not what it says."""
 

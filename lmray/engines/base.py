@@ -14,7 +14,7 @@ from typing import Annotated, Any, ClassVar, Literal, Protocol
 from pydantic import Field
 
 from lmray.config import ComponentConfig
-from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, did_you_mean
+from lmray.errors import ArtifactError, CapacityError, ConfigError, ContextLengthError, DataError, did_you_mean
 from lmray.models.pooling.encoder import EncodedInput
 from lmray.models.pooling.spec import PoolingTask, get_pooling_task, read_pooling_spec
 from lmray.models.rope import get_max_positions
@@ -26,6 +26,7 @@ MIN_TEMPERATURE = 1e-4
 """Below this, sampling is effectively greedy and the scaled logits overflow."""
 REPETITION_PENALTIES = (0.01, 100.0)
 """Outside this range, penalized logits overflow."""
+MAX_LOGPROB_TOKEN_IDS = 256
 LOOPBACK = "127.0.0.1"
 MAX_GPU_UTILIZATION = 0.92
 """The part of its GPU memory that an engine with a memory limit may fill; the rest is for CUDA and NCCL."""
@@ -33,7 +34,8 @@ MAX_GPU_UTILIZATION = 0.92
 
 @dataclass(frozen=True)
 class SamplingParams:
-    """Sampling parameters. Effectively greedy settings become greedy. Raises DataError for a value out of range."""
+    """Sampling parameters. Effectively greedy settings become greedy. Raises DataError for a value out of range, and
+    for fields that contradict each other."""
 
     max_tokens: int
     """0: prefill only, no token is sampled."""
@@ -61,11 +63,24 @@ class SamplingParams:
     """Like `logprobs`, for the prompt's tokens."""
     grammar: str | None = None
     """Structured output: a serialized `llguidance` grammar that the completion must match."""
+    logprob_token_ids: tuple[int, ...] = ()
+    """The tokens whose log-probabilities each sampled position has in `top`, in place of the most likely ones. Their
+    number, at most `MAX_LOGPROB_TOKEN_IDS` and without repetitions, replaces `logprobs`."""
+    stop_token_ids: tuple[int, ...] = ()
+    """Tokens that end the completion as the model's own stop tokens do, even with `ignore_eos`."""
+    min_tokens: int = 0
+    """Number of tokens before which no stop token is sampled, neither the model's nor one of `stop_token_ids`."""
+    ignore_eos: bool = False
+    """Whether the model's own stop tokens are tokens like any other."""
+    allowed_token_ids: tuple[int, ...] = ()
+    """The only tokens that may be sampled; stop tokens too have to be among them. Empty: all."""
 
     def __post_init__(self) -> None:
         if 0.0 < self.temperature < MIN_TEMPERATURE or self.top_p == 0.0:
             object.__setattr__(self, "temperature", 0.0)
             object.__setattr__(self, "top_p", self.top_p or 1.0)
+        if self.logprob_token_ids:
+            self._normalize_logprob_token_ids()
         low, high = REPETITION_PENALTIES
         ranges = {
             "max_tokens": (self.max_tokens >= 0, "0 or more"),
@@ -78,10 +93,42 @@ class SamplingParams:
             "presence_penalty": (abs(self.presence_penalty) < float("inf"), "a finite number"),
             "logprobs": ((self.logprobs or 0) >= 0, "0 or more"),
             "prompt_logprobs": ((self.prompt_logprobs or 0) >= 0, "0 or more"),
+            "min_tokens": (0 <= self.min_tokens <= self.max_tokens, "0 to `max_tokens`"),
         }
         for name, (is_valid, allowed) in ranges.items():
             if not is_valid:
                 raise DataError(name, f"is {getattr(self, name)}", allowed=allowed)
+        if self.grammar is not None:
+            self._check_grammar_can_end()
+
+    def _normalize_logprob_token_ids(self) -> None:
+        token_ids = tuple(dict.fromkeys(self.logprob_token_ids))
+        if len(token_ids) > MAX_LOGPROB_TOKEN_IDS:
+            raise DataError("logprob_token_ids", f"has {len(token_ids)} ids", allowed=f"up to {MAX_LOGPROB_TOKEN_IDS}")
+        object.__setattr__(self, "logprob_token_ids", token_ids)
+        object.__setattr__(self, "logprobs", len(token_ids))
+
+    def _check_grammar_can_end(self) -> None:
+        """A second rule about what comes next could leave a grammar no token, or no end."""
+        for name in ("min_tokens", "ignore_eos", "allowed_token_ids"):
+            if getattr(self, name):
+                problem = "cannot be combined with structured output, such as a JSON schema or a forced tool call"
+                raise DataError(name, problem, hint=f"remove `{name}`")
+
+    def get_stop_token_ids(self, model_stops: frozenset[int]) -> frozenset[int]:
+        """The tokens that end the completion, given the model's own stop tokens."""
+        if self.ignore_eos:
+            return frozenset(self.stop_token_ids)
+        return model_stops.union(self.stop_token_ids) if self.stop_token_ids else model_stops
+
+    def get_early_banned_ids(self, model_stops: frozenset[int]) -> frozenset[int]:
+        """The tokens that `min_tokens` holds back: as in vLLM, the model's stop tokens even with `ignore_eos`. Raises
+        DataError if no other token is allowed."""
+        banned = model_stops.union(self.stop_token_ids)
+        if self.allowed_token_ids and banned.issuperset(self.allowed_token_ids):
+            problem = f"has only stop tokens, which `min_tokens` of {self.min_tokens} forbids"
+            raise DataError("allowed_token_ids", problem, hint="allow another token, or remove `min_tokens`")
+        return banned
 
 
 @dataclass(frozen=True)
@@ -119,6 +166,8 @@ class Request:
     """Whether the endpoint itself asks, as to score a drift sample. Autoscaling does not count such a request."""
     num_joined: int = 1
     """The clients' requests that a gateway joined into this one. Autoscaling counts each of them."""
+    traceparent: str = ""
+    """The W3C trace context, which an engine behind HTTP sends on as the header `traceparent`. Empty: no trace."""
 
 
 @dataclass(frozen=True)
@@ -128,7 +177,8 @@ class TokenLogprob:
     token_id: int
     logprob: float
     top: tuple[tuple[int, float], ...] = ()
-    """The top tokens at this position and their log-probabilities, most likely first."""
+    """The top tokens at this position and their log-probabilities, most likely first. With `logprob_token_ids`,
+    exactly those tokens."""
 
 
 @dataclass(frozen=True)
@@ -155,6 +205,9 @@ class TokenEvent:
     """The tokens between the previous event and `token_id`. An engine's events have none: only a replica joins them."""
     held_s: float = field(default=0.0, compare=False)
     """The time for which a replica held back the first token. Only on the first event."""
+    num_cached_tokens: int = field(default=0, compare=False)
+    """The prompt's tokens that came from the prefix cache. On the first event of `native`, and on the last of an engine
+    behind HTTP: take the maximum over a request's events."""
 
     @property
     def token_ids(self) -> tuple[int, ...]:
@@ -232,9 +285,10 @@ class Engine(Protocol):
     capabilities: Capabilities
 
     def submit(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
-        """Queue `request` and stream its tokens. Closing the generator early aborts the request. Raises DataError for a
-        prompt that is too long or does not match its images, ArtifactError for an unknown adapter, and LmrayError if
-        the engine fails."""
+        """Queue `request` and stream its tokens. Closing the generator early aborts the request. Raises
+        ContextLengthError for a prompt that is too long, DataError for one that does not match its images and for a
+        sampling parameter that the engine cannot apply, ArtifactError for an unknown adapter, and LmrayError if the
+        engine fails."""
         ...
 
     async def add_adapter(self, handle: str, folder: Path) -> None:
@@ -447,15 +501,27 @@ def check_request(
     if num_tokens >= capabilities.max_length + (request.sampling.max_tokens == 0):
         allowed = f"up to {capabilities.max_length - 1}, so that a completion of one token fits"
         hint = "shorten the prompt, or raise `engine.max_length`"
-        raise DataError(where, f"the prompt has {num_tokens} tokens", allowed=allowed, hint=hint)
-    token_ids = (*request.prompt_ids, *(token for token, _ in request.sampling.logit_bias))
-    invalid = next((token for token in token_ids if not 0 <= token < capabilities.vocab_size), None)
-    if invalid is not None:
-        allowed = f"0 to {capabilities.vocab_size - 1}"
-        raise DataError(where, f"token id {invalid} is outside the vocabulary", allowed=allowed)
+        raise ContextLengthError(where, f"the prompt has {num_tokens} tokens", allowed=allowed, hint=hint)
+    _check_token_ids(request, capabilities.vocab_size)
     if request.sampling.grammar is not None and not capabilities.supports_structured_output:
         hint = "engine `native` does, given `lmray[guided]` on its node and a model with a fast tokenizer"
         raise DataError(where, "this engine does not support structured output", hint=hint)
+
+
+def _check_token_ids(request: Request, vocab_size: int) -> None:
+    sampling = request.sampling
+    sources = {
+        "the prompt": request.prompt_ids,
+        "`logit_bias`": [token for token, _ in sampling.logit_bias],
+        "`logprob_token_ids`": sampling.logprob_token_ids,
+        "`stop_token_ids`": sampling.stop_token_ids,
+        "`allowed_token_ids`": sampling.allowed_token_ids,
+    }
+    for source, token_ids in sources.items():
+        if token_ids and not 0 <= min(token_ids) <= max(token_ids) < vocab_size:
+            invalid = next(token for token in token_ids if not 0 <= token < vocab_size)
+            problem = f"token id {invalid} is outside the vocabulary, in {source}"
+            raise DataError(f"request {request.id}", problem, allowed=f"0 to {vocab_size - 1}")
 
 
 def check_pooling_request(request: Request, capabilities: Capabilities) -> list[EncodedInput]:
@@ -467,7 +533,8 @@ def check_pooling_request(request: Request, capabilities: Capabilities) -> list[
         raise DataError(where, "asks for a completion, and the model generates no text")
     for length, first_length in request.pooling.lengths:
         if not 0 < length <= capabilities.max_length:
-            raise DataError(where, f"has an input of {length} tokens", allowed=f"1 to {capabilities.max_length}")
+            error_class = ContextLengthError if length > 0 else DataError
+            raise error_class(where, f"has an input of {length} tokens", allowed=f"1 to {capabilities.max_length}")
         inputs.append(EncodedInput(list(request.prompt_ids[start : start + length]), first_length, length))
         start += length
     if not 0 <= min(request.prompt_ids) <= max(request.prompt_ids) < capabilities.vocab_size:

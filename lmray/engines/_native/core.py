@@ -143,18 +143,26 @@ class BatchSampler:
         if sampling.grammar is not None and sequence.num_generated == 0 and sampling.max_tokens:
             assert self.grammars is not None  # ensured by `check_request`
             sequence.sampler.matcher = self.grammars.make_matcher(sampling.grammar)
+        if sequence.num_generated < sampling.min_tokens:
+            return sequence.sampler.prepare(sampling.get_early_banned_ids(self.stop_token_ids))
         return sequence.sampler.prepare()
 
     def _record(self, sequence: RequestState, token_id: int, logprob: TokenLogprob | None) -> TokenEvent:
         is_first = sequence.num_generated == 0
-        if sequence.request.sampling.max_tokens == 0:
+        sampling = sequence.request.sampling
+        if sampling.max_tokens == 0:
             event = TokenEvent(sequence.request.id, None, "length")
         else:
             sequence.sampler.accept(token_id)
-            event = sequence.append_token(token_id, self.stop_token_ids, logprob)
+            event = sequence.append_token(token_id, sampling.get_stop_token_ids(self.stop_token_ids), logprob)
         if not is_first:
             return event
-        return replace(event, prompt_logprobs=sequence.sampler.prompt_logprobs(), prefill_s=sequence.prefill_s())
+        return replace(
+            event,
+            prompt_logprobs=sequence.sampler.prompt_logprobs(),
+            prefill_s=sequence.prefill_s(),
+            num_cached_tokens=sequence.num_cached_tokens or 0,
+        )
 
 
 def _as_request_error(request: Request, error: Exception) -> LmrayError:

@@ -1,7 +1,7 @@
 """Token sampling for a batch of requests, on the device of the logits and with one transfer to the host.
 
-Logits are first processed (repetition penalty, frequency and presence penalties, logit bias, grammar mask), then
-sampled with temperature, `top_k`, `top_p` and `min_p`, in the order of `transformers`. Each request draws its own
+Logits are first processed (repetition penalty, frequency and presence penalties, logit bias, masks), then sampled
+with temperature, `top_k`, `top_p` and `min_p`, in the order of `transformers`. Each request draws its own
 random numbers on the host, and its token is found by inverse CDF in float64, so it does not depend on the other rows.
 
 Shapes: N rows, V vocabulary, K candidates of a row, T prompt tokens.
@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import random
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -44,6 +44,8 @@ class SamplingRow(NamedTuple):
     allowed_V: np.ndarray | None = None
     uniform: float = 0.0
     """The random number, from 0 to 1."""
+    banned: frozenset[int] = frozenset()
+    """The stop tokens, until the completion has `min_tokens`."""
 
 
 class TokenSampler:
@@ -71,10 +73,10 @@ class TokenSampler:
         """Log-probability of each prompt token (None for the first), if requested."""
         return None if self._sampling.prompt_logprobs is None else tuple(self._prompt_logprobs)
 
-    def prepare(self) -> SamplingRow:
+    def prepare(self, banned: frozenset[int] = frozenset()) -> SamplingRow:
         """The inputs of `sample_batch` for the next token. Raises DataError if the grammar cannot be enforced."""
         allowed_V = None if self.matcher is None else self.matcher.compute_mask()
-        return SamplingRow(self._sampling, self._counts, self._prompt, allowed_V, self.random.random())
+        return SamplingRow(self._sampling, self._counts, self._prompt, allowed_V, self.random.random(), banned)
 
     def accept(self, token_id: int) -> None:
         self._counts[token_id] += 1
@@ -101,14 +103,25 @@ def sample_batch(logits_NV: torch.Tensor, rows: Sequence[SamplingRow]) -> list[S
         drawn_N = _draw_tokens(scores_NV, group) if group[0].sampling.temperature > 0 else scores_NV.argmax(dim=-1)
         tokens_N.index_copy_(0, indices_N, drawn_N)
     table = torch.stack([max_N.double(), tokens_N.double()], dim=1)
-    if nums_top := [row.sampling.logprobs for row in rows if row.sampling.logprobs is not None]:
-        table = torch.cat([table, _tabulate_logprobs(logits_NV, tokens_N, max(nums_top))], dim=1)
+    nums_top = [_count_top(row.sampling) for row in rows if row.sampling.logprobs is not None]
+    num_top = min(max(nums_top, default=0), logits_NV.shape[1])
+    if nums_top:
+        named = [row.sampling.logprob_token_ids for row in rows]
+        table = torch.cat([table, _tabulate_logprobs(logits_NV, tokens_N, num_top, named)], dim=1)
     sampled: list[Sampled | None] = []
     for row, (largest, token, *values) in zip(rows, table.tolist(), strict=True):
-        num_top = row.sampling.logprobs
-        logprob = None if num_top is None else _read_logprob(int(token), values, num_top)
+        logprob = None
+        if row.sampling.logprob_token_ids:
+            logprob = _read_named_logprobs(int(token), values, num_top, row.sampling.logprob_token_ids)
+        elif row.sampling.logprobs is not None:
+            logprob = _read_logprob(int(token), values[: 1 + 2 * num_top], row.sampling.logprobs)
         sampled.append(None if math.isnan(largest) else (int(token), logprob))
     return sampled
+
+
+def _count_top(sampling: SamplingParams) -> int:
+    """The number of most likely tokens that have to be found for the log-probabilities."""
+    return 0 if sampling.logprob_token_ids else sampling.logprobs or 0
 
 
 def _group_rows(rows: Sequence[SamplingRow], logits_NV: torch.Tensor) -> Iterator[list[int]]:
@@ -118,7 +131,7 @@ def _group_rows(rows: Sequence[SamplingRow], logits_NV: torch.Tensor) -> Iterato
     for index, row in enumerate(rows):
         is_random = row.sampling.temperature > 0
         host_top_k = _get_top_k(row.sampling, vocab_size) if logits_NV.is_cpu else vocab_size
-        if is_random or not has_no_logit_processors(row.sampling):
+        if is_random or row.banned or not has_no_logit_processors(row.sampling):
             groups[is_random, _truncates(row.sampling, vocab_size), host_top_k].append(index)
     for (*_, host_top_k), indices in groups.items():
         size = 1 if logits_NV.is_cpu and host_top_k == vocab_size else max(1, MAX_LOGITS // vocab_size)
@@ -136,7 +149,8 @@ def _get_top_k(sampling: SamplingParams, vocab_size: int) -> int:
 def has_no_logit_processors(sampling: SamplingParams) -> bool:
     """Whether `process_logits` would leave the logits unchanged."""
     penalties = (sampling.repetition_penalty, sampling.frequency_penalty, sampling.presence_penalty)
-    return penalties == (1.0, 0.0, 0.0) and not sampling.logit_bias and sampling.grammar is None
+    is_masked = sampling.grammar is not None or sampling.allowed_token_ids
+    return penalties == (1.0, 0.0, 0.0) and not sampling.logit_bias and not is_masked
 
 
 def process_logits(
@@ -172,6 +186,19 @@ def _process_in_place(scores_NV: torch.Tensor, rows: Sequence[SamplingRow]) -> N
         flat.index_add_(0, *_flatten_entries(shifts, scores_NV))
     finite = torch.finfo(scores_NV.dtype)
     scores_NV.clamp_(finite.min, finite.max)  # a penalty can overflow the dtype, and inf - inf is NaN
+    _mask_in_place(scores_NV, rows)
+
+
+def _mask_in_place(scores_NV: torch.Tensor, rows: Sequence[SamplingRow]) -> None:
+    """Rule out the tokens that `allowed_token_ids`, `min_tokens` or a grammar forbid."""
+    flat = scores_NV.view(-1)
+    if limited := [number for number, row in enumerate(rows) if row.sampling.allowed_token_ids]:
+        indices = _flatten_ids([row.sampling.allowed_token_ids for row in rows], scores_NV)
+        allowed = flat.index_select(0, indices)
+        scores_NV.index_fill_(0, copy_to_device(limited, scores_NV.device), -torch.inf)
+        flat.index_copy_(0, indices, allowed)
+    if any(row.banned for row in rows):
+        flat.index_fill_(0, _flatten_ids([row.banned for row in rows], scores_NV), -torch.inf)
     if any(row.allowed_V is not None for row in rows):
         everything_V = np.ones(scores_NV.shape[1], dtype=np.bool_)
         allowed_NV = np.stack([everything_V if row.allowed_V is None else row.allowed_V for row in rows])
@@ -193,12 +220,14 @@ def _flatten_entries(
     entries: Sequence[Mapping[int, float]], like_NV: torch.Tensor
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Each row's values by token, as indices into the flattened `like_NV` and values, on its device."""
-    indices = [np.fromiter(row, np.int64) + number * like_NV.shape[1] for number, row in enumerate(entries)]
     values = [np.fromiter(row.values(), np.float64) for row in entries]
-    return (
-        copy_to_device(np.concatenate(indices), like_NV.device),
-        copy_to_device(np.concatenate(values), like_NV.device, like_NV.dtype),
-    )
+    return _flatten_ids(entries, like_NV), copy_to_device(np.concatenate(values), like_NV.device, like_NV.dtype)
+
+
+def _flatten_ids(token_ids: Sequence[Collection[int]], like_NV: torch.Tensor) -> torch.Tensor:
+    """Each row's tokens as indices into the flattened `like_NV`, on its device."""
+    indices = [np.fromiter(row, np.int64) + number * like_NV.shape[1] for number, row in enumerate(token_ids)]
+    return copy_to_device(np.concatenate(indices), like_NV.device)
 
 
 def _draw_tokens(scores_NV: torch.Tensor, rows: Sequence[SamplingRow]) -> torch.Tensor:
@@ -206,7 +235,7 @@ def _draw_tokens(scores_NV: torch.Tensor, rows: Sequence[SamplingRow]) -> torch.
     vocab_size = scores_NV.shape[1]
     settings = [
         (sampling.temperature, uniform, _get_top_k(sampling, vocab_size), sampling.top_p, sampling.min_p)
-        for sampling, *_, uniform in rows
+        for sampling, *_, uniform, _ in rows
     ]
     temperature_N1, uniform_N1, *cutoffs = copy_to_device(settings, scores_NV.device, torch.float64).split(1, dim=1)
     if not _truncates(rows[0].sampling, vocab_size):
@@ -281,18 +310,29 @@ def compute_logprobs(logits_TV: torch.Tensor, token_ids: Sequence[int], num_top:
     return logprobs
 
 
-def _tabulate_logprobs(logits_NV: torch.Tensor, ids_N: torch.Tensor, num_top: int) -> torch.Tensor:
+def _tabulate_logprobs(
+    logits_NV: torch.Tensor, ids_N: torch.Tensor, num_top: int, named: Sequence[Sequence[int]] = ()
+) -> torch.Tensor:
     """A float64 table with a row for each of `ids_N`: that token's log-probability, then id and log-probability of each
-    top token."""
+    top token, then the log-probabilities of the row's `named` tokens, padded to the same number."""
     logprobs_NV = logits_NV.float().log_softmax(-1)
-    chosen_N1 = logprobs_NV.gather(1, ids_N[:, None]).double()
-    if not num_top:
-        return chosen_N1
-    values_NK, ids_NK = logprobs_NV.topk(min(num_top, logprobs_NV.shape[1]))
-    return torch.cat([chosen_N1, torch.stack([ids_NK.double(), values_NK.double()], dim=2).flatten(1)], dim=1)
+    columns = [logprobs_NV.gather(1, ids_N[:, None]).double()]
+    if num_top:
+        values_NK, ids_NK = logprobs_NV.topk(min(num_top, logprobs_NV.shape[1]))
+        columns.append(torch.stack([ids_NK.double(), values_NK.double()], dim=2).flatten(1))
+    if width := max(map(len, named), default=0):
+        padded = [[*token_ids, *[0] * (width - len(token_ids))] for token_ids in named]
+        columns.append(logprobs_NV.gather(1, copy_to_device(padded, logprobs_NV.device)).double())
+    return torch.cat(columns, dim=1)
 
 
 def _read_logprob(token_id: int, values: Sequence[float], num_top: int) -> TokenLogprob:
     """A token's log-probabilities from its row of `_tabulate_logprobs`, which may have more top tokens."""
     top = tuple(zip(map(int, values[1::2]), values[2::2], strict=True))
     return TokenLogprob(token_id, values[0], top[:num_top])
+
+
+def _read_named_logprobs(token_id: int, values: Sequence[float], num_top: int, named: Sequence[int]) -> TokenLogprob:
+    """Like `_read_logprob`, with the `named` tokens in place of the table's `num_top` top tokens."""
+    entries = zip(named, values[1 + 2 * num_top :], strict=False)  # without the padding
+    return TokenLogprob(token_id, values[0], tuple(sorted(entries, key=lambda entry: -entry[1])))

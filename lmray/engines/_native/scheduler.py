@@ -289,6 +289,8 @@ class Scheduler:
         sequence.block_table = cached + allocated
         sequence.num_computed_tokens = len(cached) * block_size
         self.num_prefix_hit_tokens += sequence.num_computed_tokens
+        if sequence.num_cached_tokens is None:  # after a preemption, it finds its own blocks
+            sequence.num_cached_tokens = sequence.num_computed_tokens
         new_blocks += allocated
         return sequence
 

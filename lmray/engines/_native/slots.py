@@ -25,6 +25,8 @@ class RequestState:
     last_token: int = -1
     position_offset: int = 0
     """A generated token's position minus its index: negative with M-RoPE, where image tokens share positions."""
+    num_cached_tokens: int | None = None
+    """The prompt's tokens that the prefix cache had at the first admission. None: it was not asked."""
     sampler: TokenSampler = field(init=False)
     _started_s: float | None = field(default=None, init=False)
 

@@ -70,12 +70,16 @@ class StreamingEngine(ABC, Generic[A]):
             raise self._error
         check_request(request, self.capabilities, self._adapters, running=self._streams)
         remaining = self.capabilities.max_length - len(request.prompt_ids)  # servers reject more
-        sampling = replace(request.sampling, max_tokens=min(request.sampling.max_tokens, remaining))
+        if request.sampling.max_tokens > remaining:
+            sampling = replace(
+                request.sampling, max_tokens=remaining, min_tokens=min(request.sampling.min_tokens, remaining)
+            )
+            request = replace(request, sampling=sampling)
         adapter = self._adapters.get(request.adapter or "")
         stream = self._streams[request.id] = asyncio.Queue()
         if adapter is not None:
             adapter.num_requests += 1
-        task = asyncio.create_task(self._run_request(replace(request, sampling=sampling), adapter, stream))
+        task = asyncio.create_task(self._run_request(request, adapter, stream))
         finished = False
         try:
             while not finished:

@@ -143,4 +143,5 @@ def _join_events(events: Sequence[TokenEvent], inter_token_s: float) -> TokenEve
         inter_token_s=inter_token_s,
         outputs=last.outputs,
         earlier_ids=tuple([event.token_id for event in events[:-1] if event.token_id is not None]),
+        num_cached_tokens=max([event.num_cached_tokens for event in events]),
     )
