@@ -24,7 +24,7 @@ class SiteUpdate:
 
     site: str
     weight: float
-    """Weight in the average, usually the number of examples it was trained on."""
+    """Weight in the average, relative to the other sites'."""
     layers: Mapping[str, LowRank]
     """By layer name."""
 
@@ -37,6 +37,8 @@ class Aggregator(ComponentConfig):
     `factors`: A and B are averaged, and all sites continue from the same adapter."""
     shares_a: ClassVar[bool] = False
     """Whether all sites must share a frozen A and train only B."""
+    is_weighted: ClassVar[bool] = True
+    """Whether it uses the sites' weights."""
     supports_secure_aggregation: ClassVar[bool] = False
     """Whether it needs only the sum of the sites' factors, never those of a single site."""
 

@@ -19,6 +19,7 @@ class Median(Aggregator):
     """Coordinate-wise median, for untrusted sites. Needs adapters with a frozen A."""
 
     shares_a: ClassVar[bool] = True
+    is_weighted: ClassVar[bool] = False
 
     def check(self, name: str, updates: Sequence[SiteUpdate]) -> None:
         check_same_a(self.name, name, updates)

@@ -21,6 +21,7 @@ class TrimmedMean(Aggregator):
     """Coordinate-wise trimmed mean, for untrusted sites. Needs adapters with a frozen A."""
 
     shares_a: ClassVar[bool] = True
+    is_weighted: ClassVar[bool] = False
     share: Annotated[float, Field(gt=0.0, lt=0.5)] = 0.2
     """Fraction of the sites whose values are trimmed from each end, rounded up. Between 0 and 0.5."""
 

@@ -3,7 +3,8 @@
 Follows the order of Fang et al., "FedPipe", arXiv 2404.06448 (sections 3.3 and 3.4): weight importance first, then
 batch size and ranks within a site's budget. Differs from the paper in: it gives no formulas, so these are ours. A
 layer's importance is the norm of the sites' updates B A to it. The fastest site does the full job; the others take as
-many steps as fit in its time. Ranks are allocated greedily, by utility per parameter.
+many steps as fit in its time and, with `ranks: auto`, a rank in proportion to their work. Ranks are allocated to layers
+greedily, by utility per parameter.
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ MAX_TRANSFER_FRACTION = 0.5
 """Maximum transfer time as a fraction of the training time, above which a site gets a lower rank."""
 BITS = {"float32": 32, "bfloat16": 16, "float16": 16, "int8": 8, "nf4": 4}
 """Bits per weight."""
+MIN_RANK_FRACTION = 0.25
+"""The fraction of the job's rank that a site keeps, however slow it is."""
 RANK_UTILITY_SCALE = 4.0
 """A layer's utility at rank r is log(1 + r / RANK_UTILITY_SCALE): diminishing returns."""
 
@@ -113,8 +116,16 @@ class SitePlan:
             return overrides
         trained = {name: rank for name, rank in self.ranks.items() if rank}
         pattern = {name.replace(".", r"\."): rank for name, rank in trained.items() if rank != self.rank}
-        targets = "all-linear" if len(trained) == len(self.ranks) else sorted(trained)
-        return overrides | {"adapter.target_modules": targets, "adapter.rank_pattern": pattern}
+        if len(trained) < len(self.ranks):
+            overrides["adapter.target_modules"] = sorted(trained)
+        return overrides | {"adapter.rank_pattern": pattern}
+
+    def describe(self) -> str:
+        work = f"{self.steps} steps per round at batch size {self.rows}"
+        ranks = [rank for rank in self.ranks.values() if rank]
+        if not ranks:
+            return work
+        return f"{work}, ranks {min(ranks)} to {max(ranks)} in {len(ranks)} of {len(self.ranks)} layers"
 
 
 def get_plans(states: Mapping[str, SiteState]) -> dict[str, SitePlan]:
@@ -207,10 +218,28 @@ def _fit_plan(job: FederateJob, capacity: SiteCapacity, batch_size: int, time_s:
     steps, rows = _split_into_steps(slack * time_s / capacity.row_s, batch_size, job.local_steps)
     if rows * steps < batch_size * job.local_steps:
         limits.insert(0, "speed")
+    if job.plan and job.plan.ranks == "auto":
+        rank = min(rank, _fit_rank_to_work(job, rows * steps))
     micro = _fit_micro_batch(capacity, min(job.job.train.per_device_train_batch_size, rows))
     if capacity.weights or micro < min(job.job.train.per_device_train_batch_size, rows):
         limits.insert(0, "memory")
     return replace(_make_site_plan(job, capacity, rows, micro, rank, steps=steps), limit=", ".join(limits))
+
+
+def _fit_rank_to_work(job: FederateJob, samples: int) -> int:
+    """The rank of a site that trains on `samples` examples per round. It saves traffic and optimizer state, but hardly
+    any time, most of which the frozen weights take; so the site gets no more steps for it."""
+    args = job.job.train
+    adapter: Any = job.job.adapter
+    full_samples = job.local_steps * args.per_device_train_batch_size * args.gradient_accumulation_steps
+    rank = math.ceil(adapter.r * max(MIN_RANK_FRACTION, samples / full_samples))
+    return _round_rank(job, rank)
+
+
+def _round_rank(job: FederateJob, rank: int) -> int:
+    """The next rank that the job's adapter supports."""
+    adapter: Any = job.job.adapter
+    return rank + rank % 2 if adapter.init_lora_weights == "orthogonal" else rank
 
 
 def _split_into_steps(samples: float, batch_size: int, local_steps: int) -> tuple[int, int]:
@@ -253,6 +282,30 @@ def _make_site_plan(
         bits=capacity.bits,
         weights=capacity.weights,
     )
+
+
+def choose_auto_ranks(
+    job: FederateJob, plans: Mapping[str, SitePlan], updates: Sequence[LoraDeltas]
+) -> dict[str, SitePlan]:
+    """New plans, with a rank for each layer, for the sites that have none yet. By its importance in `updates`, a layer
+    gets none, half, all or twice the site's rank.
+
+    All sites adapt the same layers: in one that only the fast sites trained, they would have the whole say.
+    """
+    adapter: Any = job.job.adapter
+    levels = (0, math.ceil(adapter.r / 2), adapter.r, 2 * adapter.r)
+    full_ranks = allocate_ranks(updates, levels, adapter.r)
+    if earlier := next((plan for plan in plans.values() if plan.ranks), None):  # the others joined later
+        full_ranks = {name: rank * adapter.r / earlier.rank for name, rank in earlier.ranks.items()}
+
+    changed = {}
+    for site, plan in plans.items():
+        if plan.ranks:
+            continue
+        rank = min(plan.rank, _fit_rank_to_work(job, plan.rows * plan.steps))  # its speed has now been measured
+        ranks = {name: _round_rank(job, math.ceil(full * rank / adapter.r)) for name, full in full_ranks.items()}
+        changed[site] = replace(plan, rank=rank, ranks=ranks, num_bytes=plan.num_bytes * rank // plan.rank)
+    return changed
 
 
 def allocate_ranks(updates: Sequence[LoraDeltas], levels: Sequence[int], rank: int) -> dict[str, int]:

@@ -32,6 +32,7 @@ from lmray.federate.plan import (
     RoundTiming,
     SitePlan,
     allocate_ranks,
+    choose_auto_ranks,
     format_plans,
     get_plans,
     plan_sites,
@@ -51,6 +52,14 @@ from lmray.federate.record import (
 )
 from lmray.federate.setup import FederationSetup
 from lmray.federate.validate import CheckedUpdate, check_update, reject_incompatible, reject_outsized
+from lmray.federate.weights import (
+    SiteWeight,
+    cap_rows,
+    list_fractions,
+    weight_by_samples,
+    weight_factors,
+    weight_products,
+)
 from lmray.job import FederateJob, Site
 from lmray.runs.storage import open_run_storage
 from lmray.schedules.base import compute_learning_rate
@@ -108,6 +117,8 @@ def run_federation(job: FederateJob, sites: Sites, setup: FederationSetup) -> Re
     setup.log("\n".join(format_plans(coordinator.plans, setup.capacities)))
     for name in sorted({site.name for site in job.sites} - coordinator.plans.keys()):
         setup.log(f"site `{name}` has not connected; it joins if it is connected when the same command is run again")
+    if coordinator.last.weighting == "samples":
+        setup.log("this federation goes on weighting sites by their speed, as it began; `--restart` weights by rows")
     if stored is not None and stored.rounds != job.rounds:
         coordinator.restart_site_runs()
     is_complete = coordinator.run()
@@ -134,13 +145,15 @@ class Coordinator:
         self.folder = folder
         self.mode = make_aggregation_mode(job)
         done = read_rounds(folder)
-        self.last = done[-1] if done else RoundRecord(0, False, None, 0)
+        self.last = done[-1] if done else RoundRecord(0, False, None, 0, weighting="rows")
         plans = _load_or_make_plans(job, setup, folder)
         states = self.last.standing
         self.states = {name: states.get(name) or SiteState(plan=asdict(plan)) for name, plan in plans.items()}
         self.norms = [outcome.numbers["norm"] for outcome in self.last.sites.values() if outcome.state == "counted"]
         self.in_flight: dict[str, tuple[TrainRequest, Future[TrainResult]]] = {}
         self.num_empty_rounds = 0
+        self.rows: dict[str, float] = {entry.site.name: max(1, entry.rows) for entry in setup.capacities}
+        self.capped_sites: set[str] = set()
         reported = {entry.site.name: entry.site for entry in setup.capacities}  # the job only names remote sites
         self.sites_by_name = {site.name: reported.get(site.name, site) for site in job.sites if site.name in plans}
 
@@ -190,11 +203,15 @@ class Coordinator:
         replies = self._collect_replies(started, send_request)
         outcomes, checked = self._validate_replies(number, replies)
         accepted = [entry for entry in checked if not entry.rejection]
-        updates = self._weight_updates(outcomes, accepted)
+        weights = self._weight_sites(replies, outcomes)
+        updates = [self._make_update(entry, weights[entry.site]) for entry in accepted]
         if self.setup.aggregate_securely is not None and updates:
             updates = self._aggregate_securely(replies, outcomes)
-        num_sites = sum(outcome.state == "counted" for outcome in outcomes.values())
-        record = self._apply_updates(pool, number, updates, num_sites)
+            weights = self._weight_sites(replies, outcomes)  # without the sites that dropped out
+        for name, weight in weights.items():
+            outcomes[name] = replace(outcomes[name], numbers={**outcomes[name].numbers, "weight": weight.share})
+
+        record = self._apply_updates(pool, number, updates, weights)
         states = {
             name: get_next_state(entry, number, replies.get(name), outcomes[name])
             for name, entry in self.states.items()
@@ -203,14 +220,17 @@ class Coordinator:
             # The sites' own adapters have diverged: new ones start from the global adapter.
             states = {name: SiteState(plan=entry.plan) for name, entry in states.items()}
         record = replace(record, sites=outcomes, standing=states, seconds=round(time.monotonic() - started, 3))
-        record = replace(record, standing=states | self._replan(record, accepted))
+        record = replace(record, standing=states | self._replan(record, accepted, weights))
+        record = replace(record, weighting=self.last.weighting)
         write_round(self.folder, record)
         self.last = record
         self.states = dict(record.standing)
         self.norms = [entry.norm for entry in accepted] or self.norms
         self._log_round(record)
 
-    def _replan(self, record: RoundRecord, accepted: Sequence[CheckedUpdate]) -> dict[str, SiteState]:
+    def _replan(
+        self, record: RoundRecord, accepted: Sequence[CheckedUpdate], weights: Mapping[str, SiteWeight]
+    ) -> dict[str, SiteState]:
         """New states of the sites that are replanned: those whose round time was off, and, once layer importance is
         known, those whose ranks can be reallocated."""
         planning = self.job.plan
@@ -223,14 +243,31 @@ class Coordinator:
             for name, entry in counted.items()
         }
         changed = rebalance_plans(plans, timings, threshold=planning.replan_threshold, local_steps=self.job.local_steps)
-        if planning.ranks and accepted and self.mode.aggregator.averages == "products":
+        has_importance = bool(accepted) and self.mode.aggregator.averages == "products"
+        if planning.ranks == "auto":
+            # Only after an accepted round, so that the global adapter has every layer that its config names.
+            if has_importance and record.counts:
+                changed |= self._choose_auto_ranks(plans | changed, accepted, weights)
+        elif planning.ranks and has_importance:
             layers = [entry.layers for entry in accepted]
-            for name, plan in ({**plans, **changed}).items():
+            for name, plan in (plans | changed).items():
                 if not plan.ranks:
                     changed[name] = replace(plan, ranks=allocate_ranks(layers, planning.ranks, plan.rank))
         for name, plan in changed.items():
-            self.setup.log(f"site `{name}` is replanned: {plan.steps} steps per round at batch size {plan.rows}")
+            self.setup.log(f"site `{name}` is replanned: {plan.describe()}")
         return {name: replace(record.standing[name], since=0, plan=asdict(plan)) for name, plan in changed.items()}
+
+    def _choose_auto_ranks(
+        self, plans: Mapping[str, SitePlan], accepted: Sequence[CheckedUpdate], weights: Mapping[str, SiteWeight]
+    ) -> dict[str, SitePlan]:
+        """New plans of the sites without ranks by layer. A site has the same say in importance as in the round."""
+        if all(plan.ranks for plan in plans.values()):
+            return {}
+        weighted = []
+        for entry in accepted:
+            weight = weights[entry.site]
+            weighted.append(self.mode.extrapolate(entry.layers, weight.share * weight.scale))
+        return choose_auto_ranks(self.job, plans, weighted)
 
     def _collect_replies(self, started: float, send_request: Callable[[str], None]) -> dict[str, RequestAndReply]:
         """The replies that arrive in time; stragglers stay in flight. A site that has lost its state is restarted."""
@@ -309,15 +346,41 @@ class Coordinator:
             overhead_s = max(overhead_s, previous.numbers.get("rest_seconds", 0.0))
         return metrics | {"round_seconds": step_s + overhead_s, "rest_seconds": overhead_s}
 
-    def _weight_updates(
-        self, outcomes: Mapping[str, SiteOutcome], accepted: Sequence[CheckedUpdate]
-    ) -> list[SiteUpdate]:
-        """Weights each update by its number of examples, and scales it to the largest number of steps, so that slow
-        sites do not hold the others back (Wang et al., "FedNova", arXiv 2007.07481)."""
-        steps = {update.site: outcomes[update.site].numbers["steps"] for update in accepted}
-        max_steps = max(steps.values(), default=0)
-        scaled = {entry.site: self.mode.extrapolate(entry.layers, max_steps / steps[entry.site]) for entry in accepted}
-        return [SiteUpdate(site, outcomes[site].numbers["samples"], layers) for site, layers in scaled.items()]
+    def _weight_sites(
+        self, replies: Mapping[str, RequestAndReply], outcomes: Mapping[str, SiteOutcome]
+    ) -> dict[str, SiteWeight]:
+        """The weight of each site whose update was accepted."""
+        counted = {name: outcome.numbers for name, outcome in outcomes.items() if outcome.state == "counted"}
+        if not counted:
+            return {}
+        # Differential privacy bounds a site's influence by clipping, which a weight would undo.
+        if self.job.protect.privacy is not None or not self.mode.aggregator.is_weighted:
+            return dict.fromkeys(counted, SiteWeight(1 / len(counted), 1.0))
+
+        # The steps that a site was asked for: by reporting fewer, it could raise its weight.
+        steps = {name: replies[name][0].ends - replies[name][0].begins for name in counted}
+        if self.last.weighting == "samples":
+            return weight_by_samples({name: numbers["samples"] for name, numbers in counted.items()}, steps)
+
+        self.rows |= {name: numbers["rows"] for name, numbers in counted.items()}
+        rows = self._cap_rows()
+        if self.mode.aggregator.averages == "factors":
+            return weight_factors(rows, steps)
+        counted_or_late = {name: count for name, count in rows.items() if name in counted or name in self.in_flight}
+        return weight_products(counted_or_late, steps)
+
+    def _cap_rows(self) -> dict[str, float]:
+        """The rows that count for each site. Logs once that a site has more."""
+        rows = cap_rows(self.rows, self.job.protect.max_rows_ratio)
+        for name, count in rows.items():
+            if count < self.rows[name] and name not in self.capped_sites:
+                self.capped_sites.add(name)
+                found = f"site `{name}` reports {self.rows[name]:,.0f} rows and is weighted as {count:,.0f}"
+                self.setup.log(f"{found}; if you trust it, set `protect.max_rows_ratio=null`")
+        return rows
+
+    def _make_update(self, checked: CheckedUpdate, weight: SiteWeight) -> SiteUpdate:
+        return SiteUpdate(checked.site, weight.weight, self.mode.extrapolate(checked.layers, weight.scale))
 
     def _aggregate_securely(
         self, replies: Mapping[str, RequestAndReply], outcomes: dict[str, SiteOutcome]
@@ -335,10 +398,11 @@ class Coordinator:
         return [SiteUpdate("all", 1.0, factors_from_arrays(mean.tensors, self.setup.layers))] if mean.sites else []
 
     def _apply_updates(
-        self, pool: ThreadPoolExecutor, number: int, updates: list[SiteUpdate], num_sites: int
+        self, pool: ThreadPoolExecutor, number: int, updates: list[SiteUpdate], weights: Mapping[str, SiteWeight]
     ) -> RoundRecord:
-        """Aggregates `updates` from `num_sites` sites and evaluates the result. The round is accepted if the held-out
-        loss is no worse than the best; if it is only slightly worse, the next round still starts from it."""
+        """Aggregates `updates` from the sites of `weights` and evaluates the result. The round is accepted if the
+        held-out loss is no worse than the best; if it is only slightly worse, the next round still starts from it."""
+        num_sites = len(weights)
         previous = self.last
         protect = self.job.protect
         global_adapter = self.global_adapter
@@ -352,7 +416,7 @@ class Coordinator:
         may_halve = self.mode.aggregator.averages == "products" and protect.tolerance is not None
         loss = math.nan
         folder = get_round_folder(self.folder, number)
-        shares = (1.0, 0.5) if may_halve else (1.0,)
+        shares = list_fractions(weights.values()) if may_halve else (1.0,)
         for share in shares:
             merged = self.mode.aggregate(global_adapter, updates, fraction=share)
             self.mode.write(folder / ADAPTER_FOLDER, merged, self.setup.config)
@@ -361,7 +425,7 @@ class Coordinator:
             loss, bound = (mean_loss(by_site, common or by_site) or 0.0 for by_site in (losses, previous.losses))
             if not common or protect.tolerance is None or loss <= bound + protect.tolerance:
                 write_atomic(folder / GLOBAL_ADAPTER_FILE, merged)
-                note = "" if share == 1.0 else "applied half of the update: the full update was worse"
+                note = "" if share == 1.0 else f"applied {share:.0%} of the update: the full update was worse"
                 best_losses = {**previous.losses, **losses}
                 return RoundRecord(number, True, mean_loss(losses, losses), number, 0, best_losses, note)
             if loss <= bound * (1 + protect.max_loss_increase):

@@ -48,8 +48,9 @@ class SiteOutcome:
     words: str = ""
     """The reason why its update was not accepted."""
     numbers: Mapping[str, float] = field(default_factory=dict)
-    """The site's metrics, plus the update's `norm`, `bytes_up`, `bytes_down`, `virtual_seconds` (all work and
-    transfers), `round_seconds` (a typical round) and `rest_seconds` (the part of that outside steps)."""
+    """The site's metrics, plus the update's `norm`, `weight` (its share of the round), `bytes_up`, `bytes_down`,
+    `virtual_seconds` (all work and transfers), `round_seconds` (a typical round) and `rest_seconds` (the part of that
+    outside steps)."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +72,8 @@ class RoundRecord:
     seconds: float = 0.0
     sites: Mapping[str, SiteOutcome] = field(default_factory=dict)
     standing: Mapping[str, SiteState] = field(default_factory=dict)
+    weighting: Literal["rows", "samples"] = "samples"
+    """What the sites are weighted by, in this and all later rounds. The default is for records of earlier releases."""
 
     @property
     def best_loss(self) -> float | None:

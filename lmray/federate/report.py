@@ -79,12 +79,29 @@ def _render_body(job: FederateJob, rounds: Sequence[RoundRecord], result: Result
     if result is not None and (metrics := {name: value for name, value in result.metrics.items() if "." in name}):
         yield page.render_heading("Metrics")
         yield page.render_table([[name, number_cell(f"{value:,.4g}")] for name, value in sorted(metrics.items())])
-    yield page.render_heading("Rounds")
     names = [site.name for site in job.sites]
+    yield page.render_heading("Sites")
+    head = ["site", number_cell("rows"), number_cell("weight"), "work"]
+    yield page.render_table([_make_site_row(rounds, name) for name in names], head)
+    yield page.render_paragraph("The weight is a site's mean share of a round, 0 in those that it missed.", "quiet")
+    yield page.render_heading("Rounds")
     head = ["round", number_cell("held-out loss"), number_cell("time"), number_cell("transferred"), *names, ""]
     yield page.render_table([_make_row(record, names) for record in rounds], head)
     yield page.render_heading("Security and privacy")
     yield from (page.render_paragraph(line) for line in describe_protection(job, len(rounds)))
+
+
+def _make_site_row(rounds: Sequence[RoundRecord], name: str) -> list[str | Cell]:
+    by_round = [record.sites[name].numbers for record in rounds if name in record.sites]
+    weighted = [numbers for numbers in by_round if "weight" in numbers]
+    if not weighted:
+        return [name, number_cell("-"), number_cell("-"), ""]
+    # Rounds of earlier releases recorded no weights.
+    num_rounds = sum(any("weight" in site.numbers for site in record.sites.values()) for record in rounds)
+    weight = sum(numbers["weight"] for numbers in weighted) / num_rounds
+    plan = get_plans(rounds[-1].standing).get(name)
+    work = plan.describe() if plan else ""
+    return [name, number_cell(f"{weighted[-1]['rows']:,.0f}"), number_cell(f"{weight:.1%}"), work]
 
 
 def _make_row(record: RoundRecord, names: Sequence[str]) -> list[str | Cell]:

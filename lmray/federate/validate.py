@@ -14,9 +14,9 @@ from lmray.federate.aggregation import AggregationMode, SiteUpload
 from lmray.federate.messages import TrainResult
 from lmray.models.lora_delta import LoraDeltas, compute_delta_norm
 
-REQUIRED_METRICS = ("samples", "steps", "seconds", "step_seconds", "cpu_seconds")
+REQUIRED_METRICS = ("rows", "samples", "steps", "seconds", "step_seconds", "cpu_seconds")
 MIN_METRIC, MAX_METRIC = 1e-9, 1e15
-"""Exclusive bounds on those metrics, which are used for planning."""
+"""Exclusive bounds on those metrics, which are used for weighting and planning."""
 PLAN_MISMATCH = "does not match the site's plan"
 
 

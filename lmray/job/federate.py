@@ -6,11 +6,11 @@ import math
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal, cast
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, field_validator, model_serializer, model_validator
 
 from lmray.aggregators.base import Aggregator
 from lmray.components import AGGREGATORS
-from lmray.config import Component, Config, HoldsPath, Name, RenamedFields
+from lmray.config import Component, Config, HoldsPath, Name, OmitDefaultFromRunKey, RenamedFields
 from lmray.data.spec import DataSource
 from lmray.job.base import Job
 from lmray.job.train import TrainJob
@@ -64,9 +64,10 @@ class Superlink(Config):
 class Planning(RenamedFields):
     """Per-site planning, so that all sites finish a round together."""
 
-    ranks: tuple[Annotated[int, Field(ge=0)], ...] = ()
-    """Allowed LoRA ranks of a layer: after the first round, the most important layers get the highest, at the same
-    total parameter count; 0 leaves a layer out. Empty: one rank everywhere. For `stack` and `svd`."""
+    ranks: Literal["auto"] | tuple[Annotated[int, Field(ge=0)], ...] = ()
+    """`auto` plans as FedPipe does: after the first round, importance decides which layers are adapted and at which
+    rank, and slower sites get lower ranks. A list: the ranks that a layer may get by importance, at the same total
+    parameter count; 0 leaves it out. Empty: one rank for all layers. For `stack` and `svd`."""
     replan_threshold: Annotated[float, Field(gt=0.0)] = 0.2
     """A site is replanned if its round time differs from the plan by more than this fraction."""
     scale_learning_rate: bool = True
@@ -93,6 +94,9 @@ class Protection(RenamedFields):
 
     max_norm_ratio: Annotated[float, Field(gt=1.0)] | None = 10.0
     """A site's update is rejected if its norm exceeds this multiple of the median. Empty: no limit."""
+    max_rows_ratio: Annotated[Annotated[float, Field(ge=1.0)] | None, OmitDefaultFromRunKey()] = 10.0
+    """A site is weighted by its training rows, up to this multiple of the median site's, since it may overstate them.
+    Empty: no limit."""
     tolerance: Annotated[float, Field(ge=0.0)] | None = 0.0
     """Allowed rise of the validation loss in an accepted round, in nats/token. Empty: every round is accepted."""
     max_loss_increase: Annotated[float, Field(ge=0.0)] = 0.02
@@ -108,6 +112,14 @@ class Protection(RenamedFields):
     patience: Annotated[float, Field(gt=0.0)] | None = 2.0
     """Straggler timeout: once half of the sites have replied, the others get this multiple of that time, and at least a
     minute. A late update counts in a later round. Empty: wait for all."""
+
+    @model_serializer(mode="wrap")
+    def _omit_default_rows_ratio(self, handler) -> Any:
+        """A submission's id is a hash of the dump, and sites of earlier releases do not know this field."""
+        tree = handler(self)
+        if self.max_rows_ratio == Protection.model_fields["max_rows_ratio"].default:
+            tree.pop("max_rows_ratio", None)
+        return tree
 
 
 class FederateJob(Job):
@@ -177,6 +189,17 @@ class FederateJob(Job):
         if (without := [site.name for site in value if not site.data]) and len(without) < len(value):
             raise ValueError(f"`{without[0]}` has no data, but other sites do; hint: `data: [{{source: ...}}]`")
         return value
+
+    @model_validator(mode="after")
+    def _check_auto_ranks(self):
+        if self.plan is None or self.plan.ranks != "auto":
+            return self
+        if self.aggregator.averages != "products":
+            found = f"`plan.ranks: auto` gives the sites different ranks, which `{self.aggregator.name}` cannot average"
+            raise ValueError(f"{found}; hint: `aggregator: stack`, or `plan.ranks: []`")
+        if getattr(self.job.adapter, "rank_pattern", None):
+            raise ValueError("`plan.ranks: auto` would replace `job.adapter.rank_pattern`; hint: `plan.ranks: []`")
+        return self
 
     @model_validator(mode="after")
     def _check_job(self):

@@ -23,7 +23,7 @@ _FIELDS = {
     "Output section": "merge_base calibration_rows registry",
     "Planning section": "replan_threshold scale_learning_rate",
     "PromptSource section": _SOURCE,
-    "Protection section": "max_norm_ratio max_loss_increase patience",
+    "Protection section": "max_norm_ratio max_rows_ratio max_loss_increase patience",
     "Replay section": f"weight assistant_only_loss {_SOURCE} image_files",
     "Resources section": "memory_per_worker_gib async_checkpoints step_timeout_s",
     "RopeScaling section": "attention_factor beta_fast beta_slow low_freq_factor high_freq_factor",

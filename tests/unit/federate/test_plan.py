@@ -12,7 +12,7 @@ import pytest
 import torch
 from scipy.optimize import LinearConstraint, milp
 
-from lmray.errors import CapacityError
+from lmray.errors import CapacityError, ConfigError
 from lmray.evaluate.program import prepare_evaluation
 from lmray.federate import prepare, site_worker
 from lmray.federate.plan import (
@@ -21,6 +21,7 @@ from lmray.federate.plan import (
     RoundTiming,
     SiteCapacity,
     allocate_ranks,
+    choose_auto_ranks,
     plan_sites,
     rebalance_plans,
 )
@@ -154,6 +155,56 @@ def test_low_bandwidth_lowers_rank(job):
     job = job.model_copy(update={"sites": tuple(sites)})
     plans = plan_sites(job, means(job))
     assert [one.rank for one in plans.values()] == [4, 4, 1] and plans["site2"].limit == "bandwidth"
+
+
+def test_auto_ranks_follow_speed(job):
+    job = job.changed({"local_steps": 8, "job.adapter.r": 8})
+    capacities = means(job, row_s=(0.1, 0.24, 2.0))
+    plain = plan_sites(job, capacities)
+    auto = plan_sites(job.changed({"plan.ranks": "auto"}), capacities)
+    assert [one.rank for one in plain.values()] == [8, 8, 8]
+    assert [one.rank for one in auto.values()] == [8, 4, 2]
+    assert [(one.steps, one.rows) for one in auto.values()] == [(one.steps, one.rows) for one in plain.values()]
+
+
+def test_auto_ranks_adapt_the_same_layers_at_all_sites(job):
+    job = job.changed({"local_steps": 8, "job.adapter.r": 8, "plan.ranks": "auto"})
+    plans = plan_sites(job, means(job, row_s=(0.1, 0.1, 2.0)))
+    plans["site1"] = replace(plans["site1"], steps=4)  # it turned out slower
+    sizes = {"idle": 0.001, "usual": 1.0, "busy": 3.0}
+    update = {name: LowRank(size * torch.ones(8, 1), torch.ones(1, 8)) for name, size in sizes.items()}
+    found = choose_auto_ranks(job, plans, [update])
+    assert [list(one.ranks.values()) for one in found.values()] == [[0, 8, 16], [0, 4, 8], [0, 2, 4]]
+    assert found["site2"].to_overrides()["adapter.target_modules"] == ["busy", "usual"]
+
+    joined = choose_auto_ranks(job, found | {"site0": plans["site0"]}, [{"usual": update["usual"]}])
+    assert joined == {"site0": found["site0"]}
+
+
+@pytest.mark.parametrize("change", [{"aggregator": "fedavg"}, {"job.adapter.rank_pattern": {"q_proj": 2}}])
+def test_auto_ranks_refuse_what_they_would_ignore(job, change):
+    with pytest.raises(ConfigError, match=r"plan\.ranks: \[\]"):
+        job.changed({"plan.ranks": "auto", **change})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("ranks", "targets"), [("auto", "all-linear"), ([2, 4, 8], ["q_proj", "up_proj"])])
+def test_sites_train_with_ranks_by_importance(make, run, ranks, targets):
+    plan = {"ranks": ranks, "replan_threshold": 0.01}
+    job = make(count=2, plan=plan, job={"adapter__target_modules": targets})
+    job = job.model_copy(update={"sites": (job.sites[0], job.sites[1].model_copy(update={"cpus": 0.25}))})
+
+    def time_by_examples(site, request, reply):
+        times = dict.fromkeys(("seconds", "step_seconds", "cpu_seconds"), reply.numbers["samples"])
+        return replace(reply, numbers=reply.numbers | times)
+
+    result, requests = run(job, tamper=time_by_examples)
+    rounds = read_rounds(Path(result.run))
+    assert all(site.state == "counted" for one in rounds for site in one.sites.values())
+    assert rounds[-1].best_loss < rounds[0].best_loss
+    assert all(("adapter.rank_pattern" in request.changes) == (request.round > 1) for _, request in requests)
+    last = {name: request.changes["adapter.r"] for name, request in requests}
+    assert last == {"site0": 4, "site1": 1 if ranks == "auto" else 4}
 
 
 def test_slow_site_is_replanned_with_less_work(job):

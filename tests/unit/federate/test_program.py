@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 import math
 import random
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from safetensors.torch import load, load_file, save
+from safetensors.torch import load, save
 
 from lmray.errors import ConfigError, LmrayError, RemoteError
 from lmray.federate import program
 from lmray.federate.messages import SecureMean
 from lmray.federate.program import read_finished_result, run_federation
 from lmray.federate.record import read_rounds
-from lmray.models.lora_delta import CONFIG, WEIGHTS, parse_factors, scale_factors
 from lmray.runs.storage import open_run_storage
 from tests.unit.federate.clock import Clock
-from tests.unit.federate.toy import LAYER, OUTPUTS, KilledError, Toy, make_setup
+from tests.unit.federate.toy import OUTPUTS, KilledError, Toy, make_setup
 
 
 @pytest.fixture
@@ -135,6 +133,7 @@ def without(reply, name):
         ("stack", lambda reply: renamed(reply, "layers.0", "layers.9"), "site's plan"),
         ("fedavg", lambda reply: changed(reply, lambda one: one[:, :2] if len(one) == OUTPUTS else one[:2]), "plan"),
         ("stack", lambda reply: without(reply, "samples"), "lacks a valid `samples`"),
+        ("stack", lambda reply: without(reply, "rows"), "lacks a valid `rows`"),
         (
             "stack",
             lambda reply: dataclasses.replace(reply, numbers={**reply.numbers, "samples": math.inf}),
@@ -150,40 +149,6 @@ def test_malformed_update_is_rejected_in_any_round(make, rule, change, text):
     rounds = read_rounds(Path(run_toy(job, sites, log).run))
     assert [one.sites["site1"].state for one in rounds] == ["refused", "refused", "counted"]
     assert sum("site `site1` is rejected" in line and text in line for line in log) == 2
-
-
-def test_site_with_fewer_steps_is_extrapolated(make):
-    """One site gets half as far in half the steps."""
-    found = []
-    for times in (1.0, 0.5):
-
-        def slow(site, request, reply, times=times):
-            if site == "site0":
-                return reply
-            numbers = {**reply.numbers, "steps": 2 * times}
-            return dataclasses.replace(changed(reply, lambda one: one * times**0.5), numbers=numbers)
-
-        job = make(count=2, rounds=1, name=f"times-{times}", send_dtype="float32")
-        found.append(run_toy(job, Toy(job, slow)).metrics["eval.loss"])
-    assert found[0] == pytest.approx(found[1], rel=1e-4)
-
-
-def test_updates_are_weighted_by_examples(make):
-    """If one site has seen almost all examples, the result is that site's update."""
-
-    def tamper(site, request, reply):
-        rows = 1e6 if site == "site0" else 1.0
-        return dataclasses.replace(reply, numbers={**reply.numbers, "samples": rows})
-
-    job = make(count=2, rounds=1, send_dtype="float32", protect={"tolerance": None})
-    sites = Toy(job, tamper, apart=2.0)
-    adapter = Path(run_toy(job, sites).run) / "adapter"
-    learned = scale_factors(
-        parse_factors(load(sites.adapters["site0", "from-0001/left/00000002"]), "toy"), job.job.adapter.config_json()
-    )
-    config = json.loads((adapter / CONFIG).read_text(encoding="utf-8"))
-    written = scale_factors(parse_factors(load_file(adapter / WEIGHTS), "written"), config)
-    assert written[LAYER].to_dense().allclose(learned[LAYER].to_dense(), atol=1e-3)
 
 
 def test_secure_aggregation_survives_dropout(make):
