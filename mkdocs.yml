@@ -54,6 +54,7 @@ nav:
       - alignment.md
       - distillation.md
       - vision.md
+      - decisions.md
       - embeddings.md
       - federation.md
   - Search:

@@ -7,6 +7,7 @@ version's id is a digest of its files, kind, base and parents, so registering th
 from __future__ import annotations
 
 import fnmatch
+import hashlib
 import json
 import re
 import time
@@ -212,6 +213,16 @@ class Artifacts:
                     raise self._corrupt_error(artifact, path)
 
         return build_once(cache_root() / "artifacts" / artifact.id, build)
+
+    def read_file(self, artifact: Artifact, path: str) -> bytes | None:
+        """A small file of the version, without a checkout; None if it has none. Raises ArtifactError if corrupt."""
+        if path not in artifact.files:
+            return None
+        digest = artifact.files[path]["sha256"]
+        content = self.store.get(_object_key(digest))
+        if content is None or hashlib.sha256(content).hexdigest() != digest:
+            raise self._corrupt_error(artifact, path)
+        return content
 
     def promote(self, ref: ArtifactRef | str, stage: str) -> Artifact:
         """Points `stage` at the version `ref` names and logs it. Raises ArtifactError for an unknown stage."""

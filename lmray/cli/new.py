@@ -23,6 +23,7 @@ MODEL_HELP = f"Base model: a Hub id, or a folder. Default: {DEFAULT_MODEL}; for 
 DEFAULT_EMBEDDER = "sentence-transformers/all-MiniLM-L6-v2"
 EMBED_HELP = f"Train an embedder, by default {DEFAULT_EMBEDDER}, or the reranker that --model names."
 MAPPING_HELP = "With --embed: the columns of DATA, as in a job: '{name: retrieval, query: COLUMN, document: COLUMN}'."
+GENERATE_HELP = "For a column of labels: train the model to write them in a chat, instead of for /v1/decisions."
 DEFAULT_TEACHER = "HuggingFaceTB/SmolLM2-360M-Instruct"
 TEACHER_HELP = f"The model that writes new rows. Default: {DEFAULT_TEACHER}; with --model, that model."
 app = typer.Typer(
@@ -44,6 +45,7 @@ def train(
     *,
     embed: Annotated[bool, typer.Option("--embed", help=EMBED_HELP)] = False,
     mapping: Annotated[str | None, typer.Option(help=MAPPING_HELP)] = None,
+    generate: Annotated[bool, typer.Option("--generate", help=GENERATE_HELP)] = False,
     documents: Annotated[
         list[str] | None,
         typer.Option(metavar="FOLDER", help="Documents that a teacher writes questions and answers about."),
@@ -74,6 +76,8 @@ def train(
         raise ConfigError("--teacher", "has nothing to work on", hint="add `--documents FOLDER` or `--unlabeled FILE`")
     if embed and unlabeled:
         raise ConfigError("--unlabeled", "does not apply with `--embed`", hint="pass the texts as `--documents`")
+    if embed and generate:
+        raise ConfigError("--generate", "does not apply with `--embed`", hint="leave it out")
     if mapping is not None and not (embed and data):
         raise ConfigError("--mapping", "applies only to the DATA of `--embed`", hint="leave it out")
     options: dict[str, Any] = {"sheet": sheet, "header_row": header_row, "encoding": encoding}
@@ -90,13 +94,13 @@ def train(
             options["mapping"] = source.mapping
         name = name or derive_name([*data, *documents, *unlabeled][0])
         scaffold = _scaffold_training(
-            PipelineInputs(data, documents, unlabeled, options), model, teacher, name, embed=embed
+            PipelineInputs(data, documents, unlabeled, options), model, teacher, name, embed=embed, generate=generate
         )
     _print_scaffold(scaffold, "job.yaml")
 
 
 def _scaffold_training(
-    inputs: PipelineInputs, model: str | None, teacher: str | None, name: str, *, embed: bool
+    inputs: PipelineInputs, model: str | None, teacher: str | None, name: str, *, embed: bool, generate: bool
 ) -> Scaffold:
     from lmray.pipeline.scaffold import scaffold_embed_pipeline, scaffold_pipeline
     from lmray.train.scaffold import scaffold_train_job
@@ -113,7 +117,7 @@ def _scaffold_training(
             inputs, model=model or DEFAULT_MODEL, teacher=teacher or model or DEFAULT_TEACHER, name=name
         )
     models = {"model": model or DEFAULT_MODEL, "vision_model": model or DEFAULT_VISION_MODEL}
-    return scaffold_train_job(inputs.labeled, **models, name=name, **inputs.options)
+    return scaffold_train_job(inputs.labeled, **models, name=name, generate=generate, **inputs.options)
 
 
 @app.command()

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from lmray.config import ComponentConfig, OmitDefaultFromRunKey
+from lmray.data.question import Question
 from lmray.data.reasoning import split_reasoning
 from lmray.errors import DataError
 from lmray.models.vision.image import Image
@@ -51,10 +52,12 @@ class Example:
     """Whether the completion is not a document, but the class of the prompt."""
     other_documents: tuple[tuple[str, float], ...] = ()
     """More documents of the query with their relevance, the most relevant first. None is above the completion's."""
+    question: Question | None = None
+    """For a decision: what is asked about the prompt. The completion is one of its choices."""
 
     @property
     def retrieval_fields(self) -> dict[str, Any]:
-        """Those of the four above that are set."""
+        """Those of the four fields for embedders and rerankers that are set."""
         fields = {
             "negatives": self.negatives or None,
             "relevance": self.relevance,

@@ -126,7 +126,7 @@ def guess_prompt_source(source: str, known: Iterable[Mapping | None] = ()) -> Pr
     texts = {column: size for column in head[0].value if (size := _mean_length(head, column))}
     if not texts:
         raise DataError(head[0].where, f"has no text to use as the prompt in its columns {', '.join(head[0].value)}")
-    column = _find_by_name(texts, PROMPT_WORDS) or max(texts, key=texts.__getitem__)
+    column = find_by_name(texts, PROMPT_WORDS) or max(texts, key=texts.__getitem__)
     return PromptSource(source=source, mapping=Columns(prompt=column))
 
 
@@ -138,7 +138,7 @@ def try_detect(head: Sequence[DataRow]) -> Mapping | None:
         return None
     mapping = detect(head).mapping
     others = head[0].value.keys() - {"text"}
-    return None if isinstance(mapping, Text) and _find_by_name(others, COMPLETION_WORDS) else mapping
+    return None if isinstance(mapping, Text) and find_by_name(others, COMPLETION_WORDS) else mapping
 
 
 def guess_mapping(head: Sequence[DataRow]) -> Mapping | None:
@@ -149,8 +149,8 @@ def guess_mapping(head: Sequence[DataRow]) -> Mapping | None:
     if turns is not None:
         return turns
     texts = {column: size for column in columns if (size := _mean_length(head, column))}
-    completion = _find_by_name(texts, COMPLETION_WORDS)
-    prompt = _find_by_name(texts.keys() - {completion}, PROMPT_WORDS)
+    completion = find_by_name(texts, COMPLETION_WORDS)
+    prompt = find_by_name(texts.keys() - {completion}, PROMPT_WORDS)
     rest = sorted(texts.keys() - {completion, prompt}, key=lambda column: (-texts[column], column))
     if prompt is None and completion is None:
         rest = sorted(rest[:2], key=list(texts).index)  # the prompt comes first
@@ -159,7 +159,7 @@ def guess_mapping(head: Sequence[DataRow]) -> Mapping | None:
     if prompt is None or completion is None:
         only = prompt or completion
         return Text(column=only) if only else None
-    context = _find_by_name(texts.keys() - {completion, prompt}, CONTEXT_WORDS)
+    context = find_by_name(texts.keys() - {completion, prompt}, CONTEXT_WORDS)
     if context:
         return Alpaca(instruction=prompt, input=context, output=completion)
     return Columns(prompt=prompt, completion=completion)
@@ -182,7 +182,7 @@ def _mean_length(head: Sequence[DataRow], column: str) -> float:
     return sum(map(len, values)) / len(head) if all(isinstance(value, str) for value in values) else 0.0
 
 
-def _find_by_name(columns: Iterable[str], words: str) -> str | None:
+def find_by_name(columns: Iterable[str], words: str) -> str | None:
     """The column whose name has the most indicative of `words`; ties go to the name with the fewest words."""
     order = {word: rank for rank, word in enumerate(words.split())}
     split = {column: split_words(column) for column in columns}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+from collections.abc import Iterable
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, model_validator
@@ -11,6 +12,8 @@ from lmray.components import MAPPINGS
 from lmray.config import Component, Config, HoldsPath, OmitDefaultFromRunKey
 from lmray.data.bad_rows import BadRows
 from lmray.data.base import Mapping
+from lmray.data.mappings.decision import Decision
+from lmray.data.question import Question
 
 ConcatMode = Literal["through", "apart"]
 """Attention among concatenated examples: `through` crosses their boundaries, `apart` does not."""
@@ -136,6 +139,25 @@ class DataSpec(Config):
     validation set. Default: none."""
     seed: Annotated[int, OmitDefaultFromRunKey()] = 0
     """Random seed of `train_fraction` and `replay`. The split has its own."""
+
+    @property
+    def question(self) -> Question | None:
+        """The question of the training sources with the mapping `decision`, if there are any."""
+        return next(iter(_list_questions(self.train)), None)
+
+    @model_validator(mode="after")
+    def _check_one_question(self):
+        sources = [*self.train, *(self.eval.sources if self.eval else ()), *([self.replay] if self.replay else ())]
+        if len(set(_list_questions(sources))) > 1:
+            hint = (
+                "give all sources the same `instructions`, `choices` and `list_choices`, or train an adapter for each"
+            )
+            raise ValueError(f"its sources have different questions, and a model is trained on one; hint: {hint}")
+        return self
+
+
+def _list_questions(sources: Iterable[DataSource]) -> list[Question]:
+    return [source.mapping.question for source in sources if isinstance(source.mapping, Decision)]
 
 
 class PromptSource(Config):

@@ -78,6 +78,28 @@ class EngineRunner:
         inputs = ((example.input_ids.tolist(), example.images) for example in examples)
         return self._submit_all(inputs, SCORING, read, report)
 
+    def read_next_logprobs(
+        self,
+        _model: Any,
+        prompts: Sequence[Sequence[int]],
+        token_ids: Sequence[int],
+        *,
+        progress: Callable[[int], None],
+        **_: Any,
+    ) -> list[list[float]]:
+        """A `LogprobsFn`, with the requests of `/v1/decisions`."""
+        check_engine_length(self._config, max(map(len, prompts)), 1)
+
+        def read(_: int, events: Sequence[TokenEvent]) -> list[float]:
+            by_token = dict(events[0].logprob.top) if events[0].logprob else {}
+            if not by_token.keys() >= set(token_ids):
+                found = "returned no log-probabilities of the choices"
+                raise RemoteError(f"engine `{self._config.name}`", found, hint="remove `evaluate.engine`")
+            return [by_token[token_id] for token_id in token_ids]
+
+        sampling = SamplingParams(max_tokens=1, logprob_token_ids=tuple(token_ids))
+        return self._submit_all(((prompt, ()) for prompt in prompts), sampling, read, progress)
+
     def close(self) -> None:
         with self._loop:
             if self._engine is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
@@ -13,11 +14,14 @@ import numpy as np
 from lmray.data.base import Example
 from lmray.data.batching.batch import PackedSequence
 from lmray.data.chat.contents import list_images
+from lmray.data.question import PosedQuestion
 from lmray.data.reasoning import split_reasoning
 from lmray.data.responses import encode_answer_opening
+from lmray.data.tokenization.decisions import DecisionPrompt, get_input
 from lmray.data.tokenization.tokenize import IGNORED, TokenizedExample, encode, encode_prompt
 from lmray.errors import DataError
 from lmray.evaluate.completions import CompletionRecord, EngineFn, generate_completions, sample_evenly
+from lmray.evaluate.decisions import DecisionTarget, LogprobsFn, calibrate, read_next_logprobs
 from lmray.evaluate.loss import example_losses
 from lmray.evaluate.result_cache import ResultCache
 from lmray.evaluate.retention import tokenize_retention
@@ -29,6 +33,7 @@ from lmray.models.pooling.pooler import Pooler
 from lmray.models.rope import get_max_positions
 from lmray.storage.files import sha256_json
 from lmray.tasks.base import ScoredExample, Task
+from lmray.tasks.decision import Decision
 from lmray.tasks.refusals import Refusals
 from lmray.tasks.retention import Retention
 from lmray.tasks.retrieval import Retrieval
@@ -65,6 +70,8 @@ class TargetResult:
     completions: tuple[CompletionRecord, ...]
     task_scores: tuple[tuple[Task, tuple[ScoredExample, ...]], ...] = ()
     """Each task with the per-example scores behind its metrics, in the same order for all targets."""
+    question: PosedQuestion | None = None
+    """The question of the task `decision`, with the calibration that was applied."""
 
 
 @dataclass(frozen=True)
@@ -140,6 +147,24 @@ class ModelEvaluator:
             likelihoods = self._run_cached(key, compute, phase="choices", total=sum(map(len, options)))
         return [dict(zip(choices, values, strict=True)) for choices, values in zip(options, likelihoods, strict=True)]
 
+    def read_choice_logprobs(
+        self, prompt: DecisionPrompt, examples: Sequence[Example], logprobs_fn: LogprobsFn
+    ) -> list[list[float]]:
+        """For each example, the log-probability of each code of `prompt`."""
+        prompts = [prompt.encode(get_input(example)) for example in examples]
+        key = f"decisions {sha256_json([prompts, prompt.token_ids])[:16]}"
+        compute = partial(
+            logprobs_fn,
+            self.model,
+            prompts,
+            prompt.token_ids,
+            batch_size=self.loss_batch_size,
+            pad_token_id=get_pad_token_id(self.tokenizer),
+            device=self.device,
+        )
+        with _with_adapter(self.model, self.adapter):
+            return self._run_cached(key, compute, phase="decisions", total=len(prompts))
+
     def run_benchmarks(self, task: Task, *, batch_size: int) -> dict[str, float]:
         """The metrics of a task that runs the model itself."""
         self.progress("benchmarks", 0, 1)
@@ -166,8 +191,12 @@ def reads_answers(tasks: Sequence[Task]) -> bool:
 def check_tasks(tasks: Sequence[Task], examples: Sequence[Example]) -> None:
     """Raise DataError if `examples` lack what a task needs, and the errors of `Task.check`. Needs no model."""
     text = next((example.where for example in examples if example.text is not None), None)
+    decision = next((example.where for example in examples if example.question is not None), None)
     for task in tasks:
         task.check()
+        if task.needs in ("answers", "choices") and decision is not None:
+            hint = "the task `decision` reports accuracy, macro F1 and calibration"
+            raise DataError(decision, f"is a decision, which the task `{task.name}` cannot score", hint=hint)
         if task.needs in ("answers", "choices") and text is not None:
             hint = "plain text only supports loss and perplexity: `tasks: [loss]`"
             raise DataError(text, f"has no reference answer for the task `{task.name}`", hint=hint)
@@ -194,6 +223,7 @@ def evaluate_model(
     cache: ResultCache | None = None,
     losses_fn: LossesFn | None = None,
     engine: EngineFn | None = None,
+    decisions: DecisionTarget | None = None,
 ) -> TargetResult:
     """Run the tasks of `args`. With `adapter=None`, evaluates the base model even if an adapter is attached.
 
@@ -217,8 +247,14 @@ def evaluate_model(
     tasks = [task.for_examples(held_out.examples) for task in args.tasks]
 
     scores = _score_losses(evaluator, tasks, held_out, loss)
-    records, scored = _score_examples(evaluator, tasks, sample_evenly(held_out.examples, args.max_examples), args)
+    examples = sample_evenly(held_out.examples, args.max_examples)
+    records, scored = _score_examples(evaluator, tasks, examples, args)
     scores += scored
+    question = None
+    for task in tasks:
+        if isinstance(task, Decision) and examples:  # then no other task has records
+            records, items, question = _score_decisions(evaluator, task, examples, decisions or DecisionTarget())
+            scores.append((task, items))
     rankings = _score_retrieval_tasks(evaluator, tasks, held_out, args)
     scores += [(task, ranked.queries) for task, ranked in rankings]
 
@@ -228,7 +264,7 @@ def evaluate_model(
         if task.needs == "model":
             results = evaluator.run_benchmarks(task, batch_size=args.batch_size)
             metrics |= {f"{prefix}.{name}": value for name, value in results.items()}
-    return TargetResult(metrics, records, tuple(scores))
+    return TargetResult(metrics, records, tuple(scores), question)
 
 
 def _score_losses(
@@ -297,6 +333,25 @@ def _score_examples(
         for example, text, values, *scored in per_example
     )
     return records, scores
+
+
+def _score_decisions(
+    evaluator: ModelEvaluator, task: Decision, examples: Sequence[Example], target: DecisionTarget
+) -> tuple[tuple[CompletionRecord, ...], tuple[ScoredExample, ...], PosedQuestion]:
+    """The record and the scores of each example, and the question as it was asked."""
+    question = examples[0].question
+    assert question is not None
+    prompt = target.make_prompt(evaluator.tokenizer, question)
+    raw = evaluator.read_choice_logprobs(prompt, examples, target.logprobs_fn or read_next_logprobs)
+    logprobs, asked = calibrate(examples, prompt.question, raw, fits=target.fits_temperature)
+
+    scored = tuple(map(task.score_logprobs, examples, logprobs))
+    records = []
+    for example, item, values in zip(examples, scored, logprobs, strict=True):
+        record = CompletionRecord.from_example(example, item.completion)
+        by_label = {label: round(value, 6) for label, value in zip(question.labels, values, strict=True)}
+        records.append(replace(record, scores=item.scores, log_likelihoods=by_label, confidence=math.exp(max(values))))
+    return tuple(records), scored, asked
 
 
 def _score_completion(task: Task, example: Example, text: str) -> ScoredExample:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from lmray.data.reasoning import split_reasoning
 from lmray.evaluate.completions import CompletionRecord
+from lmray.evaluate.decision_report import render_decisions
 from lmray.evaluate.thumbnails import render_thumbnails
 from lmray.metrics.names import get_metric
 from lmray.metrics.page import number_cell, render_heading, render_preformatted, render_table
@@ -64,6 +65,8 @@ def render_completions(
     lines = [("prompt", "", example.prompt), ("expected", "", example.expected)]
     for label, completion in completions:
         scores = ", ".join(f"{format_name(name)} {value:.3g}" for name, value in completion.scores.items())
+        if completion.confidence is not None:
+            scores = f"confidence {completion.confidence:.3g}"
         distinct = {*completion.scores.values()}
         style = ""
         if distinct == {1.0}:
@@ -81,7 +84,9 @@ def render_completions(
 
 
 def render_confusions(completions: Mapping[str, Sequence[CompletionRecord]]) -> Iterator[str]:
-    """Each target's most frequent wrong labels, if a task scored labels."""
+    """Each target's most frequent wrong labels, if a task scored labels; before them, the sections on decisions."""
+    yield from render_decisions(completions)
+
     rows = []
     for target, records in completions.items():
         totals = Counter(record.expected.strip() for record in records)
@@ -97,7 +102,9 @@ def count_confusions(records: Sequence[CompletionRecord]) -> Counter[tuple[str, 
     task = Accuracy.model_construct(labels=tuple({record.expected.strip(): None for record in records}))
     confusions = Counter[tuple[str, str]]()
     for record in records:
-        if record.scores.get("accuracy", record.scores.get("macro_f1")) == 0.0:
+        if record.confidence is not None and record.answer != record.expected:
+            confusions[record.expected, record.answer] += 1
+        elif record.scores.get("accuracy", record.scores.get("macro_f1")) == 0.0:
             answer = split_reasoning(record.answer)[1].strip()
             is_short = 0 < len(answer) <= max(map(len, task.labels))
             label = answer if is_short else task.extract_label(answer)

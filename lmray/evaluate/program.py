@@ -25,6 +25,7 @@ from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.images.columns import IMAGE_COLUMNS
 from lmray.data.images.reader import has_image_processor
 from lmray.data.prompt_completion import apply_plain_template
+from lmray.data.question import PosedQuestion
 from lmray.data.responses import check_responses
 from lmray.data.retrieval import read_retrieval_examples
 from lmray.data.tokenization.cache import hash_examples, hash_tokenizer, tokenize_cached
@@ -36,6 +37,7 @@ from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.evaluate.comparison import write_comparison
 from lmray.evaluate.completions import completions_path, sample_evenly, save_completions
 from lmray.evaluate.confidence import deltas_json, reference_label
+from lmray.evaluate.decisions import DecisionTarget, LogprobsFn
 from lmray.evaluate.engine import EngineRunner, check_engine_length
 from lmray.evaluate.evaluator import (
     EvalData,
@@ -135,6 +137,7 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     if job.data and not examples.eval:
         raise DataError("data.eval", "has no examples to evaluate on", hint="add `eval: {split: 0.1}`")
     check_tasks(job.evaluate.tasks, examples.eval)
+    _check_few_shot(job)
     for judge in find_judges(job.evaluate.tasks):
         check_judge(judge, job.storage)
     chats = any(example.text is None for example in examples.eval)
@@ -155,6 +158,13 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     if job.engine is not None:
         _check_engine(job, prepared, found, has_images=examples.has_images)
     return prepared
+
+
+def _check_few_shot(job: EvaluateJob) -> None:
+    for target in job.targets:
+        if target.num_fewshot and any(task.needs == "decisions" for task in job.evaluate.tasks):
+            found = "has few-shot examples, for which the prompt of a decision has no place"
+            raise ConfigError(f"target `{target.label}`", found, hint="remove `num_fewshot`")
 
 
 def _prepare_retrieval(job: EvaluateJob) -> PreparedEvaluation:
@@ -398,10 +408,10 @@ def _select_on_model(
     for adapter, handle in zip(adapters, handles, strict=True):
         if adapter is not None and handle is not None:
             model = _attach_adapter(model, adapter.folder, handle)
-    for handle in handles:
+    for adapter, handle in zip(adapters, handles, strict=True):
         if handle is not None:
             model.set_adapter(handle)
-        yield partial(evaluate_model, model, adapter=handle)
+        yield partial(evaluate_model, model, adapter=handle, decisions=_make_decision_target(resolved, adapter))
 
 
 def _select_on_engine(
@@ -419,7 +429,21 @@ def _select_on_engine(
     with closing(EngineRunner(engine, load, stop_token_ids=stops, threads=ctx.threads, tokenizer=tokenizer)) as runner:
         for adapter in adapters:
             runner.select_adapter(adapter.name if adapter else "", adapter and adapter.folder)
-            yield partial(evaluate_model, empty, adapter=None, losses_fn=runner.compute_losses, engine=runner.generate)
+            yield partial(
+                evaluate_model,
+                empty,
+                adapter=None,
+                losses_fn=runner.compute_losses,
+                engine=runner.generate,
+                decisions=_make_decision_target(resolved, adapter, runner.read_next_logprobs),
+            )
+
+
+def _make_decision_target(
+    model: ResolvedModel, adapter: ResolvedAdapter | None, logprobs_fn: LogprobsFn | None = None
+) -> DecisionTarget:
+    """A target keeps the prompt and the temperature with which it is served."""
+    return DecisionTarget(PosedQuestion.from_folder((adapter or model).folder), logprobs_fn=logprobs_fn)
 
 
 def select_shortest(examples: Any, count: int) -> list[Any]:

@@ -75,8 +75,12 @@ METRICS = {
     "eval.json_name_match": Metric("fraction", "Completions that are JSON and name the right function.", "max"),
     "eval.exact_match": Metric("fraction", "Exact match, ignoring case, punctuation, articles and spaces.", "max"),
     "eval.exact_match_strict": Metric("fraction", "Completions equal to the expected text.", "max"),
-    "eval.accuracy": Metric("fraction", "Completions that name the expected label before any other.", "max"),
+    "eval.accuracy": Metric(
+        "fraction", "Right decisions, or completions whose first label is the expected one.", "max"
+    ),
     "eval.macro_f1": Metric("fraction", "F1 of each label, averaged over the labels.", "max"),
+    "eval.calibration_error": Metric("fraction", "Gap between confidence and accuracy, over ten bins (ECE).", "min"),
+    "eval.log_loss": Metric("nats", "Negative log-probability of a decision's right choice.", "min"),
     "eval.f1": Metric("fraction", "Token F1 between completion and reference, as in SQuAD.", "max"),
     "eval.rouge1": Metric("fraction", "ROUGE-1 F-measure: unigram overlap.", "max"),
     "eval.rouge2": Metric("fraction", "ROUGE-2 F-measure: bigram overlap.", "max"),

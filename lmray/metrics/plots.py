@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
@@ -13,11 +14,13 @@ from typing import Any
 
 import matplotlib
 from matplotlib import font_manager
+from matplotlib.colors import to_rgba
 from matplotlib.figure import Figure
-from matplotlib.ticker import MaxNLocator
+from matplotlib.ticker import MaxNLocator, PercentFormatter
 
 FONTS = ("DejaVu Sans", "IPAexGothic", "Noto Sans CJK JP", "Noto Sans", "Arial Unicode MS", "Hiragino Sans")
 """Font fallback order."""
+MAX_LABEL_CHARS = 36
 
 
 @cache
@@ -131,6 +134,53 @@ def plot_learning_curve(curve: Mapping[str, Any], *, title: str) -> bytes:
     axis.set(xlabel="training examples", ylabel=f"{curve['metric']} ({better} is better)")
     axis.set_title(f"{title}: {curve['verdict']}", parse_math=False)
     figure.legend(loc="outside lower center", ncols=2, frameon=False, fontsize=9)
+    return render_png(figure)
+
+
+def plot_coverage(curves: Mapping[str, Sequence[tuple[float, float]]]) -> bytes:
+    """A PNG of each model's accuracy against the share of inputs that it answers, the surest first."""
+    figure, axis = _make_figure((6.6, 3.4))
+    for label, points in curves.items():
+        shares, accuracies = zip(*points, strict=True)
+        color = "#7a7a7a" if label == "base" else None
+        axis.plot(shares, accuracies, "o-", markevery=[-1], markersize=4, linewidth=1.8, color=color, label=label)
+    axis.set(xlim=(0, 1.02), ylim=(0, 1.02), xlabel="inputs answered, the surest first", ylabel="right among them")
+    axis.set_xticks([step / 5 for step in range(6)])
+    axis.xaxis.set_major_formatter(PercentFormatter(1))
+    axis.yaxis.set_major_formatter(PercentFormatter(1))
+    axis.legend(frameon=False)
+    return render_png(figure)
+
+
+def plot_confusion_matrix(counts: Mapping[tuple[str, str], int]) -> bytes:
+    """A PNG of `counts` by expected and predicted label. It grows with the labels, so that each stays legible."""
+    labels = sorted({label for pair in counts for label in pair}, key=str.casefold)
+    indices = {label: index for index, label in enumerate(labels)}
+    totals = Counter[str]()
+    for (expected, _), count in counts.items():
+        totals[expected] += count
+
+    is_large = len(labels) > 20
+    height = 2.5 + 0.115 * len(labels) if is_large else 2.2 + 0.25 * len(labels)
+    font_size = 7 if is_large else 9
+    figure, axis = _make_figure((max(height, 6.6), height))
+
+    # Right answers are blue and wrong ones red, the darker the larger their share of the row.
+    colors = [[(1.0, 1.0, 1.0, 0.0)] * len(labels) for _ in labels]
+    for (expected, predicted), count in counts.items():
+        share = count / totals[expected]
+        color = "#1f4e8c" if expected == predicted else "#c8502d"
+        colors[indices[expected]][indices[predicted]] = to_rgba(color, 0.2 + 0.8 * share)
+        ink = "white" if share > 0.55 else "black"
+        position = (indices[predicted], indices[expected])
+        axis.text(*position, str(count), ha="center", va="center", size=font_size - 1, color=ink, in_layout=False)
+    axis.imshow(colors, interpolation="nearest")
+
+    names = [label if len(label) <= MAX_LABEL_CHARS else label[: MAX_LABEL_CHARS - 1] + "…" for label in labels]
+    axis.set_xticks(range(len(labels)), names, rotation=90, size=font_size, parse_math=False)
+    axis.set_yticks(range(len(labels)), names, size=font_size, parse_math=False)
+    axis.set(xlabel="predicted", ylabel="expected", axisbelow=True)
+    axis.grid(is_large)
     return render_png(figure)
 
 

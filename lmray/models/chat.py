@@ -20,6 +20,8 @@ RECORDED_FIELDS = ("chat_template", "add_tokens", "chat_template_kwargs", "vocab
 """Keys of the chat settings in the base model record of plans and artifacts."""
 CHAT_METADATA_FILE = "lmray_chat.json"
 """Metadata file in a model folder that was built for `ChatSettings`."""
+DECISION_FILE = "decision.json"
+"""File in an adapter or a model with the question that it was trained on; see `lmray.data.question`."""
 TEXT_TOKENS = "lmray_text_tokens"
 """Key in a tokenizer's config: the special tokens that count as text in messages and outputs."""
 PARSES_SPECIAL_TOKENS = "lmray_parses_special_tokens"

@@ -10,6 +10,7 @@ from pathlib import Path
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
+from lmray.models.chat import DECISION_FILE
 from lmray.models.loading.chat_folder import build_chat_folder
 from lmray.models.loading.source import find_merge_base
 from lmray.models.loading.tokenizer import load_tokenizer
@@ -64,3 +65,5 @@ def _write_merged_tokenizer(artifacts: Artifacts, artifact: Artifact, target: Pa
     for name in ("config.json", "generation_config.json"):
         if (base / name).is_file():
             shutil.copyfile(base / name, target / name)
+    if (adapter / DECISION_FILE).is_file():
+        shutil.copyfile(adapter / DECISION_FILE, target / DECISION_FILE)

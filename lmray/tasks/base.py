@@ -34,10 +34,11 @@ class ScoredExample:
 class Task(ComponentConfig):
     """Base class of the tasks. A task needs one kind of model output, scores each example and aggregates the scores."""
 
-    needs: ClassVar[Literal["answers", "choices", "loss", "own_loss", "model", "pooling"]] = "loss"
+    needs: ClassVar[Literal["answers", "choices", "decisions", "loss", "own_loss", "model", "pooling"]] = "loss"
     """`answers`: generated completions, for `score`. `choices`: the log-likelihood of each choice, for `score_choices`.
     `loss`: only the held-out loss. Without the job's data: `own_loss`, the loss on the task's own text, and `model`,
-    the model itself, for `run`. `pooling`: the outputs of an embedder or a reranker."""
+    the model itself, for `run`. `pooling`: the outputs of an embedder or a reranker. `decisions`: the probabilities of
+    the choices of a question."""
 
     metrics: ClassVar[tuple[str, ...]] = ()
     """Patterns of its metric names, without `eval.`; which ones appear depends on the data. Empty: the task's name,

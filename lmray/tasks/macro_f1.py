@@ -26,9 +26,14 @@ class MacroF1(LabelTask):
         return self.labels.index(example.completion.strip()), -1 if predicted is None else self.labels.index(predicted)
 
     def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
-        # Equals scikit-learn's f1_score (see the test), whose input checks are too slow for a thousand resamples.
-        expected = Counter(item.statistics[0] for item in scored)
-        predicted = Counter(item.statistics[1] for item in scored)
-        hits = Counter(item.statistics[0] for item in scored if item.statistics[0] == item.statistics[1])
-        seen = (expected.keys() | predicted.keys()) - {-1}
-        return {"macro_f1": sum(2 * hits[label] / (expected[label] + predicted[label]) for label in seen) / len(seen)}
+        return {"macro_f1": compute_macro_f1(scored)}
+
+
+def compute_macro_f1(scored: Sequence[ScoredExample]) -> float:
+    """From statistics that begin with the indices of the reference and of the prediction."""
+    # Equals scikit-learn's f1_score (see the test), whose input checks are too slow for a thousand resamples.
+    expected = Counter(item.statistics[0] for item in scored)
+    predicted = Counter(item.statistics[1] for item in scored)
+    hits = Counter(item.statistics[0] for item in scored if item.statistics[0] == item.statistics[1])
+    seen = (expected.keys() | predicted.keys()) - {-1}
+    return sum(2 * hits[label] / (expected[label] + predicted[label]) for label in seen) / len(seen)

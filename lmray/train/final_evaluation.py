@@ -12,9 +12,12 @@ from typing import Any
 
 from lmray.config import dump_for_run_key
 from lmray.context import RunContext
+from lmray.data.question import PosedQuestion
+from lmray.data.tokenization.decisions import pose_question
 from lmray.engines._native.loading import load_model_for_engine
 from lmray.errors import LmrayError
 from lmray.evaluate.completions import EngineFn, sample_evenly
+from lmray.evaluate.decisions import DecisionTarget, LogprobsFn
 from lmray.evaluate.engine import generate_on_engine
 from lmray.evaluate.evaluator import LOSSES, EvalData, TargetResult, evaluate_model
 from lmray.evaluate.judging import judge_targets
@@ -83,6 +86,9 @@ def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str
     with naming_saved_model(job, ctx), catch_oom(None, activity=EVALUATING):
         results = _judge(trainer, _evaluate_targets(trainer, trained))
     _write(ctx, partial(save_scores, ctx.folder, results["tuned"].task_scores))
+    question = results["tuned"].question
+    if question is not None and job.data.question is not None:  # now with its temperature
+        _write(ctx, partial(question.save, ctx.folder / job.result_folder))
     if job.quantize:  # it has the losses of the unquantized model, which a sweep would prefer to these scores
         (ctx.folder / EXAMPLE_LOSSES).unlink(missing_ok=True)
     return results
@@ -103,6 +109,13 @@ def get_held_out(prepared: PreparedTraining) -> EvalData:
     return EvalData(prepared.examples.eval, rows, prepared.examples.train, prepared.pooler)
 
 
+def make_decision_target(trainer: Trainer, label: str, logprobs_fn: LogprobsFn | None = None) -> DecisionTarget:
+    """The validation rows fit the temperature of `tuned`. The `base` model keeps its own question, if it has one."""
+    if label == "base":
+        return DecisionTarget(PosedQuestion.from_folder(trainer.prepared.model.folder), logprobs_fn=logprobs_fn)
+    return DecisionTarget(fits_temperature=trainer.job.data.question is not None, logprobs_fn=logprobs_fn)
+
+
 def _save_model(trained: TrainedModel, run_folder: Path) -> None:
     job = trained.job
     folder = run_folder / trained.job.kept
@@ -111,6 +124,8 @@ def _save_model(trained: TrainedModel, run_folder: Path) -> None:
         for older in folder.glob("model*.safetensors*"):  # may be linked to an artifact, and so not be overwritten
             older.unlink()
         trained.save(folder)
+    if job.data.question is not None:
+        pose_question(trained.prepared.tokenizer, job.data.question).save(folder)
     if not trained.plan.steps:  # it is complete, and its files may be links, which must not be written to
         return
     save_tokenizer(trained.prepared.tokenizer, folder)
@@ -190,6 +205,7 @@ def _evaluate(trainer: Trainer, label: str, model: Any, tasks: Sequence[Task]) -
             progress=progress,
             cache=open_result_cache(trainer, label),
             engine=_make_engine(trainer, label),
+            decisions=make_decision_target(trainer, label),
         )
 
 

@@ -21,13 +21,15 @@ from lmray.data.chat.template import add_template_shims
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.group_ids import hash_prompt
 from lmray.data.guess import guess_source, has_images
+from lmray.data.guess_decisions import guess_decisions
 from lmray.data.images.reader import has_image_processor
+from lmray.data.mappings.decision import Decision
 from lmray.data.prompt_completion import apply_plain_template
 from lmray.data.provenance import read_parents
 from lmray.data.readers.files import SUFFIXES
 from lmray.data.readers.folder_splits import select_split
 from lmray.data.readers.sources import find_files
-from lmray.data.spec import READER_FIELDS, DataSource, DataSpec, PromptSource
+from lmray.data.spec import READER_FIELDS, DataSource, DataSpec, EvalData, PromptSource
 from lmray.data.tokenization.tokenize import tokenize_all
 from lmray.errors import ConfigError
 from lmray.evaluate.task_choice import choose_tasks
@@ -111,14 +113,21 @@ class DataDraft:
 
 
 def scaffold_train_job(
-    sources: Sequence[str], *, model: str, name: str, vision_model: str | None = None, **options: Any
+    sources: Sequence[str],
+    *,
+    model: str,
+    name: str,
+    vision_model: str | None = None,
+    generate: bool = False,
+    **options: Any,
 ) -> Scaffold:
     """A job file that trains `model` on `sources`, or `vision_model` if they have images. It is named `name`, with a
-    number appended if another run has that name. `options` are the sources' reader fields. Raises DataError for
-    unusable data and ArtifactError for an unusable model."""
+    number appended if another run has that name. A table of labels becomes decisions, unless the model is to `generate`
+    them. `options` are the sources' reader fields. Raises DataError for unusable data and ArtifactError for an unusable
+    model."""
     if vision_model is not None and any(has_images(source, **options) for source in sources):
         model = vision_model
-    draft = draft_data(sources, model, **options)
+    draft = draft_data(sources, model, decides=not generate, **options)
     machine = get_local_machine()
     values = draft.values | {"name": name, "rows": BATCH_SIZE, "accumulation": 1}
     first = _decode(values, None)
@@ -132,26 +141,64 @@ def scaffold_train_job(
     return Scaffold(_render_file(values | {"name": final_plan.name}, chosen), (*draft.notes, *summary))
 
 
-def draft_data(sources: Sequence[str], model: str, **options: Any) -> DataDraft:
-    """Reads `sources`, and chooses how `model` is trained on them. Raises like `scaffold_train_job`."""
+def draft_data(sources: Sequence[str], model: str, *, decides: bool = False, **options: Any) -> DataDraft:
+    """Reads `sources`, and chooses how `model` is trained on them; if it `decides`, a table of labels becomes
+    decisions. Raises like `scaffold_train_job`."""
     found = find_model(model, weights=False)
     on_gpu = get_local_machine().gpus > 0
     takes_images = has_image_processor(found.folder)
     guesses = [guess_source(source, takes_images=takes_images, **options) for source in sources]
     specs = tuple(source for source, _ in guesses)
     examples = read_examples(DataSpec(train=specs), takes_images=takes_images)
+    descriptions = [description for _, description in guesses]
+    decisions = _draft_decisions(specs, examples) if decides else ()
+    if decisions:
+        specs = decisions
+        examples = read_examples(DataSpec(train=specs))
+        descriptions = [
+            f"decision: input `{one.mapping.input}`, label `{one.mapping.label}`"
+            for one in specs
+            if isinstance(one.mapping, Decision)
+        ]
+
     notes = [
-        f"read       {source.source}: {num_rows} rows, {description}"
-        for (source, description), (_, num_rows) in zip(guesses, examples.mixture, strict=True)
+        f"read       {source}: {num_rows} rows, {description}"
+        for description, (source, num_rows) in zip(descriptions, examples.mixture, strict=True)
     ]
     notes += [f"unused     {note}" for note in examples.findings.get("left_out", ())]
+    if decisions:
+        notes += _describe_decisions(specs[0])
     section, resolved = _resolve_model(examples, model, found, on_gpu=on_gpu)
     values: dict[str, Any] = {"model": section, "gpus": int(on_gpu), "sources": list(map(format_source, specs))}
     values |= {"method": "sft" if examples.has_chats else "pretrain", **choose_data_settings(examples, resolved)}
+    if decisions:
+        # Every validation row counts toward the temperature. Unpacked, a step has few rows, and one token of each.
+        values |= {"evaluate": {"tasks": ["loss", "decision"]}, "packing": False}
     values["held_out"] = [format_source(source) for source in specs if _has_splits(source)]
     if examples.findings.get("generated") and not render_eval(values):
         notes.append("warning    no validation set: the rows are model-generated; name a file of real rows too")
     return DataDraft(specs, examples, values, tuple(notes))
+
+
+def _draft_decisions(sources: Sequence[DataSource], examples: DatasetSplits) -> tuple[DataSource, ...]:
+    """`sources` with the mapping `decision`, if each is a table of texts with a few labels; else none."""
+    if examples.has_images or examples.findings.get("generated"):
+        return ()
+    splits = [source for source in sources if _has_splits(source)]
+    held_out = (
+        read_examples(DataSpec(train=tuple(sources), eval=EvalData(sources=tuple(splits)))).eval if splits else ()
+    )
+    return guess_decisions(sources, examples.train, held_out)
+
+
+def _describe_decisions(source: DataSource) -> list[str]:
+    mapping = source.mapping
+    assert isinstance(mapping, Decision)
+    return [
+        f"labels     column `{mapping.label}` has {len(mapping.choices)}: the model will give a probability for each, "
+        "at /v1/decisions",
+        "           with --generate, it writes the label as text instead, in a chat",
+    ]
 
 
 def choose_data_settings(
@@ -284,6 +331,8 @@ def format_source(source: DataSource | PromptSource) -> dict[str, Any]:
     if source.mapping is None:
         return {"source": source.source, **options}
     fields = source.mapping.model_dump(mode="json", exclude_defaults=True)
+    if isinstance(source.mapping, Decision):  # what a reader may want to change is there, even at its default
+        fields = source.mapping.model_dump(mode="json")
     if "image" in fields:
         fields["image"] = fields.pop("image")  # last
     if source.mapping.name == "columns" and len(fields) > 1:

@@ -12,11 +12,12 @@ from typing import Any
 
 import torch
 
+from lmray.evaluate.decisions import read_distributed_logprobs
 from lmray.evaluate.evaluator import evaluate_model
 from lmray.evaluate.loss import distributed_example_losses
 from lmray.evaluate.result_cache import ResultCache
 from lmray.models.loading.sharded_load import DeferredModel
-from lmray.train.final_evaluation import EvaluationStoppedError, get_held_out, open_result_cache
+from lmray.train.final_evaluation import EvaluationStoppedError, get_held_out, make_decision_target, open_result_cache
 from lmray.train.model import attach_adapter
 from lmray.train.planning.evaluation import needs_forward_only
 from lmray.train.trainer import Trainer
@@ -52,6 +53,7 @@ def _evaluate(trainer: Trainer, label: str, adapter: str | None) -> None:
     cache = open_result_cache(trainer, label) if ctx.rank == 0 else ResultCache()
     cache.values = ctx.broadcast_from_rank0(lambda: cache.values)  # so that all ranks skip the same passes
     tasks = tuple(filter(needs_forward_only, job.evaluate.tasks))
+    logprobs_fn = partial(read_distributed_logprobs, shard=trainer.shard, all_reduce=parallel.all_reduce_tensor)
     parallel.reshard()
     evaluate_model(
         parallel.model,
@@ -64,6 +66,7 @@ def _evaluate(trainer: Trainer, label: str, adapter: str | None) -> None:
         progress=progress,
         cache=cache,
         losses_fn=partial(distributed_example_losses, shard=trainer.shard, all_reduce=parallel.all_reduce_tensor),
+        decisions=make_decision_target(trainer, label, logprobs_fn),
     )
 
 

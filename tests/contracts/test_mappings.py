@@ -18,6 +18,7 @@ ROWS = {
         "ground_truth": [{"add": {"a": [2]}}],
     },
     "columns": {"prompt": "2+2?", "completion": "4"},
+    "decision": {"text": "2+2 is 4", "label": True},
     "gateway_log": {"request": {"messages": [ASKED]}, "response": {"choices": [{"message": ANSWERED}]}},
     "gemini": {
         "contents": [{"role": "user", "parts": [{"text": "2+2?"}]}, {"role": "model", "parts": [{"text": "4"}]}],

@@ -65,6 +65,22 @@ def test_sharded_loading_matches_full_loading_bit_for_bit(job, tiny_model, writt
     assert all(torch.equal(kept(part)[name], tensor) for name, tensor in kept(whole).items())
 
 
+@pytest.mark.slow
+def test_decisions_on_shards_equal_those_on_one_device(job, tiny_model, tiny_data, written_twice):
+    topics = [f"t{index}" for index in range(6)]
+    source = {
+        "source": str(tiny_data),
+        "mapping": {"name": "decision", "input": "prompt", "label": "topic", "choices": topics},
+    }
+    changes = {"data__train": [source], "data__eval": {"sources": [source]}}
+    changes["evaluate"] = {"tasks": ["decision"], "max_examples": 11}  # an odd number, so that a rank pads
+    part, whole = job(tiny_model, "part", **changes), job(written_twice, "whole", **changes)
+    found, expected = train_ranks(part).metrics, train_ranks(whole).metrics
+    assert (loading(part)[0], loading(whole)[0]) == ("by part", "whole")
+    for name in ("eval.log_loss", "eval.calibration_error", "base.log_loss"):
+        assert found[name] == pytest.approx(expected[name], abs=1e-4)  # a temperature has four decimals
+
+
 def test_adapter_initialized_from_the_weights_needs_full_loading(job, tiny_model, tmp_path):
     one = job(tiny_model, "pissa", adapter={"name": "lora", "r": 4, "init_lora_weights": "pissa"})
     train_ranks(one)

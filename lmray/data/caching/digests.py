@@ -39,6 +39,8 @@ def hash_tokenizer_input(example: Example) -> bytes:
     if find_features(example.messages, example.tools) & {TOOLS, TOOL_CALLS, REASONING}:
         fields.append(RENDERING_VERSION)
     fields += example.retrieval_fields.items()
+    if example.question is not None:
+        fields.append(example.question.digest)
     return hashlib.sha256(_dump_json(fields).encode("utf-8", "surrogatepass")).digest()[:DIGEST_BYTES]
 
 
@@ -55,6 +57,7 @@ def serialize_content(example: Example) -> bytes:
         "rejected": example.rejected,
         "label": example.label,
         "assistant_only_loss": None if example.assistant_only_loss else False,
+        "question": example.question and example.question.digest,
     }
     present = {name: value for name, value in optional.items() if value is not None} | example.retrieval_fields
     fields = [*example.messages, example.accepted, *([present] if present else [])]

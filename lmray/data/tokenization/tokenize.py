@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
@@ -21,6 +21,7 @@ from lmray.data.base import Example
 from lmray.data.caching.lazy import LazySequence
 from lmray.data.caching.row_locations import RowLocations
 from lmray.data.chat.template import Messages, Tools, render
+from lmray.data.tokenization.decisions import DecisionPrompt, pose_question
 from lmray.data.tokenization.encode import encode_documents
 from lmray.data.tokenization.image_spans import PlaceholderCheck, mask_images
 from lmray.data.tokenization.options import TokenizeOptions
@@ -280,11 +281,17 @@ def _render_chunk(
     max_length: int | None = None,
 ) -> _RenderedChunk:
     """Renders `examples` with the chat template, and splits them into documents of supervised and masked spans."""
-    turns = render_turns(tokenizer, examples, mask_history=mask_history)
+    others = [example for example in examples if example.question is None]
+    turns = iter(render_turns(tokenizer, others, mask_history=mask_history))
+    make_prompt = cache(lambda question: DecisionPrompt(tokenizer, pose_question(tokenizer, question)))
 
     documents: list[tuple[int, Document]] = []
     for index, example in enumerate(examples):
-        for document in make_documents(example, turns[index], conventions):
+        if example.question is None:
+            own = make_documents(example, next(turns), conventions)
+        else:
+            own = [make_prompt(example.question).make_document(example)]
+        for document in own:
             if example.text is None:  # long plain text is cut into several examples later, so all of it is needed
                 document = _shorten(document, max_length)
             documents.append((index, document))

@@ -18,6 +18,7 @@ from safetensors import SafetensorError, safe_open
 from lmray.errors import ArtifactError
 from lmray.logs import get_logger
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.models.chat import DECISION_FILE
 from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.adapter_keys import match_adapter_keys
 from lmray.models.loading.lazy_model import LazyModel, Reader, load_lazy_model
@@ -95,6 +96,9 @@ def write_merged(
         processor.save(target)
     if (base / PRUNING_FILE).is_file():
         shutil.copy(base / PRUNING_FILE, target)
+    question = (adapter or base) / DECISION_FILE  # an adapter outdates the question and temperature of its base model
+    if question.is_file():
+        shutil.copyfile(question, target / DECISION_FILE)
 
 
 def _write_whole(

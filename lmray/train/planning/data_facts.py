@@ -73,6 +73,8 @@ class DataFacts(TypedDict):
     prefix_sharing: NotRequired[dict[str, Any]]
     stop: dict[str, Any]
     """The EOS token that ends the most examples."""
+    num_choices: NotRequired[int]
+    """Present if examples are decisions, which end with their one answer token and no EOS token."""
     response_problem: NotRequired[str]
     """Why the model's answers cannot be served or scored."""
     response_warning: NotRequired[str]
@@ -118,6 +120,8 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
         "stop": _count_eos(prepared, examples),
         "bos": _count_bos(prepared.tokenizer, examples),
     }
+    if prepared.question is not None:
+        facts["num_choices"] = len(prepared.question.choices)
     if prepared.encoder is None and (problem := find_response_problem(prepared.tokenizer)):
         facts["response_problem"] = problem
     if prepared.encoder is None and (warning := find_response_warning(prepared.tokenizer)):
@@ -266,7 +270,8 @@ def find_data_warnings(facts: DataFacts) -> list[str]:
             warnings.append(f"{dropped}: `data.over_long: truncate` keeps them")
         return warnings
 
-    if num_without_eos := count - facts["stop"]["examples"] - facts.get("replay", {}).get("without_eos", 0):
+    num_without_eos = count - facts["stop"]["examples"] - facts.get("replay", {}).get("without_eos", 0)
+    if num_without_eos and "num_choices" not in facts:
         warnings.append(f"{num_without_eos} of {count} examples do not end with the EOS token: raise `data.max_length`")
     if facts["bos"]["doubled"]:
         warnings.append(f"{facts['bos']['doubled']} of {count} examples begin with two {facts['bos']['token']} tokens")
@@ -274,7 +279,7 @@ def find_data_warnings(facts: DataFacts) -> list[str]:
     seen = count + facts["eval_examples"] + facts["dropped"] + facts["empty"]
     if lost > MAX_DROPPED_FRACTION * seen:
         warnings.append(f"{lost} of {seen} examples are over {facts['max_length']} tokens: raise `data.max_length`")
-    if facts["supervised_share"] < MIN_SUPERVISED_FRACTION:
+    if facts["supervised_share"] < MIN_SUPERVISED_FRACTION and "num_choices" not in facts:
         warnings.append(f"only {facts['supervised_share']:.2%} of the tokens are supervised")
     return warnings
 

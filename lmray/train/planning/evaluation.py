@@ -19,7 +19,7 @@ from lmray.units import human_bytes
 
 def needs_forward_only(task: Task) -> bool:
     """Whether the task needs only losses or log-likelihoods, which a sharded model can compute."""
-    return task.needs in ("loss", "choices") or isinstance(task, Retention)
+    return task.needs in ("loss", "choices", "decisions") or isinstance(task, Retention)
 
 
 def evaluates_on_shards(job: TrainJob, loading: str) -> bool:

@@ -316,7 +316,7 @@ class TrainPlan:
         return [f"sequences  {sizes}: concatenated examples, {attention[concat_mode]}"]
 
     def _describe_special_tokens(self) -> list[str]:
-        if "pooling" in self.data:
+        if "pooling" in self.data or "num_choices" in self.data:
             return []
         eos = self.data["stop"]
         bos = self.data["bos"]

@@ -28,6 +28,7 @@ from lmray.data.group_ids import hash_prompt
 from lmray.data.images.reader import TakesImages
 from lmray.data.parallel import share_pool
 from lmray.data.prompt_completion import apply_plain_template
+from lmray.data.question import Question
 from lmray.data.replay import ReplaySample, append_replay, read_replay_rows, sample_replay
 from lmray.data.responses import check_responses
 from lmray.data.retrieval import read_retrieval_examples
@@ -93,6 +94,8 @@ class PreparedTraining:
     """The sample of `data.replay`, whose examples are the last of `train`. `examples` and `row_counts` omit them."""
     encoder: TextEncoder | None = None
     """Turns the texts of an embedder or a reranker into tokens; None for other models."""
+    question: Question | None = None
+    """The question of the training data's decisions, if it has any."""
 
     @cached_property
     def pooler(self) -> Pooler | None:
@@ -255,6 +258,7 @@ def _prepare_examples(
         row_counts=row_counts,
         teacher=teacher,
         replay=replay,
+        question=job.data.question,
     )
 
 

@@ -96,6 +96,18 @@ def test_generated_train_job_passes_check(cli, tiny_model, name):
     assert all("prompt that also occurs in training" in line for line in warnings)  # all rows are identical
 
 
+def test_a_column_of_labels_becomes_decisions_unless_they_are_to_be_generated(cli, tiny_model):
+    teams = ("1", "no", "pay: roll")
+    write_jsonl(Path("a.jsonl"), [{"ticket": f"ticket {index}", "team": teams[index % 3]} for index in range(12)])
+    result = cli("new", "train", "a.jsonl", "--model", tiny_model)
+    job = load(written(result))
+    assert "column `team` has 3" in result.err and "--generate" in result.err and "warning" not in result.err
+    assert job.data.question.choices == teams and [task.name for task in job.evaluate.tasks] == ["loss", "decision"]
+
+    job = load(written(cli("new", "train", "a.jsonl", "--model", tiny_model, "--generate", "--name", "text")))
+    assert job.data.question is None and "accuracy" in [task.name for task in job.evaluate.tasks]
+
+
 def test_several_sources_make_one_named_job(cli, tiny_model):
     jsonl(Path("a.jsonl"), CHAT)
     sheet(Path("b.csv"), ODD)

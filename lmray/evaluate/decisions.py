@@ -1,0 +1,186 @@
+"""Runs a model for the task `decision`, and fits its temperature.
+
+Temperature scaling: Guo et al. 2017, arXiv:1706.04599, section 4.2. Differs from the paper in: the targets are smoothed
+as in Platt 1999, so that a model without a wrong validation row does not become infinitely sure.
+
+Shapes: E examples, C choices, V vocabulary.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+
+from lmray.data.base import Example
+from lmray.data.question import NUM_FOLDS, Calibration, PosedQuestion, Question, format_choice, get_fold
+from lmray.data.tokenization.decisions import DecisionPrompt, get_input, pose_question
+from lmray.data.tokenization.table import IGNORED, TokenizedExample
+from lmray.errors import LmrayError
+from lmray.evaluate.loss import held_out_batches
+from lmray.logs import get_logger
+from lmray.models.kernels.lm_loss import supervised_logits
+from lmray.models.precision import mixed_precision
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+MIN_ROWS = 10
+"""With fewer validation rows, no temperature is fitted."""
+TEMPERATURES = (0.25, 20.0)
+"""The range of a fitted temperature."""
+MIN_LOGPROB = -30.0
+"""That of a choice which the model was not trained on. It bounds a row's log loss."""
+LogprobsFn = Callable[..., list[list[float]]]
+"""A function like `read_next_logprobs`."""
+logger = get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class DecisionTarget:
+    """How one model is asked for decisions."""
+
+    trained: PosedQuestion | None = None
+    """The question that it was trained on, if any."""
+    fits_temperature: bool = False
+    """Whether the evaluated rows fit its temperature."""
+    logprobs_fn: LogprobsFn | None = None
+    """Runs the model, in place of `read_next_logprobs`."""
+
+    def make_prompt(self, tokenizer: PreTrainedTokenizerBase, question: Question) -> DecisionPrompt:
+        """The model's own prompt, since its codes mean nothing in another; that of `question` if it has none, or was
+        trained on other choices altogether."""
+        trained = self.trained
+        if trained is None or set(question.labels).isdisjoint(map(format_choice, trained.choices)):
+            return DecisionPrompt(tokenizer, pose_question(tokenizer, question))
+
+        if trained.instructions != question.instructions:
+            logger.warning(f"decision: a model is asked as it was trained, `{trained.instructions}`")
+        unknown = sorted(set(question.labels).difference(map(format_choice, trained.choices)))
+        if unknown:
+            logger.warning(f"decision: a model was not trained on {', '.join(unknown)}, and gets those rows wrong")
+        return DecisionPrompt(tokenizer, trained)
+
+
+@torch.no_grad()
+def read_next_logprobs(
+    model: torch.nn.Module,
+    prompts: Sequence[Sequence[int]],
+    token_ids: Sequence[int],
+    *,
+    batch_size: int,
+    pad_token_id: int,
+    device: str,
+    progress: Callable[[int], None] = lambda num_done: None,
+) -> list[list[float]]:
+    """For each prompt, the log-probabilities of `token_ids` as its next token. The training mode is restored."""
+    order = sorted(range(len(prompts)), key=lambda index: -len(prompts[index]))  # batch similar lengths
+    rows = []
+    for index in order:  # the logits are computed where a label is predicted, whichever label that is
+        ids = np.asarray([*prompts[index], token_ids[0]])
+        labels = np.asarray([IGNORED] * len(prompts[index]) + [token_ids[0]])
+        rows.append((TokenizedExample(ids, labels),))
+
+    was_training = model.training
+    model.eval()
+    logprobs: list[list[float]] = []
+    for num_done, batch in held_out_batches(model, rows, batch_size, pad_token_id=pad_token_id, device=device):
+        with mixed_precision(model):
+            logits_EV, _ = supervised_logits(model, batch.inputs, batch.labels_BT)
+        logprobs += logits_EV.float().log_softmax(-1)[:, list(token_ids)].tolist()
+        progress(num_done)
+    model.train(was_training)
+
+    by_index = dict(zip(order, logprobs, strict=True))
+    return [by_index[index] for index in range(len(prompts))]
+
+
+def read_distributed_logprobs(
+    model: torch.nn.Module,
+    prompts: Sequence[Sequence[int]],
+    token_ids: Sequence[int],
+    *,
+    shard: tuple[int, int],
+    all_reduce: Callable[[torch.Tensor], torch.Tensor],
+    progress: Callable[[int], None],
+    **options: Any,
+) -> list[list[float]]:
+    """`read_next_logprobs` with its `options`, on every rank. The ranks share the work as they do that of
+    `distributed_example_losses`."""
+    rank, world_size = shard
+    local = prompts[rank::world_size]
+    padding = prompts[: math.ceil(len(prompts) / world_size) - len(local)]
+
+    def report(num_done: int) -> None:
+        progress(min(num_done * world_size, len(prompts)))
+
+    logprobs = read_next_logprobs(model, [*local, *padding], token_ids, progress=report, **options)
+    if world_size == 1:
+        return logprobs
+    table_EC = torch.zeros(len(prompts), len(token_ids), dtype=torch.float64)
+    table_EC[rank::world_size] = torch.tensor(logprobs, dtype=torch.float64)[: len(local)]
+    return all_reduce(table_EC).tolist()
+
+
+def calibrate(
+    examples: Sequence[Example], asked: PosedQuestion, raw: Sequence[Sequence[float]], *, fits: bool
+) -> tuple[list[list[float]], PosedQuestion]:
+    """Turns the `raw` log-probabilities of the codes of `asked` into a distribution over each example's choices.
+    Returns that, and `asked` with the calibration that was applied: if it `fits`, one that these examples fitted."""
+    raw_EC = np.array(raw)
+    if np.isnan(raw_EC).any():
+        raise LmrayError("task `decision`", "the model's logits are not finite", hint="set `model.dtype: float32`")
+    columns = {format_choice(choice): index for index, choice in enumerate(asked.choices)}
+    folds_E = np.array([get_fold(get_input(example)) for example in examples])
+
+    if fits and len(examples) < MIN_ROWS:
+        logger.warning(f"decision: {len(examples)} validation rows fit no temperature; {MIN_ROWS} would do")
+    elif fits:
+        expected_E = np.array([columns[example.completion] for example in examples])
+        asked = replace(asked, calibration=_fit_calibration(raw_EC, expected_E, folds_E))
+
+    if asked.calibration is not None:
+        raw_EC = raw_EC / np.array(asked.calibration.fold_temperatures)[folds_E, None]
+
+    question = examples[0].question
+    assert question is not None
+    is_known_C = np.array([label in columns for label in question.labels])
+    logprobs_EC = np.full((len(examples), len(is_known_C)), MIN_LOGPROB)
+    logprobs_EC[:, is_known_C] = _log_softmax(raw_EC[:, [columns[one] for one in question.labels if one in columns]])
+    return logprobs_EC.clip(min=MIN_LOGPROB).tolist(), asked
+
+
+def _fit_calibration(raw_EC: np.ndarray, expected_E: np.ndarray, folds_E: np.ndarray) -> Calibration:
+    by_fold = [fit_temperature(raw_EC[folds_E != fold], expected_E[folds_E != fold]) for fold in range(NUM_FOLDS)]
+    return Calibration(fit_temperature(raw_EC, expected_E), by_fold, num_rows=len(raw_EC))
+
+
+def fit_temperature(raw_EC: np.ndarray, expected_E: np.ndarray) -> float:
+    """The temperature with the lowest cross-entropy, given the index of each example's right choice."""
+    num_examples, num_choices = raw_EC.shape
+    if not num_examples:
+        return 1.0
+
+    # After N right answers, the rule of succession expects a wrong one with a probability of 1 / (N + 2).
+    doubt = 1 / (num_examples + 2)
+    targets_EC = np.full(raw_EC.shape, doubt / (num_choices - 1))
+    targets_EC[np.arange(num_examples), expected_E] = 1 - doubt
+
+    # The loss is convex in the inverse temperature, so its derivative changes sign once.
+    low, high = TEMPERATURES
+    for _ in range(30):
+        middle = math.sqrt(low * high)
+        is_too_sure = ((np.exp(_log_softmax(raw_EC / middle)) - targets_EC) * raw_EC).sum() > 0
+        if is_too_sure:
+            low = middle
+        else:
+            high = middle
+    return round(low, 4)
+
+
+def _log_softmax(values_EC: np.ndarray) -> np.ndarray:
+    return values_EC - np.logaddexp.reduce(values_EC, axis=1, keepdims=True)

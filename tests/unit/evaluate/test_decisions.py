@@ -1,0 +1,100 @@
+"""The metrics of decisions, their temperature, and their part of a report."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from scipy.special import log_softmax, softmax
+from sklearn.metrics import f1_score, log_loss
+
+from lmray.data.base import DataRow
+from lmray.data.mappings.decision import Decision as DecisionMapping
+from lmray.data.question import PosedQuestion, get_fold
+from lmray.errors import DataError
+from lmray.evaluate.completions import CompletionRecord
+from lmray.evaluate.decision_report import describe_threshold, list_coverage
+from lmray.evaluate.decisions import calibrate, fit_temperature
+from lmray.evaluate.evaluator import check_tasks
+from lmray.tasks.accuracy import Accuracy
+from lmray.tasks.decision import Decision
+from lmray.testing.contracts import EXAMPLE
+
+LABELS = ("a", "b", "c")
+ASKED = PosedQuestion("?", LABELS, ("A", "B", "C"), "?")
+
+
+def make_examples(expected):
+    mapping = DecisionMapping(choices=LABELS)
+    rows = [{"text": str(index), "label": LABELS[label]} for index, label in enumerate(expected)]
+    return [mapping.to_example(DataRow("a:1", row)) for row in rows]
+
+
+def draw(count: int):
+    """Calibrated logits, and labels drawn from them."""
+    generator = np.random.default_rng(0)
+    logits = 2 * generator.normal(size=(count, 3))
+    return logits, (logits + generator.gumbel(size=logits.shape)).argmax(1)
+
+
+def test_metrics_equal_their_twins():
+    logits, expected = draw(200)
+    probabilities = softmax(2 * logits, axis=1)
+    task = Decision()
+    metrics = task.aggregate(list(map(task.score_logprobs, make_examples(expected), np.log(probabilities).tolist())))
+
+    is_right = logits.argmax(1) == expected
+    confidences = probabilities.max(1)
+    bins = [(low / 10 <= confidences) & (confidences < (low + 1) / 10) for low in range(10)]
+    error = sum(rows.mean() * abs(confidences[rows].mean() - is_right[rows].mean()) for rows in bins if rows.any())
+    twins = {"accuracy": is_right.mean(), "calibration_error": error, "log_loss": log_loss(expected, probabilities)}
+    assert metrics == pytest.approx(twins | {"macro_f1": f1_score(expected, logits.argmax(1), average="macro")})
+
+
+def test_the_temperature_undoes_overconfidence():
+    logits, expected = draw(4000)
+    assert fit_temperature(3 * logits, expected) == pytest.approx(3, rel=0.1)
+
+
+def test_a_perfect_model_stays_as_unsure_as_its_rows_are_few():
+    expected = np.arange(18) % 3
+    logits = 12 * np.eye(3)[expected]
+    assert softmax(logits[0] / fit_temperature(logits, expected))[0] == pytest.approx(19 / 20, abs=1e-4)
+
+
+def test_no_row_is_scored_with_a_temperature_that_it_helped_to_fit():
+    logits, expected = draw(40)
+    changed = np.array([(expected[0] + 1) % 3, *expected[1:]])
+    first, asked = calibrate(make_examples(expected), ASKED, logits.tolist(), fits=True)
+    second, _ = calibrate(make_examples(changed), ASKED, logits.tolist(), fits=True)
+    is_same = [one == other for one, other in zip(first, second, strict=True)]
+    assert is_same == [get_fold(str(index)) == get_fold("0") for index in range(40)]
+    assert calibrate(make_examples(expected)[:7], asked, logits[:7].tolist(), fits=False)[0] == first[:7]
+
+
+def test_few_rows_fit_no_temperature():
+    logits, expected = draw(9)
+    logprobs, asked = calibrate(make_examples(expected), ASKED, logits.tolist(), fits=True)
+    assert asked.calibration is None and np.allclose(logprobs, log_softmax(logits, axis=1))
+
+
+def test_a_model_with_other_choices_is_read_by_label():
+    asked = replace(ASKED, choices=("c", "x", "a"))
+    (logprobs,), _ = calibrate(make_examples([0]), asked, [np.log([0.1, 0.6, 0.3]).tolist()], fits=False)
+    assert np.exp(logprobs) == pytest.approx([0.75, 0.0, 0.25], abs=1e-9)
+
+
+def test_a_task_refuses_the_rows_of_the_other_kind():
+    with pytest.raises(DataError, match="task `decision` reports accuracy"):
+        check_tasks([Accuracy()], make_examples([0]))
+    with pytest.raises(DataError, match="mapping `decision`"):
+        check_tasks([Decision()], [EXAMPLE])
+
+
+def test_a_threshold_gives_the_share_answered_and_the_share_right():
+    decisions = (("a", 0.95), ("b", 0.9), ("a", 0.9), ("b", 0.5))
+    records = [CompletionRecord("", "a", answer, confidence=confidence) for answer, confidence in decisions]
+    assert list_coverage(records) == [(0.25, 1.0), (0.75, 2 / 3), (1.0, 0.5)]
+    assert "75% of the 4 inputs, with 66.7% right" in describe_threshold(records, 0.9)
+    assert "none" in describe_threshold(records, 0.99)
