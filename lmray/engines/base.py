@@ -206,8 +206,8 @@ class TokenEvent:
     held_s: float = field(default=0.0, compare=False)
     """The time for which a replica held back the first token. Only on the first event."""
     num_cached_tokens: int = field(default=0, compare=False)
-    """The prompt's tokens that came from the prefix cache. On the first event of `native`, and on the last of an engine
-    behind HTTP: take the maximum over a request's events."""
+    """The prompt's tokens that came from the prefix cache. On the first event of `native` and `llama_cpp`, and on the
+    last of `vllm` and `openai`: take the maximum over a request's events."""
 
     @property
     def token_ids(self) -> tuple[int, ...]:

@@ -27,6 +27,9 @@ from lmray.engines.base import Capabilities, EngineConfig, check_length
 from lmray.errors import ConfigError, did_you_mean
 from lmray.models.loading.adapter_folder import read_adapter_folder
 
+_EXTENDED_SERVERS = ("vllm", "llamacpp", "lmray")
+"""The `owned_by` of the servers that take `top_k` and `min_p`, and have defaults for them that are not neutral."""
+
 
 class Openai(EngineConfig):
     """Sends requests to an OpenAI-compatible server that runs elsewhere."""
@@ -100,8 +103,9 @@ class Openai(EngineConfig):
         if self.tokens == "text" and (tokenizer is None or not supports_piecewise_tokenization(tokenizer)):
             problem = "the model's tokenizer changes text that is tokenized piece by piece"
             raise ConfigError("engine.tokens", problem, allowed="ids")
+        is_extended = served[self.model].get("owned_by") in _EXTENDED_SERVERS
         by_id = partial(TokenIdCodec, stop_token_ids=stop_token_ids)
-        by_text = partial(TextCodec, tokenizer=tokenizer)
+        by_text = partial(TextCodec, tokenizer=tokenizer, sends_neutral=is_extended)
         codec = by_id if self.tokens == "ids" else by_text
         remote = RemoteSettings(self.name, model, self.model, codec, self.adapters, stop_token_ids=stop_token_ids)
         return RemoteEngine(ServerClient(address), remote, self.capabilities(model))

@@ -3,8 +3,8 @@
     engine = {"name": "vllm", "python": str(install(folder, Pace(start_s=30)))}
 
 It computes nothing: a completion repeats `Pace.tokens` up to `max_tokens`, whatever the model and the adapter. It has
-continuous batching and chunked prefill, but no prefix cache, preemption, log-probabilities of sampled tokens, images or
-reranking.
+continuous batching and chunked prefill, but no prefix cache, preemption, most likely tokens, `allowed_token_ids`,
+images or reranking. It never writes a stop token of its own, and all of `logprob_token_ids` are equally likely.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ CHARS_PER_TOKEN = 4
 """For prompts that arrive as text, since there is no tokenizer."""
 MAX_BODY_BYTES = 2**26
 PROMPT_LOGPROB = -1.0
+NAMED_LOGPROB = -6.0
+"""Low enough for the probabilities of any `logprob_token_ids` to add up to less than 1."""
 
 
 @dataclass(frozen=True)
@@ -253,7 +255,9 @@ class Server:
             return _make_error(404, f"The model `{body['model']}` does not exist.")
         if not 0 < sequence.max_tokens <= self._max_model_len - sequence.num_prompt_tokens:
             return _make_error(400, f"Invalid max_tokens: the maximum context length is {self._max_model_len} tokens.")
-        if body.get("logprobs") is not None:
+        if body.get("allowed_token_ids"):
+            return _make_error(400, "The paced stand-in does not apply `allowed_token_ids`.")
+        if body.get("logprobs") is not None and not body.get("logprob_token_ids"):
             return _make_error(400, "The paced stand-in has no log-probabilities of sampled tokens.")
 
         with self._scheduler.submit(sequence):
@@ -302,6 +306,9 @@ class Server:
             choice["token_ids"] = [token_id for token_id, _ in tokens]
             if not positions.start:  # vLLM repeats the prompt, which its client has to parse
                 choice["prompt_token_ids"] = body.get("prompt")
+        if named := body.get("logprob_token_ids"):
+            top = {f"token_id:{token_id}": NAMED_LOGPROB for token_id in named}
+            choice["logprobs"] = {"token_logprobs": [NAMED_LOGPROB] * len(tokens), "top_logprobs": [top] * len(tokens)}
         if body.get("prompt_logprobs") is not None:
             entries = [{str(token_id): {"logprob": PROMPT_LOGPROB}} for token_id in body["prompt"][1:]]
             choice["prompt_logprobs"] = [None, *entries]

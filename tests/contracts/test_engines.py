@@ -9,7 +9,7 @@ import asyncio
 import json
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -22,7 +22,7 @@ from transformers import LlamaForCausalLM
 from lmray.components import ENGINES
 from lmray.engines._native.grammar import json_grammar
 from lmray.engines.base import EngineConfig, Request, SamplingParams
-from lmray.errors import ArtifactError, ConfigError, DataError
+from lmray.errors import ArtifactError, ConfigError, ContextLengthError, DataError
 from lmray.models.loading.load import get_stop_token_ids, load_empty_model, load_model, load_tokenizer
 from lmray.models.spec import ModelSpec
 from lmray.serve.protocol.messages import Function
@@ -109,7 +109,8 @@ def make_fields(name: str, request, patch: pytest.MonkeyPatch, folder: Path) -> 
     if name == REAL:
         for variable, value in VARIABLES.items():
             patch.setenv(variable, value)
-        return {field: value for field, value in make_engine().items() if field != "name"}
+        engine = make_engine(arguments=["--enforce-eager", "--block-size", "32"])  # no prompt here fills a CPU's 128
+        return {field: value for field, value in engine.items() if field != "name"}
     return {"gguf_type": "f32", "programs": find_llama_cpp()} if name == "llama_cpp" else {}
 
 
@@ -173,7 +174,7 @@ def test_mixed_adapters_beyond_the_batch_size_match_transformers(running, folder
 
 def test_invalid_requests_are_rejected_and_the_engine_survives(running, prompts, expected):
     async def ask(engine):
-        with pytest.raises(DataError):
+        with pytest.raises(ContextLengthError):
             await complete(engine, (5,) * MAX_LENGTH, None)
         with pytest.raises(ArtifactError):
             await complete(engine, prompts[0], "c")
@@ -234,6 +235,112 @@ def test_logprobs_match_transformers_beside_other_requests_and_after_aborted_one
         assert all(len(event.logprob.top) == 2 for event in events)
 
 
+@pytest.fixture(scope="module")
+def plain(folders) -> Callable[[Sequence[int]], torch.Tensor]:
+    """The log-probabilities of the token after some ids, from `transformers` with the adapter `a`."""
+    model = PeftModel.from_pretrained(load_model(folders[None], "float32"), folders["a"])
+    return torch.no_grad()(lambda ids: model(torch.tensor([ids])).logits[0, -1].log_softmax(-1))
+
+
+def test_named_logprobs_match_transformers_beside_requests_for_the_most_likely_ones(running, prompts, plain):
+    prompt = prompts[2]
+    ranked = plain(prompt).argsort(descending=True).tolist()
+    wanted = [
+        {"max_tokens": 1, "logprob_token_ids": (ranked[-1], ranked[40], ranked[-1], ranked[3])},
+        {"max_tokens": 8, "logprobs": 3},
+        {"max_tokens": 1, "logprob_token_ids": tuple(range(256))},
+        {"max_tokens": 3, "logprob_token_ids": (9, 0, 70), "logit_bias": ((70, 50.0),), "temperature": 0.5},
+        {"max_tokens": 1, "logprob_token_ids": (ranked[0],)},
+    ]
+
+    async def ask(engine):
+        return await asyncio.gather(*(collect(engine, prompt, "a", str(n), **one) for n, one in enumerate(wanted)))
+
+    for sampling, events in zip(wanted, running.run(ask), strict=True):
+        ids = list(prompt)
+        for event in events:
+            logprobs_V = plain(ids)
+            named = sampling.get("logprob_token_ids") or logprobs_V.topk(3).indices.tolist()
+            values = [value for _, value in event.logprob.top]
+            assert dict(event.logprob.top) == pytest.approx({one: logprobs_V[one].item() for one in named}, abs=1e-3)
+            assert values == sorted(values, reverse=True) and len(values) == len(set(named))
+            assert event.logprob.logprob == pytest.approx(logprobs_V[event.logprob.token_id].item(), abs=1e-3)
+            ids.append(event.logprob.token_id)
+        assert events[-1].finish_reason is not None
+
+
+@pytest.mark.parametrize("sampling", [SamplingParams(3), SamplingParams(1, logprob_token_ids=tuple(range(200)))])
+def test_cached_tokens_are_those_of_an_earlier_request_with_the_same_salt(running, sampling):
+    prefix = tuple(range(10, 74))
+
+    async def ask(engine):
+        counts = []
+        for salt, rest in (("x", 5), ("x", 6), ("y", 6)):
+            request = Request("request", (*prefix, *[rest] * 9), sampling, "a", f"{salt} {sampling.max_tokens}")
+            counts.append(max([event.num_cached_tokens async for event in engine.submit(request)]))
+        return counts
+
+    assert running.run(ask) == [0, len(prefix), 0]
+
+
+def follow_rules(plain, prompt, stops: Sequence[int], sampling: SamplingParams) -> tuple[list[int], str]:
+    """The greedy completion and its finish reason."""
+    ids: list[int] = []
+    while len(ids) < sampling.max_tokens:
+        scores = dict(enumerate(plain([*prompt, *ids]).tolist()))
+        for token_id, bias in sampling.logit_bias:
+            scores[token_id] += bias
+        candidates = set(sampling.allowed_token_ids or scores)
+        if len(ids) < sampling.min_tokens:
+            candidates -= {*stops, *sampling.stop_token_ids}
+        best = max(candidates, key=scores.__getitem__)
+        if best in sampling.stop_token_ids or (best in stops and not sampling.ignore_eos):
+            return ids, "stop"
+        ids.append(best)
+    return ids, "length"
+
+
+def test_stop_rules_and_allowed_tokens_hold_in_one_batch(running, prompts, stops, expected, plain):
+    prompt = prompts[0]
+    third = expected["a"][0][2]
+    eager = ((stops[0], 50.0),)
+    rules = [
+        {"stop_token_ids": (third,)},
+        {"logit_bias": eager, "min_tokens": 3},
+        {"logit_bias": eager, "min_tokens": 6},
+        {"logit_bias": eager, "ignore_eos": True},
+        {"logit_bias": eager, "ignore_eos": True, "min_tokens": 2},
+        {"logit_bias": ((70, 50.0),), "stop_token_ids": (70,), "ignore_eos": True, "min_tokens": 2},
+        {"allowed_token_ids": (200, 17, 18, 90)},
+        {"allowed_token_ids": (200, 17, stops[0]), "logit_bias": eager, "min_tokens": 2},
+        {"allowed_token_ids": (200, 17, stops[0]), "logit_bias": eager, "min_tokens": 2, "logprob_token_ids": (5,)},
+        {},
+    ]
+
+    async def ask(engine):
+        asked = [collect(engine, prompt, "a", str(n), max_tokens=6, **one) for n, one in enumerate(rules)]
+        hot = collect(engine, prompt, "a", temperature=2.0, seed=1, allowed_token_ids=(200, 17, 90))
+        return await asyncio.gather(*asked, hot)
+
+    *answers, hot = running.run(ask)
+    found = [([one for event in events for one in event.token_ids], events[-1].finish_reason) for events in answers]
+    assert found == [follow_rules(plain, prompt, stops, SamplingParams(6, **one)) for one in rules]
+    assert len(hot) == NUM_NEW and {event.token_id for event in hot} <= {200, 17, 90}
+
+
+def test_rules_that_cannot_hold_are_refused_by_name(running, stops):
+    async def ask(engine):
+        for name in ("logprob_token_ids", "stop_token_ids", "allowed_token_ids"):
+            for token_id in (-1, 264):
+                with pytest.raises(DataError, match=f"{token_id} is outside the vocabulary, in `{name}`"):
+                    await collect(engine, (5,), **{name: (7, token_id)})
+        with pytest.raises(DataError, match="allowed_token_ids: has only stop tokens"):
+            await collect(engine, (5,), allowed_token_ids=(stops[0], 7), stop_token_ids=(7,), min_tokens=1)
+        return await collect(engine, (5,) * (MAX_LENGTH - 2), min_tokens=NUM_NEW)
+
+    assert [event.finish_reason for event in running.run(ask)] == [None, "length"]
+
+
 def test_tokens_that_are_held_back_are_the_same_and_the_first_has_its_prefill_time(running, prompts):
     async def ask(engine):
         answers = []
@@ -286,6 +393,11 @@ async def check_logprobs(engine, tokenizer) -> None:
     assert (len(event.logprob.top), len(event.prompt_logprobs)) == (20, 3)
 
 
+async def check_many_named_logprobs(engine, tokenizer) -> None:
+    events = await collect(engine, (5,), max_tokens=2, min_tokens=2, logprob_token_ids=tuple(range(129)))
+    assert [len(event.logprob.top) for event in events] == [129, 129]
+
+
 async def check_full_prompt(engine, tokenizer) -> None:
     (event,) = await collect(engine, (5,) * MAX_LENGTH, max_tokens=0, prompt_logprobs=0)
     assert len(event.prompt_logprobs) == MAX_LENGTH
@@ -316,6 +428,7 @@ REQUESTS = {
     "a temperature above 2, outside endpoints": check_hot_sampling,
     "log-probabilities, also of the prompt": check_logprobs,
     "those of a prompt that fills `max_length`": check_full_prompt,
+    "over 128 `logprob_token_ids` for more than one token": check_many_named_logprobs,
     "JSON schemas": check_schema,
     "forced and strict tool calls": check_tool_call,
 }

@@ -97,6 +97,8 @@ def test_engine_generates_scores_aborts_and_reads_the_metrics(tmp_path, tiny_mod
 
         [event] = await collect(Request("score", (5, 6, 7), SamplingParams(0, prompt_logprobs=0)))
         assert [token and token.token_id for token in event.prompt_logprobs] == [None, 6, 7]
+        [event] = await collect(Request("decide", (5, 6, 7), SamplingParams(1, logprob_token_ids=(8, 9))))
+        assert [token_id for token_id, _ in event.logprob.top] == [8, 9]
         await engine._fetch_metrics()
         metrics = engine.stats()["server"]
         assert metrics["kv_cache_fraction"] == 0 and metrics["generated_tokens"] < 900, "the first one was aborted"

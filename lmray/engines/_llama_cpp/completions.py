@@ -3,7 +3,8 @@
 Most requests are one streamed call. Those that the server would treat differently than other engines take one call per
 token, which continues from the slot's KV cache: a grammar, because the server does not read llguidance's, so lmray
 sends each step's mask; frequency and presence penalties, because the server's count the prompt, so lmray sends them as
-a logit bias; and prompt log-probabilities, which the server has only for a token that it was forced to sample.
+a logit bias; prompt log-probabilities, which the server has only for a token that it was forced to sample; and
+`logprob_token_ids`, which may need a second call at each position.
 
 V is the vocabulary.
 """
@@ -11,21 +12,26 @@ V is the vocabulary.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
 from lmray.engines._llama_cpp.model_file import get_character
 from lmray.engines._native.grammar import GrammarMatcher
+from lmray.engines._remote.completions import MIN_LOGPROB
 from lmray.engines.base import FinishReason, Request, SamplingParams, TokenEvent, TokenLogprob
 
 PATH = "/completion"
 NUM_SEEDS = 2**32 - 1
 """The server's seeds have 32 bits, and the largest one means a random seed."""
+LIFTING_BIAS = 100.0
+"""Lifts a token above all others, unless its probability is too small for the server's float32 anyway."""
 Send = Callable[[dict[str, Any]], AsyncGenerator[dict[str, Any], None]]
 """Posts a body to the request's slot and adapter, and yields the response's chunks."""
 Sampled = tuple[int, TokenLogprob | None]
@@ -35,12 +41,17 @@ class Completion:
     """One request. `matcher` is that of its grammar, if it has one."""
 
     def __init__(self, request: Request, send: Send, stop_token_ids: Sequence[int], matcher: GrammarMatcher | None):
+        sampling = request.sampling
+        model_stops = frozenset(stop_token_ids)
         self._request = request
         self._send = send
-        self._stops = stop_token_ids
+        self._stops = sampling.get_stop_token_ids(model_stops)
+        self._early_banned = sampling.get_early_banned_ids(model_stops) if sampling.min_tokens else frozenset()
+        self._allowed_grammar = _make_allowed_grammar(sampling.allowed_token_ids)
         self._matcher = matcher
-        seed = request.sampling.seed
-        self._seeds = random.Random(None if seed is None else seed % 2**64)
+        self._seeds = random.Random(None if sampling.seed is None else sampling.seed % 2**64)
+        self._num_cached_tokens: int | None = None
+        """Those of the first call. Later ones find what this request has computed."""
 
     async def run(self, emit: Callable[[TokenEvent], None]) -> None:
         """Emit the request's events, up to the last one unless the server's response ends early."""
@@ -50,7 +61,8 @@ class Completion:
         if sampling.max_tokens == 0:
             emit(TokenEvent(request.id, None, "length", None, prompt_logprobs))
             return
-        is_stepwise = self._matcher is not None or sampling.frequency_penalty or sampling.presence_penalty
+        has_penalties = sampling.frequency_penalty or sampling.presence_penalty
+        is_stepwise = self._matcher is not None or has_penalties or sampling.logprob_token_ids
         count = 0
         async with aclosing(self._sample_stepwise() if is_stepwise else self._sample_streaming()) as tokens:
             async for token_id, logprob in tokens:
@@ -61,19 +73,35 @@ class Completion:
                     reason = "stop"
                 elif count == sampling.max_tokens:
                     reason = "length"
-                emit(TokenEvent(request.id, None if is_stop else token_id, reason, logprob, prompt_logprobs))
-                prompt_logprobs = None
+                event = TokenEvent(request.id, None if is_stop else token_id, reason, logprob)
+                if count == 1:
+                    event = replace(
+                        event, prompt_logprobs=prompt_logprobs, num_cached_tokens=self._num_cached_tokens or 0
+                    )
+                emit(event)
                 if reason is not None:
                     return
 
     async def _sample_streaming(self) -> AsyncGenerator[Sampled, None]:
+        """One call for the first `min_tokens`, in which the stop tokens are banned, and one for the rest."""
         sampling = self._request.sampling
-        body = self._make_body(self._request.prompt_ids, sampling)
-        body |= {"stream": True, "n_predict": sampling.max_tokens, "stop": [*map(get_character, self._stops)]}
-        async with aclosing(self._send(body)) as chunks:
-            async for chunk in chunks:
-                if chunk["tokens"]:
-                    yield _parse_token(chunk, sampling.logprobs)
+        ids = list(self._request.prompt_ids)
+        num_generated = 0
+        for limit in (sampling.min_tokens, sampling.max_tokens):
+            if limit == num_generated:
+                continue
+            body = self._make_sampling_body(ids, Counter())
+            body |= {"stream": True, "n_predict": limit - num_generated, "stop": [*map(get_character, self._stops)]}
+            body["timings_per_token"] = True  # or only the chunk after the last token has the cached tokens
+            async with aclosing(self._send(body)) as chunks:
+                async for chunk in chunks:
+                    if chunk["tokens"]:
+                        self._record_cached_tokens(chunk)
+                        ids += chunk["tokens"]
+                        num_generated += 1
+                        yield _parse_token(chunk, sampling.logprobs)
+            if num_generated < limit:  # the response ended early
+                return
 
     async def _sample_stepwise(self) -> AsyncGenerator[Sampled, None]:
         sampling = self._request.sampling
@@ -81,10 +109,12 @@ class Completion:
         ids = list(self._request.prompt_ids)
         counts: Counter[int] = Counter()
         while True:
-            body = self._make_body(ids, sampling) | {"logit_bias": make_logit_bias(sampling, counts)}
+            body = self._make_sampling_body(ids, counts)
             if matcher is not None:  # a mask can take a second
                 body["grammar"] = await asyncio.to_thread(lambda: make_mask_grammar(matcher.compute_mask()))
             token_id, logprob = await self._sample_one(body, sampling.logprobs)
+            if logprob is not None and sampling.logprob_token_ids:
+                logprob = replace(logprob, top=await self._score_named(ids, logprob.top))
             yield token_id, logprob
             ids.append(token_id)
             counts[token_id] += 1
@@ -100,9 +130,50 @@ class Completion:
             logprobs.append((await self._sample_one(body, greedy.logprobs))[1])
         return tuple(logprobs)
 
+    async def _score_named(
+        self, ids: Sequence[int], most_likely: Sequence[tuple[int, float]]
+    ) -> tuple[tuple[int, float], ...]:
+        """The log-probabilities of `logprob_token_ids` after `ids`, given the `most_likely` tokens there.
+
+        The server reports only top tokens. So a second call lifts the missing tokens to the top by equal biases, which
+        keep their ratios, and with them the most likely token, whose raw log-probability gives the scale.
+        """
+        named = self._request.sampling.logprob_token_ids
+        known = dict(most_likely)
+        if missing := [token_id for token_id in named if token_id not in known]:
+            best_id, best_logprob = most_likely[0]
+            biases = tuple((token_id, LIFTING_BIAS) for token_id in (best_id, *missing))
+            lifted = SamplingParams(1, temperature=1.0, top_k=len(biases), logit_bias=biases, logprobs=len(biases))
+            response = await self._call(self._make_body(ids, lifted) | {"post_sampling_probs": True})
+            (entry,) = response["completion_probabilities"]
+            probabilities = {other["id"]: other["prob"] for other in entry["top_probs"]}
+            for token_id in missing:
+                ratio = probabilities.get(token_id, 0.0) / probabilities[best_id]
+                known[token_id] = best_logprob + math.log(ratio) if ratio else MIN_LOGPROB
+        entries = [(token_id, max(known[token_id], MIN_LOGPROB)) for token_id in named]
+        return tuple(sorted(entries, key=lambda entry: -entry[1]))
+
     async def _sample_one(self, body: dict[str, Any], num_top: int | None) -> Sampled:
+        return _parse_token(await self._call(body), num_top)
+
+    async def _call(self, body: dict[str, Any]) -> dict[str, Any]:
         (response,) = [chunk async for chunk in self._send(body)]
-        return _parse_token(response, num_top)
+        self._record_cached_tokens(response)
+        return response
+
+    def _record_cached_tokens(self, chunk: dict[str, Any]) -> None:
+        if self._num_cached_tokens is None:
+            self._num_cached_tokens = max(0, chunk.get("timings", {}).get("cache_n", 0))
+
+    def _make_sampling_body(self, ids: Sequence[int], counts: Counter[int]) -> dict[str, Any]:
+        """A call for the token after `ids`, under all of the request's rules but its grammar."""
+        sampling = self._request.sampling
+        body = self._make_body(ids, sampling) | {"logit_bias": make_logit_bias(sampling, counts)}
+        if len(ids) - len(self._request.prompt_ids) < sampling.min_tokens:
+            body["logit_bias"] += [(token_id, False) for token_id in self._early_banned]  # False: minus infinity
+        if self._allowed_grammar is not None:
+            body["grammar"] = self._allowed_grammar
+        return body
 
     def _make_body(self, prompt_ids: Sequence[int], sampling: SamplingParams) -> dict[str, Any]:
         """A call for one token. Only the listed samplers run, here in the order of `transformers`."""
@@ -124,7 +195,7 @@ class Completion:
             "seed": self._seeds.randrange(NUM_SEEDS),
             "n_probs": 0 if sampling.logprobs is None else max(sampling.logprobs, 1),
             "return_tokens": True,
-            "response_fields": ["tokens", "completion_probabilities"],
+            "response_fields": ["tokens", "completion_probabilities", "timings"],
         }
 
 
@@ -140,6 +211,15 @@ def make_mask_grammar(allowed_V: np.ndarray) -> str:
     """A GBNF grammar of any one of the allowed tokens."""
     edges = np.flatnonzero(np.diff(allowed_V, prepend=False, append=False)).reshape(-1, 2).tolist()
     return f"root ::= [{''.join(f'{get_character(start)}-{get_character(end - 1)}' for start, end in edges)}]"
+
+
+def _make_allowed_grammar(token_ids: Sequence[int]) -> str | None:
+    """A GBNF grammar of any number of these tokens; None if there are none, which allows all."""
+    if not token_ids:
+        return None
+    allowed_V = np.zeros(max(token_ids) + 1, dtype=np.bool_)
+    allowed_V[list(token_ids)] = True
+    return make_mask_grammar(allowed_V) + "+"
 
 
 def _parse_token(chunk: dict[str, Any], num_top: int | None) -> Sampled:

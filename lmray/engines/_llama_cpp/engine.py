@@ -87,7 +87,7 @@ class LlamaCppEngine(StreamingEngine[Path]):
         if grammar is not None and grammars is not None:
             matcher = await asyncio.to_thread(grammars.make_matcher, grammar)
         async with self._slots.acquire(adapter, request.cache_salt, request.prompt_ids) as slot:
-            send = partial(self._send, slot=slot, adapter=adapter, cache_salt=request.cache_salt)
+            send = partial(self._send, slot=slot, adapter=adapter, request=request)
             self._running += 1
             try:
                 await Completion(request, send, self._settings.stop_token_ids, matcher).run(_time_prefill(emit))
@@ -95,16 +95,16 @@ class LlamaCppEngine(StreamingEngine[Path]):
                 self._running -= 1
 
     async def _send(
-        self, body: dict[str, Any], *, slot: Slot, adapter: Path | None, cache_salt: str
+        self, body: dict[str, Any], *, slot: Slot, adapter: Path | None, request: Request
     ) -> AsyncGenerator[dict[str, Any], None]:
         # Unlisted adapters are off, but an empty list would turn all of them on.
         lora = (
             {"id": 0, "scale": 0.0} if adapter is None else {"id": self._server.adapters.index(adapter), "scale": 1.0}
         )
         body = body | {"lora": [lora], "id_slot": slot.id, "cache_prompt": slot.owner is not None}
-        async with aclosing(self._server.client.stream_events(body, PATH)) as chunks:
+        async with aclosing(self._server.client.stream_events(body, PATH, traceparent=request.traceparent)) as chunks:
             async for chunk in chunks:
-                slot.owner = adapter, cache_salt  # only now has the server replaced the slot's KV cache
+                slot.owner = adapter, request.cache_salt  # only now has the server replaced the slot's KV cache
                 yield chunk
 
     async def _add_context(self, error: LmrayError) -> LmrayError:

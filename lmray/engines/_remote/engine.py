@@ -7,7 +7,7 @@ import math
 import re
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager, aclosing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,10 +18,10 @@ from lmray.engines._remote.adapters import check_applied, check_named
 from lmray.engines._remote.completions import CompletionCodec
 from lmray.engines._remote.images import ImageCodec
 from lmray.engines._remote.server import ServerClient, translate_status
-from lmray.engines._remote.streaming import Emit, StreamingEngine
+from lmray.engines._remote.streaming import DRAIN_TIMEOUT_S, Emit, StreamingEngine
 from lmray.engines._remote.timing import PrefillClock, TokenPace
-from lmray.engines.base import Capabilities, Request, check_lora_rank
-from lmray.errors import ArtifactError
+from lmray.engines.base import Capabilities, Request, SamplingParams, TokenEvent, check_lora_rank
+from lmray.errors import ArtifactError, DataError
 from lmray.models.loading.adapter_folder import AdapterFolder, read_adapter_folder
 from lmray.storage.files import folder_digests, sha256_json
 
@@ -70,6 +70,44 @@ class _ServerAdapter:
     has_experts: bool = False
 
 
+class _UsageJoiner:
+    """Passes a completion's events on, the last with the cached tokens of its usage, which a stream has after it."""
+
+    def __init__(self, emit: Emit, *, is_usage_later: bool):
+        self._emit = emit
+        self._is_usage_later = is_usage_later
+        self._num_cached_tokens = 0
+        self._has_finished = False
+        self._last: TokenEvent | None = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    def emit(self, event: TokenEvent) -> None:
+        if self._has_finished:  # the server went on after a stop token
+            return
+        if event.finish_reason is None:
+            self._emit(event)
+            return
+
+        self._has_finished = True
+        self._last = event
+        if self._is_usage_later:
+            self._timer = asyncio.get_running_loop().call_later(DRAIN_TIMEOUT_S, self.flush)
+        else:
+            self.flush()
+
+    def record_usage(self, usage: dict[str, Any]) -> None:
+        self._num_cached_tokens = int((usage.get("prompt_tokens_details") or {}).get("cached_tokens") or 0)
+        self.flush()
+
+    def flush(self) -> None:
+        """Emit the last event, if it is held back."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if (last := self._last) is not None:
+            self._last = None
+            self._emit(replace(last, num_cached_tokens=self._num_cached_tokens) if self._num_cached_tokens else last)
+
+
 class RemoteEngine(StreamingEngine[_ServerAdapter]):
     """Calls `/v1/completions`, and loads adapters through vLLM's routes."""
 
@@ -104,35 +142,78 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
 
     async def _generate(self, request: Request, adapter: _ServerAdapter | None, emit: Emit) -> None:
         codec = self._make_codec(request)
-        interval_s = request.stream_interval_s
+        if len(request.sampling.logprob_token_ids) > codec.max_logprob_token_ids:
+            await self._generate_in_parts(request, codec.max_logprob_token_ids, adapter, emit)
+        else:
+            await self._call_server(request, codec, adapter, emit)
+
+    async def _generate_in_parts(self, request: Request, size: int, adapter: _ServerAdapter | None, emit: Emit) -> None:
+        """One token, with a call for each `size` of `logprob_token_ids`: in turn, so that the later ones find the
+        prompt in the prefix cache."""
+        token_ids = request.sampling.logprob_token_ids
+        if request.sampling.max_tokens != 1:
+            allowed = f"up to {size} with vLLM, unless `max_tokens` is 1"
+            raise DataError("logprob_token_ids", f"has {len(token_ids)} ids", allowed=allowed)
+
+        top: list[tuple[int, float]] = []
+        first = None
+        for start in range(0, len(token_ids), size):
+            sampling = SamplingParams(max_tokens=1) if start else request.sampling
+            part = replace(request, sampling=replace(sampling, logprob_token_ids=token_ids[start : start + size]))
+            events: list[TokenEvent] = []
+            await self._call_server(part, self._make_codec(part), adapter, events.append)
+            if not events or events[0].logprob is None:
+                return  # the response ended prematurely
+            first = first or events[0]
+            top += events[0].logprob.top
+
+        assert first is not None and first.logprob is not None
+        top.sort(key=lambda entry: -entry[1])
+        emit(replace(first, logprob=replace(first.logprob, top=tuple(top))))
+
+    async def _call_server(
+        self, request: Request, codec: CompletionCodec, adapter: _ServerAdapter | None, emit: Emit
+    ) -> None:
         async with self._admit(request):
             if not self._running:
                 self._progress_s = time.monotonic()
             self._running += 1
             self._refresh_metrics()
             try:
-                await self._stream_completion(codec, adapter, interval_s, emit)
+                await self._stream_completion(request, codec, adapter, emit)
             except ArtifactError:  # before the first token
                 if adapter is None or adapter.folder is None:
                     raise
                 await self._load(adapter)  # the server restarted or unloaded it
-                await self._stream_completion(codec, adapter, interval_s, emit)
+                await self._stream_completion(request, codec, adapter, emit)
             finally:
                 self._running -= 1
 
     async def _stream_completion(
-        self, codec: CompletionCodec, adapter: _ServerAdapter | None, interval_s: float, emit: Emit
+        self, request: Request, codec: CompletionCodec, adapter: _ServerAdapter | None, emit: Emit
     ) -> None:
         model = self._remote.base if adapter is None else adapter.name
-        stream_interval = self._pace.count_tokens(interval_s, self._server.address.read_timeout_s)
+        stream_interval = self._pace.count_tokens(request.stream_interval_s, self._server.address.read_timeout_s)
         if isinstance(codec, ImageCodec):
             body = await asyncio.to_thread(codec.make_body, model, stream_interval)
         else:
             body = codec.make_body(model, stream_interval)
 
+        joiner = _UsageJoiner(emit, is_usage_later="stream_options" in body)
+        choices = self._server.stream_choices(
+            body, codec.path, traceparent=request.traceparent, on_usage=joiner.record_usage
+        )
+        try:
+            await self._read_choices(choices, codec, joiner.emit, is_stream=body["stream"])
+        finally:
+            joiner.flush()
+
+    async def _read_choices(
+        self, choices: AsyncGenerator[dict[str, Any], None], codec: CompletionCodec, emit: Emit, *, is_stream: bool
+    ) -> None:
         sent_s = time.monotonic()
         previous_s = None
-        async with aclosing(self._server.stream_choices(body, codec.path)) as choices:
+        async with aclosing(choices):
             async for choice in choices:
                 now_s = time.monotonic()
                 self._progress_s = now_s
@@ -140,7 +221,7 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
                     self._pace.record(now_s - previous_s, len(token_ids))
 
                 for event in codec.parse(choice):
-                    if previous_s is None and body["stream"]:  # a whole response does not show its first token's time
+                    if previous_s is None and is_stream:  # a whole response does not show its first token's time
                         emit(replace(event, prefill_s=self._prefills.record_first_token(sent_s, now_s)))
                     else:
                         emit(event)

@@ -24,7 +24,7 @@ from lmray.models.loading.load import load_tokenizer
 from lmray.models.vision.image import FORMATS, Image
 from lmray.models.vision.processor import ImageProcessor
 
-_OUTER_FIELDS = ("model", "stream", "return_token_ids", "cache_salt")
+_OUTER_FIELDS = ("model", "stream", "stream_options", "return_token_ids", "cache_salt")
 """Fields of a completion request that this route has outside `sampling_params`."""
 
 
@@ -32,6 +32,8 @@ class ImageCodec(TokenIdCodec):
     """The `CompletionCodec` of a request with images."""
 
     path = GENERATE_PATH
+    max_logprob_token_ids = 19
+    """On this route `--max-logprobs`, 20 by default, limits them too, and the sampled token takes one place."""
 
     def __init__(self, request: Request, stop_token_ids: Sequence[int], image_tokens: ImageTokens):
         super().__init__(request, stop_token_ids)
@@ -45,6 +47,10 @@ class ImageCodec(TokenIdCodec):
             parts = [{"type": "image_url", "url": make_data_url(image)} for image in self._request.images]
         sampling = super().make_body(model, stream_interval)
         sampling["detokenize"] = False  # only this route can be spared the text
+        if named := self._request.sampling.logprob_token_ids:
+            # The route returns `logprobs` entries, the sampled token's first, and wants that many ids.
+            sampling["logprob_token_ids"] = [*named, named[0]]
+            sampling["logprobs"] = len(named) + 1
         outer = {name: sampling.pop(name) for name in _OUTER_FIELDS if name in sampling}
         for name in ("prompt", "return_tokens_as_token_ids"):
             sampling.pop(name, None)
@@ -64,8 +70,7 @@ class ImageCodec(TokenIdCodec):
     def _parse_logprob(self, logprobs: dict[str, Any], index: int, token_id: int) -> TokenLogprob:
         entry = logprobs["content"][index]
         top = {int(other["token_id"]): float(other["logprob"]) for other in entry["top_logprobs"]}
-        most_likely = sorted(top.items(), key=lambda pair: -pair[1])[: self._request.sampling.logprobs or 0]
-        return TokenLogprob(token_id, float(entry["logprob"]), tuple(most_likely))
+        return TokenLogprob(token_id, float(entry["logprob"]), self._select_top(top))
 
 
 def make_data_url(image: Image) -> str:

@@ -10,10 +10,11 @@ import asyncio
 import json
 import math
 import os
+import re
 import socket
 import ssl
 import time
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,7 +27,15 @@ import httpx
 import pydantic_core
 
 from lmray.engines._remote.proxies import find_proxy
-from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, LmrayError, RemoteError
+from lmray.errors import (
+    ArtifactError,
+    CapacityError,
+    ConfigError,
+    ContextLengthError,
+    DataError,
+    LmrayError,
+    RemoteError,
+)
 
 SERVER = "the model's server"
 """The location in errors that reach clients, who must not learn the server's address."""
@@ -40,6 +49,10 @@ END_TIMEOUT_S = 0.25
 """Time allowed for the end of a body after its last event."""
 RESEND_WITHIN_S = 1.0
 """A reused connection that breaks later than this was not closed for being idle: the server may have begun the work."""
+_CONTEXT_LENGTH = re.compile(
+    rb"context_length_exceeded|exceed_context_size_error|maximum (context|model) length|model's context length"
+)
+"""How servers say that a prompt is too long: OpenAI's code, llama.cpp's type, and vLLM's and SGLang's words."""
 _CLIENT_ERRORS = (aiohttp.ClientError, TimeoutError)
 _BROKEN_CONNECTION = (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, aiohttp.ClientConnectionResetError)
 
@@ -109,22 +122,32 @@ class ServerClient:
         self._is_closed = False
 
     async def stream_choices(
-        self, body: dict[str, Any], path: str = COMPLETIONS_PATH
+        self,
+        body: dict[str, Any],
+        path: str = COMPLETIONS_PATH,
+        *,
+        traceparent: str = "",
+        on_usage: Callable[[dict[str, Any]], None] | None = None,
     ) -> AsyncGenerator[dict[str, Any], None]:
-        """Yield the chunks of a completion's first choice. Closing the iterator disconnects. Raises LmrayError."""
+        """Yield the chunks of a completion's first choice, and call `on_usage` with each `usage` that comes. Closing
+        the iterator disconnects. Raises LmrayError."""
         try:
-            async with aclosing(self.stream_events(body, path)) as events:
+            async with aclosing(self.stream_events(body, path, traceparent=traceparent)) as events:
                 async for event in events:
+                    if on_usage is not None and (usage := event.get("usage")):
+                        on_usage(usage)
                     if event["choices"] or not body["stream"]:
                         yield _get_choice(event)
         except Exception as error:
             raise translate_error(error, self.address.url) from None
 
-    async def stream_events(self, body: dict[str, Any], path: str) -> AsyncGenerator[dict[str, Any], None]:
+    async def stream_events(
+        self, body: dict[str, Any], path: str, *, traceparent: str = ""
+    ) -> AsyncGenerator[dict[str, Any], None]:
         """Yield the server-sent events of a response, or its whole body unless `body["stream"]`. Closing the iterator
         disconnects. Raises LmrayError."""
         try:
-            async with await self._send("POST", path, body) as response:
+            async with await self._send("POST", path, body, traceparent) as response:
                 if response.status != 200:
                     raise self._translate_refusal(path, response.status, await response.read())
                 if not body["stream"]:
@@ -145,10 +168,10 @@ class ServerClient:
         except Exception as error:
             raise translate_error(error, self.address.url) from None
 
-    async def post(self, path: str, body: dict[str, Any]) -> Response:
+    async def post(self, path: str, body: dict[str, Any], *, traceparent: str = "") -> Response:
         """Return the response, whatever its status. Raises RemoteError if there is none."""
         try:
-            return await self._fetch("POST", path, body)
+            return await self._fetch("POST", path, body, traceparent)
         except _CLIENT_ERRORS as error:
             raise translate_error(error, self.address.url) from None
 
@@ -183,25 +206,37 @@ class ServerClient:
         for session in self._sessions.values():
             await session.close()
 
-    async def _fetch(self, method: str, path: str, body: dict[str, Any] | None = None) -> Response:
-        async with await self._send(method, path, body) as response:
+    async def _fetch(
+        self, method: str, path: str, body: dict[str, Any] | None = None, traceparent: str = ""
+    ) -> Response:
+        async with await self._send(method, path, body, traceparent) as response:
             return Response(response.status, response.headers, await response.read())
 
-    async def _send(self, method: str, path: str, body: dict[str, Any] | None) -> aiohttp.ClientResponse:
+    async def _send(
+        self, method: str, path: str, body: dict[str, Any] | None, traceparent: str
+    ) -> aiohttp.ClientResponse:
         """Send a request and wait for the response's headers. Leaving the response's block before the end of its body
         disconnects."""
         data = None if body is None else json.dumps(body, separators=(",", ":"), allow_nan=False).encode()
+        headers = self._headers | {"traceparent": traceparent} if traceparent else self._headers
         attempt = _Attempt()
         try:
-            return await self._send_once(method, path, data, attempt, keep_alive=self.address.keep_alive)
+            return await self._send_once(method, path, data, headers, attempt, keep_alive=self.address.keep_alive)
         except _BROKEN_CONNECTION as error:
             if time.monotonic() - attempt.reused_s > RESEND_WITHIN_S or isinstance(error, aiohttp.ClientConnectorError):
                 raise
         # The server may have closed an idle connection just as it was reused, and then perhaps the others too.
-        return await self._send_once(method, path, data, _Attempt(), keep_alive=False)
+        return await self._send_once(method, path, data, headers, _Attempt(), keep_alive=False)
 
     async def _send_once(
-        self, method: str, path: str, data: bytes | None, attempt: _Attempt, *, keep_alive: bool
+        self,
+        method: str,
+        path: str,
+        data: bytes | None,
+        headers: dict[str, str],
+        attempt: _Attempt,
+        *,
+        keep_alive: bool,
     ) -> aiohttp.ClientResponse:
         if self._is_closed:
             raise aiohttp.ClientConnectionError("the client is closed")
@@ -213,7 +248,7 @@ class ServerClient:
         # aiohttp's read timeout starts only once the body is written, which a hung server may never allow.
         async with asyncio.timeout(self.address.connect_timeout_s + self.address.read_timeout_s):
             return await session.request(
-                method, url, data=data, headers=self._headers, allow_redirects=False, trace_request_ctx=attempt
+                method, url, data=data, headers=headers, allow_redirects=False, trace_request_ctx=attempt
             )
 
     def _parse_event(self, data: bytes) -> dict[str, Any]:
@@ -308,6 +343,9 @@ def translate_status(status: int, content: bytes, url: str) -> LmrayError:
     """Translate an HTTP error response into an lmray error."""
     message = _parse_message(content)
     match status:
+        case 400 | 413 | 422 if _CONTEXT_LENGTH.search(content):
+            hint = "shorten the prompt, or ask for fewer tokens"
+            return ContextLengthError(SERVER, f"rejected the request: {message}", hint=hint)
         case 400 | 413 | 422:
             return DataError(SERVER, f"rejected the request: {message}")
         case 401 | 403:
@@ -362,6 +400,8 @@ def _parse_model_cards(response: Response | httpx.Response, url: str) -> dict[st
 def _status_code(error: Any) -> int:
     """The HTTP status of an error inside a stream."""
     code = error.get("code") if isinstance(error, dict) else None
+    if code == "context_length_exceeded":
+        return 400
     return code if isinstance(code, int) else 500
 
 

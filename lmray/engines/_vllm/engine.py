@@ -15,6 +15,7 @@ from lmray.engines._remote.engine import RemoteEngine, RemoteSettings
 from lmray.engines._remote.process import ServerProcess
 from lmray.engines._remote.server import ServerClient, translate_status
 from lmray.engines._remote.slots import SlotScheduler
+from lmray.engines._remote.streaming import Emit
 from lmray.engines.base import Capabilities, Request, TokenEvent, check_pooling_request
 from lmray.errors import LmrayError, RemoteError
 
@@ -106,18 +107,19 @@ class VllmPoolingEngine(VllmEngine):
         if self._error is not None:
             raise self._error
         path = "/v1/embeddings"
-        body = {"input": [one.ids for one in inputs], "encoding_format": "base64"}
+        body: dict[str, Any] = {"input": [one.ids for one in inputs], "encoding_format": "base64"}
         if pairs := request.pooling.pairs:
             path = "/v1/rerank"
             body = {"query": pairs[0][0], "documents": [document for _, document in pairs]}
             body |= {"use_activation": False, "truncate_prompt_tokens": max(len(one.ids) for one in inputs)}
+        body["model"] = self._remote.base
         try:
             async with self._admit(request):
                 self._progress_s = self._progress_s if self._running else time.monotonic()
                 self._running += 1
                 sent_s = time.monotonic()
                 try:
-                    response = await self._server.post(path, {"model": self._remote.base, **body})
+                    response = await self._server.post(path, body, traceparent=request.traceparent)
                 finally:
                     self._running -= 1
             if response.status_code != 200:
@@ -137,9 +139,27 @@ class VllmPoolingEngine(VllmEngine):
         return super().stats() | {"waiting": 0}
 
 
-class CpuLoraEngine(VllmEngine):
-    """Keeps apart what vLLM 0.32's CPU kernels for LoRA cannot batch. Beside an adapter's request, the base model
-    answers with that adapter's weights; and beside any request, a prompt's log-probabilities crash the server."""
+class CpuEngine(VllmEngine):
+    """Keeps apart what vLLM 0.32's sampler for CPUs cannot batch: beside a request with `logprob_token_ids`, one that
+    asks for the most likely tokens gets none. Other requests do not wait."""
+
+    def __init__(
+        self, server: ServerClient, remote: RemoteSettings, capabilities: Capabilities, process: ServerProcess
+    ):
+        super().__init__(server, remote, capabilities, process)
+        self._logprob_turns = SlotScheduler(capabilities.max_batch_size, lambda: None)
+
+    async def _generate(self, request: Request, adapter: Any, emit: Emit) -> None:
+        if not request.sampling.logprobs:
+            await super()._generate(request, adapter, emit)
+            return
+        async with self._logprob_turns.acquire(bool(request.sampling.logprob_token_ids), "", ()):
+            await super()._generate(request, adapter, emit)
+
+
+class CpuLoraEngine(CpuEngine):
+    """Also keeps apart what vLLM 0.32's CPU kernels for LoRA cannot batch. Beside an adapter's request, the base
+    model answers with that adapter's weights; and beside any request, a prompt's log-probabilities crash the server."""
 
     def __init__(
         self, server: ServerClient, remote: RemoteSettings, capabilities: Capabilities, process: ServerProcess

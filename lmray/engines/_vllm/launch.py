@@ -30,7 +30,7 @@ from lmray.engines._vllm.arguments import (
     read_sizes,
 )
 from lmray.engines._vllm.compile_cache import prepare_compile_cache
-from lmray.engines._vllm.engine import CpuLoraEngine, VllmEngine, VllmPoolingEngine
+from lmray.engines._vllm.engine import CpuEngine, CpuLoraEngine, VllmEngine, VllmPoolingEngine
 from lmray.engines._vllm.installation import Installation, find_installation
 from lmray.engines._vllm.memory import list_memory_options
 from lmray.engines.base import LOOPBACK, Capabilities, Placement, check_length
@@ -109,9 +109,15 @@ def start(
     capabilities = Capabilities(*sizes, supports_structured_output=True, supports_images=has_images)
     codec = partial(TokenIdCodec, stop_token_ids=stop_token_ids)
     remote = RemoteSettings(engine.name, model, BASE_NAME, codec, None, engine.max_lora_rank, stop_token_ids)
-    engine_class = CpuLoraEngine if engine.max_adapters and not torch.cuda.device_count() else VllmEngine
-    engine_class = VllmPoolingEngine if get_pooling_task(model.config) else engine_class
-    return engine_class(ServerClient(address), remote, capabilities, process)
+    return _choose_engine_class(engine, model)(ServerClient(address), remote, capabilities, process)
+
+
+def _choose_engine_class(engine: Any, model: Any) -> type[VllmEngine]:
+    if get_pooling_task(model.config):
+        return VllmPoolingEngine
+    if torch.cuda.device_count():
+        return VllmEngine
+    return CpuLoraEngine if engine.max_adapters else CpuEngine
 
 
 def start_server(engine: Any, model: Any, placement: Placement, *, threads: int) -> ServerProcess:
@@ -148,7 +154,8 @@ def list_arguments(engine: Any, model: Any, placement: Placement) -> list[str]:
         arguments += ["--master-addr", placement.master_addr, "--master-port", str(placement.master_port)]
     arguments += list_memory_options(engine, model, parallelism, placement)
     for name, values in _list_defaults(engine, model, parallelism, placement).items():
-        if not has_option(engine.arguments, name, name.replace("--no-", "--")):
+        stem = name.removeprefix("--").removeprefix("no-")
+        if not has_option(engine.arguments, f"--{stem}", f"--no-{stem}"):
             arguments += [name, *values]
     return [*arguments, *engine.arguments]
 
@@ -170,6 +177,7 @@ def _list_defaults(
 ) -> dict[str, tuple[str, ...]]:
     """The options that `engine.arguments` may override, with their values."""
     defaults: dict[str, tuple[str, ...]] = {"--structured-outputs-config": ('{"backend": "guidance"}',)}
+    defaults["--enable-prompt-tokens-details"] = ()  # the cached tokens of each request
     given = read_sizes(engine.arguments)
     for field in ("tensor", "pipeline"):
         if field not in given and (size := getattr(parallelism, field)) > 1:
@@ -205,6 +213,9 @@ def make_environment(engine: Any, installation: Installation, placement: Placeme
         "VLLM_HOST_IP": placement.host_ip,  # or vLLM finds it by the route to a public DNS server
         "HF_HUB_OFFLINE": "1",  # never treat a missing path as a Hub repository
     }
+    if not has_option(engine.arguments, "--otlp-traces-endpoint"):
+        # They are the replica's. vLLM's workers would export to their address, or die of a protocol that they lack.
+        variables = {name: value for name, value in variables.items() if not name.startswith("OTEL_")}
     for interface, addresses in psutil.net_if_addrs().items():
         if any(one.address == placement.host_ip for one in addresses):
             for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):  # between nodes, the cluster's setting holds

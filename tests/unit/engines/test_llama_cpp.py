@@ -182,14 +182,16 @@ def test_kv_cache_is_reused_only_with_the_same_adapter_and_salt(model_folder, ad
         client, num_prefilled = engine._server.client, []
         stream_events = client.stream_events
 
-        async def record(body, path):
-            async for response in stream_events({**body, "response_fields": []}, path):
+        async def record(body, path, **options):
+            assert options == {"traceparent": "trace"}
+            async for response in stream_events({**body, "response_fields": []}, path, **options):
                 num_prefilled.append(response["timings"]["prompt_n"])
                 yield response
 
         monkeypatch.setattr(client, "stream_events", record)
         for adapter, salt in (("a", "x"), ("a", "x"), ("a", "y"), (None, "y"), (None, "y")):
-            await collect(engine, prompts[3], SamplingParams(1, presence_penalty=0.1), adapter, cache_salt=salt)
+            sampling = SamplingParams(1, presence_penalty=0.1)
+            await collect(engine, prompts[3], sampling, adapter, cache_salt=salt, traceparent="trace")
         return num_prefilled
 
     assert run(model_folder, use, max_batch_size=1) == [40, 1, 40, 40, 1]

@@ -82,6 +82,7 @@ def test_all_sampling_parameters_are_sent_explicitly(vllm, empty):
         "model": NAME, "prompt": [5, 6, 7], "max_tokens": NUM_NEW, "temperature": 0.0, "top_p": 1.0, "top_k": 0,
         "min_p": 0.0, "repetition_penalty": 1.0, "frequency_penalty": 0.0, "presence_penalty": 0.0, "stream": True,
         "stop_token_ids": list(STOP), "return_token_ids": True, "cache_salt": sha256(b"salt").hexdigest(),
+        "stream_options": {"include_usage": True},
     }  # fmt: skip
 
 

@@ -74,6 +74,13 @@ def test_log_probabilities_come_with_images(server, folder, asked):
     assert [one and one.token_id for one in first.prompt_logprobs] == [None, *asked.prompt_ids[1:]]
 
 
+def test_named_log_probabilities_come_with_images_although_the_route_cuts_them_off(server, folder, asked):
+    named = tuple(range(100, 130))
+    (event,) = ask(server[1], folder, replace(asked, sampling=SamplingParams(1, logprob_token_ids=named)))
+    assert event.token_id not in named
+    assert sorted(token_id for token_id, _ in event.logprob.top) == list(named)
+
+
 def test_requests_that_would_be_answered_blind_are_not_sent(server, folder, asked):
     fake, url = server
     num_sent = len(fake.bodies)

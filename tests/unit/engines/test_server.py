@@ -42,7 +42,8 @@ def test_closing_the_generator_disconnects_and_frees_the_slot(empty):
 
 
 def test_cancellation_while_draining_leaks_nothing(empty, adapter_folders):
-    server = Scripted(chunk(token_ids=[70], finish_reason="length"), hangs=True)
+    usage = 'data: {"choices": [], "usage": {"prompt_tokens": 3}}\n\n'
+    server = Scripted(chunk(token_ids=[70], finish_reason="length"), usage, hangs=True)
 
     async def ask(engine):
         await engine.add_adapter("helper@1", adapter_folders["a"])

@@ -100,6 +100,25 @@ def reference(model_folder, adapter_folders):
     return ask
 
 
+def test_stop_rules_and_named_logprobs_hold_among_accepted_draft_tokens(model, model_folder, prompts):
+    own = greedy(model, prompts[1])
+    samplings = [
+        SamplingParams(NUM_NEW, stop_token_ids=(own[9],), logprob_token_ids=(5, 6)),
+        SamplingParams(NUM_NEW, stop_token_ids=(own[4], own[9]), min_tokens=7),
+        SamplingParams(NUM_NEW, allowed_token_ids=tuple(own[:8])),
+    ]
+
+    def answer(**changes):
+        core = make(model, **changes)
+        for place, sampling in enumerate(samplings):
+            core.add(Request(str(place), prompts[1], sampling))
+        return run(core), core.stats()
+
+    found, stats = answer(speculation=exact_draft(model_folder))
+    assert found == answer()[0] and stats["speculation"]["accepted"] > 0
+    assert found["0"] == own[: own.index(own[9])] and len(found["1"]) >= 7 and set(found["2"]) <= set(own[:8])
+
+
 SIZES = [(8, 512, None), (8, 7, 240), (3, 16, 80), (1, 5, None), (8, 33, 128)]
 """Batch size, prefill budget and cache size."""
 

@@ -87,6 +87,7 @@ def test_server_gets_the_jobs_sizes_and_a_socket_in_a_private_folder(
     monkeypatch.setenv("FAKE_VLLM_UPSTREAM", server)
     monkeypatch.setenv("PYTHONPATH", "/of/this/environment")
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "eth7")
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "http/json")
 
     async def main():
         engine = start(empty, python=str(command), arguments=("--enforce-eager",), max_lora_rank=8, max_loras=9)
@@ -103,8 +104,8 @@ def test_server_gets_the_jobs_sizes_and_a_socket_in_a_private_folder(
         "serve", str(model_folder), "--served-model-name", "lmray-base", "--dtype", "float32", "--max-num-seqs", "3",
         "--max-model-len", "64", "--generation-config", "vllm", "--disable-uvicorn-access-log", "--enable-lora",
         "--max-loras", "2", "--max-cpu-loras", "2", "--max-lora-rank", "8", "--kv-cache-memory-bytes", "131072",
-        "--structured-outputs-config", '{"backend": "guidance"}', "--no-enable-chunked-prefill", "--enforce-eager",
-        "--uds",
+        "--structured-outputs-config", '{"backend": "guidance"}', "--enable-prompt-tokens-details",
+        "--no-enable-chunked-prefill", "--enforce-eager", "--uds",
     ]  # fmt: skip
     assert mode == 0o700 and not Path(socket).parent.exists()
     environment = told["environment"]
@@ -113,6 +114,7 @@ def test_server_gets_the_jobs_sizes_and_a_socket_in_a_private_folder(
     expected = {"OMP_NUM_THREADS": "2", "VLLM_ALLOW_RUNTIME_LORA_UPDATING": "True", "VLLM_NO_USAGE_STATS": "1"}
     expected |= {"VLLM_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
     assert expected.items() <= environment.items()
+    assert not [name for name in environment if name.startswith("OTEL_")]
     assert Path(environment["VLLM_CACHE_ROOT"]).parent == cache_root() / "vllm"
     assert len(answer) == 3 and stats["failure"] is None
     assert not is_alive(told["pid"])

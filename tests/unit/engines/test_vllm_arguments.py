@@ -118,6 +118,7 @@ def test_memory_limit_is_the_plans_within_what_is_free(arguments, placement, fre
 
 def test_users_options_replace_the_defaults(arguments):
     given = ("--kv_cache_memory_bytes=9", "--enable_chunked_prefill", "--structured-outputs-config.backend", "auto")
+    given += ("--no-enable-prompt-tokens-details",)
     words = arguments(0, Placement(), arguments=given, max_adapters=0)
     assert tuple(words[words.index("--disable-uvicorn-access-log") + 1 :]) == given
 

@@ -28,8 +28,12 @@ FIELDS = {
     "model", "prompt", "max_tokens", "temperature", "top_p", "top_k", "min_p", "seed", "repetition_penalty",
     "frequency_penalty", "presence_penalty", "logit_bias", "logprobs", "prompt_logprobs", "stream", "stop_token_ids",
     "return_token_ids", "return_tokens_as_token_ids", "cache_salt", "structured_outputs", "stream_interval",
+    "stream_options", "logprob_token_ids", "min_tokens", "ignore_eos", "allowed_token_ids",
 }  # fmt: skip
-GENERATE_FIELDS = {"model", "token_ids", "content_parts", "sampling_params", "stream", "return_token_ids", "cache_salt"}
+GENERATE_FIELDS = {
+    "model", "token_ids", "content_parts", "sampling_params", "stream", "stream_options", "return_token_ids",
+    "cache_salt",
+}  # fmt: skip
 SAMPLING_FIELDS = FIELDS - GENERATE_FIELDS - {"prompt", "return_tokens_as_token_ids"} | {"detokenize"}
 NAME = "lmray-base"
 
@@ -44,6 +48,7 @@ class VllmServer:
         self.engine = config.start(load_model(folder, "float32"), **options)
         self.adapters: dict[str, str] = {}
         self.bodies: list[dict[str, Any]] = []
+        self.traceparents: list[str | None] = []
         self.num = 0
         self.folder = folder
 
@@ -113,6 +118,7 @@ class VllmServer:
     async def complete(self, http: Request) -> Response:
         body = await http.json()
         self.bodies.append(body)
+        self.traceparents.append(http.headers.get("traceparent"))
         if odd := sorted(set(body) - FIELDS):
             return _error(400, f"unknown fields {odd}")
         if body["model"] not in (NAME, *self.adapters):
@@ -127,6 +133,10 @@ class VllmServer:
             return _error(400, "Parameter 'cache_salt' must not contain '@', '/' or '\\'.")
         if body["stream"] and body.get("prompt_logprobs"):
             return _error(400, "`prompt_logprobs` are not available when `stream=True`.")
+        if "stream_options" in body and not body["stream"]:
+            return _error(400, "Stream options can only be defined when `stream=True`.")
+        if "logprob_token_ids" in body and (len(body["logprob_token_ids"]) > 128 or body.get("logprobs") is None):
+            return _error(400, "`logprob_token_ids` takes up to 128 ids, and needs `logprobs`.")
         self.num += 1
         request = self._request(body)
         if body["stream"]:
@@ -136,7 +146,7 @@ class VllmServer:
         if body.get("prompt_logprobs") is not None:
             read = events[0].prompt_logprobs or ()
             choice["prompt_logprobs"] = [None if one is None else _entries(one) for one in read]
-        return JSONResponse({"object": "text_completion", "choices": [choice]})
+        return JSONResponse({"object": "text_completion", "choices": [choice], "usage": _make_usage(events[0])})
 
     async def generate(self, http: Request) -> Response:
         """Expands the placeholders in `token_ids`, and has the prompt's data beside the choices."""
@@ -144,6 +154,10 @@ class VllmServer:
         self.bodies.append(body)
         if odd := sorted(set(body) - GENERATE_FIELDS | set(body["sampling_params"]) - SAMPLING_FIELDS):
             return _error(400, f"unknown fields {odd}")
+        num_top = body["sampling_params"].get("logprobs") or 0
+        named = body["sampling_params"].get("logprob_token_ids")
+        if num_top > 20 or (named and len(named) != num_top):
+            return _error(400, "`logprobs` must be at most 20, and the number of `logprob_token_ids`.")
         files = [base64.b64decode(part["url"].partition(";base64,")[2]) for part in body["content_parts"]]
         images, tokenizer = tuple(read_image(file, "image") for file in files), load_tokenizer(self.folder)
         text = get_image_processor(tokenizer).expand(tokenizer.decode(body["token_ids"]), images)
@@ -154,25 +168,32 @@ class VllmServer:
         prompt: dict[str, Any] = {"prompt_token_ids": ids} if body.get("return_token_ids") else {}
         if not body["stream"]:
             prompt["prompt_logprobs"] = [one and _entries(one) for one in events[0].prompt_logprobs or ()]
-            return JSONResponse(prompt | {"choices": [self._generate_choice(events)]})
+            return JSONResponse(prompt | {"choices": [self._generate_choice(events, num_top)]})
         size = body["sampling_params"].get("stream_interval", 1)
         groups = [events[:1], *(events[start : start + size] for start in range(1, len(events), size))]
-        chunks = [{"choices": [self._generate_choice(group)]} for group in groups]
+        chunks = [{"choices": [self._generate_choice(group, num_top)]} for group in groups]
+        if "stream_options" in body:
+            chunks.append({"choices": [], "usage": _make_usage(events[0])})
         lines = [*map(json.dumps, [prompt | chunks[0], *chunks[1:]]), "[DONE]"]
         return Response("".join(f"data: {line}\n\n" for line in lines), media_type="text/event-stream")
 
-    def _generate_choice(self, events: list[TokenEvent]) -> dict[str, Any]:
+    def _generate_choice(self, events: list[TokenEvent], num_top: int) -> dict[str, Any]:
         def describe(one: TokenLogprob) -> dict[str, Any]:
-            top = [{"token_id": token, "logprob": value} for token, value in ((one.token_id, one.logprob), *one.top)]
-            return top[0] | {"top_logprobs": top}
+            entries = {one.token_id: one.logprob} | dict(one.top)
+            top = [{"token_id": token, "logprob": value} for token, value in entries.items()]
+            return top[0] | {"top_logprobs": top[: max(num_top, 1)]}
 
         content = [describe(event.logprob) for event in events if event.logprob is not None]
         return self._choice(events, {"return_token_ids": True}) | {"logprobs": {"content": content}}
 
     def _request(self, body: dict[str, Any]) -> EngineRequest:
         same = ("max_tokens", "temperature", "top_p", "top_k", "min_p", "seed", "repetition_penalty")
-        same += ("frequency_penalty", "presence_penalty", "logprobs", "prompt_logprobs")
+        same += ("frequency_penalty", "presence_penalty", "prompt_logprobs", "min_tokens", "ignore_eos")
         told: dict[str, Any] = {name: body[name] for name in same if name in body}
+        told |= {
+            name: tuple(body.get(name, ())) for name in ("logprob_token_ids", "stop_token_ids", "allowed_token_ids")
+        }
+        told["logprobs"] = body.get("logprobs") or 0  # only they name the stop token
         if wanted := body.get("structured_outputs"):
             entry = {"json_schema": wanted["json"]} if "json" in wanted else {"lark_grammar": wanted["grammar"]}
             told["grammar"] = json.dumps({"grammars": [entry]})
@@ -185,12 +206,16 @@ class VllmServer:
         """The first token goes alone, with the prompt's ids; then `stream_interval` tokens go together."""
         held = []
         prompt = {"prompt_token_ids": body["prompt"]}
+        usage = None
         async for event in self.engine.submit(request):
+            usage = usage or _make_usage(event)
             held.append(event)
             if prompt or event.finish_reason or len(held) >= body.get("stream_interval", 1):
                 yield f"data: {json.dumps({'choices': [self._choice(held, body) | prompt]}, ensure_ascii=False)}\n\n"
                 held = []
                 prompt = {}
+        if "stream_options" in body:
+            yield f"data: {json.dumps({'choices': [], 'usage': usage})}\n\n"
         yield "data: [DONE]\n\n"
 
     def _choice(self, events: list[TokenEvent], body: dict[str, Any]) -> dict[str, Any]:
@@ -199,7 +224,7 @@ class VllmServer:
         ids = [event.token_id for event in events if event.token_id is not None]
         choice = {"index": 0, "text": "one\u2028line", "finish_reason": events[-1].finish_reason, "logprobs": None}
         if events[-1].finish_reason == "stop":
-            ids.append(self.stops[-1])
+            ids.append(events[-1].logprob.token_id)
         told = [event.logprob for event in events if event.logprob is not None]
         if body.get("logprobs") is not None:
             assert body["return_tokens_as_token_ids"]
@@ -212,6 +237,10 @@ class VllmServer:
                 ],
             }
         return choice | ({"token_ids": ids} if body.get("return_token_ids") else {})
+
+
+def _make_usage(first: TokenEvent) -> dict[str, Any]:
+    return {"prompt_tokens_details": {"cached_tokens": first.num_cached_tokens}}
 
 
 def _entries(one: TokenLogprob) -> dict[str, Any]:

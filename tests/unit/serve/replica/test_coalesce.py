@@ -34,6 +34,19 @@ def test_first_item_is_immediate_and_later_ones_are_batched():
     assert asyncio.run(main()) == [[0], [1, 2, 3]]
 
 
+@pytest.mark.parametrize("place", [0, 2])
+def test_joined_events_keep_the_cached_tokens(place):
+    async def main():
+        async def generate():
+            for index in range(3):
+                yield TokenEvent("r", index, num_cached_tokens=32 * (index == place))
+
+        return [message async for message in coalesce_events(generate(), FOREVER, first_hold_s=FOREVER)]
+
+    ((event,),) = asyncio.run(main())
+    assert (event.token_ids, event.num_cached_tokens) == ((0, 1, 2), 32)
+
+
 def test_without_an_interval_nothing_waits():
     async def main():
         gate = asyncio.Semaphore(0)
