@@ -14,12 +14,10 @@ from starlette.requests import ClientDisconnect
 
 from lmray.errors import LmrayError
 from lmray.serve.http.disconnect import ClientDisconnectedError
-from lmray.serve.http.request_stats import RequestStats
+from lmray.serve.http.request_stats import CLIENT_CLOSED, RequestStats
 from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.protocol.failures import HttpError, error_body, to_http_error
 
-CLIENT_CLOSED = 499
-"""Status in logs and metrics for a client that disconnected; never received by anyone."""
 _REQUEST_ID = re.compile(r"[\w.:-]{1,128}")
 Send = Callable[[Any], Awaitable[None]]
 
@@ -53,6 +51,7 @@ class RequestMiddleware:
             if not has_started and not disconnected:
                 await build_error_response(Request(scope), error)(scope, receive, wrapped_send)
         finally:
+            stats.status = stats.status or CLIENT_CLOSED  # Ray Serve cancels the task of a client that has left
             await stats.close()
 
     def _wrap_send(self, send: Send, stats: RequestStats) -> Send:

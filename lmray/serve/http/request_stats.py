@@ -14,6 +14,8 @@ from lmray.engines.base import TokenEvent
 from lmray.logs import get_logger
 from lmray.serve.monitoring.metrics import GatewayMetrics
 
+CLIENT_CLOSED = 499
+"""Status in logs and metrics for a client that disconnected; never received by anyone."""
 ACCESS_LOG = "lmray.serve.access"
 """The logger of requests."""
 FILTERS_LOG = "lmray.serve.filters"
@@ -125,6 +127,11 @@ class RequestStats:
         self.metrics.requests.labels(self.path, model, key, str(self.status)).inc()
         self.metrics.prompt_tokens.labels(model, key).inc(self.num_prompt_tokens)
         self.metrics.completion_tokens.labels(model, key).inc(self.num_completion_tokens)
+        duration_s = time.perf_counter() - self.started_s
+        is_refused = 400 <= self.status < CLIENT_CLOSED
+        if self.submitted_s and not is_refused:  # under an overload, quick refusals would make the endpoint look fast
+            self.metrics.duration_s.labels(self.path, model).observe(duration_s)
+
         access_logger.info(
             "request=%s path=%s model=%s key=%s status=%d prompt_tokens=%d answer_tokens=%d seconds=%.3f",
             self.request_id,
@@ -134,5 +141,5 @@ class RequestStats:
             self.status,
             self.num_prompt_tokens,
             self.num_completion_tokens,
-            time.perf_counter() - self.started_s,
+            duration_s,
         )

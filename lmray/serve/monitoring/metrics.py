@@ -22,6 +22,7 @@ from lmray.metrics.names import SERVE_METRICS
 T = TypeVar("T", Counter, Gauge, Histogram)
 TTFT_BUCKETS_S = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 INTER_TOKEN_BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
+DURATION_BUCKETS_S = (*TTFT_BUCKETS_S, 120.0, 300.0, 600.0)
 MAX_MODELS = 50
 MAX_PAIRS = 200
 OTHER = "(other)"
@@ -99,11 +100,14 @@ class GatewayMetrics:
         self.prompt_tokens = self._make(Counter, "lmray_serve_prompt_tokens_total", key_labels)
         self.completion_tokens = self._make(Counter, "lmray_serve_generated_tokens_total", key_labels)
         self.filtered = self._make(Counter, "lmray_serve_filtered_total", ("filter", "on", "kind", "action"))
+        self.duration_s = self._make(
+            Histogram, "lmray_serve_request_duration_seconds", ("path", "model"), buckets=DURATION_BUCKETS_S
+        )
         self.first_token_s = self._make_histogram("lmray_serve_time_to_first_token_seconds", TTFT_BUCKETS_S)
         self.queue_s = self._make_histogram("lmray_serve_queue_time_seconds", (0.001, *TTFT_BUCKETS_S))
         self.inter_token_s = self._make_histogram("lmray_serve_inter_token_latency_seconds", INTER_TOKEN_BUCKETS_S)
         by_key = (self.requests, self.prompt_tokens, self.completion_tokens)
-        by_model = (*by_key, self.running, self.first_token_s, self.queue_s, self.inter_token_s)
+        by_model = (*by_key, self.running, self.duration_s, self.first_token_s, self.queue_s, self.inter_token_s)
         self._models = MostUsed[str](MAX_MODELS, lambda model: _drop(by_model, model=model))
         self._pairs = MostUsed[tuple[str, str]](MAX_PAIRS, lambda pair: _drop(by_key, model=pair[0], key=pair[1]))
         self._refreshes: list[RefreshHook] = []

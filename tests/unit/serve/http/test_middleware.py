@@ -109,6 +109,11 @@ def test_requests_tokens_and_times_are_counted_by_model_and_key(session, ids):
     assert found['lmray_serve_generated_tokens_total{key="all",model="tiny"}'] == 12
     assert found['lmray_serve_time_to_first_token_seconds_count{model="tiny"}'] == 3
     assert found['lmray_serve_queue_time_seconds_count{model="tiny"}'] == 3
+    durations = {name: count for name, count in found.items() if "request_duration_seconds_count" in name}
+    assert durations == {
+        f'lmray_serve_request_duration_seconds_count{{model="tiny",path="{path}"}}': 2,
+        f'lmray_serve_request_duration_seconds_count{{model="helper",path="{path}"}}': 1,
+    }
     assert found['lmray_serve_inter_token_latency_seconds_count{model="tiny"}'] == 9  # the stop token's event counts
     assert found['lmray_serve_running_requests{model="tiny"}'] == 0
     assert not any("wrong" in name for name in found)

@@ -50,6 +50,7 @@ def test_series_are_bounded_for_many_adapters_and_keys():
     assert total(found, "lmray_serve_requests_total") == 2000
     assert total(found, "lmray_serve_prompt_tokens_total") == 2000 * 7
     assert total(found, "lmray_serve_time_to_first_token_seconds_count") == 2000
+    assert total(found, "lmray_serve_request_duration_seconds_count") == 2000
     assert found[f'lmray_serve_running_requests{{model="{OTHER}"}}'] == 0
 
 
@@ -110,6 +111,19 @@ def test_errors_are_counted_by_model_and_key():
     answer(metrics, "helper", "team", status=500)
     name = f'lmray_serve_requests_total{{key="team",model="helper",path="{PATH}",status="500"}}'
     assert page(metrics)[name] == 1
+
+
+@pytest.mark.parametrize(("status", "count"), [(200, 1), (499, 1), (504, 1), (400, 0), (429, 0)])
+def test_duration_is_that_of_the_whole_request_unless_it_is_refused(status, count):
+    metrics = GatewayMetrics()
+    stats = RequestStats(metrics, "id", path=PATH, model="helper", status=status)
+    stats.started_s -= 1000.0
+    stats.record_submission(7)
+    asyncio.run(stats.close())
+
+    found = page(metrics)
+    assert total(found, "lmray_serve_request_duration_seconds_count", f'model="helper",path="{PATH}"') == count
+    assert total(found, "lmray_serve_request_duration_seconds_sum") >= 1000.0 * count
 
 
 def test_every_series_is_a_declared_metric():
