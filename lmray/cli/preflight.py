@@ -265,7 +265,10 @@ def check_serve(job: ServeJob, *, cluster: bool, examples: int) -> CheckReport:
     from lmray.serve.gpu_defaults import has_gpu_defaults, resolve_job
     from lmray.serve.prepare import locate_model_errors, prepare_models
     from lmray.serve.summary import describe_endpoint, describe_model, describe_total
+    from lmray.serve.tracing.environment import check_tracing
 
+    if not cluster:  # whose nodes have their own variables
+        check_tracing()
     needs_nodes = cluster and any(map(has_gpu_defaults, job.split().values()))
     plans = prepare_models(job, nodes=find_cluster_nodes() if needs_nodes else None)
     job = resolve_job(job, plans)

@@ -136,7 +136,9 @@ SERVE_METRICS = {
     "lmray_serve_generated_tokens_total": Metric("tokens", "Completion tokens."),
     "lmray_serve_filtered_total": Metric("matches", "Filter matches in prompts and completions, by kind."),
     "lmray_serve_request_duration_seconds": Metric(
-        "s", "Time from the start of a request to a model until its response ends. Refused requests do not count.", "min"
+        "s",
+        "Time from the start of a request to a model until its response ends. Refused requests do not count.",
+        "min",
     ),
     "lmray_serve_time_to_first_token_seconds": Metric("s", "Time from the complete request to the first token.", "min"),
     "lmray_serve_queue_time_seconds": Metric("s", "Time that a request waits before prefill starts.", "min"),

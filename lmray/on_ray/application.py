@@ -26,6 +26,7 @@ from lmray.on_ray.serve.preflight import read_gpu_nodes
 from lmray.on_ray.serve.proxy import ALL_INTERFACES
 from lmray.serve.fleet.rolling_update import EndpointState
 from lmray.serve.prepare import prepare_models
+from lmray.serve.tracing.environment import check_tracing
 
 logger = get_logger(__name__)
 
@@ -33,6 +34,7 @@ logger = get_logger(__name__)
 def endpoint(args: dict[str, Any]) -> Application:
     """Builds the application. Raises ConfigError for features that need `lmray run`, and as `prepare_models`."""
     job = _load_job(args)
+    check_tracing()
     plans = prepare_models(job, is_running=True, nodes=read_gpu_nodes(job))
     for plan in plans.values():
         if plan.stage:

@@ -40,6 +40,7 @@ from lmray.on_ray.jobs.queue import DEFAULT_RETRIES, RETRIES_KEY, check_fits
 from lmray.on_ray.serve_state import SERVE_PATH, check_address, list_drivers, make_running_error
 from lmray.on_ray.uploads import make_job_environment
 from lmray.scheduling.queue import Cluster, ResourceRequest
+from lmray.serve.tracing.environment import warn_of_local_variables
 from lmray.storage.files import sha256_json
 
 ENTRYPOINT = "exec python -m lmray run job.yaml --json"
@@ -166,6 +167,7 @@ def submit(
     check_cluster(client, job.request_resources())
     if isinstance(job, ServeJob):
         check_endpoint(client, job)
+        warn_of_local_variables()
     command = f"{ENTRYPOINT} --restart" if restart or anew else ENTRYPOINT
     metadata = _make_metadata(job, retries)
     with tempfile.TemporaryDirectory() as folder:

@@ -18,13 +18,14 @@ from lmray.job import ServeJob
 from lmray.launcher.records import RESUMES_KEY
 from lmray.launcher.spawn import can_pickle, start_in_subprocess
 from lmray.launcher.supervised import pause_gc
-from lmray.on_ray.cluster import read_cluster
+from lmray.on_ray.cluster import joins_existing_cluster, read_cluster
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve.access import check_access
 from lmray.serve.gpu_defaults import has_gpu_defaults
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import check_evaluations, plan_promotion, prepare_models
+from lmray.serve.tracing.environment import check_tracing, warn_of_local_variables
 
 POLL_S = 0.1
 Plans = dict[str, ServePlan]
@@ -37,6 +38,11 @@ def start_preflight(job: ServeJob, *, is_running: bool) -> Iterator[Future[Plans
     if this process has torch already. An error of the preflight takes precedence over one of the block. `is_running`:
     Ray Serve holds the port."""
     check_access(job, is_running=is_running)
+    if joins_existing_cluster() and JOB_CONFIG_VARIABLE not in os.environ:
+        warn_of_local_variables()
+    else:  # a local Ray inherits this environment, and a submitted driver has that of its node
+        check_tracing()
+
     is_resumed = _is_resumed()
     nodes = read_gpu_nodes(job)
     if "torch" in sys.modules or not can_pickle(job):

@@ -118,6 +118,11 @@ class EngineReplica:
         await self._live.sync_adapters(force=True)
         self._exit_if_engine_failed()
 
+    def __del__(self) -> None:
+        """Ray Serve calls this once a replica that stops has finished its requests, and then kills the process."""
+        if hasattr(self, "_live"):  # or its start has failed
+            self._live.stop_tracing()
+
     def _exit_if_engine_failed(self) -> None:
         """Exits if the engine has failed, before any request sees the error. Requests without a token then fail over as
         from any dead replica, and no new ones are routed here in the time until a health check fails."""

@@ -18,6 +18,7 @@ from lmray.serve.fleet.retry import Attempts, RequestGroup
 from lmray.serve.fleet.single_flight import SingleFlightCache
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import AdapterCatalog
+from lmray.serve.tracing.current import CURRENT_TRACES
 
 Observer = Callable[[Request, bool], AbstractContextManager[Callable[[TokenEvent], None]]]
 """Called with each attempt and whether it goes to a merged model; the context gives a callback for its events."""
@@ -123,7 +124,7 @@ class Fleet:
             attempt = attempts.request
             try:
                 with self.observe(attempt, is_merged) as on_event:
-                    async with aclosing(replicas.stream(attempt)) as events:
+                    async with aclosing(_send(replicas, attempt)) as events:
                         async for event in events:
                             attempts.record_token()
                             on_event(event)
@@ -148,3 +149,11 @@ class Fleet:
         for name, stats in zip(replicas_by_model, replies, strict=True):
             stats_by_model[name] = [{**replica, "seen_s": seen_s} for replica in stats]
         return stats_by_model
+
+
+def _send(replicas: Replicas, attempt: Request) -> AsyncGenerator[TokenEvent, None]:
+    """The stream of `attempt`, within spans if its request is traced."""
+    traces = CURRENT_TRACES.get()
+    if not traces:
+        return replicas.stream(attempt)
+    return traces[0].trace_attempt(replicas.stream, attempt, joined=traces[1:])

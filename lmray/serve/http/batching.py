@@ -14,10 +14,15 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from itertools import chain
+from typing import TYPE_CHECKING
 
 from lmray.engines.base import PoolingInputs, Request, TokenEvent
 from lmray.errors import CapacityError, RemoteError
 from lmray.serve.fleet.request_queue import RequestQueue
+from lmray.serve.tracing.current import CURRENT_TRACES
+
+if TYPE_CHECKING:
+    from lmray.serve.tracing.spans import RequestTrace
 
 MAX_RUNNING = 2
 """Batches at the replicas from which on the next one waits to be filled. One is computed while the other travels."""
@@ -34,6 +39,7 @@ class _Member:
 
     request: Request
     outputs: asyncio.Future[bytes]
+    traces: tuple[RequestTrace, ...]
 
 
 class _Batch:
@@ -76,7 +82,7 @@ class EmbeddingBatcher:
             raise CapacityError("endpoint", "too many requests are waiting", hint="retry shortly")
         ticket = self._queue.enter()
 
-        member = _Member(request, asyncio.get_running_loop().create_future())
+        member = _Member(request, asyncio.get_running_loop().create_future(), CURRENT_TRACES.get())
         batch = self._add(member)
         self._num_members += 1
         try:
@@ -134,7 +140,8 @@ class EmbeddingBatcher:
             self._send()
 
     async def _run(self, members: Sequence[_Member]) -> None:
-        """Gives each of `members` its outputs or its error."""
+        """Gives each of `members` its outputs or its error. Runs in a task of its own."""
+        CURRENT_TRACES.set(tuple(trace for member in members for trace in member.traces))
         try:
             outputs = await self._fetch(_join_requests([member.request for member in members]))
         except Exception as error:

@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from fastapi import Request
 
@@ -25,6 +25,10 @@ from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.protocol.failures import RequestError
 from lmray.serve.protocol.fields import VERSION_HEADER
 from lmray.serve.protocol.pooling import ROUTES
+from lmray.serve.tracing.current import CURRENT_TRACES
+
+if TYPE_CHECKING:
+    from lmray.serve.tracing.spans import Tracer
 
 T = TypeVar("T")
 NUM_TOKENIZER_THREADS = 4
@@ -54,6 +58,10 @@ class Intake:
         its token limits, to be called with the number of prompt tokens once that is known."""
         key = self.auth.authenticate(http)
         stats: RequestStats = http.state.stats
+        tracer: Tracer | None = getattr(http.app.state, "tracer", None)
+        if tracer is not None:  # after authentication, so that strangers cannot write to the collector
+            _start_trace(tracer, http, stats)
+
         if self._settings.sheds_load:  # before the key's limits, so that a refused request uses none of them
             with self.metrics.shed.count_exceptions():
                 self._shedder.check_loop()
@@ -90,6 +98,25 @@ class Intake:
         future = self._executor.submit(work)
         self._shedder.track_work(future)
         return await await_unless_disconnected(http, asyncio.wrap_future(future))
+
+
+def _start_trace(tracer: Tracer, http: Request, stats: RequestStats) -> None:
+    """Traces the request until its `stats` close. Tasks that it starts from now on inherit the trace."""
+    trace = tracer.start_request(http.method, stats.path, http.headers)
+    CURRENT_TRACES.set((trace,))
+
+    def end_trace() -> None:
+        CURRENT_TRACES.set(())
+        trace.end(
+            request_id=stats.request_id,
+            model=stats.model,
+            status=stats.status,
+            num_prompt_tokens=stats.num_prompt_tokens,
+            num_completion_tokens=stats.num_completion_tokens,
+            finish_reasons=sorted(stats.finish_reasons),
+        )
+
+    stats.exit_stack.callback(end_trace)
 
 
 async def resolve_model(http: Request, name: str, key: ApiKey | None) -> Route:

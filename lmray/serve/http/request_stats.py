@@ -48,6 +48,8 @@ class RequestStats:
     status: int = 0
     num_prompt_tokens: int = 0
     num_completion_tokens: int = 0
+    finish_reasons: set[str] = field(default_factory=set)
+    """Those of the completions that have ended, as the client gets them."""
     started_s: float = field(default_factory=time.perf_counter)
     submitted_s: float = 0.0
     exit_stack: AsyncExitStack = field(default_factory=AsyncExitStack)

@@ -1,4 +1,4 @@
-"""Monitoring of an endpoint beyond the gateway's request metrics: replica stats, drift and evaluations."""
+"""Monitoring of an endpoint beyond the gateway's request metrics: replica stats, drift, evaluations and traces."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 from fastapi import FastAPI
@@ -24,6 +25,7 @@ from lmray.serve.monitoring.metrics import GatewayMetrics, build_family
 from lmray.serve.monitoring.sampled import CompletionSampler, ScoringQueue
 from lmray.serve.monitoring.samples import CompletionScorer, SampleStore
 from lmray.serve.plan import ServePlan
+from lmray.serve.tracing.environment import start_tracing
 from lmray.storage.store import Store
 
 READ_INTERVAL_S = 30.0
@@ -73,6 +75,7 @@ class Monitoring:
     def __init__(self, replicas: Replicas, plan: ServePlan, tokenizer: PreTrainedTokenizerBase | None, store: Store):
         """Watches the base model of `replicas` and `plan` if its `tokenizer` is given."""
         settings = plan.monitor
+        self._endpoint = plan.endpoint
         self._evaluations = EvaluationMetrics([evaluation.at(plan.store) for evaluation in settings.evaluations])
         self.drift: DriftDetector | None = None
         self.scoring: ScoringQueue | None = None
@@ -97,7 +100,7 @@ class Monitoring:
         return CompletionSampler(self.scoring, base_version=base_version, fraction=plan.monitor.sample_fraction).observe
 
     def add_to(self, app: FastAPI, fleet: StatsSource) -> None:
-        """Registers the collectors with an app from `make_app`."""
+        """Registers the collectors with an app from `make_app`, and gives it a tracer if the environment asks."""
         metrics: GatewayMetrics = app.state.metrics
         replica_metrics = ReplicaMetrics(fleet.stats, models=[model.name for model in app.state.router.models])
         metrics.add(replica_metrics, replica_metrics.refresh)
@@ -105,6 +108,11 @@ class Monitoring:
         if self.drift is not None:
             metrics.add(self.drift, self.drift.poll)
             metrics.add(MissedSamples(self.drift), per_gateway=True)
+
+        tracer = start_tracing(self._endpoint, "gateway")
+        app.state.tracer = tracer
+        if tracer is not None:
+            app.router.on_shutdown.append(partial(asyncio.to_thread, tracer.close))
 
 
 class EvaluationMetrics(Collector):

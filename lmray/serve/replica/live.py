@@ -22,6 +22,7 @@ from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.models.pins import Pins
 from lmray.serve.plan import ServePlan
 from lmray.serve.replica.load import ReplicaLoad
+from lmray.serve.tracing.environment import start_tracing
 from lmray.storage.store import Store, open_store
 
 logger = get_logger(__name__)
@@ -82,6 +83,7 @@ class LiveEngine:
         self._pinned: set[str] = set()
 
         self.demand = ReplicaLoad()
+        self._tracer = start_tracing(plan.endpoint, "replica")
 
     async def start(self) -> None:
         """Loads the planned adapters and raises their errors. Then preloads canaries and adapters promoted or pinned
@@ -114,10 +116,21 @@ class LiveEngine:
             if request.adapter is not None:
                 await self._lease(request.adapter, stack)
 
-            events = await stack.enter_async_context(aclosing(self.engine.submit(request)))
+            events = await stack.enter_async_context(aclosing(self._submit(request)))
             async for event in events:
                 on_token(event.prefill_s)
                 yield event
+
+    def _submit(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
+        if self._tracer is None or not request.traceparent:
+            return self.engine.submit(request)
+        return self._tracer.trace_engine(self.engine.submit, request)
+
+    def stop_tracing(self) -> None:
+        """Sends the remaining spans, if the collector takes them soon."""
+        if self._tracer is not None:
+            self._tracer.close()
+            self._tracer = None
 
     def is_adapter_ready(self, handle: str | None) -> bool:
         """Whether the adapter (None: the base model) is ready for requests."""

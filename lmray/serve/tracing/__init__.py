@@ -1,0 +1,1 @@
+"""OpenTelemetry traces of an endpoint. Only `spans` imports the library, and only if the environment asks."""
