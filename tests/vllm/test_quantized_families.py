@@ -74,6 +74,8 @@ def compute_plain_logits(folder: Path, ids: Sequence[int]) -> torch.Tensor:
     """With the loaders of `transformers`, not those of the comparison."""
     if (folder / GGUF_FILE).is_file():
         config = AutoConfig.from_pretrained(folder)  # the one that it reads from the file lacks Qwen3's `head_dim`
+        if config.model_type == "mistral":  # GGUF stores it as a Llama, and transformers reads it only as one
+            config = AutoConfig.from_pretrained(folder, gguf_file=GGUF_FILE)
         model = AutoModelForCausalLM.from_pretrained(folder, gguf_file=GGUF_FILE, config=config, dtype=torch.float32)
     else:
         model = load_model(folder, "float32")
