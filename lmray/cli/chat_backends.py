@@ -80,6 +80,7 @@ def open_local_backend(target: str, **sampling: Any) -> Iterator[ChatBackend]:
     from lmray.models.precision import resolve_dtype
     from lmray.models.rope import RopeScaling, get_max_positions
     from lmray.resources.cuda import check_cuda
+    from lmray.serve.sampling_defaults import read_sampling_defaults
 
     source, ref = _split_target(target)
     model = find_model(source)
@@ -102,7 +103,8 @@ def open_local_backend(target: str, **sampling: Any) -> Iterator[ChatBackend]:
             if adapter is not None:
                 runner.run(engine.add_adapter(ref, adapter))
             print_stderr(f"{target}: {model.folder}, {device}")
-            local = _LocalBackend(engine, tokenizer, source, sampling, _make_image_reader())
+            fields = read_sampling_defaults(model.folder) | sampling  # as at an endpoint
+            local = _LocalBackend(engine, tokenizer, source, fields, _make_image_reader())
             yield ChatBackend(ref or source, lambda: [source, *([ref] if ref else [])], local.bind(runner))
         finally:
             runner.run(engine.close())

@@ -11,6 +11,7 @@ from lmray.config.annotations import HoldsPath, OmitDefaultFromRunKey
 from lmray.config.base import Config
 
 Seconds = Annotated[float, Field(gt=0)]
+GenerationConfigUse = Literal["auto", "ignore"]
 _HOST = re.compile(r"([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?", re.ASCII)
 _ROUTE_PREFIX = re.compile(r"/|(/[A-Za-z0-9][\w.-]*)+", re.ASCII)
 ROUTE_SEGMENTS = ("admin", "console", "health", "load", "metrics", "openapi.json", "ready", "v1")
@@ -100,6 +101,9 @@ class Http(Config):
     """Serve a web page at `/` to chat with the models and see the load."""
     separate_reasoning: Annotated[bool, OmitDefaultFromRunKey()] = False
     """Return a model's reasoning as `reasoning_content`, apart from `content`. False: both are in `content`."""
+    generation_config: Annotated[GenerationConfigUse, OmitDefaultFromRunKey()] = "auto"
+    """The defaults of sampling parameters that a request omits. `auto`: those in the base model's
+    `generation_config.json`, as in vLLM. `ignore`: OpenAI's, such as a `temperature` of 1."""
     limits: HttpLimits = HttpLimits()
     """Size limits and timeouts of each request."""
     stream_interval_s: Annotated[float, Field(ge=0.0, le=10.0)] = 0.1

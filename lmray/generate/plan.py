@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeGuard
@@ -33,6 +33,12 @@ from lmray.recipes._pairs import PairRecipe
 from lmray.runs.archive import RESTART_HINT
 from lmray.runs.resume_check import check_same_plan, is_same_plan
 from lmray.serve.protocol.pooling import ROUTES
+from lmray.serve.sampling_defaults import (
+    SamplingDefaults,
+    describe_sampling_defaults,
+    read_sampling_defaults,
+    select_sampling_defaults,
+)
 from lmray.storage.files import check_writable, read_json, sha256_json
 from lmray.storage.store import open_store, run_folder
 
@@ -52,6 +58,8 @@ class PreparedGeneration:
     adapters: Mapping[str, ResolvedAdapter]
     """Keyed by the reference used in the job or its rows."""
     pooling: PoolingSpec | None = None
+    sampling_defaults: SamplingDefaults = field(default_factory=dict)
+    """For a job with `requests`: the values of the sampling parameters that they omit."""
 
 
 @dataclass(frozen=True)
@@ -68,7 +76,7 @@ class GeneratePlan:
     """`name` (with the version, for an artifact) and `digest`, keyed by the reference used in the job or its rows."""
     data: Mapping[str, Any]
     """`digest` (of the prompts and, if they have images, the processor's settings), `rows`, `formats`; for a synthesis
-    job also `synthesis`, from `TeacherPrompts.summarize`."""
+    job also `synthesis`, from `TeacherPrompts.summarize`; for `requests` also `sampling_defaults`, if there are any."""
     num_shards: int
 
     def to_json(self) -> dict[str, Any]:
@@ -83,12 +91,14 @@ class GeneratePlan:
         """A human-readable summary, one fact per line."""
         adapters = ", ".join(dict.fromkeys(adapter["name"] for adapter in self.adapters.values())) or "none"
         size = self.fields["output.shard_size"]
+        defaults = self.data.get("sampling_defaults")
         return [
             f"run        {self.name}, key {self.run_key[:12]}",
             f"model      {self.model['source']}, digest {self.model['digest'][:12]}",
             f"adapters   {adapters}",
             *(f"data       {line}" for line in self.data["formats"]),
             f"rows       {self.data['rows']} in {self.num_shards} shard(s) of {size}",
+            *([describe_sampling_defaults(defaults)] if defaults else ()),
             *(describe_synthesis(self.data["synthesis"]) if "synthesis" in self.data else ()),
         ]
 
@@ -138,7 +148,29 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
         _check_takes_images(job, meta_model, tokenizer, prompts.first_image)
     make_sampling_params(job, 0, 0)
     _check_schema(job, tokenizer, get_json_schema(job, prompts))
-    return PreparedGeneration(model, tokenizer, prompts, adapters, pooling)
+    sampling_defaults = {} if pooling else _choose_sampling_defaults(job, model, plan)
+    return PreparedGeneration(model, tokenizer, prompts, adapters, pooling, sampling_defaults)
+
+
+def _choose_sampling_defaults(job: BatchJob, model: ResolvedModel, plan: GeneratePlan | None) -> SamplingDefaults:
+    """The model's defaults for the job's `requests`. A run that has begun keeps its own, so that all shards agree."""
+    if not isinstance(job, GenerateJob) or job.requests is None:
+        return {}
+    begun = _read_begun_plan(job, plan)
+    if begun is not None:
+        return begun["data"].get("sampling_defaults", {})
+    defaults = read_sampling_defaults(model.folder)
+    use = job.requests.generation_config
+    return select_sampling_defaults(defaults, use, model=job.model.source, section="requests")
+
+
+def _read_begun_plan(job: BatchJob, plan: GeneratePlan | None) -> dict[str, Any] | None:
+    """`plan` as JSON, or without one, the plan that an earlier attempt of the run has stored."""
+    if plan is not None:
+        return plan.to_json()
+    path = run_folder(job) / PLAN
+    stored = read_json(path, hint=RESTART_HINT) if path.is_file() else None
+    return stored if _is_plan(stored) else None
 
 
 def _plan_pooling(job: BatchJob, model: ResolvedModel) -> PoolingSpec | None:
@@ -160,17 +192,12 @@ def resolve_engine(job: BatchJob) -> EngineConfig:
 def _asks_for_json(job: SynthesizeJob, model: ResolvedModel, plan: GeneratePlan | None) -> bool:
     """Whether the teacher writes its pairs by JSON schema. A run that has begun keeps its choice."""
     recipe = job.recipe
-    stored = run_folder(job) / PLAN
     if not isinstance(recipe, PairRecipe):
         return False
     if recipe.structured_output is not None:
         return recipe.structured_output
-    begun = None
-    if plan:
-        begun = plan.to_json()
-    elif stored.is_file():
-        begun = read_json(stored, hint=RESTART_HINT)
-    if _is_plan(begun):
+    begun = _read_begun_plan(job, plan)
+    if begun is not None:
         return "structured_output" in begun["data"].get("synthesis", {})
     is_default = recipe.prompt == type(recipe).model_fields["prompt"].default
     is_free = job.sampling.json_schema is None and not job.sampling.stop
@@ -207,6 +234,8 @@ def make_plan(job: BatchJob, prepared: PreparedGeneration) -> GeneratePlan:
     data: dict[str, Any] = {"digest": prompts.digest, "rows": len(prompts), "formats": list(prompts.formats)}
     if isinstance(job, SynthesizeJob) and isinstance(prompts, TeacherPrompts):
         data["synthesis"] = prompts.summarize(job)
+    if prepared.sampling_defaults:
+        data["sampling_defaults"] = dict(prepared.sampling_defaults)
     if prompts.first_image is not None:
         processor = require_image_processor(prepared.tokenizer, prompts.first_image)
         data["digest"] = sha256_json([prompts.digest, processor.digest])

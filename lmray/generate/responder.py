@@ -27,6 +27,7 @@ from lmray.models.pooling.spec import PoolingSpec
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.models.tokenizers import TEMPLATE
 from lmray.serve.protocol.fields import IGNORED_HEADER
+from lmray.serve.sampling_defaults import SamplingDefaults
 
 BACKOFF_S = (1.0, 5.0, 15.0, 45.0)
 """Backoff before each retry against an overloaded server."""
@@ -51,6 +52,7 @@ class Responder:
         *,
         pooling: PoolingSpec | None = None,
         version: str = "",
+        sampling_defaults: SamplingDefaults | None = None,
     ):
         assert job.requests is not None
         self._requests = requests
@@ -68,6 +70,7 @@ class Responder:
             page=False,
             separate_reasoning=job.requests.separate_reasoning,
             supports_images=job.engine.supports_images,
+            sampling_defaults=sampling_defaults or {},
             pooling=pooling,
             versions=(version, requests.model.partition("@")[2]) if pooling else (),
         )

@@ -74,10 +74,16 @@ class GenerateWorker:
             adapter = self._prepared.adapters.get(job.adapter or "")
             model = self._prepared.model
             pooling = self._prepared.pooling
-            settings: Any = (
-                {"pooling": pooling, "version": format_version(model.source, model.digest)} if pooling else {}
+            self._responder = Responder(
+                job,
+                requests,
+                self._engine,
+                self._prepared.tokenizer,
+                adapter,
+                pooling=pooling,
+                version=format_version(model.source, model.digest) if pooling else "",
+                sampling_defaults=self._prepared.sampling_defaults,
             )
-            self._responder = Responder(job, requests, self._engine, self._prepared.tokenizer, adapter, **settings)
 
     def generate_shard(self, index: int) -> ShardRecord:
         """Generate and write shard `index`. A row that fails gets an error instead of choices. Raises LmrayError if the

@@ -8,7 +8,7 @@ from pydantic import model_validator
 
 from lmray.components import ENGINES, FILTERS
 from lmray.config import Component, Config, HoldsPath, OmitDefaultFromRunKey
-from lmray.config.endpoint import HttpLimits
+from lmray.config.endpoint import GenerationConfigUse, HttpLimits
 from lmray.config.generation import OutputFiles, SamplingArgs
 from lmray.data.filters.base import TextFilter
 from lmray.data.spec import PromptSpec
@@ -31,6 +31,8 @@ class BatchRequests(Config):
     """Content filters for prompts and completions, as at an endpoint."""
     separate_reasoning: bool = False
     """Return a model's reasoning as `reasoning_content`, apart from `content`."""
+    generation_config: Annotated[GenerationConfigUse, OmitDefaultFromRunKey()] = "auto"
+    """The defaults of sampling parameters that a request omits, as in an endpoint's `http.generation_config`."""
     limits: HttpLimits = HttpLimits()
     """Size limits of each request. The timeouts do not apply."""
 

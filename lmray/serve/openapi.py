@@ -7,7 +7,7 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
-from lmray.serve.protocol.fields import IGNORED_HEADER, NO_EFFECT, UNSUPPORTED_FIELDS, VERSION_HEADER
+from lmray.serve.protocol.fields import IGNORED_HEADER, NO_EFFECT, VERSION_HEADER
 from lmray.serve.protocol.messages import RequestModel
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest
 from lmray.serve.protocol.pooling import EmbeddingReply, EmbeddingRequest, RerankReply, RerankRequest
@@ -21,12 +21,21 @@ from lmray.serve.protocol.replies import (
     Ready,
     ResponsesReply,
 )
+from lmray.serve.protocol.tokenization import (
+    DetokenizeReply,
+    DetokenizeRequest,
+    TokenizeChatRequest,
+    TokenizeReply,
+    TokenizeTextRequest,
+)
 from lmray.serve.responses import request as responses
 
-_REQUESTS: tuple[type[BaseModel], ...] = (ChatRequest, CompletionRequest, responses.ResponsesRequest)
+_REQUESTS: tuple[type[RequestModel], ...] = (ChatRequest, CompletionRequest, responses.ResponsesRequest)
 _REPLIES: tuple[type[BaseModel], ...] = (ChatReply, CompletionReply, ErrorReply, ModelCard, ModelList, Alive, Ready)
 _REQUESTS += (EmbeddingRequest, RerankRequest)
 _REPLIES += (ResponsesReply, EmbeddingReply, RerankReply)
+_REQUESTS += (TokenizeTextRequest, TokenizeChatRequest, DetokenizeRequest)
+_REPLIES += (TokenizeReply, DetokenizeReply)
 _ERRORS = {
     400: "A field is invalid; `param` names it.",
     401: "The API key is missing or invalid.",
@@ -57,6 +66,8 @@ def openapi_document(*, version: str, has_keys: bool) -> dict[str, Any]:
         "/v1/responses": {"post": {**_post_operation(responses.ResponsesRequest, ResponsesReply), **security}},
         "/v1/embeddings": {"post": {**_post_operation(EmbeddingRequest, EmbeddingReply), **security}},
         "/v1/rerank": {"post": {**_post_operation(RerankRequest, RerankReply), **security}},
+        "/tokenize": {"post": {**_tokenize_operation(), **security}},
+        "/detokenize": {"post": {**_post_operation(DetokenizeRequest, DetokenizeReply), **security}},
         "/v1/models": {"get": {**_operation("List the available models.", ModelList, _GET_ERRORS), **security}},
         "/v1/models/{name}": {
             "get": {**_operation("One model.", ModelCard, (*_GET_ERRORS, 403, 404)), "parameters": [name]} | security
@@ -87,6 +98,14 @@ def _post_operation(request: type[BaseModel], reply: type[BaseModel]) -> dict[st
     return {**operation, "requestBody": {"required": True, "content": {"application/json": {"schema": _ref(request)}}}}
 
 
+def _tokenize_operation() -> dict[str, Any]:
+    operation = _post_operation(TokenizeTextRequest, TokenizeReply)
+    operation["summary"] = "Tokenize a text or a conversation."
+    either = {"anyOf": [_ref(TokenizeTextRequest), _ref(TokenizeChatRequest)]}
+    operation["requestBody"]["content"]["application/json"]["schema"] = either
+    return operation
+
+
 def _operation(summary: str, reply: type[BaseModel], errors: tuple[int, ...]) -> dict[str, Any]:
     success = {"description": "Success.", "content": {"application/json": {"schema": _ref(reply)}}}
     return {"summary": summary, "responses": {"200": success} | {str(code): _error(code) for code in sorted(errors)}}
@@ -109,10 +128,9 @@ def _schemas() -> dict[str, Any]:
         if model.__name__ in schemas:
             _relax_schema(schemas[model.__name__])
     for request in _REQUESTS:
-        unsupported = {
-            **UNSUPPORTED_FIELDS,
-            **(responses.UNSUPPORTED_FIELDS if request is responses.ResponsesRequest else {}),
-        }
+        unsupported = request.unsupported_fields
+        if request is responses.ResponsesRequest:
+            unsupported = {**ChatRequest.unsupported_fields, **responses.UNSUPPORTED_FIELDS}
         extra: dict[str, Any] = {field: {"enum": [*spec.neutral, None]} for field, spec in unsupported.items()}
         extra |= {field: {} for field in sorted(NO_EFFECT)}
         known = schemas[request.__name__]["properties"]

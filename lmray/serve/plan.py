@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.artifacts.served import AdapterCache, ServedAdapter
-from lmray.config.endpoint import HttpLimits
+from lmray.config.endpoint import GenerationConfigUse, HttpLimits
 from lmray.data.filters.base import TextFilter
 from lmray.engines._vllm.defaults import GpuDefaults
 from lmray.engines.base import EngineConfig
@@ -24,6 +24,7 @@ from lmray.models.rope import RopeScaling
 from lmray.serve.fine_tuning_plan import FineTuningPlan
 from lmray.serve.keys import ApiKey
 from lmray.serve.models.compatibility import AdapterRequirements
+from lmray.serve.sampling_defaults import SamplingDefaults, select_sampling_defaults
 
 
 @dataclass(frozen=True)
@@ -89,6 +90,15 @@ class ServePlan:
     """The stage that the job's `artifact:NAME@STAGE` named when `source` was pinned."""
     gpu_defaults: GpuDefaults | None = None
     """The values of the engine's fields that the job leaves to the GPU; `resolve_job` puts them into the job."""
+    # These two are not in the repr, from which the replicas' version is computed: only gateways use them.
+    generation_config: GenerationConfigUse = field(default="auto", repr=False)
+    model_sampling: SamplingDefaults | None = field(default=None, repr=False)
+    """The sampling parameters in the base model's `generation_config.json`."""
+
+    def resolve_sampling_defaults(self) -> SamplingDefaults:
+        """The defaults for requests to the base model and its adapters, merged or not. Raises ArtifactError."""
+        defaults = self.model_sampling or {}
+        return select_sampling_defaults(defaults, self.generation_config, model=self.model_name, section="http")
 
     @property
     def version(self) -> str:
@@ -107,6 +117,7 @@ class ServePlan:
         """The plan for engine replicas: without gateway-only settings such as the keys."""
         reset: dict[str, Any] = {"keys": (), "admin_keys": (), "filters": (), "merged": {}, "page": True}
         reset |= {"separate_reasoning": False, "allowed_image_hosts": (), "fine_tuning": None, "gpu_defaults": None}
+        reset |= {"generation_config": "auto", "model_sampling": None}
         return replace(self, **reset, limits=HttpLimits(), monitor=EndpointMonitor(), min_replicas=1)
 
     @property

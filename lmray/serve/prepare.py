@@ -30,6 +30,7 @@ from lmray.serve.keys import ApiKey
 from lmray.serve.last_served import LastServed, read_last_served
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ServePlan
+from lmray.serve.sampling_defaults import read_sampling_defaults
 from lmray.storage.store import Store, open_store
 
 logger = get_logger(__name__)
@@ -62,6 +63,7 @@ def prepare_models(
         has_stage = parse_stage(one) is not None
         if before is not None and (name or has_stage) and _is_same_model(one, running_jobs[name]):
             plans[name] = _with_settings(before, settings | {"min_replicas": one.autoscaling.min_replicas})
+            plans[name].resolve_sampling_defaults()  # the update may have turned them on
             continue
 
         pinned = None
@@ -169,6 +171,7 @@ def _prepare_gateway(job: ServeJob, keys: tuple[ApiKey, ...], admin_keys: tuple[
         "filters": job.filters,
         "page": job.http.page,
         "separate_reasoning": job.http.separate_reasoning,
+        "generation_config": job.http.generation_config,
         "monitor": job.monitor,
         "allowed_image_hosts": job.http.allowed_image_hosts,
     }
@@ -269,6 +272,7 @@ def _prepare_model(
         rope_scaling=job.model.rope_scaling,
         chat=base.chat,
         min_replicas=job.autoscaling.min_replicas,
+        model_sampling=None if pooling else read_sampling_defaults(base.folder),
         quantization=job.model.quantization,
         draft=None if draft is None else PlannedDraft(_pin_source(draft), draft.digest),
         supports_images=job.engine.supports_images,
@@ -279,6 +283,7 @@ def _prepare_model(
         gpu_defaults=gpu_defaults,
         **settings,
     )
+    plan.resolve_sampling_defaults()  # refuses here what the gateway would refuse
     artifacts = _find_named_adapters(job, store, plan)
     unmerged = [adapter.artifact for adapter in job.adapters if not adapter.is_pattern and not adapter.merged]
     named = {adapter: artifacts[adapter] for adapter in unmerged}

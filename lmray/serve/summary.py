@@ -11,6 +11,7 @@ from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.serve.gpu_defaults import describe_defaults
 from lmray.serve.keys import count_keys, requires_key
 from lmray.serve.plan import ServePlan, check_out
+from lmray.serve.sampling_defaults import describe_sampling_defaults
 from lmray.units import human_bytes
 
 
@@ -32,6 +33,9 @@ def describe_model(job: SingleModelJob, plan: ServePlan) -> tuple[dict[str, Any]
     defaults, defaults_lines = describe_defaults(plan.gpu_defaults)
     value: dict[str, Any] = {"model": plan.model_name, "digest": plan.digest, "adapters": plan.adapters}
     lines += defaults_lines
+    if plan.pooling is None:
+        value["sampling_defaults"] = plan.resolve_sampling_defaults()
+        lines.append(describe_sampling_defaults(value["sampling_defaults"]))
     if warnings := _find_chat_warnings(plan):
         value["chat_warnings"] = warnings
         lines += [f"warning    {warning}" for warning in warnings]

@@ -69,6 +69,7 @@ class BatchRecord(QueuedRecord):
     counts: RequestCounts = RequestCounts()
     input_tokens: int = 0
     output_tokens: int = 0
+    cached_tokens: int = 0
     error: BatchError | None = None
     output_file_id: str | None = None
     error_file_id: str | None = None
@@ -123,7 +124,7 @@ class BatchRecord(QueuedRecord):
             "input_tokens": self.input_tokens,
             "output_tokens": self.output_tokens,
             "total_tokens": self.input_tokens + self.output_tokens,
-            "input_tokens_details": {"cached_tokens": 0},
+            "input_tokens_details": {"cached_tokens": self.cached_tokens},
             "output_tokens_details": {"reasoning_tokens": 0},
         }
         return {

@@ -108,6 +108,7 @@ def _make_settings(model: ModelReplicas, catalog: AdapterCatalog) -> GatewaySett
         filters=plan.filters,
         page=plan.page,
         separate_reasoning=plan.separate_reasoning,
+        sampling_defaults=plan.resolve_sampling_defaults(),
         supports_images=plan.supports_images,
         allowed_image_hosts=plan.allowed_image_hosts,
         max_concurrent_completions=model.max_concurrent,

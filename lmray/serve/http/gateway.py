@@ -26,10 +26,11 @@ from lmray.serve.http.quotas import RateLimiters
 from lmray.serve.http.routed_model import ModelTokenizers, RoutedModel
 from lmray.serve.http.routing import ModelRouter, Route
 from lmray.serve.http.settings import GatewaySettings
+from lmray.serve.http.tokenization import TokenizationRoutes
 from lmray.serve.openapi import openapi_document
 from lmray.serve.protocol.completion import Backend
 from lmray.serve.protocol.failures import to_http_error
-from lmray.serve.protocol.pooling import ROUTES
+from lmray.serve.protocol.pooling import RERANK_ALIASES, ROUTES
 from lmray.serve.shared import flush_documents
 
 
@@ -46,12 +47,15 @@ def make_routed_app(
     """Builds the app with the `/v1` routes, `/health`, `/ready`, `/metrics` and `/openapi.json`. Other routes find
     `auth`, `router`, `metrics` and the `openapi` document in `app.state`. Default rate limiters: this app's own.
     `has_console`: the chat page links to `/console/`, which the caller adds."""
-    app = FastAPI(docs_url=None, redoc_url=None, openapi_url=None)
+    # FastAPI's own telemetry looks for a provider on every request, and would export the messages of errors.
+    telemetry: Any = {"tracing": False, "metrics": False, "logs": False}
+    app = FastAPI(docs_url=None, redoc_url=None, openapi_url=None, telemetry=telemetry)
     settings = router.models[0].settings  # keys, limits and filters are the same for all base models
     intake = Intake(settings, rate_limiters or RateLimiters(settings.keys))
     status = _StatusRoutes(intake, router)
     generation = GenerationRoutes(intake, router, settings)
     pooling = PoolingRoutes(intake, settings)
+    tokenization = TokenizationRoutes(intake, router, settings)
 
     app.state.auth = intake.auth
     app.state.keyring = intake.auth.keyring
@@ -70,6 +74,10 @@ def make_routed_app(
     app.add_api_route("/v1/responses", generation.respond, methods=["POST"])
     app.add_api_route(ROUTES["embed"], pooling.embed, methods=["POST"])
     app.add_api_route(ROUTES["rerank"], pooling.rerank, methods=["POST"])
+    for path in RERANK_ALIASES:
+        app.add_api_route(path, pooling.rerank, methods=["POST"], include_in_schema=False)
+    app.add_api_route("/tokenize", tokenization.tokenize, methods=["POST"])
+    app.add_api_route("/detokenize", tokenization.detokenize, methods=["POST"])
 
     app.router.on_shutdown.append(flush_documents)
     app.router.on_shutdown.append(intake.auth.close)
@@ -137,6 +145,7 @@ class _StatusRoutes:
             "created": route.created or self._created,
             "owned_by": route.team or "lmray",
             "parent": model.name if route.adapter else None,
+            "max_model_len": model.settings.max_length,
         }
         if model.settings.pooling is not None:
             card["task"] = model.settings.pooling.task

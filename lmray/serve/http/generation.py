@@ -32,12 +32,18 @@ from lmray.serve.http.rendering import ChoicesRenderer, Renderer, render_body, s
 from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.http.routing import ModelRouter, Route
 from lmray.serve.http.settings import GatewaySettings
-from lmray.serve.protocol.completion import CompletionBuilder, Delta, TokenizedPrompt
+from lmray.serve.protocol.completion import CacheHits, CompletionBuilder, Delta, TokenizedPrompt
 from lmray.serve.protocol.failures import RequestError
 from lmray.serve.protocol.fields import SESSION_HEADER, ignored_header
 from lmray.serve.protocol.filters import select_completion_filters, select_prompt_filters
-from lmray.serve.protocol.formats import ApiFormat, ChatFormat, CompletionFormat, make_engine_requests, name_session
-from lmray.serve.protocol.guided import check_grammar
+from lmray.serve.protocol.formats import (
+    ApiFormat,
+    ChatFormat,
+    CompletionFormat,
+    make_cache_salt,
+    make_engine_requests,
+    name_session,
+)
 from lmray.serve.protocol.images import ImageReader, ImageSource
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest, GenerationRequest, parse_request
 from lmray.serve.responses.rendering import ResponseRenderer
@@ -108,7 +114,7 @@ class GenerationRoutes:
         self,
         http: Request,
         parse: Callable[[Any], _ParsedRequest[F]],
-        make_renderer: Callable[[F], Renderer] = ChoicesRenderer,
+        make_renderer: Callable[[F, CacheHits], Renderer] = ChoicesRenderer,
     ) -> Response:
         """Handles a completion request. Request rate limits apply before the body is read, token rate limits after the
         prompts are tokenized."""
@@ -120,6 +126,7 @@ class GenerationRoutes:
         route = await resolve_model(http, parsed.request.model, key)
         stats.model = route.label
         check_task(route, None)
+        parsed.request.apply_defaults(route.model.settings.sampling_defaults)
 
         formatted, requests = await self._tokenize(http, parsed, route)
         # Each prompt is in `n` engine requests, but is charged once.
@@ -128,9 +135,10 @@ class GenerationRoutes:
 
         filters = select_completion_filters(self._settings.filters)
         group = RequestGroup(route.stage, stats.key)
+        builders = [formatted.make_builder(prompt, filters) for _, prompt in requests]
         streams = [
-            _decode_stream(route.model.stream(request, group), formatted.make_builder(prompt, filters), stats)
-            for request, prompt in requests
+            _decode_stream(route.model.stream(request, group), builder, stats)
+            for (request, _), builder in zip(requests, builders, strict=True)
         ]
         max_concurrent = route.model.settings.max_concurrent_completions
         deltas = merge_streams(
@@ -142,7 +150,7 @@ class GenerationRoutes:
         )
         stats.exit_stack.push_async_callback(deltas.aclose)
 
-        renderer = make_renderer(formatted)
+        renderer = make_renderer(formatted, CacheHits(builders, formatted.request.n))
         headers = ignored_header(formatted.ignored)
         if not formatted.request.stream:
             is_slow = formatted.request.num_logprobs is not None or formatted.request.num_prompt_logprobs is not None
@@ -214,7 +222,7 @@ class GenerationRoutes:
         self, http: Request, formatted: ApiFormat, route: Route, tokenizer: PreTrainedTokenizerBase
     ) -> EngineRequests:
         """Builds the engine requests, in time proportional to the prompts. Raises RequestError and HttpError."""
-        check_grammar(formatted.request.grammar, where=formatted.request.grammar_field)
+        formatted.request.check_grammars()
 
         stats: RequestStats = http.state.stats
         interval_s, hold_s = _choose_pacing(formatted.request, route.model.settings, has_key=bool(stats.key))
@@ -223,7 +231,7 @@ class GenerationRoutes:
             formatted,
             route.adapter,
             route.model.settings.max_length,
-            cache_salt=stats.key,  # with a shared prefix cache, timing would leak other keys' prompts
+            cache_salt=make_cache_salt(formatted.request, stats.key),
             session=name_session(formatted, http.headers.get(SESSION_HEADER, "")),
             stream_interval_s=interval_s,
             first_token_hold_s=hold_s,
@@ -265,13 +273,14 @@ async def _decode_stream(
             else:
                 deltas = decoder.push_joined(event)
 
-            has_ended = deltas[-1].finish_reason is not None
-            if has_ended:  # tokens after a stop string do not count, whichever message they came in
+            finish_reason = deltas[-1].finish_reason
+            if finish_reason is not None:  # tokens after a stop string do not count, whichever message they came in
                 stats.num_completion_tokens -= event.num_tokens - sum(delta.num_tokens for delta in deltas)
+                stats.finish_reasons.add(finish_reason)
 
             for delta in deltas:
                 stats.record_matches("answers", delta.filter_matches)
                 yield delta
-            if has_ended:
+            if finish_reason is not None:
                 return
     raise RemoteError("endpoint", "the token stream ended without a finish reason")

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from lmray.serve.http.disconnect import ClientDisconnectedError, MergedStreams
 from lmray.serve.http.middleware import CLIENT_CLOSED
 from lmray.serve.http.request_stats import RequestStats
-from lmray.serve.protocol.completion import Delta
+from lmray.serve.protocol.completion import CacheHits, Delta
 from lmray.serve.protocol.failures import HttpError, to_http_error
 from lmray.serve.protocol.formats import ApiFormat
 from lmray.serve.protocol.json_text import iter_json_parts
@@ -53,8 +53,9 @@ class Renderer(Protocol):
 class ChoicesRenderer:
     """Renders chat and text completions, whose bodies and chunks hold a list of `choices`."""
 
-    def __init__(self, api: ApiFormat):
+    def __init__(self, api: ApiFormat, cache_hits: CacheHits):
         self._api = api
+        self._cache_hits = cache_hits
         self._head = {"id": api.id, "created": int(time.time()), "model": api.request.model}
 
         self._chunk_head: dict[str, Any] = {**self._head, "object": api.chunk_object}
@@ -65,7 +66,8 @@ class ChoicesRenderer:
 
     def render(self, deltas: Sequence[Sequence[Delta]], stats: RequestStats) -> Mapping[str, Any]:
         choices = [self._api.make_choice(index, choice_deltas) for index, choice_deltas in enumerate(deltas)]
-        return {**self._head, "object": self._api.response_object, "choices": choices, "usage": _make_usage(stats)}
+        usage = self._make_usage(stats)
+        return {**self._head, "object": self._api.response_object, "choices": choices, "usage": usage}
 
     def open(self, num_choices: int) -> Iterator[Event]:
         for index in range(num_choices):
@@ -77,11 +79,19 @@ class ChoicesRenderer:
 
     def close(self, stats: RequestStats) -> Iterator[Event]:
         if self._api.request.include_usage:
-            yield {**self._chunk_head, "choices": [], "usage": _make_usage(stats)}
+            yield {**self._chunk_head, "choices": [], "usage": self._make_usage(stats)}
         yield "[DONE]"
 
     def fail(self, failure: HttpError) -> Iterator[Event]:
         yield failure.body
+
+    def _make_usage(self, stats: RequestStats) -> dict[str, Any]:
+        return {
+            "prompt_tokens": stats.num_prompt_tokens,
+            "completion_tokens": stats.num_completion_tokens,
+            "total_tokens": stats.num_tokens,
+            "prompt_tokens_details": {"cached_tokens": self._cache_hits.count_tokens()},
+        }
 
     def _encode_chunk(self, choice: Mapping[str, Any]) -> str:
         return f"{self._chunk_prefix}{_to_json(choice)}]}}"
@@ -132,14 +142,6 @@ async def stream_events(
 
     pending.extend(map(_encode_event, final_events))
     yield "".join(pending)
-
-
-def _make_usage(stats: RequestStats) -> dict[str, int]:
-    return {
-        "prompt_tokens": stats.num_prompt_tokens,
-        "completion_tokens": stats.num_completion_tokens,
-        "total_tokens": stats.num_tokens,
-    }
 
 
 def _encode_event(event: Event) -> str:

@@ -12,6 +12,7 @@ from lmray.config.endpoint import HttpLimits
 from lmray.data.filters.base import TextFilter
 from lmray.models.pooling.spec import PoolingSpec
 from lmray.serve.keys import ApiKey
+from lmray.serve.sampling_defaults import SamplingDefaults
 
 MAX_INPUTS_PER_CALL = 64
 """Far below a GPU's batch size, so that replicas share a long list. An engine batches across calls."""
@@ -58,6 +59,8 @@ class GatewaySettings:
     """The expected wait above which an embedding request that would be joined with others is refused."""
     max_joined: int | None = None
     """The most such requests that may be unanswered. None: no limit."""
+    sampling_defaults: SamplingDefaults = field(default_factory=dict)
+    """The values of the sampling parameters that a request omits."""
 
     @property
     def max_inputs_per_call(self) -> int:

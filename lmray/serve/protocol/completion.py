@@ -10,7 +10,7 @@ from typing import Any, Protocol
 from transformers import PreTrainedTokenizerBase, TokenizersBackend
 
 from lmray.data.chat.control_tokens import get_control_tokens
-from lmray.data.detokenize import CompletionText, Detokenizer
+from lmray.data.detokenize import CompletionText, Detokenizer, StopStrings, count_partial_match
 from lmray.data.filters.base import FilterMatch, TextFilter
 from lmray.data.reasoning import CHANNEL_TOKENS, ChannelStream, ReasoningStream
 from lmray.data.response_template import ResponseStream
@@ -68,6 +68,40 @@ class Delta:
     num_tokens: int = 1
 
 
+class DelayedStops:
+    """Stop strings that count only if they end after the completion's first `min_tokens` tokens, as in vLLM."""
+
+    def __init__(self, stops: Sequence[str], min_tokens: int):
+        self._strings = stops
+        self._stops = StopStrings(stops)
+        self._num_left = min_tokens
+        self._held = ""
+
+    def push(self, text: str, num_tokens: int, finish_reason: str | None) -> tuple[str, str | None]:
+        """The part of `text`, from `num_tokens` more tokens, that can be sent; and the finish reason, if any."""
+        text = self._held + text
+        self._held = ""
+        self._num_left -= num_tokens
+        if self._num_left >= 0:
+            if finish_reason is None:
+                self._held = self._find_open_end(text)
+            return text.removesuffix(self._held), finish_reason
+
+        text = self._stops.push(text)
+        if self._stops.stopped:
+            return text, "stop"
+        if finish_reason is not None:
+            text += self._stops.finish()
+        return text, finish_reason
+
+    def _find_open_end(self, text: str) -> str:
+        """The end of `text` that later tokens may complete to a stop string, and that holds none yet."""
+        end = text[len(text) - count_partial_match(text, self._strings) :]
+        while any(stop in end for stop in self._strings):
+            end = end[1:]
+        return end
+
+
 class CompletionBuilder:
     """Turns the token events of one completion into deltas."""
 
@@ -81,9 +115,14 @@ class CompletionBuilder:
         filters: Sequence[TextFilter] = (),
         reasoning: ReasoningStream | ChannelStream | None = None,
         response: ResponseStream | None = None,
+        delayed_stops: DelayedStops | None = None,
     ):
         """`calls` and `reasoning` extract tool calls and reasoning content from the text. `echo` is a prompt to
-        prepend, which `filters` do not see. `response` decodes the tokens, in place of `stops` and `reasoning`."""
+        prepend, which `filters` do not see. `response` decodes the tokens, in place of `stops` and `reasoning`.
+        `delayed_stops` replace `stops`, and those of `response`."""
+        self.num_cached_tokens = 0
+        """The prompt's tokens that came from the prefix cache, as far as the engine has said."""
+        self._delayed_stops = delayed_stops
         self._response = response
         self._reasoning = reasoning
         self._reasoning_filters = FilterChain(filters)
@@ -97,7 +136,7 @@ class CompletionBuilder:
         self._calls = calls
         self._echo = echo
         self._start = len(echo.text) if echo is not None else 0
-        self._is_plain = not stops and not filters and calls is None and reasoning is None and response is None
+        self._is_plain = not (stops or delayed_stops or filters or calls or reasoning or response)
 
     def push(self, event: TokenEvent) -> Delta:
         """The delta for `event`; text that may start a tool call is held back. If the model stops after calling tools,
@@ -109,6 +148,8 @@ class CompletionBuilder:
     def push_joined(self, event: TokenEvent) -> list[Delta]:
         """The deltas for an event that may have several tokens: as few as say the same as `push` for each token. Tokens
         after the one that ends the completion are left out."""
+        if event.num_cached_tokens > self.num_cached_tokens:
+            self.num_cached_tokens = event.num_cached_tokens
         if self._is_plain or not event.earlier_ids:
             return [self.push(event)]
 
@@ -156,10 +197,17 @@ class CompletionBuilder:
     def _decode(self, token_ids: Sequence[int], finish_reason: str | None) -> tuple[str, str, str | None]:
         """The new reasoning content, the new text, and the finish reason if the completion ends."""
         if self._response is not None:
-            return self._response.push_all(token_ids, finish_reason)
+            reasoning, text, reason = self._response.push_all(token_ids, finish_reason)
+            if self._delayed_stops is not None:
+                text, reason = self._delayed_stops.push(text, len(token_ids), reason)
+            return reasoning, text, reason
+
+        num_tokens = len(token_ids)
         if not self._hidden_ids.isdisjoint(token_ids):
             token_ids = [token_id for token_id in token_ids if token_id not in self._hidden_ids]
         text, reason = self._text.push_all(token_ids, finish_reason)
+        if self._delayed_stops is not None:
+            text, reason = self._delayed_stops.push(text, num_tokens, reason)
         if self._reasoning is None:
             return "", text, reason
         reasoning, text = self._reasoning.push(text, last=reason is not None)
@@ -209,6 +257,20 @@ class CompletionBuilder:
             offset += len(detokenizer.push(token_id))
         added = offset + len(detokenizer.finish()) - len(self._echo.text)  # special tokens that the tokenizer prepended
         return (*(TokenInfo(token_id, max(0, start - added), logprob) for token_id, start, logprob in echoed), *current)
+
+
+@dataclass(frozen=True)
+class CacheHits:
+    """The prefix cache hits of a request, whose prompts have `n` adjacent `builders` each."""
+
+    builders: Sequence[CompletionBuilder]
+    n: int
+
+    def count_tokens(self) -> int:
+        """`cached_tokens` of the usage, where each prompt counts once. Its completion with the fewest hits computed it;
+        the others may have hit what that one left."""
+        counts = [builder.num_cached_tokens for builder in self.builders]
+        return sum(min(counts[first : first + self.n]) for first in range(0, len(counts), self.n))
 
 
 def _merge_deltas(deltas: Sequence[Delta]) -> list[Delta]:

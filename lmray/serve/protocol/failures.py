@@ -7,7 +7,7 @@ import traceback
 from collections.abc import Mapping
 from typing import Any
 
-from lmray.errors import ArtifactError, CapacityError, DataError, LmrayError, RemoteError
+from lmray.errors import ArtifactError, CapacityError, ContextLengthError, DataError, LmrayError, RemoteError
 from lmray.logs import get_logger
 from lmray.serve.fleet.request_queue import QueueFullError
 
@@ -17,6 +17,9 @@ MAX_PARAM = 200
 """Characters of an error's `param`."""
 MAX_FRAMES = 50
 """Traceback frames to log; a recursion error has a thousand."""
+CONTEXT_LENGTH_CODE = "context_length_exceeded"
+CONTEXT_LENGTH_PHRASE = "This model's maximum context length is"
+"""OpenAI's words. LiteLLM and others look for them, not for the code."""
 logger = get_logger(__name__)
 
 
@@ -26,6 +29,15 @@ class RequestError(DataError):
     def __init__(self, param: str | None, found: str, *, allowed: str | None = None, hint: str | None = None):
         super().__init__(param or "request", found, allowed=allowed, hint=hint)
         self.param = param
+
+
+class InputTooLongError(RequestError, ContextLengthError):
+    """A request whose field `param` does not fit into the model's context."""
+
+
+def make_too_long_error(param: str, found: str, max_length: int, *, allowed: str, hint: str) -> InputTooLongError:
+    found = f"{found}. {CONTEXT_LENGTH_PHRASE} {max_length} tokens"
+    return InputTooLongError(param, found, allowed=allowed, hint=hint)
 
 
 class HttpError(Exception):
@@ -50,6 +62,11 @@ def to_http_error(error: Exception) -> HttpError:
     """The HTTP response for an exception. Server-side errors are logged, and their details hidden from clients."""
     if isinstance(error, HttpError):
         return error
+    if isinstance(error, ContextLengthError):
+        message = str(error)
+        if CONTEXT_LENGTH_PHRASE not in message:  # an engine's, as when its server takes less than `engine.max_length`
+            message = f"{CONTEXT_LENGTH_PHRASE} exceeded. {message}"
+        return HttpError(400, error_body(message, code=CONTEXT_LENGTH_CODE, param=getattr(error, "param", None)))
     if isinstance(error, DataError):
         return HttpError(400, error_body(str(error), code="invalid_value", param=getattr(error, "param", None)))
     if isinstance(error, ArtifactError):

@@ -74,6 +74,33 @@ UNSUPPORTED_FIELDS: Mapping[str, UnsupportedField] = {
     "use_beam_search": UnsupportedField("request `n` completions and pick one", (False,)),
     "web_search_options": UnsupportedField("search first and put the results into a message"),
 }
+_IMAGES = UnsupportedField("the endpoint's `model.vision` sets how images are processed", ({},))
+_TRANSFER = UnsupportedField("one replica computes both prompt and completion", ({},))
+_TOKEN_IDS = UnsupportedField("ask for `logprobs`; lmray's engine `openai` needs `engine.tokens: text` here", (False,))
+UNSUPPORTED_GENERATION_FIELDS: Mapping[str, UnsupportedField] = {
+    **UNSUPPORTED_FIELDS,
+    "add_special_tokens": UnsupportedField("the chat template adds them", (False,)),
+    "bad_words": UnsupportedField("give their tokens a `logit_bias` of -100", ([],)),
+    "ec_transfer_params": _TRANSFER,
+    "include_reasoning": UnsupportedField("leave out `reasoning_content` yourself", (True,)),
+    "include_stop_str_in_output": UnsupportedField("append the stop string yourself", (False,)),
+    "kv_transfer_params": _TRANSFER,
+    "logprob_token_ids": UnsupportedField("ask for the top log-probabilities", ([],)),
+    "media_io_kwargs": _IMAGES,
+    "mm_processor_kwargs": _IMAGES,
+    "prompt_embeds": UnsupportedField("send text or token ids as `prompt`", ([],)),
+    "prompt_logprobs": UnsupportedField("use `/v1/completions`, with the token ids from `/tokenize`"),
+    "repetition_detection": UnsupportedField("set `max_tokens` or `repetition_penalty`", ({},)),
+    "return_prompt_text": UnsupportedField("use `/tokenize` and `/detokenize`", (False,)),
+    "return_token_ids": _TOKEN_IDS,
+    "return_tokens_as_token_ids": _TOKEN_IDS,
+    "skip_special_tokens": UnsupportedField("`logprobs` lists every token, also special ones", (True,)),
+    "thinking_token_budget": UnsupportedField("set `max_tokens` or `reasoning_effort`", (-1,)),
+    "truncate_prompt_tokens": UnsupportedField("shorten the prompt yourself; `/tokenize` counts its tokens"),
+    "vllm_xargs": UnsupportedField("vLLM's extensions cannot be reached through this endpoint", ({},)),
+    "watermarking": UnsupportedField("this endpoint adds no watermark", (False,)),
+}
+"""Those, and vLLM's fields for chat and text completions. A request class that supports one declares it."""
 
 
 def check_unsupported_field(name: str, value: Any, fields: Mapping[str, UnsupportedField] = UNSUPPORTED_FIELDS) -> None:

@@ -26,8 +26,8 @@ from lmray.data.tokenization.spans import encode
 from lmray.engines.base import Request
 from lmray.errors import LmrayError
 from lmray.models.vision.image import Image
-from lmray.serve.protocol.completion import CompletionBuilder, Delta, TokenizedPrompt
-from lmray.serve.protocol.failures import RequestError
+from lmray.serve.protocol.completion import CompletionBuilder, DelayedStops, Delta, TokenizedPrompt
+from lmray.serve.protocol.failures import RequestError, make_too_long_error
 from lmray.serve.protocol.json_text import map_json_values
 from lmray.serve.protocol.messages import remove_marks
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest, GenerationRequest
@@ -146,16 +146,19 @@ class ChatFormat:
         self._messages = [_rewrite_message(message, change) for message in self._messages]
         return self._messages != before
 
-    def tokenize_prompts(self) -> list[TokenizedPrompt]:
+    def tokenize_prompts(self, *, as_prompt: bool = True) -> list[TokenizedPrompt]:
+        """`as_prompt`: whether the opening of the model's turn follows the messages."""
         if problem := find_response_problem(self._tokenizer):
             hint = "use `/v1/completions`, or train it again with `model.chat_template=chatml`"
             raise RequestError("model", f"lmray cannot serve this model for chat: {problem}", hint=hint)
 
         kwargs = self._kwargs.known
         try:
-            text = self._render_checked(partial(render, self._tokenizer, as_prompt=True, **kwargs))
+            text = self._render_checked(partial(render, self._tokenizer, as_prompt=as_prompt, **kwargs))
             ids = tuple(encode(self._tokenizer, text))
-            return [TokenizedPrompt(ids + self._skip_reasoning(ids), "", list_images(self._messages))]
+            if as_prompt:
+                ids += self._skip_reasoning(ids)
+            return [TokenizedPrompt(ids, "", list_images(self._messages))]
         except TemplateError as error:
             raise RequestError("messages", f"the model's chat template rejects them: {error}") from None
         except Exception as error:
@@ -176,9 +179,10 @@ class ChatFormat:
         if tools and render_chat(messages) == text:
             hint = "remove them, or serve a model that was trained to call functions"
             raise RequestError("tools", "the model's chat template has no place for tool definitions", hint=hint)
-        if tools and self._own_format is None and self.request.tool_choice == "auto":
+        if tools and self._own_format is None and self.request.call_mode == "auto":
             hint = 'send `tool_choice: "required"` or name a function, which constrains the output to a known format'
-            hint += "; or remove `strict`" if get_tool_format(self._tokenizer) else ""
+            if get_tool_format(self._tokenizer):
+                hint += "; or remove `strict`, `allowed_tools` and `response_format`"
             problem = "the model's chat template uses a tool call format that lmray cannot parse"
             raise RequestError("tools", problem, hint=hint)
 
@@ -214,7 +218,8 @@ class ChatFormat:
             return True
         if self._response_format is not None:  # no grammar knows its delimiters
             return False
-        return self._tool_format.allows_reasoning(required=request.tool_choice != "auto")
+        allows_text = request.call_mode == "auto" and request.response_format.type == "text"
+        return self._tool_format.allows_reasoning(required=not allows_text)
 
     def _skip_reasoning(self, ids: tuple[int, ...]) -> tuple[int, ...]:
         """The tokens that lead from the prompt `ids` to the final answer, if the model may not reason."""
@@ -230,25 +235,28 @@ class ChatFormat:
         calls = None
         reasoning = None
         if request.offered_tools:
-            functions = [tool.function for tool in request.tools]
-            calls = self._tool_format.make_parser(functions, request.max_calls)
+            calls = self._tool_format.make_parser(request.callable_functions, request.max_calls)
+        stops, delayed = _split_stops(request)
         if self._response_format is not None and self._may_reason:
             response = ResponseStream(
                 self._response_format,
                 self._tokenizer,
                 prompt.ids,
-                stops=request.stop_strings,
+                stops=stops,
                 tools=request.offered_tools,
                 keep=calls.markers if calls else (),
             )
-            return CompletionBuilder(self._tokenizer, calls=calls, filters=filters, response=response)
+            return CompletionBuilder(
+                self._tokenizer, calls=calls, filters=filters, response=response, delayed_stops=delayed
+            )
 
         if self._has_channels:
             reasoning = ChannelStream()
         elif self._separate_reasoning and self._may_reason:
             reasoning = ReasoningStream(find_prompt_block(self._tokenizer, prompt.ids))
-        stops = request.stop_strings
-        return CompletionBuilder(self._tokenizer, stops, calls=calls, filters=filters, reasoning=reasoning)
+        return CompletionBuilder(
+            self._tokenizer, stops, calls=calls, filters=filters, reasoning=reasoning, delayed_stops=delayed
+        )
 
     def make_opening_chunks(self, index: int) -> list[Choice]:
         return [_chat_chunk(index, {"role": "assistant", "content": ""})]
@@ -318,10 +326,9 @@ class CompletionFormat:
 
     def _encode(self, prompt: str | tuple[int, ...]) -> TokenizedPrompt:
         if isinstance(prompt, str):
-            return TokenizedPrompt(tuple(self._tokenizer(prompt)["input_ids"]), prompt)  # type: ignore[arg-type]
-        if (token_id := next((token for token in prompt if not 0 <= token < len(self._tokenizer)), None)) is not None:
-            allowed = f"0 to {len(self._tokenizer) - 1}"
-            raise RequestError("prompt", f"token id {token_id} is outside the vocabulary", allowed=allowed)
+            ids = self._tokenizer(prompt, add_special_tokens=self.request.add_special_tokens)["input_ids"]
+            return TokenizedPrompt(tuple(ids), prompt)  # type: ignore[arg-type]
+        check_token_ids(prompt, self._tokenizer, "prompt")
         return TokenizedPrompt(prompt, self._decode(prompt) if self.request.echo else "")
 
     def _decode(self, prompt: tuple[int, ...]) -> str:
@@ -330,7 +337,8 @@ class CompletionFormat:
 
     def make_builder(self, prompt: TokenizedPrompt, filters: Sequence[TextFilter]) -> CompletionBuilder:
         echo = prompt if self.request.echo else None
-        return CompletionBuilder(self._tokenizer, self.request.stop_strings, echo=echo, filters=filters)
+        stops, delayed = _split_stops(self.request)
+        return CompletionBuilder(self._tokenizer, stops, echo=echo, filters=filters, delayed_stops=delayed)
 
     def make_opening_chunks(self, index: int) -> list[Choice]:
         return []
@@ -350,6 +358,21 @@ class CompletionFormat:
     def _make_choice(self, index: int, text: str, tokens: Sequence[Any], finish_reason: str | None) -> Choice:
         logprobs = text_logprobs(self._tokenizer, tokens) if self.request.logprobs is not None else None
         return {"index": index, "text": text, "logprobs": logprobs, "finish_reason": finish_reason}
+
+
+def check_token_ids(ids: Iterable[int], tokenizer: PreTrainedTokenizerBase, param: str) -> None:
+    """Raises RequestError, at `param`, for an id that `tokenizer` lacks."""
+    size = len(tokenizer)
+    if (token_id := next((token for token in ids if not 0 <= token < size), None)) is not None:
+        raise RequestError(param, f"token id {token_id} is outside the vocabulary", allowed=f"0 to {size - 1}")
+
+
+def _split_stops(request: GenerationRequest) -> tuple[tuple[str, ...], DelayedStops | None]:
+    """The stop strings of one completion: those that apply from its start, and those that `min_tokens` delays."""
+    stops = request.stop_strings
+    if stops and request.min_tokens:
+        return (), DelayedStops(stops, request.min_tokens)
+    return stops, None
 
 
 def _resolve_template_kwargs(tokenizer: PreTrainedTokenizerBase, request: ChatRequest) -> _TemplateKwargs:
@@ -388,9 +411,9 @@ def make_engine_requests(
     is_single = len(prompts) * body.n == 1
     for prompt in prompts:
         remaining = max_length - len(prompt.ids)
-        if remaining < min(1, body.get_max_tokens(1)):
-            raise _too_long_error(form.param, len(prompt.ids), max_length)
-        remaining = min(remaining, _count_open_tokens(body, len(prompts), max_length))
+        if remaining < max(body.min_tokens, min(1, body.get_max_tokens(1))):
+            raise _too_long_error(form.param, len(prompt.ids), max_length, body.min_tokens)
+        remaining = min(remaining, max(body.min_tokens, _count_open_tokens(body, len(prompts), max_length)))
         for index in range(body.n):
             request_id = form.id if is_single else f"{form.id}-{len(requests)}"
             sampling = body.make_sampling_params(remaining, index)
@@ -413,10 +436,18 @@ def make_engine_requests(
 def name_session(form: ApiFormat, header: str = "") -> str:
     """`Request.session`: a digest of `prompt_cache_key`, else of the session `header`, else of the conversation's
     opening. Empty if there is none of them."""
-    name = form.request.prompt_cache_key or header or form.describe_opening()
+    name = form.request.prompt_cache_key or form.request.session_id or header or form.describe_opening()
     if not name:
         return ""
     return hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
+
+
+def make_cache_salt(request: GenerationRequest, key_name: str) -> str:
+    """`Request.cache_salt`. It depends on the key, since with a shared prefix cache, timing and `cached_tokens` would
+    leak other keys' prompts. The client's own salt divides the key's cache further."""
+    if not request.cache_salt:
+        return key_name
+    return hashlib.sha256(repr((key_name, request.cache_salt)).encode()).hexdigest()
 
 
 def _count_open_tokens(body: GenerationRequest, num_prompts: int, max_length: int) -> int:
@@ -442,14 +473,17 @@ def _check_logprob_count(requests: Sequence[Request]) -> None:
         raise RequestError("logprobs", f"would total {total}", allowed=allowed, hint=hint)
 
 
-def _too_long_error(param: str, num_tokens: int, max_length: int) -> RequestError:
+def _too_long_error(param: str, num_tokens: int, max_length: int, min_tokens: int) -> RequestError:
     subject, hint = {
         "messages": ("the messages are", "remove earlier turns"),
         "prompt": ("the prompt is", "shorten it"),
     }[param]
     problem = f"{subject} {num_tokens} tokens long"
-    allowed = f"at most {max_length - 1} tokens"
-    return RequestError(param, problem, allowed=allowed, hint=hint)
+    if min_tokens:
+        problem += f", and `min_tokens` is {min_tokens}"
+        hint += ", or lower `min_tokens`"
+    allowed = f"at most {max(0, max_length - max(1, min_tokens))} tokens"
+    return make_too_long_error(param, problem, max_length, allowed=allowed, hint=hint)
 
 
 def _add_thinking(message: dict[str, Any]) -> dict[str, Any]:

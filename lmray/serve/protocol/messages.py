@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from lmray.data.chat.contents import IMAGE_MARK
+from lmray.serve.protocol.fields import UNSUPPORTED_FIELDS, UnsupportedField
 from lmray.serve.protocol.json_text import MAX_DEPTH, parse_strict_json
 
 T = TypeVar("T")
@@ -29,6 +30,8 @@ class RequestModel(BaseModel):
     model_config = ConfigDict(extra="allow", strict=True, allow_inf_nan=False)
     no_effect_fields: ClassVar[tuple[str, ...]] = ()
     """Known fields that have no effect."""
+    unsupported_fields: ClassVar[Mapping[str, UnsupportedField]] = UNSUPPORTED_FIELDS
+    """What `parse_request` rejects in a body, unless it is a field of the class."""
 
     def check(self) -> None:
         """Raise RequestError for fields that contradict each other."""
@@ -137,6 +140,18 @@ class NamedTool(NestedRequestModel):
 
     type: Literal["function"]
     function: NamedFunction
+
+
+class AllowedTools(NestedRequestModel):
+    mode: Literal["auto", "required"] = "auto"
+    tools: Annotated[Items[NamedTool], Field(min_length=1)]
+
+
+class AllowedToolsChoice(NestedRequestModel):
+    """The functions that the model may call. It sees all of `tools`, so the prompt's prefix stays cached."""
+
+    type: Literal["allowed_tools"]
+    allowed_tools: AllowedTools
 
 
 class Called(NestedRequestModel):

@@ -16,12 +16,30 @@ from lmray.config.endpoint import HttpLimits
 from lmray.engines.base import REPETITION_PENALTIES, SamplingParams
 from lmray.errors import did_you_mean
 from lmray.serve.protocol.failures import RequestError
-from lmray.serve.protocol.fields import FIELD_ALIASES, UNSUPPORTED_FIELDS, check_unsupported_field
-from lmray.serve.protocol.guided import ResponseFormat, check_format, check_schema, get_schema_field, make_grammar
+from lmray.serve.protocol.fields import FIELD_ALIASES, UNSUPPORTED_GENERATION_FIELDS, check_unsupported_field
+from lmray.serve.protocol.guided import (
+    ResponseFormat,
+    check_format,
+    check_grammar,
+    check_schema,
+    get_schema,
+    get_schema_field,
+    make_grammar,
+)
 from lmray.serve.protocol.images import ImageSource
-from lmray.serve.protocol.messages import ChatMessage, Items, NamedTool, NestedRequestModel, RequestModel, Tool
+from lmray.serve.protocol.messages import (
+    AllowedToolsChoice,
+    ChatMessage,
+    Function,
+    Items,
+    NamedTool,
+    NestedRequestModel,
+    RequestModel,
+    Tool,
+)
 from lmray.serve.protocol.tool_formats import TAGGED
 from lmray.serve.protocol.tools import ToolCallFormat
+from lmray.serve.sampling_defaults import MAX_NEW_TOKENS, SamplingDefaults
 
 MAX_CHOICES = 128
 """Completions per request, over all its prompts."""
@@ -37,6 +55,7 @@ MAX_PROBLEMS = 1000
 MAX_SEED = 2**63 - 1 - MAX_CHOICES
 """The seed of every choice must fit into 64 bits."""
 MAX_STOPS = 16
+MAX_STOP_TOKENS = 128
 _PART_FIELDS = ("content", "tool_calls", "annotations", "output", "summary")
 
 
@@ -53,6 +72,7 @@ _COUNT = {"anyOf": [{"type": "integer", "minimum": 1}, {"type": "integer", "cons
 NumTokens = Annotated[int, Field(ge=-1), AfterValidator(_reject_zero), WithJsonSchema(_COUNT)]
 """A token limit; -1 means the rest of the context, as on other servers."""
 StopString = Annotated[str, Field(max_length=MAX_STOP_LENGTH)]
+TokenIds = Items[Annotated[int, Field(ge=0)]]
 Prompt = str | tuple[int, ...]
 """Text or token ids."""
 _Text = Annotated[str, Field(min_length=1)]
@@ -70,7 +90,9 @@ class StreamOptions(NestedRequestModel):
 
 
 class GenerationRequest(RequestModel):
-    """Fields common to chat and text completion requests."""
+    """Fields common to chat and text completion requests. The model's own defaults replace those given here."""
+
+    unsupported_fields = UNSUPPORTED_GENERATION_FIELDS
 
     model: Annotated[str, Field(max_length=MAX_NAME)]
     n: Annotated[int, Field(ge=1, le=MAX_CHOICES)] = 1
@@ -88,11 +110,29 @@ class GenerationRequest(RequestModel):
         default_factory=dict, max_length=MAX_BIASES
     )
     stop: StopString | Annotated[list[StopString], Field(max_length=MAX_STOPS)] = Field(default_factory=list)
+    stop_token_ids: Annotated[TokenIds, Field(max_length=MAX_STOP_TOKENS)] | None = None
+    """Tokens that end a completion, beside the model's own. They are not part of its text."""
+    min_tokens: Annotated[int, Field(ge=0)] = 0
+    """Number of tokens before which neither a stop token nor a stop string ends a completion."""
+    ignore_eos: bool = False
+    """Whether a completion goes on after the model's own stop tokens."""
+    allowed_token_ids: Annotated[TokenIds, Field(min_length=1)] | None = None
+    """The only tokens that may be sampled."""
     response_format: ResponseFormat = ResponseFormat()
     stream: bool = False
     stream_options: StreamOptions | None = None
     prompt_cache_key: str = ""
     """Requests with the same value go to the same replica, which has their prefix cached."""
+    session_id: str = ""
+    """vLLM's name for `prompt_cache_key`."""
+    cache_salt: str = ""
+    """Only requests with the same value, and the same API key, share the prefix cache."""
+
+    def apply_defaults(self, defaults: SamplingDefaults) -> None:
+        """Gives the sampling fields that the client omitted, or sent as null, the values of `defaults`."""
+        for name, value in defaults.items():
+            if name != MAX_NEW_TOKENS and name not in self.model_fields_set:
+                setattr(self, name, value)
 
     @property
     def stop_strings(self) -> tuple[str, ...]:
@@ -127,6 +167,10 @@ class GenerationRequest(RequestModel):
             logprobs=self.num_logprobs,
             prompt_logprobs=self.num_prompt_logprobs,
             grammar=self.grammar,
+            stop_token_ids=tuple(self.stop_token_ids or ()),
+            min_tokens=self.min_tokens,
+            ignore_eos=self.ignore_eos,
+            allowed_token_ids=tuple(self.allowed_token_ids or ()),
         )
 
     @cached_property
@@ -139,10 +183,10 @@ class GenerationRequest(RequestModel):
         """False only if `grammar` is None. Unlike that, it is known before the model is."""
         return self.response_format.type != "text"
 
-    @property
-    def grammar_field(self) -> str:
-        """The request field that `grammar` comes from."""
-        return get_schema_field(self.response_format)
+    def check_grammars(self) -> None:
+        """Raise RequestError, at the field that it comes from, if `grammar` cannot be enforced. May be slow."""
+        if self.response_format.type != "text":
+            check_grammar(make_grammar(self.response_format), where=get_schema_field(self.response_format))
 
     def get_max_tokens(self, remaining: int) -> int:
         """Maximum completion tokens, given `remaining` tokens of context."""
@@ -159,6 +203,15 @@ class GenerationRequest(RequestModel):
 
     def check(self) -> None:
         check_format(self.response_format)
+        self._check_min_tokens()
+
+    def _check_min_tokens(self) -> None:
+        if not self.min_tokens:
+            return
+        if (limit := self.get_max_tokens(self.min_tokens)) < self.min_tokens:
+            raise RequestError(
+                "min_tokens", f"is {self.min_tokens}", allowed=f"up to {limit}", hint="raise `max_tokens`"
+            )
 
 
 class ChatRequest(GenerationRequest):
@@ -170,8 +223,9 @@ class ChatRequest(GenerationRequest):
     logprobs: bool = False
     top_logprobs: NumLogprobs = 0
     tools: Items[Tool] = Field(default_factory=list, max_length=MAX_TOOLS)
-    tool_choice: Literal["none", "auto", "required"] | NamedTool = "auto"
-    """`none` hides `tools` from the model, `required` forces a call, and a named tool forces a call of that tool."""
+    tool_choice: Literal["none", "auto", "required"] | NamedTool | AllowedToolsChoice = "auto"
+    """`none` hides `tools` from the model, `required` forces a call, a named tool forces a call of that tool, and
+    `allowed_tools` limits calls to some of them."""
     parallel_tool_calls: bool = True
     """Whether a completion may call several tools."""
     chat_template_kwargs: dict[str, Any] = Field(default_factory=dict)
@@ -179,6 +233,13 @@ class ChatRequest(GenerationRequest):
     reasoning_effort: str | None = None
     """Passed to the chat template under this name."""
     _tool_format: ToolCallFormat = PrivateAttr(TAGGED)
+
+    def apply_defaults(self, defaults: SamplingDefaults) -> None:
+        """Also the token limit, which for a text completion has its own default. Raises RequestError."""
+        super().apply_defaults(defaults)
+        if MAX_NEW_TOKENS in defaults and self.max_tokens is None and self.max_completion_tokens is None:
+            self.max_tokens = defaults[MAX_NEW_TOKENS]
+            self._check_min_tokens()
 
     def set_tool_format(self, form: ToolCallFormat) -> None:
         """Set the format that the tool call grammar enforces. Must be called before `grammar` is read."""
@@ -208,33 +269,54 @@ class ChatRequest(GenerationRequest):
         return super().may_end_early or (bool(self.tools) and self.max_calls is not None)
 
     @property
+    def call_mode(self) -> Literal["none", "auto", "required"]:
+        """Whether the model must not, may or must call a function."""
+        if isinstance(self.tool_choice, AllowedToolsChoice):
+            return self.tool_choice.allowed_tools.mode
+        return "required" if isinstance(self.tool_choice, NamedTool) else self.tool_choice
+
+    @property
     def constrains_calls(self) -> bool:
         """Whether a grammar enforces the tool calls."""
-        return self.tool_choice != "auto" or any(tool.function.strict for tool in self.tools)
+        if self.tool_choice != "auto" or self.response_format.type != "text":
+            return True
+        return any(tool.function.strict for tool in self.tools)
+
+    @property
+    def callable_functions(self) -> list[Function]:
+        """The functions of `tools` that `tool_choice` leaves."""
+        chosen = self._list_chosen_names()
+        return [tool.function for tool in self.tools if not chosen or tool.function.name in chosen]
+
+    def _list_chosen_names(self) -> list[str]:
+        if isinstance(self.tool_choice, AllowedToolsChoice):
+            return [tool.function.name for tool in self.tool_choice.allowed_tools.tools]
+        return [self.tool_choice.function.name] if isinstance(self.tool_choice, NamedTool) else []
 
     @property
     def may_have_grammar(self) -> bool:
         return super().may_have_grammar or (bool(self.tools) and self.constrains_calls)
 
-    @property
-    def grammar_field(self) -> str:
-        return "tools" if self.offered_tools else super().grammar_field
+    def check_grammars(self) -> None:
+        super().check_grammars()
+        if self.offered_tools:
+            check_grammar(self.grammar, where="tools")
 
     @cached_property
     def grammar(self) -> str | None:
-        """A tool call grammar if a call is required or a function is strict."""
+        """With tools and a `response_format`: calls, or else content in that format."""
         if not self.offered_tools:
             return super().grammar
-        functions = [tool.function for tool in self.tools]
-        if isinstance(self.tool_choice, NamedTool):
-            named = self.tool_choice.function.name
-            chosen = [function for function in functions if function.name == named]
-            return self._tool_format.make_grammar(chosen, required=True, several=False)
-        if self.tool_choice == "required":
-            return self._tool_format.make_grammar(functions, required=True, several=self.parallel_tool_calls)
-        if self.constrains_calls:
-            return self._tool_format.make_grammar(functions, required=False, several=self.parallel_tool_calls)
-        return None
+        if not self.constrains_calls:
+            return None
+
+        functions = self.callable_functions
+        required = self.call_mode == "required"
+        several = self.max_calls is None
+        schema = get_schema(self.response_format)
+        if schema is not None and not required:
+            return self._tool_format.make_grammar_with_content(functions, schema, several=several)
+        return self._tool_format.make_grammar(functions, required=required, several=several)
 
     @property
     def num_logprobs(self) -> int | None:
@@ -248,9 +330,6 @@ class ChatRequest(GenerationRequest):
         if self.top_logprobs and not self.logprobs:
             raise RequestError("top_logprobs", "is given without `logprobs`", hint='add `"logprobs": true`')
         self._check_tools()
-        if self.offered_tools and self.response_format.type != "text":
-            hint = 'set `"tool_choice": "none"`'
-            raise RequestError("response_format", "cannot be combined with `tools`", hint=hint)
 
     def _check_tools(self) -> None:
         names = [tool.function.name for tool in self.tools]
@@ -258,11 +337,10 @@ class ChatRequest(GenerationRequest):
             raise RequestError("tools", "two functions have the same name")
         for index, tool in enumerate(self.tools):
             check_schema(tool.function.parameters, where=f"tools.{index}.function.parameters")
-        choice = self.tool_choice
-        if choice == "required" and not names:
+        if self.tool_choice == "required" and not names:
             raise RequestError("tool_choice", "is `required` without `tools`")
-        if isinstance(choice, NamedTool) and choice.function.name not in names:
-            hint = did_you_mean(choice.function.name, names)
+        if unknown := [name for name in self._list_chosen_names() if name not in names]:
+            hint = did_you_mean(unknown[0], names)
             allowed = ", ".join(names) or "none without `tools`"
             raise RequestError("tool_choice", "names a function that is not in `tools`", allowed=allowed, hint=hint)
 
@@ -277,6 +355,8 @@ class CompletionRequest(GenerationRequest):
     prompt_logprobs: NumLogprobs | None = None
     echo: bool = False
     """Whether the prompt and its log-probabilities precede those of the completion."""
+    add_special_tokens: bool = True
+    """Whether the tokenizer adds its special tokens, such as BOS, to a prompt that is text."""
 
     @field_validator("prompt", mode="plain", json_schema_input_type=_Text | _Tokens | _Prompts)
     @classmethod
@@ -327,9 +407,9 @@ def parse_request(kind: type[R], body: Any, limits: HttpLimits = DEFAULT_LIMITS,
             continue
         if name == "logit_bias" and isinstance(value, dict) and len(value) > MAX_BIASES:  # before validating each
             raise RequestError(name, f"has {len(value)} items", allowed=f"at most {MAX_BIASES} items")
-        if name in UNSUPPORTED_FIELDS and name not in kind.model_fields:
+        if name in kind.unsupported_fields and name not in kind.model_fields:
             if (name, value) != ("best_of", body.get("n")):  # same as plain `n`
-                check_unsupported_field(name, value)
+                check_unsupported_field(name, value, kind.unsupported_fields)
         else:  # in JSON, 8.0 equals 8
             fields[name] = int(value) if isinstance(value, float) and value.is_integer() else value
     try:  # in JSON mode, strict validation accepts objects as models and lists as tuples
@@ -363,15 +443,22 @@ def _request_error(error: ValidationError) -> RequestError:
     if error.error_count() > MAX_PROBLEMS:
         return RequestError(None, f"the body has {error.error_count()} validation errors")
 
-    def depth(problem: Any) -> tuple[bool, int]:
-        return problem["type"] not in ("string_type", "list_type"), len(problem["loc"])
+    problems = error.errors(include_url=False)
+    # The branches of `tool_choice` that are for another `type`.
+    mismatched = {one["loc"][:2] for one in problems if one["loc"][::2] == ("tool_choice", "type")}
 
-    deepest = max(error.errors(include_url=False), key=depth)
+    def depth(problem: Any) -> tuple[bool, int, bool]:
+        location = problem["loc"]
+        return problem["type"] not in ("string_type", "list_type"), len(location), location[:2] not in mismatched
+
+    deepest = max(problems, key=depth)
     branches = (
         "str",
         "constrained-str",
         "[key]",
         NamedTool.__name__,
+        AllowedToolsChoice.__name__,
+        "AllowedFunctionsChoice",
         "FunctionChoice",
         "Document",
     )  # union branch labels, not field names

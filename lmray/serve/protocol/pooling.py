@@ -8,7 +8,7 @@ from __future__ import annotations
 import base64
 import uuid
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
@@ -19,7 +19,8 @@ from lmray.engines.base import PoolingInputs, Request, SamplingParams
 from lmray.models.pooling.encoder import EncodedInput, TextEncoder
 from lmray.models.pooling.spec import PoolingSpec, PoolingTask
 from lmray.models.spec import Role
-from lmray.serve.protocol.failures import RequestError
+from lmray.serve.protocol.failures import RequestError, make_too_long_error
+from lmray.serve.protocol.fields import UNSUPPORTED_FIELDS, UnsupportedField
 from lmray.serve.protocol.messages import Items, NestedRequestModel, RequestModel
 from lmray.serve.protocol.openai import MAX_NAME
 from lmray.serve.protocol.replies import Count, ResponseModel
@@ -29,6 +30,29 @@ ROUTES: dict[PoolingTask | None, str] = {
     "rerank": "/v1/rerank",
     None: "/v1/chat/completions",
 }
+RERANK_ALIASES = ("/v2/rerank", "/rerank")
+"""Cohere's second client posts to `/v2`. The bodies are the same."""
+ROLES: Mapping[str, Role] = {
+    "query": "query",
+    "document": "document",
+    "passage": "document",  # NVIDIA
+    "search_query": "query",  # Cohere, Nomic
+    "search_document": "document",
+    "retrieval.query": "query",  # Jina
+    "retrieval.passage": "document",
+    "RETRIEVAL_QUERY": "query",  # Google
+    "RETRIEVAL_DOCUMENT": "document",
+}
+"""The names that clients have for the two roles of a text."""
+RoleName = Annotated[str, Field(json_schema_extra={"enum": [*ROLES]})]
+_UNSUPPORTED_FIELDS = {
+    **UNSUPPORTED_FIELDS,
+    "add_special_tokens": UnsupportedField("the model needs its special tokens", (True,)),
+    "instruction": UnsupportedField("put it before the text, or into the job's `model.prompts`", ("",)),
+    "rank_fields": UnsupportedField("send each document as one text", (["text"], [])),
+    "truncation_side": UnsupportedField("texts are cut on the side that the model's tokenizer names"),
+    "use_activation": UnsupportedField("the model's own files decide that", (True,)),
+}
 Rewrite = Callable[[str], str]
 """Applies the endpoint's prompt filters."""
 
@@ -37,6 +61,7 @@ class PoolingRequest(RequestModel):
     task: ClassVar[PoolingTask]
     field: ClassVar[str]
     """The field with the inputs."""
+    unsupported_fields = _UNSUPPORTED_FIELDS
 
     model: Annotated[str, Field(min_length=1, max_length=MAX_NAME)]
     """With `@VERSION`, it fails unless that version is served."""
@@ -64,18 +89,22 @@ class PoolingRequest(RequestModel):
             raise RequestError(self.field, f"has {count} items", allowed=f"1 to {limits.max_inputs}", hint=hint)
         inputs = self.encode(encoder, limit, rewrite)
         for index, one in enumerate(inputs):
-            if one.is_truncated and cut is None and limits.over_long == "error":
+            if one.is_truncated and not self._asks_to_cut() and limits.over_long == "error":
                 found = f"has {one.full_length} tokens"
                 if self.task == "rerank":
                     found += " with the query"
                 hint = 'split it, or send `"truncate_prompt_tokens": -1`'
-                raise RequestError(f"{self.field}.{index}", found, allowed=f"up to {len(one.ids)}", hint=hint)
+                param = f"{self.field}.{index}"
+                raise make_too_long_error(param, found, len(one.ids), allowed=f"up to {len(one.ids)}", hint=hint)
         id = f"{self.task}-{uuid.uuid4().hex}"
         pairs = [(encoder.spec.prompts[None] + query, document) for query, document in self._list_pairs()]
         return [
             _join(f"{id}-{first}", inputs[first : first + size], pairs[first : first + size])
             for first in range(0, count, size)
         ]
+
+    def _asks_to_cut(self) -> bool:
+        return self.truncate_prompt_tokens is not None
 
     def _list_inputs(self) -> Sequence[Any]:
         return getattr(self, self.field)
@@ -101,9 +130,38 @@ class EmbeddingRequest(PoolingRequest):
     encoding_format: Literal["float", "base64"] = "float"
     dimensions: Annotated[int, Field(ge=1)] | None = None
     """Keep only this many leading dimensions, for a Matryoshka model."""
-    input_type: Role | None = None
+    input_type: RoleName | None = None
     """Puts the model's prompt for queries or for documents before each text."""
+    task_: Annotated[RoleName | None, Field(alias="task")] = None
+    """Jina's name for `input_type`."""
+    task_type: RoleName | None = None
+    """Google's and Nomic's name for it."""
+    prompt_name: RoleName | None = None
+    """That of sentence-transformers."""
     user: str | None = None
+
+    def check(self) -> None:
+        self._find_role()
+
+    def _find_role(self) -> tuple[str, Role | None]:
+        """The field that names the role of the texts, and that role. Raises RequestError."""
+        fields = {
+            "input_type": self.input_type,
+            "task": self.task_,
+            "task_type": self.task_type,
+            "prompt_name": self.prompt_name,
+        }
+        found: tuple[str, Role | None] = ("", None)
+        for field, name in fields.items():
+            if name is None:
+                continue
+            if name not in ROLES:
+                hint = "omit it for the model's default prompt"
+                raise RequestError(field, f"`{name[:40]}` is unknown", allowed=", ".join(ROLES), hint=hint)
+            if found[1] not in (None, ROLES[name]):
+                raise RequestError(field, f"contradicts `{found[0]}`", hint="send one of them")
+            found = (field, ROLES[name])
+        return found
 
     def _list_inputs(self) -> Sequence[Any]:
         is_single = isinstance(self.input, str) or (bool(self.input) and isinstance(self.input[0], int))
@@ -111,11 +169,12 @@ class EmbeddingRequest(PoolingRequest):
 
     def encode(self, encoder: TextEncoder, max_length: int, rewrite: Rewrite | None) -> list[EncodedInput]:
         inputs = self._list_inputs()
+        role_field, role = self._find_role()
         if isinstance(inputs[0], str):
             texts = [_check_text(text, f"input.{index}", rewrite) for index, text in enumerate(inputs)]
-            return encoder.encode_texts(texts, self.input_type, max_length)
-        if self.input_type is not None:
-            raise RequestError("input_type", "does not apply to token ids", hint="send text")
+            return encoder.encode_texts(texts, role, max_length)
+        if role is not None:
+            raise RequestError(role_field, "does not apply to token ids", hint="send text")
         return [_adopt_ids(encoder, ids, f"input.{index}", max_length, rewrite) for index, ids in enumerate(inputs)]
 
     def render(self, outputs_ED: np.ndarray, spec: PoolingSpec) -> dict[str, Any]:
@@ -137,7 +196,7 @@ class Document(NestedRequestModel):
 
 
 class RerankRequest(PoolingRequest):
-    """Order documents by their relevance to a query."""
+    """Order documents by their relevance to a query. Also at `/v2/rerank` and `/rerank`."""
 
     task: ClassVar[PoolingTask] = "rerank"
     field: ClassVar[str] = "documents"
@@ -147,19 +206,27 @@ class RerankRequest(PoolingRequest):
     top_n: Count = 0
     """Return only this many; 0: all."""
     return_documents: bool = True
+    max_tokens_per_doc: Count = 0
+    """Cut each document to this many tokens, and further if the model's length requires it; 0: no limit."""
+    max_tokens_per_query: Count = 0
+    """Cut the query to this many tokens; 0: no limit."""
+    _documents: list[str]
     _pairs: list[tuple[str, str]]
 
-    def check(self) -> None:
-        if "max_tokens_per_doc" in (self.model_extra or {}):
-            raise RequestError("max_tokens_per_doc", "is not supported", hint="use `truncate_prompt_tokens`")
+    def _asks_to_cut(self) -> bool:
+        return super()._asks_to_cut() or self.max_tokens_per_doc > 0
 
     def _list_pairs(self) -> Sequence[tuple[str, str]]:
         return self._pairs
 
     def encode(self, encoder: TextEncoder, max_length: int, rewrite: Rewrite | None) -> list[EncodedInput]:
         query = _check_text(self.query, "query", rewrite)
-        texts = (one if isinstance(one, str) else one.text for one in self.documents)
-        self._pairs = [(query, _check_text(text, f"documents.{index}", rewrite)) for index, text in enumerate(texts)]
+        [query] = _cut_texts(encoder, [query], self.max_tokens_per_query)
+
+        # An empty document is scored too: a retriever may find one, and the others still need their ranks.
+        texts = [one if isinstance(one, str) else one.text for one in self.documents]
+        self._documents = [rewrite(text) for text in texts] if rewrite else texts
+        self._pairs = [(query, text) for text in _cut_texts(encoder, self._documents, self.max_tokens_per_doc)]
         return encoder.encode_pairs(self._pairs, max_length)
 
     def render(self, outputs_ED: np.ndarray, spec: PoolingSpec) -> dict[str, Any]:
@@ -167,7 +234,7 @@ class RerankRequest(PoolingRequest):
         scores = (np.exp(-np.logaddexp(0, -logits_E)) if spec.has_sigmoid else logits_E).tolist()
         results = []
         for index in np.argsort(-logits_E, kind="stable")[: self.top_n or None].tolist():
-            document = {"document": {"text": self._pairs[index][1]}} if self.return_documents else {}
+            document = {"document": {"text": self._documents[index]}} if self.return_documents else {}
             results.append({"index": index, "relevance_score": scores[index], **document})
         return {"id": f"rerank-{uuid.uuid4().hex}", "results": results}
 
@@ -176,6 +243,21 @@ def _check_text(text: str, param: str, rewrite: Rewrite | None) -> str:
     if not text.strip():
         raise RequestError(param, "is empty", hint="leave it out")
     return rewrite(text) if rewrite else text
+
+
+def _cut_texts(encoder: TextEncoder, texts: list[str], max_tokens: int) -> list[str]:
+    """Each text through its first `max_tokens` tokens; 0: whole. Texts are cut, not ids, as some engines take texts."""
+    if not max_tokens:
+        return texts
+
+    encodings = encoder.tokenizer.backend_tokenizer.encode_batch(texts, add_special_tokens=False)
+    cut = []
+    for text, encoding in zip(texts, encodings, strict=True):
+        if len(encoding) > max_tokens:
+            (_, last_end), (next_start, _) = encoding.offsets[max_tokens - 1 : max_tokens + 1]
+            text = text[: min(last_end, next_start)]  # the two tokens may share a character
+        cut.append(text)
+    return cut
 
 
 def _adopt_ids(encoder: TextEncoder, ids: list[int], param: str, limit: int, rewrite: Rewrite | None) -> EncodedInput:

@@ -17,10 +17,16 @@ class ResponseModel(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
 
+class PromptTokensDetails(ResponseModel):
+    cached_tokens: Count
+    """The prompt tokens that came from the prefix cache."""
+
+
 class Usage(ResponseModel):
     prompt_tokens: Count
     completion_tokens: Count
     total_tokens: Count
+    prompt_tokens_details: PromptTokensDetails
 
 
 class Error(ResponseModel):
@@ -42,6 +48,8 @@ class ModelCard(ResponseModel):
     owned_by: str
     parent: str | None
     """The base model, if this is an adapter."""
+    max_model_len: Count
+    """The context length: the most tokens of a prompt and its completion together."""
     supports_images: bool = False
     """Present if messages to it may have `image_url` parts."""
     task: Literal["embed", "rerank"] | None = None
@@ -134,8 +142,7 @@ class CompletionReply(ResponseModel):
 
 
 class InputTokensDetails(ResponseModel):
-    cached_tokens: Literal[0]
-    """Prefix cache hits are not reported per request."""
+    cached_tokens: Count
     cache_write_tokens: Literal[0]
 
 

@@ -87,13 +87,29 @@ class ToolCallFormat(ABC):
     def make_grammar(self, functions: Sequence[Function], *, required: bool, several: bool) -> str:
         """An `llguidance` grammar for calls of `functions` whose arguments match their parameters (as far as possible,
         for functions that are not strict)."""
-        rules = ["%llguidance {}", *self.make_start_rules(required=required, several=several)]
-        rules += [f"call: {' | '.join(f'call_{index}' for index in range(len(functions)))}"]
+        return join_rules([*self.make_start_rules(required=required, several=several), *self._make_calls(functions)])
+
+    def make_grammar_with_content(
+        self, functions: Sequence[Function], schema: Mapping[str, Any], *, several: bool
+    ) -> str:
+        """A grammar for calls as in `make_grammar`, or else for JSON that matches `schema`."""
+        content = json.dumps({**schema, "x-guidance": FLEXIBLE_SPACE})
+        rules = self.make_content_rules(several=several)
+        return join_rules([*rules, f"content: %json {content}", *self._make_calls(functions)])
+
+    def make_content_rules(self, *, several: bool) -> list[str]:
+        """Top-level rules for either calls or the rule `content`."""
+        start, *rules = self.make_start_rules(required=True, several=several)
+        return [f"{start} | content", *rules]
+
+    def _make_calls(self, functions: Sequence[Function]) -> list[str]:
+        """The rule `call`, and one for each function."""
+        rules = [f"call: {' | '.join(f'call_{index}' for index in range(len(functions)))}"]
         for index, function in enumerate(functions):
             guidance = {**FLEXIBLE_SPACE, "lenient": not function.strict}
             schema = {"type": "object", **function.parameters, "x-guidance": guidance}
             rules.append(f"call_{index}: {self.make_call_rule(function.name, f'%json {json.dumps(schema)}')}")
-        return json.dumps({"grammars": [{"lark_grammar": "\n".join(rules)}]}, ensure_ascii=False)
+        return rules
 
     def allows_reasoning(self, *, required: bool) -> bool:
         """Whether the grammar lets the model write its reasoning markers before a call."""
@@ -123,6 +139,11 @@ class ToolCallFormat(ABC):
             f"one: {opening} {rest}",
             rf"TEXT: /(.|\n)+/ & ~/(.|\n)*{re.escape(self.opening)}(.|\n)*/",
         ]
+
+
+def join_rules(rules: Sequence[str]) -> str:
+    """The serialized `llguidance` grammar of `rules` in Lark."""
+    return json.dumps({"grammars": [{"lark_grammar": "\n".join(["%llguidance {}", *rules])}]}, ensure_ascii=False)
 
 
 def quote_literal(text: str) -> str:

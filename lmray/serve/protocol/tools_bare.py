@@ -7,14 +7,25 @@ until it ends, and is parsed as calls if it consists entirely of calls of known 
 
 from __future__ import annotations
 
+import json
 import re
 import uuid
 from abc import abstractmethod
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from lmray.data.detokenize import count_partial_match
-from lmray.serve.protocol.tools import DECODER, ToolCallFormat, ToolCallParser, ToolCalls, make_tool_call, quote_literal
+from lmray.engines._native.grammar import FLEXIBLE_SPACE
+from lmray.serve.protocol.messages import Function
+from lmray.serve.protocol.tools import (
+    DECODER,
+    ToolCallFormat,
+    ToolCallParser,
+    ToolCalls,
+    join_rules,
+    make_tool_call,
+    quote_literal,
+)
 
 _SPACE = " \t\r\n"
 _TEXT = r"TEXT: /[^\s{\[](.|\n)*/"
@@ -103,6 +114,21 @@ class LlamaToolFormat(BareJsonFormat):
     def make_calls_rule(self, *, several: bool) -> str:
         return 'call ("; " call)*' if several else "call"
 
+    def make_grammar_with_content(
+        self, functions: Sequence[Function], schema: Mapping[str, Any], *, several: bool
+    ) -> str:
+        """One schema for both, and so one call at most. With a rule for each, the lexer would take any `{"` for the
+        start of a call. An `$id` makes a schema the root of its own references."""
+        choices = [{**schema, "$id": "json-schema:///content"}]
+        for index, function in enumerate(functions):
+            arguments = {"type": "object", **function.parameters, "$id": f"json-schema:///call-{index}"}
+            fields = {"name": {"const": function.name}, self.arguments_key: arguments}
+            choices.append(
+                {"type": "object", "properties": fields, "required": [*fields], "additionalProperties": False}
+            )
+        guidance = {**FLEXIBLE_SPACE, "lenient": not all(function.strict for function in functions)}
+        return join_rules([f"start: %json {json.dumps({'anyOf': choices, 'x-guidance': guidance})}"])
+
 
 class MistralToolFormat(BareJsonFormat):
     """The format of Mistral's tokenizers up to v7: a JSON list of calls."""
@@ -114,7 +140,14 @@ class MistralToolFormat(BareJsonFormat):
 
     def make_calls_rule(self, *, several: bool) -> str:
         marker = f'({self._quote_marker(_CALLS)} " "?)? ' if _CALLS in self._token_ids else ""
-        return marker + ('"[" call (", " call)* "]"' if several else '"[" call "]"')
+        return marker + self._make_list_rule(several=several)
+
+    def make_content_rules(self, *, several: bool) -> list[str]:
+        """Calls need their marker here, as the content may be a list too."""
+        return [f'start: {self._quote_marker(_CALLS)} " "? {self._make_list_rule(several=several)} | content']
+
+    def _make_list_rule(self, *, several: bool) -> str:
+        return '"[" call (", " call)* "]"' if several else '"[" call "]"'
 
 
 class MistralArgsToolFormat(ToolCallFormat):

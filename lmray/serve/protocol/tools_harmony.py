@@ -19,9 +19,16 @@ class HarmonyToolFormat(ToolCallFormat):
         return has_channels(template)
 
     def make_start_rules(self, *, required: bool, several: bool) -> list[str]:
+        return self._make_rules(None if required else "TEXT?")
+
+    def make_content_rules(self, *, several: bool) -> list[str]:
+        return self._make_rules("content")
+
+    def _make_rules(self, answer: str | None) -> list[str]:
+        """`answer`: the expression for a final answer in place of a call; None if there may be none."""
         channel, message, end, start = map(self._quote_marker, (CHANNEL, MESSAGE, "<|end|>", "<|start|>"))
         return [
-            f"start: analysis? {channel} " + ("call" if required else f'(call | "final" {message} TEXT?)'),
+            f"start: analysis? {channel} " + ("call" if answer is None else f'(call | "final" {message} {answer})'),
             f'analysis: {channel} "analysis" {message} TEXT? {end} {start} "assistant"',
             r"TEXT: /(.|\n)+/",
         ]

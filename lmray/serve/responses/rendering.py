@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from itertools import chain, count
 from typing import Any, Literal, Protocol
 
-from lmray.serve.protocol.completion import Delta
+from lmray.serve.protocol.completion import CacheHits, Delta
 from lmray.serve.protocol.failures import HttpError
 from lmray.serve.protocol.tokens import chat_logprobs
 from lmray.serve.responses.translation import ResponsesFormat
@@ -20,7 +20,7 @@ from lmray.serve.responses.translation import ResponsesFormat
 Json = dict[str, Any]
 _INCOMPLETE = {"length": "max_output_tokens", "content_filter": "content_filter"}
 """Finish reason -> reason of an incomplete response."""
-_ECHOED = {"model", "instructions", "max_output_tokens", "temperature", "top_p", "tools", "tool_choice"}
+_ECHOED = {"model", "instructions", "max_output_tokens", "tools", "tool_choice"}
 _ECHOED |= {"parallel_tool_calls", "text", "reasoning", "top_logprobs", "metadata"}
 
 
@@ -51,10 +51,16 @@ class _OpenItem:
 class ResponseRenderer:
     """Implements `lmray.serve.http.rendering.Renderer` for one completion."""
 
-    def __init__(self, api: ResponsesFormat):
+    def __init__(self, api: ResponsesFormat, cache_hits: CacheHits):
         self._api = api
+        self._cache_hits = cache_hits
         self._numbers = count()
         echoed = api.translation.request.model_dump(mode="json", include=_ECHOED, by_alias=True, exclude_none=True)
+        # From the chat request, which has the model's defaults.
+        echoed["temperature"] = api.request.temperature
+        echoed["top_p"] = api.request.top_p
+        if api.request.max_tokens is not None and api.request.max_tokens > 0:
+            echoed.setdefault("max_output_tokens", api.request.max_tokens)
         self._head = {"id": api.id, "object": "response", "created_at": int(time.time()), "store": False, **echoed}
         self._output: list[Json] = []
         self._open: _OpenItem | None = None
@@ -96,7 +102,7 @@ class ResponseRenderer:
         yield from self._close_item(status)
         usage = {
             "input_tokens": stats.num_prompt_tokens,
-            "input_tokens_details": {"cached_tokens": 0, "cache_write_tokens": 0},
+            "input_tokens_details": {"cached_tokens": self._cache_hits.count_tokens(), "cache_write_tokens": 0},
             "output_tokens": stats.num_completion_tokens,
             "output_tokens_details": {"reasoning_tokens": min(self._num_reasoning_tokens, stats.num_completion_tokens)},
             "total_tokens": stats.num_prompt_tokens + stats.num_completion_tokens,

@@ -121,6 +121,14 @@ class FunctionChoice(NestedRequestModel):
     name: str
 
 
+class AllowedFunctionsChoice(NestedRequestModel):
+    """The functions that the model may call."""
+
+    type: Literal["allowed_tools"]
+    mode: Literal["auto", "required"] = "auto"
+    tools: Annotated[Items[FunctionChoice], Field(min_length=1)]
+
+
 class TextFormat(NestedRequestModel):
     type: Literal["text", "json_object", "json_schema"]
     name: Annotated[str, Field(min_length=1)] = "response"
@@ -156,7 +164,7 @@ class ResponsesRequest(RequestModel):
     temperature: Temperature = 1.0
     top_p: Annotated[float, Field(ge=0.0, le=1.0)] = 1.0
     tools: Items[FunctionTool] = Field(default_factory=list, max_length=MAX_TOOLS)
-    tool_choice: Literal["none", "auto", "required"] | FunctionChoice = "auto"
+    tool_choice: Literal["none", "auto", "required"] | FunctionChoice | AllowedFunctionsChoice = "auto"
     parallel_tool_calls: bool = True
     text: TextConfig = TextConfig()
     reasoning: ReasoningConfig = ReasoningConfig()

@@ -16,6 +16,8 @@ from lmray.serve.protocol.openai import ChatRequest, parse_request
 from lmray.serve.responses.request import (
     LOGPROBS,
     UNSUPPORTED_FIELDS,
+    AllowedFunctionsChoice,
+    FunctionChoice,
     InputItem,
     InputPart,
     ResponsesRequest,
@@ -57,7 +59,7 @@ class ChatTranslation:
             raise self.rename_error(error) from None
 
     def rename_error(self, error: RequestError) -> RequestError:
-        return RequestError(
+        return type(error)(
             error.param and self.rename(error.param), error.found, allowed=error.allowed, hint=error.hint
         )
 
@@ -73,7 +75,6 @@ class ChatTranslation:
 
     def _make_chat_body(self) -> dict[str, Any]:
         request = self.request
-        choice = self.request.tool_choice
         if request.instructions:
             self._add_message({"role": "system", "content": request.instructions}, "instructions")
         if isinstance(request.input, str):
@@ -86,16 +87,15 @@ class ChatTranslation:
             "messages": self._messages,
             "max_completion_tokens": request.max_output_tokens,
             "tools": [{"type": "function", "function": function} for function in functions],
-            "tool_choice": choice
-            if isinstance(choice, str)
-            else {"type": "function", "function": {"name": choice.name}},
+            "tool_choice": _convert_choice(request.tool_choice),
             "response_format": _convert_format(request.text.format),
             "reasoning_effort": request.reasoning.effort,
             "logprobs": LOGPROBS in request.include or request.top_logprobs > 0,
             "prompt_cache_key": request.prompt_cache_key,
         }
         same = request.model_dump(
-            include={"model", "temperature", "top_p", "parallel_tool_calls", "top_logprobs", "stream"}
+            include={"model", "temperature", "top_p", "parallel_tool_calls", "top_logprobs", "stream"},
+            exclude_unset=True,  # the model may have its own defaults
         )
         return (request.model_extra or {}) | same | {name: value for name, value in own.items() if value is not None}
 
@@ -159,6 +159,15 @@ def _convert_part(part: InputPart) -> dict[str, Any]:
     return (
         {"type": "refusal", "refusal": part.refusal} if part.type == "refusal" else {"type": "text", "text": part.text}
     )
+
+
+def _convert_choice(choice: str | FunctionChoice | AllowedFunctionsChoice) -> str | dict[str, Any]:
+    if isinstance(choice, FunctionChoice):
+        return {"type": "function", "function": {"name": choice.name}}
+    if isinstance(choice, AllowedFunctionsChoice):
+        tools = [_convert_choice(tool) for tool in choice.tools]
+        return {"type": "allowed_tools", "allowed_tools": {"mode": choice.mode, "tools": tools}}
+    return choice
 
 
 def _convert_format(form: TextFormat) -> dict[str, Any]:

@@ -177,6 +177,7 @@ def make_batch_job(route: Route, plan: ServePlan, endpoint: str) -> dict[str, An
     elif route.adapter is not None:
         job["adapter"] = route.adapter if route.team else _find_version(route, route.adapter)
     requests = {"endpoint": endpoint, "separate_reasoning": plan.separate_reasoning, "limits": dump(plan.limits)}
+    requests["generation_config"] = plan.generation_config
     requests["filters"] = [dump(text_filter) for text_filter in plan.filters]
     output = {"shard_size": BATCHES_PER_SHARD * job["engine"]["max_batch_size"]}
     return job | {"kind": "generate", "requests": requests, "output": output}

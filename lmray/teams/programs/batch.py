@@ -142,6 +142,7 @@ def _finish(attempt: BatchAttempt, shards: ShardStore, lines: Sequence[RequestLi
     usage = Usage(key, record.usage_model)
     ids = dict[str, str]()
     num_lines = dict.fromkeys(paths, 0)
+    num_cached_tokens = 0
     with ExitStack() as stack:
         for path in paths.values():
             stack.callback(path.unlink, missing_ok=True)
@@ -159,6 +160,7 @@ def _finish(attempt: BatchAttempt, shards: ShardStore, lines: Sequence[RequestLi
                     num_lines["output"] += 1
                 if row["response"] is not None:
                     usage += Usage(key, record.usage_model, 1, int(has_failed), **tokens)
+                    num_cached_tokens += _count_cached_tokens(row["response"]["body"])
 
         expiry = record.request.output_expires_after
         for role, path in paths.items():
@@ -181,9 +183,21 @@ def _finish(attempt: BatchAttempt, shards: ShardStore, lines: Sequence[RequestLi
     counts = RequestCounts(total=len(lines), completed=num_lines["output"], failed=num_lines["error"])
     attempt.update(
         lambda one: one.advance(
-            status, counts=counts, input_tokens=usage.prompt_tokens, output_tokens=usage.completion_tokens, **ids
+            status,
+            counts=counts,
+            input_tokens=usage.prompt_tokens,
+            output_tokens=usage.completion_tokens,
+            cached_tokens=num_cached_tokens,
+            **ids,
         )
     )
+
+
+def _count_cached_tokens(body: dict[str, Any]) -> int:
+    """The cached prompt tokens of a response, which the Responses API names differently."""
+    usage = body.get("usage") or {}
+    details = usage.get("prompt_tokens_details") or usage.get("input_tokens_details") or {}
+    return details.get("cached_tokens", 0)
 
 
 def _collect_rows(shards: ShardStore, lines: Sequence[RequestLine], status: str) -> Iterator[OutputRow]:

@@ -113,7 +113,8 @@ def test_streamed_and_unstreamed_completions_match_transformers(client, texts, n
     assert whole.choices[0].message.content == texts[name]
     pieces = list(client.chat.completions.create(**told, stream=True, stream_options={"include_usage": True}))
     assert "".join(piece.choices[0].delta.content or "" for piece in pieces if piece.choices) == texts[name]
-    assert pieces[-1].usage == whole.usage
+    cached = {"prompt_tokens_details"}  # the second request may find the prompt cached
+    assert pieces[-1].usage.model_dump(exclude=cached) == whole.usage.model_dump(exclude=cached)
 
 
 def test_the_clients_of_lmray_and_openai_see_the_same_models(service, client):

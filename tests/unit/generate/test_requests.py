@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 
 import pytest
 from openai.types import Completion
@@ -11,9 +12,10 @@ from openai.types.chat import ChatCompletion
 from lmray.engines._native.worker import NativeEngine
 from lmray.errors import CapacityError, ConfigError, DataError, RemoteError
 from lmray.generate import responder
+from lmray.generate.plan import PLAN, prepare_generation
 from lmray.generate.requests import RequestFile
 from lmray.job.generate import BatchRequests
-from lmray.storage.store import open_store
+from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder
 from tests.unit.generate.conftest import QUESTIONS, parts, rows_of, texts_of
@@ -68,7 +70,13 @@ def test_each_request_has_its_own_settings_and_errors(batch, run):
     several, structured, *failed = rows_of(job)
     assert several["usage"]["completion_tokens"] == 4 and several["response"]["ignored_fields"] == "unheard_of"
     assert json.loads(structured["response"]["body"]["choices"][0]["message"]["content"]) == "大阪"
-    assert [row["error"]["code"] for row in failed] == ["invalid_value"] * 3 + ["mismatched_model", "content_filter"]
+    assert [row["error"]["code"] for row in failed] == [
+        "invalid_value",
+        "context_length_exceeded",
+        "invalid_value",
+        "mismatched_model",
+        "content_filter",
+    ]
     assert [row["response"] and row["response"]["status_code"] for row in failed] == [400, 400, 400, None, 400]
     assert failed[0]["response"]["body"]["error"]["param"] == "temperature"
 
@@ -105,6 +113,28 @@ def test_a_failing_engine_fails_the_run_and_not_its_requests(batch, run, monkeyp
         assert [*(finished := parts(job))] == ["part-000000.jsonl"]
     assert run(job).metrics["generate.errors"] == 0 and len(rows_of(job)) == 6
     assert finished.items() <= parts(job).items(), "a finished shard would have got other ids"
+
+
+def test_requests_get_the_models_defaults_and_a_run_that_has_begun_keeps_its_own(batch, run, tiny_model, tmp_path):
+    config = shutil.copytree(tiny_model, tmp_path / "own") / "generation_config.json"
+    config.write_text(json.dumps({"top_k": 1}))
+    model = {"source": str(config.parent)}
+    bodies = [chat("a"), chat("a", temperature=None), chat("a", temperature=None, top_k=0, seed=1)]
+    assert not prepare_generation(
+        batch(bodies, requests={"generation_config": "ignore"}, model=model)
+    ).sampling_defaults
+
+    job = batch(bodies, model=model)
+    run(job)
+    greedy, default, sampled = contents(job)
+    assert greedy == default != sampled
+
+    config.write_text(json.dumps({"top_k": 2}))
+    assert prepare_generation(job).sampling_defaults == {"top_k": 1}
+    stored = json.loads((run_folder(job) / PLAN).read_text())
+    del stored["data"]["sampling_defaults"]  # as an earlier release wrote it
+    (run_folder(job) / PLAN).write_text(json.dumps(stored))
+    assert not prepare_generation(job).sampling_defaults
 
 
 def test_changed_requests_are_another_run(batch, run):

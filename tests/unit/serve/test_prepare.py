@@ -20,7 +20,8 @@ from lmray.models.loading.load import get_stop_token_ids, load_empty_model, load
 from lmray.models.loading.source import find_model
 from lmray.serve.access import check_port
 from lmray.serve.plan import PlannedDraft, check_out, check_out_engine
-from lmray.serve.prepare import prepare_endpoint
+from lmray.serve.prepare import prepare_endpoint, prepare_models
+from lmray.serve.summary import describe_model
 from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 
@@ -318,3 +319,19 @@ def test_prequantized_draft_model_is_rejected(job, quantised_model):
 def test_prequantized_weights_are_rejected(job, quantised_model):
     with pytest.raises(ConfigError, match=r"pre-quantized \(gptq\)"):
         prepare_endpoint(job.changed({"model.source": str(quantised_model), "adapters": []}))
+
+
+def test_sampling_defaults_survive_a_merge_and_are_turned_off_without_new_replicas(job, model, artifacts, tmp_path):
+    config = shutil.copytree(model, tmp_path / "own") / "generation_config.json"
+    config.write_text(json.dumps({"do_sample": True, "temperature": 0.6, "top_k": 20}))
+    base = {"source": str(config.parent), "digest": find_model(str(model)).digest}
+    adapter = artifacts.register("own", tiny_adapter_folder(model, tmp_path / "adapter", seed=7), base=base)
+    artifacts.promote(adapter.ref, "production")
+    job = job.changed({"model.source": "artifact:own@production", "adapters": []})
+    plan = prepare_endpoint(job)
+    assert plan.resolve_sampling_defaults() == {"temperature": 0.6, "top_k": 20}
+    assert any("temperature 0.6, top_k 20" in line for line in describe_model(job, plan)[1])
+
+    updated = prepare_models(job.changed({"http.generation_config": "ignore"}), previous=(job, {"": plan}))[""]
+    assert updated.resolve_sampling_defaults() == {}
+    assert updated != plan and updated.for_engines == plan.for_engines

@@ -64,7 +64,8 @@ def test_streamed_and_unstreamed_chat_match_transformers(client, folder):
     assert whole.choices[0].message.content == expected
     pieces = list(client.chat.completions.create(**told, stream=True, stream_options={"include_usage": True}))
     assert "".join(piece.choices[0].delta.content or "" for piece in pieces if piece.choices) == expected
-    assert pieces[-1].usage == whole.usage
+    cached = {"prompt_tokens_details"}  # the second request may find the prompt cached
+    assert pieces[-1].usage.model_dump(exclude=cached) == whole.usage.model_dump(exclude=cached)
 
 
 def test_seed_is_reproducible_and_choices_differ(client):

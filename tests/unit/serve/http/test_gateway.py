@@ -54,6 +54,7 @@ def test_response_has_the_openai_format(chat, ids):
     assert body["choices"][0]["message"]["content"] == "日本語🙂"
     assert body["choices"][0]["finish_reason"] == "stop"
     num_prompt = len(backend.requests[0].prompt_ids)
+    assert body["usage"].pop("prompt_tokens_details") == {"cached_tokens": 0}
     assert body["usage"] == {"prompt_tokens": num_prompt, "completion_tokens": 14, "total_tokens": num_prompt + 14}
     ChatCompletion.model_validate(body)
 
@@ -165,7 +166,6 @@ def test_unknown_model_error_lists_the_available_ones(chat):
         ({"tools": [TOOL], "tool_choice": OTHER}, "tool_choice", "not in `tools`\n  allowed: weather"),
         ({"tools": [TOOL, TOOL]}, "tools", "the same name"),
         ({"tools": [STRING_TOOL]}, "tools.0.function.parameters", "schema of an object"),
-        ({"tools": [TOOL], "response_format": {"type": "json_object"}}, "response_format", "`tools`"),
         ({"tools": [TOOL]}, "tools", "chat template"),
         ({"messages": [CALLED]}, "messages", "`tool_calls`"),
         ({"messages": [{**CALLED, "role": "user"}]}, "messages.0", "role `assistant`"),

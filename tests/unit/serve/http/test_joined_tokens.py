@@ -13,7 +13,6 @@ from lmray.data.filters.regex import Regex
 from lmray.data.reasoning import ChannelStream, ReasoningStream
 from lmray.engines.base import Request, SamplingParams, TokenEvent
 from lmray.serve.fleet.retry import Attempts, RequestGroup
-from lmray.serve.http import generation
 from lmray.serve.http.generation import MAX_INLINE_TOKENS, UNSTREAMED_HOLD_S
 from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.monitoring.metrics import GatewayMetrics
@@ -145,7 +144,7 @@ def test_latencies_are_those_at_the_replica():
 )
 def test_tokens_are_asked_for_only_as_early_as_they_are_needed(call, tokenizer, monkeypatch, settings, fields, pacing):
     monkeypatch.setattr(tokenizer, "chat_template", TOOLS_TEMPLATE)
-    monkeypatch.setattr(generation, "check_grammar", lambda grammar, where: None)
+    monkeypatch.setattr("lmray.serve.protocol.openai.check_grammar", lambda grammar, where: None)
     backend = FakeBackend()
     body = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}], **fields}
     settings = {"stream_interval_s": 0.1, **settings}

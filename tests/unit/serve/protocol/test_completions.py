@@ -30,6 +30,7 @@ def test_prompt_is_completed_without_a_template(complete, ids):
     Completion.model_validate(body)
     assert body["object"] == "text_completion"
     assert body["choices"] == [{"index": 0, "text": " 日本", "logprobs": None, "finish_reason": "stop"}]
+    assert body["usage"].pop("prompt_tokens_details") == {"cached_tokens": 0}
     assert body["usage"] == {"prompt_tokens": 2, "completion_tokens": 8, "total_tokens": 10}
     assert backend.requests[0].prompt_ids == tuple(ids("hi"))
     assert backend.requests[0].sampling.max_tokens == 16
@@ -129,7 +130,9 @@ def test_invalid_field_is_named(complete, fields, param, found):
     response = complete(backend, **fields)
     assert response.status_code == 400
     assert response.json()["error"]["param"] == param
-    assert response.json()["error"]["code"] == "invalid_value"
+    assert response.json()["error"]["code"] == (
+        "context_length_exceeded" if "tokens long" in found else "invalid_value"
+    )
     assert found in response.json()["error"]["message"]
     assert backend.requests == []
 

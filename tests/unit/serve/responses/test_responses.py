@@ -175,7 +175,7 @@ def test_fields_without_effect_are_named(post):
         ({"input": [USER] * 5}, "input", "up to 4"),
         ({"input": "x" * 300}, "input", "tokens long"),
         ({"text": {"format": {"type": "json_schema"}}}, "text.format", "require each other"),
-        ({"text": {"format": {"type": "json_object"}}, "tools": [TOOL]}, "text.format", "cannot be combined"),
+        ({"tools": [TOOL], "tool_choice": {"type": "allowed_tools", "tools": []}}, "tool_choice.tools", "at least 1"),
         ({"tools": [TOOL], "tool_choice": {"type": "function", "name": "wether"}}, "tool_choice", "weather"),
     ],
 )

@@ -118,6 +118,7 @@ def test_a_request_continues_its_callers_trace_through_gateway_queue_and_engine(
         "gen_ai.request.max_tokens": 20,
         "gen_ai.request.temperature": 0.5,
         "gen_ai.request.top_p": 0.75,
+        "gen_ai.response.finish_reasons": ["stop"],
         "gen_ai.response.id": response["id"],
         "gen_ai.response.model": version,
         "gen_ai.usage.input_tokens": response["usage"]["prompt_tokens"],
@@ -132,6 +133,12 @@ def test_a_request_continues_its_callers_trace_through_gateway_queue_and_engine(
     sent = b"".join(collector.bodies)
     assert not [text for text in (SECRET, "answer-9", "hunter2") if text.encode() in sent]
     assert trace.get_tracer_provider() is provider
+
+
+def test_the_finish_reason_is_the_clients_not_the_engines(ask, collector, ids):
+    ask(FakeBackend(ids("abc"), finish_reason="length"), CHAT | {"stop": "c"})
+    assert collector.find("chat")[0].attributes["gen_ai.response.finish_reasons"] == ["stop"]
+    assert list_outcomes(collector.find("engine")) == ["length"]
 
 
 def test_the_standard_variables_apply(ask, collector, monkeypatch):

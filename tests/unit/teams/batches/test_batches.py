@@ -86,9 +86,12 @@ def test_200_requests_with_three_bad_lines(job, queue):
         (200, "r199", "invalid_value"),
     ]
     completions = [ChatCompletion.model_validate(row["response"]["body"]) for row in output]
-    assert (completions[4].choices, completions[4].usage) == (live.choices, live.usage)
+    assert completions[4].choices == live.choices
+    assert completions[4].usage.total_tokens == live.usage.total_tokens
     tokens = [sum(getattr(one.usage, name) for one in completions) for name in ("prompt_tokens", "completion_tokens")]
     assert batch.usage is not None and [batch.usage.input_tokens, batch.usage.output_tokens] == tokens
+    num_cached = sum(one.usage.prompt_tokens_details.cached_tokens for one in completions)
+    assert batch.usage.input_tokens_details.cached_tokens == num_cached
     store = open_store(job.storage)
     assert [one for one in read_usage(store).values() if one.key == "ana"] == [Usage("ana", "tiny", 198, 1, *tokens)]
     assert ("key:ana", "batch.create", batch.id) in [(e.actor, e.action, e.target) for e in AuditLog(store).read()]

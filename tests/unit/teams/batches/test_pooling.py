@@ -70,6 +70,8 @@ def test_vectors_equal_those_of_sentence_transformers(endpoint, models, kind):
             expected[:, :8] / np.linalg.norm(expected[:, :8], axis=1)[:, None],
         ),
         (embed(endpoint, kind, TEXTS[:1], extra_body={"input_type": "query"}), theirs.encode_query(TEXTS[:1])),
+        (embed(endpoint, kind, TEXTS[:1], extra_body={"task": "retrieval.query"}), theirs.encode_query(TEXTS[:1])),
+        (embed(endpoint, kind, TEXTS, extra_body={"input_type": "passage"}), theirs.encode_document(TEXTS)),
         (embed(endpoint, kind, LONG, extra_body={"truncate_prompt_tokens": -1}), theirs.encode([LONG])),
     ):
         np.testing.assert_allclose(found, wanted, atol=1e-5)
@@ -91,6 +93,18 @@ def test_scores_equal_those_of_sentence_transformers(endpoint, models, query):
     assert [one["index"] for one in short] == [one["index"] for one in results[:2]] and "document" not in short[0]
 
 
+def test_coheres_requests_are_ranked_with_their_documents_cut(endpoint, models):
+    theirs = load_theirs(models["reranker"])
+    num_tokens = len(theirs.tokenizer.tokenize("card card"))
+    body = {"model": "reranker", "query": "fee", "documents": [LONG, "x", ""]}
+    for path, limit, first in (("/v2/rerank", num_tokens, "card card"), ("/rerank", 4096, LONG)):
+        results = endpoint.call("POST", path, json=body | {"max_tokens_per_doc": limit}).json()["results"]
+        results.sort(key=lambda one: one["index"])
+        expected = theirs.predict([("fee", text) for text in (first, "x", "")])
+        assert [one["relevance_score"] for one in results] == pytest.approx(expected.tolist(), abs=1e-5)
+        assert results[0]["document"] == {"text": LONG}
+
+
 def test_bad_requests_are_refused_with_their_index(endpoint):
     rerank = {"model": "reranker", "query": "a", "documents": ["b"]}
     for path, body, param, message in (
@@ -104,13 +118,16 @@ def test_bad_requests_are_refused_with_their_index(endpoint):
         (EMBED, {"input": "a", "model": "reranker"}, "model", RERANK),
         ("/v1/chat/completions", {"messages": [{"role": "user", "content": "a"}]}, "model", EMBED),
         ("/v1/completions", {"prompt": "a"}, "model", EMBED),
-        (RERANK, rerank | {"documents": ["b", ""]}, "documents.1", "is empty"),
+        (EMBED, {"input": "a", "task": "text-matching"}, "task", "retrieval.query"),
+        (EMBED, {"input": "a", "task": "retrieval.query", "input_type": "passage"}, "task", "contradicts"),
+        (RERANK, rerank | {"query": ""}, "query", "is empty"),
         (RERANK, rerank | {"documents": ["b", LONG]}, "documents.1", "with the query"),
         (RERANK, rerank | {"documents": ["b", {"title": "c"}]}, "documents.1.text", ""),
     ):
         response = endpoint.call("POST", path, json={"model": "encoder"} | body)
         error = response.json()["error"]
         assert (response.status_code, error["param"]) == (400, param) and message in error["message"], error
+        assert (error["code"] == "context_length_exceeded") == (LONG in str(body))
     assert endpoint.create(model="encoder").status_code in (400, 404)
     assert embed(endpoint, "encoder", "a").shape == (1, 32)
 
