@@ -15,6 +15,10 @@ PLANNED_KEYS = frozenset(
     | {"train.max_steps", "train.learning_rate", "train.warmup_ratio", "train.warmup_steps", "train.seed"}
 )
 """The job keys that a plan may set. A site of another organization rejects all others."""
+TRAIN_METRICS = frozenset(
+    {"rows", "steps", "samples", "train.loss", "eval.loss", "seconds", "step_seconds", "cpu_seconds", "peak_bytes"}
+)
+"""The names in `TrainResult.numbers`. A site of another organization sends no others."""
 
 
 @dataclass(frozen=True)

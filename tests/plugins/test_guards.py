@@ -62,7 +62,7 @@ def test_a_site_imports_only_what_its_policy_lists(load, site, workdir, tiny_dat
         fields = {
             "site": own,
             "superlink": {"address": "127.0.0.1:9092"},
-            "agrees": {"models": ["m"], "plugins": plugins},
+            "agrees": {"models": [federation["job"]["model"]["source"]], "plugins": plugins},
         }
         (workdir / "north.yaml").write_text(yaml.safe_dump(fields), encoding="utf-8")
         return read_policy("north.yaml")

@@ -1,7 +1,7 @@
 """The Flower ClientApp of a site. Flower starts a process with `app` for each message.
 
-Everything that leaves the site is produced here and in `lmray.federate.flower.site`: metrics, digests and adapters in
-safetensors format. Errors are sent as text, which may name the site's files but never their content.
+Every reply passes `SiteApp`, which logs it and turns any error into a code. `lmray.federate.flower.inbound` decides
+what may come in, and `lmray.federate.flower.outbound` what may go out.
 """
 
 from __future__ import annotations
@@ -9,32 +9,78 @@ from __future__ import annotations
 import gc
 import os
 from collections.abc import Mapping
-from importlib import import_module
 from typing import Any
 
-from lmray.errors import LmrayError
+from lmray.federate.flower.error_codes import encode_error
 from lmray.federate.flower.library import import_flower
-from lmray.federate.flower.masks import make_secure_reply, read_secure_request, secure_aggregation_mod
-from lmray.federate.flower.policy import POLICY_VARIABLE, read_policy
+from lmray.federate.flower.masks import (
+    is_secure_message,
+    make_secure_reply,
+    read_secure_request,
+    secure_aggregation_mod,
+)
+from lmray.federate.flower.policy import POLICY_VARIABLE, SitePolicy, read_policy
+from lmray.federate.flower.site_log import SiteLog
 from lmray.federate.flower.wire import from_record, to_record
+from lmray.logs import get_logger
 
-app = import_module("flwr.clientapp").ClientApp()
+logger = get_logger(__name__)
+ClientApp: Any = import_flower("clientapp").ClientApp
 
 
-def _answered(message: Any, handler: str) -> Any:
-    """Replies to `message` with the result of the site's method `handler`, or with its error."""
+class SiteApp(ClientApp):
+    """A ClientApp that never raises, because Flower would send the exception's text to the server."""
+
+    def __call__(self, message: Any, context: Any) -> Any:
+        try:
+            log = SiteLog(_read_own_policy())
+        except Exception:
+            logger.exception("cannot read the site's policy")
+            return _make_error_reply(message, {"error": "invalid_policy", "final": False})
+
+        try:
+            reply = self._reply(message, context, log)
+            log.write_reply(message, reply)
+        except Exception:
+            logger.exception("cannot write the site's log, so only an error code is sent")
+            return _make_error_reply(message, {"error": "storage_failed", "final": False})
+        return reply
+
+    def _reply(self, message: Any, context: Any, log: SiteLog) -> Any:
+        try:
+            return super().__call__(message, context)
+        except Exception as error:
+            head = encode_error(error)
+            logger.error(f"{error}\n  the server is told only the code `{head['error']}`")
+            log.write_error(error)
+            return _make_error_reply(message, head)
+
+
+app = SiteApp()
+
+
+def _make_error_reply(message: Any, head: Mapping[str, Any]) -> Any:
+    flower = import_flower("app")
+    if is_secure_message(message):  # Flower's protocol takes only its own kind of error for a dropout
+        code = import_flower("common.constant").ErrorCode.CLIENT_APP_RAISED_EXCEPTION
+        return flower.Message(flower.Error(code, head["error"]), reply_to=message)
+    return flower.Message(to_record(head), reply_to=message)
+
+
+def _read_own_policy() -> SitePolicy:
+    return read_policy(os.environ[POLICY_VARIABLE])
+
+
+def _handle(message: Any, handler: str) -> Any:
+    """Replies to `message` with the result of the site's method `handler`."""
     head, body = from_record(message.content)
-    try:
-        reply, content = getattr(_here(head), handler)(head.get("asked", {}), body)
-    except LmrayError as error:
-        reply = {"error": str(error), "final": error.final}
-        content = b""
+    reply, content = getattr(_make_handler(head), handler)(head.get("asked", {}), body)
     return import_flower("app").Message(to_record(reply, content), reply_to=message)
 
 
-def _here(head: Mapping[str, Any]) -> Any:
+def _make_handler(head: Mapping[str, Any]) -> Any:
     """This site's handler for the federation in `head`. Raises ConfigError if the site's policy rejects the request."""
-    policy = read_policy(os.environ[POLICY_VARIABLE])
+    policy = _read_own_policy()
     gc.disable()  # every message imports torch again: keep the collector off its objects, now and at exit
     try:
         job = policy.decode_job(head["job"])
@@ -49,23 +95,22 @@ def _here(head: Mapping[str, Any]) -> Any:
 
 @app.query()
 def name(message: Any, context: Any) -> Any:
-    policy = read_policy(os.environ[POLICY_VARIABLE])
-    return import_flower("app").Message(to_record({"name": policy.site.name}), reply_to=message)
+    return import_flower("app").Message(to_record({"name": _read_own_policy().site.name}), reply_to=message)
 
 
 @app.query("means")
 def means(message: Any, context: Any) -> Any:
-    return _answered(message, "describe")
+    return _handle(message, "describe")
 
 
 @app.train(mods=[secure_aggregation_mod])
 def train(message: Any, context: Any) -> Any:
     head = read_secure_request(message)
     if head is None:
-        return _answered(message, "train")
-    return make_secure_reply(message, *_here(head).get_update(head["asked"]))
+        return _handle(message, "train")
+    return make_secure_reply(message, *_make_handler(head).get_update(head["asked"]))
 
 
 @app.evaluate()
 def evaluate(message: Any, context: Any) -> Any:
-    return _answered(message, "evaluate")
+    return _handle(message, "evaluate")

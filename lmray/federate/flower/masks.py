@@ -17,12 +17,19 @@ import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
 
 from lmray.errors import RemoteError
+from lmray.federate.flower.error_codes import PolicyError
 from lmray.federate.flower.library import import_flower
+from lmray.federate.flower.wire import BODY
+from lmray.logs import get_logger
 
+logger = get_logger(__name__)
 CLIENT_MODULE = "client.mod.secure_aggregation.secaggplus_mod"
+CONSTANTS_MODULE = "common.secure_aggregation.secaggplus_constants"
 SERVER_MODULE = "server.workflow.secure_aggregation"
 CLIPPING_RANGE = 4.0
-"""Values are clipped to this magnitude, then quantized to 2^22 levels."""
+"""Values are clipped to this magnitude, then quantized."""
+QUANTIZATION_RANGE = 2**22
+MODULUS_RANGE = 2**32
 RECONSTRUCTION_THRESHOLD = 0.67
 """Fraction of the sites that must stay to the end for the sum to be unmasked."""
 HEAD = "head"
@@ -38,13 +45,46 @@ def generate_masks(seed: bytes, num_range: int, shapes: Iterable[tuple[int, ...]
     return masks
 
 
+def is_secure_message(message: Any) -> bool:
+    """Whether `message` belongs to the SecAgg+ protocol."""
+    return message.has_content() and import_flower(CONSTANTS_MODULE).RECORD_KEY_CONFIGS in message.content
+
+
 def secure_aggregation_mod(message: Any, context: Any, call_next: Callable[..., Any]) -> Any:
-    """Flower mod at a site: handles the messages of the SecAgg+ protocol and passes on all others."""
-    if import_flower("common.secure_aggregation.secaggplus_constants").RECORD_KEY_CONFIGS not in message.content:
-        return call_next(message, context)
-    protocol = import_flower(CLIENT_MODULE)
-    protocol.pseudo_rand_gen = generate_masks
-    return protocol.secaggplus_mod(message, context, call_next)
+    """Flower mod at a site: handles the messages of the SecAgg+ protocol and passes on all others. Raises PolicyError
+    for a message that would get the site's update without its masks."""
+    if is_secure_message(message):
+        _check_stage(message.content[import_flower(CONSTANTS_MODULE).RECORD_KEY_CONFIGS])
+        protocol = import_flower(CLIENT_MODULE)
+        protocol.pseudo_rand_gen = generate_masks
+        reply = protocol.secaggplus_mod(message, context, call_next)
+    else:
+        reply = call_next(message, context)
+
+    # Flower empties the arrays that it has masked. Any that are left were asked for outside its protocol.
+    if any(arrays for name, arrays in reply.content.array_records.items() if name != BODY):
+        raise _refuse("asks for the update outside the protocol")
+    return reply
+
+
+def _check_stage(configs: Mapping[str, Any]) -> None:
+    """Flower's mod takes the protocol's parameters from the server as they come."""
+    constants = import_flower(CONSTANTS_MODULE)
+    key = constants.Key
+    if configs[key.STAGE] == constants.Stage.SETUP:
+        if configs[key.THRESHOLD] < 2:
+            raise _refuse("asks for the sum of a single site")
+        if (configs[key.TARGET_RANGE], configs[key.MOD_RANGE]) != (QUANTIZATION_RANGE, MODULUS_RANGE):
+            raise _refuse("asks for values that the masks do not cover")
+
+    if configs[key.STAGE] == constants.Stage.UNMASK:
+        active = set(configs[key.ACTIVE_NODE_ID_LIST])
+        if active & set(configs[key.DEAD_NODE_ID_LIST]):
+            raise _refuse("asks for the shares of both masks of one site")
+
+
+def _refuse(found: str) -> PolicyError:
+    return PolicyError("secure aggregation", f"the server {found}", field="protect.secure_aggregation")
 
 
 def read_secure_request(message: Any) -> dict[str, Any] | None:
@@ -83,7 +123,12 @@ class SecureSum:
         plain = app.Context(run_id=0, node_id=0, node_config={}, state=state, run_config={})
         context = import_flower("server.compat.legacy_context").LegacyContext(plain, strategy=self, client_manager=self)
         workflow = protocol.SecAggPlusWorkflow(
-            1.0, RECONSTRUCTION_THRESHOLD, max_weight=float(self._max_weight), clipping_range=CLIPPING_RANGE
+            1.0,
+            RECONSTRUCTION_THRESHOLD,
+            max_weight=float(self._max_weight),
+            clipping_range=CLIPPING_RANGE,
+            quantization_range=QUANTIZATION_RANGE,
+            modulus_range=MODULUS_RANGE,
         )
         workflow(self, context)
         if self._result is None:
@@ -106,7 +151,8 @@ class SecureSum:
         def reply(message: Any) -> Any:
             try:
                 return self._exchange(message)
-            except RemoteError:
+            except RemoteError as error:
+                logger.warning(f"secure aggregation: {error}")
                 return None
 
         with ThreadPoolExecutor(max(1, len(messages))) as pool:

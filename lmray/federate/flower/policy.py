@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from datetime import datetime
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
-from pydantic import Field
+from pydantic import AfterValidator, Field
 
 from lmray.config import Document, HoldsPath, RenamedFields, decode, read_document
 from lmray.config.paths import decoding_file_in, list_paths, resolve_beside_job
 from lmray.config.plugins import allow_plugins
 from lmray.errors import ConfigError
-from lmray.federate.messages import PLANNED_KEYS
-from lmray.job import FederateJob, Site, Superlink, TrainJob
+from lmray.federate.flower.error_codes import PolicyError
+from lmray.federate.flower.inbound import InboundFilter
+from lmray.job import FederateJob, Site, Superlink
 from lmray.job.base import Job
+from lmray.models.chat import read_template
 
 POLICY_VARIABLE = "LMRAY_SITE"
 """Environment variable that passes the policy file to a site's processes."""
 OWN_ADAPTER_PATH = re.compile(r"(from-\d+/left/\d+)?")
 """Paths at which a site saves its adapters, relative to its folder for one federation."""
-REPLACED_KEYS = ("storage", "data.train.", "data.eval.", "output.", "report_to.", "sharding.")
-"""Prefixes of the training job's paths that a site never opens, since it sets these keys itself."""
+REQUEST_COUNTERS = ("round", "since", "begins", "ends")
+REQUEST_FIELDS = (*REQUEST_COUNTERS, "changes", "own", "config", "is_last", "weights")
+"""The fields of a `TrainRequest` and of an `EvalRequest` that a server may set."""
+CHECKED_PATHS = ("model.source", "data.train.", "data.eval.")
+"""Prefixes of the training job's paths that need no entry in `agrees.sources`: the model, and what a site replaces."""
 Hour = Annotated[int, Field(ge=0, le=23)]
+TextField = Literal["job.model.chat_template_kwargs", "job.model.vision.processor_kwargs", "job.model.vocabulary"]
 
 
 class SiteLimits(RenamedFields):
@@ -44,7 +51,13 @@ class SiteLimits(RenamedFields):
     """Plug-ins that a federation may name, written as in its job. The site imports no other for it."""
     sources: tuple[str, ...] = ()
     """What else a federation may have the site read, written as in its job: `data.replay.source`, `adapter.init_from`,
-    or a task's path. The site executes the Python code in an `include_path` that it lists here."""
+    a task's path or a benchmark of `lm_eval`. The site executes the Python code in an `include_path` that it lists."""
+    revisions: tuple[str, ...] = ()
+    """Values that `model.revision` may have. Default: only a model's default revision."""
+    templates: tuple[Annotated[str, AfterValidator(read_template)], ...] = ()
+    """The site's copies of the `.jinja` files that `model.chat_template` may be. Built-in templates need no entry."""
+    fields: tuple[TextField, ...] = ()
+    """Fields in which a federation may put text of its own. Single words in template variables need no entry."""
 
 
 class SitePolicy(Job):
@@ -58,58 +71,76 @@ class SitePolicy(Job):
     """Private key file that authenticates the site. Without one, anyone who reaches the server can impersonate it."""
     agrees: SiteLimits
 
-    def decode_job(self, tree: dict[str, Any]) -> FederateJob:
-        """The job in a message of the server. Raises ConfigError, also for a plug-in that `agrees.plugins` lacks."""
-        with allow_plugins(self.agrees.plugins):
-            return decode(FederateJob, Document(f"the federation, at site `{self.site.name}`", tree))
+    @property
+    def inbound_filter(self) -> InboundFilter:
+        return InboundFilter(self.site.name, dict(self.agrees))
 
-    def check(self, job: FederateJob, request: Mapping[str, Any] | None = None, *, now: datetime | None = None) -> None:
-        """Raises ConfigError if the policy rejects the request. `request`: the fields of a `TrainRequest` or an
-        `EvalRequest`, which may be inconsistent with `job`."""
-        trained: TrainJob = job.job
+    def decode_job(self, tree: Any) -> FederateJob:
+        """The job in a message of the server. Raises PolicyError for what the allowlist refuses, before decoding reads
+        a template or imports a plug-in, and ConfigError for an invalid job."""
+        filtered = self.inbound_filter.filter_job(tree)
+        with allow_plugins(self.agrees.plugins):
+            job = decode(FederateJob, Document(f"the federation, at site `{self.site.name}`", filtered))
+
+        for key, text, _ in list_paths(job):  # a plug-in's fields are known only now
+            is_checked = key.removeprefix("job.").startswith(CHECKED_PATHS)
+            if not is_checked and text not in self.agrees.sources:
+                raise self._refuse(f"reads `{text}` as `{key}`, outside `agrees.sources`", "job", "sources")
+        return job
+
+    def check(self, job: FederateJob, request: Any = None, *, now: datetime | None = None) -> None:
+        """Raises PolicyError if a job from `decode_job` or its request is beyond the site's limits. `request`: the
+        fields of a `TrainRequest` or an `EvalRequest`, which may be inconsistent with `job`."""
         request = request or {}
+        self._check_request(request)
+
         rounds = max(job.rounds, request.get("round", 1))
-        steps = max(job.local_steps, request.get("ends", 0) - request.get("begins", 0))
-        overridden = {*request.get("changes", ()), *request.get("weights", {}).get(self.site.name, ())}
-        unplanned = sorted(overridden - PLANNED_KEYS)
-        is_exposed = self.agrees.require_secure_aggregation and not job.protect.secure_aggregation
-        unlisted = [f"`{text}` as `{key}`" for key, text in _list_sources(trained) if text not in self.agrees.sources]
-        engine = trained.evaluate.engine.name if trained.evaluate.engine and _evaluates_at_site(trained) else "native"
-        refusals = {
-            f"trains model `{trained.model.source}`": trained.model.source not in self.agrees.models,
-            "sets `trust_remote_code`": trained.model.trust_remote_code,
-            f"reads {' and '.join(unlisted)}, outside `agrees.sources`": bool(unlisted),
-            f"evaluates on the engine `{engine}`": engine != "native",  # the others start or call any program
-            f"has {rounds} rounds": rounds > self.agrees.max_rounds,
-            f"has {steps} steps per round": steps > self.agrees.max_local_steps,
-            f"sets `{'`, `'.join(unplanned)}` in its plan": bool(unplanned),
-            "requests an adapter that is not its own": not OWN_ADAPTER_PATH.fullmatch(request.get("own", "")),
-            "does not meet `agrees.require_secure_aggregation`": is_exposed,
-            "sends a request outside the site's hours": not self._is_working_hour((now or datetime.now()).hour),
-        }
-        if problem := next((text for text, refused in refusals.items() if refused), None):
-            raise ConfigError(f"site `{self.site.name}`", f"the federation {problem}, which the site's policy rejects")
+        if rounds > self.agrees.max_rounds:
+            raise self._refuse(f"has {rounds} rounds", "rounds", "max_rounds")
+
+        # A new run trains from step 0 to `ends`, wherever the request says that it begins.
+        ends = request.get("ends", 0)
+        mean_steps = math.ceil(ends / max(1, request.get("round", 1)))
+        steps = max(job.local_steps, ends - request.get("begins", 0), mean_steps)
+        if steps > self.agrees.max_local_steps:
+            raise self._refuse(f"has {steps} steps per round", "local_steps", "max_local_steps")
+
+        if self.agrees.require_secure_aggregation and not job.protect.secure_aggregation:
+            found = "does not meet `agrees.require_secure_aggregation`"
+            raise self._refuse(found, "protect.secure_aggregation", "require_secure_aggregation")
+        if not self._is_working_hour((now or datetime.now()).hour):
+            found = "the federation sends a request outside the site's hours"
+            raise PolicyError(f"site `{self.site.name}`", found, code="outside_hours")
+
+    def _check_request(self, request: Any) -> None:
+        if not isinstance(request, Mapping) or not request.keys() <= set(REQUEST_FIELDS):
+            found = f"the federation sends a request with other fields than {', '.join(REQUEST_FIELDS)}"
+            raise PolicyError(f"site `{self.site.name}`", found, code="unknown_field", field="request")
+
+        for name in REQUEST_COUNTERS:
+            count = request.get(name, 0)
+            if type(count) is not int or count < 0:
+                raise self._refuse(f"sends a request whose `{name}` is no count", f"request.{name}")
+
+        own = request.get("own", "")
+        if not isinstance(own, str) or not OWN_ADAPTER_PATH.fullmatch(own):
+            raise self._refuse("requests an adapter that is not its own", "request.own")
+
+        weights = request.get("weights", {})
+        if not isinstance(weights, Mapping):
+            raise self._refuse("sends `weights` that are not by site", "request.weights")
+        self.inbound_filter.check_overrides(weights.get(self.site.name, {}))
+        self.inbound_filter.check_overrides(request.get("changes", {}))
+
+    def _refuse(self, found: str, field: str, setting: str = "") -> PolicyError:
+        found = f"the federation {found}, which the site's policy rejects"
+        return PolicyError(f"site `{self.site.name}`", found, field=field, setting=setting)
 
     def _is_working_hour(self, hour: int) -> bool:
         if self.agrees.hours is None:
             return True
         first, last = self.agrees.hours
         return first <= hour < last if first < last else hour >= first or hour < last
-
-
-def _evaluates_at_site(job: TrainJob) -> bool:
-    """Independent of the federation's `sites` and `superlink`, which a site replaces with its own."""
-    return job.data.eval is not None and job.data.eval.split is not None
-
-
-def _list_sources(job: TrainJob) -> Iterator[tuple[str, str]]:
-    """Key and value of everything that `job` would have a site read, but for the base model."""
-    unread = REPLACED_KEYS if _evaluates_at_site(job) else (*REPLACED_KEYS, "evaluate.")
-    for key, text, _ in list_paths(job):
-        if key != "model.source" and not key.startswith(unread):
-            yield key, text
-    if initial := getattr(job.adapter, "init_from", None):
-        yield "adapter.init_from", initial
 
 
 def read_policy(path: str | Path) -> SitePolicy:

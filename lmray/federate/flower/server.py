@@ -18,6 +18,7 @@ from lmray.config import Document, decode, dump
 from lmray.config.plugins import allow_plugins
 from lmray.errors import ConfigError, RemoteError
 from lmray.federate.aggregation import make_aggregation_mode
+from lmray.federate.flower.error_codes import decode_error
 from lmray.federate.flower.library import import_flower
 from lmray.federate.flower.masks import SecureSum
 from lmray.federate.flower.wire import from_record, to_record
@@ -123,7 +124,10 @@ class Nodes:
             self._nodes = {node: name for node, name in self._nodes.items() if node in nodes}
             new = {node: self._send(node, "query", {}) for node in nodes - self._nodes.keys()}
             for node, message in new.items():
-                self._nodes[node] = self._receive(message, node)[0]["name"]
+                reply, _ = self._receive(message, node)
+                if "error" in reply:
+                    raise decode_error(f"node {node}", reply)
+                self._nodes[node] = reply["name"]
                 if self._nodes[node] in self._sites:  # a reconnect or an impostor: the server forgets nodes that left
                     logger.warning(f"a second node claims to be site `{self._nodes[node]}`; using the first")
             for node, name in self._nodes.items():
@@ -142,8 +146,7 @@ class Nodes:
             time.sleep(POLL_INTERVAL_S)
         reply, content = self._receive(self._send(node, kind, head, body, round_), node)
         if "error" in reply:
-            error = ConfigError if reply["final"] else RemoteError
-            raise error(f"site `{name}`", reply["error"])
+            raise decode_error(f"site `{name}`", reply)
         return reply, content
 
     def _send(self, node: int, kind: str, head: Mapping[str, Any], body: bytes = b"", round_: int = 0) -> str:
@@ -163,7 +166,7 @@ class Nodes:
                 seen = time.monotonic() if node in self._grid.get_node_ids() else seen
             for reply in replies:
                 if reply.has_error():
-                    raise RemoteError(f"node {node}", str(reply.error.reason), hint="see the node's log")
+                    raise decode_error(f"node {node}", {"error": reply.error.reason})
                 return reply
             if time.monotonic() - seen > DISCONNECT_TIMEOUT_S:
                 raise RemoteError(f"node {node}", "has disconnected", hint="it rejoins once it reconnects")
@@ -183,7 +186,7 @@ def setting_of(job: FederateJob, known: Iterable[Mapping[str, Any]]) -> Federati
             hint = f"`{job.job.model.source}` must have identical files at every site"
             raise ConfigError(f"site `{fields['site'].name}`", "has a different base model or tokenizer", hint=hint)
         capacities = [*capacities, SiteCapacity(**fields)]
-        base = info["base"]
+        base = info["base"] | {"source": model.source}  # sites do not tell where they keep it
     tokenizer = load_plain_tokenizer(job.job, model)
     layers = read_adapted_shapes(job.job, model, steps=job.steps)
     return FederationSetup(tuple(capacities), base, make_adapter_config(job, model), tokenizer, layers, digest)

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
+from collections.abc import Mapping
 from typing import Any
 
-from safetensors.torch import load_file
+import torch
+from safetensors.torch import load, load_file, save
 
-from lmray.errors import ConfigError
 from lmray.federate.aggregation import make_aggregation_mode
+from lmray.federate.flower.error_codes import PolicyError
+from lmray.federate.flower.outbound import check_factors, select_description, select_eval_metrics, select_train_metrics
 from lmray.federate.flower.policy import SitePolicy
 from lmray.federate.jobs import get_site_place, has_per_site_eval, make_eval_job, make_site_job
 from lmray.federate.messages import EvalRequest, TrainRequest
-from lmray.federate.prepare import inspect_site
+from lmray.federate.prepare import inspect_site, read_adapted_shapes
 from lmray.federate.site_worker import SiteWorker
 from lmray.job import FederateJob
-from lmray.models.lora_delta import WEIGHTS
+from lmray.models.loading.source import find_job_model
+from lmray.models.lora_delta import WEIGHTS, parse_factors
 from lmray.models.precision import with_measured_flops
 from lmray.resources.hardware import get_local_machine
 from lmray.storage.files import read_json
@@ -25,9 +28,10 @@ SiteReply = tuple[dict[str, Any], bytes]
 
 
 class SiteHandler:
-    """Serves one federation with this site's data and hardware."""
+    """Serves one federation with this site's data and hardware. Its replies hold only what `outbound` selects."""
 
     def __init__(self, policy: SitePolicy, job: FederateJob):
+        self._inbound = policy.inbound_filter
         self.site = policy.site
         location = open_store(policy.storage).location  # never the store that the job names
         self.job = job.model_copy(update={"sites": (self.site,), "superlink": None, "storage": location})
@@ -38,26 +42,43 @@ class SiteHandler:
         """The site's capacity and model digest, from which the coordinator plans."""
         machine = with_measured_flops(get_local_machine(), self.job.job.model.dtype, on_gpu=self.site.gpus > 0)
         info = inspect_site(self.job, self.site, [machine])
-        capacity = asdict(info.capacity) | {"site": self.site.model_dump(mode="json", exclude={"data"})}
-        return {"means": capacity, "base": dict(info.base), "digest": info.digest}, b""
+        return select_description(info, self.job.job), b""
 
     def train(self, request: dict[str, Any], global_adapter: bytes) -> SiteReply:
         result = self.worker.train(make_site_job(self.job, self.site), TrainRequest(**request, together=global_adapter))
-        visible = b"" if self.job.protect.secure_aggregation else result.adapter
-        return {"base": result.base, "numbers": dict(result.numbers)}, visible
+        head = {"base": result.base, "numbers": select_train_metrics(result.numbers)}
+        if self.job.protect.secure_aggregation or not result.adapter:
+            return head, b""
+
+        tensors = load(result.adapter)
+        self._check_update(tensors, request["changes"])
+        return head, save(tensors)  # a new header, without the file's metadata
 
     def get_update(self, request: dict[str, Any]) -> tuple[list[Any], int]:
         """The factors that `train` saved, as arrays sorted by name, and the number of examples they were trained on."""
         folder, metrics_file = self.worker.get_output_paths(make_site_job(self.job, self.site), TrainRequest(**request))
         tensors = load_file(folder / WEIGHTS)
+        self._check_update(tensors, request["changes"])
         arrays = [tensors[name].float().numpy() for name in sorted(tensors)]
         return arrays, int(read_json(metrics_file, hint="")["samples"])
 
+    def _check_update(self, tensors: Mapping[str, torch.Tensor], changes: Mapping[str, Any]) -> None:
+        """Raises ArtifactError unless `tensors` are the factors that the job and the plan's `changes` describe."""
+        job = make_site_job(self.job, self.site).changed(dict(changes))
+        shapes = read_adapted_shapes(job, find_job_model(job), steps=self.job.steps)
+        check_factors(tensors, shapes, ranks={job.adapter.r, *job.adapter.rank_pattern.values()})
+
     def evaluate(self, request: dict[str, Any], adapter: bytes) -> SiteReply:
-        """Evaluates on the site's own held-out split. Raises ConfigError for any other data."""
+        """Evaluates on the site's own held-out split. Raises PolicyError for any other data."""
         if not has_per_site_eval(self.job):
-            problem = "was asked to evaluate on data that the federation specifies"
-            raise ConfigError(f"site `{self.site.name}`", problem, allowed="`job.data.eval.split` of its own data")
-        job = make_eval_job(self.job, self.site)
+            problem = "was asked to evaluate on data that the federation specifies, not on a split of its own"
+            raise PolicyError(f"site `{self.site.name}`", problem, field="job.data.eval.sources")
+
+        config = self._inbound.filter_adapter_config(request["config"])
+        if adapter:
+            parse_factors(load(adapter), "the server's adapter")  # PEFT would load whole layers too
+        checked = EvalRequest(adapter, config, bool(request.get("is_last")), request.get("weights", {}))
+
         tasks = self.job.job.evaluate.tasks
-        return self.worker.evaluate(job, EvalRequest(adapter=adapter, **request), tasks), b""
+        metrics = self.worker.evaluate(make_eval_job(self.job, self.site), checked, tasks)
+        return select_eval_metrics(metrics, tasks), b""

@@ -12,6 +12,7 @@ from lmray.errors import ConfigError
 from lmray.federate.flower.policy import read_policy
 from lmray.federate.flower.site import SiteHandler
 from lmray.federate.jobs import make_site_job
+from lmray.federate.messages import EvalRequest
 from lmray.federate.plan import SitePlan
 from lmray.federate.prepare import _list_memory_savings
 from lmray.federate.program import make_train_request
@@ -37,7 +38,6 @@ def policy(make, tmp_path):
 @pytest.mark.parametrize(
     ("agrees", "message"),
     [
-        ({"models": ["another"]}, "trains model"),
         ({"max_rounds": 2}, "has 3 rounds"),
         ({"max_local_steps": 1}, "has 2 steps per round"),
         ({"require_secure_aggregation": True}, "require_secure_aggregation"),
@@ -54,17 +54,22 @@ def test_federation_beyond_policy_is_rejected(policy, agrees, message):
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"changes": {"adapter.r": 2, "data.train": [{"source": "other.jsonl"}]}}, "sets `data.train` in its plan"),
-        ({"changes": {"model": {"source": "another"}}}, "sets `model` in its plan"),
+        ({"changes": {"adapter.r": 2, "data.train": [{"source": "other.jsonl"}]}}, "sets `data.train`"),
+        ({"changes": {"model": {"source": "another"}}}, "sets `model`"),
+        ({"changes": {"model.dtype": {"source": "another"}}}, "job.model.dtype: holds a section"),
+        ({"changes": ["adapter.r"]}, "not a mapping"),
         ({"weights": {"north": {"model.trust_remote_code": True}}}, "sets `model.trust_remote_code`"),
-        ({"begins": 2, "ends": 5002}, "has 5000 steps per round"),
+        ({"round": 1, "begins": 5000, "ends": 5001}, "has 5001 steps per round"),
+        ({"since": "../other"}, "`since` is no count"),
+        ({"theirs": 1}, "other fields"),
+        ({"round": 2, "begins": 2, "ends": 5002}, "has 5000 steps per round"),
         ({"round": 101}, "has 101 rounds"),
         ({"own": "../../../other/sites/north/from-0001/left/00000002"}, "requests an adapter that is not its own"),
     ],
 )
 def test_request_beyond_policy_is_rejected(policy, fields, message):
     site_policy, job = policy()
-    with pytest.raises(ConfigError, match=f"site `north`: the federation {message}"):
+    with pytest.raises(ConfigError, match=f"site `north`: .*{message}"):
         site_policy.check(job, fields)
 
 
@@ -76,7 +81,16 @@ def test_policy_accepts_every_planned_key(policy):
             job, SiteState(own="from-0001/left/00000002", changes=plan.to_overrides()), plan, 2, b""
         )
         assert request.own and weights.items() <= request.changes.items()
-        site_policy.check(job, asdict(request))
+        fields = asdict(request)
+        del fields["together"]  # it is the message's body
+        site_policy.check(job, fields)
+
+
+def test_policy_accepts_an_evaluation_request(policy):
+    site_policy, job = policy()
+    fields = asdict(EvalRequest(b"", {}, weights={"north": {"model.dtype": "bfloat16"}}))
+    del fields["adapter"]
+    site_policy.check(job, fields)
 
 
 def test_site_ignores_paths_from_federation(policy, tmp_path):
@@ -88,51 +102,6 @@ def test_site_ignores_paths_from_federation(policy, tmp_path):
     assert trained.storage == str(tmp_path / "store") and trained.data.eval is None
     with pytest.raises(ConfigError, match=r"site `north`: .*data that the federation specifies"):
         handler.evaluate({"config": {}}, b"")
-
-
-OWN_SPLIT = {"data.eval": {"split": 0.1}}
-CUSTOM_BENCHMARK = {"evaluate.tasks": [{"name": "lm_eval", "tasks": ["own"], "include_path": "/theirs"}]}
-
-
-def with_training(job, changes):
-    return job.model_copy(update={"job": job.job.changed(changes)})
-
-
-@pytest.mark.parametrize(
-    ("changes", "source"),
-    [
-        ({"data.replay": {"source": "/theirs"}}, "/theirs"),
-        ({"data.replay": {"source": "hf:owner/name"}}, "hf:owner/name"),
-        (CUSTOM_BENCHMARK, "/theirs"),
-        ({"evaluate.tasks": [{"name": "retention", "source": "/theirs"}]}, "/theirs"),
-        ({"adapter.init_from": "private@1"}, "private@1"),
-    ],
-)
-def test_site_reads_only_the_sources_that_it_lists(policy, changes, source):
-    site_policy, job = policy()
-    job = with_training(job, OWN_SPLIT | changes)
-    with pytest.raises(ConfigError, match=f"site `north`: the federation .*`{source}`.*`agrees.sources`"):
-        site_policy.check(job)
-    with pytest.raises(ConfigError, match=r"agrees\.sources"):  # the site would still use its own data
-        site_policy.check(job.changed({"sites": [{"name": "north"}]}))
-    with pytest.raises(ConfigError, match=r"agrees\.sources"):
-        policy(sources=[source[:-1]])[0].check(job)
-    policy(sources=[source])[0].check(job)
-
-
-def test_site_starts_no_engine_for_federation(policy):
-    site_policy, job = policy()
-    job = with_training(job, OWN_SPLIT | {"evaluate.tasks": ["exact_match"]})
-    site_policy.check(with_training(job, {"evaluate.engine": "native"}))
-    with pytest.raises(ConfigError, match="site `north`: the federation evaluates on the engine `vllm`"):
-        site_policy.check(with_training(job, {"evaluate.engine": {"name": "vllm", "arguments": ["--config=/theirs"]}}))
-
-
-def test_policy_accepts_paths_that_only_the_coordinator_reads(policy):
-    site_policy, job = policy()
-    theirs = {"data.eval": {"split": None, "sources": [{"source": "/theirs"}]}, "storage": "/theirs"}
-    theirs |= {"report_to": [{"name": "tensorboard", "logdir": "/theirs"}]}
-    site_policy.check(with_training(job, theirs | CUSTOM_BENCHMARK))
 
 
 def test_working_hours_span_midnight(policy):

@@ -1,0 +1,169 @@
+"""Applies the `allowlist` to what a server sends, as plain JSON: nothing has been read, imported or rendered yet."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from lmray.config.tree import YAML_NAMES, get_value
+from lmray.federate.flower import allowlist
+from lmray.federate.flower.allowlist import Consent, Implementations, OnlyIfListed, Replaced, Rule, Simple
+from lmray.federate.flower.error_codes import PolicyError
+from lmray.federate.messages import PLANNED_KEYS
+
+WORD = re.compile(r"[\w-]{0,32}")
+MAX_QUOTED_CHARS = 80
+
+
+class InboundFilter:
+    """The allowlist of the site `site`. `agrees`: what its policy lists, by setting.
+
+    Its methods raise PolicyError. A `field` is a dotted name that is made of the allowlist's own words, never of the
+    server's, so that a refusal may be sent back with it.
+    """
+
+    def __init__(self, site: str, agrees: Mapping[str, Collection[str]]):
+        self._site = site
+        self._agrees = agrees
+
+    def filter_job(self, tree: Any) -> dict[str, Any]:
+        """The federation's job, without the fields that a site does not use."""
+        if not isinstance(tree, dict):
+            raise self._refuse("", "is not a job")
+
+        evaluate = get_value(tree, ("job", "evaluate"))
+        has_own_split = get_value(tree, ("job", "data", "eval", "split")) is not None
+        if isinstance(evaluate, dict) and not has_own_split:  # the coordinator evaluates, on its own data
+            kept = {key: value for key, value in evaluate.items() if key not in ("tasks", "engine")}
+            tree = {**tree, "job": {**tree["job"], "evaluate": kept}}
+
+        return self._filter(allowlist.FEDERATION, tree, "")
+
+    def check_overrides(self, overrides: Any) -> None:
+        """Checks the keys and the values with which a plan changes the training job."""
+        if not isinstance(overrides, Mapping):
+            raise self._refuse("plan", "is not a mapping of overrides")
+
+        for key, value in overrides.items():
+            if key not in PLANNED_KEYS:
+                raise self._refuse("plan", f"sets {_quote(key)}, which no plan may set")
+
+            section, name = key.split(".")
+            fields = {"name": "lora", name: value} if section == "adapter" else {name: value}
+            self._filter(allowlist.TRAINING, {section: fields}, "job")
+
+    def filter_adapter_config(self, config: Any) -> dict[str, Any]:
+        """The PEFT config of a plain LoRA adapter, with the layers, ranks and scales of `config`."""
+        if not isinstance(config, dict):
+            raise self._refuse("request.config", "is not a PEFT config")
+
+        known = {key: value for key, value in config.items() if key in allowlist.ADAPTER_CONFIG}
+        checked = self._filter(allowlist.ADAPTER_CONFIG, known, "request.config")
+        return {**checked, "peft_type": "LORA", "task_type": "CAUSAL_LM", "inference_mode": True}
+
+    def _filter(self, rule: Rule, value: Any, field: str) -> Any:
+        """`value` as the site decodes it."""
+        if value is None:
+            return None
+
+        match rule:
+            case Replaced():
+                return rule.value if value else value
+            case Consent():
+                self._check_consent(rule, value, field)
+            case OnlyIfListed():
+                if field not in self._agrees["fields"]:
+                    raise self._refuse(field, "is set, and is not in `agrees.fields`", setting="fields")
+                return self._filter(rule.rule, value, field)
+            case Simple():
+                self._check_simple(rule, value, field)
+            case _ if isinstance(value, list):
+                return [self._filter(rule, item, field) for item in value]
+            case Implementations():
+                return self._filter_component(rule, value, field)
+            case _:
+                return self._filter_section(rule, value, field)
+        return value
+
+    def _filter_section(self, rules: Mapping[str, Rule], section: Any, field: str) -> dict[str, Any]:
+        if not isinstance(section, dict):
+            raise self._refuse(field, "is not a mapping")
+
+        kept = {}
+        for key, value in section.items():
+            name = YAML_NAMES.get(key) or key
+            if name not in rules:
+                found = f"has the key {_quote(key)}, which a server may not set"
+                raise PolicyError(self._describe_place(field), found, code="unknown_field", field=field)
+            if rules[name] is not Simple.UNUSED:
+                kept[key] = self._filter(rules[name], value, f"{field}.{name}".removeprefix("."))
+        return kept
+
+    def _filter_component(self, rule: Implementations, value: Any, field: str) -> Any:
+        fields = {"name": value} if isinstance(value, str) else value
+        name = fields.get("name", rule.default) if isinstance(fields, dict) else None
+        if not isinstance(name, str):
+            raise self._refuse(field, f"names no {rule.kind.label}")
+
+        if name not in rule.kind.names():
+            if name not in self._agrees["plugins"]:
+                found = f"{_quote(name)} is a plug-in, which is not allowed outside `agrees.plugins`"
+                raise self._refuse(field, found, setting="plugins")
+            return value  # only its class knows its fields; the policy checks their paths after decoding
+
+        own_rule = rule.rules.get(name, Simple.REFUSED)
+        if not isinstance(own_rule, Mapping):
+            raise self._refuse(field, f"is the {rule.kind.label} `{name}`, which no site runs")
+        return self._filter_section({"name": Simple.PLAIN, **own_rule}, fields, field)
+
+    def _check_consent(self, rule: Consent, value: Any, field: str) -> None:
+        for item in _as_list(value):
+            if not isinstance(item, str):
+                raise self._refuse(field, "is not text")
+            if item not in self._agrees[rule.setting] and not rule.is_built_in(item):
+                found = f"{_quote(item)} is not in `agrees.{rule.setting}`"
+                raise self._refuse(field, found, setting=rule.setting)
+
+    def _check_simple(self, rule: Simple, value: Any, field: str) -> None:
+        if rule is Simple.REFUSED:
+            if value:
+                raise self._refuse(field, "is set, which no site allows")
+        elif rule in (Simple.OPTIONS, Simple.VARIABLES):
+            texts = _list_texts(value)
+            if rule is Simple.VARIABLES:
+                texts = [text for text in texts if not WORD.fullmatch(text)]
+            if texts and field not in self._agrees["fields"]:
+                found = f"holds the text {_quote(texts[0])}, and is not in `agrees.fields`"
+                raise self._refuse(field, found, setting="fields")
+        elif any(isinstance(item, dict | list) for item in _as_list(value)):
+            raise self._refuse(field, "holds a section instead of a value")
+
+    def _refuse(self, field: str, found: str, *, setting: str = "") -> PolicyError:
+        return PolicyError(self._describe_place(field), found, field=field, setting=setting)
+
+    def _describe_place(self, field: str) -> str:
+        return f"site `{self._site}`: {field or 'the federation'}"
+
+
+def _as_list(value: Any) -> list[Any]:
+    return list(value) if isinstance(value, list | tuple) else [value]
+
+
+def _list_texts(value: Any) -> list[str]:
+    """The values at any depth of `value` that are text."""
+    if isinstance(value, str):
+        return [value]
+    if isinstance(value, dict):
+        return _list_texts(list(value.values()))
+    if isinstance(value, list | tuple):
+        return [text for item in value for text in _list_texts(item)]
+    return []
+
+
+def _quote(text: Any) -> str:
+    """A server's text for the site's log: on one line, and cut in the middle if it is long."""
+    line = repr(str(text))[1:-1]
+    if len(line) > 2 * MAX_QUOTED_CHARS:
+        line = f"{line[:MAX_QUOTED_CHARS]}...{line[-MAX_QUOTED_CHARS:]}"
+    return f"`{line}`"
