@@ -153,4 +153,7 @@ def read_policy(path: str | Path) -> SitePolicy:
     policy = policy.changed(moved) if moved else policy
     if not policy.site.data:
         raise ConfigError(str(path), "lists no data", hint="add `data: [{source: FILE}]` under `site`")
+    if any(source.mapping and source.mapping.name == "decision" for source in policy.site.data):
+        found = "has the mapping `decision`, whose question the federation's adapter would not record"
+        raise ConfigError(str(path), found, hint="`mapping: {prompt: COLUMN, completion: COLUMN}`")
     return policy

@@ -117,3 +117,12 @@ def test_policy_without_data_is_rejected(policy, tmp_path):
     (tmp_path / "north.yaml").write_text(yaml.safe_dump(tree))
     with pytest.raises(ConfigError, match="no data"):
         read_policy(tmp_path / "north.yaml")
+
+
+def test_policy_with_decisions_is_rejected(policy, tmp_path):
+    policy()
+    tree = yaml.safe_load((tmp_path / "north.yaml").read_text())
+    tree["site"]["data"][0]["mapping"] = "decision"
+    (tmp_path / "north.yaml").write_text(yaml.safe_dump(tree))
+    with pytest.raises(ConfigError, match="mapping `decision`"):
+        read_policy(tmp_path / "north.yaml")
