@@ -15,6 +15,7 @@ from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.vllm_fields import APPLIED, BODIES, CHAT, HARMLESS, REFUSED, TEXT
 from tests.vllm.program import find_vllm
 
+pytestmark = pytest.mark.slow
 GENERATION_CONFIG = {
     "do_sample": False,
     "temperature": 0.6,
