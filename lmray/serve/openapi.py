@@ -7,6 +7,7 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
+from lmray.serve.protocol.decisions import DecisionReply, DecisionRequest
 from lmray.serve.protocol.fields import IGNORED_HEADER, NO_EFFECT, VERSION_HEADER
 from lmray.serve.protocol.messages import RequestModel
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest
@@ -36,6 +37,8 @@ _REQUESTS += (EmbeddingRequest, RerankRequest)
 _REPLIES += (ResponsesReply, EmbeddingReply, RerankReply)
 _REQUESTS += (TokenizeTextRequest, TokenizeChatRequest, DetokenizeRequest)
 _REPLIES += (TokenizeReply, DetokenizeReply)
+_REQUESTS += (DecisionRequest,)
+_REPLIES += (DecisionReply,)
 _ERRORS = {
     400: "A field is invalid; `param` names it.",
     401: "The API key is missing or invalid.",
@@ -64,6 +67,7 @@ def openapi_document(*, version: str, has_keys: bool) -> dict[str, Any]:
         "/v1/chat/completions": {"post": {**_post_operation(ChatRequest, ChatReply), **security}},
         "/v1/completions": {"post": {**_post_operation(CompletionRequest, CompletionReply), **security}},
         "/v1/responses": {"post": {**_post_operation(responses.ResponsesRequest, ResponsesReply), **security}},
+        "/v1/decisions": {"post": {**_post_operation(DecisionRequest, DecisionReply), **security}},
         "/v1/embeddings": {"post": {**_post_operation(EmbeddingRequest, EmbeddingReply), **security}},
         "/v1/rerank": {"post": {**_post_operation(RerankRequest, RerankReply), **security}},
         "/tokenize": {"post": {**_tokenize_operation(), **security}},

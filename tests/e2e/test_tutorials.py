@@ -190,7 +190,7 @@ def test_a_sweep_over_rank_alpha_and_pruning_ratio(reader):
 
 def test_an_endpoint_with_keys_a_canary_and_a_rollback(reader):
     reader.follow("endpoint.md")
-    assert "invalid_api_key" in reader.saw("lmray chat")
+    assert "invalid_api_key" in reader.saw("The wifi drops")
     (first,) = count_right(reader.saw("/load"))
     (canary,) = read_last_json(reader.saw("/admin/canaries"))["canaries"]
     assert canary["canary"]["score"] is not None, "the app's scores arrive"
@@ -200,7 +200,7 @@ def test_an_endpoint_with_keys_a_canary_and_a_rollback(reader):
     assert not reader.folder.is_relative_to(reader.clone)
 
     if reader.has_real_model:
-        assert reader.saw("lmray chat").split()[-1] == "network"
+        assert re.findall(r"-> ([\w ]+) \(", reader.saw("The wifi drops")) == ["network", "a person"]
         assert first >= 0.9
         assert read_last_json(reader.saw("/load"))["replicas"] == 2
         assert canary["taken_back"] and canary["canary"]["score"] <= 0.5 < canary["current"]["score"]

@@ -7,6 +7,7 @@ import shutil
 import signal
 import stat
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -15,10 +16,12 @@ import openai
 import psutil
 import pytest
 import torch
-from peft import LoraConfig, get_peft_model
+from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoTokenizer
 
 from lmray.artifacts.artifact import Artifacts
+from lmray.data.question import Calibration, Question
+from lmray.data.tokenization.decisions import pose_question
 from lmray.job import ServeJob
 from lmray.models.loading.source import find_model
 from lmray.models.templates.qwen import Qwen
@@ -28,6 +31,7 @@ from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
 from tests.on_ray.endpoints import Load
 from tests.on_ray.local import local_ray
+from tests.support.decisions import compute_probabilities
 from tests.unit.engines.families import load_plain
 from tests.vllm.program import GPUS, have_ended, list_processes, list_servers, make_engine
 
@@ -115,6 +119,32 @@ def client(ray_cluster, url):
 def chat(client, model: str = BASE, **fields):
     fields = {"messages": MESSAGES, "temperature": 0, "max_tokens": NUM_NEW} | fields
     return client.chat.completions.create(model=model, **fields)
+
+
+@pytest.mark.parametrize("num_choices", [3, 77, 255])
+def test_probabilities_of_a_decision_equal_those_of_transformers(client, place, num_choices):
+    choices = ("fishing boat", "fishing net", *(f"item {index}" for index in range(num_choices - 2)))
+    posed = pose_question(place.tokenizer, Question("What is it?", choices, list_choices=False))
+    posed = replace(posed, calibration=Calibration(2.0, [2.0] * 5, 100))
+    folder = shutil.copytree(place.root / "seed-0", place.root / f"decides-{num_choices}")
+    posed.save(folder)
+    artifacts = Artifacts(open_store(str(place.root / "store")))
+    name = f"adapter-decides-{num_choices}"
+    artifacts.promote(artifacts.register(name, folder, base=artifacts.find("adapter-a").base).ref, "production")
+    wait_until(lambda: name in [card.id for card in client.models.list()], "the adapter")
+
+    (answer,) = client.decisions.create(model=name, input="A trawler.", questions=[posed.to_request()]).answers
+    model = PeftModel.from_pretrained(load_plain(place.model).float(), folder)
+    expected = compute_probabilities(model, place.tokenizer, posed, "A trawler.", temperature=2.0)
+    assert [item.probability for item in answer.probabilities] == pytest.approx(expected, rel=1e-3)
+
+
+def test_decisions_of_an_untuned_model_equal_those_of_transformers(client, place):
+    posed = pose_question(place.tokenizer, Question("Is it a boat?", (True, False)))
+    questions = [{"type": "predicate", "instructions": posed.instructions}]
+    (answer,) = client.decisions.create(model=BASE, input="A trawler.", questions=questions).answers
+    expected = compute_probabilities(load_plain(place.model).float(), place.tokenizer, posed, "A trawler.")
+    assert answer.probability == pytest.approx(expected[0], rel=1e-3)
 
 
 def test_greedy_text_and_token_counts_equal_pefts_also_in_one_batch(client, place):

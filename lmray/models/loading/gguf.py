@@ -17,6 +17,7 @@ import torch
 from gguf import GGUFReader
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from lmray.models.chat import DECISION_FILE
 from lmray.models.quiet import quiet
 from lmray.storage.files import replace_folder
 
@@ -50,6 +51,8 @@ def convert_gguf(gguf: Path, folder: Path) -> None:
         target = Path(scratch) / "model"
         model.save_pretrained(target)
         tokenizer.save_pretrained(target)
+        if (gguf.parent / DECISION_FILE).is_file():
+            shutil.copyfile(gguf.parent / DECISION_FILE, target / DECISION_FILE)
         replace_folder(target, folder)
         shutil.rmtree(target)
 

@@ -23,7 +23,7 @@ from lmray.config.paths import JOB_FOLDER
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
 from lmray.models.builtin import BUILTIN_MODELS, BuiltinModel
-from lmray.models.chat import DEFAULT_CHAT, ChatSettings
+from lmray.models.chat import DECISION_FILE, DEFAULT_CHAT, ChatSettings
 from lmray.models.loading.hub_models import HubModel, download_model, list_shards
 from lmray.models.rope import RopeScaling
 from lmray.models.spec import ModelSpec
@@ -231,7 +231,10 @@ def _from_path(path: Path) -> Path:
         return path
     if not path.is_file():
         raise ArtifactError(f"model `{path}`", "no such file")
-    return _convert_cached(path, f"gguf-3-{_hash_files([path])[path.name][:16]}")
+    name = f"gguf-3-{_hash_files([path])[path.name][:16]}"
+    if path.with_name(DECISION_FILE).is_file():  # it goes into the converted folder
+        name += f"-{sha256_file(path.with_name(DECISION_FILE))[:8]}"
+    return _convert_cached(path, name)
 
 
 def _from_wheel(source: str) -> Path:

@@ -25,6 +25,7 @@ from lmray.serve.http.routing import ModelRouter
 from lmray.serve.http.settings import GatewaySettings
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import AdapterCatalog
+from lmray.serve.models.questions import TrainedQuestions
 from lmray.serve.models.team_models import TeamModels
 from lmray.serve.models.tokenizers import AdapterTokenizers
 from lmray.serve.monitoring.monitor import Monitoring
@@ -153,7 +154,7 @@ def _load_tokenizers(
         fleet.observe = observer
 
     by_adapter = AdapterTokenizers(tokenizer, merged, fleet.catalog, store, fine_tuned=fine_tuned)
-    return ModelTokenizers(tokenizer, by_adapter)
+    return ModelTokenizers(tokenizer, by_adapter, TrainedQuestions(store))
 
 
 def _load_base_tokenizer(plan: ServePlan) -> PreTrainedTokenizerBase:

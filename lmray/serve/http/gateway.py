@@ -16,6 +16,7 @@ from transformers import PreTrainedTokenizerBase
 
 from lmray import __version__
 from lmray.errors import LmrayError
+from lmray.serve.http.decisions import DecisionRoutes, describe_trained_question
 from lmray.serve.http.generation import GenerationRoutes
 from lmray.serve.http.intake import Intake, resolve_model
 from lmray.serve.http.middleware import add_error_handling
@@ -54,6 +55,7 @@ def make_routed_app(
     intake = Intake(settings, rate_limiters or RateLimiters(settings.keys))
     status = _StatusRoutes(intake, router)
     generation = GenerationRoutes(intake, router, settings)
+    decisions = DecisionRoutes(intake, settings)
     pooling = PoolingRoutes(intake, settings)
     tokenization = TokenizationRoutes(intake, router, settings)
 
@@ -72,6 +74,7 @@ def make_routed_app(
     app.add_api_route("/v1/chat/completions", generation.chat, methods=["POST"])
     app.add_api_route("/v1/completions", generation.complete, methods=["POST"])
     app.add_api_route("/v1/responses", generation.respond, methods=["POST"])
+    app.add_api_route("/v1/decisions", decisions.decide, methods=["POST"])
     app.add_api_route(ROUTES["embed"], pooling.embed, methods=["POST"])
     app.add_api_route(ROUTES["rerank"], pooling.rerank, methods=["POST"])
     for path in RERANK_ALIASES:
@@ -134,7 +137,7 @@ class _StatusRoutes:
     async def model(self, http: Request, name: str) -> dict[str, Any]:
         key = self._auth.authenticate(http)
         route = await resolve_model(http, name, key)
-        return self._make_model_card(name, route)
+        return self._make_model_card(name, route) | await describe_trained_question(route)
 
     def _make_model_card(self, name: str, route: Route) -> dict[str, Any]:
         """The object that describes the model `name` in `/v1/models`."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from transformers import PreTrainedTokenizerBase
 
@@ -18,6 +18,7 @@ from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.fleet.single_flight import SingleFlightCache
 from lmray.serve.http.batching import EmbeddingBatcher
 from lmray.serve.http.settings import GatewaySettings
+from lmray.serve.models.questions import TrainedQuestions
 from lmray.serve.protocol.completion import Backend
 
 logger = get_logger(__name__)
@@ -29,6 +30,8 @@ class ModelTokenizers:
 
     base: PreTrainedTokenizerBase
     by_adapter: Mapping[str, PreTrainedTokenizerBase]
+    questions: TrainedQuestions = field(default_factory=TrainedQuestions)
+    """What the prompts of decisions are built from, beside a tokenizer."""
 
     def select(self, name: str) -> PreTrainedTokenizerBase:
         """The tokenizer for an adapter or the base model. May read the store."""

@@ -54,6 +54,8 @@ class ModelCard(ResponseModel):
     """Present if messages to it may have `image_url` parts."""
     task: Literal["embed", "rerank"] | None = None
     """Present for an embedder or a reranker."""
+    question: dict[str, Any] | None = None
+    """The question that it was trained on, as `/v1/decisions` takes it. Not in the list of all models."""
     version: str | None = None
     """The first 12 digits of the served artifact's version, or else of the digest of the weights."""
 
