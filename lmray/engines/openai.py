@@ -103,7 +103,9 @@ class Openai(EngineConfig):
         if self.tokens == "text" and (tokenizer is None or not supports_piecewise_tokenization(tokenizer)):
             problem = "the model's tokenizer changes text that is tokenized piece by piece"
             raise ConfigError("engine.tokens", problem, allowed="ids")
-        is_extended = served[self.model].get("owned_by") in _EXTENDED_SERVERS
+        card = served[self.model]
+        base_card = served.get(str(card.get("parent")), card)  # at lmray, a fine-tuned model is owned by its team
+        is_extended = base_card.get("owned_by") in _EXTENDED_SERVERS
         by_id = partial(TokenIdCodec, stop_token_ids=stop_token_ids)
         by_text = partial(TextCodec, tokenizer=tokenizer, sends_neutral=is_extended)
         codec = by_id if self.tokens == "ids" else by_text

@@ -110,7 +110,8 @@ class VllmPoolingEngine(VllmEngine):
         body: dict[str, Any] = {"input": [one.ids for one in inputs], "encoding_format": "base64"}
         if pairs := request.pooling.pairs:
             path = "/v1/rerank"
-            body = {"query": pairs[0][0], "documents": [document for _, document in pairs]}
+            # With an empty document, vLLM's tokenizer would encode the query alone, not as a pair.
+            body = {"query": pairs[0][0], "documents": [document or " " for _, document in pairs]}
             body |= {"use_activation": False, "truncate_prompt_tokens": max(len(one.ids) for one in inputs)}
         body["model"] = self._remote.base
         try:

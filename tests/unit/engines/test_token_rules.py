@@ -109,11 +109,18 @@ def test_text_only_server_gets_no_rules_for_tokens():
             TextCodec(request(**{name: value}), tokenizer)
 
 
-@pytest.mark.parametrize(("owner", "sent"), [("vllm", [0, 0.0, 1.0]), ("openai", [None] * 3)])
-def test_neutral_values_reach_the_text_servers_that_know_them(empty, owner, sent):
+@pytest.mark.parametrize(
+    ("card", "sent"),
+    [
+        ({"owned_by": "vllm"}, [0, 0.0, 1.0]),
+        ({"owned_by": "support", "parent": "base"}, [0, 0.0, 1.0]),  # a team's fine-tuned model at lmray
+        ({"owned_by": "openai"}, [None] * 3),
+    ],
+)
+def test_neutral_values_reach_the_text_servers_that_know_them(empty, card, sent):
     class Owned(Scripted):
         async def models(self):
-            return {"data": [{"id": NAME, "owned_by": owner}]}
+            return {"data": [{"id": "base", "owned_by": "lmray"}, {"id": NAME, **card}]}
 
     server = Owned(chunk(text="a", finish_reason="stop"))
     with listening(server.app()) as url:
