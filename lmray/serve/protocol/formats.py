@@ -453,8 +453,7 @@ def make_cache_salt(request: GenerationRequest, key_name: str) -> str:
 def _count_open_tokens(body: GenerationRequest, num_prompts: int, max_length: int) -> int:
     """The most tokens for a completion whose client set no limit. With log-probabilities, a long context would
     otherwise exceed what a response may hold before a token is written."""
-    has_limit = body.get_max_tokens(max_length + 1) <= max_length
-    if has_limit or body.num_logprobs is None:
+    if body.num_logprobs is None or body.has_own_limit(max_length):
         return max_length
     per_token = num_prompts * body.n * (1 + body.num_logprobs)
     return max(MIN_OPEN_TOKENS, MAX_LOGPROBS_PER_RESPONSE // per_token)

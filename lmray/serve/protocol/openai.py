@@ -56,6 +56,8 @@ MAX_SEED = 2**63 - 1 - MAX_CHOICES
 """The seed of every choice must fit into 64 bits."""
 MAX_STOPS = 16
 MAX_STOP_TOKENS = 128
+MAX_ALLOWED_TOKENS = 1024
+"""Entries of `allowed_token_ids`, as in vLLM's sampler. Every step of the request's batch pays for them."""
 _PART_FIELDS = ("content", "tool_calls", "annotations", "output", "summary")
 
 
@@ -116,7 +118,7 @@ class GenerationRequest(RequestModel):
     """Number of tokens before which neither a stop token nor a stop string ends a completion."""
     ignore_eos: bool = False
     """Whether a completion goes on after the model's own stop tokens."""
-    allowed_token_ids: Annotated[TokenIds, Field(min_length=1)] | None = None
+    allowed_token_ids: Annotated[TokenIds, Field(min_length=1, max_length=MAX_ALLOWED_TOKENS)] | None = None
     """The only tokens that may be sampled."""
     response_format: ResponseFormat = ResponseFormat()
     stream: bool = False
@@ -127,6 +129,7 @@ class GenerationRequest(RequestModel):
     """vLLM's name for `prompt_cache_key`."""
     cache_salt: str = ""
     """Only requests with the same value, and the same API key, share the prefix cache."""
+    _has_default_limit: bool = PrivateAttr(False)
 
     def apply_defaults(self, defaults: SamplingDefaults) -> None:
         """Gives the sampling fields that the client omitted, or sent as null, the values of `defaults`."""
@@ -192,6 +195,10 @@ class GenerationRequest(RequestModel):
         """Maximum completion tokens, given `remaining` tokens of context."""
         raise NotImplementedError
 
+    def has_own_limit(self, max_length: int) -> bool:
+        """Whether the request, and not the model's default, limits a completion to `max_length` tokens or fewer."""
+        return not self._has_default_limit and self.get_max_tokens(max_length + 1) <= max_length
+
     @property
     def num_logprobs(self) -> int | None:
         """Number of top log-probabilities per completion token; None if log-probabilities are off."""
@@ -239,6 +246,7 @@ class ChatRequest(GenerationRequest):
         super().apply_defaults(defaults)
         if MAX_NEW_TOKENS in defaults and self.max_tokens is None and self.max_completion_tokens is None:
             self.max_tokens = defaults[MAX_NEW_TOKENS]
+            self._has_default_limit = True
             self._check_min_tokens()
 
     def set_tool_format(self, form: ToolCallFormat) -> None:

@@ -48,7 +48,10 @@ RoleName = Annotated[str, Field(json_schema_extra={"enum": [*ROLES]})]
 _UNSUPPORTED_FIELDS = {
     **UNSUPPORTED_FIELDS,
     "add_special_tokens": UnsupportedField("the model needs its special tokens", (True,)),
+    "embed_dtype": UnsupportedField("convert the vectors yourself", ("float32",)),
+    "endianness": UnsupportedField("swap the bytes yourself", ("little", "native")),
     "instruction": UnsupportedField("put it before the text, or into the job's `model.prompts`", ("",)),
+    "padding": UnsupportedField("a text is encoded at its own length", ("do_not_pad",)),
     "rank_fields": UnsupportedField("send each document as one text", (["text"], [])),
     "truncation_side": UnsupportedField("texts are cut on the side that the model's tokenizer names"),
     "use_activation": UnsupportedField("the model's own files decide that", (True,)),

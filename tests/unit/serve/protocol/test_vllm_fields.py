@@ -13,7 +13,11 @@ from tokenizers.processors import TemplateProcessing
 
 from lmray.errors import ArtifactError, ContextLengthError
 from lmray.serve.http.gateway import GatewaySettings, make_app
+from lmray.serve.protocol.failures import RequestError
 from lmray.serve.protocol.fields import IGNORED_HEADER
+from lmray.serve.protocol.formats import MAX_LOGPROBS_PER_RESPONSE
+from lmray.serve.protocol.openai import MAX_ALLOWED_TOKENS, parse_request
+from lmray.serve.protocol.pooling import EmbeddingRequest
 from lmray.serve.sampling_defaults import read_sampling_defaults, select_sampling_defaults
 from lmray.testing.tiny import tiny_tokenizer
 from tests.unit.serve.conftest import MAX_LENGTH
@@ -79,7 +83,9 @@ def test_token_fields_reach_the_engine(connect, path):
     client.post(path, json=ALL_BODIES[path] | fields)
     sent = backend.requests[0].sampling
     assert (sent.stop_token_ids, sent.min_tokens, sent.ignore_eos, sent.allowed_token_ids) == ((7,), 3, True, (5, 7))
-    for name, value in {"min_tokens": 9, "allowed_token_ids": [], "bad_words": ["a"]}.items():
+    too_many = [5] * (MAX_ALLOWED_TOKENS + 1)
+    refused = [("min_tokens", 9), ("allowed_token_ids", []), ("allowed_token_ids", too_many), ("bad_words", ["a"])]
+    for name, value in refused:
         response = client.post(path, json=ALL_BODIES[path] | {"max_tokens": 8, name: value})
         assert (response.status_code, response.json()["error"]["param"]) == (400, name)
 
@@ -123,6 +129,26 @@ def test_omitted_and_null_fields_get_the_models_defaults(connect, path):
     assert chosen == list(own.values())
     if path == RESPONSES:
         assert (reply["temperature"], reply["top_p"], reply["max_output_tokens"]) == (0.6, 0.95, 9)
+
+
+def test_models_token_limit_does_not_refuse_logprobs(tokenizer):
+    """Only a limit of the client's own is too much for a response; another is lowered."""
+    backend = FakeBackend()
+    settings = GatewaySettings("tiny", 2**17, page=False, sampling_defaults={"max_new_tokens": 2**16})
+    client = TestClient(make_app(backend, tokenizer, settings))
+    body = BODIES[CHAT] | {"logprobs": True}
+    for num_top in (20, 0):
+        assert client.post(CHAT, json=body | {"top_logprobs": num_top}).status_code == 200
+    assert [request.sampling.max_tokens for request in backend.requests] == [MAX_LOGPROBS_PER_RESPONSE // 21, 2**16]
+    assert client.post(CHAT, json=body | {"top_logprobs": 20, "max_tokens": 2**16}).status_code == 400
+
+
+def test_fields_that_would_change_an_embeddings_bytes_are_refused():
+    body = {"model": "tiny", "input": "a", "encoding_format": "base64"}
+    parse_request(EmbeddingRequest, body | {"embed_dtype": "float32", "endianness": "native", "padding": None})
+    for name, value in {"embed_dtype": "float16", "endianness": "big", "padding": "max_length"}.items():
+        with pytest.raises(RequestError, match=name):
+            parse_request(EmbeddingRequest, body | {name: value})
 
 
 @pytest.mark.parametrize("bad", [{"temperature": "0.7"}, {"top_p": 1.5}, {"top_k": 2.5}, {"max_new_tokens": 0}])
