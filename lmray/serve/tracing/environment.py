@@ -37,8 +37,8 @@ def is_tracing_requested() -> bool:
 
 
 def check_tracing() -> bool:
-    """Returns whether an endpoint with this environment sends traces. Warns if it should, but lacks the extra: a
-    cluster may set the variables for all its programs. Raises ConfigError for a variable that cannot be applied."""
+    """Returns whether an endpoint with this environment sends traces. Only warns of a missing extra, or of a variable
+    that cannot be applied: a cluster may set them for all its programs, and its models must still be served."""
     if not is_tracing_requested():
         return False
     if not _has_exporter():
@@ -46,11 +46,15 @@ def check_tracing() -> bool:
         logger.warning("the `OTEL_` variables ask for traces, but none is sent without the extra\n  hint: %s", hint)
         return False
 
-    _check_exporter()
-    _check_endpoint()
-    _check_headers()
-    _check_sampler()
-    _check_propagators()
+    try:
+        _check_exporter()
+        _check_endpoint()
+        _check_headers()
+        _check_sampler()
+        _check_propagators()
+    except ConfigError as error:
+        logger.warning("no traces are sent: %s", error)
+        return False
     return True
 
 
@@ -64,14 +68,14 @@ def warn_of_local_variables() -> None:
 
 def start_tracing(endpoint: str, role: Literal["gateway", "replica"]) -> Tracer | None:
     """The tracer of this process; None if it sends no traces. A node's variables may differ from those that the driver
-    has checked. Their errors are only logged, since they must not keep a model from answering."""
+    has checked."""
     try:
         if not check_tracing():
             return None
         from lmray.serve.tracing.spans import Tracer  # noqa: PLC0415
 
         return Tracer(endpoint, role)
-    except (ConfigError, ImportError, ValueError) as error:  # the SDK raises ValueError for a limit out of range
+    except (ImportError, ValueError) as error:  # the SDK raises ValueError for a limit out of range
         logger.error("this %s sends no traces: %s", role, error)
         return None
 

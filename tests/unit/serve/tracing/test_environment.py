@@ -1,4 +1,4 @@
-"""Which `OTEL_` variables turn tracing on, and which are refused. Nothing here sends a span."""
+"""Which `OTEL_` variables turn tracing on, and which cannot be applied. Nothing here sends a span."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import sys
 
 import pytest
 
-from lmray.errors import ConfigError
 from lmray.serve.tracing import environment
 from lmray.serve.tracing.environment import check_tracing, start_tracing, warn_of_local_variables
 from tests.unit.serve.collector import clear_variables
@@ -71,14 +70,13 @@ def test_tracing_is_on_only_if_the_variables_ask(set_variables, caplog, variable
         {"PROPAGATORS": "b3"},
     ],
 )
-def test_a_wrong_variable_is_named_without_its_secret_and_stops_no_replica(set_variables, caplog, variables):
+def test_a_wrong_variable_is_named_without_its_secret_and_stops_no_endpoint(set_variables, caplog, variables):
     set_variables(ON | variables)
-    with pytest.raises(ConfigError) as raised:
-        check_tracing()
-    assert raised.value.where == f"OTEL_{next(iter(variables))}" and raised.value.hint
+    assert not check_tracing()
+    assert f"OTEL_{next(iter(variables))}:" in caplog.text and "hint:" in caplog.text
 
     assert start_tracing("endpoint", "replica") is None
-    assert raised.value.where in caplog.text and "hunter2" not in caplog.text
+    assert "hunter2" not in caplog.text
 
 
 def test_a_limit_that_the_sdk_refuses_stops_no_gateway(set_variables, caplog):
