@@ -40,7 +40,7 @@ HIGH_THROUGHPUT_ENVIRONMENT = {
     private.HAPROXY_METRICS_VARIABLE: "0",
 }
 SEND_TIMEOUT_VARIABLE = "LMRAY_SEND_TIMEOUT_S"
-REPEATED_POSTS = ("/v1/chat/completions", "/v1/completions", "/v1/responses")
+REPEATED_POSTS = ("/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/decisions")
 """The POST routes that change nothing, below any route prefix."""
 MAX_BODY_BYTES = 32 * 2**20
 """A larger body is not retained, and its request is not repeated."""
