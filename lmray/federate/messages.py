@@ -19,6 +19,8 @@ TRAIN_METRICS = frozenset(
     {"rows", "steps", "samples", "train.loss", "eval.loss", "seconds", "step_seconds", "cpu_seconds", "peak_bytes"}
 )
 """The names in `TrainResult.numbers`. A site of another organization sends no others."""
+MAX_SECURE_WEIGHT = 2**16
+"""Under secure aggregation, a site's weight is an integer from 1 to this."""
 
 
 @dataclass(frozen=True)
@@ -54,7 +56,7 @@ class TrainResult:
 
 @dataclass(frozen=True)
 class SecureMean:
-    """Result of secure aggregation: the example-weighted mean of the sites' updates."""
+    """Result of secure aggregation: the weighted mean of the sites' updates."""
 
     sites: Collection[str]
     """The sites whose updates it includes."""

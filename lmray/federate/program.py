@@ -26,7 +26,7 @@ from lmray.context import Result
 from lmray.errors import LmrayError
 from lmray.federate.aggregation import SiteUpload, factors_from_arrays, make_aggregation_mode
 from lmray.federate.jobs import JOB_FILE, check_federation
-from lmray.federate.messages import EvalRequest, SecureMean, TrainRequest, TrainResult
+from lmray.federate.messages import MAX_SECURE_WEIGHT, EvalRequest, SecureMean, TrainRequest, TrainResult
 from lmray.federate.outcome import RESULT_FILE, finalize_federation, make_eval_request
 from lmray.federate.plan import (
     RoundTiming,
@@ -206,7 +206,7 @@ class Coordinator:
         weights = self._weight_sites(replies, outcomes)
         updates = [self._make_update(entry, weights[entry.site]) for entry in accepted]
         if self.setup.aggregate_securely is not None and updates:
-            updates = self._aggregate_securely(replies, outcomes)
+            updates = self._aggregate_securely(replies, outcomes, weights)
             weights = self._weight_sites(replies, outcomes)  # without the sites that dropped out
         for name, weight in weights.items():
             outcomes[name] = replace(outcomes[name], numbers={**outcomes[name].numbers, "weight": weight.share})
@@ -383,13 +383,18 @@ class Coordinator:
         return SiteUpdate(checked.site, weight.weight, self.mode.extrapolate(checked.layers, weight.scale))
 
     def _aggregate_securely(
-        self, replies: Mapping[str, RequestAndReply], outcomes: dict[str, SiteOutcome]
+        self,
+        replies: Mapping[str, RequestAndReply],
+        outcomes: dict[str, SiteOutcome],
+        weights: Mapping[str, SiteWeight],
     ) -> list[SiteUpdate]:
         """The secure mean of the accepted updates, as one update. Marks dropouts as failed in `outcomes`."""
         assert self.setup.aggregate_securely is not None
         requests = {name: replies[name][0] for name, outcome in outcomes.items() if outcome.state == "counted"}
+        largest = max(site.weight for site in weights.values())
+        integers = {name: math.ceil(site.weight / largest * MAX_SECURE_WEIGHT) for name, site in weights.items()}
         try:
-            mean = self.setup.aggregate_securely(requests, max(outcomes[name].numbers["samples"] for name in requests))
+            mean = self.setup.aggregate_securely(requests, integers)
         except LmrayError as error:
             self.setup.log(f"no update is accepted: {error}")
             mean = SecureMean((), ())

@@ -29,6 +29,6 @@ class FederationSetup:
     digest: str
     """Digest of the model and tokenizer that every site must have."""
     log: Callable[[str], None] = logger.info
-    aggregate_securely: Callable[[Mapping[str, TrainRequest], float], SecureMean] | None = None
-    """Securely aggregates the updates that the given requests produced, given the largest number of examples of a site.
+    aggregate_securely: Callable[[Mapping[str, TrainRequest], Mapping[str, int]], SecureMean] | None = None
+    """Securely aggregates the updates that the given requests produced, with the given weights.
     None: each site sends its update in the clear."""

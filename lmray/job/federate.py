@@ -204,6 +204,7 @@ class FederateJob(Job):
     @model_validator(mode="after")
     def _check_job(self):
         job = self.job
+        sources = [*job.data.train, *(source for site in self.sites for source in site.data)]
         if self.superlink is not None and self.sites[0].data:
             raise ValueError("sites behind `superlink` bring their own data; hint: `sites: [{name: ...}]`")
         if job.data.eval is None:
@@ -217,6 +218,8 @@ class FederateJob(Job):
             )
         if job.method.teacher_config is not None or job.method.needs_reference:
             raise ValueError("sites train without a teacher or `kl_to_base`; hint: `job.method: sft`")
+        if any(source.mapping and source.mapping.name == "decision" for source in sources):
+            raise ValueError("sites do not train decisions; hint: `mapping: {prompt: COLUMN, completion: COLUMN}`")
         if job.quantize:
             raise ValueError("`job.output.quantize` needs the sites' data; hint: `lmray artifacts export --quantize`")
         if job.train.weight_averaging is not None:

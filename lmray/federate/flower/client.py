@@ -108,7 +108,7 @@ def train(message: Any, context: Any) -> Any:
     head = read_secure_request(message)
     if head is None:
         return _handle(message, "train")
-    return make_secure_reply(message, *_make_handler(head).get_update(head["asked"]))
+    return make_secure_reply(message, *_make_handler(head).get_update(head["asked"], head.get("weight")))
 
 
 @app.evaluate()

@@ -93,10 +93,10 @@ def read_secure_request(message: Any) -> dict[str, Any] | None:
     return None if config is None else json.loads(config[HEAD])
 
 
-def make_secure_reply(message: Any, tensors: Sequence[np.ndarray], rows: int) -> Any:
+def make_secure_reply(message: Any, tensors: Sequence[np.ndarray], weight: int) -> Any:
     """The reply that carries a site's update, which `secure_aggregation_mod` masks."""
     common = import_flower("common")
-    result = common.FitRes(common.Status(common.Code.OK, ""), common.ndarrays_to_parameters(list(tensors)), rows, {})
+    result = common.FitRes(common.Status(common.Code.OK, ""), common.ndarrays_to_parameters(list(tensors)), weight, {})
     content = import_flower("compat.common.recorddict_compat").fitres_to_recorddict(result, keep_input=True)
     return import_flower("app").Message(content, reply_to=message)
 
@@ -105,7 +105,7 @@ class SecureSum:
     """Runs SecAgg+ at the coordinator, acting as Flower's grid, strategy and client manager.
 
     `exchange`: returns the reply to a message, or raises RemoteError. `heads`: the request header of each node.
-    `max_weight`: the largest number of examples of a site.
+    `max_weight`: the largest weight of a site.
     """
 
     def __init__(self, exchange: Callable[[Any], Any], heads: Mapping[int, Mapping[str, Any]], max_weight: float):
@@ -115,7 +115,7 @@ class SecureSum:
         self._result: tuple[list[int], list[np.ndarray]] | None = None
 
     def run(self) -> tuple[list[int], list[np.ndarray]]:
-        """The participating nodes and their example-weighted mean. Raises RemoteError if too many drop out."""
+        """The participating nodes and their weighted mean. Raises RemoteError if too many drop out."""
         app = import_flower("app")
         protocol = import_flower(f"{SERVER_MODULE}.secaggplus_workflow")
         protocol.pseudo_rand_gen = generate_masks

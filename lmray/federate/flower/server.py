@@ -77,15 +77,15 @@ class Nodes:
 
         return evaluate_at_sites(self._job, busy, evaluate_at)
 
-    def aggregate_securely(self, requests: Mapping[str, TrainRequest], max_weight: float) -> SecureMean:
-        """Securely aggregates the updates that `requests` produced. `max_weight`: the largest number of examples of a
-        site. Raises RemoteError if too many sites drop out."""
+    def aggregate_securely(self, requests: Mapping[str, TrainRequest], weights: Mapping[str, int]) -> SecureMean:
+        """Securely aggregates the updates that `requests` produced, each of which its site multiplies by its
+        weight. Raises RemoteError if too many sites drop out."""
         heads = {}
         for name, request in requests.items():
             fields = {key: value for key, value in asdict(request).items() if key != "together"}
             if (node := self._refresh_sites().get(name)) is not None:
-                heads[node] = {"job": self._job_tree, "asked": fields}
-        nodes, tensors = SecureSum(self._exchange, heads, max_weight).run()
+                heads[node] = {"job": self._job_tree, "asked": fields, "weight": weights[name]}
+        nodes, tensors = SecureSum(self._exchange, heads, max(weights.values())).run()
         return SecureMean([self._nodes[node] for node in nodes], tensors)
 
     def _exchange(self, message: Any) -> Any:

@@ -13,7 +13,7 @@ from lmray.federate.flower.error_codes import PolicyError
 from lmray.federate.flower.outbound import check_factors, select_description, select_eval_metrics, select_train_metrics
 from lmray.federate.flower.policy import SitePolicy
 from lmray.federate.jobs import get_site_place, has_per_site_eval, make_eval_job, make_site_job
-from lmray.federate.messages import EvalRequest, TrainRequest
+from lmray.federate.messages import MAX_SECURE_WEIGHT, EvalRequest, TrainRequest
 from lmray.federate.prepare import inspect_site, read_adapted_shapes
 from lmray.federate.site_worker import SiteWorker
 from lmray.job import FederateJob
@@ -21,7 +21,6 @@ from lmray.models.loading.source import find_job_model
 from lmray.models.lora_delta import WEIGHTS, parse_factors
 from lmray.models.precision import with_measured_flops
 from lmray.resources.hardware import get_local_machine
-from lmray.storage.files import read_json
 from lmray.storage.store import open_store
 
 SiteReply = tuple[dict[str, Any], bytes]
@@ -54,13 +53,18 @@ class SiteHandler:
         self._check_update(tensors, request["changes"])
         return head, save(tensors)  # a new header, without the file's metadata
 
-    def get_update(self, request: dict[str, Any]) -> tuple[list[Any], int]:
-        """The factors that `train` saved, as arrays sorted by name, and the number of examples they were trained on."""
-        folder, metrics_file = self.worker.get_output_paths(make_site_job(self.job, self.site), TrainRequest(**request))
+    def get_update(self, request: dict[str, Any], weight: Any) -> tuple[list[Any], int]:
+        """The factors that `train` saved, as arrays sorted by name, and the `weight` that the coordinator gives them.
+        Raises PolicyError if that is not a valid weight."""
+        if type(weight) is not int or not 1 <= weight <= MAX_SECURE_WEIGHT:
+            found = f"was sent no weight from 1 to {MAX_SECURE_WEIGHT} for its update"
+            raise PolicyError(f"site `{self.site.name}`", found, field="protect.secure_aggregation")
+
+        folder, _ = self.worker.get_output_paths(make_site_job(self.job, self.site), TrainRequest(**request))
         tensors = load_file(folder / WEIGHTS)
         self._check_update(tensors, request["changes"])
         arrays = [tensors[name].float().numpy() for name in sorted(tensors)]
-        return arrays, int(read_json(metrics_file, hint="")["samples"])
+        return arrays, weight
 
     def _check_update(self, tensors: Mapping[str, torch.Tensor], changes: Mapping[str, Any]) -> None:
         """Raises ArtifactError unless `tensors` are the factors that the job and the plan's `changes` describe."""

@@ -187,6 +187,11 @@ def test_auto_ranks_refuse_what_they_would_ignore(job, change):
         job.changed({"plan.ranks": "auto", **change})
 
 
+def test_sites_refuse_to_train_decisions(job):
+    with pytest.raises(ConfigError, match="do not train decisions"):
+        job.changed({"sites": [{"name": "north", "data": [{"source": "rows.jsonl", "mapping": "decision"}]}]})
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("ranks", "targets"), [("auto", "all-linear"), ([2, 4, 8], ["q_proj", "up_proj"])])
 def test_sites_train_with_ranks_by_importance(make, run, ranks, targets):

@@ -104,6 +104,12 @@ def test_site_ignores_paths_from_federation(policy, tmp_path):
         handler.evaluate({"config": {}}, b"")
 
 
+@pytest.mark.parametrize("weight", [None, 0, 1.5, 2**40])
+def test_site_refuses_an_invalid_secure_weight(policy, weight):
+    with pytest.raises(ConfigError, match=r"site `north`: .*weight from 1 to"):
+        SiteHandler(*policy()).get_update({}, weight)
+
+
 def test_working_hours_span_midnight(policy):
     site_policy, job = policy(hours=[20, 6])
     for hour in (20, 23, 0, 5):

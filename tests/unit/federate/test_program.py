@@ -156,7 +156,7 @@ def test_secure_aggregation_survives_dropout(make):
     job = make(count=3, rounds=3, aggregator={"name": "fedavg"}, protect={"tolerance": None, "min_sites": 2})
     sites, log = Toy(job, lambda site, request, reply: dataclasses.replace(reply, adapter=b"")), []
 
-    def added_up(requests, max_weight):
+    def added_up(requests, weights):
         survivors = [name for name in requests if (name, requests[name].round) != ("site1", 2)]
         learned = [
             load(sites.adapters[name, f"from-{requests[name].since:04d}/left/{requests[name].ends:08d}"])

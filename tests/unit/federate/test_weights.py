@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import load_file, save
 
 from lmray.config import dump, dump_for_run_key
-from lmray.federate.messages import TrainResult
+from lmray.federate.messages import SecureMean, TrainResult
 from lmray.federate.program import run_federation
 from lmray.federate.record import read_rounds
 from lmray.federate.weights import MAX_AMPLIFICATION, cap_rows, list_fractions, weight_products
@@ -47,12 +47,13 @@ class Pulling(Toy):
 def pull(make):
     """Runs sites of the given rows and speeds. Returns each one's part in the result, the run folder and the log."""
 
-    def run(rows, speeds, *, lies=(), protect=(), rounds=1, **fields):
+    def run(rows, speeds, *, lies=(), protect=(), rounds=1, secure=None, **fields):
         protect = {"tolerance": None, "max_norm_ratio": None, "patience": None, **dict(protect)}
         plan = {"replan_threshold": 0.01}
         job = make(len(rows), rounds=rounds, local_steps=8, plan=plan, protect=protect, send_dtype="float32", **fields)
         log = []
         setup = make_setup(job, log)
+        setup.aggregate_securely = secure
         pairs = zip(setup.capacities, speeds, strict=True)
         setup.capacities = tuple(replace(capacity, row_s=1 / speed) for capacity, speed in pairs)
         open_run_storage(job).folder.mkdir(parents=True, exist_ok=True)
@@ -77,6 +78,17 @@ def test_slow_site_with_most_rows_has_most_say(pull, aggregator):
     assert parts == pytest.approx([0.8, 0.2], abs=1e-5)
     assert read_weights(folder) == pytest.approx([0.8, 0.2])
     assert "80.0%" in (folder / "report.html").read_text(encoding="utf-8")
+
+
+def test_secure_aggregation_is_given_the_same_weights(pull):
+    def secure(requests, weights):
+        b_Or = torch.zeros(OUTPUTS, RANK)
+        for at, (name, request) in enumerate(requests.items()):
+            b_Or[at, 0] = request.ends * weights[name] / sum(weights.values())
+        return SecureMean(list(requests), [torch.eye(RANK, INPUTS), b_Or])
+
+    parts, _, _ = pull(rows=(80, 20), speeds=(1, 4), aggregator="fedavg", secure=secure)
+    assert parts == pytest.approx([0.8, 0.2], abs=1e-5)
 
 
 def test_site_gains_little_by_false_numbers(pull):
