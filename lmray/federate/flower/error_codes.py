@@ -37,7 +37,10 @@ MEANINGS: Mapping[str, tuple[str, str]] = {
     "unknown_field": ("does not know a key in", SAME_RELEASE),
     "outside_hours": ("is outside its working hours", "run the federation within the site's `agrees.hours`"),
     "invalid_policy": ("cannot read its policy file", "`lmray site POLICY` there says what is wrong with it"),
-    "invalid_job": ("cannot run the job as it is set", "the site needs the job's optional libraries and plug-ins"),
+    "invalid_job": (
+        "cannot run the job as it is set",
+        "it needs the job's optional libraries and plug-ins, and a new `name` for a federation that starts again",
+    ),
     "invalid_data": (
         "cannot use its data with this job",
         "check `job.data.eval.by`, `job.data.max_length`, the chat template, and the tasks' columns and labels",
