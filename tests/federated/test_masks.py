@@ -25,6 +25,7 @@ from lmray.federate.flower.masks import (
 )
 
 ROWS = {11: 30, 12: 10, 13: 20, 14: 40}
+HEADS = {node: {"node": node, "weight": rows} for node, rows in ROWS.items()}
 
 
 @pytest.fixture(autouse=True)
@@ -70,7 +71,7 @@ class Sites:
 @pytest.mark.parametrize("leaves", [{}, {13: 3}], ids=["all stay", "one leaves after the keys are shared"])
 def test_mean_covers_the_sites_that_stay(leaves):
     sites = Sites(leaves)
-    survivors, mean = SecureSum(sites.answer, {node: {"node": node} for node in ROWS}, max(ROWS.values())).run()
+    survivors, mean = SecureSum(sites.answer, HEADS, max(ROWS.values())).run()
     assert sorted(survivors) == [node for node in ROWS if node not in leaves]
     assert all(np.allclose(one, other, atol=1e-4) for one, other in zip(mean, sites.mean(survivors), strict=True))
     for node, (first, _) in sites.sent.items():
@@ -85,7 +86,14 @@ def test_mean_covers_the_sites_that_stay(leaves):
 def test_too_many_dropouts_prevent_unmasking():
     sites = Sites({13: 3, 14: 3})
     with pytest.raises(RemoteError, match="sites dropped out"):
-        SecureSum(sites.answer, {node: {"node": node} for node in ROWS}, 40).run()
+        SecureSum(sites.answer, HEADS, 40).run()
+
+
+def test_site_that_ignores_its_weight_voids_the_sum():
+    """As one of an earlier release does, which would have almost no say."""
+    heads = HEADS | {12: {"node": 12, "weight": 2**16}}
+    with pytest.raises(RemoteError, match=r"node 12: did not give its update the weight"):
+        SecureSum(Sites().answer, heads, 2**16).run()
 
 
 def test_masks_differ_for_seeds_with_permuted_words():

@@ -17,7 +17,7 @@ import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
 
 from lmray.errors import RemoteError
-from lmray.federate.flower.error_codes import PolicyError
+from lmray.federate.flower.error_codes import SAME_RELEASE, PolicyError
 from lmray.federate.flower.library import import_flower
 from lmray.federate.flower.wire import BODY
 from lmray.logs import get_logger
@@ -115,7 +115,8 @@ class SecureSum:
         self._result: tuple[list[int], list[np.ndarray]] | None = None
 
     def run(self) -> tuple[list[int], list[np.ndarray]]:
-        """The participating nodes and their weighted mean. Raises RemoteError if too many drop out."""
+        """The participating nodes and their weighted mean. Raises RemoteError if too many drop out, or if one
+        ignores the `weight` in its header."""
         app = import_flower("app")
         protocol = import_flower(f"{SERVER_MODULE}.secaggplus_workflow")
         protocol.pseudo_rand_gen = generate_masks
@@ -159,6 +160,11 @@ class SecureSum:
             return [received for received in pool.map(reply, messages) if received is not None]
 
     def aggregate_fit(self, server_round: int, results: Sequence[Any], failures: Any) -> tuple[None, dict[str, Any]]:
+        for proxy, result in results:
+            if result.num_examples != self._heads[proxy.node_id]["weight"]:
+                found = "did not give its update the weight that it was sent"
+                raise RemoteError(f"node {proxy.node_id}", found, hint=SAME_RELEASE)
+
         mean = import_flower("common").parameters_to_ndarrays(results[0][1].parameters)
         self._result = [proxy.node_id for proxy, _ in results], mean
         return None, {}

@@ -21,6 +21,7 @@ from lmray.models.loading.source import find_job_model
 from lmray.models.lora_delta import WEIGHTS, parse_factors
 from lmray.models.precision import with_measured_flops
 from lmray.resources.hardware import get_local_machine
+from lmray.storage.files import read_json
 from lmray.storage.store import open_store
 
 SiteReply = tuple[dict[str, Any], bytes]
@@ -56,11 +57,14 @@ class SiteHandler:
     def get_update(self, request: dict[str, Any], weight: Any) -> tuple[list[Any], int]:
         """The factors that `train` saved, as arrays sorted by name, and the `weight` that the coordinator gives them.
         Raises PolicyError if that is not a valid weight."""
-        if type(weight) is not int or not 1 <= weight <= MAX_SECURE_WEIGHT:
+        if weight is not None and (type(weight) is not int or not 1 <= weight <= MAX_SECURE_WEIGHT):
             found = f"was sent no weight from 1 to {MAX_SECURE_WEIGHT} for its update"
             raise PolicyError(f"site `{self.site.name}`", found, field="protect.secure_aggregation")
 
-        folder, _ = self.worker.get_output_paths(make_site_job(self.job, self.site), TrainRequest(**request))
+        folder, metrics_file = self.worker.get_output_paths(make_site_job(self.job, self.site), TrainRequest(**request))
+        if weight is None:  # a coordinator of an earlier release weights by the round's examples
+            weight = int(read_json(metrics_file, hint="")["samples"])
+
         tensors = load_file(folder / WEIGHTS)
         self._check_update(tensors, request["changes"])
         arrays = [tensors[name].float().numpy() for name in sorted(tensors)]

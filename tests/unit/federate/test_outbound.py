@@ -94,7 +94,8 @@ def test_filters_remove_metadata_and_change_no_number(tiny_model, tmp_path, monk
     monkeypatch.setattr(handler.worker, "train", train_with_metadata)
     layers = ["model.layers.0.self_attn.q_proj", "model.layers.1.mlp.up_proj"]
     changes = {"adapter.r": 2, "adapter.target_modules": layers, "adapter.rank_pattern": {layers[0]: 6}}
-    head, body = handler.train({"round": 1, "since": 1, "begins": 0, "ends": 1, "changes": changes}, b"")
+    request = {"round": 1, "since": 1, "begins": 0, "ends": 1, "changes": changes}
+    head, body = handler.train(request, b"")
 
     assert head["numbers"] == results[0].numbers, f"list new metrics beside {sorted(TRAIN_METRICS)}"
     assert len(load(body)) == 4 and MARKER.encode() not in body
@@ -103,3 +104,6 @@ def test_filters_remove_metadata_and_change_no_number(tiny_model, tmp_path, monk
     config = handler.job.job.changed(changes | {"adapter.use_rslora": True}).adapter.config_json()
     unfiltered = handler.worker.evaluate(make_eval_job(handler.job, handler.site), EvalRequest(body, config))
     assert handler.evaluate({"config": config}, body)[0]["eval.loss"] == unfiltered["eval.loss"]
+
+    # A coordinator of an earlier release sends no weight for secure aggregation.
+    assert handler.get_update(request, None)[1] == head["numbers"]["samples"]

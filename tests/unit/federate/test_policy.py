@@ -104,7 +104,7 @@ def test_site_ignores_paths_from_federation(policy, tmp_path):
         handler.evaluate({"config": {}}, b"")
 
 
-@pytest.mark.parametrize("weight", [None, 0, 1.5, 2**40])
+@pytest.mark.parametrize("weight", [0, 1.5, 2**40])
 def test_site_refuses_an_invalid_secure_weight(policy, weight):
     with pytest.raises(ConfigError, match=r"site `north`: .*weight from 1 to"):
         SiteHandler(*policy()).get_update({}, weight)
