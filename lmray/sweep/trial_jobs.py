@@ -43,7 +43,8 @@ def make_trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) ->
     """The job of one trial: it evaluates only the sweep's metrics and registers no artifact. That of a learning
     curve runs all tasks, so that another metric needs no training."""
     wanted = {*sweep.objectives, *sweep.constraints}
-    relevant = [task for task in sweep.job.evaluate.tasks if produces_any(task, wanted)]
+    # The task `decision` fits the temperature, without which the winner would be registered.
+    relevant = [task for task in sweep.job.evaluate.tasks if produces_any(task, wanted) or task.needs == "decisions"]
     if "eval.loss" in wanted and "eval.loss" not in list_validation_metrics(sweep.job.method):
         relevant += [task for task in sweep.job.evaluate.tasks if task.name == "loss" and task not in relevant]
     tasks = [dump(task) for task in relevant if not task.needs_idle_machine]

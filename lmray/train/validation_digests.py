@@ -35,7 +35,7 @@ class ValidationDigests:
     answers: str = ""
     """The expected answers of all rows, in order."""
     dialogues: str = ""
-    """The content of all rows without their system prompts."""
+    """The content of all rows without their system prompts and questions."""
     origins: str = ""
     """The rows as they are in their sources, before a prompt is made of their columns, with their expected answers."""
     targets: str = ""
@@ -82,7 +82,7 @@ def _hash_without_prompts(examples: Iterable[Example]) -> tuple[str, str, str]:
     dialogues = hashlib.sha256(b"dialogues")
     origins = hashlib.sha256(b"origins")
     for example in examples:
-        example = replace(example, assistant_only_loss=True)
+        example = replace(example, assistant_only_loss=True, question=None)  # a question is a part of the prompt
         rejected = example.rejected or ()
         dialogue = serialize_content(
             replace(example, messages=_omit_system(example.messages), rejected=_omit_system(rejected))

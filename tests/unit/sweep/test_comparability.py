@@ -101,6 +101,18 @@ def test_other_prompts_compare_but_not_other_rows_with_the_same_answers(make, tm
     assert "validation rows" in refuse(vary(first, (write("one"), {"prompt": "a", "completion": "b"})), tmp_path).found
 
 
+def test_a_sweep_of_decisions_may_vary_their_question_and_fits_each_trials_temperature(make, tmp_path):
+    rows = [{"text": f"ticket {at}", "label": at % 2 == 0} for at in range(12)]
+    source = {"source": str(write_jsonl(tmp_path / "tickets.jsonl", rows)), "mapping": {"name": "decision"}}
+    data = {"train": [source], "eval": {"split": 0.25, "by": None}, "max_length": 256}
+    job = {f"data__{name}": value for name, value in data.items()} | {"evaluate__tasks": ["loss", "decision"]}
+    space = {"data.train.0.mapping.instructions": {"choice": ["Urgent?", "Is this urgent?"]}}
+    sweep = make(job=job, space=space, objectives={"eval.loss": "min"})
+
+    check_sweep(sweep, tmp_path)
+    assert [task.name for task in make_trial_job(sweep, {}, "a").evaluate.tasks] == ["decision"]
+
+
 def test_jobs_whose_replay_samples_differ_are_not_expected_to_agree(make, tmp_path):
     rows = [{"prompt": f"general {at}", "completion": "x " * (1 + at % 9)} for at in range(200)]
     replay = {"source": str(write_jsonl(tmp_path / "general.jsonl", rows)), "fraction": 0.4}
