@@ -74,7 +74,7 @@ def open_local_backend(target: str, **sampling: Any) -> Iterator[ChatBackend]:
     import torch
 
     from lmray.engines.native import Native
-    from lmray.models.chat import ChatSettings
+    from lmray.models.chat import DECISION_FILE, ChatSettings
     from lmray.models.loading.load import get_stop_token_ids, load_model, load_tokenizer
     from lmray.models.loading.source import find_model
     from lmray.models.precision import resolve_dtype
@@ -85,6 +85,11 @@ def open_local_backend(target: str, **sampling: Any) -> Iterator[ChatBackend]:
     source, ref = _split_target(target)
     model = find_model(source)
     adapter, base = _checkout_adapter(ref, model) if ref else (None, {})
+    if ((adapter or model.folder) / DECISION_FILE).is_file():
+        print_stderr(
+            f"warning: {target} was trained to answer at /v1/decisions, so its chat may be nonsense; "
+            "`lmray new train --generate` trains one that writes its labels"
+        )
     model = model.with_chat(ChatSettings.from_record(base))
     device = "cuda" if torch.cuda.is_available() else "cpu"
     try:

@@ -58,7 +58,7 @@ def _find_columns(source: DataSource) -> Columns | None:
     opened, head = read_head(source.source, **source.model_dump(include=READER_FIELDS), split="train")
     mapping = source.mapping or opened.mapping or try_detect(head)
     if isinstance(mapping, Text):  # only columns of texts were considered, but a label may be a number or a boolean
-        numbers = [name for name, cell in head[0].value.items() if isinstance(cell, int)]
+        numbers = {name for row in head for name, cell in row.value.items() if isinstance(cell, int | float)}
         label = find_by_name(numbers, LABEL_WORDS)
         return None if label is None else Columns(prompt=mapping.column, completion=label)
     if not isinstance(mapping, Columns) or mapping.system is not None:
@@ -72,6 +72,8 @@ def _find_choices(examples: Iterable[Example], mappings: Sequence[Columns]) -> t
     for example in examples:
         cells = [example.columns.get(one.completion) for one in mappings if one.prompt in example.columns]
         cell = next((cell for cell in cells if cell is not None), None)
+        if cell is None:  # the row is dropped
+            continue
         if not isinstance(cell, str | int | float) or len(counts) > MAX_CHOICES:
             return ()
         counts[str(cell).strip()] += 1

@@ -16,7 +16,9 @@ from lmray.artifacts.artifact import KINDS, Artifacts
 from lmray.config import Document, decode, dump, set_value
 from lmray.config.plugins import allow_plugins
 from lmray.config.reader import parse_value
+from lmray.data.base import DataRow, Mapping
 from lmray.data.guess import describe_columns, read_head
+from lmray.data.mappings.decision import Decision
 from lmray.data.spec import DataSource
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import EvaluateJob
@@ -104,12 +106,19 @@ def _read_as_trained(source: str, targets: Sequence[str]) -> dict[str, Any]:
             with suppress(ConfigError, DataError):  # a plug-in's, or one of other columns
                 mapping = decode(DataSource, Document(target, {"source": source, "mapping": fields})).mapping
                 opened, head = read_head(source, split="validation")
-                if mapping and not opened.mapping and not mapping.to_example(head[0]).is_preference:
+                if mapping and not opened.mapping and _can_read(mapping, head[0]):
                     logger.info(
                         f"{source}: read like the training data of {target}, {describe_columns(mapping, head[0])}"
                     )
                     return {"source": source, "mapping": fields}
     return {"source": source}
+
+
+def _can_read(mapping: Mapping, row: DataRow) -> bool:
+    """Raises DataError for a row of other columns."""
+    if isinstance(mapping, Decision):  # a label that is no choice is the row's fault, and is named with its line
+        return {mapping.input, mapping.label} <= row.value.keys()
+    return not mapping.to_example(row).is_preference
 
 
 def _list_mappings(target: str) -> list[Any]:

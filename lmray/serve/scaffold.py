@@ -14,7 +14,7 @@ from lmray.config.writer import Scaffold, fill_template
 from lmray.errors import ArtifactError, CapacityError, LmrayError
 from lmray.job import decode_job
 from lmray.job.serve import SingleModelJob
-from lmray.models.chat import ChatSettings
+from lmray.models.chat import DECISION_FILE, ChatSettings
 from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.source import ARTIFACT_PREFIX, find_job_model
 from lmray.models.pooling.spec import find_pooling_task
@@ -111,6 +111,11 @@ def scaffold_serve_job(
     else:
         engine, reason = _choose_cpu_engine(values, loaded)
     summary = [f"model      {model['source']}", *(f"adapter    {ref}: {artifacts[ref].ref}" for ref in refs)]
+    summary += [
+        f"decisions  {ref}: ask it at /v1/decisions, since its chat may be nonsense"
+        for ref, artifact in artifacts.items()
+        if DECISION_FILE in artifact.files and str(ref) not in skipped
+    ]
     summary += [f"skipped    {ref}: belongs to another model" for ref in skipped]
     summary += [f"engine     {engine}, {reason}"] if reason else []
     return Scaffold(_render(values, list_entries(engine), engine), tuple(summary))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 import unicodedata
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import count, islice
@@ -152,6 +153,7 @@ def draft_data(sources: Sequence[str], model: str, *, decides: bool = False, **o
     examples = read_examples(DataSpec(train=specs), takes_images=takes_images)
     descriptions = [description for _, description in guesses]
     decisions = _draft_decisions(specs, examples) if decides else ()
+    can_generate = examples.has_chats  # else the labels are numbers or booleans, and only the texts were read
     if decisions:
         specs = decisions
         examples = read_examples(DataSpec(train=specs))
@@ -167,7 +169,7 @@ def draft_data(sources: Sequence[str], model: str, *, decides: bool = False, **o
     ]
     notes += [f"unused     {note}" for note in examples.findings.get("left_out", ())]
     if decisions:
-        notes += _describe_decisions(specs[0])
+        notes += _describe_decisions(specs[0], can_generate=can_generate)
     section, resolved = _resolve_model(examples, model, found, on_gpu=on_gpu)
     values: dict[str, Any] = {"model": section, "gpus": int(on_gpu), "sources": list(map(format_source, specs))}
     values |= {"method": "sft" if examples.has_chats else "pretrain", **choose_data_settings(examples, resolved)}
@@ -191,14 +193,21 @@ def _draft_decisions(sources: Sequence[DataSource], examples: DatasetSplits) -> 
     return guess_decisions(sources, examples.train, held_out)
 
 
-def _describe_decisions(source: DataSource) -> list[str]:
+def _describe_decisions(source: DataSource, *, can_generate: bool) -> list[str]:
     mapping = source.mapping
     assert isinstance(mapping, Decision)
-    return [
-        f"labels     column `{mapping.label}` has {len(mapping.choices)}: the model will give a probability for each, "
-        "at /v1/decisions",
-        "           with --generate, it writes the label as text instead, in a chat",
+    labels = mapping.question.labels
+    notes = [
+        f"labels     column `{mapping.label}` has {len(labels)}: the model will give a probability for each, "
+        "at /v1/decisions"
     ]
+    if can_generate:
+        notes.append("           with --generate, it writes the label as text instead, in a chat")
+
+    spellings = Counter(label.casefold() for label in labels)
+    if alike := [f"`{label}`" for label in labels if spellings[label.casefold()] > 1]:
+        notes.append(f"warning    labels that differ only in case are different choices: {', '.join(alike)}")
+    return notes
 
 
 def choose_data_settings(

@@ -10,6 +10,7 @@ from pydantic import Field, field_validator
 
 from lmray.data.base import DataRow, Example, Mapping, Prompt
 from lmray.data.cells import read_cell
+from lmray.data.chat.turns import read_column
 from lmray.data.question import MAX_CHOICES, Question, format_choice
 from lmray.data.reasoning import split_reasoning
 from lmray.data.values import parse_bool
@@ -70,7 +71,10 @@ class Decision(Mapping):
 
     def _read_label(self, row: DataRow) -> str:
         """Empty for a row without a label, which is dropped and counted like any without a completion."""
-        cell = row.value.get(self.label)
+        cell = read_column(row, self.label)
+        if cell is None:
+            return ""
+
         label = format_choice(cell) if isinstance(cell, bool) else read_cell(row, self.label).strip()
         labels = self.question.labels
         if not label or label in labels:

@@ -17,6 +17,7 @@ import pytest
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.cli.new import find_stdout_file
+from lmray.data.question import PosedQuestion
 from lmray.errors import ArtifactError
 from lmray.job import load
 from lmray.models.loading.source import find_model
@@ -108,6 +109,22 @@ def test_a_column_of_labels_becomes_decisions_unless_they_are_to_be_generated(cl
     assert job.data.question is None and "accuracy" in [task.name for task in job.evaluate.tasks]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("labels", "choices", "note"),
+    [
+        ([None, 0, 1], ("0", "1"), "6 rows have an empty completion"),
+        ([None, 0.0, 1.0], ("0.0", "1.0"), "6 rows have an empty completion"),  # as pandas writes such a column
+        (["Spam", "ham", "spam"], ("Spam", "ham", "spam"), "different choices: `Spam`, `spam`"),
+    ],
+)
+def test_missing_labels_and_those_that_differ_in_case_are_named(cli, tiny_model, labels, choices, note):
+    write_jsonl(Path("a.jsonl"), [{"text": f"mail {index}", "label": labels[index % 3]} for index in range(18)])
+    result = cli("new", "train", "a.jsonl", "--model", tiny_model)
+    assert load(written(result)).data.question.choices == choices and note in result.err
+    assert ("--generate" in result.err) == isinstance(labels[0], str)  # it would read numbers as an unused column
+
+
 def test_several_sources_make_one_named_job(cli, tiny_model):
     jsonl(Path("a.jsonl"), CHAT)
     sheet(Path("b.csv"), ODD)
@@ -147,6 +164,18 @@ def test_generated_serve_job_passes_check(cli, register):
     checked = cli("check", path)
     assert checked.code == 0, checked.err
     assert [one.artifact for one in load(written(cli("new", "serve", "faq"))).adapters] == ["faq"]
+
+
+def test_new_serve_and_chat_say_that_a_model_makes_decisions(cli, register, tiny_model, tmp_path):
+    register("faq")
+    registry = Artifacts(open_store())
+    PosedQuestion("Spam?", (True, False), ("Y", "N"), "Spam?").save(tmp_path / "faq")
+    registry.register("spam", tmp_path / "faq", base=registry.find("faq").base)
+
+    notes = cli("new", "serve").err
+    assert "decisions  spam" in notes and "decisions  faq" not in notes
+    assert "/v1/decisions" in cli("chat", f"{tiny_model}:spam", "hi", "--max-tokens", "1").err
+    assert "/v1/decisions" not in cli("chat", f"{tiny_model}:faq", "hi", "--max-tokens", "1").err
 
 
 def test_adapter_with_other_chat_template_is_served_merged(cli, register):

@@ -14,6 +14,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from lmray.artifacts.artifact import Artifacts
 from lmray.data.question import PosedQuestion, Question, get_fold
 from lmray.data.tokenization.decisions import pose_question
+from lmray.errors import DataError
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.evaluate.completions import read_completions
 from lmray.job import ServeJob
@@ -142,3 +143,12 @@ def test_a_model_that_is_trained_further_keeps_no_old_temperature(job, tiny_data
         export(artifacts, artifacts.find(name), tmp_path / name)
     assert PosedQuestion.from_folder(tmp_path / "same").calibration is None
     assert PosedQuestion.from_folder(tmp_path / "other") is None
+
+
+@pytest.mark.slow
+def test_lmray_evaluate_names_an_unknown_label_in_the_first_row(job, tmp_path):
+    run_here(job.changed({"train.max_steps": 1, "evaluate.tasks": []}), tmp_path / "scratch")
+    rows = [{"ticket": "x", "team": "legal"}, {"ticket": "y", "team": "payroll"}]
+    command = EvaluateCommand(["router"], "decision", [str(write_jsonl(tmp_path / "new.jsonl", rows))])
+    with pytest.raises(DataError, match="`legal` is not a choice"):
+        run_in_process(make_job(command))
