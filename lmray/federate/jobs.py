@@ -61,7 +61,7 @@ def make_site_job(job: FederateJob, site: Site) -> TrainJob:
         "output": None,
         "report_to": [],
         "sharding": "single",
-        "evaluate": {"tasks": [], "base": False},
+        "evaluate": {"tasks": [], "base": False, "engine": None},
         "resources.cpus_per_worker": max(1, int(site.cpus)),
         "resources.gpus_per_worker": site.gpus,
         "resources.on_oom": "halve",

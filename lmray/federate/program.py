@@ -23,9 +23,9 @@ import yaml
 from lmray.aggregators.base import SiteUpdate
 from lmray.config import dump
 from lmray.context import Result
-from lmray.errors import LmrayError
+from lmray.errors import ConfigError, LmrayError
 from lmray.federate.aggregation import SiteUpload, factors_from_arrays, make_aggregation_mode
-from lmray.federate.jobs import JOB_FILE, check_federation
+from lmray.federate.jobs import JOB_FILE, check_federation, get_aggregator
 from lmray.federate.messages import MAX_SECURE_WEIGHT, EvalRequest, SecureMean, TrainRequest, TrainResult
 from lmray.federate.outcome import RESULT_FILE, finalize_federation, make_eval_request
 from lmray.federate.plan import (
@@ -195,6 +195,7 @@ class Coordinator:
 
         def send_request(name: str) -> None:
             request = make_train_request(self.job, self.states[name], plans[name], number, global_adapter)
+            check_initial_adapter(self.job, request, plans.values())
             self.in_flight[name] = request, pool.submit(self.sites.train, self.sites_by_name[name], request)
 
         for name in self.sites_by_name:
@@ -217,8 +218,9 @@ class Coordinator:
             for name, entry in self.states.items()
         }
         if updates and record.next_start != number:
-            # The sites' own adapters have diverged: new ones start from the global adapter.
-            states = {name: SiteState(plan=entry.plan) for name, entry in states.items()}
+            # The sites' own adapters have diverged: new ones start from the global adapter. A straggler keeps its
+            # state, because its update is the difference from its last upload.
+            states |= {name: SiteState(plan=entry.plan) for name, entry in states.items() if name not in self.in_flight}
         record = replace(record, sites=outcomes, standing=states, seconds=round(time.monotonic() - started, 3))
         record = replace(record, standing=states | self._replan(record, accepted, weights))
         record = replace(record, weighting=self.last.weighting)
@@ -253,6 +255,9 @@ class Coordinator:
             for name, plan in (plans | changed).items():
                 if not plan.ranks:
                     changed[name] = replace(plan, ranks=allocate_ranks(layers, planning.ranks, plan.rank))
+
+        # A straggler's reply continues its run with the old ranks, so it is replanned after that.
+        changed = {name: plan for name, plan in changed.items() if name not in self.in_flight}
         for name, plan in changed.items():
             self.setup.log(f"site `{name}` is replanned: {plan.describe()}")
         return {name: replace(record.standing[name], since=0, plan=asdict(plan)) for name, plan in changed.items()}
@@ -465,6 +470,22 @@ def make_train_request(
     changes = {**plan.to_overrides(), **_get_schedule_overrides(job, plan, number)}
     same = _get_adapter_overrides(changes) == _get_adapter_overrides(state.changes)
     return TrainRequest(number, number, 0, plan.steps, changes, global_adapter, state.own if same else "")
+
+
+def check_initial_adapter(job: FederateJob, request: TrainRequest, plans: Collection[SitePlan]) -> None:
+    """Raises ConfigError if `request` would scale or repeat `adapter.init_from`. An aggregator of products takes it for
+    a part of a site's first update, which is right only if that is counted once, as it is."""
+    rule = get_aggregator(job)
+    if rule.averages != "products" or getattr(job.job.adapter, "init_from", None) is None or request.own:
+        return
+
+    hint = "set `aggregator=fedavg` and `plan.ranks=[]`, with `--restart` if the federation has begun"
+    if request.together:
+        problem = f"a site starts a new adapter in round {request.round}, and `{rule.name}` would add it once more"
+        raise ConfigError("job.adapter.init_from", problem, hint=hint)
+    if len({plan.steps for plan in plans}) > 1:
+        problem = f"the sites take different numbers of steps, by which `{rule.name}` would scale it"
+        raise ConfigError("job.adapter.init_from", problem, hint=hint)
 
 
 def _get_schedule_overrides(job: FederateJob, plan: SitePlan, number: int) -> dict[str, Any]:

@@ -110,8 +110,10 @@ class SiteWorker:
         return self._cached
 
     def evaluate(self, job: EvaluateJob, request: EvalRequest, tasks: Any = ()) -> dict[str, float]:
-        """Held-out metrics of the request's adapter, and the number of examples as `rows`. `tasks` run only in the
-        final evaluation, on the base model too."""
+        """Held-out metrics of the request's adapter, and the number of examples as `rows`. `tasks` and the job's engine
+        run only in the final evaluation, on the base model too."""
+        if job.engine is not None and not request.is_last:
+            job = job.changed({"evaluate.engine": None})
         job = job.changed(dict(overrides)) if (overrides := request.weights.get(job.name)) else job
         with tempfile.TemporaryDirectory(prefix="lmray-eval-", ignore_cleanup_errors=True) as folder:
             tuned = Target(label="together", adapter=_write_adapter(Path(folder), request) if request.adapter else None)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import random
+from contextlib import nullcontext
 from itertools import pairwise
 from pathlib import Path
 
@@ -13,8 +14,9 @@ from safetensors.torch import load, save
 
 from lmray.errors import ConfigError, LmrayError, RemoteError
 from lmray.federate import program
-from lmray.federate.messages import SecureMean
-from lmray.federate.program import read_finished_result, run_federation
+from lmray.federate.messages import SecureMean, TrainRequest
+from lmray.federate.plan import SitePlan
+from lmray.federate.program import check_initial_adapter, read_finished_result, run_federation
 from lmray.federate.record import read_rounds
 from lmray.runs.storage import open_run_storage
 from tests.unit.federate.clock import Clock
@@ -188,6 +190,55 @@ def test_straggler_contributes_to_later_round(job, clock):
     states = [one.sites["site0"].state for one in rounds]
     assert states[:4] == ["counted", "late", "late", "counted"]
     assert all(later.best_loss <= before.best_loss for before, later in pairwise(rounds))
+
+
+def run_with_straggler(job, clock, late_in, change=lambda site, request, reply: reply):
+    """Runs `job`, in which the reply of site0 to round `late_in` arrives in the next. Returns sites and rounds."""
+
+    def tamper(site, request, reply):
+        if (site, request.round) == ("site0", late_in):
+            clock.block_until(sites.released.is_set)
+        if request.round == late_in + 1:
+            sites.released.set()
+        return change(site, request, reply)
+
+    sites = Toy(job, tamper)
+    rounds = read_rounds(Path(run_toy(job, sites).run))
+    assert [one.sites["site0"].state for one in rounds[late_in - 1 : late_in + 1]] == ["late", "counted"]
+    return sites, rounds
+
+
+def test_straggler_of_a_rejected_round_adds_only_its_update(make, clock):
+    def harm(site, request, reply):
+        return changed(reply, negate_b) if request.round == 2 and site != "site0" else reply
+
+    job = make(count=3, rounds=3, send_dtype="float32", protect={"patience": 1.0})
+    _, rounds = run_with_straggler(job, clock, 2, harm)
+    undisturbed = job.model_copy(update={"name": "undisturbed"})
+    expected = read_rounds(Path(run_toy(undisturbed, Toy(undisturbed)).run))[1].sites["site0"]
+    assert rounds[1].next_start == 1
+    assert rounds[2].sites["site0"].numbers["norm"] == pytest.approx(expected.numbers["norm"])
+
+
+def test_straggler_gets_its_ranks_after_its_reply(make, clock):
+    job = make(count=3, rounds=3, plan={"ranks": "auto"}, protect={"patience": 1.0, "tolerance": None})
+    sites, _ = run_with_straggler(job, clock, 1)
+    last = {site: request.changes for site, request in sites.requests}
+    assert all("adapter.rank_pattern" in changes for changes in last.values())
+
+
+@pytest.mark.parametrize(
+    ("steps", "global_adapter", "own", "is_refused"),
+    [((2, 2), b"", "", False), ((2, 2), b"sum", "own", False), ((2, 1), b"", "", True), ((2, 2), b"sum", "", True)],
+    ids=["equal steps", "a site goes on", "unequal steps", "a site starts anew"],
+)
+def test_initial_adapter_is_refused_where_it_would_be_scaled_or_repeated(make, steps, global_adapter, own, is_refused):
+    job = make(job={"adapter__init_from": "earlier@1234"})
+    plans = [SitePlan("site", count, 1, 1, 4, 0, 0.0, 0) for count in steps]
+    request = TrainRequest(1, 1, 0, 2, {}, global_adapter, own)
+    check_initial_adapter(job.changed({"aggregator": "fedavg"}), request, plans)
+    with pytest.raises(ConfigError, match=r"init_from.*\n.*aggregator=fedavg") if is_refused else nullcontext():
+        check_initial_adapter(job, request, plans)
 
 
 def test_site_that_lost_its_state_restarts_in_same_round(job):

@@ -10,6 +10,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from lmray.federate import site_worker
 from lmray.federate.jobs import make_site_job
 from lmray.federate.record import read_rounds
 from lmray.models.tensors import load_tree
@@ -86,3 +87,14 @@ def test_sites_train_on_quantized_base_model(make, run, wide_model, quantization
     job = make(count=2, job={"model__source": str(wide_model), "model__quantization": quantization})
     rounds = read_rounds(Path(run(job)[0].run))
     assert all(one.counts for one in rounds) and rounds[-1].best_loss < rounds[0].best_loss
+
+
+@pytest.mark.slow
+def test_engine_runs_only_the_final_evaluation(make, run, monkeypatch):
+    engines = []
+    prepare = site_worker.prepare_evaluation
+    monkeypatch.setattr(site_worker, "prepare_evaluation", lambda job: engines.append(job.engine) or prepare(job))
+    evaluate = {"tasks": ["exact_match"], "engine": "native", "max_new_tokens": 2}
+    result, _ = run(make(count=1, rounds=1, job={"evaluate": evaluate}))
+    assert "eval.exact_match" in result.metrics
+    assert [engine and engine.name for engine in engines] == [None, None, "native"]
