@@ -104,7 +104,8 @@ def bench(
         typer.Argument(
             metavar="NAME",
             help="train, align, federate, serve, speculation, endpoint, autoscaling, soak, prune, sweep, "
-            "sweep-grids, preparing, memory, rope, vision, little-data, convert, convert-parity, contention, console",
+            "sweep-grids, preparing, memory, rope, vision, little-data, convert, convert-parity, contention, console, "
+            "embed, decide",
         ),
     ],
 ) -> None:
