@@ -119,13 +119,12 @@ def scaffold_train_job(
     model: str,
     name: str,
     vision_model: str | None = None,
-    generate: bool = False,
+    generate: bool = True,
     **options: Any,
 ) -> Scaffold:
     """A job file that trains `model` on `sources`, or `vision_model` if they have images. It is named `name`, with a
-    number appended if another run has that name. A table of labels becomes decisions, unless the model is to `generate`
-    them. `options` are the sources' reader fields. Raises DataError for unusable data and ArtifactError for an unusable
-    model."""
+    number appended if another run has that name. With `generate=False`, a table of labels becomes decisions. `options`
+    are the sources' reader fields. Raises DataError for unusable data and ArtifactError for an unusable model."""
     if vision_model is not None and any(has_images(source, **options) for source in sources):
         model = vision_model
     draft = draft_data(sources, model, decides=not generate, **options)
