@@ -44,8 +44,9 @@ class Pulling(Toy):
 
 
 @pytest.fixture
-def pull(make):
+def pull(make, monkeypatch):
     """Runs sites of the given rows and speeds. Returns each one's part in the result, the run folder and the log."""
+    monkeypatch.setattr("lmray.federate.report.plot_rounds", lambda *_: b"")  # it takes longer than the rounds
 
     def run(rows, speeds, *, lies=(), protect=(), rounds=1, secure=None, **fields):
         protect = {"tolerance": None, "max_norm_ratio": None, "patience": None, **dict(protect)}
