@@ -1,12 +1,12 @@
 """Federated learning on four unequal sites: per-site planning against one plan for all, and other baselines.
 
-    LMRAY_BENCH_DATA=FOLDER lmray bench federate [--seeds 0,1] [--arms planned,uniform,...] [--own-share 1.0]
+    LMRAY_BENCH_DATA=FOLDER lmray bench federate [--seeds 0,1] [--arms planned,uniform,...] [--split skewed|even]
                                                  [--learning-rate 3e-3] [--pilot] [--folder FOLDER] [--out FILE]
 
 SmolLM2-135M learns one-word labels for twelve intents of BANKING77. The sites have speeds 1, 1/2, 1/4 and 1/4, equally
-many rows, and three intents each. They take turns in this process (`federate_sites.py`). Time is counted,
-not measured: a step takes 1 over the site's speed, transfers and set-up take none, and every arm gets the time of 64
-steps at the fastest site.
+many rows, and three intents each, or with `--split even` a share of all. They take turns in this process
+(`federate_sites.py`). Time is counted, not measured: a step takes 1 over the site's speed, transfers and set-up take
+none, and every arm gets the time of 64 steps at the fastest site.
 
 Every arm scales the learning rate by the square root of all sites' examples over the fastest site's, and accepts rounds
 by the default rule, on validation rows. `--pilot` scores only those, to choose settings without the test rows. The same
@@ -70,6 +70,8 @@ TRAIN_ROWS = 60
 VALIDATION_ROWS = 4
 TEST_ROWS = 20
 """These three are per intent."""
+OWN_SHARES = {"skewed": 1.0, "even": 1 / len(SPEEDS)}
+"""By split, the fraction of an intent's training rows at the site that owns it."""
 ROUNDS = 8
 TOTAL_STEPS = 64
 BATCH_SIZE = 4
@@ -233,8 +235,9 @@ def format_arm(arm: str, runs: Sequence[Path], classifier: Classifier, rows: Seq
 
 def run_seed(arguments: argparse.Namespace, seed: int) -> str:
     """Runs all arms, and returns their table."""
-    folder = arguments.folder.absolute() / f"own-{arguments.own_share:g}-seed-{seed}"
-    files = write_data(folder, seed, arguments.own_share)
+    own_share = OWN_SHARES[arguments.split]
+    folder = arguments.folder.absolute() / f"own-{own_share:g}-seed-{seed}"
+    files = write_data(folder, seed, own_share)
     jobs = {arm: make_jobs(folder, arm, seed, arguments.learning_rate) for arm in arguments.arms.split(",")}
     setup, classifier = prepare(next(iter(jobs.values()))[0], files, arguments.folder)
     split = "validation" if arguments.pilot else "test"
@@ -252,7 +255,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="lmray bench federate", description=__doc__)
     parser.add_argument("--seeds", default="0,1")
     parser.add_argument("--arms", default=",".join(ARMS))
-    parser.add_argument("--own-share", type=float, default=1.0, help="the fraction of an intent's rows at its owner")
+    parser.add_argument("--split", default="skewed", choices=OWN_SHARES, help="whether sites have their own intents")
     parser.add_argument("--learning-rate", type=float, default=3e-3, help="that of a single site")
     parser.add_argument("--pilot", action="store_true", help="score the validation rows instead of the test rows")
     parser.add_argument(
