@@ -5,7 +5,6 @@ from __future__ import annotations
 import httpx
 import pytest
 
-from lmray.errors import ConfigError
 from lmray.job import ServeJob
 from lmray.on_ray.serve import preflight
 from lmray.on_ray.serve.endpoint import serve
@@ -59,8 +58,8 @@ def test_a_driver_checks_its_variables_unless_the_cluster_does_not_get_them(tmp_
     job = ServeJob.model_validate(fields)
 
     monkeypatch.setattr(preflight, "joins_existing_cluster", lambda: False)
-    with pytest.raises(ConfigError, match="zipkin"), preflight.start_preflight(job, is_running=True):
-        pass
+    with preflight.start_preflight(job, is_running=True):
+        assert "zipkin" in caplog.text and "do not reach the cluster" not in caplog.text
 
     monkeypatch.setattr(preflight, "joins_existing_cluster", lambda: True)
     with preflight.start_preflight(job, is_running=True):
