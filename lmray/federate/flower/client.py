@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import os
 from collections.abc import Mapping
+from importlib import import_module
 from typing import Any
 
 from lmray.federate.flower.error_codes import encode_error
@@ -25,7 +26,8 @@ from lmray.federate.flower.wire import from_record, to_record
 from lmray.logs import get_logger
 
 logger = get_logger(__name__)
-ClientApp: Any = import_flower("clientapp").ClientApp
+# Not `import_flower`: whoever imports this module without `flwr` expects an ImportError.
+ClientApp: Any = import_module("flwr.clientapp").ClientApp
 
 
 class SiteApp(ClientApp):
