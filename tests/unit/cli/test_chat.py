@@ -130,7 +130,7 @@ def test_json_output(cli, url):
         "model": "tiny",
         "answer": "はい！",
         "finish_reason": "stop",
-        "usage": {"completion_tokens": 10},
+        "usage": {"completion_tokens": 10, "prompt_tokens_details": {"cached_tokens": 0}},
     }
 
 

@@ -179,7 +179,7 @@ def test_adapter_load_failure_does_not_affect_the_engine(model, adapter_folders,
     [
         ((), "the prompt is empty"),
         ((5,) * 128, "the prompt has 128 tokens\n  allowed: up to 127"),
-        ((5, 264), "264 is outside the vocabulary\n  allowed: 0 to 263"),
+        ((5, 264), "264 is outside the vocabulary, in the prompt\n  allowed: 0 to 263"),
         ((-1,), "token id -1"),
     ],
 )
