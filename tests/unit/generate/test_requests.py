@@ -118,13 +118,12 @@ def test_a_failing_engine_fails_the_run_and_not_its_requests(batch, run, monkeyp
 def test_requests_get_the_models_defaults_and_a_run_that_has_begun_keeps_its_own(batch, run, tiny_model, tmp_path):
     config = shutil.copytree(tiny_model, tmp_path / "own") / "generation_config.json"
     config.write_text(json.dumps({"top_k": 1}))
-    model = {"source": str(config.parent)}
+    source = str(config.parent)
     bodies = [chat("a"), chat("a", temperature=None), chat("a", temperature=None, top_k=0, seed=1)]
-    assert not prepare_generation(
-        batch(bodies, requests={"generation_config": "ignore"}, model=model)
-    ).sampling_defaults
+    ignoring = batch(bodies, requests={"generation_config": "ignore"}, model__source=source)
+    assert not prepare_generation(ignoring).sampling_defaults
 
-    job = batch(bodies, model=model)
+    job = batch(bodies, model__source=source)
     run(job)
     greedy, default, sampled = contents(job)
     assert greedy == default != sampled
