@@ -11,7 +11,7 @@ from lmray.storage.files import build_once
 
 TORCH = "torch==2.13.0"
 INSTALLS = {
-    "trl": (("trl[peft]==1.16.0",),),
+    "trl": (("trl[peft]==1.21.0",),),
     "llamafactory": (
         ("--no-deps", "llamafactory==0.9.5"),
         (

@@ -25,6 +25,7 @@ from typing import Any
 
 from lmray.data.base import Example
 from lmray.data.tokenization.tokenize import tokenize_example
+from lmray.libraries import DEFAULT_VARIABLES
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.source import find_model
 from lmray.storage.files import write_atomic
@@ -102,6 +103,10 @@ def measure(name: str, settings: dict[str, Any], tokens: list[int]) -> Measured:
     python = Path(sys.executable) if is_own else peer_python(framework)
     threads = str(settings["threads"])
     env = {key: value for key, value in os.environ.items() if key not in ("PYTHONPATH", "LMRAY_BENCH_DATA")}
+    if is_own:
+        env = DEFAULT_VARIABLES | env
+    else:
+        env.pop("OMP_WAIT_POLICY", None)  # `lmray bench` has set lmray's, which is slower on an idle machine
     env |= {"OMP_NUM_THREADS": threads, "CUDA_VISIBLE_DEVICES": "", "HF_HUB_OFFLINE": "1", "WANDB_MODE": "disabled"}
     env |= {"TOKENIZERS_PARALLELISM": "false", "PYTHONPATH": str(HERE.parent) if is_own else ""}
     script = HERE / "contenders" / f"{framework}_steps.py"
