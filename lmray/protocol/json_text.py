@@ -54,13 +54,14 @@ def iter_json_parts(value: Any) -> Iterator[str]:
     elif isinstance(value, list):
         yield "["
         for index in range(0, len(value), _CHUNK):
-            yield ("," if index else "") + _dumps(value[index : index + _CHUNK])[1:-1]
+            yield ("," if index else "") + format_json(value[index : index + _CHUNK])[1:-1]
         yield "]"
     else:
-        yield _dumps(value)
+        yield format_json(value)
 
 
-def _dumps(value: Any) -> str:
+def format_json(value: Any) -> str:
+    """The text of `iter_json_parts` in one piece, which takes far less work."""
     return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from lmray.protocol.completion import CacheHits, Delta
 from lmray.protocol.failures import HttpError, to_http_error
 from lmray.protocol.formats import ApiFormat
-from lmray.protocol.json_text import iter_json_parts
+from lmray.protocol.json_text import format_json, iter_json_parts
 from lmray.serve.http.disconnect import ClientDisconnectedError, MergedStreams
 from lmray.serve.http.middleware import CLIENT_CLOSED
 from lmray.serve.http.request_stats import RequestStats
@@ -107,12 +107,12 @@ async def render_body(
         async for index, delta in deltas:
             by_choice[index].append(delta)
 
-    def serialize() -> bytes:
+    def serialize_in_parts() -> bytes:
         return "".join(iter_json_parts(renderer.render(by_choice, stats))).encode()
 
     if is_slow:
-        return await asyncio.to_thread(serialize)
-    return serialize()
+        return await asyncio.to_thread(serialize_in_parts)
+    return format_json(renderer.render(by_choice, stats)).encode()
 
 
 async def stream_events(

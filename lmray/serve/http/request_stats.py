@@ -78,9 +78,10 @@ class RequestStats:
         self.submitted_s = time.perf_counter()
         self.num_prompt_tokens = num_prompt_tokens
         model, _ = self._labels
-        running = self.metrics.running.labels(model)  # decrement this same series, even if it is dropped meanwhile
+        # This same series is decremented, even if it is dropped meanwhile.
+        running = self.metrics.find_series(self.metrics.running, model)
         running.inc()
-        self._inter_token_s = self.metrics.inter_token_s.labels(model)  # looked up once, not for every token
+        self._inter_token_s = self.metrics.find_series(self.metrics.inter_token_s, model)
         self.exit_stack.callback(running.dec)
 
     def record_event(self, event: TokenEvent, previous_s: float | None) -> float:
@@ -104,9 +105,9 @@ class RequestStats:
 
     def _record_first_token(self, event: TokenEvent, ttft_s: float) -> None:
         model, _ = self._labels
-        self.metrics.first_token_s.labels(model).observe(max(0.0, ttft_s))
+        self.metrics.find_series(self.metrics.first_token_s, model).observe(max(0.0, ttft_s))
         if event.prefill_s is not None:
-            self.metrics.queue_s.labels(model).observe(max(0.0, ttft_s - event.prefill_s))
+            self.metrics.find_series(self.metrics.queue_s, model).observe(max(0.0, ttft_s - event.prefill_s))
 
     def record_matches(self, on: str, matches: Sequence[FilterMatch]) -> None:
         """Counts filter matches in `prompts` or `answers`."""
@@ -126,13 +127,13 @@ class RequestStats:
         if not self.path:
             return
         model, key = self._labels
-        self.metrics.requests.labels(self.path, model, key, str(self.status)).inc()
-        self.metrics.prompt_tokens.labels(model, key).inc(self.num_prompt_tokens)
-        self.metrics.completion_tokens.labels(model, key).inc(self.num_completion_tokens)
+        self.metrics.find_series(self.metrics.requests, self.path, model, key, str(self.status)).inc()
+        self.metrics.find_series(self.metrics.prompt_tokens, model, key).inc(self.num_prompt_tokens)
+        self.metrics.find_series(self.metrics.completion_tokens, model, key).inc(self.num_completion_tokens)
         duration_s = time.perf_counter() - self.started_s
         is_refused = 400 <= self.status < CLIENT_CLOSED
         if self.submitted_s and not is_refused:  # under an overload, quick refusals would make the endpoint look fast
-            self.metrics.duration_s.labels(self.path, model).observe(duration_s)
+            self.metrics.find_series(self.metrics.duration_s, self.path, model).observe(duration_s)
 
         access_logger.info(
             "request=%s path=%s model=%s key=%s status=%d prompt_tokens=%d answer_tokens=%d seconds=%.3f",

@@ -108,8 +108,9 @@ class GatewayMetrics:
         self.inter_token_s = self._make_histogram("lmray_serve_inter_token_latency_seconds", INTER_TOKEN_BUCKETS_S)
         by_key = (self.requests, self.prompt_tokens, self.completion_tokens)
         by_model = (*by_key, self.running, self.duration_s, self.first_token_s, self.queue_s, self.inter_token_s)
-        self._models = MostUsed[str](MAX_MODELS, lambda model: _drop(by_model, model=model))
-        self._pairs = MostUsed[tuple[str, str]](MAX_PAIRS, lambda pair: _drop(by_key, model=pair[0], key=pair[1]))
+        self._models = MostUsed[str](MAX_MODELS, lambda model: self._drop(by_model, model=model))
+        self._pairs = MostUsed[tuple[str, str]](MAX_PAIRS, lambda pair: self._drop(by_key, model=pair[0], key=pair[1]))
+        self._series: dict[tuple[Any, tuple[str, ...]], Any] = {}
         self._refreshes: list[RefreshHook] = []
 
     def use(self, model: str, key: str) -> None:
@@ -123,6 +124,18 @@ class GatewayMetrics:
         """The current labels. Call it for each count: stale labels would recreate a dropped series for good."""
         model = self._model_label(model)
         return model, key if not key or (model, key) in self._pairs else OTHER
+
+    def find_series(self, metric: T, *labels: str) -> T:
+        """`metric.labels(...)`, without validating the labels and taking a lock for every request."""
+        key = (metric, labels)
+        if key not in self._series:
+            self._series[key] = metric.labels(*labels)
+        return self._series[key]
+
+    def _drop(self, metrics: Sequence[Counter | Gauge | Histogram], **labels: str) -> None:
+        self._series.clear()  # a name that returns must get a new series, not the one that is no longer reported
+        for metric in metrics:
+            metric.remove_by_labels(labels)
 
     def _model_label(self, model: str) -> str:
         return model if not model or model in self._models else OTHER
@@ -166,8 +179,3 @@ def build_family(name: str, labels: Sequence[str], values: Iterable[tuple[Sequen
     for label_values, value in values:
         family.add_metric(label_values, value)
     return family
-
-
-def _drop(metrics: Sequence[Counter | Gauge | Histogram], **labels: str) -> None:
-    for metric in metrics:
-        metric.remove_by_labels(labels)

@@ -97,6 +97,18 @@ def test_series_dropped_during_a_request_is_not_recreated(taken):
     assert all(value == 0 for one, value in found.items() if one.startswith("lmray_serve_running_requests"))
 
 
+def test_model_that_returns_to_the_top_is_reported_again():
+    metrics = GatewayMetrics()
+    answer(metrics, "back", "")
+    for place in range(3 * MAX_MODELS):
+        answer(metrics, f"a{place // 3}", "")
+    assert not total(page(metrics), "lmray_serve_requests_total", 'model="back"')
+
+    for _ in range(10):
+        answer(metrics, "back", "")
+    assert total(page(metrics), "lmray_serve_requests_total", 'model="back"') > 0
+
+
 def test_model_sums_are_correct_with_many_keys():
     metrics = GatewayMetrics()
     for place in range(MAX_PAIRS + 50):
