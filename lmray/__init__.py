@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from lmray.on_ray.tune.trainable import trainable as trainable
     from lmray.runner.run import run as run
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 __all__ = ["SizeScheduler", "StagedSearcher", "__version__", "load", "run", "submit", "trainable"]
 
 _MODULES = {
