@@ -22,6 +22,8 @@ YAML_NAMES = {
 """The key under which a renamed field is stored and hashed -> the field's name. Job files may use either."""
 STORED_KEYS = {name: key for key, name in YAML_NAMES.items()}
 _SYNONYMS = YAML_NAMES | STORED_KEYS
+_COMPONENTS_WITH_DEFAULT = ("method", "adapter", "sharding", "engine")
+"""Merged over `engine: vllm`, the mapping `{max_length: 512}` must keep that name, or it would mean the default."""
 
 
 @dataclass
@@ -52,8 +54,7 @@ def merge(base: Any, over: Any) -> Any:
         return over
     if "name" in over and "name" in base and over["name"] != base["name"] and not _is_job(base):
         return over
-    merged = {key: merge(base[key], value) if key in base else value for key, value in over.items()}
-    return _update(base, merged)
+    return _update(base, {key: _merge_at(base, key, value) for key, value in over.items()})
 
 
 def _update(base: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
@@ -89,7 +90,11 @@ def set_value(document: Document, path: Sequence[str], value: Any, origin: str) 
 
 
 def _merge_at(parent: Any, key: str, value: Any) -> Any:
-    return merge(parent[key], value) if isinstance(parent, dict) and key in parent else value
+    if not isinstance(parent, dict) or key not in parent:
+        return value
+    if key in _COMPONENTS_WITH_DEFAULT and isinstance(parent[key], str) and isinstance(value, dict):
+        return merge({"name": parent[key]}, value)
+    return merge(parent[key], value)
 
 
 def get_value(tree: Any, path: Sequence[str]) -> Any:

@@ -30,6 +30,7 @@ from lmray.engines._native.blocks import BLOCK_SIZE
 from lmray.engines._native.speculation.base import SpeculationConfig
 from lmray.engines.base import (
     Capabilities,
+    Engine,
     EngineConfig,
     Request,
     SampledCompletion,
@@ -45,7 +46,6 @@ from lmray.models.vision.image import Image
 if TYPE_CHECKING:
     from lmray.engines._native.core import EngineCore
     from lmray.engines._native.scheduler import SchedulerConfig
-    from lmray.engines._native.worker import NativeEngine
 
 MAX_OFFLINE_PREFILL_TOKENS = 8192
 """Prompt tokens per step of `sample`: enough to fill a GPU, and a bound on the activations."""
@@ -172,9 +172,7 @@ class Native(EngineConfig):
             problem = f"there is no `{compiler if device_type == 'cpu' else 'triton'}` to compile with"
             raise ConfigError("engine.torch_compile", problem, hint="install it, or remove the field")
 
-    def start(
-        self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None
-    ) -> NativeEngine:
+    def start(self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None) -> Engine:
         from lmray.engines._native.paged_core import PagedCore
         from lmray.engines._native.worker import NativeEngine
 

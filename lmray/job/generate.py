@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal, cast
 
-from pydantic import model_validator
+from pydantic import Field, model_validator
 
 from lmray.components import ENGINES, FILTERS
 from lmray.config import Component, Config, HoldsPath, OmitDefaultFromRunKey
@@ -47,7 +47,9 @@ class GenerateJob(Job):
     """The prompts. Required, unless the job has `requests`."""
     requests: Annotated[BatchRequests | None, OmitDefaultFromRunKey()] = None
     """OpenAI requests, in place of `data` and `sampling`."""
-    engine: Annotated[EngineConfig, Component(ENGINES)]
+    engine: Annotated[EngineConfig, Component(ENGINES, default="auto")] = Field(
+        default=cast(Any, "auto"), validate_default=True
+    )
     """The inference engine that runs the model; see `lmray show engines`."""
     sampling: SamplingArgs = SamplingArgs()
     """Sampling parameters of every prompt of `data`."""

@@ -17,6 +17,7 @@ from lmray.config.endpoint import Autoscaling, Http
 from lmray.config.monitor import Monitor
 from lmray.data.filters.base import TextFilter
 from lmray.engines._vllm.defaults import list_open_fields
+from lmray.engines.auto import Auto
 from lmray.engines.base import EngineConfig
 from lmray.job.base import Job
 from lmray.job.evaluate import EvaluateJob
@@ -98,8 +99,8 @@ class ServeJob(Job):
     """The adapters from the model registry that are served on `model`."""
     adapter_cache: AdapterCache = AdapterCache()
     """Limits of each replica's cache of adapters."""
-    engine: Annotated[EngineConfig, Component(ENGINES)] | None = None
-    """Required, unless every entry of `models` has its own."""
+    engine: Annotated[EngineConfig, Component(ENGINES, default="auto")] | None = None
+    """The inference engine; see `lmray show engines`. Empty: `auto`, the built-in engine for the model."""
     http: Http = Http()
     """The endpoint's address, API keys and request limits."""
     filters: tuple[Annotated[TextFilter, Component(FILTERS)], ...] = ()
@@ -164,6 +165,13 @@ class ServeJob(Job):
         return models
 
     @model_validator(mode="after")
+    def _apply_default_engine(self):
+        """Only where a model needs it: a job whose `models` all have an engine keeps its submission id."""
+        if self.engine is None and any(job.engine is None for job in self.split().values()):
+            object.__setattr__(self, "engine", Auto())
+        return self
+
+    @model_validator(mode="after")
     def _check_models(self):
         if self.model is None and not self.models:
             raise ValueError("`model` is missing; hint: add `model:`, or `models:` for several")
@@ -188,8 +196,6 @@ else:
 
 
 def _check_engine(job: SingleModelJob, prefix: str) -> None:
-    if job.engine is None:
-        raise ValueError(f"{prefix}`engine` is missing; hint: add `engine: native`")
     try:
         job.engine.check_spec(job.model)
         job.engine.check_resources(job.resources.gpus_per_worker, is_endpoint=True)

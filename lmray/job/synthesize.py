@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal, cast
 
 from pydantic import Field, model_validator
 
@@ -85,7 +85,9 @@ class SynthesizeJob(Job):
     """How the teacher is prompted and its completions become rows; see `lmray show recipes`."""
     filters: RowFilters = RowFilters()
     """Conditions for keeping a new row."""
-    engine: Annotated[EngineConfig, Component(ENGINES)]
+    engine: Annotated[EngineConfig, Component(ENGINES, default="auto")] = Field(
+        default=cast(Any, "auto"), validate_default=True
+    )
     """The inference engine that runs the teacher; see `lmray show engines`."""
     sampling: TeacherSampling = TeacherSampling()
     """The teacher's sampling parameters."""

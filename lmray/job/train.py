@@ -148,11 +148,17 @@ class TrainJob(Job):
     """The base model to fine-tune."""
     data: DataSpec
     """The training and validation data."""
-    method: Annotated[Method, Component(METHODS)]
+    method: Annotated[Method, Component(METHODS, default="sft")] = Field(
+        default=cast(Any, "sft"), validate_default=True
+    )
     """The training objective, such as `sft` or `dpo`; see `lmray show methods`."""
-    adapter: Annotated[Adapter, Component(ADAPTERS)]
+    adapter: Annotated[Adapter, Component(ADAPTERS, default="lora")] = Field(
+        default=cast(Any, "lora"), validate_default=True
+    )
     """The weights that are trained, such as `lora`, or `full` for all; see `lmray show adapters`."""
-    sharding: Annotated[Sharding, Component(SHARDINGS)]
+    sharding: Annotated[Sharding, Component(SHARDINGS, default="auto")] = Field(
+        default=cast(Any, "auto"), validate_default=True
+    )
     """How the model is distributed over the workers; `auto` chooses. See `lmray show sharding`."""
     train: TrainArgs = Field(default_factory=lambda: TrainArgs())
     """Hyperparameters, and how often to evaluate and to save checkpoints."""

@@ -30,6 +30,8 @@ def describe_model(job: SingleModelJob, plan: ServePlan) -> tuple[dict[str, Any]
     ]
     if job.engine.num_nodes > 1:
         lines[-1] += f", each on {job.engine.num_nodes} nodes"
+    if job.engine.name == "auto":
+        lines.append(f"engine     {'pooling' if plan.pooling else 'native'}, the built-in engine for this model")
     defaults, defaults_lines = describe_defaults(plan.gpu_defaults)
     value: dict[str, Any] = {"model": plan.model_name, "digest": plan.digest, "adapters": plan.adapters}
     lines += defaults_lines

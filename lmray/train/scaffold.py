@@ -75,7 +75,6 @@ TRAIN = """\
   packing: $packing  # several short examples per sequence: faster, and fewer steps
 method: $method
 adapter: {name: lora, r: 16, lora_alpha: 32, target_modules: all-linear}
-sharding: auto
 train:
   per_device_train_batch_size: $rows  # on out-of-memory (OOM), halve this and double the next
   gradient_accumulation_steps: $accumulation

@@ -45,7 +45,6 @@ TRAIN = """\
   over_long: truncate  # texts beyond the model's length are cut
 method: $method
 adapter: $adapter
-sharding: auto
 train:
   per_device_train_batch_size: $rows  # on out-of-memory (OOM), halve this and double the next
   gradient_accumulation_steps: $accumulation

@@ -54,7 +54,7 @@ def check_evaluation_engine(job: TrainJob, prepared: PreparedTraining) -> None:
     """Raises ConfigError if `evaluate.engine` cannot run the result."""
     engine = job.evaluate.engine
     generates = any(task.generates for task in job.evaluate.tasks)
-    if generates and (engine is None or engine.name == "native"):
+    if generates and (engine is None or engine.name in ("auto", "native")):
         check_layer_types(prepared.load_config(job), f"`{job.model.source}`", "evaluate.engine")
     if engine is None:
         return

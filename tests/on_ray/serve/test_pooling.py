@@ -26,7 +26,7 @@ def test_outputs_equal_those_of_sentence_transformers_also_from_zero(folders, ra
     monkeypatch.setitem(PRESETS, "fast", replace(PRESETS["fast"], downscale_delay_s=10.0, look_back_period_s=1.0))
     models = [{"name": name, "model": {"source": str(folders[name]), "dtype": "float32"}} for name in HUB_MODELS]
     models[-1]["autoscaling"] = {"min_replicas": 0, "max_replicas": 1, "preset": "fast"}
-    fields = {"name": "search", "storage": str(tmp_path), "http": {"port": free_port()}, "engine": "pooling"}
+    fields = {"name": "search", "storage": str(tmp_path), "http": {"port": free_port()}}
     fields |= {"resources": {"cpus_per_worker": 1}, "autoscaling": {"max_replicas": 1}}
     job = ServeJob.model_validate(fields | {"models": models})
     with serve(job) as service:

@@ -60,8 +60,6 @@ def test_entry_takes_the_sections_that_it_omits_from_the_job():
         ((A,), {"model": B["model"]}, "has both `models` and `model`\n  hint: move `model` into an entry"),
         ((A,), FAQ, "has both `models` and `adapters`"),
         ((), {}, "`model` is missing\n  hint: add `model:`"),
-        ((), {"model": A["model"], "engine": None}, "job.yaml: `engine` is missing\n  hint: add `engine: native`"),
-        ((A | {"engine": "native"}, B), {"engine": None}, "model `b`: `engine` is missing"),
         ((A | {"model": {"source": "a", "quantization": "nf4"}},), {"engine": "llama_cpp"}, "model `a`: `model.quant"),
         ((A | {"engine": {"name": "native", "max_lenght": 1}},), {}, "did you mean `max_length`"),
         ((A | {"resources": {"gpus_per_worker": 0.5}},), {}, "model `a`: `resources.gpus_per_worker`"),

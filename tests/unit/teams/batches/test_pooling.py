@@ -37,10 +37,10 @@ def job(models, tiny_model, tmp_path):
     registry.promote(registry.register("encoder", models["encoder"], base={}, kind="model").ref, "production")
     sources = {**models, "encoder": "artifact:encoder@production"}
     entries = [{"name": name, "model": {"source": str(source), "dtype": "float32"}} for name, source in sources.items()]
-    entries += [{"name": "chat", "model": {"source": str(tiny_model)}, "engine": {"name": "native", "max_length": 64}}]
+    entries += [{"name": "chat", "model": {"source": str(tiny_model)}, "engine": {"name": "auto", "max_length": 64}}]
     keys = {"ana": {"training": True}, "poor": {"tokens_per_minute": 10}, "narrow": {"models": ["chat"]}}
     http = {"api_keys_file": write_keys(tmp_path / "keys.json", keys), "limits": {"max_inputs": 10}}
-    tree = {"name": "search", "storage": registry.store.location, "engine": "pooling", "fine_tuning": {}}
+    tree = {"name": "search", "storage": registry.store.location, "fine_tuning": {}}
     return ServeJob.model_validate(tree | {"models": entries, "http": http})
 
 
@@ -159,6 +159,8 @@ def test_version_is_named_and_changed_by_no_other_update(endpoint, job, tmp_path
         update({"models.0.adapters": [{"artifact": "a", "stage": "production"}]})
     with pytest.raises(ArtifactError, match="engine: pooling"):
         update({"models.0.engine": "native"})
+    with pytest.raises(ConfigError, match=r"engine.torch_compile.*does not apply to an embedder"):
+        update({"engine.torch_compile": True})
 
 
 def test_batch_of_embeddings_keeps_the_good_lines(endpoint, queue):
