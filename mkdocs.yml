@@ -37,6 +37,7 @@ nav:
   - Start:
       - Why lmray: repository/README.md
       - installation.md
+      - concepts.md
       - Tutorials:
           - tutorials/cluster.md
           - tutorials/sweep.md
@@ -85,7 +86,7 @@ nav:
       - extending.md
       - repository/CONTRIBUTING.md
       - The package: repository/lmray/README.md
-      - job-runner.md
+      - repository/lmray/launcher/README.md
       - Tests: repository/tests/README.md
   - Reference:
       - reference.md
@@ -96,3 +97,4 @@ nav:
       - benchmarks.md
       - repository/benchmarks/README.md
       - repository/CHANGELOG.md
+      - repository/SECURITY.md

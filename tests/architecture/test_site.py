@@ -33,7 +33,7 @@ def test_the_navigation_and_the_index_list_every_page():
         ("[a](../configs/README.md#syntax)", "[a](repository/configs/README.md#syntax)"),
         ("[a](../configs)", "[a](repository/configs/README.md)"),
         ("[`a`](../configs/train/demo.yaml)", "[`a`](repository/configs/train/demo.yaml.md)"),
-        ("![a](../.github/report.png)", "![a](repository/github/report.png)"),
+        ("[a](../.ci/run)", "[a](repository/ci/run.md)"),
         ("[a](#b) [c](https://example.com/d) `e[0](f)`", None),
         ("```sh\n# a comment [a](b)\n```", None),
         ("## `a.b_c` & d\n## e\n## e", "## `a.b_c` & d {#ab_c--d}\n## e {#e}\n## e {#e-1}"),
