@@ -1,7 +1,7 @@
 """A job's record, the events that change it, and `transition`, the pure function that applies an event.
 
 The driver is the process that runs the job. The supervisor starts it, restarts it if it dies, and keeps the record.
-docs/job-runner.md has a diagram of the states.
+lmray/launcher/README.md has a diagram of the states.
 """
 
 from __future__ import annotations

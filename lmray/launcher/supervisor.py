@@ -2,7 +2,7 @@
 
 The driver is the child process that runs the job; `lmray.launcher.supervised` is its side of the pipe between the two.
 This module imports neither torch nor Ray, because every job that waits in the queue has a supervisor on the head node.
-See docs/job-runner.md.
+See lmray/launcher/README.md.
 """
 
 from __future__ import annotations
