@@ -196,7 +196,7 @@ test-newest: install-newest  ## the quick tests, sharding and Ray on the newest 
 	  equivalences.py loading.py sharded_io.py)
 	@$(NEWEST)/python -m pytest -m "not gpu and not slow" tests/on_ray/jobs/test_submission.py
 	@$(NEWEST)/python -m pytest -m "not gpu and not slow" $(addprefix tests/on_ray/,test_private.py test_autoscaler.py \
-	  jobs/test_enqueue.py train serve/test_routing.py serve/test_endpoint.py)
+	  jobs/test_enqueue.py train serve/test_routing.py serve/test_haproxy.py serve/test_endpoint.py)
 
 # What is newest changes without this repository, so every run upgrades.
 .PHONY: install-newest

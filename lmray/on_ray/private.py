@@ -12,6 +12,7 @@ import importlib.util
 import json
 import logging
 import logging.handlers
+import os
 import shutil
 import signal
 import tempfile
@@ -352,6 +353,9 @@ def _prepare_haproxy(edit_template: Callable[[str], str]) -> Path:
     from ray.serve._private import haproxy
 
     haproxy.HAPROXY_CONFIG_TEMPLATE = edit_template(haproxy.HAPROXY_CONFIG_TEMPLATE)  # type: ignore[attr-defined]
+
+    # The template has no metrics left. Under a token, Ray 2.61 would still open their port, from this process.
+    os.environ["RAY_AUTH_SKIP_METRICS"] = "1"
 
     # Ray's own folder is the same for all users. Not in TMPDIR, which may be too long for a socket's path.
     folder = Path(tempfile.mkdtemp(prefix="lmray-haproxy-", dir="/tmp"))

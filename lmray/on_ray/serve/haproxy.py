@@ -32,6 +32,7 @@ def edit_template(template: str, *, send_timeout_s: float, num_threads: int) -> 
     # Statistics and Prometheus metrics would be open to everybody, on fixed ports of all interfaces.
     template = _replace(template, r"^frontend prometheus\n(?: .*\n)+", "")
     template = _replace(template, r"^listen stats\n(?: .*\n)+", "")
+    template = re.sub(r"^listen internal_metrics\n(?: .*\n)+", "", template, flags=re.MULTILINE)  # since Ray 2.61
     template = _replace(template, r"(^ +stats socket .*) mode 666", r"\1 mode 600")
     template = _replace(template, r"^ +log \{\{ config.log_target \}\}.*\n", "")  # to a UDP port that anybody may open
 
@@ -67,7 +68,9 @@ def _add_failover(template: str) -> str:
         "retry-on conn-failure empty-response",
         f"http-request disable-l7-retry unless METH_GET || {is_repeatable_post}",
     ]
-    template = _append_lines(template, r"^backend .*(?=\n +log global\n +# Enable HTTP connection reuse)", backend)
+    # The HTTP backend of an application: its gRPC backend has the same name, and other comments.
+    http_backend = r"^backend .*(?=\n +log global\n(?: +[^ #].*\n)* +# Enable HTTP connection reuse)"
+    template = _append_lines(template, http_backend, backend)
 
     # The retries that are left must reach another gateway, or Ray Serve's fallback proxy, which waits for one.
     return _replace(template, r"error-limit \{\{ config.observe_error_limit \}\}", "error-limit 1")

@@ -91,8 +91,15 @@ def _start_ray_serve(job: ServeJob) -> None:
     try:
         ray_serve.start(http_options=http, logging_config=QUIET, controller_options=controller)
     except START_ERRORS as error:
-        problem = f"Ray Serve did not start: {str(error).strip().splitlines()[-1]}"
-        raise RemoteError(f"endpoint `{job.name}`", problem, hint="is the port free, and the machine idle?") from None
+        raise _make_start_error(job, error) from None
+
+
+def _make_start_error(job: ServeJob, error: BaseException) -> RemoteError:
+    """The cause is at the end of a remote traceback, before the hint if it is one of lmray's errors."""
+    traceback, _, hint = str(error).strip().partition("\n  hint: ")
+    problem = f"Ray Serve did not start: {traceback.splitlines()[-1]}"
+    hint = hint.partition("\n")[0] or "is the port free, and the machine idle?"
+    return RemoteError(f"endpoint `{job.name}`", problem, hint=hint)
 
 
 def _await_controller(job: ServeJob, started: Future[None]) -> None:

@@ -61,6 +61,7 @@ def run_haproxy(monkeypatch):
     for owner, name in ((rays, "HAPROXY_CONFIG_TEMPLATE"), (rays.HAProxyApi, "__init__")):
         monkeypatch.setattr(owner, name, getattr(owner, name))
     monkeypatch.setattr(asyncio, "create_subprocess_exec", asyncio.create_subprocess_exec)
+    monkeypatch.setenv("RAY_AUTH_SKIP_METRICS", "0")  # so that it is restored
     folder = private._prepare_haproxy(EDIT)
 
     @asynccontextmanager

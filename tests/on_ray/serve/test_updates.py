@@ -271,6 +271,13 @@ def test_failed_start_leaves_nothing_running(cluster, start, job, cause):
     assert (cluster.done[0], cluster.done[-1]) == ("start", "shutdown") and set(cluster.values) == {"serve-instance"}
 
 
+def test_failed_start_of_the_proxy_keeps_its_cause_and_its_hint(cluster, start, job):
+    cause = ArtifactError("the proxy's template", "is unknown", hint="turn it off")
+    cluster.fates["start"] = RuntimeError(f"Traceback (most recent call last):\n{cause}")
+    with pytest.raises(RemoteError, match=r"did not start: the proxy's template: is unknown\n  hint: turn it off$"):
+        start(job)
+
+
 def test_invalid_job_starts_nothing_on_an_existing_cluster(cluster, start, job, monkeypatch):
     def refuse(job, **options):
         raise ArtifactError("model", "is gone")
