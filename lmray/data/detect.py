@@ -178,6 +178,8 @@ def _make_hint(row: DataRow, require_completion: bool) -> str:
     """Suggests the nearest known column names, and how to name the columns explicitly."""
     columns = "prompt: COLUMN, completion: COLUMN" if require_completion else "prompt: COLUMN"
     advice = f"name the columns: `mapping: {{{columns}}}`"
+    if {"query", "positive"} <= set(row.value):
+        advice = f"set `method: embed` to train an embedder, or {advice}"
     near = [(column, get_close_matches(column, KNOWN_COLUMNS, n=1, cutoff=0.75)) for column in row.value]
     suggestions = [f"column `{name}`: did you mean `{known[0]}`?" for name, known in near if known and known[0] != name]
     return "; ".join([*suggestions[:2], advice])

@@ -225,7 +225,8 @@ def _map_row(row: DataRow, mapping: RowMapping, *, is_detected: bool, require_co
 
 def _check_supervised(example: Example) -> None:
     if example.is_preference:
-        hint = "use `method: dpo` for pairs, or train on the chosen ones: `mapping: {name: preference, use: chosen}`"
+        method = "`method: dpo` for pairs" if example.label is None else "`method: kto` for labeled rows"
+        hint = f"use {method}, or train on the chosen ones: `mapping: {{name: preference, use: chosen}}`"
         label_note = "" if example.label is None else f" (`label: {str(example.label).lower()}`)"
         found = f"is a preference row{label_note}, which supervised training cannot use"
         raise DataError(example.where, found, allowed="conversations or text for supervised training", hint=hint)

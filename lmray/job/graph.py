@@ -17,6 +17,7 @@ from lmray.config import Component
 from lmray.config.plugins import find_component
 from lmray.errors import ConfigError, did_you_mean
 from lmray.job.gate import Gate
+from lmray.job.train import DEFAULT_METHOD
 from lmray.methods.base import list_validation_metrics
 from lmray.metrics.names import is_metric
 
@@ -176,9 +177,9 @@ def _list_validation_metrics(job: Tree) -> tuple[str, ...]:
 
 def _list_method_metrics(job: Any) -> tuple[str, ...]:
     """The validation metrics of a training job's method. If that is invalid, which decoding reports, any may be."""
-    tree = job.get("method") if isinstance(job, Mapping) else None
+    tree = job.get("method", {}) if isinstance(job, Mapping) else None
     try:
-        method: Any = Component(METHODS).decode(tree)
+        method: Any = Component(METHODS, default=DEFAULT_METHOD).decode(tree)
     except (ConfigError, ValueError):
         return ("eval.*",)
     return list_validation_metrics(method)

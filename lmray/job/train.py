@@ -26,6 +26,7 @@ from lmray.sharding.base import Sharding
 from lmray.trackers.base import Tracker
 
 Fraction = Annotated[float, Field(ge=0.0, le=1.0)]
+DEFAULT_METHOD = "sft"
 QUANTIZATION_FIELDS = {"quantize", "calibration_rows", "merge_base"}
 SHARED_EPISODE_FIELDS = {*EpisodeArgs.model_fields, "rewards", "max_completion_length"}
 
@@ -148,8 +149,8 @@ class TrainJob(Job):
     """The base model to fine-tune."""
     data: DataSpec
     """The training and validation data."""
-    method: Annotated[Method, Component(METHODS, default="sft")] = Field(
-        default=cast(Any, "sft"), validate_default=True
+    method: Annotated[Method, Component(METHODS, default=DEFAULT_METHOD)] = Field(
+        default=cast(Any, DEFAULT_METHOD), validate_default=True
     )
     """The training objective, such as `sft` or `dpo`; see `lmray show methods`."""
     adapter: Annotated[Adapter, Component(ADAPTERS, default="lora")] = Field(
@@ -288,7 +289,7 @@ class TrainJob(Job):
             raise ValueError(f"{found}; hint: remove it")
         if num_workers and self.adapter.artifact_kind == "model":
             raise ValueError("`resources.rollout_workers` are sent adapters, not full models; hint: remove it")
-        if rollout is not None and rollout.engine.name != "native" and not num_workers:
+        if rollout is not None and rollout.engine.name not in ("auto", "native") and not num_workers:
             raise ValueError(f"`{rollout.engine.name}` needs its own workers; hint: `resources.rollout_workers: 1`")
         if rollout is not None and (self.resources.gpus_per_rollout_worker or 1) > 1 and rollout.engine.name != "vllm":
             found = f"`resources.gpus_per_rollout_worker` is {self.resources.gpus_per_rollout_worker}"

@@ -183,3 +183,11 @@ def test_blank_text_is_skipped_and_counted(tmp_path):
     blank = write_jsonl(tmp_path / "blank.jsonl", [{"text": " "}])
     with pytest.raises(DataError, match="no row that the mapping `text` accepts"):
         read_examples(spec(blank))
+
+
+@pytest.mark.parametrize(
+    ("row", "method"), [({"query": "a", "positive": "b"}, "embed"), (COLUMNS | {"label": True}, "kto")]
+)
+def test_rows_for_another_method_name_that_method(tmp_path, row, method):
+    with pytest.raises(DataError, match=f"`method: {method}`"):
+        read_examples(spec(write_jsonl(tmp_path / "rows.jsonl", [row] * 3)))

@@ -48,6 +48,18 @@ def test_mapping_without_a_name_keeps_the_component_that_it_is_merged_over(tmp_p
     assert (job.adapter.name, job.sharding.name) == ("ia3", "fsdp2")
 
 
+def test_fields_of_a_parent_without_a_name_go_to_the_component_that_the_child_names(tmp_path):
+    (tmp_path / "job.yaml").write_text(HEAD + "adapter: {lora_alpha: 64}\n")
+    (tmp_path / "child.yaml").write_text("extends: job.yaml\nadapter: {name: adalora}\n")
+    adapter = load(tmp_path / "child.yaml").adapter
+    assert (adapter.name, adapter.lora_alpha) == ("adalora", 64)
+
+
+def test_rollouts_on_the_built_in_engine_need_no_workers_of_their_own():
+    job = decode(TRAIN | {"method": {"name": "grpo", "rewards": ["exact_match"], "engine": "auto"}})
+    assert job.method.rollout_config.engine.name == "auto"
+
+
 def test_only_models_without_an_engine_get_the_default():
     own = {"name": "own", "model": MODEL, "engine": "vllm"}
     tree = {"kind": "serve", "name": "s", "models": [own]}

@@ -18,9 +18,6 @@ kind: train
 name: any
 model: {source: smollm2-135m}
 data: {train: [{source: rows.jsonl}], eval: {split: 0.1}}
-method: sft
-adapter: lora
-sharding: auto
 output: {artifact: colours}
 """
 EVALUATE = """
@@ -149,6 +146,12 @@ def test_a_gate_on_production_needs_an_artifact(written):
     gate = "gate: [eval.exact_match > production.eval.exact_match]"
     found = problems(written(f"  evaluate: {{job: jobs/evaluate.yaml, changes: {{targets: [{{label: a}}]}}, {gate}}}"))
     assert "no artifact" in found["steps.evaluate.gate.0"]
+
+
+def test_gates_of_a_job_with_the_default_method_are_checked(written):
+    assert load(written("  train: {job: jobs/train.yaml, gate: [eval.loss < 1]}"))
+    found = problems(written("  train: {job: jobs/train.yaml, gate: [eval.accuracy >= 0.9]}"))
+    assert "does not report `eval.accuracy`" in found["steps.train.gate.0"]
 
 
 def test_a_federation_step_is_gated_and_promoted(written, tmp_path):
