@@ -6,6 +6,7 @@ import random
 import select
 import socket
 import threading
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -16,16 +17,36 @@ START_TIMEOUT_S = 120.0
 PORTS = range(20500, 30000)
 """Above Ray's worker ports and below the system's ephemeral ports."""
 NUM_TRIES = 100
+NUM_RESERVED = 32
+"""How many of its latest ports a process reserves. Each takes a file descriptor."""
+
+_RESERVATIONS: deque[socket.socket] = deque()
 
 
 def free_port() -> int:
-    """A free port from a range that neither Ray nor the system allocates from."""
-    with socket.socket() as probe:
-        for port in random.SystemRandom().sample(PORTS, NUM_TRIES):
-            with suppress(OSError):
-                probe.bind(("127.0.0.1", port))
-                return port
+    """A port that is free on every address, from a range that neither Ray nor the system allocates from. It is reserved
+    against other calls, in any process, since its server may take seconds to start."""
+    for port in random.SystemRandom().sample(PORTS, NUM_TRIES):
+        with suppress(OSError):
+            with socket.socket() as probe:
+                # Not loopback alone: Ray's agents listen on the node's address, and rank 0 binds all addresses.
+                probe.bind(("", port))
+            _reserve(port)
+            return port
     raise OSError(f"none of {NUM_TRIES} ports is free")
+
+
+def _reserve(port: int) -> None:
+    """Holds the UDP port of that number, which leaves the TCP port to its server. Raises OSError if it is held."""
+    reservation = socket.socket(type=socket.SOCK_DGRAM)
+    try:
+        reservation.bind(("127.0.0.1", port))
+    except OSError:
+        reservation.close()
+        raise
+    _RESERVATIONS.append(reservation)
+    if len(_RESERVATIONS) > NUM_RESERVED:
+        _RESERVATIONS.popleft().close()
 
 
 def is_reset(connection: socket.socket, *, timeout_s: float = 60.0) -> bool:

@@ -1,12 +1,16 @@
-"""A server of a test leaves the process as it was."""
+"""A server of a test leaves the process as it was, and gets a port that no other test has."""
 
 from __future__ import annotations
 
 import logging
+import socket
 
+import psutil
+import pytest
 from fastapi import FastAPI
 
-from lmray.testing.listening import listening
+from lmray.testing import listening as module
+from lmray.testing.listening import free_port, listening
 
 
 class _Handler(logging.Handler):
@@ -22,3 +26,31 @@ def test_handlers_of_others_stay_open():
     handler = _Handler()
     with listening(FastAPI()):
         assert not handler.closed
+
+
+def offer_only(monkeypatch, port: int) -> None:
+    monkeypatch.setattr(module, "PORTS", [port])
+    monkeypatch.setattr(module, "NUM_TRIES", 1)
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "127.0.0.2"])
+def test_port_in_use_on_any_address_is_not_free(monkeypatch, address):
+    """Ray's agents listen on the node's address alone, and rank 0 needs its port on all addresses."""
+    with socket.create_server((address, 0)) as server:
+        offer_only(monkeypatch, server.getsockname()[1])
+        with pytest.raises(OSError, match="none of 1 ports is free"):
+            free_port()
+
+
+def test_port_is_reserved_until_its_server_starts(monkeypatch):
+    port = free_port()
+    offer_only(monkeypatch, port)
+    with pytest.raises(OSError, match="none of 1 ports is free"):
+        free_port()
+    socket.create_server(("127.0.0.1", port)).close()
+
+
+def test_only_the_latest_ports_stay_reserved():
+    ports = [free_port() for _ in range(module.NUM_RESERVED + 10)]
+    bound = {connection.laddr.port for connection in psutil.Process().net_connections("udp")}
+    assert bound & set(ports) == set(ports[-module.NUM_RESERVED :])
