@@ -245,6 +245,7 @@ def test_a_month_on_a_cluster(cluster, tmp_path):
     (laptop.folder / "serve.yaml").write_text(laptop.lmray("new", "serve", "router", "--name", "helpdesk"))
     port = free_port()
     settings = [f"http.port={port}", "resources.cpus_per_worker=1", "engine={name: native, max_length: 64}"]
+    settings.append("model.dtype=float32")  # as the reference below; `auto` is bfloat16 on some processors
     laptop.lmray("submit", "serve.yaml", *settings)
     app = App(f"http://127.0.0.1:{port}/v1/completions")
     wait_until(lambda: app.ask(old_key).status == 200, "the endpoint")
