@@ -18,6 +18,7 @@ from tests.homes import make_home
 
 SUBMIT_FROM_A_WORKER = """
 import json, os, subprocess, sys, psutil, ray, requests
+from contextlib import suppress
 from lmray.on_ray.cluster import connect_ray, get_job_api, logger
 from lmray.on_ray.cluster_state import NODES_PATH
 from lmray.on_ray.jobs.client import connect, query_dashboard, start_job
@@ -37,7 +38,10 @@ with connect_ray(job_api=True):
     status, logs, has_nodes = ray.get(submit.remote(url))
     command = lines[0].split("`")[1].replace("lmray jobs", f"{sys.executable} -m lmray jobs")
     listed = subprocess.run(command, shell=True, capture_output=True, text=True)
-    titles = [" ".join(child.cmdline()) for child in psutil.Process().children(recursive=True)]
+    titles = []
+    for child in psutil.Process().children(recursive=True):
+        with suppress(psutil.NoSuchProcess):  # the job's processes are exiting
+            titles.append(" ".join(child.cmdline()))
     anonymous = requests.get(f"{url}/api/jobs/").status_code
     mode = os.stat(command.split()[0].partition("=")[2]).st_mode & 0o777
 found = dict(status=status, logs=logs, has_nodes=has_nodes, listed=listed.stdout + listed.stderr, command=command)
