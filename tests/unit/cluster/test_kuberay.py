@@ -1,9 +1,8 @@
-"""The manifests of `cluster/kuberay/`, without a cluster: by Kubernetes' schemas and by KubeRay's."""
+"""The manifests of `cluster/kuberay/`, without a cluster. `tests/cluster` checks them against KubeRay's CRDs."""
 
 from __future__ import annotations
 
 import re
-import runpy
 import shutil
 import subprocess
 from pathlib import Path
@@ -29,7 +28,6 @@ from tests.unit.cluster.manifests import (
 pytestmark = pytest.mark.integration
 
 ROOT = KUBERAY.parents[1]
-CRDS = ROOT.parent / "shared" / "kuberay"
 SETUP = composed(KUBERAY / "setup")
 RAY = next(
     line.strip().partition("==")[2]
@@ -54,15 +52,6 @@ def test_kubernetes_knows_every_field():
     for one in {repr(one): one for one in manifests}.values():
         if not one["apiVersion"].startswith(("ray.io/", "monitoring.coreos.com/")):
             kubernetes_validate.validate(one, kubernetes_validate.latest_version(), strict=True)
-
-
-def test_kuberay_knows_every_field(tmp_path, monkeypatch, capsys):
-    if not CRDS.is_dir():
-        pytest.skip(f"KubeRay's CRDs are not at {CRDS}")
-    monkeypatch.setattr(yaml, "SafeLoader", yaml.CSafeLoader)  # the CRDs have 60,000 lines
-    path = tmp_path / "manifests.yaml"
-    path.write_text(yaml.safe_dump_all([one for folder in WITH_RAY for one in composed(KUBERAY / folder)]))
-    assert runpy.run_path(str(CRDS / "check.py"))["main"]([path]) == 0, capsys.readouterr().out
 
 
 @pytest.mark.parametrize("folder", FOLDERS)
