@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from typing import Any
 
 import httpx
@@ -43,17 +44,26 @@ def excluded() -> list[Any]:
     return [check for check in schemathesis.checks.CHECKS.get_all() if check.__name__ in UNKNOWABLE]
 
 
+# Without a parameter of pytest's own, pytest 9.2 leaves the route out of the test's id.
+@pytest.mark.parametrize("headers", [{}], ids=["anonymous"])
 @pytest.mark.slow  # differs from the next test only in authentication
 @schema.parametrize()
 @few
-def test_endpoint_without_keys_conforms(case):
-    case.call_and_validate(excluded_checks=excluded())
+def test_endpoint_without_keys_conforms(case, headers):
+    case.call_and_validate(headers=headers, excluded_checks=excluded())
 
 
+@pytest.mark.parametrize("headers", [{"Authorization": "Bearer mine"}], ids=["key"])
 @locked.parametrize()
 @few
-def test_endpoint_with_keys_conforms(case):
-    case.call_and_validate(headers={"Authorization": "Bearer mine"}, excluded_checks=excluded())
+def test_endpoint_with_keys_conforms(case, headers):
+    case.call_and_validate(headers=headers, excluded_checks=excluded())
+
+
+def test_every_route_has_its_own_test_id(request):
+    """xdist's `loadscope` runs only one of the tests that share an id."""
+    counts = Counter(item.nodeid for item in request.session.items)
+    assert [node_id for node_id, count in counts.items() if count > 1] == []
 
 
 def document(app) -> dict[str, Any]:
