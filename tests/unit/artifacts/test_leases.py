@@ -45,7 +45,7 @@ def test_served_version_stays_until_its_last_holder_lets_go(registry, refs):
 
 
 def test_lease_of_a_killed_process_lapses_unless_its_endpoint_is_stopped_first(registry, refs):
-    now = [time.time() - TTL_S]
+    now = [time.time() - TTL_S - 1]  # a second more, since a lease rounds its time
     holder = LeaseHolder(registry.store, "chat", "gateway", clock=lambda: now[0])
     holder.hold(refs[:1])
     assert list_served_versions(registry.store) == {}
