@@ -24,6 +24,7 @@ from lmray.models.kinds import get_model_kind
 from lmray.models.loading.hub import parse_cached_repo_id
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.quantization import (
+    cast_unpacked_weights,
     check_compressed_tensors,
     check_not_prequantized,
     disable_cpu_repacking,
@@ -97,6 +98,8 @@ def load_model(
         model.hf_quantizer.compressor.decompress_model(model)
     if is_stored_bnb and not quantization:
         model = model.dequantize().eval()
+    if is_stored_bnb:
+        cast_unpacked_weights(model, dtype)
     return _prepare(model, trust_remote_code=trust_remote_code)
 
 

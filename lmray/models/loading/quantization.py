@@ -22,6 +22,7 @@ from lmray.errors import ConfigError
 from lmray.libraries import import_bitsandbytes, is_installed
 from lmray.models.kinds import find_parts, get_model_kind
 from lmray.models.loading.hub_models import list_shards, read_headers
+from lmray.models.loading.weight_files import choose_stored_dtypes
 from lmray.models.quiet import quiet
 
 NF4_BLOCK_SIZE = 64
@@ -130,6 +131,16 @@ def keep_stored_quantization(config: Any, dtype: str) -> None:
     """Makes `from_pretrained` load the 4-bit weights of `config` as they are, to compute in `dtype`."""
     import_bitsandbytes()
     config.quantization_config = get_stored_settings(config) | {"bnb_4bit_compute_dtype": dtype}
+
+
+def cast_unpacked_weights(model: PreTrainedModel, dtype: str) -> None:
+    """Casts the weights of a 4-bit checkpoint that are not packed, such as embeddings and norms, as those of any other
+    model are cast on loading. `from_pretrained` leaves them in their stored dtype."""
+    dtypes = choose_stored_dtypes(model, getattr(torch, dtype))
+    for name, weight in model.named_parameters():
+        # The dtype does not tell packed weights apart: checkpoints for FSDP pack them into floats.
+        if not hasattr(weight, "quant_state"):
+            weight.data = weight.data.to(dtypes[name])
 
 
 def request_dequantization(config: Any) -> None:

@@ -11,6 +11,7 @@ import pytest
 import torch
 from peft import PeftModel
 from safetensors.torch import load_file, save_file
+from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 from transformers.quantizers import quantizer_mxfp4
 
 from lmray.config import Document, decode
@@ -52,10 +53,40 @@ def test_mxfp4_trains_its_experts(mxfp4, tiny_data, tmp_path):
     assert factors and all(tensor.abs().max() > 0 for tensor in factors) and curve(job)[-1] < curve(job)[0]
 
 
-def write_bnb_model(original, folder):
-    load_model(original, "float32", quantization="nf4").save_pretrained(folder)
+def write_bnb_model(original, folder, dtype="float32"):
+    load_model(original, dtype, quantization="nf4").save_pretrained(folder)
     tiny_tokenizer().save_pretrained(folder)
     return folder
+
+
+def get_float_dtypes(model):
+    return {name: weight.dtype for name, weight in model.named_parameters() if weight.is_floating_point()}
+
+
+# GPT-OSS keeps its norms in float32 under float16.
+@pytest.mark.parametrize("family", ["llama", "gpt_oss"])
+@pytest.mark.parametrize(
+    ("stored", "dtype"), [("float32", "bfloat16"), ("bfloat16", "float32"), ("bfloat16", "float16")]
+)
+@pytest.mark.parametrize("quantization", [None, "nf4"])
+def test_a_4_bit_checkpoint_computes_in_the_requested_dtype(tmp_path, family, stored, dtype, quantization):
+    original = tiny_family_folder(tmp_path / "original", family)
+    packed = write_bnb_model(original, tmp_path / "packed", stored)
+    model = load_model(packed, dtype, quantization=quantization)
+    assert get_float_dtypes(model) == get_float_dtypes(load_model(original, dtype, quantization=quantization))
+    assert model(torch.arange(5, 25)[None]).logits.dtype == getattr(torch, dtype)
+
+
+def test_4_bit_weights_that_are_packed_into_floats_are_not_cast(wide_model, tmp_path):
+    """Checkpoints made for FSDP store them so."""
+    ids = torch.arange(5, 25)[None]
+    logits = {}
+    for storage in ("uint8", "bfloat16"):
+        config = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_quant_storage=storage)
+        model = AutoModelForCausalLM.from_pretrained(wide_model, quantization_config=config, device_map="cpu")
+        model.save_pretrained(tmp_path / storage)
+        logits[storage] = load_model(tmp_path / storage, "float32", quantization="nf4")(ids).logits
+    assert torch.equal(logits["bfloat16"], logits["uint8"])
 
 
 def write_model(method, original, folder):
