@@ -19,6 +19,7 @@ from lmray.errors import ArtifactError, ConfigError
 from lmray.models.kernels.attention import forward_packed
 from lmray.models.kernels.head import find_linear_head
 from lmray.models.loading.load import is_classifier, make_load_error
+from lmray.models.loading.quantization import get_bnb_type
 from lmray.models.precision import resolve_dtype
 from lmray.models.quiet import quiet
 from lmray.models.tensors import copy_buffers
@@ -118,4 +119,6 @@ def load_classifier(folder: Path, *, device: str) -> Any:
         hint = "`method: reward` trains one"
         raise ArtifactError(f"model folder {folder}", "does not contain a reward model with a single output", hint=hint)
     has_native_bf16 = resolve_dtype("auto", device)[0] == "bfloat16"
+    if not has_native_bf16 and get_bnb_type(model.config):
+        model = model.dequantize()  # `transformers` refuses to cast a quantized model
     return (model if has_native_bf16 else model.float()).eval().to(device)

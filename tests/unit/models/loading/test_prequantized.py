@@ -11,13 +11,14 @@ import pytest
 import torch
 from peft import PeftModel
 from safetensors.torch import load_file, save_file
-from transformers import AutoModelForCausalLM, BitsAndBytesConfig
+from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, BitsAndBytesConfig
 from transformers.quantizers import quantizer_mxfp4
 
 from lmray.config import Document, decode
 from lmray.errors import ConfigError
 from lmray.generate.plan import prepare_generation
 from lmray.job import GenerateJob
+from lmray.models.loading import classifier
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
 from lmray.programs import run_in_process
@@ -87,6 +88,19 @@ def test_4_bit_weights_that_are_packed_into_floats_are_not_cast(wide_model, tmp_
         model.save_pretrained(tmp_path / storage)
         logits[storage] = load_model(tmp_path / storage, "float32", quantization="nf4")(ids).logits
     assert torch.equal(logits["bfloat16"], logits["uint8"])
+
+
+def test_a_4_bit_reward_model_loads_without_native_bfloat16(wide_model, tmp_path, monkeypatch):
+    config = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
+    packed = AutoModelForSequenceClassification.from_pretrained(
+        wide_model, num_labels=1, dtype=torch.bfloat16, quantization_config=config, device_map="cpu"
+    )
+    packed.save_pretrained(tmp_path)
+    monkeypatch.setattr(classifier, "resolve_dtype", lambda *_: ("float32", "the CPU has no bfloat16"))
+    ids = torch.arange(5, 25)[None]
+    score = classifier.load_classifier(tmp_path, device="cpu")(ids).logits
+    assert score.dtype == torch.float32
+    assert torch.equal(score, packed.dequantize(torch.float32).float()(ids).logits)
 
 
 def write_model(method, original, folder):
