@@ -67,10 +67,10 @@ def check_training(job: TrainJob, *, cluster: FindMachines | None, examples: int
     from lmray.train.planning.preflight import check_resources, check_sections, preflight
     from lmray.train.planning.prepare import prepare_training
 
-    if job.resources.gpus_per_worker and not cluster:
+    if job.resources.num_gpus and not cluster:
         check_cuda()
     local = None if cluster else (get_local_machine(),)
-    on_gpu = job.resources.gpus_per_worker > 0
+    on_gpu = job.resources.num_gpus > 0
     find_machines = cluster or find_local_machines
 
     try:

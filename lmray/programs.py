@@ -71,7 +71,7 @@ def open_local_context(
             storage.folder,
             run_storage=storage,
             scratch=Path(scratch),
-            device=select_device(resources.gpus_per_worker) if resources else "cpu",
+            device=select_device(resources.num_gpus) if resources else "cpu",
             threads=(resources.cpus_per_worker if resources else None) or cpus,
             stop=lambda: stop() or (as_worker and storage.is_stop_requested()),
             retry=retry,

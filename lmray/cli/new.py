@@ -174,7 +174,7 @@ def sweep(
         def estimate_seconds(job: TrainJob) -> float:
             """Two trials on a CPU share its cores."""
             seconds = check_train(job, cluster=False, examples=0, trial=True).value["preflight"]["total_seconds"][1]
-            return seconds if job.resources.gpus_per_worker else 2 * seconds
+            return seconds if job.resources.num_gpus else 2 * seconds
 
         if not isinstance(job := load(file), TrainJob):
             raise ConfigError(str(file), f"is of kind `{job.kind}`", allowed="a job of kind `train`")

@@ -108,7 +108,7 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     concurrent = min(job.max_concurrent_trials, job.num_trials)
     preflight = largest.value["preflight"]
     steps = largest.value["steps"]
-    on_gpu = job.job.resources.gpus_per_worker > 0  # trials on CPUs share the cores of a machine
+    on_gpu = job.job.resources.num_gpus > 0  # trials on CPUs share the cores of a machine
     sharing = 1.0 if on_gpu else max(1.0, concurrent / len(preflight["machines"]))
     per_trial = sharing * preflight["total_seconds"][1]
 
@@ -249,7 +249,7 @@ def _plan_judges(job: EvaluateJob, available: int | None, *, cluster: bool) -> l
     from lmray.models.precision import choose_common_dtype
     from lmray.tasks._judge.plan import find_judges, plan_judge
 
-    on_gpu = job.resources.gpus_per_worker > 0
+    on_gpu = job.resources.num_gpus > 0
     lines = []
     for judge in find_judges(job.evaluate.tasks):
         machines = find_machines(on_gpu=on_gpu, cluster=cluster, resources=job.resources)
@@ -351,7 +351,7 @@ def _estimate_generation(
     from lmray.train.planning.memory import CUDA_PROCESS_BYTES, get_process_bytes
     from lmray.train.planning.preflight import SMALLER_MODEL, check_resources, check_weights, get_worker_memory
 
-    on_gpu = job.resources.gpus_per_worker > 0
+    on_gpu = job.resources.num_gpus > 0
     machines = find_machines(on_gpu=on_gpu, cluster=cluster, resources=job.resources)
     footprint = estimate_footprint(job, folder, machines, num_seqs=rows, num_tokens=tokens)
     dtype = footprint.dtype

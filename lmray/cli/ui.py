@@ -132,7 +132,7 @@ def _check_on_gpus(job: ServeJob) -> None:
     from lmray.models.loading.source import find_job_model
 
     for one in job.split().values():
-        if not one.resources.gpus_per_worker:
+        if not one.resources.num_gpus:
             raise ConfigError("resources.gpus_per_worker", "is 0")
         model = load_empty_model(find_job_model(one).folder)
         one.engine.fit_to(model).check(model, {})

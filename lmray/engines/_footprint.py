@@ -38,7 +38,7 @@ def estimate_footprint(
     """Estimate the footprint of the model in `folder` for `num_seqs` sequences of `num_tokens`. `job` has `model`,
     `resources` and optionally `engine`. Raises ConfigError if the engine cannot run it on the GPUs of `machines`."""
     engine: EngineConfig | None = getattr(job, "engine", None)
-    gpus = job.resources.gpus_per_worker
+    gpus = job.resources.num_gpus
     trust_remote_code = job.model.trust_remote_code
     planned, reason = choose_common_dtype(job.model.dtype, machines, on_gpu=gpus > 0)
     dtype = planned

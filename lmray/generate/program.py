@@ -62,7 +62,7 @@ def generate_in_process(
 ) -> Iterator[ShardRecord]:
     """Generate shards one by one with an in-process worker; `device` and `threads` default to the job's resources."""
     resources = job.resources
-    device = device or select_device(resources.gpus_per_worker)
+    device = device or select_device(resources.num_gpus)
     threads = threads or resources.cpus_per_worker or 1
     with closing(GenerateWorker(job, plan, device=device, threads=threads)) as worker:
         for index in shards:

@@ -208,7 +208,7 @@ def _start_engine(job: BatchJob, prepared: PreparedGeneration, *, device: str, t
     stops = get_stop_token_ids(model, prepared.tokenizer)
     has_grammars = get_json_schema(job, prepared.prompts) is not None or isinstance(prepared.prompts, RequestFile)
     tokenizer = prepared.tokenizer if has_grammars or not job.engine.needs_weights else None
-    placement = Placement(job.resources.gpus_per_worker)
+    placement = Placement(job.resources.num_gpus)
     engine = resolve_engine(job).fit_to(model)
     return engine.start_on(placement, model, stop_token_ids=stops, threads=threads, tokenizer=tokenizer)
 

@@ -80,7 +80,7 @@ class EvaluateJob(Job):
         if (engine := self.evaluate.engine) is None:
             return self
         engine.check_spec(self.model)
-        engine.check_resources(self.resources.gpus_per_worker)
+        engine.check_resources(self.resources.num_gpus)
         for task in self.evaluate.tasks:
             if task.needs == "model":
                 hint = "move it to a job without `evaluate.engine`"

@@ -60,7 +60,7 @@ class GenerateJob(Job):
 
     @model_validator(mode="after")
     def _check_input(self):
-        self.engine.check_resources(self.resources.gpus_per_worker)
+        self.engine.check_resources(self.resources.num_gpus)
         if (self.data is None) == (self.requests is None):
             raise ValueError("needs either `data` or `requests`; hint: `data: {sources: [{source: FILE}]}`")
         if self.requests is None:

@@ -198,7 +198,7 @@ else:
 def _check_engine(job: SingleModelJob, prefix: str) -> None:
     try:
         job.engine.check_spec(job.model)
-        job.engine.check_resources(job.resources.gpus_per_worker, is_endpoint=True)
+        job.engine.check_resources(job.resources.num_gpus, is_endpoint=True)
     except ValueError as error:
         raise ValueError(f"{prefix}{error}") from None
     if any(one.merged for one in job.adapters) and not job.engine.loads_job_model:

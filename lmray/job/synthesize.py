@@ -98,7 +98,7 @@ class SynthesizeJob(Job):
 
     @model_validator(mode="after")
     def _check_recipe(self):
-        self.engine.check_resources(self.resources.gpus_per_worker)
+        self.engine.check_resources(self.resources.num_gpus)
         check_engine(self.engine, self.model, self.sampling)
         self.recipe.check_num_samples(self.sampling.n)
         if self.recipe.needs_examples and not self.data.train:

@@ -28,7 +28,7 @@ def resolve_resources(job: Any, machines: Sequence[NodeCapacity] = ()) -> Any:
         machines = [replace(local, cpus=min(local.cpus, _read_cpu_quota(CPU_QUOTA_FILE)))]
     if resources.cpus_per_worker is None:
         workers = resources.workers.max + resources.rollout_slots
-        cores = choose_cpus_per_worker(machines, workers=workers, gpus=resources.gpus_per_worker)
+        cores = choose_cpus_per_worker(machines, workers=workers, gpus=resources.num_gpus)
         resources = resources.model_copy(update={"cpus_per_worker": cores})
     check_workers_fit(resources, machines)
     return job.model_copy(update={"storage": open_store(job.storage).location, "resources": resources})
@@ -36,7 +36,7 @@ def resolve_resources(job: Any, machines: Sequence[NodeCapacity] = ()) -> Any:
 
 def check_workers_fit(resources: Resources, machines: Sequence[NodeCapacity]) -> None:
     cpus = resources.cpus_per_worker
-    gpus = resources.gpus_per_worker
+    gpus = resources.num_gpus
     memory_bytes = resources.memory_bytes
     check_worker_capacity(machines, workers=resources.workers, cpus=cpus, gpus=gpus, memory_bytes=memory_bytes)
 
@@ -57,8 +57,8 @@ def _read_cpu_quota(path: Path) -> float:
 def make_gpu_variables(resources: Resources, *, spans_gpus: bool = False) -> dict[str, str]:
     """Variables that hide the GPUs from a CPU worker: libraries would allocate on the first, which is another job's.
     A worker whose engine `spans_gpus` would take all that it sees, so it sees only its own, as on Ray."""
-    if resources.gpus_per_worker and not spans_gpus:
+    if resources.num_gpus and not spans_gpus:
         return {}
-    count = math.ceil(resources.gpus_per_worker)
+    count = math.ceil(resources.num_gpus)
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     return {"CUDA_VISIBLE_DEVICES": ",".join(visible.split(",")[:count] if visible else map(str, range(count)))}

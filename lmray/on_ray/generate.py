@@ -105,7 +105,7 @@ class _GenerateActor:
 
     def _start_worker(self) -> GenerateWorker:
         resources = self._job.resources
-        device = select_device(resources.gpus_per_worker)
+        device = select_device(resources.num_gpus)
         threads = resources.cpus_per_worker or 1
         return call_in_workdir(
             self._folder,

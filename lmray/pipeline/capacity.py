@@ -28,7 +28,7 @@ def required_resources(job: Job | None, machine: ComputeResources) -> ComputeRes
     resources: Resources = getattr(job.job if isinstance(job, SweepJob) else job, "resources", None) or Resources()
     workers = resources.workers.max * (job.max_concurrent_trials if isinstance(job, SweepJob) else 1)
     cpus = machine.cpus if resources.cpus_per_worker is None else workers * resources.cpus_per_worker
-    return ComputeResources(min(cpus, machine.cpus), min(math.ceil(workers * resources.gpus_per_worker), machine.gpus))
+    return ComputeResources(min(cpus, machine.cpus), min(math.ceil(workers * resources.num_gpus), machine.gpus))
 
 
 def has_capacity(job: Job | None, running: Sequence[Any], machine: ComputeResources) -> bool:

@@ -37,7 +37,7 @@ def distribute_workers(nodes: Sequence[P], *, workers: int, gpus: float) -> list
 def find_eligible_nodes(nodes: Sequence[P], resources: Resources) -> list[P]:
     """The nodes that can run a worker of `resources`; all nodes if none can."""
     large = [node for node in nodes if node.cpus >= (resources.cpus_per_worker or 1)] or nodes
-    placements = distribute_workers(large, workers=resources.workers.max, gpus=resources.gpus_per_worker)
+    placements = distribute_workers(large, workers=resources.workers.max, gpus=resources.num_gpus)
     return [node for node, _ in placements]
 
 

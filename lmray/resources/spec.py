@@ -138,29 +138,34 @@ class Resources(RenamedFields):
 
     @model_validator(mode="after")
     def _check_fractional_gpus(self):
-        if 0 < self.gpus_per_worker < 1 and self.workers.max > 1:
+        if 0 < self.num_gpus < 1 and self.workers.max > 1:
             found = f"{self.workers} workers cannot share GPUs with each other"
             raise ValueError(f"{found}; hint: `gpus_per_worker: 1`, or `workers: 1`")
         return self
 
     @model_validator(mode="after")
     def _check_accelerator(self):
-        if self.accelerator_type and not self.gpus_per_worker:
+        if self.accelerator_type and not self.num_gpus:
             found = f"`accelerator_type` is {self.accelerator_type}, but a worker has no GPU"
             raise ValueError(f"{found}; hint: `gpus_per_worker: 1`, or `accelerator_type: null`")
         return self
 
     @model_validator(mode="after")
     def _check_rollout_gpus(self):
-        if self.gpus_per_rollout_worker and not (self.rollout_workers and self.gpus_per_worker == 1):
+        if self.gpus_per_rollout_worker and not (self.rollout_workers and self.num_gpus == 1):
             found = "`gpus_per_rollout_worker` needs rollout workers, beside training workers with one GPU each"
             raise ValueError(f"{found}; hint: `rollout_workers: 1` and `gpus_per_worker: 1`, or remove it")
         return self
 
     @property
+    def num_gpus(self) -> float:
+        """The GPUs of a worker."""
+        return self.gpus_per_worker
+
+    @property
     def rollout_gpus(self) -> float:
         """The GPUs of a rollout worker."""
-        return self.gpus_per_rollout_worker or self.gpus_per_worker
+        return self.gpus_per_rollout_worker or self.num_gpus
 
     @property
     def rollout_slots(self) -> int:
@@ -180,11 +185,11 @@ class Resources(RenamedFields):
     @property
     def gpu_fraction(self) -> float:
         """Fraction of a GPU's memory that a worker may use."""
-        return min(1.0, self.gpus_per_worker)
+        return min(1.0, self.num_gpus)
 
     def describe_idle_gpus(self, *, shared: bool) -> str | None:
         """A warning if reserved GPUs would be idle. `shared`: a worker uses all of its GPUs."""
-        if shared or self.gpus_per_worker < 2:
+        if shared or self.num_gpus < 2:
             return None
-        text = f"each worker computes on one of its {self.gpus_per_worker} GPUs, and the others are idle"
+        text = f"each worker computes on one of its {self.num_gpus} GPUs, and the others are idle"
         return f"{text}: use more workers with `resources.gpus_per_worker: 1`"

@@ -94,7 +94,7 @@ def _plan_base(section: FineTuning, base: ServedBase) -> BaseTemplates:
 
 
 def _make_template(section: FineTuning, method: MethodType, base: ServedBase) -> dict[str, Any]:
-    defaults = DEFAULTS | {"resources": {"gpus_per_worker": min(1, base.job.resources.gpus_per_worker)}}
+    defaults = DEFAULTS | {"resources": {"gpus_per_worker": min(1, base.job.resources.num_gpus)}}
     job = dict(section.job)
     changes = section.by_method.get(method, {})
     model = _pin_model(base)

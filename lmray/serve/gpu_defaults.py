@@ -47,7 +47,7 @@ WITHOUT_BFLOAT16 = ("T4", "V100")
 
 
 def has_gpu_defaults(job: SingleModelJob) -> bool:
-    return job.resources.gpus_per_worker > 0 and bool(list_open_fields(job.engine))
+    return job.resources.num_gpus > 0 and bool(list_open_fields(job.engine))
 
 
 def list_possible_gpus(job: SingleModelJob, nodes: Sequence[NodeSpec] | None) -> list[Gpu]:

@@ -320,7 +320,7 @@ def _choose_gpu_defaults(
 ) -> GpuDefaults | None:
     if not gpus:
         return None
-    num_gpus = job.resources.gpus_per_worker
+    num_gpus = job.resources.num_gpus
     lora_rank = find_lora_rank(job, model_name, store)
     return choose_defaults(job.engine, model, gpus, num_gpus=num_gpus, dtype=job.model.dtype, lora_rank=lora_rank)
 

@@ -79,8 +79,8 @@ def describe_total(job: ServeJob, checks: Mapping[str, Mapping[str, Any]]) -> tu
     for name, one in job.split().items():
         check = checks[name]
         machines |= {machine["name"]: machine for machine in check["machines"]}
-        if one.resources.gpus_per_worker:
-            needs["gpus"] += check["workers"] * one.engine.num_nodes * one.resources.gpus_per_worker
+        if one.resources.num_gpus:
+            needs["gpus"] += check["workers"] * one.engine.num_nodes * one.resources.num_gpus
         else:
             needs["memory_bytes"] += check["workers"] * check["memory_bytes"]["total"]
     offered = {kind: sum(machine[kind] for machine in machines.values()) for kind in needs}

@@ -252,8 +252,8 @@ def _list_space(job: TrainJob, sizes: Sequence[float]) -> list[Line]:
 def _count_workers(job: TrainJob) -> int:
     machine = get_local_machine()
     resources = job.resources
-    if resources.gpus_per_worker:
-        return max(1, int(machine.gpus / resources.gpus_per_worker / resources.workers.max))
+    if resources.num_gpus:
+        return max(1, int(machine.gpus / resources.num_gpus / resources.workers.max))
     return 2
 
 

@@ -225,7 +225,7 @@ def _bind_engines(
     job = group.job
     needs = to_replica_needs(group.job, group.num_cpus)
     batch_size = job.engine.max_batch_size
-    num_gpus = job.resources.gpus_per_worker
+    num_gpus = job.resources.num_gpus
     router: dict[str, Any] = {"request_router_class": AdapterRouter}
     router["request_router_kwargs"] = {"light": max(batch_size // 2, 1), "batch_size": batch_size}
     engines = ray_serve.deployment(

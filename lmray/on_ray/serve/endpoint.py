@@ -294,7 +294,7 @@ def _start(
 def evaluate_unreserved(job: EvaluateJob, *, ended: Callable[[], bool]) -> Result:
     """Evaluates without reserving a CPU, so that new replicas can still start. Raises CapacityError if `job` would wait
     for a GPU and block the evaluations after it."""
-    if requested := job.resources.gpus_per_worker:
+    if requested := job.resources.num_gpus:
         free = int(ray.available_resources().get("GPU", 0))
         if free < requested:
             hint = "leave a GPU free of replicas, or evaluate on CPUs"

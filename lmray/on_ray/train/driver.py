@@ -75,7 +75,7 @@ def train(job: TrainJob, *, progress: bool = True, place: str | None = None, unt
         # before training, because Ray Train makes its own. The job that it yields has its cores resolved.
         with reserve_workers(job, storage) as job:
             if plan is None:
-                machines = probe_machines(on_gpu=job.resources.gpus_per_worker > 0, resources=job.resources)
+                machines = probe_machines(on_gpu=job.resources.num_gpus > 0, resources=job.resources)
                 plan = preamble.make_plan(job, machines)
             _log_elastic_capacity(job.resources)
         if progress:
@@ -143,11 +143,11 @@ def _scaling(resources: Resources) -> ray.train.ScalingConfig:
     return ray.train.ScalingConfig(
         num_workers=(workers.min, workers.max) if workers.elastic else workers.max,
         elastic_resize_monitor_interval_s=workers.resize_interval_s,
-        use_gpu=resources.gpus_per_worker > 0,
+        use_gpu=resources.num_gpus > 0,
         resources_per_worker=to_bundle(to_request(resources)),
         label_selector=resources.label_selector or None,
         # The plan's memory and cores assume these placements.
-        placement_strategy="PACK" if resources.gpus_per_worker else "SPREAD",
+        placement_strategy="PACK" if resources.num_gpus else "SPREAD",
     )
 
 
@@ -157,7 +157,7 @@ def _worker(
     """Trains on one rank. Ray Train restarts the group after an error that a worker raises, so an error that would
     only recur is returned instead, and the driver raises it."""
     try:
-        is_on_cpu = select_device(job.resources.gpus_per_worker) == "cpu"
+        is_on_cpu = select_device(job.resources.num_gpus) == "cpu"
         device = "cpu" if is_on_cpu else str(get_device())
     except LmrayError as error:
         return error

@@ -92,7 +92,7 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
         resources = job.job.resources
         with reserve(to_request(resources), check=lambda: check_resources(resources), storage=storage):
             if not machines:
-                machines = probe_machines(on_gpu=resources.gpus_per_worker > 0, resources=resources)
+                machines = probe_machines(on_gpu=resources.num_gpus > 0, resources=resources)
                 make_plan(get_train_job(job), machines=machines)
             engine = TuneEngine(resolved, machines, train)
             gauges = SweepGauges(job.name)

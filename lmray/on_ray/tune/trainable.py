@@ -146,7 +146,7 @@ class JobTrial(_Training):
         self._job = job.model_copy(update={"name": name, "output": job.unregistered_output, "report_to": trackers})
         self._reported_step = 0
         has_gpu = self.trial_resources is not None and self.trial_resources.required_resources.get("GPU", 0) > 0
-        if has_gpu and not job.resources.gpus_per_worker:
+        if has_gpu and not job.resources.num_gpus:
             hint = "set `resources.gpus_per_worker` in the job; `tune.with_resources` is not needed"
             raise ConfigError("lmray.trainable", "the trial reserves a GPU, and its job trains on CPUs", hint=hint)
 

@@ -165,7 +165,7 @@ def _add_batch(tree: Tree, job: TrainJob, batch_size: int | None, max_micro_batc
         size = workers * (limit or 1) * job.train.gradient_accumulation_steps if is_set else BATCH_SIZE
     share = math.ceil(size / workers)
     sequences = share * (rollouts.num_trained if rollouts else 1)
-    limit = limit or choose_schedule(1, max_micro_batch, on_gpu=job.resources.gpus_per_worker > 0)["rows"]
+    limit = limit or choose_schedule(1, max_micro_batch, on_gpu=job.resources.num_gpus > 0)["rows"]
     micro_batch = max(count for count in range(1, limit + 1) if sequences % count == 0)
     train = {"per_device_train_batch_size": micro_batch, "gradient_accumulation_steps": sequences // micro_batch}
     method = {"num_prompts": share * workers} if rollouts else {}

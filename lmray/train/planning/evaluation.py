@@ -84,7 +84,7 @@ def check_evaluation_fits(
     job: TrainJob, shape: ModelShape, sharding: Sharding, machines: Sequence[Machine], *, loading: str
 ) -> None:
     """Raises CapacityError if rank 0 needs the unsharded weights after training, and they exceed its GPU."""
-    if not (job.resources.gpus_per_worker and "weights" in sharding.sharded_state):
+    if not (job.resources.num_gpus and "weights" in sharding.sharded_state):
         return
     capacity = get_worker_memory(machines, workers=job.resources.workers.max, on_gpu=True)
     if capacity is None or shape.loaded_bytes <= capacity:

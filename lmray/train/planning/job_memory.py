@@ -39,8 +39,8 @@ def find_largest_batch(
     machines: Sequence[Machine] = (),
 ) -> PlannedBatch:
     """The micro-batch of `job` that needs the most memory on `machines`, with the settings that affect how much."""
-    uses_sdpa = bool(job.resources.gpus_per_worker) and not padding_free and shape.attention == SDPA
-    pads_to_bucket = bool(job.resources.gpus_per_worker) and not padding_free
+    uses_sdpa = bool(job.resources.num_gpus) and not padding_free and shape.attention == SDPA
+    pads_to_bucket = bool(job.resources.num_gpus) and not padding_free
 
     def find_worst(sequences: batch.PackedDataset | ChunkedDataset, count: int) -> PlannedBatch:
         largest = find_worst_batch(sequences, count)
@@ -120,7 +120,7 @@ def add_evaluation_memory(
 ) -> dict[str, int]:
     """`parts` with one more, `evaluation`, if evaluating needs more of a GPU's memory than training does."""
     sequences = prepared.eval_sequences
-    if not job.resources.gpus_per_worker or not len(sequences):
+    if not job.resources.num_gpus or not len(sequences):
         return parts
 
     # Validation runs between steps, when the memory of their activations and logits is free.

@@ -25,7 +25,7 @@ def plan_judges(
     judges = _list_reward_judges(job), find_judges(job.evaluate.tasks)
     if not any(judges):
         return [], memory
-    on_gpu = job.resources.gpus_per_worker > 0
+    on_gpu = job.resources.num_gpus > 0
     dtype, _ = choose_common_dtype("auto", machines, on_gpu=on_gpu)
     rewards, tasks = ([plan_judge(judge, storage=job.storage, dtype=dtype) for judge in part] for part in judges)
     available = get_worker_memory(machines, workers=job.resources.workers.min, on_gpu=on_gpu)

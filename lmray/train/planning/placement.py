@@ -60,7 +60,7 @@ class Planner:
         """Chooses the sharding strategy, loading mode and kernels of `job`, and estimates its memory with them. Raises
         ConfigError or CapacityError if the job cannot run with its strategy."""
         shape = self.shape
-        device = "cuda" if job.resources.gpus_per_worker else "cpu"
+        device = "cuda" if job.resources.num_gpus else "cpu"
         padding_free = self.attention in PADDING_FREE
         batch = find_largest_batch(
             job, self.prepared, shape, self.dtype, padding_free=padding_free, machines=self.machines
@@ -202,14 +202,14 @@ def choose_sharding(
 def _fits(job: TrainJob, machines: Sequence[Machine], total_bytes: int) -> bool:
     """Whether a worker's device has room for `total_bytes`. A GPU of unknown size is assumed to."""
     resources = job.resources
-    capacity = get_worker_memory(machines, workers=resources.workers.max, on_gpu=resources.gpus_per_worker > 0)
+    capacity = get_worker_memory(machines, workers=resources.workers.max, on_gpu=resources.num_gpus > 0)
     return capacity is None or total_bytes <= USABLE_FRACTION * capacity
 
 
 def _count_workers_per_node(job: TrainJob, machines: Sequence[Machine]) -> int | None:
     """The number of GPU workers on each node, if the job fills several nodes of one size; else None."""
     resources = job.resources
-    if resources.workers.elastic or not resources.gpus_per_worker:
+    if resources.workers.elastic or not resources.num_gpus:
         return None
 
     counts = {count for _, count in distribute_workers(machines, workers=resources.workers.max, gpus=1)}
@@ -221,7 +221,7 @@ def _count_workers_per_node(job: TrainJob, machines: Sequence[Machine]) -> int |
 def get_host_memory(job: TrainJob, machines: Sequence[Machine]) -> tuple[int, int]:
     """Host memory per worker on the node that has the least, and that node's number of workers."""
     resources = job.resources
-    placements = distribute_workers(machines, workers=resources.workers.max, gpus=resources.gpus_per_worker)
+    placements = distribute_workers(machines, workers=resources.workers.max, gpus=resources.num_gpus)
     return min((machine.memory_bytes // count, count) for machine, count in placements)
 
 
@@ -275,7 +275,7 @@ def _list_remedies(job: TrainJob) -> Iterator[list[Change]]:
     yield [use_fsdp2 | {"sharding.context_parallel": count} for count in (2, 4, 8)]
     yield [use_fsdp2 | {"sharding.cpu_offload": True}]
 
-    if job.resources.gpus_per_worker:
+    if job.resources.num_gpus:
         yield [{"resources.workers": job.resources.workers.max * factor} for factor in (2, 4, 8)]
 
 

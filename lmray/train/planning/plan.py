@@ -364,7 +364,7 @@ def _build_plan(
     identity = compute_identity(job, prepared)
     job = _amend_job(job, prepared, previous)
 
-    device = "cuda" if job.resources.gpus_per_worker else "cpu"
+    device = "cuda" if job.resources.num_gpus else "cpu"
     dtype, dtype_reason = choose_dtype(job, prepared, machines, previous)
     attention, attention_reason = choose_attention(
         job, prepared.packing_support, machines, dtype=dtype, device=device, has_images=prepared.has_images

@@ -21,7 +21,7 @@ def choose_dtype(
 ) -> tuple[str, str]:
     """The compute dtype and the reason. A resumed run keeps its dtype. Raises ConfigError if that is `float16` and the
     job cannot train in it."""
-    on_gpu = job.resources.gpus_per_worker > 0
+    on_gpu = job.resources.num_gpus > 0
     conflict = _find_float16_conflict(job)
     dtype, reason = choose_common_dtype(job.model.dtype, machines, on_gpu=on_gpu)
     if (job.model.dtype, dtype) == ("auto", "float32") and on_gpu and all(node.gpu_float16 for node in machines):
@@ -61,5 +61,5 @@ def _find_overflowing_model(job: TrainJob, prepared: PreparedTraining) -> str | 
 def find_precision_warnings(job: TrainJob, machines: Sequence[Machine], *, dtype: str, reason: str) -> Iterator[str]:
     if reason.startswith(RESUMED_REASON):
         yield f"{dtype} {reason}"
-    if job.train.tf32 and not (job.resources.gpus_per_worker and all(node.gpu_bfloat16 for node in machines)):
+    if job.train.tf32 and not (job.resources.num_gpus and all(node.gpu_bfloat16 for node in machines)):
         yield "`train.tf32` has no effect on CPUs, nor on GPUs older than Ampere"

@@ -86,7 +86,7 @@ def preflight(
     """Checks `plan` on `machines`. Raises CapacityError if the workers, the training state or (with `disk`) the
     checkpoints can never fit."""
     resources = job.resources
-    on_gpu = resources.gpus_per_worker > 0
+    on_gpu = resources.num_gpus > 0
     check_resources(resources, machines)
     machines = find_eligible_nodes(machines, resources)
     workers = count_workers(resources, machines)
@@ -138,7 +138,7 @@ def _describe_resources(resources: Resources, *, now: int) -> str:
     cpus = resources.cpus_per_worker
     cores = "an even share of the cores" if cpus is None else f"{cpus} core(s)"
     capacity = f"; capacity for {now} now, which the estimates assume" if resources.workers.elastic else ""
-    return f"{resources.workers} worker(s) with {cores} and {resources.gpus_per_worker} GPU(s) each{capacity}"
+    return f"{resources.workers} worker(s) with {cores} and {resources.num_gpus} GPU(s) each{capacity}"
 
 
 def compute_cost(resources: Resources, num_seconds: float, *, workers: int) -> float:
@@ -150,13 +150,13 @@ def compute_cost(resources: Resources, num_seconds: float, *, workers: int) -> f
 def check_resources(resources: Resources, machines: Sequence[Machine]) -> None:
     """Raises CapacityError if `machines` can never hold the minimum number of workers."""
     cpus = resources.cpus_per_worker
-    gpus = resources.gpus_per_worker
+    gpus = resources.num_gpus
     memory = resources.memory_bytes
     check_worker_capacity(machines, workers=resources.workers, cpus=cpus, gpus=gpus, memory_bytes=memory)
 
 
 def count_workers(resources: Resources, machines: Sequence[Machine]) -> int:
-    fitting = count_fitting_workers(machines, cpus=resources.cpus_per_worker or 1, gpus=resources.gpus_per_worker)
+    fitting = count_fitting_workers(machines, cpus=resources.cpus_per_worker or 1, gpus=resources.num_gpus)
     return resources.workers.clamp(fitting)
 
 

@@ -24,7 +24,7 @@ def find_recurrent_warnings(
     kernels."""
     recurrences = [get_architecture(name).recurrence for name in (model_type, teacher_type) if name is not None]
     packages = {SCAN_PACKAGES[recurrence] for recurrence in recurrences if recurrence is not None}
-    if not packages or not job.resources.gpus_per_worker:
+    if not packages or not job.resources.num_gpus:
         return
     if job.model.kernels == "plain":
         yield f"with `model.kernels: plain`, {FALLBACK}: set `model.kernels: auto`"

@@ -43,7 +43,7 @@ def check_rollouts(
         engine.check(model, {})
         if job.resources.gpus_per_rollout_worker:
             engine.count_gpus(job.resources.gpus_per_rollout_worker, model.config)
-    if job.resources.gpus_per_worker and engine.loads_job_model:
+    if job.resources.num_gpus and engine.loads_job_model:
         _check_weights_fit(job, engine, shape, machines)
 
 
