@@ -70,9 +70,11 @@ spec:
                       for try in {1..60}; do
                       lmray jobs resume --lost --address http://127.0.0.1:8265 --store "$LMRAY_STORE" && break;
                       sleep 5; done > /proc/1/fd/1 2>&1 < /dev/null &
-            resources:  # the driver of every job runs here and takes up to 2 GiB
-              requests: {cpu: "2", memory: 8Gi, ephemeral-storage: 10Gi}
-              limits: {cpu: "2", memory: 8Gi}
+            # The driver of every job and endpoint runs here. The queue keeps 4 GiB for Ray and counts 1.5 GiB for
+            # each driver, so this admits six: a job on each CPU pod, and two endpoints.
+            resources:
+              requests: {cpu: "2", memory: 14Gi, ephemeral-storage: 10Gi}
+              limits: {cpu: "2", memory: 14Gi}
             volumeMounts: &mounts
               - {name: store, mountPath: /store}
               - {name: scratch, mountPath: /scratch}
@@ -119,7 +121,7 @@ spec:
           volumes: *volumes
     - groupName: gpu
       minReplicas: 0
-      maxReplicas: 4
+      maxReplicas: 8
       rayStartParams: {object-store-memory: "1000000000"}
       template:
         spec:

@@ -4,7 +4,14 @@ resources: [../gpu]
 patches:
   - target: {kind: RayCluster}
     patch: |-
+      # Memory for 34 drivers: a job on each of the 32 GPUs, and two endpoints. Each further pod takes 12 GiB.
+      - op: replace
+        path: /spec/headGroupSpec/template/spec/containers/0/resources
+        value:
+          requests: {cpu: "8", memory: 56Gi, ephemeral-storage: 10Gi}
+          limits: {cpu: "8", memory: 56Gi}
       - {op: test, path: /spec/workerGroupSpecs/1/groupName, value: gpu}
+      - {op: replace, path: /spec/workerGroupSpecs/1/maxReplicas, value: 4}
       - {op: replace, path: /spec/workerGroupSpecs/1/resources, value: {"accelerator_type:H100": "1"}}
       - op: replace
         path: /spec/workerGroupSpecs/1/labels

@@ -6,6 +6,12 @@ images:
 patches:
   - target: {kind: RayCluster}
     patch: |-
+      # Memory for ten drivers: a job on each of the eight GPUs, and two endpoints. Each further one takes 1.5 GiB.
+      - op: replace
+        path: /spec/headGroupSpec/template/spec/containers/0/resources
+        value:
+          requests: {cpu: "4", memory: 20Gi, ephemeral-storage: 10Gi}
+          limits: {cpu: "4", memory: 20Gi}
       - {op: test, path: /spec/workerGroupSpecs/1/groupName, value: gpu}
       # What the autoscaler knows of a group that has no pod yet. Jobs select by `resources.accelerator_type` and
       # `resources.label_selector`.
