@@ -85,6 +85,10 @@ class ConfigError(LmrayError):
         return "\n".join(str(problem) for problem in self.problems)
 
 
+class UnsharedStoreError(ConfigError):
+    """A worker does not have the store of its driver."""
+
+
 class DataError(LmrayError):
     """Training or evaluation data that is missing, malformed or empty."""
 
