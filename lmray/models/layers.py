@@ -17,6 +17,7 @@ from transformers import GradientCheckpointingLayer
 
 from lmray.models.kinds import get_model_kind, unwrap_peft
 from lmray.models.patches import Patches
+from lmray.torch_internals import get_eager_call, replace_calls
 
 BACKEND = "inductor"
 
@@ -99,16 +100,10 @@ class CompiledLayers:
 
     def __init__(self, model: torch.nn.Module):
         self.layers = find_decoder_layers(model)
-        self.calls = [torch.compile(layer._call_impl, dynamic=True, backend=BACKEND) for layer in self.layers]
+        self.calls = [torch.compile(get_eager_call(layer), dynamic=True, backend=BACKEND) for layer in self.layers]
 
     @contextmanager
     def activate(self) -> Iterator[None]:
         """Runs the layers compiled within the block. Outside it, for generation and saving, the model is unchanged."""
-        before = [layer._compiled_call_impl for layer in self.layers]
-        for layer, call in zip(self.layers, self.calls, strict=True):
-            layer._compiled_call_impl = call
-        try:
+        with replace_calls(self.layers, self.calls):
             yield
-        finally:
-            for layer, call in zip(self.layers, before, strict=True):
-                layer._compiled_call_impl = call

@@ -13,6 +13,7 @@ from safetensors.torch import load_file, save_file
 
 from lmray.errors import CheckpointError
 from lmray.storage.files import fsync, make_temporary_path, write_json
+from lmray.torch_internals import is_persistent_buffer
 
 
 def save_tensors(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
@@ -85,4 +86,4 @@ def copy_buffers(model: Any, other: Any) -> None:
         owner, _, last = name.rpartition(".")
         module = other.get_submodule(owner)
         copied = buffer.detach().cpu().clone()
-        module.register_buffer(last, copied, persistent=last not in module._non_persistent_buffers_set)
+        module.register_buffer(last, copied, persistent=is_persistent_buffer(module, last))

@@ -6,10 +6,10 @@ long for 1 to 128 rows in bfloat16 with AMX. Shapes: N rows, I inputs, O outputs
 
 from __future__ import annotations
 
-from typing import Any
-
 import torch
 import torch.nn.functional as F
+
+from lmray.torch_internals import apply_packed_linear, has_onednn_bfloat16, pack_linear_weight
 
 
 class FrozenLinear:
@@ -27,11 +27,11 @@ class PackedLinear:
     """A prepacked copy of a `FrozenLinear` that passes `can_pack`."""
 
     def __init__(self, linear: FrozenLinear):
-        self._packed: Any = torch.ops.mkldnn._reorder_linear_weight(linear.weight_OI)
+        self._packed = pack_linear_weight(linear.weight_OI)
         self._bias_O = linear.bias_O
 
     def __call__(self, x_NI: torch.Tensor) -> torch.Tensor:
-        return torch.ops.mkldnn._linear_pointwise(x_NI, self._packed, self._bias_O, "none", [], "")
+        return apply_packed_linear(x_NI, self._packed, self._bias_O)
 
 
 def can_pack(linear: FrozenLinear | PackedLinear) -> bool:
@@ -39,5 +39,5 @@ def can_pack(linear: FrozenLinear | PackedLinear) -> bool:
     if isinstance(linear, PackedLinear) or not torch.backends.mkldnn.is_available():
         return False
     weight_OI = linear.weight_OI
-    is_bfloat16 = weight_OI.dtype == torch.bfloat16 and torch.ops.mkldnn._is_mkldnn_bf16_supported()
+    is_bfloat16 = weight_OI.dtype == torch.bfloat16 and has_onednn_bfloat16()
     return weight_OI.device.type == "cpu" and is_bfloat16

@@ -22,6 +22,7 @@ import numpy as np
 import torch
 
 from lmray.ops.prefix_tree import TokenPath
+from lmray.torch_internals import cpu_flash_attention, cpu_flash_attention_backward
 
 MIN_LENGTH_RATIO = 0.7
 """An example shorter than this fraction of its group's longest starts a new group."""
@@ -32,9 +33,6 @@ LENGTH_MULTIPLE = 16
 """Group lengths are rounded up to a multiple of this, so that the kernel sees few shapes."""
 MAX_FLOAT32_BACKWARD_TOKENS = 384
 """Up to this length the backward kernel is faster in float32: six times at 74 tokens, break-even at about 400."""
-
-_attend = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu
-_attend_backward = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward
 
 
 @dataclass(frozen=True)
@@ -160,12 +158,12 @@ def _compute_gradients(
     """Gradients of q, k and v from `inputs`: dout, q, k, v, out. The few queries under a mask make poor matmuls, so the
     heads that share a KV head act as further query positions, which saves a third of the time."""
     if mask_B1TT is None:
-        return _attend_backward(*inputs, lse_BHT, 0.0, True, scale=heads.scale)
+        return cpu_flash_attention_backward(*inputs, lse_BHT, 0.0, True, scale=heads.scale)
     dout, q, k, v, out = inputs
     shape = len(q), heads.num_kv_heads, -1
     dout, folded, out = (tensor.reshape(*shape, q.shape[-1]) for tensor in (dout, q, out))
     mask = mask_B1TT.repeat(1, 1, heads.num_heads // heads.num_kv_heads, 1)
-    dq, dk, dv = _attend_backward(
+    dq, dk, dv = cpu_flash_attention_backward(
         dout, folded, k, v, out, lse_BHT.reshape(shape), 0.0, False, attn_mask=mask, scale=heads.scale
     )
     return dq.reshape(q.shape), dk, dv
@@ -187,7 +185,7 @@ class _PackedAttention(torch.autograd.Function):
             k = block.keys.pad(keys)
             v = block.keys.pad(values)
             mask = block.mask_B1TT
-            out, lse = _attend(q, k, v, 0.0, mask is None, attn_mask=mask, scale=heads.scale)
+            out, lse = cpu_flash_attention(q, k, v, 0.0, mask is None, attn_mask=mask, scale=heads.scale)
             out_NHD.index_copy_(0, block.queries.tokens_M, block.queries.unpad(out))
             saved += [q, k, v, out, lse]
         ctx.save_for_backward(cos, sin, *saved)

@@ -17,6 +17,7 @@ import torch
 
 from lmray.libraries import list_installed
 from lmray.resources.capacity import distribute_workers
+from lmray.torch_internals import detect_cpu_bfloat16
 from lmray.units import human_bytes
 
 CGROUP_MEMORY_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
@@ -83,18 +84,12 @@ def get_local_machine(limits: Sequence[str] = CGROUP_MEMORY_LIMITS) -> Machine:
         count,
         memory,
         min((gpu.total_memory for gpu in gpus), default=None),
-        cpu_bfloat16=_detect_cpu_bfloat16(),
+        cpu_bfloat16=detect_cpu_bfloat16(),
         gpu_bfloat16=count > 0 and torch.cuda.is_bf16_supported(including_emulation=False),
         gpu_float16=count > 0 and all(gpu.major >= 7 for gpu in gpus),
         libraries=list_installed(),
         torch_gpus=torch.backends.cuda.is_built(),
     )
-
-
-def _detect_cpu_bfloat16() -> str | None:
-    if torch.cpu._is_amx_tile_supported():
-        return "AMX"
-    return "AVX512-BF16" if torch.cpu._is_avx512_bf16_supported() else None
 
 
 def get_worker_memory(machines: Sequence[Machine], *, workers: int, on_gpu: bool, share: float = 1.0) -> int | None:

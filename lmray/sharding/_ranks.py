@@ -9,6 +9,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from lmray.torch_internals import get_group_timeout
+
 
 def ensure_process_group(device: str = "cpu") -> None:
     """Initializes a single-process group if there is no process group yet."""
@@ -21,8 +23,7 @@ def get_collective_timeout(device_type: str) -> timedelta | None:
     """The timeout of the default process group, if its backend has one. Pass it to every new group: with torch's own
     (NCCL: ten minutes), that would ignore `resources.step_timeout_s`, and fire before the more informative watchdog."""
     world: Any = dist.group.WORLD
-    options = getattr(world._get_backend(torch.device(device_type)), "options", None)
-    return getattr(options, "_timeout", None)
+    return get_group_timeout(world, device_type)
 
 
 class DistributedCollectives:

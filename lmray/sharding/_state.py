@@ -23,13 +23,13 @@ from torch.distributed.checkpoint.state_dict_loader import load as load_distribu
 from torch.distributed.checkpoint.state_dict_saver import async_save
 from torch.distributed.checkpoint.state_dict_saver import save as save_distributed
 from torch.distributed.tensor import DTensor
-from torch.utils._pytree import tree_map_only
 
 from lmray.errors import CheckpointError
 from lmray.models.loading.sharded_load import get_local_rows, place_like
 from lmray.models.tensors import check_same_shapes, save_tensors
 from lmray.optim._state import load_optimizer, save_optimizer, save_optimizer_state
 from lmray.runs.shards import assign_files, list_files
+from lmray.torch_internals import tree_map_only
 
 WEIGHTS = "weights.safetensors"
 SHARDS = "shards"

@@ -39,6 +39,7 @@ from lmray.sharding._ranks import (
 from lmray.sharding._state import list_result_weights, save_sharded, stage_sharded
 from lmray.sharding._whole import BaseParallelModel
 from lmray.sharding.base import Fill, MakeOptimizer, ModelNeeds, ParallelModel, RetryingWrite, ShardedState, Sharding
+from lmray.torch_internals import list_fsdp_parameters
 
 WRITE_TIMEOUT = timedelta(hours=2)
 """How long a rank waits for the slowest to write its shard."""
@@ -169,10 +170,9 @@ def _keep_packed_weights_uncast(model: torch.nn.Module) -> None:
     def init_without_policy(init: Callable[[MixedPrecisionPolicy], None], _policy: MixedPrecisionPolicy) -> None:
         init(MixedPrecisionPolicy())
 
-    states: list[Any] = [module._get_fsdp_state() for module in model.modules() if isinstance(module, FSDPModule)]
-    groups = [state._fsdp_param_group for state in states if state._fsdp_param_group is not None]
-    for group in groups:
-        for parameter in group.fsdp_params:
+    modules = [module for module in model.modules() if isinstance(module, FSDPModule)]
+    for module in modules:
+        for parameter in list_fsdp_parameters(module):
             if not parameter.sharded_param.is_floating_point():
                 parameter.init_dtype_attrs = partial(init_without_policy, parameter.init_dtype_attrs)
 

@@ -7,6 +7,8 @@ import platform
 
 import torch
 
+from lmray.torch_internals import get_allocator_settings, set_allocator_settings
+
 USER_VARIABLES = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF")
 PROBE_BYTES = 32 * 2**20
 
@@ -20,11 +22,11 @@ def enable_expandable_segments(device: str) -> None:
         return
 
     torch.cuda.empty_cache()  # so that the probe needs a new segment
-    _configure("expandable_segments:True")
+    set_allocator_settings("expandable_segments:True")
     try:
         torch.empty(PROBE_BYTES, dtype=torch.uint8, device=device)
     except RuntimeError:  # the driver of a virtual GPU may lack virtual memory management
-        _configure("expandable_segments:False")
+        set_allocator_settings("expandable_segments:False")
 
 
 def _is_supported() -> bool:
@@ -34,14 +36,4 @@ def _is_supported() -> bool:
 
 
 def _is_configured() -> bool:
-    if any(name in os.environ for name in USER_VARIABLES):
-        return True
-    get_settings = getattr(torch._C, "_accelerator_getAllocatorSettings", None)  # what was set from Python
-    return get_settings is not None and bool(get_settings())
-
-
-def _configure(settings: str) -> None:
-    if hasattr(torch._C, "_accelerator_setAllocatorSettings"):
-        torch._C._accelerator_setAllocatorSettings(settings)
-    else:  # torch 2.9
-        torch.cuda.memory._set_allocator_settings(settings)
+    return any(name in os.environ for name in USER_VARIABLES) or bool(get_allocator_settings())

@@ -18,6 +18,7 @@ from typing import Any
 import torch
 
 from lmray.context import RunContext, StopSignal
+from lmray.torch_internals import get_current_call, replace_calls
 
 FIRST_POLL_S = 2.0
 """Time from the start of a step to the first poll. Shorter steps are not worth aborting."""
@@ -140,14 +141,8 @@ def layer_abort_points(layers: Sequence[Any], check: Callable[[], None] | None) 
     if check is None:
         yield
         return
-    originals = [layer._compiled_call_impl for layer in layers]
-    for layer, compiled in zip(layers, originals, strict=True):
-        layer._compiled_call_impl = _with_check(compiled or layer._call_impl, check)
-    try:
+    with replace_calls(layers, [_with_check(get_current_call(layer), check) for layer in layers]):
         yield
-    finally:
-        for layer, compiled in zip(layers, originals, strict=True):
-            layer._compiled_call_impl = compiled
 
 
 def _with_check(call: Callable[..., Any], check: Callable[[], None]) -> Callable[..., Any]:

@@ -7,8 +7,10 @@ import re
 from graphlib import TopologicalSorter
 
 import pytest
+import torch
 
 from tests.architecture.source import (
+    ROOT,
     assert_none,
     imported,
     name_of,
@@ -39,6 +41,7 @@ def test_import_module_hides_no_cycle():
         (r"ray\b.*(\._|\.(experimental|dashboard|v2)\b)", "lmray/on_ray/private.py"),
         (r"transformers\.", "lmray/models/transformers_internals.py"),
         (r"(peft|accelerate)\.", "lmray/models/peft_internals.py"),
+        (r"torch\b.*\._", "lmray/torch_internals.py"),
     ],
 )
 def test_internals_of_a_library_are_imported_in_one_module(internals, home):
@@ -51,3 +54,29 @@ def test_internals_of_a_library_are_imported_in_one_module(internals, home):
         if re.match(internals, name)
     ]
     assert_none(odd, f"hint: use a public API, or add it to {home} with a probe")
+
+
+def test_private_attributes_of_torch_are_used_in_one_module():
+    """Those that are reached from `torch`, those of its modules and tensors, and any that the one module uses."""
+    home = ROOT / "lmray/torch_internals.py"
+    known = {node.attr for node in nodes_of(tree_of(home)) if isinstance(node, ast.Attribute)}
+    known |= {*dir(torch.nn.Module()), *dir(torch.Tensor)}
+
+    def is_private(node: ast.AST) -> bool:
+        if isinstance(node, ast.ImportFrom) and (node.module or "").partition(".")[0] == "torch":
+            return any(alias.name.startswith("_") for alias in node.names)
+        if isinstance(node, ast.Constant) and isinstance(node.value, str):
+            return re.match(r"(torch[\w.]*\.|aten::)_[^_]", node.value) is not None
+        if not isinstance(node, ast.Attribute) or not re.match("_[^_]", node.attr):
+            return False
+        owner = ast.unparse(node.value)
+        return owner.partition(".")[0] in ("torch", "dist", "F") or (owner != "self" and node.attr in known)
+
+    odd = []
+    for path in set(python_files("lmray", "jobs")) - {home}:
+        nodes = nodes_of(tree_of(path))
+        own = {node.name for node in nodes if isinstance(node, ast.FunctionDef)}
+        for node in filter(is_private, nodes):
+            if getattr(node, "attr", None) not in own:
+                odd.append(f"{name_of(path)}: line {node.lineno}: {ast.unparse(node)}")
+    assert_none(sorted(odd), f"hint: use a public API, or add it to {name_of(home)} with a probe")

@@ -25,6 +25,7 @@ from lmray.models.kernels.kept_attention import call_kernel
 from lmray.models.kinds import unwrap_peft
 from lmray.models.layers import use_attention
 from lmray.ops.efficient_attention import attend_efficiently, would_use_math_kernel
+from lmray.torch_internals import raise_recompile_limit
 
 SDPA = "sdpa"
 VARLEN = "varlen"
@@ -54,8 +55,7 @@ def set_packed_attention(model: Any, name: str | None) -> None:
     if name == VARLEN:
         _import_varlen()
     if name == FLEX:  # beyond the limit it would run uncompiled, and store all scores
-        config: Any = import_module("torch._dynamo.config")
-        config.recompile_limit = max(config.recompile_limit, MAX_FLEX_VARIANTS)
+        raise_recompile_limit(MAX_FLEX_VARIANTS)
     setattr(unwrap_peft(model), _ATTRIBUTE, name)
 
 

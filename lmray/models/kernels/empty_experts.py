@@ -16,6 +16,7 @@ import torch
 from lmray.logs import get_logger
 from lmray.models.experts import find_expert_layers
 from lmray.models.kinds import unwrap_peft
+from lmray.torch_internals import multiply_groups
 
 logger = get_logger(__name__)
 
@@ -52,7 +53,7 @@ def zeroes_empty_groups(device: str, widths: tuple[int, int] = WIDTHS) -> bool:
 
     def compute_gradient(counts: tuple[int, ...]) -> torch.Tensor:
         ends_E = torch.tensor(list(accumulate(counts)), dtype=torch.int32, device=device)
-        y_NO = torch._grouped_mm(x_NI, weight_EOI.mT, offs=ends_E)  # type: ignore[attr-defined]  # public from 2.10
+        y_NO = multiply_groups(x_NI, weight_EOI.mT, ends_E)
         return torch.autograd.grad(y_NO, weight_EOI, torch.ones_like(y_NO))[0]
 
     # Fresh memory holds zeros, which would hide the fault. This leaves other values where the empty groups will be.

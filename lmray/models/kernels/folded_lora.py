@@ -21,6 +21,7 @@ from lmray.models.layers import find_decoder_layers
 from lmray.models.patches import Patches
 from lmray.models.peft_internals import is_plain_lora
 from lmray.models.precision import get_compute_dtype
+from lmray.torch_internals import copy_scaled, has_forward_hooks
 
 ADAPTER_NAME = "default"
 
@@ -62,7 +63,7 @@ class FoldedLora:
             x_NI, u_NR = _ProjectDown.apply(x_NI, a_RI)  # type: ignore[misc]
         else:
             u_NR = torch.mm(dropout(x_NI), a_RI.T)
-        if type(base) is torch.nn.Linear and base.weight.dtype == self._dtype and not _has_hooks(base):
+        if type(base) is torch.nn.Linear and base.weight.dtype == self._dtype and not has_forward_hooks(base):
             y_NO = torch.nn.functional.linear(u_NR, b_OR, base.bias).addmm_(x_NI, base.weight.T)
         else:
             y_NO = torch.addmm(base(x_NI.view_as(x)).flatten(0, -2), u_NR, b_OR.T)
@@ -79,11 +80,7 @@ def _can_fold(module: Any) -> bool:
         return False
     a = module.lora_A[ADAPTER_NAME]
     b = module.lora_B[ADAPTER_NAME]
-    return b.bias is None and not _has_hooks(a) and not _has_hooks(b)
-
-
-def _has_hooks(module: torch.nn.Module) -> bool:
-    return bool(module._forward_hooks or module._forward_pre_hooks)
+    return b.bias is None and not has_forward_hooks(a) and not has_forward_hooks(b)
 
 
 def _get_weights(layer: Any) -> tuple[torch.Tensor, torch.Tensor]:
@@ -94,8 +91,7 @@ def _scale_and_cast(
     tensors: Sequence[torch.Tensor], scales: Sequence[float], dtypes: Sequence[torch.dtype]
 ) -> list[torch.Tensor]:
     results = [torch.empty_like(tensor, dtype=dtype) for tensor, dtype in zip(tensors, dtypes, strict=True)]
-    torch.ops.aten._foreach_copy_(results, list(tensors))
-    torch.ops.aten._foreach_mul_.ScalarList(results, list(scales))
+    copy_scaled(results, tensors, scales)
     return results
 
 

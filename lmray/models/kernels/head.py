@@ -12,6 +12,8 @@ from weakref import WeakKeyDictionary
 import torch
 from peft import PeftModel
 
+from lmray.torch_internals import replace_children, was_changed_in_place
+
 _CACHE: WeakKeyDictionary[torch.nn.Module, bool] = WeakKeyDictionary()
 
 
@@ -75,13 +77,10 @@ def _returns_head_output(base: Any, outer: torch.nn.Module, head: torch.nn.Linea
     returned = torch.zeros(1, 2, 1, device=device)
     output = _DecoderOutput(hidden_12D)
     stubs = {decoder_name: _Stub(output), head_name: _Stub(returned)}
-    replaced = {name: base._modules[name] for name in stubs}
-    base._modules.update(stubs)
     try:
         ids_12 = torch.zeros(1, 2, dtype=torch.long, device=device)
-        logits = type(base).forward(base, input_ids=ids_12, use_cache=False).logits
+        with replace_children(base, stubs):
+            logits = type(base).forward(base, input_ids=ids_12, use_cache=False).logits
     except (AttributeError, IndexError, TypeError, ValueError, RuntimeError):
         return False
-    finally:
-        base._modules.update(replaced)
-    return logits is returned and returned._version == 0
+    return logits is returned and not was_changed_in_place(returned)

@@ -21,19 +21,14 @@ import torch
 from torch.utils.checkpoint import CheckpointPolicy, create_selective_checkpoint_contexts
 
 from lmray.models.layers import find_decoder_layers
+from lmray.torch_internals import ATTENTION_OPERATORS
 
 T = TypeVar("T")
 Context = AbstractContextManager[Any]
 MakeContexts = Callable[[], tuple[Context, Context]]
 """The `context_fn` of `torch.utils.checkpoint.checkpoint`: the contexts of a forward pass and of its recomputation."""
 
-KEPT_OPERATORS = (
-    "torch_attn::_varlen_attn",
-    "aten::_scaled_dot_product_flash_attention",
-    "aten::_scaled_dot_product_efficient_attention",
-    "aten::_scaled_dot_product_cudnn_attention",
-    "aten::_scaled_dot_product_flash_attention_for_cpu",
-)
+KEPT_OPERATORS = ATTENTION_OPERATORS
 _KERNEL_CONTEXT: ContextVar[Callable[[], Context]] = ContextVar("kernel_context", default=nullcontext)
 """Makes the context of the next attention kernel that this thread calls."""
 

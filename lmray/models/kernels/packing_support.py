@@ -14,7 +14,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
-from torch._subclasses.fake_tensor import FakeTensorMode
 from transformers import AttentionInterface, AttentionMaskInterface
 
 from lmray.models.architectures import get_architecture
@@ -24,6 +23,7 @@ from lmray.models.kinds import get_model_kind, unwrap_peft
 from lmray.models.layers import find_decoder_layers, get_language_model, use_attention
 from lmray.models.quiet import quiet
 from lmray.models.transformers_internals import is_flash_attention_requested
+from lmray.torch_internals import FakeTensorMode
 
 FLASH = "flash_attention_2"
 INSTALL_FLASH = "pip install flash-attn --no-build-isolation"

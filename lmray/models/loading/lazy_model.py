@@ -16,7 +16,6 @@ import torch
 from safetensors import SafetensorError
 from torch.overrides import TorchFunctionMode
 from torch.utils import swap_tensors
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from lmray.heartbeat import HEARTBEAT
 from lmray.logs import get_logger
@@ -28,6 +27,7 @@ from lmray.models.loading.progress import track_loading
 from lmray.models.loading.quantization import check_not_prequantized
 from lmray.models.loading.sharded_load import DeferredModel, find_full_load_reason
 from lmray.models.rope import RopeScaling
+from lmray.torch_internals import TorchDispatchMode, mutates_arguments
 from lmray.units import human_bytes
 
 Reader = Callable[[], torch.Tensor]
@@ -118,7 +118,7 @@ class _ReadOnUse(TorchDispatchMode):
             return func(*args, **(kwargs or {}))
         values = self._substitute(args, func)
         result = func(*values, **{key: self._substitute(value, func) for key, value in (kwargs or {}).items()})
-        if func._schema.is_mutable and self._lazy.is_lazy(args[0]):  # what is written stays in memory
+        if mutates_arguments(func) and self._lazy.is_lazy(args[0]):  # what is written stays in memory
             self._lazy.set_reader(args[0], values[0].clone)
             return args[0]
         return result
