@@ -29,7 +29,7 @@ from lmray.cli import (
     submit,
     ui,
 )
-from lmray.cli.remote import Paths, add_address, add_address_to_group
+from lmray.cli.remote import Paths, add_address, add_address_to_group, add_runtime_env_to_group
 from lmray.errors import ConfigError, did_you_mean
 
 EVALUATE_PATHS = Paths(sent=("data", "votes"), fetched=("out",), models=("targets", "model"))
@@ -79,6 +79,7 @@ app.command("chat")(chat.chat)
 app.command("ui")(ui.ui)
 app.command("gc")(gc.gc)
 app.command("doctor")(doctor.doctor)
+add_runtime_env_to_group(app, without=[ui.ui])  # the console only reads its cluster
 
 
 @app.command()

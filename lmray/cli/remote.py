@@ -21,7 +21,7 @@ from typing import Annotated, Any, NoReturn
 
 import typer
 
-from lmray.cli.output import confirm_removal, print_stderr
+from lmray.cli.output import Address, confirm_removal, print_stderr
 from lmray.errors import ConfigError
 from lmray.units import human_bytes
 
@@ -36,6 +36,15 @@ StoreAddress = Annotated[
         "--address",
         metavar="URL",
         help="Run this on the cluster with the dashboard at http://HOST:8265, on its store. Default: on this machine.",
+    ),
+]
+RuntimeEnvFile = Annotated[
+    str | None,
+    typer.Option(
+        "--runtime-env",
+        metavar="FILE",
+        help="Ray runtime environment (YAML) with the packages or the image to use on the cluster. "
+        "Default: LMRAY_RUNTIME_ENV.",
     ),
 ]
 
@@ -83,8 +92,7 @@ def add_address(function: Callable[..., None], paths: Paths | None = None) -> Ca
     parameters.append(inspect.Parameter("address", keyword, default=None, annotation=StoreAddress))
     if not has_context:
         parameters.append(inspect.Parameter("context", keyword, annotation=typer.Context))
-    command.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]  # Typer reads it
-    command.__annotations__ = {one.name: one.annotation for one in parameters}
+    _set_parameters(command, parameters)
     return command
 
 
@@ -95,6 +103,47 @@ def add_address_to_group(group: typer.Typer, paths: Mapping[str, Paths] | None =
             continue
         entry.callback = add_address(entry.callback, (paths or {}).get(entry.callback.__name__))
     return group
+
+
+def add_runtime_env(function: Callable[..., None]) -> Callable[..., None]:
+    """The command `function`, which has `--address`, with the option `--runtime-env` for all that it submits."""
+    signature = inspect.signature(function, eval_str=True)
+    is_local_by_default = signature.parameters["address"].annotation != Address
+
+    @functools.wraps(function)
+    def command(*, runtime_env: str | None = None, **values: Any) -> None:
+        if runtime_env is None:
+            function(**values)
+            return
+        if is_local_by_default and values["address"] is None:
+            raise ConfigError("--runtime-env", "has no effect on this machine", hint="add --address http://HOST:8265")
+        from lmray.on_ray.runtime_env import use_runtime_env
+
+        with use_runtime_env(runtime_env):
+            function(**values)
+
+    option = inspect.Parameter("runtime_env", inspect.Parameter.KEYWORD_ONLY, default=None, annotation=RuntimeEnvFile)
+    _set_parameters(command, [*signature.parameters.values(), option])
+    return command
+
+
+def add_runtime_env_to_group(group: typer.Typer, *, without: Sequence[Callable[..., None]] = ()) -> None:
+    """Gives `--runtime-env` to each command of `group` and of its subgroups that has `--address`."""
+    for entry in [*group.registered_commands, group.registered_callback]:
+        if entry is None or entry.callback is None or entry.callback in without:
+            continue
+        parameters = inspect.signature(entry.callback).parameters
+        if "address" in parameters and "runtime_env" not in parameters:
+            entry.callback = add_runtime_env(entry.callback)
+
+    for subgroup in group.registered_groups:
+        if subgroup.typer_instance is not None:
+            add_runtime_env_to_group(subgroup.typer_instance, without=without)
+
+
+def _set_parameters(command: Callable[..., None], parameters: Sequence[inspect.Parameter]) -> None:
+    command.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # Typer reads it
+    command.__annotations__ = {one.name: one.annotation for one in parameters}
 
 
 def run_on_cluster(arguments: Sequence[str], address: str | None, transfer: Transfer | None = None) -> NoReturn:

@@ -69,6 +69,7 @@ def test_api_job_gets_its_own_cluster_although_another_ray_runs_on_the_machine(m
     monkeypatch.setattr(ray_queue, "make_package_environment", dict)
     queue = ray_queue.RayQueue()
     queue._gcs, queue._client = Mock(address="127.0.0.1:1"), Mock()
+    queue._runtime_env = {}
     arguments = ("-c", "import os; print(os.environ['RAY_ADDRESS'])")
     queue.submit(Mock(arguments=arguments, request=ResourceRequest(), placement="reserved"))
     variables = {"PATH": f"{Path(sys.executable).parent}:{os.defpath}", "RAY_ADDRESS": "127.0.0.1:2"}

@@ -18,12 +18,14 @@ from typing import Any
 
 from lmray.audit.log import ACTOR_VARIABLE, get_default_actor
 from lmray.errors import RemoteError
+from lmray.logs import get_logger
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
 from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
 from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
-from lmray.on_ray.jobs.submission import ENDED, Run
+from lmray.on_ray.jobs.submission import ENDED, MISSING_PACKAGE_HINT, Run
+from lmray.on_ray.runtime_env import apply_runtime_env, resolve_runtime_env
 from lmray.on_ray.serve_state import SERVE_PATH, suggest_address
 from lmray.scheduling.queue import ResourceRequest
 
@@ -33,9 +35,12 @@ ENTRYPOINT = "exec python -m lmray.cli.on_cluster"
 FIRST_POLL_S = 0.25
 MAX_POLL_S = 2.0
 """Each poll downloads the whole log, so a long command is polled less often."""
+QUIET_POLLS = 25
+"""A command that is still pending after these, about twelve seconds, says so."""
 KEPT_S = 600
 MAX_DELETED = 5
 """Each command deletes at most this many earlier ones: a deletion takes a request."""
+logger = get_logger(__name__)
 
 
 def execute_command(
@@ -56,6 +61,7 @@ def execute_command(
         environment["working_dir"] = str(working_dir)
     metadata = {"lmray.kind": KIND, "lmray.name": arguments[0], **ResourceRequest().to_metadata()}
     entrypoint = f"{ENTRYPOINT} {run.id} {shlex.join(arguments)}"
+    entrypoint, environment = apply_runtime_env(resolve_runtime_env(), entrypoint, environment)
     with convert_api_errors(client.get_address()):
         start_job(client, entrypoint=entrypoint, submission_id=run.id, runtime_env=environment, metadata=metadata)
 
@@ -97,13 +103,18 @@ def find_serve_address(name: str) -> tuple[str, int, str] | None:
 def _await_reply(run: Run, show: Callable[[str], None]) -> dict[str, Any]:
     num_shown = 0
     pause_s = FIRST_POLL_S
+    num_polls = 0
     while True:
-        has_ended = run.status() in ENDED  # asked first, so that the log of an ended job is whole
+        status = run.status()  # asked first, so that the log of an ended job is whole
+        num_polls += 1
+        if status == "pending" and num_polls == QUIET_POLLS:
+            logger.info("note: the command has not started yet; a new runtime environment takes minutes to install")
+
         messages, reply = parse_log(run.logs(), run.id)
         for line in messages[num_shown:]:
             show(line)
         num_shown = len(messages)
-        if has_ended:
+        if status in ENDED:
             break
         time.sleep(pause_s)
         pause_s = min(pause_s * 1.05, MAX_POLL_S)
@@ -111,6 +122,8 @@ def _await_reply(run: Run, show: Callable[[str], None]) -> dict[str, Any]:
     if reply is None:
         reason = (run.info().message or "no message").strip()[-2000:]
         hint = f"`lmray jobs logs {run.id} --address {run.client.get_address()}` shows its output"
+        if "ModuleNotFoundError" in reason:
+            hint = MISSING_PACKAGE_HINT
         raise RemoteError(run.client.get_address(), f"the command ended without a reply: {reason}", hint=hint)
     return reply
 

@@ -21,6 +21,7 @@ from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.client import RESPONSE_TIMEOUT_S, connect, convert_api_errors, query_dashboard
 from lmray.on_ray.jobs.submission import JOB_VARIABLES
 from lmray.on_ray.placement import list_live_nodes
+from lmray.on_ray.runtime_env import RuntimeEnv, apply_runtime_env, select_inherited
 from lmray.scheduling.admission import is_skipped
 from lmray.scheduling.queue import SHARED_VARIABLE, shares_machine
 from lmray.teams.queue import Progress, Submission, SubmissionState
@@ -39,12 +40,15 @@ class RayQueue:
         if shares_machine(submission.placement, submission.request, cluster):
             variables[SHARED_VARIABLE] = "1"
         address = f"RAY_ADDRESS={self._gcs.address}"  # Ray would set that of any Ray that runs on the machine
+        entrypoint = shlex.join(("exec", "env", address, "python", *submission.arguments))
+        environment = {**make_package_environment(), "env_vars": variables}
+        entrypoint, environment = apply_runtime_env(self._runtime_env, entrypoint, environment)
         try:
             with convert_api_errors(self._client.get_address()):
                 self._client.submit_job(
-                    entrypoint=shlex.join(("exec", "env", address, "python", *submission.arguments)),
+                    entrypoint=entrypoint,
                     submission_id=submission.id,
-                    runtime_env={**make_package_environment(), "env_vars": variables},
+                    runtime_env=environment,
                     metadata=tags | submission.request.to_metadata(),
                 )
         except RemoteError:
@@ -77,6 +81,11 @@ class RayQueue:
     def stop(self, id: str) -> None:
         with convert_api_errors(self._client.get_address()):
             self._client.stop_job(id)
+
+    @cached_property
+    def _runtime_env(self) -> RuntimeEnv:
+        """What the endpoint was submitted with, which its gateways have inherited."""
+        return select_inherited(ray.get_runtime_context().runtime_env)
 
     @cached_property
     def _gcs(self) -> Any:

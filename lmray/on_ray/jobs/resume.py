@@ -10,7 +10,7 @@ from __future__ import annotations
 import shlex
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -49,6 +49,14 @@ from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.client import connect, convert_api_errors, start_job
 from lmray.on_ray.jobs.queue import RETRIES_KEY
 from lmray.on_ray.jobs.submission import ENTRYPOINT, JOB_VARIABLES, Run, index_by_number, list_jobs
+from lmray.on_ray.runtime_env import (
+    PACKAGE_KEYS,
+    RuntimeEnv,
+    apply_runtime_env,
+    has_packages,
+    make_image_error,
+    resolve_runtime_env,
+)
 from lmray.scheduling.queue import HAD_TURN_KEY
 from lmray.storage.store import Store
 
@@ -266,8 +274,7 @@ def _claim_and_submit(view: _View, record: JobRecord, client: Any) -> Run | None
 
     with tempfile.TemporaryDirectory() as folder:
         job_files = restore_job_files(view.store, record, Path(folder))
-        entrypoint = _make_entrypoint(record, job_files)
-        environment = _make_environment(record, job_files, Path(folder), view.store)
+        entrypoint, environment = _make_submission(record, job_files, Path(folder), view.store)
 
         claimed = replace(record, resumed_as=run_id, resumed_at=time.time())
         if not replace_record(view.store, view.stored[get_record_key(record)], claimed):
@@ -303,23 +310,51 @@ def _make_entrypoint(record: JobRecord, job_files: JobFiles) -> str:
     return command
 
 
-def _make_environment(record: JobRecord, job_files: JobFiles, folder: Path, store: Store) -> dict[str, Any]:
-    packages = dict(job_files.runtime_env)
-    stored_variables = packages.pop("env_vars", {})
-    withheld = [name for name, value in (packages | stored_variables).items() if value is None]
-    if withheld:
-        names = ", ".join(withheld)
-        hint = "if the nodes lack what it needs, stop it and submit it again; it goes on from its checkpoint"
-        logger.warning(f"{record.id} resumes without its own {names}, which the store does not keep; hint: {hint}")
+def _make_submission(record: JobRecord, job_files: JobFiles, folder: Path, store: Store) -> tuple[str, RuntimeEnv]:
+    """The entrypoint and the runtime environment of a job whose files have been restored into `folder`."""
+    given = _select_missing(resolve_runtime_env(), job_files.runtime_env)
+    _warn_of_withheld(record, job_files.runtime_env, given)
+    if "image_uri" in given and job_files.files:
+        raise make_image_error("the job's data and plug-ins")
 
-    variables = JOB_VARIABLES | {name: value for name, value in stored_variables.items() if value is not None}
+    environment = _drop_withheld(job_files.runtime_env)
+    if "image_uri" in environment:  # the stored plug-ins came from that image
+        for name in job_files.files:
+            (folder / name).unlink()
+
+    variables = JOB_VARIABLES | _drop_withheld(environment.get("env_vars", {}))
     variables[ACTOR_VARIABLE] = record.owner
     variables["LMRAY_STORE"] = store.location  # its checkpoints are there, whatever this cluster's default is
 
-    environment = {name: value for name, value in packages.items() if value is not None}
     own_modules = environment.get("py_modules", [])
     environment |= make_package_environment()
     environment["py_modules"] += own_modules
     environment["working_dir"] = str(folder)
     environment["env_vars"] = variables
-    return environment
+    return apply_runtime_env(given, _make_entrypoint(record, job_files), environment)
+
+
+def _select_missing(given: RuntimeEnv, stored: Mapping[str, Any]) -> RuntimeEnv:
+    """What a job takes of the runtime environment that the command was `given`. A job with packages of its own may be a
+    colleague's, so it takes only variables that it had before."""
+    if not has_packages(stored):
+        return given
+    own_names = stored.get("env_vars", {})
+    return {"env_vars": {name: value for name, value in given.get("env_vars", {}).items() if name in own_names}}
+
+
+def _drop_withheld(stored: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in stored.items() if value is not None}
+
+
+def _warn_of_withheld(record: JobRecord, stored: Mapping[str, Any], given: RuntimeEnv) -> None:
+    replaced = set(given.get("env_vars", {}))
+    if has_packages(given):
+        replaced.update(PACKAGE_KEYS)
+
+    fields = {**stored, **stored.get("env_vars", {})}
+    withheld = [name for name, value in fields.items() if value is None and name not in replaced]
+    if withheld:
+        names = ", ".join(withheld)
+        hint = "if the nodes lack what it needs, stop it and submit it again; it goes on from its checkpoint"
+        logger.warning(f"{record.id} resumes without its own {names}, which the store does not keep; hint: {hint}")

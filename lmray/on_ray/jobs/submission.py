@@ -37,6 +37,7 @@ from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, query_jobs, start_job
 from lmray.on_ray.jobs.data_upload import copy_uploads, plan_upload
 from lmray.on_ray.jobs.queue import DEFAULT_RETRIES, RETRIES_KEY, check_fits
+from lmray.on_ray.runtime_env import RuntimeEnvSource, apply_runtime_env, make_image_error, resolve_runtime_env
 from lmray.on_ray.serve_state import SERVE_PATH, check_address, list_drivers, make_running_error
 from lmray.on_ray.uploads import make_job_environment
 from lmray.scheduling.queue import Cluster, ResourceRequest
@@ -47,6 +48,7 @@ ENTRYPOINT = "exec python -m lmray run job.yaml --json"
 STOP_WAIT_S = 120
 """Time for a stopped job to save and exit before it is killed; Ray's default is 3."""
 JOB_VARIABLES = {"RAY_JOB_STOP_WAIT_TIME_S": str(STOP_WAIT_S), "PYTHONUTF8": "1"}
+MISSING_PACKAGE_HINT = "the cluster lacks a package; `--runtime-env FILE` brings packages along (docs/clusters.md)"
 POLL_S = 1.0
 ENDED = ("succeeded", "failed", "stopped")
 MAX_MISSED_POLLS = 10
@@ -129,7 +131,10 @@ class Run:
         details = printed.get("details", {})  # of an evaluation or a pipeline
         found = printed.get("error") or "; ".join(details.get("worse") or details.get("failed") or ())
         found = found or f"{status} without a result: {(self.info().message or 'no message').strip()[-2000:]}"
-        raise RemoteError(f"job `{self.id}`", str(found), hint=f"`lmray jobs logs {self.id}` shows its output")
+        hint = f"`lmray jobs logs {self.id}` shows its output"
+        if "ModuleNotFoundError" in str(found):
+            hint = f"{MISSING_PACKAGE_HINT}; {hint}"
+        raise RemoteError(f"job `{self.id}`", str(found), hint=hint)
 
     def stop(self) -> bool:
         """Asks it to save and exit (SIGTERM; killed after `STOP_WAIT_S`). Returns at once whether it was running."""
@@ -144,19 +149,25 @@ def submit(
     restart: bool = False,
     retries: int = DEFAULT_RETRIES,
     upload: bool = False,
+    runtime_env: RuntimeEnvSource | None = None,
     anew: bool = False,
 ) -> Run:
     """Queues `job` on the cluster at `address`, or returns its active submission. `restart` (formerly `anew`): archive
     an earlier run of this name and start from scratch. `retries`: restarts of a driver that dies, as when killed.
-    `upload`: send the job's local data files along, up to 90 MiB.
+    `upload`: send the job's local data files along, up to 90 MiB. `runtime_env`: a Ray runtime environment with the
+    packages or the image to run in, or the path of its YAML file; default: `$LMRAY_RUNTIME_ENV`.
 
-    Uploads the resolved job, its plug-ins and lmray, never models or environment variables. Raises RemoteError for an
+    Uploads the resolved job, its plug-ins and lmray, never models or this shell's variables. Raises RemoteError for an
     unreachable or outdated cluster, CapacityError if the job can never fit, ConfigError for a missing relative path."""
     uploads = {}
     if upload:
         job, uploads = plan_upload(job)
     else:
         job = make_paths_absolute(job, folder=Path.cwd())
+    runtime_env = resolve_runtime_env(runtime_env)
+    if "image_uri" in runtime_env:
+        _check_image_suffices(job, has_uploads=bool(uploads))
+
     client = connect(address)
     stem = submission_stem(job)
     earlier = index_by_number(_list_submissions(client), stem)
@@ -174,11 +185,10 @@ def submit(
         (Path(folder) / JOB_FILE).write_text(format_job(job), encoding="utf-8")
         copy_uploads(uploads, Path(folder))
         variables = JOB_VARIABLES | {ACTOR_VARIABLE: get_default_actor()}
-        environment = {
-            "working_dir": folder,
-            **make_job_environment(job, working_dir=Path(folder)),
-            "env_vars": variables,
-        }
+        environment = {"working_dir": folder, "env_vars": variables}
+        if "image_uri" not in runtime_env:
+            environment |= make_job_environment(job, working_dir=Path(folder))
+        command, environment = apply_runtime_env(runtime_env, command, environment)
         try:
             with convert_api_errors(client.get_address()):
                 start_job(client, entrypoint=command, submission_id=run_id, runtime_env=environment, metadata=metadata)
@@ -186,6 +196,15 @@ def submit(
             if last + 1 not in index_by_number(_list_submissions(client), stem):
                 raise  # else the same job was submitted concurrently, and that submission is this one
     return Run(run_id, client)
+
+
+def _check_image_suffices(job: Job, *, has_uploads: bool) -> None:
+    """Raises ConfigError if the job needs files of this machine, which no worker in a container would get."""
+    if has_uploads:
+        raise make_image_error("the job's data")
+    for plugin in job.list_plugins():
+        if plugin.is_local:
+            raise make_image_error(f"the plug-in `{plugin.name}`")
 
 
 def list_jobs(address: str | None = None) -> list[JobDetails]:

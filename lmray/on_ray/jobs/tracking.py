@@ -22,14 +22,12 @@ from lmray.launcher.state import Event, Interrupted, Resolved, StopRequested
 from lmray.launcher.tracker import JobTracker, report_job
 from lmray.logs import get_logger
 from lmray.on_ray.jobs.queue import Submission
-from lmray.on_ray.private import JOB_CONFIG_VARIABLE
+from lmray.on_ray.runtime_env import read_own_runtime_env, select_inherited
 from lmray.scheduling.queue import HAD_TURN_KEY
 from lmray.storage.files import is_process_running
 
 MANAGER_KEY = "lmray.managed_by"
 """The key of a submission's metadata that names what submits it again after a failure, such as KubeRay."""
-PACKAGE_KEYS = ("pip", "uv", "conda")
-"""The fields of a runtime environment that install packages."""
 REBUILT_KEYS = ("working_dir", "excludes", "config", "env_vars", "py_modules")
 """The fields that a resumed job gets in another way, or does not need."""
 LOG_TIME = re.compile(rb"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3}")
@@ -89,7 +87,7 @@ def keep_job_files(tracker: JobTracker, config: str, overrides: Sequence[str]) -
 
     for event in events:
         if isinstance(event, Resolved):
-            runtime_env = json.loads(os.environ[JOB_CONFIG_VARIABLE]).get("runtime_env") or {}
+            runtime_env = read_own_runtime_env()
             event = Resolved(replace(event.job_files, runtime_env=select_runtime_env(runtime_env)))
         tracker.apply(event)
     raise_if_stopping(tracker)
@@ -114,10 +112,13 @@ def _resolve_job(config: str, overrides: Sequence[str]) -> list[Event]:
 def select_runtime_env(runtime_env: Mapping[str, Any]) -> dict[str, Any]:
     """The packages and variables of a submission's runtime environment, for the store. What may hold a secret is
     None, and so is a field that a resumed job cannot have."""
+    inherited = select_inherited(runtime_env)
     selected: dict[str, Any] = {}
     for key, field in runtime_env.items():
         if field and key not in REBUILT_KEYS and not key.startswith("_"):
-            selected[key] = field if _can_be_resumed(key, field) and not _may_hold_secret(field) else None
+            selected[key] = field if key in inherited and not _may_hold_secret(field) else None
+    if "config" in inherited:
+        selected["config"] = inherited["config"]
 
     # What Ray has uploaded goes with its cluster. Of that, lmray and the job's plug-ins come back by other means.
     remote_modules = [uri for uri in runtime_env.get("py_modules") or () if not uri.startswith("gcs://")]
@@ -128,13 +129,6 @@ def select_runtime_env(runtime_env: Mapping[str, Any]) -> dict[str, Any]:
     for name, value in (runtime_env.get("env_vars") or {}).items():
         variables[name] = value if is_harmless_variable(name, value) else None
     return selected
-
-
-def _can_be_resumed(key: str, field: Any) -> bool:
-    """Ray allows no `image_uri` beside a working directory, and `uv run` needs project files that the store lacks."""
-    if key == "py_executable":
-        return field.startswith("/") and " " not in field
-    return key in PACKAGE_KEYS
 
 
 def _may_hold_secret(field: Any) -> bool:

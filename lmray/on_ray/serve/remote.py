@@ -27,6 +27,7 @@ from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
 from lmray.on_ray.jobs.submission import ENDED, POLL_S, Run, submit
+from lmray.on_ray.runtime_env import apply_runtime_env, resolve_runtime_env
 from lmray.on_ray.serve import control
 from lmray.on_ray.serve.mailbox import raise_outcome
 from lmray.on_ray.serve_logs import ProcessLog, read_logs
@@ -192,6 +193,6 @@ def _submit_control_job(client: JobSubmissionClient, action: str, name: str, job
             text = yaml.safe_dump(dump(job), allow_unicode=True, sort_keys=False)
             (Path(folder) / control.JOB_FILE).write_text(text, encoding="utf-8")
             environment["working_dir"] = folder
-        options = {"submission_id": run_id, "runtime_env": environment, "metadata": metadata}
-        start_job(client, entrypoint=f"exec {shlex.join(command)}", **options)
+        entrypoint, environment = apply_runtime_env(resolve_runtime_env(), f"exec {shlex.join(command)}", environment)
+        start_job(client, entrypoint=entrypoint, submission_id=run_id, runtime_env=environment, metadata=metadata)
     return Run(run_id, client)

@@ -74,6 +74,6 @@ def test_only_what_is_known_to_be_harmless_is_kept():
 
 def test_other_fields_are_kept_or_marked_as_lost():
     given = {"image_uri": "own", "py_executable": "uv run", "py_modules": ["gcs://a.zip", "s3://b/c.zip"], "config": {}}
-    kept = {"image_uri": None, "py_executable": None, "py_modules": ["s3://b/c.zip"], "env_vars": {}}
+    kept = {"image_uri": "own", "py_executable": None, "py_modules": ["s3://b/c.zip"], "env_vars": {}}
     assert select_runtime_env(given) == kept
     assert select_runtime_env({"py_executable": "/opt/python"})["py_executable"] == "/opt/python"
