@@ -39,7 +39,7 @@ NUM_EXPECTED_RECOVERIES = 2
 """The size that `pick` selects, and the next smaller."""
 PRUNING_KEYS = (
     *("method.remaining", "method.criterion", "method.shape", "method.layers", "method.multiple_of"),
-    *("method.tensor_parallel", "method.calibration_rows", "method.reconstruct"),
+    *("method.tensor_parallel", "method.keep_heads", "method.calibration_rows", "method.reconstruct"),
 )
 """The keys that change a model which is pruned without any step."""
 Phase = Literal["tune", "prune", "recover"]

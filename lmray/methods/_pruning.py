@@ -45,7 +45,7 @@ class PruningMethod(Method):
     multiple_of: Annotated[int, Field(ge=1)] = 64
     """The pruned MLP width is a multiple of this, for efficient kernels. Channels are still chosen individually."""
     shape: Shape = "uniform"
-    """Architecture of the pruned model. `uniform`: all layers have the same size, which loads everywhere. `padded`:
+    """Architecture of the pruned model. `uniform`: all layers have the same size, as in the original. `padded`:
     each layer gets its own size and is zero-padded to the widest; better quality, but only as fast as the widest.
     `hetero` (experimental): MLPs of different widths in the format of DeciLM (Nemotron-NAS), which lmray loads and
     plain `transformers` does not."""
@@ -54,6 +54,9 @@ class PruningMethod(Method):
     are removed first (block influence, arXiv 2403.03853); width pruning meets the rest of the budget."""
     tensor_parallel: Annotated[int, Field(ge=1)] = 1
     """Tensor-parallel size for serving. The remaining key-value heads and the MLP width will be divisible by it."""
+    keep_heads: Annotated[bool, OmitDefaultFromRunKey()] = False
+    """Keep all attention heads, and meet the budget with MLP channels alone. A Qwen2 needs this for llama.cpp, and for
+    vLLM before 0.35."""
     calibration_rows: Annotated[int, Field(ge=1), OmitDefaultFromRunKey()] = DEFAULT_CALIBRATION_ROWS
     """Training sequences on which importance is measured and layers are reconstructed, at most all. They are trained on
     as well. If it is left out, a new run counts tokens instead: four for each MLP channel, and at least 4,096."""
@@ -85,6 +88,12 @@ class PruningMethod(Method):
             raise ValueError(f"{problem}; hint: a `multiple_of` that `tensor_parallel` divides")
         return self
 
+    @model_validator(mode="after")
+    def _check_keep_heads(self):
+        if self.keep_heads and self.shape != "uniform":
+            raise ValueError(f"`{self.shape}` chooses each layer's heads; hint: use `shape: uniform` with `keep_heads`")
+        return self
+
     @abstractmethod
     def make_decider(self, budget: PruningBudget, ranks: Collectives, *, steps: int, seed: int) -> MaskScheduler:
         """The mask search for a run of `steps` steps."""
@@ -93,6 +102,11 @@ class PruningMethod(Method):
     @property
     def slices(self) -> bool:
         return self.recovery == "sliced" and not self.distill
+
+    @property
+    def prunes_heads(self) -> bool:
+        """Whether the remaining layers may lose attention heads at a `remaining` below 1."""
+        return not self.keep_heads
 
     @property
     def distills(self) -> bool:
@@ -145,6 +159,8 @@ class PruningMethod(Method):
         """The pruning budget for `model`, which `structure` describes."""
         counts = group_counts(model, structure, self.shape)
         counts = tuple(count for count in counts if count % self.tensor_parallel == 0)
+        if self.keep_heads:
+            counts = tuple(count for count in counts if count == structure.sizes.groups)
         layers = self.count_layers(structure.sizes.layers)
         return PruningBudget(structure.sizes, self.remaining, self.shape, counts, self.multiple_of, layers)
 
@@ -182,6 +198,8 @@ class PruningMethod(Method):
                 smaller = ["`method.multiple_of`", *(["`method.tensor_parallel`"] if self.tensor_parallel > 1 else [])]
                 width = self.multiple_of
                 hint = f"a smaller {' or '.join(smaller)} allows less"
+            if self.keep_heads:
+                hint = "`method.keep_heads=false` allows less"
             allowed = f"{fewest:.3f} to 1: {budget.min_groups} key-value head(s) and {width} MLP channel(s)"
             raise ConfigError("method.remaining", problem, allowed=allowed, hint=hint)
 
@@ -209,7 +227,7 @@ class PruningMethod(Method):
             warnings += ["method.remaining: 1 removes nothing; use `method: sft` to only fine-tune"]
         if self.shape == "hetero":
             problem = "method.shape: plain `transformers` and vLLM cannot load a `hetero` model"
-            warnings += [f"{problem}; `uniform` loads everywhere"]
+            warnings += [f"{problem}; they need `uniform` or `padded`"]
         if not self.is_progressive and self.remaining < 1 - MAX_REMOVED_AT_ONCE - 1e-9:
             problem = f"method: {1 - self.remaining:.0%} of the prunable weights are removed at once"
             warnings += [f"{problem}; above a third, quality drops: {self.GRADUAL_HINT}"]

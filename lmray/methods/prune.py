@@ -47,6 +47,10 @@ class Prune(PruningMethod):
     def uses_calibration(self) -> bool:
         return self._is_calibrated or self.reconstructs
 
+    @property
+    def prunes_heads(self) -> bool:
+        return super().prunes_heads and self.criterion != "depth"
+
     def count_layers(self, total: int) -> int | None:
         return count_retained_layers(total, self.remaining) if self.criterion == "depth" else self.layers
 

@@ -22,6 +22,8 @@ Feature = Literal[
     "smoothquant",
     "vllm_float16",
 ]
+Release = tuple[int, int]
+"""A major and a minor version."""
 
 
 @dataclass(frozen=True)
@@ -62,6 +64,9 @@ class Architecture:
     MLP's, and both multiply by their weight. Gemma's multiply by one plus it, and OLMo 2 has them after each block."""
     vllm_float16: bool = True
     """False if vLLM 0.35 refuses to run it in float16."""
+    vllm_head_dim_since: Release | None = None
+    """The first vLLM that reads its `head_dim`, if earlier ones take the hidden size over the heads instead. These
+    cannot load it once it has lost heads."""
 
 
 _DENSE: dict[str, Any] = {"liger_kernels": True, "prefix_sharing": True, "context_parallel": True}
@@ -70,7 +75,7 @@ _QWEN_HYBRIDS = ("qwen3_5_moe", "qwen4", "qwen4_moe")
 _ROWS = (
     Architecture("llama", "Llama", fused_kernels=True, hetero_pruning=True, gguf="llama", **_LLAMA_LIKE),
     Architecture("mistral", "Mistral", fused_kernels=True, hetero_pruning=True, gguf="llama", **_LLAMA_LIKE),
-    Architecture("qwen2", "Qwen2", fused_kernels=True, gguf="qwen2", **_LLAMA_LIKE),
+    Architecture("qwen2", "Qwen2", fused_kernels=True, gguf="qwen2", vllm_head_dim_since=(0, 35), **_LLAMA_LIKE),
     Architecture("qwen3", "Qwen3", gguf="qwen3", **_LLAMA_LIKE),
     Architecture("gemma", pruning=True, **_DENSE),
     Architecture("gemma2", pruning=True, vllm_float16=False, liger_kernels=True, prefix_sharing=True),
@@ -125,6 +130,10 @@ def list_model_types(feature: Feature) -> tuple[str, ...]:
 
 def list_class_prefixes(feature: Feature) -> tuple[str, ...]:
     return tuple(row.class_prefix for row in _ROWS if row.class_prefix and getattr(row, feature))
+
+
+def format_release(release: Release) -> str:
+    return ".".join(map(str, release))
 
 
 def render_support_matrix() -> str:

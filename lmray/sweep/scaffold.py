@@ -13,14 +13,17 @@ from lmray.job import TrainJob
 from lmray.job.graph import list_metrics
 from lmray.job.space import with_values
 from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC, get_default_objectives
+from lmray.methods._pruning import PruningMethod
 from lmray.methods.prune import Prune
 from lmray.metrics.names import get_metric
+from lmray.models.loading.load import load_config
 from lmray.models.loading.source import find_job_model
 from lmray.resources.hardware import get_local_machine
 from lmray.sweep.comparability import choose_metric, find_mismatch, prepare_probes
 from lmray.sweep.estimate import estimate_pruning_seconds
 from lmray.sweep.feasibility import find_infeasible
 from lmray.sweep.staged import ALPHA, RANK, RATE, SIZE
+from lmray.train.planning.pruning import find_reason_to_keep_heads
 from lmray.train.planning.quantization import check_scheme
 from lmray.train.planning.schedule import count_steps
 from lmray.units import human_seconds
@@ -101,7 +104,7 @@ def scaffold_sweep(
 def scaffold_compression(job: TrainJob, path: str, *, name: str | None, bases: Sequence[str]) -> Scaffold:
     """The grid over quantization, the smaller base models `bases` and the pruning ratio of `job`, at `path`."""
     prunes = job.method.prunes or _can_prune(job)
-    changes = _list_changes(job, prune=prunes, remaining=1.0)
+    changes = _list_changes(job, prune=prunes, remaining=1.0, bases=bases)
     if job.output is None:
         changes.append(("  output", {"artifact": f"{job.name[:58]}-small"}, "the winner is registered under this name"))
     changed = _apply_changes(job, changes).changed({QUANTIZE_KEY: None})
@@ -217,16 +220,42 @@ def _describe_pick(*, prune: bool) -> str:
     return "the cheapest that is shown to be within `pick.margin` of the best"
 
 
-def _list_changes(job: TrainJob, *, prune: bool, remaining: float = DEFAULT_SIZE) -> list[Line]:
+def _list_changes(
+    job: TrainJob, *, prune: bool, remaining: float = DEFAULT_SIZE, bases: Sequence[str] = ()
+) -> list[Line]:
     changes: list[Line] = []
     if job.data.eval is None:
         changes.append(("  data", {"eval": {"split": 0.1}}, "trials are compared on a validation set"))
-    if prune and not job.method.prunes:
+    if not prune:
+        return changes
+
+    method: dict[str, Any] = {"name": job.method.name}
+    reasons = []
+    if not job.method.prunes:
         if not _can_prune(job):
             found = "needs `method: sft` with a mergeable adapter on an unquantized model, or a method that prunes"
             raise ConfigError("--prune", found, hint="leave it out, or change the job")
-        changes.append(("  method", {"name": "prune", "remaining": remaining}, "prunes, then fine-tunes"))
+        method = {"name": "prune", "remaining": remaining}
+        reasons.append("prunes, then fine-tunes")
+    if reason := _explain_keeping_heads(job, bases):
+        method["keep_heads"] = True
+        if isinstance(job.method, PruningMethod) and job.method.shape != "uniform":
+            method["shape"] = "uniform"
+        reasons.append(reason)
+    if reasons:
+        changes.append(("  method", method, "; ".join(reasons)))
     return changes
+
+
+def _explain_keeping_heads(job: TrainJob, bases: Sequence[str]) -> str | None:
+    """Why the sweep sets `keep_heads`, if the job's model or one of `bases` needs it."""
+    if isinstance(job.method, PruningMethod) and not job.method.prunes_heads:
+        return None
+    for trial in (job, *(with_values(job, {"model.source": base}) for base in bases)):
+        config = load_config(find_job_model(trial).folder, trust_remote_code=job.model.trust_remote_code)
+        if reason := find_reason_to_keep_heads(config.model_type):
+            return reason
+    return None
 
 
 def _list_space(job: TrainJob, sizes: Sequence[float]) -> list[Line]:

@@ -11,6 +11,7 @@ from lmray.train.planning.data_facts import DataFacts, find_data_warnings
 from lmray.train.planning.parts import find_part_warnings
 from lmray.train.planning.placement import Planner
 from lmray.train.planning.precision import find_precision_warnings
+from lmray.train.planning.pruning import find_pruning_warnings
 from lmray.train.planning.recurrent import find_recurrent_warnings
 from lmray.train.planning.rollouts import find_rollout_warnings
 
@@ -29,6 +30,7 @@ def find_warnings(
         *find_part_warnings(job, planner.prepared, planner.shape),
         *find_recurrent_warnings(job, planner.shape.model_type, planner.machines, teacher_type=teacher_type),
         *find_calibration_warnings(job, planner.prepared, planner.shape),
+        *find_pruning_warnings(job, planner.shape),
         *find_rollout_warnings(job, planner.shape, rows_per_step),
         *find_data_warnings(data),
     )
