@@ -28,11 +28,13 @@ from ray.exceptions import AuthenticationError
 from ray.job_config import JobConfig
 
 from lmray.errors import CapacityError, ConfigError, RemoteError
-from lmray.job import Resources
+from lmray.job import Job, Resources
 from lmray.launcher.resources import check_workers_fit
 from lmray.logs import get_logger
 from lmray.on_ray import private
+from lmray.on_ray.auto_gpus import warn_of_unused_gpus
 from lmray.on_ray.autoscaler import read_autoscaler
+from lmray.on_ray.compatibility import check_installed_ray
 from lmray.on_ray.environment import read_user_token, restore_variables
 from lmray.on_ray.gpus import HIDE_GPUS_VARIABLE
 from lmray.on_ray.metrics import export_job_metrics
@@ -65,6 +67,12 @@ class RayNode:
     memory_bytes: float
     accelerator_type: str | None = None
     labels: Mapping[str, str] = field(default_factory=dict, hash=False)
+    accelerator_types: frozenset[str] = frozenset()
+    is_head: bool = False
+
+    def __post_init__(self) -> None:
+        if self.accelerator_type is not None:
+            object.__setattr__(self, "accelerator_types", self.accelerator_types | {self.accelerator_type})
 
 
 @dataclass(frozen=True)
@@ -90,7 +98,7 @@ class ClusterResources:
         request = to_request(resources)
         if (selected := tuple(filter(request.selects, self.nodes))) or not resources.selects_nodes:
             return ClusterResources(selected)
-        types = sorted({node.accelerator_type for node in self.nodes if node.accelerator_type})
+        types = sorted({name for node in self.nodes for name in node.accelerator_types})
         if request.accelerator_type and request.accelerator_type not in types:
             found = f"no node has {request.accelerator_type} GPUs"
             allowed = ", ".join(types) or "no node has a known GPU"
@@ -135,7 +143,8 @@ def connect_ray(
 
     `num_cpus`, `num_gpus`: logical resources of a local Ray. `runtime_env`: for a joined cluster; by default it uploads
     this package and the plug-ins of `job`. `job_api`: a local Ray gets a Jobs API, as it does for an endpoint with
-    `fine_tuning`. Raises RemoteError for an unreachable cluster, ConfigError for an unsupported address."""
+    `fine_tuning`. Raises RemoteError for an unreachable or outdated Ray, ConfigError for an unsupported address."""
+    check_installed_ray(getattr(job, "kind", None))
     if ray.is_initialized():
         yield read_cluster_resources()
         return
@@ -151,6 +160,8 @@ def connect_ray(
             scope = _mark_local()
         elif job is not None:
             scope = export_job_metrics(job)
+            if isinstance(job, Job) and runtime_env is None:  # a sweep's trials bring one, and the sweep has warned
+                warn_of_unused_gpus(job, ray.available_resources().get("GPU", 0), place="the cluster")
         else:
             scope = nullcontext()
         with scope, _announce_job_api() if job_api else nullcontext():
@@ -213,7 +224,7 @@ def find_head() -> NodeSpec | None:
     """The head of the connected cluster; None for a local Ray, and without a connection."""
     if is_local_ray() or not ray.is_initialized():
         return None
-    heads = [machine for node, machine in list_live_nodes() if private.HEAD_NODE_RESOURCE in node["Resources"]]
+    heads = [machine for _, machine in list_live_nodes() if machine.is_head]
     return heads[0] if heads else None
 
 
@@ -246,7 +257,7 @@ def _start_local(num_cpus: int | None, num_gpus: int | None, job: Any = None, *,
     others = set(psutil.Process().children())
     for _ in range(START_ATTEMPTS):
         try:
-            with _temporary_token(), _select_processes(job_api=job_api), _block_sigterm():
+            with _temporary_token(), _select_processes(job_api=job_api, prestarts=prestarts), _block_sigterm():
                 ray.init(
                     address="local",
                     num_cpus=num_cpus,
@@ -257,7 +268,6 @@ def _start_local(num_cpus: int | None, num_gpus: int | None, job: Any = None, *,
                     object_store_memory=OBJECT_STORE_BYTES,
                     log_to_driver=False,
                     logging_level=logging.ERROR,
-                    **({} if prestarts else private.NO_PRESTART_OPTIONS),
                 )
             return
         except Exception as error:
@@ -270,10 +280,13 @@ def _start_local(num_cpus: int | None, num_gpus: int | None, job: Any = None, *,
 
 
 @contextmanager
-def _select_processes(*, job_api: bool) -> Iterator[None]:
+def _select_processes(*, job_api: bool, prestarts: bool) -> Iterator[None]:
     """A local Ray starts only the processes that it needs. The job queue needs the monitor's report that no nodes can
     be added, and submitted jobs need this interpreter as `python`."""
     with ExitStack() as stack:
+        if not prestarts:
+            stack.enter_context(restore_variables(*private.PRESTART_VARIABLES))
+            os.environ.update(dict.fromkeys(private.PRESTART_VARIABLES, "0"))
         if job_api:
             stack.enter_context(private.limit_to_job_api())
             stack.enter_context(restore_variables("PATH"))
@@ -329,6 +342,7 @@ def _temporary_token() -> Iterator[None]:
     with restore_variables("RAY_AUTH_MODE", "RAY_AUTH_TOKEN"):
         if os.environ.get("RAY_AUTH_MODE", "token") == "token" and not read_user_token():
             os.environ["RAY_AUTH_TOKEN"] = _TOKEN
+        private.require_token_auth()
         yield
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from lmray.metrics.polling import polling
-from lmray.on_ray.private import pop_messages, put_message
+from lmray.on_ray.private import WORKER_NOTICES, pop_messages, put_message
 from lmray.storage.retry import log_line
 
 POLL_S = 1.0
@@ -19,11 +19,15 @@ _PREFIX = "notice:{}:"
 def log_to_driver(run: str, text: str) -> None:
     """Logs `text` in this worker and in the driver of `run`."""
     log_line(text)
-    put_message(NAMESPACE, f"{_PREFIX.format(run)}{time.time():017.6f}-{secrets.token_hex(4)}", text)
+    if WORKER_NOTICES.is_available():
+        put_message(NAMESPACE, f"{_PREFIX.format(run)}{time.time():017.6f}-{secrets.token_hex(4)}", text)
 
 
 @contextmanager
 def relay_worker_logs(run: str) -> Iterator[None]:
+    if not WORKER_NOTICES.is_available():
+        yield
+        return
 
     def listen() -> None:
         with suppress(Exception):  # the cluster is gone, which the job itself reports

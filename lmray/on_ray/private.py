@@ -2,6 +2,10 @@
 
 Each is imported where it is called, so a Ray release that drops one breaks that feature only, and importing this module
 imports no Ray. `tests/on_ray/test_private.py` has a test for each: run it first when Ray is upgraded.
+
+Names that only buy speed or comfort form a `Feature`, without which lmray warns once and falls back. No fallback may
+open a port or contact a host that the usual way does not: there, the feature is required.
+`tests/on_ray/test_fallbacks.py` removes the names of every feature in turn.
 """
 
 from __future__ import annotations
@@ -18,11 +22,15 @@ import signal
 import tempfile
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
+
+from lmray.on_ray.compatibility import Feature, has_name, warn_of_missing
+from lmray.on_ray.environment import read_user_token
 
 # Environment variables that Ray does not document.
 JOB_CONFIG_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
@@ -39,6 +47,9 @@ FALLBACK_PORT_VARIABLE = "RAY_SERVE_FALLBACK_PROXY_HTTP_PORT"
 PORT_QUARANTINE_VARIABLE = "RAY_SERVE_PORT_QUARANTINE_S"
 HAPROXY_METRICS_VARIABLE = "RAY_SERVE_HAPROXY_METRICS_ENABLED"
 MAX_MESSAGE_VARIABLE = "RAY_SERVE_REPLICA_GRPC_MAX_MESSAGE_LENGTH"
+PRESTART_VARIABLES = ("RAY_enable_worker_prestart", "RAY_prestart_worker_first_driver")
+"""With `0`, workers start on demand only. Ray ignores a variable that it does not know, but would abort on such a key
+in `_system_config`."""
 
 # Parts of error messages for which Ray has no exception class.
 STARTUP_TIMEOUT_TEXT = "timed out during startup"
@@ -48,10 +59,6 @@ OUT_OF_MEMORY_TEXTS = ("NODE_OUT_OF_MEMORY", "node running low on memory", "node
 
 _PR_SET_PDEATHSIG = 1  # from Linux's prctl.h
 HEAD_NODE_RESOURCE = "node:__internal_head__"
-NO_PRESTART_OPTIONS: dict[str, Any] = {
-    "_system_config": {"enable_worker_prestart": False, "prestart_worker_first_driver": False}
-}
-"""Options of `ray.init` with which workers start on demand only."""
 JOB_API_MODULES = ("JobHead", "NodeHead", "StateHead", "ServeHead")
 """The dashboard's modules that serve jobs, find the job agent, list nodes and logs, and report Ray Serve's status."""
 PACKAGING_LOGGER = "ray._private.runtime_env.packaging"
@@ -61,71 +68,123 @@ UNUSED_TRAIN_CALLBACKS = {"DatasetsCallback", "PlacementGroupCleanerCallback", "
 
 # Ray Core
 
+NO_API_SERVER = Feature(
+    ("ray._private.services:start_api_server",), "a local Ray would query the clouds' metadata addresses"
+)
+JOB_API_ONLY = Feature(
+    ("ray._private.services:start_ray_process", "ray._private.ray_constants:PROCESS_TYPE_DASHBOARD"), NO_API_SERVER.loss
+)
+FREE_AGENT_PORT = Feature(
+    ("ray._private.services:start_raylet.dashboard_agent_listen_port",),
+    "the job agent of a local Ray may collide with that of another Ray on this machine",
+)
+NO_MONITOR = Feature(("ray._private.node:Node.start_monitor",), "a local Ray would open a port for metrics")
+NO_LOG_MONITOR = Feature(("ray._private.node:Node.start_log_monitor",), "a local Ray starts one more process")
+AUTH_MODE_RELOAD = Feature(("ray:_config.initialize",), "a token is used only if you set RAY_AUTH_MODE=token")
+AUTH_HEADERS = Feature(
+    ("ray._private.authentication.http_token_authentication:get_auth_headers_if_auth_enabled",),
+    "the queue knows only the token in RAY_AUTH_TOKEN, RAY_AUTH_TOKEN_PATH or ~/.ray/auth_token",
+)
+FREE_RESOURCES = Feature(("ray._private.state:available_resources_per_node",), "lmray cannot tell which nodes are free")
+WORKER_NOTICES = Feature(
+    tuple(f"ray.experimental.internal_kv:_internal_kv_{verb}" for verb in ("put", "get", "list", "del")),
+    "the workers' notices appear only in their own logs",
+)
+_TOKEN_SETUP = "ray._private.authentication.authentication_token_setup"
+
+
+@contextmanager
+def _patch(owner: object, name: str, replacement: object) -> Iterator[None]:
+    original = getattr(owner, name)
+    setattr(owner, name, replacement)
+    try:
+        yield
+    finally:
+        setattr(owner, name, original)
+
 
 @contextmanager
 def disable_api_server() -> Iterator[None]:
     """Keeps Ray from starting its API server within the block. Without a dashboard, that server runs only the usage
     statistics module, which queries the clouds' metadata addresses even when statistics are off. Ray has no switch for
     that, and works without the process."""
+    NO_API_SERVER.require()
     from ray._private import services
 
-    start = services.start_api_server
-    services.start_api_server = lambda *_, **__: ("", None)
-    try:
+    with _patch(services, "start_api_server", lambda *_, **__: ("", None)):
         yield
-    finally:
-        services.start_api_server = start
 
 
 @contextmanager
 def limit_to_job_api() -> Iterator[None]:
     """Starts a dashboard with `JOB_API_MODULES` only, so without usage statistics and half a dozen processes, and a job
     agent on a free port, where Ray's fixed one would collide with another Ray on this machine."""
+    JOB_API_ONLY.require()
     from ray._private import ray_constants, services
 
     start_process = services.start_ray_process
-    start_raylet = services.start_raylet
 
     def start(command: list[str], process_type: str, **options: Any) -> Any:
         if process_type == ray_constants.PROCESS_TYPE_DASHBOARD:
             command = [*command, f"--modules-to-load={','.join(JOB_API_MODULES)}"]
         return start_process(command, process_type, **options)
 
-    services.start_ray_process = start
-    services.start_raylet = lambda *arguments, **options: start_raylet(
-        *arguments, **options | {"dashboard_agent_listen_port": 0}
-    )
-    try:
+    def start_with_free_port(start_raylet: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        return start_raylet(*arguments, **options | {"dashboard_agent_listen_port": 0})
+
+    with ExitStack() as stack:
+        stack.enter_context(_patch(services, "start_ray_process", start))
+        if FREE_AGENT_PORT.is_available():
+            stack.enter_context(_patch(services, "start_raylet", partial(start_with_free_port, services.start_raylet)))
         yield
-    finally:
-        services.start_ray_process = start_process
-        services.start_raylet = start_raylet
 
 
 @contextmanager
 def disable_monitors() -> Iterator[None]:
     """Starts a head without the autoscaler's monitor and the log monitor, which forwards workers' output to drivers.
     `ray start` has switches for both, `ray.init` has none."""
+    NO_MONITOR.require()
     from ray._private.node import Node
 
-    starts = Node.start_monitor, Node.start_log_monitor
-    Node.start_monitor = Node.start_log_monitor = lambda self: None
-    try:
+    with ExitStack() as stack:
+        stack.enter_context(_patch(Node, "start_monitor", lambda self: None))
+        if NO_LOG_MONITOR.is_available():
+            stack.enter_context(_patch(Node, "start_log_monitor", lambda self: None))
         yield
-    finally:
-        Node.start_monitor, Node.start_log_monitor = starts
+
+
+def require_token_auth() -> None:
+    """Makes the Ray that this process starts require a token, unless RAY_AUTH_MODE is set. Ray does that by itself from
+    2.59 on."""
+    if "RAY_AUTH_MODE" not in os.environ and not has_name(f"{_TOKEN_SETUP}:enable_token_auth_by_default"):
+        AUTH_MODE_RELOAD.require()
+        _switch_to_token_mode()
 
 
 def enable_token_auth() -> None:
     """Makes a driver that joins a cluster send the user's token, which Ray does by itself from 2.61 on."""
-    from ray._private.authentication import authentication_token_setup as setup
+    logging.getLogger(_TOKEN_SETUP).setLevel(logging.ERROR)
+    if has_name(f"{_TOKEN_SETUP}:maybe_enable_token_auth_if_token_available.warn_if_disabled"):
+        importlib.import_module(_TOKEN_SETUP).maybe_enable_token_auth_if_token_available(warn_if_disabled=False)
+    elif "RAY_AUTH_MODE" not in os.environ and read_user_token() and AUTH_MODE_RELOAD.is_available():
+        _switch_to_token_mode()
 
-    logging.getLogger(setup.__name__).setLevel(logging.ERROR)
-    if (enable := getattr(setup, "maybe_enable_token_auth_if_token_available", None)) is not None:
-        enable(warn_if_disabled=False)
+
+def _switch_to_token_mode() -> None:
+    import ray
+
+    os.environ["RAY_AUTH_MODE"] = "token"
+    ray._config.initialize("")  # Ray has read its variables on import
+
+
+def _make_user_headers() -> dict[str, str]:
+    token = read_user_token()
+    return {} if token is None else {"Authorization": f"Bearer {token}"}
 
 
 def get_auth_headers() -> dict[str, str]:
+    if not AUTH_HEADERS.is_available():
+        return _make_user_headers() if os.environ.get("RAY_AUTH_MODE") == "token" else {}
     from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
 
     return get_auth_headers_if_auth_enabled({})
@@ -133,6 +192,7 @@ def get_auth_headers() -> dict[str, str]:
 
 def get_available_resources() -> dict[str, dict[str, float]]:
     """Free resources by node id. `ray.available_resources` gives the cluster's sum only."""
+    FREE_RESOURCES.require()
     from ray._private.state import available_resources_per_node
 
     return available_resources_per_node()
@@ -199,6 +259,19 @@ def is_driver_alive(job_id: str) -> bool:
 
 # The GCS, the Jobs API and the autoscaler
 
+AUTOSCALER_REPORT = Feature(
+    ("ray._private.ray_constants:DEBUG_AUTOSCALING_STATUS",),
+    "a job that is too large for the cluster waits for nodes instead of being refused",
+)
+KUBERAY_CONFIG = Feature(
+    ("ray.autoscaler._private.kuberay.autoscaling_config:AutoscalingConfigProducer",),
+    "the node types that KubeRay can add are unknown: a job waits for any node, and `auto` sees only running GPUs",
+)
+CLIENT_REQUESTS = Feature(
+    ("ray.job_submission:JobSubmissionClient._do_request",),
+    "the dashboard is asked with your token only, without other headers or cookies",
+)
+
 
 def connect_gcs(address: str) -> Any:
     """A client of the GCS, which unlike `ray.init` starts no driver."""
@@ -215,6 +288,8 @@ def read_dashboard_address(gcs: Any) -> str | None:
 
 def read_autoscaler_report(gcs: Any) -> dict[str, Any] | None:
     """The report behind `ray status`; None until Ray's monitor has written one."""
+    if not AUTOSCALER_REPORT.is_available():
+        return None
     from ray._private.ray_constants import DEBUG_AUTOSCALING_STATUS
 
     return json.loads(gcs.internal_kv_get(DEBUG_AUTOSCALING_STATUS.encode(), None) or b"{}").get("autoscaler_report")
@@ -222,6 +297,8 @@ def read_autoscaler_report(gcs: Any) -> dict[str, Any] | None:
 
 def read_kuberay_config(cluster_name: str, namespace: str) -> dict[str, Any]:
     """The autoscaler config that Ray derives from a RayCluster resource."""
+    if not KUBERAY_CONFIG.is_available():
+        return {"available_node_types": {}}
     from ray.autoscaler._private.kuberay.autoscaling_config import AutoscalingConfigProducer
 
     return AutoscalingConfigProducer(cluster_name, namespace)()
@@ -229,14 +306,44 @@ def read_kuberay_config(cluster_name: str, namespace: str) -> dict[str, Any]:
 
 def request_dashboard(client: Any, path: str, *, timeout_s: float) -> Any:
     """A GET with the address, token, cookies and certificates of a `JobSubmissionClient`."""
-    return client._do_request("GET", path, timeout=timeout_s)
+    if CLIENT_REQUESTS.is_available():
+        return client._do_request("GET", path, timeout=timeout_s)
+    import requests
+
+    url = client.get_address() + path
+    response = requests.get(url, timeout=timeout_s)
+    if response.status_code == HTTPStatus.UNAUTHORIZED:  # only a cluster that asks for the token gets it
+        response = requests.get(url, headers=_make_user_headers(), timeout=timeout_s)
+    return response
 
 
 # Ray Train
 
+PREEMPTION_NOTICES = Feature(
+    (
+        "ray.train.v2._internal.execution.context:get_train_context",
+        "ray.train.v2._internal.execution.context:TrainContext.preemption_context",
+        "ray.train.v2._internal.execution.preemption:PreemptionContext.preemption_info",
+    ),
+    "a run does not save when a node is about to be preempted, and resumes from its last checkpoint",
+)
+LEAN_TRAINER = Feature(
+    ("ray.train.torch:TorchTrainer._create_default_callbacks",), "training starts a few seconds later"
+)
+ELASTIC_POLICY = Feature(
+    (
+        "ray.train.torch:TorchTrainer._initialize_and_run_controller",
+        "ray.train.v2._internal.execution.scaling_policy.elastic:ElasticScalingPolicy._count_possible_workers",
+        *FREE_RESOURCES.names,
+    ),
+    "`resources.workers` must be one number, not a range",
+)
+
 
 def get_preemption_info() -> Any:
     """Reads this worker's local copy. `ray.train.get_preemption_info` synchronizes all workers on every call."""
+    if not PREEMPTION_NOTICES.is_available():
+        return None
     from ray.train.v2._internal.execution.context import get_train_context
 
     return get_train_context().preemption_context.preemption_info
@@ -245,7 +352,12 @@ def get_preemption_info() -> Any:
 def make_trainer(train_fn: Callable[[], Any], *, count_workers: Callable[[], int], **config: Any) -> Any:
     """A `DataParallelTrainer` without `UNUSED_TRAIN_CALLBACKS`, whose elastic worker group is never larger than
     `count_workers()`, called in the controller. (`TorchTrainer` would import torch there.)"""
-    from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer
+    from ray.train.torch import TorchTrainer
+
+    # Found through its public subclass, since the path of its own module has a version in it.
+    DataParallelTrainer: Any = TorchTrainer.__base__
+    if not LEAN_TRAINER.is_available():
+        os.environ["RAY_CHDIR_TO_TRIAL_DIR"] = "0"  # relative paths must resolve in the uploaded working directory
 
     class LeanTrainer(DataParallelTrainer):
         def _create_default_callbacks(self) -> list[Any]:
@@ -273,6 +385,45 @@ def make_elastic_policy(scaling_config: Any, count_workers: Callable[[], int]) -
 
 # Ray Serve
 
+QUICK_DELETE = Feature(("ray.serve:delete._blocking",), "an update waits for the old replicas to drain")
+QUICK_STATUS = Feature(
+    (
+        "ray.serve._private.common:DeploymentStatusInfo.from_proto",
+        "ray.serve.generated.serve_pb2:DeploymentStatusInfo",
+        "ray.serve._private.controller:ServeController.get_deployment_status",
+    ),
+    "an overloaded gateway takes longer to learn whether replicas are starting",
+)
+QUIET_STOP = Feature(
+    (
+        "ray.serve.context:_get_global_client",
+        "ray.serve._private.client:ServeControllerClient.shutdown_cached_handles",
+        "ray.serve._private.controller:ServeController.graceful_shutdown",
+    ),
+    "Ray may log harmless failures while the last endpoint stops",
+)
+PROXY_MIDDLEWARE = Feature(
+    (f"ray.serve._private.constants:{PROXY_CALLBACK_VARIABLE}",),
+    "Ray Serve's own proxy has neither `http.limits.send_timeout_s` nor failover between gateways",
+)
+HAPROXY = Feature(
+    (
+        # Without this callback, HAProxy would start from Ray's template, with all of its ports.
+        f"ray.serve._private.constants:{CONTROLLER_CALLBACK_VARIABLE}",
+        "ray.serve._private.controller:HAProxyManager",
+        "ray.serve._private.haproxy:HAProxyManager.__ray_actor_class__",
+        "ray.serve._private.haproxy:HAPROXY_CONFIG_TEMPLATE",
+        "ray.serve._private.haproxy:HAProxyApi.__init__.cfg",
+        "ray.serve._private.haproxy:HAProxyApi.__init__.config_file_path",
+        "ray.serve._private.haproxy:HAProxyConfig.socket_path",
+    ),
+    "endpoints can use only Ray Serve's own, slower proxy, as with RAY_SERVE_ENABLE_HA_PROXY=0",
+)
+COLD_START = Feature(
+    ("ray.serve.autoscaling_policy:_get_cold_start_scale_up_replicas",),
+    "a model at zero replicas starts with one, however many requests wait",
+)
+
 
 def set_deployment_version(deployment: Any, version: str) -> Any:
     """Gives a deployment a version. Without one, Ray Serve replaces all replicas at every deployment."""
@@ -283,7 +434,11 @@ def delete_application(name: str) -> None:
     """Returns at once; `serve.delete` waits, and fails after a minute."""
     from ray import serve
 
-    serve.delete(name, _blocking=False)
+    if QUICK_DELETE.is_available():
+        serve.delete(name, _blocking=False)
+    else:
+        with suppress(TimeoutError):  # the controller goes on deleting it
+            serve.delete(name)
 
 
 def get_serve_controller() -> Any:
@@ -310,6 +465,11 @@ def read_serve_details() -> dict[str, Any]:
 async def read_deployment_status(application: str, deployment: str) -> str:
     """Such as `UPSCALING`. `serve.status` builds the details of all applications, which takes the controller and the
     caller a tenth of a second."""
+    from ray import serve
+
+    if not QUICK_STATUS.is_available():
+        status = await asyncio.to_thread(serve.status)
+        return status.applications[application].deployments[deployment].status.value
     from ray.serve._private.common import DeploymentStatusInfo
     from ray.serve.generated import serve_pb2
 
@@ -320,7 +480,10 @@ async def read_deployment_status(application: str, deployment: str) -> str:
 
 def stop_serve_controller(*, timeout_s: float) -> None:
     """Stops Ray Serve's controller as `serve.shutdown` does, but without retries: Ray would log a failure for each, as
-    the controller's exit is the answer. Raises ValueError, RayActorError or GetTimeoutError."""
+    the controller's exit is the answer. Call `serve.shutdown` afterwards. Raises ValueError, RayActorError or
+    GetTimeoutError."""
+    if not QUIET_STOP.is_available():
+        return
     import ray
     from ray.serve.context import _get_global_client
 
@@ -330,9 +493,16 @@ def stop_serve_controller(*, timeout_s: float) -> None:
     ray.get(controller.graceful_shutdown.options(max_task_retries=0).remote(), timeout=timeout_s)
 
 
+def get_haproxy_template() -> str:
+    from ray.serve._private import haproxy
+
+    return haproxy.HAPROXY_CONFIG_TEMPLATE  # type: ignore[attr-defined]
+
+
 def customize_haproxy(edit_template: Callable[[str], str]) -> None:
     """Call this in Ray Serve's controller. Each node's HAProxy then gets a configuration from the edited template,
     keeps its files where only this user can reach them, and ends with the actor that started it."""
+    HAPROXY.require()
     import ray
     from ray.serve._private import controller, haproxy
 
@@ -379,6 +549,8 @@ def _prepare_haproxy(edit_template: Callable[[str], str]) -> Path:
 def customize_cold_start(count_replicas: Callable[[Any], int]) -> None:
     """Call this in Ray Serve's controller. While requests wait and no replica runs, Ray Serve calls no policy, and
     starts one replica. It then starts as many as `count_replicas` says for the `AutoscalingContext`, if more."""
+    if not COLD_START.is_available():
+        return
     from ray.serve import autoscaling_policy
 
     count_by_ray = autoscaling_policy._get_cold_start_scale_up_replicas
@@ -398,7 +570,8 @@ def can_run_haproxy() -> bool:
 def get_replica_log_handlers() -> list[logging.Handler]:
     """The handlers that write to this replica's log file rather than the driver's terminal."""
     handlers = logging.getLogger("ray.serve").handlers
-    return [handler for handler in handlers if isinstance(handler, logging.handlers.MemoryHandler)]
+    kinds = (logging.handlers.MemoryHandler, logging.FileHandler)  # with Ray's buffer, or without
+    return [handler for handler in handlers if isinstance(handler, kinds)]
 
 
 class AppBuilder:
@@ -440,12 +613,23 @@ def make_router_base() -> Any:
         def update_replicas(self, replicas: list[Any]) -> None:
             ids = {replica.replica_id for replica in replicas}
             for replica in self._known:
-                if replica.replica_id not in ids and replica._channel is not None:
-                    watcher = self._event_loop.create_task(close_channel_when_dead(replica))
-                    self._watchers.add(watcher)
-                    watcher.add_done_callback(self._watchers.discard)
+                if replica.replica_id not in ids:
+                    self._watch(replica)
             self._known = list(replicas)
             super().update_replicas(replicas)
+
+        def _watch(self, replica: Any) -> None:
+            try:
+                channel = replica._channel
+                loop = self._event_loop
+            except AttributeError as error:
+                warn_of_missing(str(error.name), "calls to a replica whose node has vanished take minutes to fail")
+                return
+
+            if channel is not None:
+                watcher = loop.create_task(close_channel_when_dead(replica))
+                self._watchers.add(watcher)
+                watcher.add_done_callback(self._watchers.discard)
 
         async def _choose_replica_for_request(self, pending_request: Any, *, is_retry: bool = False) -> Any:
             # All calls for one HTTP request share its id, and waiting calls are found by id: only one would be routed.

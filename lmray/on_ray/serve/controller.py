@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 from lmray.on_ray import private
 from lmray.on_ray.serve.haproxy import edit_template_for_node
+from lmray.on_ray.serve.proxy import HAPROXY_VARIABLE
 from lmray.scheduling.autoscaling import TokenPolicy, count_first_replicas
 
 
 def customize() -> None:
     """Called by Ray Serve when its controller starts, before any proxy."""
-    private.customize_haproxy(edit_template_for_node)
+    if os.environ.get(HAPROXY_VARIABLE) != "0":
+        private.customize_haproxy(edit_template_for_node)
     private.customize_cold_start(count_cold_start_replicas)
 
 

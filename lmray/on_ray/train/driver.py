@@ -32,7 +32,7 @@ from lmray.metrics.events import read_attempts
 from lmray.on_ray.cluster import connect_ray, joins_existing_cluster
 from lmray.on_ray.driver_log import relay_worker_logs
 from lmray.on_ray.placement import count_workers, remove_leaked_groups, to_bundle
-from lmray.on_ray.private import make_trainer
+from lmray.on_ray.private import ELASTIC_POLICY, PREEMPTION_NOTICES, make_trainer
 from lmray.on_ray.reservation import report_waiting, reserve_workers
 from lmray.on_ray.resources import probe_machines
 from lmray.on_ray.train.context import RayContext
@@ -41,6 +41,7 @@ from lmray.on_ray.train.rendezvous import RendezvousConfig
 from lmray.on_ray.train.rollout_workers import RolloutClient, start_rollout_workers
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.resources.cuda import select_device
+from lmray.runs.marker import StoreMarker, mark_store
 from lmray.runs.storage import RunStorage, open_run_storage
 from lmray.scheduling.queue import ResourceRequest, to_request
 from lmray.train.group import join_process_group
@@ -60,6 +61,10 @@ def train(job: TrainJob, *, progress: bool = True, place: str | None = None, unt
     """Trains `job` on the cluster, planned for its workers' nodes. Raises planning errors before anything is written or
     a local Ray is started, CapacityError for missing resources, and a worker's error once `resources.max_failures` is
     exceeded. `place`: the run's key in its store. `until`: an optimizer step to stop after."""
+    if job.resources.workers.elastic:
+        ELASTIC_POLICY.require()
+    PREEMPTION_NOTICES.is_available()  # warns here, since the user does not see the workers' logs
+
     preamble = TrainPreamble(job, place)  # prepares the data, and reads what an earlier attempt left
     if preamble.result is not None:  # the run has finished already
         return preamble.result
@@ -81,13 +86,17 @@ def train(job: TrainJob, *, progress: bool = True, place: str | None = None, unt
         if progress:
             logger.info("\n".join(plan.summary_lines()))
 
-        with lock_run(storage, progress=progress, remote=True), relay_worker_logs(storage.location):
+        with (
+            lock_run(storage, progress=progress, remote=True),
+            relay_worker_logs(storage.location),
+            mark_store(storage) as marker,
+        ):
             # An earlier attempt's stop request would end this one at once. That of a trial belongs to its sweep.
             if place is None:
                 storage.clear_stop()
 
             with start_rollout_workers(job, plan) as rollout_names, report_waiting(_to_train_request(job.resources)):
-                work = _work(job, plan, place, until=until, names=rollout_names)
+                work = _work(job, plan, place, until=until, names=rollout_names, marker=marker)
                 result = _fit(job, work, storage)
                 return result.with_run_folder(storage.folder)  # its paths are those of a worker's node
 
@@ -99,8 +108,10 @@ def _to_train_request(resources: Resources) -> ResourceRequest:
 
 def _log_elastic_capacity(resources: Resources) -> None:
     """Logs a note if an elastic run starts with fewer workers than its maximum."""
+    if not resources.workers.elastic:
+        return
     capacity = count_workers(to_request(resources)) - resources.rollout_slots
-    if resources.workers.elastic and capacity < resources.workers.max:
+    if capacity < resources.workers.max:
         text = f"note: {resources.workers} workers, capacity for {resources.workers.clamp(capacity)} now"
         logger.info(f"{text}; the run grows as nodes are added or freed")
 
@@ -127,14 +138,20 @@ def _trainer(job: TrainJob, work: WorkerFunction, folder: Path) -> Any:
 
 
 def _work(
-    job: TrainJob, plan: TrainPlan, place: str | None = None, *, until: int | None = None, names: Sequence[str] = ()
+    job: TrainJob,
+    plan: TrainPlan,
+    place: str | None = None,
+    *,
+    until: int | None = None,
+    names: Sequence[str] = (),
+    marker: StoreMarker | None = None,
 ) -> WorkerFunction:
     """The function that every worker calls. `names` are those of the rollout workers' actors."""
     # Both are looked up here, in the driver, and pickled with the function.
     worker = _worker
     cwd = os.getcwd()
     # The function takes no arguments, or Ray Train would pass it a config.
-    return lambda: call_in_workdir(cwd, worker, job, plan, place, until, names)
+    return lambda: call_in_workdir(cwd, worker, job, plan, place, until, names, marker)
 
 
 def _scaling(resources: Resources) -> ray.train.ScalingConfig:
@@ -152,7 +169,12 @@ def _scaling(resources: Resources) -> ray.train.ScalingConfig:
 
 
 def _worker(
-    job: TrainJob, plan: TrainPlan, place: str | None, until: int | None, names: Sequence[str]
+    job: TrainJob,
+    plan: TrainPlan,
+    place: str | None,
+    until: int | None,
+    names: Sequence[str],
+    marker: StoreMarker | None,
 ) -> Result | LmrayError:
     """Trains on one rank. Ray Train restarts the group after an error that a worker raises, so an error that would
     only recur is returned instead, and the driver raises it."""
@@ -169,6 +191,9 @@ def _worker(
 
     failure = None
     try:
+        if marker is not None:
+            with context.sync_errors():
+                marker.check(storage)
         context.open()
         return train_program(job, context, plan=plan, until=until)
     except BaseException as error:
