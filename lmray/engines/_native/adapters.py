@@ -19,6 +19,7 @@ from torch import nn
 from lmray.errors import ArtifactError
 from lmray.models.loading.adapter_folder import WEIGHTS, AdapterFolder
 from lmray.models.peft_internals import ParamWrapper
+from lmray.torch_internals import list_parameter_names, reorder_parameters
 
 _BASE = "__base__"
 """PEFT's adapter name for the base model."""
@@ -51,7 +52,9 @@ class PeftAdapterBank:
         self._num_named = 0
         self._active: str | None = None
         self._undo = _snapshot_state(model, self.peft)
-        self._parameter_orders = [(part, [*part._parameters]) for part in self.base.modules() if part._parameters]
+        self._parameter_orders = [
+            (part, names) for part in self.base.modules() if (names := list_parameter_names(part))
+        ]
         model.eval()
         self._attached_wrappers = self._wrappers = _find_wrappers(self.base)
         self._targets = {name: self._find_targets(name) for name in self._names.values()}
@@ -135,7 +138,7 @@ class PeftAdapterBank:
         if config.target_parameters:
             # A pass moves the targeted parameters to their module's end, and PEFT names their factors by that order.
             for module, keys in self._parameter_orders:
-                module._parameters = {key: module._parameters[key] for key in keys} | module._parameters
+                reorder_parameters(module, keys)
         try:
             if self.peft is None:
                 base: Any = self.base

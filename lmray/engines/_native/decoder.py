@@ -29,6 +29,7 @@ from lmray.ops.frozen_linear import FrozenLinear, PackedLinear, can_pack
 from lmray.ops.low_rank import LoraSegment, LowRankStack
 from lmray.ops.paged_attention import DecodeGroup, PagedAttention, PrefillChunk
 from lmray.ops.pointwise import PointwiseOps
+from lmray.torch_internals import list_forward_hooks, list_forward_pre_hooks
 
 SUPPORTED_CLASS_PREFIXES = list_class_prefixes("paged_engine")
 """Class name prefixes of the supported architectures."""
@@ -305,9 +306,9 @@ def _check_modules(base: Any, prefix: str) -> str | None:
             return f"PEFT attached an unsupported variant of {type(module).__name__}"
         if isinstance(module, LoraLinear) and (module.merged or any(module.lora_bias.values())):
             return "an attached adapter is merged or has biases"
-        owners = [getattr(hook, "__self__", None) for hook in module._forward_pre_hooks.values()]
+        owners = [getattr(hook, "__self__", None) for hook in list_forward_pre_hooks(module)]
         has_pre_hooks = not all(isinstance(owner, ImageInputs) for owner in owners)
-        if module._forward_hooks or has_pre_hooks or "forward" in vars(module):
+        if list_forward_hooks(module) or has_pre_hooks or "forward" in vars(module):
             return f"{type(module).__name__} has hooks or a patched forward"
     return _check_layers(base, prefix)
 
