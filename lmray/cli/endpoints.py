@@ -96,7 +96,7 @@ def _print_status(endpoint: EndpointStatus, *, as_json: bool) -> None:
     if endpoint.gateways is not None:
         deployments = {"(gateways)": endpoint.gateways} | deployments
         rows = [_format_row(name, deployment) for name, deployment in deployments.items()]
-        sections.append(format_table(("model", "version", "status", "replicas", "min", "max", "phase"), rows))
+        sections.append(format_table(("model", "version", "status", "replicas", "min", "max", "phase", "engine"), rows))
     if endpoint.adapters:
         rows = [(name, adapter.version) for name, adapter in endpoint.adapters.items()]
         sections.append(format_table(("adapter", "version"), rows))
@@ -108,4 +108,5 @@ def _print_status(endpoint: EndpointStatus, *, as_json: bool) -> None:
 
 
 def _format_row(name: str, one: DeploymentStatus) -> tuple[object, ...]:
-    return name, one.version or "-", one.status, one.replicas, one.min_replicas, one.max_replicas, one.phase or "-"
+    counts = one.replicas, one.min_replicas, one.max_replicas
+    return name, one.version or "-", one.status, *counts, one.phase or "-", one.engine or "-"

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from lmray.errors import LmrayError
-from lmray.on_ray.preflight import find_cluster_machines, find_cluster_nodes
+from lmray.on_ray.preflight import find_cluster_machines, plan_cluster_endpoint
 from lmray.preflight import CheckReport, check_training, find_local_machines
 from lmray.runs.storage import pull_run_folder
 from lmray.storage.store import check_run_writable
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 BENCHMARK_TOKENS = 1024
 """Assumed prompt length when the job has no data, because benchmarks bring their own."""
+CACHE_FIELDS = {"max_batch_size", "max_length", "cache_tokens"}
+"""The fields of an engine that size its KV cache."""
 
 
 def wants_cluster(requested: bool) -> bool:
@@ -262,23 +264,22 @@ def _plan_judges(job: EvaluateJob, available: int | None, *, cluster: bool) -> l
 def check_serve(job: ServeJob, *, cluster: bool, examples: int) -> CheckReport:
     """API keys and port, and for each base model its adapters and the memory for weights and KV cache."""
     from lmray.models.loading.source import find_model
-    from lmray.serve.gpu_defaults import has_gpu_defaults, resolve_job
+    from lmray.serve.gpu_defaults import resolve_job
     from lmray.serve.prepare import locate_model_errors, prepare_models
     from lmray.serve.summary import describe_endpoint, describe_model, describe_total
     from lmray.serve.tracing.environment import check_tracing
 
     if not cluster:  # whose nodes have their own variables
         check_tracing()
-    needs_nodes = cluster and any(map(has_gpu_defaults, job.split().values()))
-    plans = prepare_models(job, nodes=find_cluster_nodes() if needs_nodes else None)
+    plans = plan_cluster_endpoint(job) if cluster else prepare_models(job)
     job = resolve_job(job, plans)
     checks = {}
     value, lines = describe_endpoint(job, next(iter(plans.values())))
     for name, one in job.split().items():
         plan = plans[name]
         shape = {"rows": one.engine.max_batch_size, "tokens": one.engine.max_length}
-        if plan.gpu_defaults is not None and plan.gpu_defaults.values.keys() & {"max_batch_size", "max_length"}:
-            shape["rows"] = max(1, plan.gpu_defaults.num_full_sequences)  # vLLM's cache takes what is left
+        if plan.gpu_defaults is not None and plan.gpu_defaults.values.keys() & CACHE_FIELDS:
+            shape["rows"] = max(1, plan.gpu_defaults.num_full_sequences)  # the cache takes what is left
         folder = find_model(plan.source, plan.revision, storage=plan.store, weights=False).folder
         replicas = max(1, one.autoscaling.min_replicas) * (1 + len(plan.merged))  # one set per merged model
         with locate_model_errors(job, name):

@@ -15,7 +15,7 @@ from lmray.models.pooling.spec import LABELS, PoolingTask, find_pooling_task, ge
 
 class Auto(Native):
     """The built-in engine for the model: `pooling` for an embedder or a reranker, else `native`, whose fields it has.
-    It never chooses `vllm`, so that a job does not depend on what a node has installed."""
+    It never chooses `vllm`, so that a job does not depend on what a node has installed; `best_available` does."""
 
     def choose_pooling(self, folder: Path, source: str) -> PoolingTask | None:
         return find_pooling_task(folder)

@@ -40,6 +40,7 @@ from lmray.engines.base import (
     check_request,
 )
 from lmray.errors import ConfigError, DataError, LmrayError
+from lmray.logs import get_logger
 from lmray.models.spec import ModelSpec
 from lmray.models.vision.image import Image
 
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
 
 MAX_OFFLINE_PREFILL_TOKENS = 8192
 """Prompt tokens per step of `sample`: enough to fill a GPU, and a bound on the activations."""
+logger = get_logger(__name__)
 
 
 class Native(EngineConfig):
@@ -63,7 +65,7 @@ class Native(EngineConfig):
     cache_tokens: Annotated[int, Field(ge=1)] | None = None
     """KV cache size in tokens, including the prefix cache; at least `max_length`. Default: `max_length` times
     `max_batch_size`, which models without paged attention always use. When it is full, requests wait or are preempted.
-    """
+    On a GPU, it is cut to the memory that the weights leave."""
     speculation: Annotated[SpeculationConfig, Component(SPECULATIONS)] | None = None
     """Speculative decoding method. Default: off."""
     torch_compile: bool = False
@@ -130,6 +132,24 @@ class Native(EngineConfig):
             return f"`max_length` {self.max_length} exceeds its sliding window of {window} tokens"
         return reason
 
+    def choose_cache_sizes(self, model: Any, num_sequences: int) -> dict[str, int]:
+        """The fields that limit the KV cache to `num_sequences` of `max_length` tokens; none if it is no larger."""
+        if self._find_unpaged_reason(model) is not None:  # each sequence of the batch has a row of the cache
+            return {"max_batch_size": num_sequences} if num_sequences < self.max_batch_size else {}
+        wanted = self.cache_tokens or self.max_batch_size * self.max_length
+        num_tokens = num_sequences * self.max_length
+        return {"cache_tokens": num_tokens} if num_tokens < wanted else {}
+
+    def _fit_to_free_memory(self, model: Any) -> Native:
+        """This config with a KV cache that fits beside `model` on its GPU, which commits all of it at once."""
+        from lmray.engines._native.memory import measure_cache_capacity
+
+        num_sequences = measure_cache_capacity(model, self.max_length, draft=self.draft)
+        sizes = {} if num_sequences is None else self.choose_cache_sizes(model, num_sequences)
+        for name, value in sizes.items():
+            logger.warning(f"`engine.{name}` is cut to {value}, so that the KV cache fits into the GPU's free memory")
+        return self.model_copy(update=sizes)
+
     def _scheduler_config(self) -> SchedulerConfig:
         from lmray.engines._native.scheduler import SchedulerConfig
 
@@ -177,7 +197,7 @@ class Native(EngineConfig):
         from lmray.engines._native.worker import NativeEngine
 
         model.requires_grad_(False)  # lets layers that share an input be fused
-        core = self.make_core(model, stop_token_ids=stop_token_ids, tokenizer=tokenizer)
+        core = self._fit_to_free_memory(model).make_core(model, stop_token_ids=stop_token_ids, tokenizer=tokenizer)
         if isinstance(core, PagedCore):
             core.pack()  # only the engine runs the model from here on
         return NativeEngine(core, threads=threads)

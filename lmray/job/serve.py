@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Sequence
 from dataclasses import replace
@@ -109,6 +110,9 @@ class ServeJob(Job):
     """The number of replicas, and how fast it follows the load."""
     resources: Resources = Resources()
     """The hardware of each replica. Their number is set by `autoscaling`."""
+    cpu_fraction: Annotated[float, Field(ge=0.01, le=1.0), OmitDefaultFromRunKey()] = 1.0
+    """On a cluster, the part of a node's cores that replicas without GPUs and without `cpus_per_worker` share out. The
+    rest stays free for jobs. Each replica gets at least one core."""
     monitor: EndpointMonitor = EndpointMonitor()
     """Drift detection and scheduled evaluations."""
     fine_tuning: Annotated[FineTuning | None, OmitDefaultFromRunKey()] = None
@@ -131,13 +135,15 @@ class ServeJob(Job):
             return _request_for_models(list(self.split().values()))
         num_models = 1 + sum(adapter.merged for adapter in self.adapters)
         fewest = max(1, self.autoscaling.min_replicas) * num_models * cast(EngineConfig, self.engine).num_nodes
-        parts = self.autoscaling.max_replicas * num_models
+        parts = math.ceil(self.autoscaling.max_replicas * num_models / self.cpu_fraction)
         return replace(super().request_resources(), workers=fewest, max_workers=fewest, parts=parts)
 
     @model_serializer(mode="wrap")
     def _omit_open_fields(self, handler, info: SerializationInfo) -> Any:
         """A field of `engine: vllm` that is left to the GPU must still be open in a copy or a stored job."""
         tree = self._omit_default_priority(handler)
+        if self.cpu_fraction == 1:  # as for `priority`
+            tree.pop("cpu_fraction", None)
         if info.context == WITH_ALL_DEFAULTS:
             return tree
         for section, plain in zip((self, *self.models), (tree, *tree.get("models", ())), strict=False):

@@ -20,12 +20,12 @@ from lmray.errors import ConfigError
 from lmray.job import ServeJob, load
 from lmray.logs import get_logger
 from lmray.on_ray.cluster import read_cluster
-from lmray.on_ray.serve.capacity import share_cores
+from lmray.on_ray.compatibility import check_installed_ray
+from lmray.on_ray.serve.capacity import resolve_gpus, share_cores
 from lmray.on_ray.serve.deployments import build_endpoint_application
-from lmray.on_ray.serve.preflight import read_gpu_nodes
+from lmray.on_ray.serve.preflight import log_engines, prepare_on_cluster
 from lmray.on_ray.serve.proxy import ALL_INTERFACES
 from lmray.serve.fleet.rolling_update import EndpointState
-from lmray.serve.prepare import prepare_models
 from lmray.serve.tracing.environment import check_tracing
 
 logger = get_logger(__name__)
@@ -33,9 +33,11 @@ logger = get_logger(__name__)
 
 def endpoint(args: dict[str, Any]) -> Application:
     """Builds the application. Raises ConfigError for features that need `lmray run`, and as `prepare_models`."""
-    job = _load_job(args)
+    check_installed_ray("serve")
+    job = resolve_gpus(_load_job(args))
     check_tracing()
-    plans = prepare_models(job, is_running=True, nodes=read_gpu_nodes(job))
+    plans = prepare_on_cluster(job)
+    log_engines(job, plans)
     for plan in plans.values():
         if plan.stage:
             text = "%s: `%s` stays at %s: following the stage `%s` needs the driver of `lmray submit`"

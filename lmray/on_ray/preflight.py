@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from lmray.job import Resources
+    from lmray.job import Resources, ServeJob
     from lmray.resources.hardware import Machine
     from lmray.scheduling.queue import NodeSpec
+    from lmray.serve.plan import ServePlan
 
 
 def find_cluster_nodes() -> tuple[NodeSpec, ...]:
@@ -16,6 +17,19 @@ def find_cluster_nodes() -> tuple[NodeSpec, ...]:
 
     with connect_ray():
         return read_cluster().list_possible_nodes()
+
+
+def plan_cluster_endpoint(job: ServeJob) -> dict[str, ServePlan]:
+    """`prepare_models` for the cluster at RAY_ADDRESS."""
+    from lmray.on_ray.cluster import connect_ray
+    from lmray.on_ray.serve.instance import inspect_ray_serve
+    from lmray.on_ray.serve.preflight import prepare_on_cluster
+    from lmray.on_ray.serve_state import check_address
+
+    with connect_ray():
+        details = inspect_ray_serve()  # if Ray Serve runs, it holds the port for all endpoints
+        check_address(job, details)
+        return prepare_on_cluster(job, is_running=bool(details))
 
 
 def find_cluster_machines(*, on_gpu: bool, speed_in: str | None, resources: Resources | None) -> tuple[Machine, ...]:

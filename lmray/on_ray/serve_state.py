@@ -33,6 +33,8 @@ VERSIONS_KEY = "lmray.versions"
 """Likewise: each model's name -> the version that these gateways serve."""
 STAGES_KEY = "lmray.stages"
 """Likewise: the `NAME@STAGE` that any of the models was taken from."""
+ENGINES_KEY = "lmray.engines"
+"""Likewise: the engine that each model runs on."""
 GATEWAY_FILE = "lmray-gateway-{}.json"
 """A gateway's adapters, by its replica's id, in Ray's log folder on its node."""
 ENGINE_LOG_FILE = "lmray-engine-{}.log"
@@ -71,6 +73,8 @@ class DeploymentStatus:
     phase: str | None = None
     """What is being done for its new replicas: `preparing` (the driver fetches and checks the model), `waiting for a
     node`, `starting`, `downloading` or `loading`. None if none is on its way."""
+    engine: str | None = None
+    """The engine that a model's replicas run, such as `vllm`."""
 
 
 @dataclass(frozen=True)
@@ -136,7 +140,9 @@ def _describe_endpoint(name: str, details: Details, driver: str | None, host: st
     for model, (own, deployment) in config[MODELS_KEY].items():
         part = applications.get(own or name, {})
         statuses.append(part.get("status", "UNHEALTHY").lower())
-        models[model] = replace(_summarize(part, deployment), version=config.get(VERSIONS_KEY, {}).get(model))
+        version = config.get(VERSIONS_KEY, {}).get(model)
+        engine = config.get(ENGINES_KEY, {}).get(model)
+        models[model] = replace(_summarize(part, deployment), version=version, engine=engine)
         stage = config.get(STAGES_KEY, {}).get(model)
         if is_declared and stage is not None:
             models[model] = _add_message(models[model], f"follows no promotion of {stage}: a Serve config deploys it")

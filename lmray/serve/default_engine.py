@@ -1,4 +1,4 @@
-"""The engine that `lmray new serve` and `lmray ui` propose on a GPU. Imports no torch."""
+"""The engine that `lmray ui` proposes on a GPU. Imports no torch."""
 
 from __future__ import annotations
 

@@ -16,6 +16,7 @@ from lmray.engines._vllm.defaults import GIB, Gpu, GpuDefaults, choose_lora_rank
 from lmray.errors import ArtifactError
 from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.scheduling.queue import NodeSpec
+from lmray.serve.engine_choice import EngineChoice, get_preferred_engine
 from lmray.serve.plan import ServePlan
 from lmray.storage.store import Store
 from lmray.units import human_bytes
@@ -47,6 +48,8 @@ WITHOUT_BFLOAT16 = ("T4", "V100")
 
 
 def has_gpu_defaults(job: SingleModelJob) -> bool:
+    if get_preferred_engine(job) == "vllm":
+        return True
     return job.resources.num_gpus > 0 and bool(list_open_fields(job.engine))
 
 
@@ -55,16 +58,10 @@ def list_possible_gpus(job: SingleModelJob, nodes: Sequence[NodeSpec] | None) ->
     add; None for this machine."""
     if not has_gpu_defaults(job):
         return []
-    names = {job.resources.accelerator_type}
-    if job.resources.accelerator_type is None and nodes:
-        request = job.request_resources()
-        names = {node.accelerator_type for node in nodes if request.count_workers(node)}
-
-    is_named = job.resources.accelerator_type in GPU_MEMORY_GIB
-    is_here = nodes is None or len(nodes) == 1
-    if is_here and not is_named and (local := _find_local_gpu()) is not None:
+    if (local := _find_own_gpu(job, nodes)) is not None:
         return [local]
 
+    names = _list_gpu_types(job, nodes)
     known = sorted(name for name in names if name is not None and name in GPU_MEMORY_GIB)
     has_bfloat16 = not any(name in WITHOUT_BFLOAT16 for name in known)
     if known and len(known) == len(names):
@@ -74,6 +71,36 @@ def list_possible_gpus(job: SingleModelJob, nodes: Sequence[NodeSpec] | None) ->
         return [Gpu(name, int(size * GIB), has_bfloat16) for size in sizes]
     sizes = sorted({size for variants in GPU_MEMORY_GIB.values() for size in variants})
     return [Gpu("", int(size * GIB), has_bfloat16) for size in sizes]
+
+
+def find_largest_gpu(job: SingleModelJob, nodes: Sequence[NodeSpec] | None) -> Gpu | None:
+    """The best GPU that a replica may get; None if it gets none, or may get one of unknown size."""
+    if not job.resources.num_gpus:
+        return None
+    if (local := _find_own_gpu(job, nodes)) is not None:
+        return local
+
+    names = _list_gpu_types(job, nodes)
+    known = sorted(name for name in names if name is not None and name in GPU_MEMORY_GIB)
+    if not known or len(known) < len(names):
+        return None
+    name = max(known, key=lambda name: GPU_MEMORY_GIB[name][-1])
+    has_bfloat16 = any(name not in WITHOUT_BFLOAT16 for name in known)
+    return Gpu(name, int(GPU_MEMORY_GIB[name][-1] * GIB), has_bfloat16)
+
+
+def _list_gpu_types(job: SingleModelJob, nodes: Sequence[NodeSpec] | None) -> set[str | None]:
+    if job.resources.accelerator_type is not None or not nodes:
+        return {job.resources.accelerator_type}
+    request = job.request_resources()
+    return {node.accelerator_type for node in nodes if request.count_workers(node)}
+
+
+def _find_own_gpu(job: SingleModelJob, nodes: Sequence[NodeSpec] | None) -> Gpu | None:
+    """This machine's GPU, if the replicas run here and the job names no type of known size."""
+    is_named = job.resources.accelerator_type in GPU_MEMORY_GIB
+    is_here = nodes is None or len(nodes) == 1
+    return _find_local_gpu() if is_here and not is_named else None
 
 
 def _find_local_gpu() -> Gpu | None:
@@ -129,9 +156,27 @@ def apply_defaults(job: SingleModelJob, defaults: GpuDefaults | None) -> SingleM
     return job.model_copy(update={"engine": job.engine.model_copy(update=defaults.values)})
 
 
+def apply_choice(job: SingleModelJob, choice: EngineChoice | None) -> SingleModelJob:
+    """`job` with the chosen engine in place of `best_available`."""
+    return job if choice is None else job.model_copy(update={"engine": choice.engine})
+
+
+def resolve_engine(job: SingleModelJob, plan: ServePlan) -> SingleModelJob:
+    """`job` with the engine that the replicas of `plan` run."""
+    return apply_defaults(apply_choice(job, plan.engine_choice), plan.gpu_defaults)
+
+
+def get_engine_name(job: SingleModelJob, plan: ServePlan) -> str:
+    """The engine that runs, also where the job says `auto` or `best_available`."""
+    name = apply_choice(job, plan.engine_choice).engine.name
+    if name != "auto":
+        return name
+    return "pooling" if plan.pooling else "native"
+
+
 def resolve_job(job: ServeJob, plans: Mapping[str, ServePlan]) -> ServeJob:
     """`job` with the engines that its base models run with. `plans`: by the keys of `job.split()`."""
-    engines = {key: apply_defaults(one, plans[key].gpu_defaults).engine for key, one in job.split().items()}
+    engines = {key: resolve_engine(one, plans[key]).engine for key, one in job.split().items()}
     if not job.models:
         return job.model_copy(update={"engine": engines[""]})
     models = tuple(entry.model_copy(update={"engine": engines[entry.name]}) for entry in job.models)

@@ -13,7 +13,7 @@ from typing import Any
 from lmray.artifacts.served import AdapterCache, ServedAdapter
 from lmray.config.endpoint import GenerationConfigUse, HttpLimits
 from lmray.data.filters.base import TextFilter
-from lmray.engines._vllm.defaults import GpuDefaults
+from lmray.engines._vllm.defaults import Gpu, GpuDefaults
 from lmray.engines.base import EngineConfig
 from lmray.errors import ArtifactError
 from lmray.job import EndpointMonitor
@@ -22,6 +22,7 @@ from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_mod
 from lmray.models.pooling.spec import PoolingSpec
 from lmray.models.rope import RopeScaling
 from lmray.protocol.sampling_defaults import SamplingDefaults, select_sampling_defaults
+from lmray.serve.engine_choice import Availability, EngineChoice
 from lmray.serve.fine_tuning_plan import FineTuningPlan
 from lmray.serve.keys import ApiKey
 from lmray.serve.models.compatibility import AdapterRequirements
@@ -33,6 +34,20 @@ class PlannedDraft:
 
     source: str
     digest: str
+
+
+@dataclass(frozen=True)
+class ReplicaNodes:
+    """What the preflight knows of the nodes that may run a model's replicas."""
+
+    gpus: tuple[Gpu, ...] = ()
+    """From `list_possible_gpus`."""
+    largest_gpu: Gpu | None = None
+    """From `find_largest_gpu`."""
+    availability: Availability = field(default_factory=Availability)
+
+
+UNKNOWN_NODES = ReplicaNodes()
 
 
 @dataclass(frozen=True)
@@ -90,10 +105,14 @@ class ServePlan:
     """The stage that the job's `artifact:NAME@STAGE` named when `source` was pinned."""
     gpu_defaults: GpuDefaults | None = None
     """The values of the engine's fields that the job leaves to the GPU; `resolve_job` puts them into the job."""
-    # These two are not in the repr, from which the replicas' version is computed: only gateways use them.
+    # These are not in the repr, from which the replicas' version is computed: replicas do not use them.
     generation_config: GenerationConfigUse = field(default="auto", repr=False)
     model_sampling: SamplingDefaults | None = field(default=None, repr=False)
     """The sampling parameters in the base model's `generation_config.json`."""
+    engine_choice: EngineChoice | None = field(default=None, repr=False)
+    """What `engine: best_available` became; `resolve_job` puts it into the job."""
+    nodes: ReplicaNodes = field(default=UNKNOWN_NODES, repr=False)
+    """A promoted version is planned for the same nodes."""
 
     def resolve_sampling_defaults(self) -> SamplingDefaults:
         """The defaults for requests to the base model and its adapters, merged or not. Raises ArtifactError."""
@@ -117,7 +136,7 @@ class ServePlan:
         """The plan for engine replicas: without gateway-only settings such as the keys."""
         reset: dict[str, Any] = {"keys": (), "admin_keys": (), "filters": (), "merged": {}, "page": True}
         reset |= {"separate_reasoning": False, "allowed_image_hosts": (), "fine_tuning": None, "gpu_defaults": None}
-        reset |= {"generation_config": "auto", "model_sampling": None}
+        reset |= {"generation_config": "auto", "model_sampling": None, "engine_choice": None, "nodes": UNKNOWN_NODES}
         return replace(self, **reset, limits=HttpLimits(), monitor=EndpointMonitor(), min_replicas=1)
 
     @property

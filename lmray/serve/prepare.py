@@ -15,7 +15,8 @@ from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.artifacts.served import ServedAdapter
 from lmray.artifacts.stages import STAGES
 from lmray.engines._vllm.defaults import Gpu, GpuDefaults, choose_defaults, list_open_fields
-from lmray.errors import ArtifactError, ConfigError, LmrayError
+from lmray.engines.best_available import BestAvailable
+from lmray.errors import ArtifactError, CapacityError, ConfigError, LmrayError
 from lmray.job import ScheduledEvaluation, ServeJob
 from lmray.job.serve import SingleModelJob
 from lmray.logs import get_logger
@@ -25,12 +26,21 @@ from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, fin
 from lmray.protocol.sampling_defaults import read_sampling_defaults
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve.access import check_access, refresh_keys
+from lmray.serve.engine_choice import Availability, EngineChoice, choose_engine, find_availability, get_preferred_engine
 from lmray.serve.fine_tuning_plan import ServedBase, plan_fine_tuning
-from lmray.serve.gpu_defaults import apply_defaults, find_lora_rank, has_gpu_defaults, list_possible_gpus
+from lmray.serve.gpu_defaults import (
+    apply_choice,
+    apply_defaults,
+    find_largest_gpu,
+    find_lora_rank,
+    has_gpu_defaults,
+    list_possible_gpus,
+)
+from lmray.serve.gpu_memory import fit_to_gpu
 from lmray.serve.keys import ApiKey
 from lmray.serve.last_served import LastServed, read_last_served
 from lmray.serve.models.compatibility import StoredAdapters
-from lmray.serve.plan import PlannedDraft, ServePlan
+from lmray.serve.plan import PlannedDraft, ReplicaNodes, ServePlan
 from lmray.storage.store import Store, open_store
 
 logger = get_logger(__name__)
@@ -43,6 +53,7 @@ def prepare_models(
     previous: tuple[ServeJob, Mapping[str, ServePlan]] | None = None,
     is_resumed: bool = False,
     nodes: Sequence[NodeSpec] | None = None,
+    installed: Mapping[str, Availability] | None = None,
 ) -> dict[str, ServePlan]:
     """Resolves and checks everything that `job` names, and returns a plan for each job of `job.split()`.
 
@@ -51,7 +62,8 @@ def prepare_models(
     nor block the update of another. An embedder or a reranker whose source names no stage keeps its version until its
     `model.source` or `revision` changes. `is_resumed`: base and merged models get the versions that the endpoint last
     served, since those of their stages may have failed to start. `nodes`: those that the cluster has or may add, for
-    the engines' defaults; None if the endpoint runs on this machine.
+    the engines' defaults; None if the endpoint runs on this machine. `installed`: what the nodes of each model with
+    `engine: best_available` have; by default, what this machine has.
     Raises ArtifactError, ConfigError, CapacityError.
     """
     settings = _prepare_gateway(job, *check_access(job, is_running=is_running))
@@ -69,13 +81,22 @@ def prepare_models(
         pinned = None
         if before is not None and before.pooling and not has_stage and _has_same_source(one, running_jobs[name]):
             pinned = {"source": before.source, "revision": before.revision}
-        gpus = list_possible_gpus(one, nodes)
+        own_nodes = _describe_nodes(one, nodes, (installed or {}).get(name))
         with locate_model_errors(job, name):
-            resumed = _prepare_last_served(one, name, settings, last_served, gpus)
-            plans[name] = resumed or _prepare_model(one, name, settings, pinned, gpus)
+            resumed = _prepare_last_served(one, name, settings, last_served, own_nodes)
+            plans[name] = resumed or _prepare_model(one, name, settings, pinned, own_nodes)
     if not is_running:
         check_evaluations(job)
     return _add_fine_tuning(job, plans)
+
+
+def _describe_nodes(
+    job: SingleModelJob, nodes: Sequence[NodeSpec] | None, availability: Availability | None
+) -> ReplicaNodes:
+    if availability is None:
+        preferred = get_preferred_engine(job)
+        availability = Availability() if preferred is None else find_availability(preferred)
+    return ReplicaNodes(tuple(list_possible_gpus(job, nodes)), find_largest_gpu(job, nodes), availability)
 
 
 def plan_promotion(job: ServeJob, running: Mapping[str, ServePlan], name: str, source: str) -> dict[str, ServePlan]:
@@ -87,8 +108,10 @@ def plan_promotion(job: ServeJob, running: Mapping[str, ServePlan], name: str, s
     for key, one in job.split().items():
         plan = _with_settings(running[key], settings)
         if name == plan.model_name:
-            gpus = [plan.gpu_defaults.gpu] if plan.gpu_defaults else []
-            plan = _prepare_model(one, key, settings, {"source": source}, gpus)
+            nodes = plan.nodes
+            if plan.gpu_defaults and apply_choice(one, plan.engine_choice).engine.name == "vllm":
+                nodes = replace(nodes, gpus=(plan.gpu_defaults.gpu,))  # it has started with the sizes for this one
+            plan = _prepare_model(one, key, settings, {"source": source}, nodes)
             _check_same_task(plan, running[key])
         elif name in plan.merged:
             merged = _plan_merged_source(source, plan.merged[name].stage, plan)
@@ -128,6 +151,7 @@ def _add_fine_tuning(job: ServeJob, plans: Mapping[str, ServePlan]) -> dict[str,
 def _resolve_for_batches(job: SingleModelJob, plan: ServePlan) -> SingleModelJob:
     """`job` with the endpoint's context length and adapter limits, since a batch must take the same requests on the
     same kind of GPU. Its batch size stays, which also sizes the shards that a batch saves and resumes by."""
+    job = apply_choice(job, plan.engine_choice)
     if plan.gpu_defaults is None:
         return job
     values = {name: value for name, value in plan.gpu_defaults.values.items() if name != "max_batch_size"}
@@ -179,6 +203,8 @@ def _prepare_gateway(job: ServeJob, keys: tuple[ApiKey, ...], admin_keys: tuple[
 
 def _is_same_model(job: SingleModelJob, other: SingleModelJob) -> bool:
     sections = ("model", "adapters", "adapter_cache", "engine", "resources", "storage")
+    if isinstance(job.engine, BestAvailable) and job.engine.model_fields_set != other.engine.model_fields_set:
+        return False
     if has_gpu_defaults(job) or has_gpu_defaults(other):
         if list_open_fields(job.engine) != list_open_fields(other.engine):
             return False
@@ -204,7 +230,7 @@ def _with_settings(plan: ServePlan, settings: Mapping[str, Any]) -> ServePlan:
 
 
 def _prepare_last_served(
-    job: SingleModelJob, name: str, settings: Mapping[str, Any], last_served: Sequence[LastServed], gpus: Sequence[Gpu]
+    job: SingleModelJob, name: str, settings: Mapping[str, Any], last_served: Sequence[LastServed], nodes: ReplicaNodes
 ) -> ServePlan | None:
     """`_prepare_model` with these versions in place of the stages'. None if none applies, or they no longer fit."""
     versions = {(one.model, one.follows): ArtifactRef.parse(one.version) for one in last_served}
@@ -223,8 +249,8 @@ def _prepare_last_served(
         return None
 
     try:
-        plan = _prepare_model(job.model_copy(update={"adapters": tuple(adapters)}), name, settings, pinned, gpus)
-    except (ArtifactError, ConfigError) as error:
+        plan = _prepare_model(job.model_copy(update={"adapters": tuple(adapters)}), name, settings, pinned, nodes)
+    except (ArtifactError, CapacityError, ConfigError) as error:
         logger.warning("%s: starts with its stages, since its last versions cannot be served:\n%s", job.name, error)
         return None
 
@@ -239,10 +265,10 @@ def _prepare_model(
     name: str,
     settings: Mapping[str, Any],
     pinned: Mapping[str, str | None] | None,
-    gpus: Sequence[Gpu],
+    nodes: ReplicaNodes,
 ) -> ServePlan:
     """The plan of one base model. Without a `name`, it is named after its source. `pinned`: the `source` and `revision`
-    to take in place of the job's. `gpus`: from `list_possible_gpus`."""
+    to take in place of the job's."""
     from lmray.models.loading.tokenizer import get_tokenizer_class_name, load_tokenizer
 
     _check_unsupported_fields(job)
@@ -258,7 +284,10 @@ def _prepare_model(
     store = open_store(job.storage)
     model_name = name or _get_model_name(job, base)
     model = _load_empty_model(job, base)
-    gpu_defaults = _choose_gpu_defaults(job, model_name, model, store, gpus)
+
+    choice = _choose_engine(job, model_name, model, store, nodes)
+    job = apply_choice(job, choice)
+    gpu_defaults = _choose_gpu_defaults(job, model_name, model, store, nodes.gpus)
     job = apply_defaults(job, gpu_defaults)
     plan = ServePlan(
         model_name=model_name,
@@ -280,7 +309,8 @@ def _prepare_model(
         tokenizer_class=get_tokenizer_class_name(tokenizer),
         pooling=pooling,
         stage="" if followed is None else str(followed.at),
-        gpu_defaults=gpu_defaults,
+        engine_choice=choice,
+        nodes=nodes,
         **settings,
     )
     plan.resolve_sampling_defaults()  # refuses here what the gateway would refuse
@@ -289,7 +319,10 @@ def _prepare_model(
     named = {adapter: artifacts[adapter] for adapter in unmerged}
     adapters = StoredAdapters(store, plan.adapter_requirements)
     folders = {adapter: adapters.find(artifact.ref).folder for adapter, artifact in named.items()}
-    plan = replace(plan, max_length=_check_engine(job, model, base, draft, folders))
+    with _explain_choice(choice):
+        max_length = _check_engine(job, model, base, draft, folders)
+        smaller_cache = fit_to_gpu(job, model, nodes.largest_gpu)
+    plan = replace(plan, max_length=max_length, gpu_defaults=gpu_defaults or smaller_cache)
     merged = {adapter.artifact: plan_merged_model(adapter, plan) for adapter in job.adapters if adapter.merged}
     return replace(plan, adapters={adapter: artifact.id for adapter, artifact in named.items()}, merged=merged)
 
@@ -315,10 +348,48 @@ def _load_empty_model(job: SingleModelJob, base: ResolvedModel) -> Any:
     return load_empty_model(base.folder, rope_scaling=job.model.rope_scaling, pooling=pooling)
 
 
+def _choose_engine(
+    job: SingleModelJob, model_name: str, model: Any, store: Store, nodes: ReplicaNodes
+) -> EngineChoice | None:
+    """None if the job names its engine."""
+    if not isinstance(job.engine, BestAvailable):
+        return None
+
+    # The store is read outside of the check, so that its failure is not taken for the engine's refusal.
+    registry = Artifacts(store)
+    unmerged = [adapter for adapter in job.adapters if not adapter.is_pattern and not adapter.merged]
+    artifacts = [registry.find(ArtifactRef(adapter.artifact, adapter.stage)) for adapter in unmerged]
+    folders = {artifact.name: registry.checkout(artifact) for artifact in artifacts if artifact.kind == "adapter"}
+
+    def check(candidate: SingleModelJob) -> None:
+        defaults = _choose_gpu_defaults(candidate, model_name, model, store, nodes.gpus)
+        engine = apply_defaults(candidate, defaults).engine.fit_to(model)
+        engine.check(model, {})
+        for name, folder in folders.items():
+            try:
+                engine.check(model, {name: folder})
+            except ArtifactError as error:  # which names a folder in the cache
+                raise ArtifactError(f"adapter `{name}`", error.found) from None
+
+    return choose_engine(job, model, nodes.availability, check)
+
+
+@contextmanager
+def _explain_choice(choice: EngineChoice | None) -> Iterator[None]:
+    """Adds to a refusal of the block which engine was chosen and why, since the job does not name it."""
+    try:
+        yield
+    except (ArtifactError, CapacityError, ConfigError) as error:
+        if choice is None:
+            raise
+        found = f"{error.found}; the engine is {choice}"
+        raise type(error)(error.where, found, allowed=error.allowed, hint=error.hint) from None
+
+
 def _choose_gpu_defaults(
     job: SingleModelJob, model_name: str, model: Any, store: Store, gpus: Sequence[Gpu]
 ) -> GpuDefaults | None:
-    if not gpus:
+    if not gpus or job.engine.name != "vllm":
         return None
     num_gpus = job.resources.num_gpus
     lora_rank = find_lora_rank(job, model_name, store)

@@ -5,22 +5,20 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import torch
-
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.config import Document
 from lmray.config.reader import parse_value
 from lmray.config.writer import Scaffold, fill_template
-from lmray.errors import ArtifactError, CapacityError, LmrayError
+from lmray.errors import ArtifactError, CapacityError
 from lmray.job import decode_job
 from lmray.job.serve import SingleModelJob
 from lmray.models.chat import DECISION_FILE, ChatSettings
+from lmray.models.loading import adapter_folder
 from lmray.models.loading.load import load_empty_model
-from lmray.models.loading.source import ARTIFACT_PREFIX, find_job_model
+from lmray.models.loading.source import ARTIFACT_PREFIX, find_job_model, find_model
 from lmray.models.pooling.spec import find_pooling_task
-from lmray.models.rope import get_max_positions
 from lmray.serve.access import check_port
-from lmray.serve.default_engine import choose_gpu_engine
+from lmray.serve.engine_choice import find_availability
 from lmray.serve.keys import is_loopback
 from lmray.serve.models.team_models import is_team_artifact
 from lmray.storage.store import open_store
@@ -34,21 +32,17 @@ model: $model
 ADAPTERS = """\
 adapters:  # request each by name; without a `stage`, the newest version at startup is served
 """
-ENGINES = {
-    "native": "engine: {name: native, max_length: $max_length}  # prompt plus completion, in tokens\n",
-    "pooling": "engine: pooling  # the built-in engine for embedders and rerankers\n",
-    "llama_cpp": """\
+ENGINE = """\
 engine:
-  name: llama_cpp  # llama.cpp, for CPUs; `native` is the built-in engine
-  gguf_type: q8_0  # quantizes the model to 8 bits, which changes some completions; f32 does not
-  max_length: $max_length  # prompt plus completion, in tokens
-""",
-    "vllm": """\
-engine:
-  name: vllm  # splits the model over a replica's GPUs, and sizes itself for them; `native` is the built-in engine
-""",
-}
-GPU = "resources: {gpus_per_worker: 1}  # GPUs of each replica\n"
+  name: best_available  # vLLM on GPU nodes that have it, else the built-in engine; `lmray check` says which, and why
+"""
+LLAMA_CPP = """\
+  gguf_type: q8_0  # on CPU nodes with llama.cpp: quantizes the model, which changes some completions; f32 does not
+"""
+RESOURCES = """\
+resources: {gpus_per_worker: auto}  # a GPU for each replica, where there is one
+cpu_fraction: 0.5  # on a cluster without GPUs, the replicas leave half of a node's cores to jobs
+"""
 FREE_PORT = """\
 http:
   port: $port  # localhost only; `host` opens it to others, once it has a key from `lmray keys create`
@@ -64,7 +58,6 @@ TAIL = """\
   separate_reasoning: true  # return reasoning as `reasoning_content`, not in `content`
 autoscaling: {max_replicas: 1}  # each replica holds a full copy of the model
 """
-MAX_LENGTH = 4096
 PORTS = range(8000, 8100)
 STAGE = "production"
 
@@ -73,11 +66,9 @@ def scaffold_serve_job(
     names: Sequence[str], *, name: str, has_gpus: bool | None = None, address: tuple[str, int, str] | None = None
 ) -> Scaffold:
     """A job that serves the artifacts `names` (`NAME`, `NAME@STAGE`), or else all that share the newest one's model.
-    `has_gpus`: whether a replica can get one; by default, whether this machine has one. `address`: the host, port and
-    route prefix, on a cluster that has a Ray Serve; by default, a free port. Raises ArtifactError if there
-    are no artifacts, or if the named ones belong to different models."""
-    if has_gpus is None:
-        has_gpus = torch.cuda.device_count() > 0
+    The job suits any hardware; `has_gpus` only leaves llama.cpp out of it. `address`: the host, port and route prefix,
+    on a cluster that has a Ray Serve; by default, a free port. Raises ArtifactError if there are no artifacts, or if
+    the named ones belong to different models."""
     registry = Artifacts(open_store())
     artifacts = _find_artifacts(registry, names)
     main = next(iter(artifacts)) if names else max(artifacts, key=lambda ref: artifacts[ref].created)
@@ -89,27 +80,20 @@ def scaffold_serve_job(
         raise ArtifactError(f"artifact `{skipped[0]}`", f"belongs to another model than `{main}`", hint=hint)
     if artifacts[main].kind == "adapter":
         model |= ChatSettings.from_record(artifacts[main].base).to_record()
-    values: dict[str, Any] = {"name": name, "model": model, "max_length": MAX_LENGTH, "has_gpus": has_gpus}
+    values: dict[str, Any] = {"name": name, "model": model}
     if address is None:
         values["port"] = _find_free_port()
     else:
         values["host"], values["port"], values["route_prefix"] = address
-    if artifacts[main].kind == "model" and find_pooling_task(registry.checkout(artifacts[main])):
+    if artifacts[main].kind == "model" and _is_pooling(artifacts[main]):
         notes = f"model      {model['source']}", *(f"skipped    {ref}: belongs to another model" for ref in skipped)
-        return Scaffold(_render(values, [], "pooling"), notes)
-    loaded = _load_empty_model(values)
-    values["max_length"] = min(MAX_LENGTH, get_max_positions(loaded.config) or MAX_LENGTH)
+        return Scaffold(_render(values, []), notes)
+
+    job = _decode(values)
+    loaded = load_empty_model(find_job_model(job).folder, rope_scaling=job.model.rope_scaling)
     refs = [ref for ref, artifact in artifacts.items() if artifact.kind == "adapter" and str(ref) not in skipped]
+    entries = [_adapter_entry(registry, ref, artifacts[ref], job, loaded) for ref in refs]
 
-    def list_entries(engine: str) -> list[dict[str, Any]]:
-        return [_adapter_entry(registry, ref, artifacts[ref], _decode(values, engine), loaded) for ref in refs]
-
-    if has_gpus:
-        unmerged = [ref for ref, entry in zip(refs, list_entries("native"), strict=True) if "merged" not in entry]
-        folders = {ref.name: registry.checkout(artifacts[ref]) for ref in unmerged}
-        engine, reason = choose_gpu_engine(lambda: _decode(values, "vllm").engine.fit_to(loaded).check(loaded, folders))
-    else:
-        engine, reason = _choose_cpu_engine(values, loaded)
     summary = [f"model      {model['source']}", *(f"adapter    {ref}: {artifacts[ref].ref}" for ref in refs)]
     summary += [
         f"decisions  {ref}: ask it at /v1/decisions, since its chat may be nonsense"
@@ -117,17 +101,16 @@ def scaffold_serve_job(
         if DECISION_FILE in artifact.files and str(ref) not in skipped
     ]
     summary += [f"skipped    {ref}: belongs to another model" for ref in skipped]
-    summary += [f"engine     {engine}, {reason}"] if reason else []
-    return Scaffold(_render(values, list_entries(engine), engine), tuple(summary))
+    summary.append("engine     chosen where the job runs: vLLM on GPU nodes that have it, if it runs the model")
+    allows_llama_cpp = not has_gpus and find_availability("llama_cpp").problem is None
+    if allows_llama_cpp:
+        summary.append("           without a GPU llama.cpp, which quantizes the model to 8 bits; `native` does not")
+    return Scaffold(_render(values, entries, allows_llama_cpp=allows_llama_cpp), tuple(summary))
 
 
-def _choose_cpu_engine(values: Mapping[str, Any], model: Any) -> tuple[str, str]:
-    """`llama_cpp` and the reason, if it is installed and runs the model."""
-    try:
-        _decode(values, "llama_cpp").engine.check(model, {})
-    except LmrayError:
-        return "native", ""
-    return "llama_cpp", "since there is no GPU: it quantizes the model to 8 bits; `native` does not"
+def _is_pooling(artifact: Artifact) -> bool:
+    """Whether a full model is an embedder or a reranker. Its weights stay in the store."""
+    return find_pooling_task(find_model(f"{ARTIFACT_PREFIX}{artifact.ref}", weights=False).folder) is not None
 
 
 def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> dict[ArtifactRef, Artifact]:
@@ -155,20 +138,16 @@ def _identify(ref: ArtifactRef, artifact: Artifact) -> dict[str, Any]:
 def _adapter_entry(
     registry: Artifacts, ref: ArtifactRef, artifact: Artifact, job: SingleModelJob, model: Any
 ) -> dict[str, Any]:
-    """Merged if the engine cannot serve `artifact` as an adapter, or if it was trained with other chat settings."""
+    """Merged if no engine can serve `artifact` as an adapter, or if it was trained with other chat settings."""
     served = {"artifact": ref.name} | ({"stage": ref.at} if ref.at else {})
     if ChatSettings.from_record(artifact.base) != job.model.chat:
         return served | {"merged": True}
+    folder = registry.checkout(artifact)
     try:
-        job.engine.fit_to(model).check(model, {ref.name: registry.checkout(artifact)})
+        adapter_folder.read_adapter_folder(folder, model)
     except ArtifactError:
         return served | {"merged": True}
     return served
-
-
-def _load_empty_model(values: Mapping[str, Any]) -> Any:
-    job = _decode(values)
-    return load_empty_model(find_job_model(job).folder, rope_scaling=job.model.rope_scaling)
 
 
 def _find_free_port() -> int:
@@ -181,11 +160,11 @@ def _find_free_port() -> int:
     return PORTS[0]
 
 
-def _render(values: Mapping[str, Any], adapters: Sequence[dict[str, Any]], engine: str) -> str:
+def _render(values: Mapping[str, Any], adapters: Sequence[dict[str, Any]], *, allows_llama_cpp: bool = False) -> str:
     named = {f"adapter{number}": entry for number, entry in enumerate(adapters)}
     listed = [ADAPTERS, *(f"  - ${entry}\n" for entry in named)] if named else []
-    resources = GPU if values["has_gpus"] else ""
-    template = "".join([HEAD, *listed, ENGINES[engine], resources, _choose_http(values), TAIL])
+    engine = ENGINE + LLAMA_CPP if allows_llama_cpp else ENGINE
+    template = "".join([HEAD, *listed, engine, RESOURCES, _choose_http(values), TAIL])
     return fill_template(template, **named, **values)
 
 
@@ -195,5 +174,5 @@ def _choose_http(values: Mapping[str, Any]) -> str:
     return SHARED_ADDRESS if is_loopback(values["host"]) else SHARED_ADDRESS + REQUIRE_KEY
 
 
-def _decode(values: Mapping[str, Any], engine: str = "native") -> SingleModelJob:
-    return decode_job(Document("the generated job", parse_value(_render(values, [], engine), "the generated job")))
+def _decode(values: Mapping[str, Any]) -> SingleModelJob:
+    return decode_job(Document("the generated job", parse_value(_render(values, []), "the generated job")))

@@ -9,7 +9,8 @@ from lmray.data.responses import HINT, find_response_problem, find_response_warn
 from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.protocol.sampling_defaults import describe_sampling_defaults
-from lmray.serve.gpu_defaults import describe_defaults
+from lmray.serve.engine_choice import describe_engine
+from lmray.serve.gpu_defaults import describe_defaults, get_engine_name
 from lmray.serve.keys import count_keys, requires_key
 from lmray.serve.plan import ServePlan, check_out
 from lmray.units import human_bytes
@@ -30,10 +31,14 @@ def describe_model(job: SingleModelJob, plan: ServePlan) -> tuple[dict[str, Any]
     ]
     if job.engine.num_nodes > 1:
         lines[-1] += f", each on {job.engine.num_nodes} nodes"
+    engine = get_engine_name(job, plan)
     if job.engine.name == "auto":
-        lines.append(f"engine     {'pooling' if plan.pooling else 'native'}, the built-in engine for this model")
+        lines.append(f"engine     {engine}, the built-in engine for this model")
+    if note := describe_engine(job, plan.engine_choice):
+        lines.append(f"engine     {note}")
     defaults, defaults_lines = describe_defaults(plan.gpu_defaults)
     value: dict[str, Any] = {"model": plan.model_name, "digest": plan.digest, "adapters": plan.adapters}
+    value |= {"engine": engine, "engine_note": note}
     lines += defaults_lines
     if plan.pooling is None:
         value["sampling_defaults"] = plan.resolve_sampling_defaults()

@@ -114,7 +114,8 @@ def make_fields(name: str, request, patch: pytest.MonkeyPatch, folder: Path) -> 
     return {"gguf_type": "f32", "programs": find_llama_cpp()} if name == "llama_cpp" else {}
 
 
-GENERATING = [name for name in ENGINES.names() if name not in ("auto", "pooling")]  # `auto` starts another
+# `auto` and `best_available` stand for another engine.
+GENERATING = [name for name in ENGINES.names() if name not in ("auto", "best_available", "pooling")]
 
 
 @pytest.fixture(scope="module", params=[*GENERATING, pytest.param(REAL, marks=pytest.mark.slow)])

@@ -32,7 +32,7 @@ class ModelRunner:
         self.decoder = decoder
         self._block_size = limits.block_size
         shape = (decoder.num_kv, limits.num_blocks, limits.block_size * decoder.head_dim)
-        blocks_2KBE = torch.empty(shape, dtype=decoder.dtype, device=decoder.device)  # committed lazily
+        blocks_2KBE = torch.empty(shape, dtype=decoder.dtype, device=decoder.device)  # a CPU commits it lazily
         self._attention = PagedAttention(blocks_2KBE, decoder.head_dim)
 
     def forward(self, batch: ForwardBatch) -> torch.Tensor:

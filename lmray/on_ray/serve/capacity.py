@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from lmray.errors import CapacityError
 from lmray.job.serve import ServeJob, SingleModelJob
-from lmray.on_ray.cluster import read_cluster, read_cluster_resources
+from lmray.on_ray.cluster import is_local_ray, read_cluster, read_cluster_resources
 from lmray.on_ray.jobs.queue import check_fits
 from lmray.on_ray.placement import count_workers
 from lmray.on_ray.reservation import reserve
@@ -28,8 +28,15 @@ def to_gateway_needs(job: ServeJob) -> ResourceRequest:
     return ResourceRequest(count, count, gateways.cpus_per_replica, label_selector=gateways.label_selector)
 
 
+def resolve_gpus(job: ServeJob) -> ServeJob:
+    """`job` with its `gpus_per_worker: auto` resolved for the connected cluster."""
+    return job.resolve_gpus(read_cluster()) if job.has_auto_gpus else job
+
+
 def share_cores(job: ServeJob, nodes: Sequence[NodeSpec], running: Mapping[str, int] | None = None) -> dict[str, int]:
     """CPUs per replica of each base model: as its job says, else as it is `running`, else an equal share of a node."""
+    if is_local_ray():  # it is the endpoint's own, so no job waits for its cores
+        job = job.model_copy(update={"cpu_fraction": 1.0})
     requests = {key: one.request_resources() for key, one in job.split().items()}
     parts = sum(request.parts for request in requests.values())
     return {

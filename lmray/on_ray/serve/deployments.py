@@ -20,7 +20,7 @@ from lmray.on_ray.serve.capacity import has_spare_capacity, to_gateway_needs, to
 from lmray.on_ray.serve.gateways import Gateway, GatewayModel
 from lmray.on_ray.serve.replicas import EngineReplica
 from lmray.on_ray.serve.routing import AdapterRouter
-from lmray.on_ray.serve_state import ENGINE, GATEWAY, MODELS_KEY, STAGES_KEY, VERSIONS_KEY
+from lmray.on_ray.serve_state import ENGINE, ENGINES_KEY, GATEWAY, MODELS_KEY, STAGES_KEY, VERSIONS_KEY
 from lmray.scheduling.autoscaling import (
     START_TIMEOUT_S,
     TokenPolicy,
@@ -32,7 +32,7 @@ from lmray.scheduling.gateways import GatewayPolicy, count_max_gateways
 from lmray.scheduling.queue import NodeSpec, ResourceRequest
 from lmray.serve.fleet.request_queue import QUEUED_PER_SLOT, compute_max_wait_s
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup
-from lmray.serve.gpu_defaults import resolve_job
+from lmray.serve.gpu_defaults import get_engine_name, resolve_job
 from lmray.serve.plan import ServePlan, get_artifact_ref, get_stage_ref
 
 SPARE_SLOTS = 8
@@ -110,6 +110,7 @@ def _bind_gateways(
     groups = serving.list_groups()
     versions = {group.name: group.plan.version for group in groups}
     stages = {group.name: get_stage_ref(group.plan) for group in groups}
+    engine_names = {group.name: get_engine_name(group.job, group.plan) for group in groups}
     head = find_head()
     max_gateways = _count_max_gateways(job, head)
     gateway = ray_serve.deployment(
@@ -119,7 +120,7 @@ def _bind_gateways(
         max_ongoing_requests=slots * (2 + QUEUED_PER_SLOT) + SPARE_SLOTS,
         ray_actor_options=_with_runtime_env(_place_gateways(job, head), runtime_env),
         max_surge_percent=compute_surge_percent(to_gateway_needs(job)),
-        user_config={MODELS_KEY: dict(places), VERSIONS_KEY: versions, STAGES_KEY: stages},
+        user_config={MODELS_KEY: dict(places), VERSIONS_KEY: versions, STAGES_KEY: stages, ENGINES_KEY: engine_names},
         **_scale_gateways(job, max_gateways),
         **_lifecycle_options(job),
     )

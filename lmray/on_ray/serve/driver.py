@@ -25,6 +25,7 @@ from lmray.launcher.tracker import get_reporter, report_job
 from lmray.logs import get_logger
 from lmray.metrics.polling import polling
 from lmray.on_ray.cluster import connect_ray, joins_existing_cluster
+from lmray.on_ray.serve.capacity import resolve_gpus
 from lmray.on_ray.serve.mailbox import DriverCommand, receive_commands
 from lmray.on_ray.serve.preflight import Plans, start_preflight
 
@@ -109,8 +110,9 @@ def _update(service: Any, read_job: Callable[[], Job], actor: str | None) -> Lmr
     """Returns the reason if the previous job keeps running."""
     try:
         job = read_job()
-        if job.kind != "serve":
+        if not isinstance(job, ServeJob):
             raise ConfigError("kind", f"is `{job.kind}` now", allowed="serve")
+        job = resolve_gpus(job)  # here too, since the queue reckons with the job that is reported
         service.update(job, actor=actor)
     except LmrayError as error:
         logger.error("%s: not updated; the previous job keeps running\n%s", service.name, error)

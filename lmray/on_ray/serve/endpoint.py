@@ -27,9 +27,10 @@ from lmray.launcher.failures import describe_failure
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.logs import get_logger
 from lmray.on_ray.cluster import get_job_api
+from lmray.on_ray.compatibility import check_installed_ray
 from lmray.on_ray.serve.applications import START_TIMEOUT_S as START_TIMEOUT_S
 from lmray.on_ray.serve.applications import ServeApplications, remove_endpoint
-from lmray.on_ray.serve.capacity import await_nodes, size_replicas
+from lmray.on_ray.serve.capacity import await_nodes, resolve_gpus, size_replicas
 from lmray.on_ray.serve.claims import Claim
 from lmray.on_ray.serve.instance import POLL_S as POLL_S
 from lmray.on_ray.serve.instance import (
@@ -40,14 +41,21 @@ from lmray.on_ray.serve.instance import (
     leave_ray_serve,
 )
 from lmray.on_ray.serve.phases import PhaseReporter
-from lmray.on_ray.serve.preflight import Plans, await_plans, prepare_promotion, read_gpu_nodes, start_preflight
+from lmray.on_ray.serve.preflight import (
+    Plans,
+    await_plans,
+    log_engines,
+    prepare_on_cluster,
+    prepare_promotion,
+    start_preflight,
+)
 from lmray.on_ray.serve.records import EndpointRecord
 from lmray.on_ray.serve_state import Details, check_address, format_url, is_deployed, make_running_error
 from lmray.serve.fleet.restarts import ModelRestarter
 from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
 from lmray.serve.fleet.stages import PromotionListener, StageFollower
 from lmray.serve.monitoring.schedule import EvaluationScheduler
-from lmray.serve.prepare import check_evaluations, prepare_models
+from lmray.serve.prepare import check_evaluations
 from lmray.storage.files import sha256_json
 from lmray.storage.store import open_store
 
@@ -124,12 +132,13 @@ class Service:
         `actor`: who asked for it, for the audit log.
 
         Replicas are drained and replaced one by one, so no request is rejected. If the cluster cannot fit a surge
-        replica, requests wait for the first new one. Replicas keep their CPU count unless `job` sets one.
+        replica, requests wait for the first new one. Replicas keep their CPU count unless `job` sets one, or
+        changes their GPUs or `cpu_fraction`.
 
         Raises ConfigError if one of `FIXED_FIELDS` differs, and as `prepare_models` and `size_replicas`. Raises
         RemoteError if the new replicas do not start, after a rollback; the error says if that failed too.
         """
-        self._apply(job, actor)
+        self._apply(resolve_gpus(job), actor)
         self._start_threads()
 
     def _apply(self, job: ServeJob, actor: str | None = None) -> None:
@@ -147,9 +156,10 @@ class Service:
         if job.fine_tuning and not running.job.fine_tuning and get_job_api() is None:
             raise ConfigError("fine_tuning", "needs a Jobs API, which this Ray lacks", hint="restart the endpoint")
         self._phases.set_phase(PREPARING)
-        plans = prepare_models(job, is_running=True, previous=(running.job, running.plans), nodes=read_gpu_nodes(job))
+        plans = prepare_on_cluster(job, previous=(running.job, running.plans), ended=self._should_stop)
+        log_engines(job, plans)
         check_evaluations(job, known=running.job.evaluations)
-        new = EndpointState(job, plans, *size_replicas(job, running.num_cpus))
+        new = EndpointState(job, plans, *size_replicas(job, _list_kept_cores(job, running)))
         for key in plans.keys() & running.plans.keys():
             if (old := running.plans[key]).digest != plans[key].digest:
                 logger.info("%s: `%s` gets other weights, from %s", self.name, old.model_name, plans[key].source)
@@ -197,6 +207,7 @@ class _Promotions(PromotionListener):
         service._report_serving()
         if error is None:
             logger.info("%s: `%s` is now %s", service.name, name, source)
+            log_engines(service._rollout.serving.job, service._rollout.serving.plans)
             service._audit("endpoint.update", f"endpoint:{service.name}", source=source)
         elif isinstance(error, RemoteError):
             service._audit("endpoint.rollback", f"endpoint:{service.name}", source=source)
@@ -213,6 +224,8 @@ def serve(job: ServeJob, *, ended: Callable[[], bool] = lambda: False, plan: Fut
     Raises as `check_address` and `prepare_models` before any replica starts, CapacityError if `min_replicas` do not fit
     or the endpoint has a driver, and RemoteError if it does not start. What ran before keeps running.
     """
+    check_installed_ray("serve")
+    job = resolve_gpus(job)
     claim = Claim.of_endpoint(job.name)
     if not claim.acquire(wait_s=RESTART_TIMEOUT_S if SupervisedProcess.is_restarted() else 0.0):
         raise make_running_error(job.name)
@@ -227,7 +240,7 @@ def serve(job: ServeJob, *, ended: Callable[[], bool] = lambda: False, plan: Fut
             _adopt(service, job)
         else:
             phases.set_phase(PREPARING)
-            with nullcontext(plan) if plan else start_preflight(job, is_running=bool(details)) as plans:
+            with nullcontext(plan) if plan else start_preflight(job, is_running=bool(details), ended=ended) as plans:
                 if plan is None:
                     await_plans(job, plans, ended)  # only a valid job may start something on a shared cluster
                 service = _start(job, plans, details, record, claim, phases, ended=ended)
@@ -241,6 +254,15 @@ def serve(job: ServeJob, *, ended: Callable[[], bool] = lambda: False, plan: Fut
     service._report_serving()
     service._start_threads()
     return service
+
+
+def _list_kept_cores(job: ServeJob, running: EndpointState) -> dict[str, int]:
+    """The CPUs per replica that an update to `job` keeps. The share of a CPU node would not suit a GPU, for example."""
+    if job.cpu_fraction != running.job.cpu_fraction:
+        return {}
+    num_gpus = {key: one.resources.num_gpus for key, one in job.split().items()}
+    same = [key for key, one in running.job.split().items() if one.resources.num_gpus == num_gpus.get(key)]
+    return {key: running.num_cpus[key] for key in same}
 
 
 def _adopt(service: Service, job: ServeJob) -> None:
@@ -275,6 +297,7 @@ def _start(
     try:
         with join_ray_serve(job):
             serving = EndpointState(job, await_plans(job, plans, ended), *sizes)
+            log_engines(job, serving.plans)
             service = Service(serving, record, claim, ended=ended, phases=phases)
             if was_serving:  # its applications may have other names, and must answer until the new ones do
                 service._rollout.adopt()

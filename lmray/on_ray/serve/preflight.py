@@ -18,11 +18,13 @@ from lmray.job import ServeJob
 from lmray.launcher.records import RESUMES_KEY
 from lmray.launcher.spawn import can_pickle, start_in_subprocess
 from lmray.launcher.supervised import pause_gc
+from lmray.logs import get_logger
 from lmray.on_ray.cluster import joins_existing_cluster, read_cluster
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
+from lmray.on_ray.serve.installed import Installed, survey_engines
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve.access import check_access
-from lmray.serve.gpu_defaults import has_gpu_defaults
+from lmray.serve.engine_choice import describe_engine
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import check_evaluations, plan_promotion, prepare_models
 from lmray.serve.tracing.environment import check_tracing, warn_of_local_variables
@@ -30,27 +32,40 @@ from lmray.serve.tracing.environment import check_tracing, warn_of_local_variabl
 POLL_S = 0.1
 Plans = dict[str, ServePlan]
 Nodes = tuple[NodeSpec, ...] | None
+logger = get_logger(__name__)
 
 
 @contextmanager
-def start_preflight(job: ServeJob, *, is_running: bool) -> Iterator[Future[Plans]]:
+def start_preflight(
+    job: ServeJob, *, is_running: bool, ended: Callable[[], bool] = lambda: False
+) -> Iterator[Future[Plans]]:
     """The future result of `prepare_models`. Address and keys are checked before the block, and so is everything else
     if this process has torch already. An error of the preflight takes precedence over one of the block. `is_running`:
-    Ray Serve holds the port."""
+    Ray Serve holds the port. `ended` is polled while the cluster's nodes are asked for their engines."""
     check_access(job, is_running=is_running)
     if joins_existing_cluster() and JOB_CONFIG_VARIABLE not in os.environ:
         warn_of_local_variables()
     else:  # a local Ray inherits this environment, and a submitted driver has that of its node
         check_tracing()
 
+    def check(installed: Installed) -> None:
+        with _start_preparing(job, installed) as plans:
+            await_plans(job, plans, ended)
+
+    with _start_preparing(job, survey_engines(job, check=check, ended=ended)) as plans:
+        yield plans
+
+
+@contextmanager
+def _start_preparing(job: ServeJob, installed: Installed) -> Iterator[Future[Plans]]:
     is_resumed = _is_resumed()
     nodes = read_gpu_nodes(job)
     if "torch" in sys.modules or not can_pickle(job):
         plan: Future[Plans] = Future()
-        plan.set_result(_prepare(job, is_resumed, nodes))
+        plan.set_result(_prepare(job, is_resumed, nodes, installed))
         yield plan
         return
-    with start_in_subprocess(_prepare_in_child, job, is_resumed, nodes) as plan:
+    with start_in_subprocess(_prepare_in_child, job, is_resumed, nodes, installed) as plan:
         try:
             yield plan
         except LmrayError:
@@ -59,9 +74,32 @@ def start_preflight(job: ServeJob, *, is_running: bool) -> Iterator[Future[Plans
             raise
 
 
+def prepare_on_cluster(
+    job: ServeJob,
+    *,
+    is_running: bool = True,
+    previous: tuple[ServeJob, Mapping[str, ServePlan]] | None = None,
+    ended: Callable[[], bool] = lambda: False,
+) -> Plans:
+    """`prepare_models` in this process, for the nodes of the connected cluster. Also raises as `survey_engines`."""
+
+    def prepare(installed: Installed) -> Plans:
+        nodes = read_gpu_nodes(job)
+        return prepare_models(job, is_running=is_running, previous=previous, nodes=nodes, installed=installed)
+
+    return prepare(survey_engines(job, check=prepare, previous=previous, ended=ended))
+
+
+def log_engines(job: ServeJob, plans: Mapping[str, ServePlan]) -> None:
+    """Says what `lmray check` says of the engines."""
+    for key, one in job.split().items():
+        if note := describe_engine(one, plans[key].engine_choice):
+            logger.info("%s: `%s`: engine %s", job.name, plans[key].model_name, note)
+
+
 def read_gpu_nodes(job: ServeJob) -> Nodes:
-    """The `nodes` of `prepare_models`. None if no engine asks for them, or a local Ray has yet to start."""
-    if not ray.is_initialized() or not any(map(has_gpu_defaults, job.split().values())):
+    """The `nodes` of `prepare_models`. None if no model has a GPU, or a local Ray has yet to start."""
+    if not ray.is_initialized() or not any(one.resources.num_gpus for one in job.split().values()):
         return None
     return read_cluster().list_possible_nodes()
 
@@ -97,9 +135,9 @@ def _is_resumed() -> bool:
     return RESUMES_KEY in metadata and metadata.get("lmray.kind") == "serve"
 
 
-def _prepare_in_child(job: ServeJob, is_resumed: bool, nodes: Nodes) -> Plans:
+def _prepare_in_child(job: ServeJob, is_resumed: bool, nodes: Nodes, installed: Installed) -> Plans:
     _import_model_code()
-    return _prepare(job, is_resumed, nodes)
+    return _prepare(job, is_resumed, nodes, installed)
 
 
 def _plan_promotion_in_child(job: ServeJob, running: Mapping[str, ServePlan], name: str, source: str) -> Plans:
@@ -112,8 +150,8 @@ def _import_model_code() -> None:
         import_module("lmray.models.loading.load")
 
 
-def _prepare(job: ServeJob, is_resumed: bool, nodes: Nodes) -> Plans:
+def _prepare(job: ServeJob, is_resumed: bool, nodes: Nodes, installed: Installed) -> Plans:
     # By now, Ray Serve may hold the port.
-    plans = prepare_models(job, is_running=True, is_resumed=is_resumed, nodes=nodes)
+    plans = prepare_models(job, is_running=True, is_resumed=is_resumed, nodes=nodes, installed=installed)
     check_evaluations(job)
     return plans

@@ -17,7 +17,7 @@ from typing import Protocol
 from lmray.errors import RemoteError
 from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.logs import get_logger
-from lmray.serve.gpu_defaults import apply_defaults
+from lmray.serve.gpu_defaults import resolve_engine
 from lmray.serve.plan import ServePlan
 
 NO_ROOM_WARNING = (
@@ -63,7 +63,7 @@ class EndpointState:
 
     def list_groups(self) -> list[ReplicaGroup]:
         return [
-            ReplicaGroup(name, apply_defaults(job, plan.gpu_defaults), plan, base, self.num_cpus[key], key in self.idle)
+            ReplicaGroup(name, resolve_engine(job, plan), plan, base, self.num_cpus[key], key in self.idle)
             for key, job in self.job.split().items()
             for base in [self.plans[key]]
             for name, plan in {**base.merged, base.model_name: base}.items()

@@ -163,7 +163,6 @@ def cluster(monkeypatch, tmp_path) -> Iterator[FakeCluster]:
         (endpoint, "Service"): make_service,
         (endpoint, "await_nodes"): lambda job, ended: capacity.size_replicas(job),
         (endpoint, "_await_ready"): lambda url: None,
-        (endpoint, "prepare_models"): prepare,
         (preflight, "prepare_models"): prepare,
         (preflight, "check_access"): lambda job, is_running: None,
         (preflight, "sys"): SimpleNamespace(modules={"torch": None}),

@@ -249,7 +249,7 @@ def test_embed_job_runs_and_its_result_is_served(cli, tmp_path, kind):
     assert job.method.name == {"encoder": "embed", "reranker": "rerank"}[kind]
     assert job.data.train[0].mapping.negatives == ("negative",)
     assert {"eval.recall_at_1", "base.ndcg_at_10"} <= run_here(job, tmp_path / "scratch").metrics.keys()
-    assert load(written(cli("new", "serve"))).engine.name == "pooling"
+    assert load(written(cli("new", "serve"))).engine.name == "best_available"
     checked = cli("check", "job.yaml")
     assert checked.code == 0, checked.err
 

@@ -205,7 +205,9 @@ def test_an_evaluation_is_submitted_with_the_data_that_was_sent(cli, cluster, mo
 
 
 @pytest.mark.parametrize("has_gpus", [False, True])
-def test_a_new_endpoint_gets_a_gpu_if_the_cluster_has_one(cli, cluster, monkeypatch, tiny_model, has_gpus):
+def test_a_new_endpoint_has_the_clusters_address_and_suits_any_hardware(
+    cli, cluster, monkeypatch, tiny_model, has_gpus
+):
     monkeypatch.setattr("lmray.on_ray.jobs.command.has_gpus", lambda: has_gpus)
     monkeypatch.setattr("lmray.on_ray.jobs.command.find_serve_address", lambda name: ("127.0.0.1", 9000, f"/{name}"))
     cli("artifacts", "add", tiny_model, "--name", "faq", "--address", URL)
@@ -214,7 +216,7 @@ def test_a_new_endpoint_gets_a_gpu_if_the_cluster_has_one(cli, cluster, monkeypa
 
     job = yaml.safe_load(written.out)
     assert job["model"] == {"source": "artifact:faq"}
-    assert ("resources" in job) == has_gpus
+    assert job["resources"] == {"gpus_per_worker": "auto"}
     assert (job["http"]["port"], job["http"]["route_prefix"]) == (9000, "/endpoint")
     assert "lmray submit" in written.err
 

@@ -1,4 +1,4 @@
-"""The engine that `lmray new serve` proposes."""
+"""The job that `lmray new serve` writes, and the engine that it gets where it runs."""
 
 from __future__ import annotations
 
@@ -6,65 +6,158 @@ import pytest
 import yaml
 
 from lmray.artifacts.artifact import Artifacts
+from lmray.config import dump
+from lmray.errors import ConfigError
 from lmray.job import ServeJob
 from lmray.models.loading.source import find_model
+from lmray.on_ray.serve import capacity
 from lmray.on_ray.serve_state import check_address, suggest_address
+from lmray.scheduling.queue import Cluster, NodeSpec, count_cores
 from lmray.serve.access import check_access
+from lmray.serve.engine_choice import Availability
+from lmray.serve.fleet.rolling_update import EndpointState
+from lmray.serve.prepare import plan_promotion, prepare_models
 from lmray.serve.scaffold import scaffold_serve_job
+from lmray.serve.summary import describe_model
 from lmray.storage.store import open_store
 from lmray.teams.fine_tuned import FineTunedModel
-from lmray.testing.tiny import tiny_adapter_folder
+from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from tests.on_ray.test_serve_state import details, endpoint
+from tests.pooling_models import save_model
+
+CPUS = (NodeSpec(6),)
+GPUS = (NodeSpec(0), NodeSpec(96, 8, accelerator_type="H100"))
+SCALED = {"rope_scaling": {"rope_type": "linear", "factor": 2.0}}
 
 
-@pytest.mark.parametrize(
-    ("is_installed", "num_gpus", "extra", "engine"),
-    [
-        (True, 0, {}, "llama_cpp"),
-        (False, 0, {}, "native"),
-        (True, 1, {}, "native"),
-        (True, 0, {"rope_scaling": {"rope_type": "linear", "factor": 2.0}}, "native"),
-    ],
-)
-def test_llama_cpp_is_proposed_where_it_runs_and_there_is_no_gpu(
-    tiny_model, tmp_path, monkeypatch, is_installed, num_gpus, extra, engine
-):
-    base = {"source": str(tiny_model), "digest": find_model(str(tiny_model)).digest, **extra}
-    Artifacts(open_store()).register("faq", tiny_adapter_folder(tiny_model, tmp_path / "faq", seed=1), base=base)
-    Artifacts(open_store()).register(FineTunedModel("tiny", "team").artifact, tmp_path / "faq", base=base)  # not shared
-    (tmp_path / "llama-server").touch(0o755 if is_installed else 0o644)
+@pytest.fixture
+def install(tmp_path, monkeypatch):
+    """Makes these programs the only ones of this machine."""
+
+    def install(*programs: str) -> None:
+        for name in ("vllm", "llama-server"):
+            (tmp_path / name).touch()
+            (tmp_path / name).chmod(0o755 if name in programs else 0o644)
+
     monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr("torch.cuda.device_count", lambda: num_gpus)
-    scaffold = scaffold_serve_job((), name="endpoint")
-    job = yaml.safe_load(scaffold.text)
-    assert job["engine"]["name"] == engine and job["adapters"] == [{"artifact": "faq"}]
-    assert ("quantizes" in scaffold.text) == ("quantizes" in scaffold.findings[-1]) == (engine == "llama_cpp")
-    assert job.get("resources", {}).get("gpus_per_worker", 0) == num_gpus
-    assert ("`pip install vllm==" in scaffold.findings[-1]) == bool(num_gpus)
+    return install
 
 
-@pytest.mark.parametrize(
-    ("num_gpus", "rank", "extra", "engine", "reason"),
-    [
-        (1, 4, {}, "vllm", "is installed"),
-        (0, 4, {}, "native", "adapter"),
-        (1, 65, {}, "native", "has rank 65"),
-        (1, 4, {"rope_scaling": {"rope_type": "linear", "factor": 2.0}}, "native", "model.rope_scaling"),
-    ],
-)
-def test_vllm_is_proposed_on_a_gpu_if_it_runs_model_and_adapters(
-    tiny_model, tmp_path, monkeypatch, num_gpus, rank, extra, engine, reason
-):
-    base = {"source": str(tiny_model), "digest": find_model(str(tiny_model)).digest, **extra}
-    adapter = tiny_adapter_folder(tiny_model, tmp_path / "faq", seed=1, r=rank)
+def register(model, folder, rank=4, **extra) -> None:
+    base = {"source": str(model), "digest": find_model(str(model)).digest, **extra}
+    adapter = tiny_adapter_folder(model, folder / "faq", seed=1, r=rank)
     Artifacts(open_store()).register("faq", adapter, base=base)
-    (tmp_path / "vllm").touch(0o755)
-    monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr("torch.cuda.device_count", lambda: num_gpus)
-    scaffold = scaffold_serve_job((), name="endpoint")
-    job = yaml.safe_load(scaffold.text)
-    assert (job["engine"]["name"], job["adapters"]) == (engine, [{"artifact": "faq"}])
-    assert reason in scaffold.findings[-1]
+    Artifacts(open_store()).register(FineTunedModel("tiny", "team").artifact, adapter, base=base)  # not shared
+
+
+def generate(nodes, changes=None) -> ServeJob:
+    """The generated job as it arrives on `nodes`: dumped and read again."""
+    job = ServeJob.model_validate(yaml.safe_load(scaffold_serve_job((), name="endpoint").text))
+    return job.changed(changes or {}).resolve_gpus(Cluster(nodes))
+
+
+def list_engines(job, plans):
+    return [group.job.engine for group in EndpointState(job, plans, dict.fromkeys(plans, 1)).list_groups()]
+
+
+@pytest.mark.parametrize(
+    ("on_laptop", "nodes", "on_nodes", "extra", "engine", "reason"),
+    [
+        ("", GPUS, "vllm", {}, "vllm", "have vLLM"),
+        ("llama-server", GPUS, "vllm", {"rank": 65}, "vllm", "have vLLM"),
+        ("llama-server", GPUS, "llama-server", {}, "native", "`pip install vllm=="),
+        ("", GPUS, "vllm", SCALED, "native", "model.rope_scaling"),
+        ("vllm", CPUS, "vllm", {}, "native", "no GPU"),
+        ("", CPUS, "llama-server", {}, "native", "no GPU"),  # the file does not say that it quantizes
+        ("llama-server", CPUS, "llama-server", {}, "llama_cpp", "have llama.cpp"),
+        ("llama-server", CPUS, "llama-server", SCALED, "native", "model.rope_scaling"),
+        ("llama-server", CPUS, "", {}, "native", "not installed"),
+    ],
+)
+def test_engine_is_chosen_where_the_job_runs(
+    tiny_model, tmp_path, install, on_laptop, nodes, on_nodes, extra, engine, reason
+):
+    register(tiny_model, tmp_path, **extra)
+    install(on_laptop)
+    job = generate(nodes)
+    install(on_nodes)
+
+    plans = prepare_models(job, is_running=True, nodes=nodes)
+
+    assert [one.name for one in list_engines(job, plans)] == [engine]
+    assert list(plans[""].adapters) == ["faq"]
+    assert plans[""].supports_images == (engine != "llama_cpp")
+    assert reason in "".join(describe_model(job, plans[""])[1])
+
+
+def test_plan_names_the_adapter_that_vllm_cannot_run(tiny_model, tmp_path, install):
+    register(tiny_model, tmp_path, rank=9)
+    install("vllm")
+    choice = prepare_models(generate(GPUS, {"engine.max_lora_rank": 8}), is_running=True, nodes=GPUS)[""].engine_choice
+    assert choice.engine.name == "native" and "adapter `faq`: has rank 9" in choice.reason
+
+
+def test_sizes_are_the_chosen_engines_unless_the_job_sets_them(tmp_path, install):
+    register(tiny_model_folder(tmp_path / "long", max_position_embeddings=8192), tmp_path)
+    install("vllm")
+    cases = [(GPUS, {}, (1024, 8192)), (CPUS, {}, (32, 4096)), (GPUS, {"engine.max_length": 4096}, (1024, 4096))]
+    for nodes, changes, sizes in cases:
+        job = generate(nodes, changes)
+        [engine] = list_engines(job, prepare_models(job, is_running=True, nodes=nodes))
+        assert (engine.max_batch_size, engine.max_length) == sizes
+
+
+def test_promotions_and_batches_keep_vllm_on_a_head_without_it(tiny_model, install):
+    registry = Artifacts(open_store())
+    version = registry.register("faq", tiny_model, base={}, kind="model")
+    job = generate(GPUS, {"fine_tuning": {}})
+    plans = prepare_models(job, is_running=True, nodes=GPUS, installed={"": Availability()})
+
+    promoted = plan_promotion(job, plans, "faq", f"artifact:{version.ref}")
+
+    assert list_engines(job, promoted) == list_engines(job, plans)
+    tuning = promoted[""].fine_tuning
+    assert tuning.batch_jobs["faq"]["engine"]["name"] == "vllm"
+    assert tuning.bases["faq"].templates["supervised"]["resources"] == {"gpus_per_worker": 1}
+
+
+def test_each_of_several_models_gets_its_own_engine(tiny_model, tmp_path, install):
+    install("vllm")
+    sources = {"chat": tiny_model, "embed": save_model(tmp_path / "encoder", "encoder")}
+    on_gpus = [{"name": name, "model": {"source": str(source)}} for name, source in sources.items()]
+    on_cpus = [entry | {"name": f"{entry['name']}-cpu", "resources": {}} for entry in on_gpus]
+    tree = {"name": "all", "models": on_gpus + on_cpus, "engine": "best_available", "resources": {"gpus_per_worker": 1}}
+    job = ServeJob.model_validate(tree)
+    engines = list_engines(job, prepare_models(job, is_running=True, nodes=GPUS))
+    assert [engine.name for engine in engines] == ["vllm", "vllm", "native", "pooling"]
+
+
+def test_a_fraction_of_a_gpu_needs_vllm(tiny_model, tmp_path, install):
+    register(tiny_model, tmp_path)
+    with pytest.raises(ConfigError, match=r"gpus_per_worker.*not installed"):
+        prepare_models(generate(GPUS, {"resources.gpus_per_worker": 0.5}), is_running=True, nodes=GPUS)
+
+
+@pytest.mark.parametrize("section", [{}, {"engine": "auto"}, {"engine": "native"}])
+def test_other_jobs_keep_their_engine_and_are_told_of_vllm(tiny_model, install, section):
+    install("vllm")
+    tree = {"name": "old", "model": {"source": str(tiny_model)}, "resources": {"gpus_per_worker": 1}}
+    job = ServeJob.model_validate(tree | section)
+    plans = prepare_models(job, is_running=True, nodes=GPUS)
+    assert list_engines(job, plans) == [job.engine]
+    assert "`engine=best_available`" in "".join(describe_model(job, plans[""])[1])
+    assert "cpu_fraction" not in dump(job), "its submission id would change"
+
+
+def test_replicas_leave_cores_to_jobs_on_a_cluster(tiny_model, tmp_path, monkeypatch):
+    register(tiny_model, tmp_path)
+    for nodes, max_replicas, num_cpus in [(CPUS, 1, 3), (CPUS, 3, 1), (GPUS, 4, 12)]:
+        job = generate(nodes, {"autoscaling.max_replicas": max_replicas})
+        monkeypatch.setattr(capacity, "is_local_ray", lambda: False)
+        assert capacity.share_cores(job, nodes)[""] == count_cores(job.request_resources(), nodes) == num_cpus
+
+    monkeypatch.setattr(capacity, "is_local_ray", lambda: True)
+    assert capacity.share_cores(generate(CPUS), CPUS) == {"": 6}
 
 
 @pytest.mark.parametrize(

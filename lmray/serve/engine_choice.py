@@ -1,0 +1,117 @@
+"""Chooses the engine that `best_available` stands for. The driver imports this file, which imports no torch."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from lmray.components import ENGINES
+from lmray.config import Document, decode
+from lmray.engines._vllm.installation import find_installation
+from lmray.engines.base import EngineConfig, get_context_length
+from lmray.engines.best_available import BestAvailable
+from lmray.errors import ArtifactError, CapacityError, ConfigError
+from lmray.job.serve import SingleModelJob
+from lmray.models.pooling.spec import get_pooling_task
+from lmray.serve.default_engine import INSTALL_HINT
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+_LABELS = {"vllm": "vLLM", "llama_cpp": "llama.cpp"}
+
+
+@dataclass(frozen=True)
+class Availability:
+    """Whether the nodes of a model's replicas have the engine that it prefers."""
+
+    problem: str | None = None
+    """Why the engine cannot be used there."""
+
+
+@dataclass(frozen=True)
+class EngineChoice:
+    engine: EngineConfig
+    reason: str
+
+    def __str__(self) -> str:
+        return f"{self.engine.name}, since {self.reason}"
+
+
+def get_preferred_engine(job: SingleModelJob) -> str | None:
+    """The engine that `best_available` takes if the nodes have it; None if nothing depends on the nodes."""
+    if not isinstance(job.engine, BestAvailable):
+        return None
+    if job.resources.num_gpus:
+        return "vllm"
+    return "llama_cpp" if job.engine.gguf_type else None
+
+
+def find_availability(engine: str, where: str = "this machine") -> Availability:
+    """Looks for a preferred `engine` on this machine, which messages call `where`."""
+    if engine == "llama_cpp":
+        return Availability(None if shutil.which("llama-server") else f"llama.cpp is not installed on {where}")
+    try:
+        find_installation(None)
+    except CapacityError:
+        return Availability(f"vLLM is not installed on {where}; {INSTALL_HINT}")
+    except ConfigError as error:
+        return Availability(f"the vLLM on {where} is not supported: {error.found}; {error.hint}")
+    return Availability()
+
+
+def choose_engine(
+    job: SingleModelJob, model: PreTrainedModel, availability: Availability, check: Callable[[SingleModelJob], None]
+) -> EngineChoice:
+    """The preferred engine if the nodes have it and `check` accepts the job with it; else the built-in one. `model` has
+    no weights. Raises ConfigError."""
+    name = get_preferred_engine(job)
+    is_pooling = get_pooling_task(model.config) is not None
+    if name is None or (name == "llama_cpp" and is_pooling):
+        reason = "the replicas have no GPU for vLLM"
+    elif availability.problem is not None:
+        reason = availability.problem
+    else:
+        try:
+            engine = _make_engine(name, job, model)
+            check(job.model_copy(update={"engine": engine}))
+        except (ArtifactError, CapacityError, ConfigError) as error:
+            reason = f"{_LABELS[name]} cannot run this job: {error.where}: {error.found}"
+        else:
+            return EngineChoice(engine, f"the replicas' nodes have {_LABELS[name]}, and it runs this job")
+
+    if 0 < job.resources.num_gpus < 1:
+        found = f"only vLLM stays within {job.resources.num_gpus} of a GPU, and {reason}"
+        raise ConfigError("resources.gpus_per_worker", found, hint="set `resources.gpus_per_worker=1`")
+    return EngineChoice(_make_engine("pooling" if is_pooling else "native", job, model), reason)
+
+
+def _make_engine(name: str, job: SingleModelJob, model: PreTrainedModel) -> EngineConfig:
+    """The engine `name` with those of its fields that the job sets. Raises ConfigError if it refuses the job."""
+    known = ENGINES.load(name).model_fields.keys()
+    fields = {field: getattr(job.engine, field) for field in known & job.engine.model_fields_set}
+    if name == "pooling":  # several models may share one `engine` section
+        fields.pop("max_adapters", None)
+    elif name != "vllm":
+        fields.setdefault("max_length", min(job.engine.max_length, get_context_length(model) or job.engine.max_length))
+
+    engine = decode(ENGINES.load(name), Document("engine", fields))
+    try:
+        engine.check_spec(job.model)
+    except ValueError as error:
+        found, _, hint = str(error).partition("; hint: ")
+        raise ConfigError("model", found, hint=hint) from None
+    return engine
+
+
+def describe_engine(job: SingleModelJob, choice: EngineChoice | None) -> str | None:
+    """What the plan says of a chosen engine, and of a named one that runs on GPUs in place of vLLM."""
+    if choice is not None:
+        idle = job.resources.describe_idle_gpus(shared=choice.engine.spans_gpus)
+        return f"{choice}; it uses one of a replica's GPUs, and the others are idle" if idle else str(choice)
+    if job.resources.num_gpus and job.engine.name in ("auto", "native", "pooling", "llama_cpp"):
+        advice = "`engine=best_available` takes it if the nodes have it and it runs this job"
+        return f"`{job.engine.name}` does not use vLLM, which is recommended on GPUs: {advice}"
+    return None
