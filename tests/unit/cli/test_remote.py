@@ -205,7 +205,7 @@ def test_an_evaluation_is_submitted_with_the_data_that_was_sent(cli, cluster, mo
 
 
 @pytest.mark.parametrize("has_gpus", [False, True])
-def test_a_new_endpoint_has_the_clusters_address_and_suits_any_hardware(
+def test_a_new_endpoint_has_the_clusters_address(
     cli, cluster, monkeypatch, tiny_model, has_gpus
 ):
     monkeypatch.setattr("lmray.on_ray.jobs.command.has_gpus", lambda: has_gpus)
