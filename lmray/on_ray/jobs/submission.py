@@ -11,7 +11,7 @@ import json
 import re
 import tempfile
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -31,8 +31,11 @@ from lmray.launcher.input_files import format_job
 from lmray.launcher.job_files import JOB_FILE
 from lmray.launcher.listing import MAX_NAMED, choose_by_name, is_control_job, make_ambiguity_error
 from lmray.launcher.state import JobRecord
-from lmray.logs import get_logger
+from lmray.on_ray.auto_gpus import warn_of_unused_gpus
 from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, NODES_PATH, fetch_record, is_autoscaled, parse_nodes
+from lmray.on_ray.compatibility import MIN_VERSIONS as MIN_VERSIONS
+from lmray.on_ray.compatibility import NEWEST_RAY as NEWEST_RAY
+from lmray.on_ray.compatibility import VERSIONS_PATH, check_versions
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, query_jobs, start_job
 from lmray.on_ray.jobs.data_upload import copy_uploads, plan_upload
@@ -55,12 +58,7 @@ MAX_MISSED_POLLS = 10
 MAX_CONCURRENT_REQUESTS = 8
 MAX_UNNAMED = 20
 """How many of the latest plain submissions a lookup by name asks for theirs."""
-logger = get_logger(__name__)
-VERSIONS_PATH = "/api/v0/cluster_metadata"
 STATUS_PATH = "/api/cluster_status"
-MIN_VERSIONS = {"Python": ("pythonVersion", "3.11"), "Ray": ("rayVersion", "2.60")}
-"""Minimum versions on the cluster, where the job runs; they need not match this machine's."""
-NEWEST_RAY = "2.61"  # the newest that is tested
 
 
 @dataclass(frozen=True)
@@ -176,6 +174,8 @@ def submit(
         return Run(str(earlier[last].submission_id), client)
     run_id = f"{stem}-{last + 1}" if last else stem
     check_cluster(client, job.request_resources())
+    if not job.request_resources().gpus and (nodes := query_dashboard(client, NODES_PATH)) is not None:
+        warn_of_unused_gpus(job, sum(node.gpus for node in parse_nodes(nodes)), place="the cluster")
     if isinstance(job, ServeJob):
         check_endpoint(client, job)
         warn_of_local_variables()
@@ -317,17 +317,3 @@ def check_endpoint(client: JobSubmissionClient, job: ServeJob) -> None:
     if job.name in list_drivers(query_jobs(client) or ()):
         raise make_running_error(job.name)
     check_address(job, query_dashboard(client, SERVE_PATH) or {})
-
-
-def check_versions(where: str, versions: Mapping[str, Any]) -> None:
-    """Raises RemoteError for an unsupported version; warns of an untested Ray."""
-    if _parse_version(version := versions.get("rayVersion", NEWEST_RAY)) > _parse_version(NEWEST_RAY):
-        logger.warning(f"{where} runs Ray {version}; lmray is tested with {MIN_VERSIONS['Ray'][1]} to {NEWEST_RAY}")
-    for name, (key, oldest) in MIN_VERSIONS.items():
-        if _parse_version(versions.get(key, oldest)) < _parse_version(oldest):
-            hint = "the job runs there with the cluster's own packages: update them, or submit to another cluster"
-            raise RemoteError(where, f"runs {name} {versions[key]}", allowed=f"{name} {oldest} or later", hint=hint)
-
-
-def _parse_version(version: str) -> tuple[int, ...]:
-    return tuple(int(part) for part in re.findall(r"\d+", version)[:2])
