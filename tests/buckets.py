@@ -58,6 +58,9 @@ class BucketServer:
         self._healthy = Event()
         self.requests: list[str] = []
         """`METHOD PATH?QUERY` of every request, oldest first."""
+        self.uploaded_bytes = 0
+        self.downloaded_bytes = 0
+        """The content of the objects that were read; listings do not count."""
         self._server = serving.make_server("127.0.0.1", 0, self._handle, threaded=True, request_handler=quiet)
         self.url = f"http://127.0.0.1:{self._server.server_port}"
         Thread(target=self._server.serve_forever, daemon=True).start()
@@ -111,9 +114,15 @@ class BucketServer:
         return [body]
 
     def _forward(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
+        if environ["REQUEST_METHOD"] == "GET" and not environ["QUERY_STRING"]:
+            body = b"".join(self._app(environ, start))
+            with self._writes:
+                self.downloaded_bytes += len(body)
+            return [body]
         if environ["REQUEST_METHOD"] != "PUT":
             return self._app(environ, start)
         with self._writes:
+            self.uploaded_bytes += int(environ.get("CONTENT_LENGTH") or 0)
             return self._app(environ, start)
 
 

@@ -84,6 +84,11 @@ class BucketStore:
         stored = self._request(f"reading {self.location}/{key}", lambda: self._read(key))
         return None if stored is None else stored[0]
 
+    def get_range(self, key: str, start: int, end: int) -> bytes:
+        """The bytes from `start` to before `end` of `key`, which must exist."""
+        action = f"reading {self.location}/{key}"
+        return self._request(action, lambda: bytes(obstore.get_range(self._client, key, start=start, end=end)))
+
     def put(self, key: str, content: bytes | Path) -> None:
         size = len(content) if isinstance(content, bytes) else content.stat().st_size
         part = max(self._part_bytes, math.ceil(size / MAX_PARTS))
@@ -148,7 +153,9 @@ class BucketStore:
     def scan(self, prefix: str) -> FolderEntries:
         action = f"listing {self.location}/{prefix}"
         listed = self._request(action, lambda: obstore.list_with_delimiter(self._client, prefix.strip("/") or None))
-        stamps = {meta["path"].rpartition("/")[2]: _stamp(meta) for meta in listed["objects"]}
+        # Some tools write an object for a folder, which is listed under the folder's own name.
+        files = [meta for meta in listed["objects"] if meta["path"] != prefix.strip("/")]
+        stamps = {meta["path"].rpartition("/")[2]: _stamp(meta) for meta in files}
         return FolderEntries(stamps, sorted(path.rpartition("/")[2] for path in listed["common_prefixes"]))
 
     def sizes(self, prefix: str) -> dict[str, int]:
@@ -384,20 +391,31 @@ def client_options(environment: Mapping[str, str]) -> ClientConfig:
     return options
 
 
-def validate_bucket_url(url: str) -> str:
+def is_bucket_url(text: str) -> bool:
+    return text.startswith(tuple(f"{scheme}://" for scheme in SCHEMES))
+
+
+def split_bucket_url(url: str, *, where: str) -> tuple[str, str]:
+    """`SCHEME://BUCKET` and the key of an object or folder. Raises ConfigError, for `where`, if it names no bucket."""
+    scheme, _, path = url.partition("://")
+    bucket, _, key = path.partition("/")
+    return validate_bucket_url(f"{scheme}://{bucket}", where=where), key.strip("/")
+
+
+def validate_bucket_url(url: str, *, where: str = "storage") -> str:
     """Returns `url` without a trailing slash. Raises ConfigError if it names no bucket or may contain a secret."""
     scheme, _, rest = url.partition("://")
     if scheme not in SCHEMES:
         allowed = "a folder shared by all nodes, " + ", ".join(f"{known}://BUCKET/PATH" for known in SCHEMES)
         problem = f"unsupported scheme `{scheme}://`"
-        raise ConfigError("storage", problem, allowed=allowed, hint=did_you_mean(scheme, SCHEMES))
+        raise ConfigError(where, problem, allowed=allowed, hint=did_you_mean(scheme, SCHEMES))
     if re.search(r"[@?#:]", rest):
         hint = "credentials belong in the environment, where the cloud's own tools look for them"
         problem = f"`{scheme}://...` contains more than a bucket and a path"
-        raise ConfigError("storage", problem, allowed="s3://BUCKET/PATH", hint=hint)
+        raise ConfigError(where, problem, allowed="s3://BUCKET/PATH", hint=hint)
     rest = rest.rstrip("/")
     if not rest or any(part in ("", ".", "..") for part in rest.split("/")):
-        raise ConfigError("storage", f"`{url}` names no bucket", allowed=f"{scheme}://BUCKET/PATH")
+        raise ConfigError(where, f"`{url}` names no bucket", allowed=f"{scheme}://BUCKET/PATH")
     return f"{scheme}://{rest}"
 
 

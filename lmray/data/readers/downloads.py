@@ -1,4 +1,4 @@
-"""Downloads URLs once into lmray's cache, over any `fsspec` protocol (http, https, s3, gs, ...)."""
+"""Downloads URLs once into lmray's cache, from a bucket or over any `fsspec` protocol (http, https, ...)."""
 
 from __future__ import annotations
 
@@ -16,13 +16,15 @@ from filelock import FileLock
 
 from lmray.config.paths import is_partition
 from lmray.config.places import data_cache_root
+from lmray.data.readers.buckets import BucketFileSystem
 from lmray.data.readers.encodings import get_file_type
 from lmray.data.readers.files import SUFFIXES
 from lmray.data.readers.folder_splits import Split
 from lmray.data.readers.folders import Listing, find_glob_root, select_in_folder, select_matches
 from lmray.data.readers.partitions import find_partitions
 from lmray.data.readers.table_formats import check_not_in_table
-from lmray.errors import DataError
+from lmray.errors import ConfigError, DataError, LmrayError
+from lmray.storage.bucket_store import is_bucket_url, split_bucket_url
 from lmray.storage.cache_use import mark_in_use
 from lmray.storage.files import make_temporary_path
 
@@ -43,20 +45,33 @@ def download(url: str, split: Split | None = None) -> Listing:
     """
     where = f"data source `{url}`"
     try:
-        filesystem, path = fsspec.url_to_fs(url)
+        filesystem, path = _open_filesystem(url)
         remote = _list_files(url, filesystem, path, split)
         copies = {file: _download_cached(filesystem, remote.urls[file], where) for file in remote.files}
         partitions = {copy: remote.partitions[file] for file, copy in copies.items()}
         urls = {copy: filesystem.unstrip_protocol(remote.urls[file]) for file, copy in copies.items()}
         return Listing(tuple(copies.values()), remote.notes, partitions, urls)
-    except DataError:
+    except (ConfigError, DataError):
         raise
+    except LmrayError as error:
+        raise DataError(where, f"could not be downloaded: {error.found}", hint=error.hint) from None
     except ImportError as error:
         raise DataError(where, f"a library is missing: {error}", hint="install it, or use a local file") from None
     except Exception as error:  # every protocol has its own exception types
         reason = next(iter(str(error).splitlines()), "")
         hint = "check the address and the network, or use a local file"
         raise DataError(where, f"could not be downloaded: {type(error).__name__}: {reason}", hint=hint) from None
+
+
+def _open_filesystem(url: str) -> tuple[fsspec.AbstractFileSystem, str]:
+    """The file system of `url`, and the path in it. An installed driver comes first: it may have other credentials."""
+    try:
+        return fsspec.url_to_fs(url)
+    except ImportError:
+        if not is_bucket_url(url):
+            raise
+    location, _ = split_bucket_url(url, where="data source")
+    return BucketFileSystem(location), url.partition("://")[2].rstrip("/")
 
 
 def _list_files(url: str, filesystem: Any, path: str, split: Split | None) -> Listing:

@@ -17,7 +17,7 @@ from typing import Any
 from fsspec.implementations.local import LocalFileSystem
 
 from lmray.config.paths import is_reserved, leave_partitions
-from lmray.errors import DataError
+from lmray.errors import CapacityError, DataError
 
 DELTA_LOG = "_delta_log"
 ICEBERG_LOG = "metadata"
@@ -78,7 +78,7 @@ def _may_be_in_table(file: Path) -> bool:
 def _list_names(filesystem: Any, folder: Path) -> set[str]:
     try:
         return {Path(path).name for path in filesystem.ls(str(folder), detail=False)}
-    except OSError:  # a user may be allowed to read a file, and not to list its folder
+    except (OSError, CapacityError):  # a user may be allowed to read a file, and not to list its folder
         return set()
 
 

@@ -157,11 +157,11 @@ def test_failed_download_is_reported(web, tmp_path):
 
 def test_missing_protocol_library_is_reported(monkeypatch):
     def missing(url):
-        raise ImportError("Install s3fs to access S3")
+        raise ImportError("Install ocifs to access OCI")
 
     monkeypatch.setattr("lmray.data.readers.downloads.fsspec.url_to_fs", missing)
-    with pytest.raises(DataError, match="a library is missing: Install s3fs"):
-        values("s3://bucket/x.jsonl")
+    with pytest.raises(DataError, match="a library is missing: Install ocifs"):
+        values("oci://bucket/x.jsonl")
 
 
 @pytest.fixture
